@@ -39,7 +39,7 @@ def joined(*filters: Callable[_Arguments, bool]) -> Callable[_Arguments, bool]:
 
 
 def upgrade(version: str, *, since: str | None = None, schema: str = "") -> None:
-    """Bring the outbox's tables to ``version``, such as ``"0007"``, within the ``upgrade`` of a revision of yours.
+    """Bring the outbox's tables to ``version``, such as ``"0008"``, within the ``upgrade`` of a revision of yours.
 
     What the database has already is left out. ``since`` is the version that your revision before this one went up to.
     It matters for ``alembic upgrade --sql`` alone, which can't ask the database. ``schema`` is one for these tables.

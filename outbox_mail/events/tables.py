@@ -88,6 +88,12 @@ outbox_event_entities: Final = Table(
 )
 """Who emits locks the entity's row until the commit: so numbers have no gaps and follow the commits."""
 
+outbox_event_routes: Final = Table(
+    "outbox_event_routes",
+    metadata,
+    Column("destination", Text, primary_key=True),
+)
+
 _DELIVERIES: Final = "outbox_event_deliveries"
 
 outbox_event_deliveries: Final = outbox_table(

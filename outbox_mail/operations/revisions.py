@@ -47,7 +47,8 @@ def versions(ask: Ask) -> list[str]:
     """
     tables = ask(
         f"""SELECT found FROM unnest(ARRAY['{VERSION_TABLE}', 'outbox_turns', 'outbox_event_deliveries',
-                'outbox_journal', 'email_template_retention']) AS t (found) WHERE to_regclass(found) IS NOT NULL
+                'outbox_journal', 'email_template_retention', 'outbox_event_routes']) AS t (found)
+                WHERE to_regclass(found) IS NOT NULL
             UNION ALL SELECT 'email_search.sent_at' FROM pg_attribute
                 WHERE attrelid = to_regclass('email_search') AND attname = 'sent_at'"""
     )
@@ -56,6 +57,7 @@ def versions(ask: Ask) -> list[str]:
     if "outbox_turns" not in tables:
         return []
     made = {
+        "outbox_event_routes": "0008",
         "email_search.sent_at": "0007",
         "email_template_retention": "0006",
         "outbox_journal": "0005",

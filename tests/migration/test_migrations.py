@@ -100,7 +100,7 @@ def test_a_team_s_own_revisions_make_the_same_tables(engine: sa.Engine, root: Pa
         options = {"target_metadata": named, "as_sql": as_sql, "output_buffer": output}
         with Operations.context(MigrationContext.configure(connection, opts=options)) as operations:
             upgrade("0003")
-            upgrade("0007", since="0003")
+            upgrade("0008", since="0003")
             theirs = operations.create_table("orders", sa.Column("id", sa.Integer, primary_key=True))
         connection.exec_driver_sql(output.getvalue() or "SELECT")
         connection.exec_driver_sql("DROP TABLE orders")
@@ -116,7 +116,7 @@ def test_a_team_s_own_revisions_make_them_in_another_schema(engine: sa.Engine, a
         options = {"as_sql": as_sql, "output_buffer": output}
         with Operations.context(MigrationContext.configure(connection, opts=options)) as operations:
             upgrade("0003", schema="mail")
-            upgrade("0007", schema="mail", since="0003")
+            upgrade("0008", schema="mail", since="0003")
             operations.create_table("orders", sa.Column("id", sa.Integer))
         connection.exec_driver_sql(output.getvalue() or "SELECT")
 

@@ -98,7 +98,7 @@ def test_a_mail_of_django_arrives(manage: Manage) -> None:
 
 def test_django_and_the_command_know_each_other_s_migrations(manage: Manage) -> None:
     manage("migrate", "outbox_mail", "0002")
-    assert "0007" in manage("outbox_mail", "migrate")
+    assert "0008" in manage("outbox_mail", "migrate")
     manage("migrate")
     manage("outbox_mail", "migrate", "--check")
 

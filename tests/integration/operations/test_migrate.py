@@ -45,17 +45,17 @@ def test_tables_that_an_application_made_from_their_metadata_are_taken_over(empt
     engine = create_engine(driver_url(empty_url, "psycopg"))
     inbox_metadata.create_all(engine)
     engine.dispose()
-    assert len(migrate(empty_url)) == 7
+    assert len(migrate(empty_url)) == 8
 
     with _transaction(empty_url) as connection:
         connection.exec_driver_sql("DROP TABLE outbox_alembic_version")
     assert pending(empty_url) == []
 
     with _transaction(empty_url) as connection:
-        command.stamp(_config(connection), "0007")
+        command.stamp(_config(connection), "0008")
         command.downgrade(_config(connection), "0003")
         connection.exec_driver_sql("DROP TABLE outbox_alembic_version")
-    assert [revision.id for revision in migrate(empty_url)] == ["0004", "0005", "0006", "0007"]
+    assert [revision.id for revision in migrate(empty_url)] == ["0004", "0005", "0006", "0007", "0008"]
     assert pending(empty_url) == []
 
 
@@ -65,11 +65,11 @@ def test_later_tables_follow_into_the_schema_of_the_first(empty_url: str) -> Non
     with _transaction(url) as connection:
         command.downgrade(_config(connection), "0003")
 
-    assert [revision.id for revision in migrate(url)] == ["0004", "0005", "0006", "0007"]
+    assert [revision.id for revision in migrate(url)] == ["0004", "0005", "0006", "0007", "0008"]
 
     with _transaction(url) as connection:
         command.downgrade(_config(connection), "0004")
-    assert [revision.id for revision in migrate(empty_url, schema="mail")] == ["0005", "0006", "0007"]
+    assert [revision.id for revision in migrate(empty_url, schema="mail")] == ["0005", "0006", "0007", "0008"]
 
     with psycopg.connect(empty_url) as asked:
         assert asked.execute("SELECT DISTINCT schemaname FROM pg_stat_user_tables").fetchall() == [("mail",)]

@@ -1,0 +1,12 @@
+"""Runs the outbox's Alembic revision 0008."""
+
+from django.db import migrations
+
+from outbox_mail.django.upgrade import upgrade_to
+
+
+class Migration(migrations.Migration):
+    """Upgrade the outbox's tables to revision 0008."""
+
+    dependencies = [("outbox_mail", "0007_search_by_when_sent")]
+    operations = [upgrade_to("0008", since="0007")]
