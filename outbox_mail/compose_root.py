@@ -140,6 +140,7 @@ def compose_senders(settings: Settings, number: int) -> Senders:
         # Well before the relay would publish the ids again.
         patience_seconds=min(_PATIENCE_SECONDS, settings.republish_seconds / 2),
         hangs_after_seconds=settings.send_deadline_seconds + settings.lease_seconds,
+        lease_seconds=settings.lease_seconds,
     )
 
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial, wraps
 from typing import Any, Final
+from uuid import UUID
 
 from psycopg import Connection
 
@@ -21,14 +22,14 @@ from outbox_mail.mail.keep_days import keep_days_of, retain_by_template
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.retention import retain_mail
 from outbox_mail.mail.search.fill import fill
-from outbox_mail.mail.secrets.rewrite import sensitive_manifests, take_out
+from outbox_mail.mail.secrets.rewrite import remove_sent_secrets, sensitive_manifests, take_out
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.places import NONE_NEEDED, open_places
 from outbox_mail.mail.templates.stored import DatabaseShelf
 from outbox_mail.outbox import minutes
 from outbox_mail.outbox.database import Database
 from outbox_mail.outbox.processes import FORGOTTEN_AFTER_SECONDS, providers
-from outbox_mail.outbox.reaper import run_reaper
+from outbox_mail.outbox.reaper import run_expiry, run_reaper
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import Settings
@@ -65,7 +66,7 @@ class Upkeep:
 
     @_job
     def reap(self, connection: Connection[Any]) -> None:
-        """Free the rows whose lease ran out."""
+        """Free the rows whose lease ran out, and end the expired emails that the relay leaves to workers."""
         for outbox in (MAIL, EVENTS) if self.settings.destinations else (MAIL,):
             run_reaper(
                 connection,
@@ -74,7 +75,18 @@ class Upkeep:
                 lease_seconds=self.settings.lease_seconds,
                 max_reaps=self.settings.max_reaps,
                 batch_size=self.settings.reap_batch_size,
+                remove_secrets=self._remove_secrets if outbox is MAIL else None,
             )
+        run_expiry(
+            connection,
+            MAIL,
+            self.signals,
+            batch_size=self.settings.reap_batch_size,
+            remove_secrets=self._remove_secrets,
+        )
+
+    def _remove_secrets(self, connection: Connection[Any], ids: Sequence[UUID]) -> None:
+        remove_sent_secrets(connection, self._templates(connection), ids)
 
     def retain(self) -> None:
         """Remove finished rows that are old enough, and the owned files that no row names any more."""

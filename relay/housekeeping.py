@@ -54,7 +54,7 @@ class Housekeeping:
 
     def expire(self, connection: Connection[Any]) -> float:
         """End rows that are worthless by now."""
-        ended = transitions.expire(connection, self._outbox, limit=self._batch)
+        ended = transitions.expire(connection, self._outbox, limit=self._batch, as_relay=True)
         for failed in ended:
             self._signals.emit(failed)
         return 0.0 if len(ended) == self._batch else EXPIRE_SECONDS

@@ -23,6 +23,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import Composed
 from outbox_mail.mail.secrets.in_rows import decrypted, names_in, without_secrets
 from outbox_mail.mail.secrets.keys import Keys
+from outbox_mail.mail.secrets.rewrite import remove_sent_secrets
 from outbox_mail.mail.sender_domains import SenderDomains
 from outbox_mail.mail.staging import Staging
 from outbox_mail.mail.templates import TemplatePolicy, Templates
@@ -111,6 +112,10 @@ class MailChannel:
             secret = {name: stand_in(parameters[name]) for name in encrypted} | dict(leaving)
             mail = replace(mail, remains=without_secrets(parameters, secret))
         return mail
+
+    def remove_secrets(self, connection: Connection[Any], ids: Sequence[UUID]) -> None:
+        """Remove the sensitive parameters from these SENT rows."""
+        remove_sent_secrets(connection, self.templates, ids)
 
     def _loaded(self, message: Message) -> tuple[LoadedAttachment, ...]:
         if message.attachments == []:

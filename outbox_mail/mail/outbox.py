@@ -29,4 +29,5 @@ MAIL: Final = Outbox(
     ),
     made_of="template_version",
     content="parameters",
+    has_multiple_recipients=True,
 )

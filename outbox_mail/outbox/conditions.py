@@ -13,6 +13,20 @@ ONE_HOLD: Final = "ON CONFLICT (scope, value, kind) WHERE kind <> 'maintenance'"
 """A target has one hold of each kind; a destination of events, but no provider of mail, any number of planned ones. For
 mail the index has no condition: workers of version 0.1.0 name none."""
 
+IS_SUSPECT: Final = """(m.reap_count > 0
+    AND coalesce(m.error_code, 'lease_expired') IN ('lease_expired', 'limit_reached', 'provider_held', 'late'))"""
+"""The lease of row ``m`` expired and no attempt has finished since, so the message may be what killed its worker.
+
+The last three codes are releases before the provider call, which prove nothing."""
+
+
+def relay_may_expire_sql(outbox: Outbox) -> str:
+    """Return the condition under which row ``m`` cannot have an accepted recipient.
+
+    Workers expire the other rows, because the relay's role can neither read ``outcomes`` nor remove secrets.
+    """
+    return "m.provider IS NULL" if outbox.has_multiple_recipients else "true"
+
 
 def in_force(hold: str) -> str:
     """The condition under which a hold keeps messages now."""

@@ -18,7 +18,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.names import TURN_HOLD, Priority
-from outbox_mail.outbox.conditions import covering_hold, is_head, out_by_route
+from outbox_mail.outbox.conditions import covering_hold, is_head, out_by_route, relay_may_expire_sql
 from outbox_mail.outbox.locks import AdvisoryLock
 from outbox_mail.outbox.pace import SHARE, crowd_hold, pace_of
 from outbox_mail.outbox.parked import park
@@ -113,7 +113,7 @@ def _take_sql(outbox: Outbox) -> str:
             SELECT d.* FROM room r CROSS JOIN LATERAL (
                 SELECT m.id, m.priority, m.trace_context, {route} AS route,
                     extract(epoch FROM now() - greatest(m.due_at, '{_EARLIEST}'))::float8 AS age,
-                    CASE WHEN m.expires_at <= now() THEN 'expired'
+                    CASE WHEN m.expires_at <= now() AND {relay_may_expire_sql(outbox)} THEN 'expired'
                         WHEN EXISTS ({hold}) THEN 'held'
                         WHEN NOT {is_head(outbox)} THEN 'out_of_turn'
                         ELSE 'published' END AS fate

@@ -1,4 +1,4 @@
-"""Frees the rows whose worker was not heard of for longer than the lease."""
+"""Recovers messages whose lease has expired, and ends the expired messages that the relay leaves to workers."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.outbox import transitions
+from outbox_mail.outbox.partial_delivery import SecretRemover, expire_and_settle, settle_failures
 from outbox_mail.outbox.records import Outbox
-from outbox_mail.outbox.signals import Reaped, Signals
+from outbox_mail.outbox.signals import Accepted, Failed, Reaped, Signals
 
 _MAX_ROUNDS: Final = 100
 
@@ -21,24 +22,26 @@ def run_reaper(
     lease_seconds: float,
     max_reaps: int,
     batch_size: int,
+    remove_secrets: SecretRemover | None = None,
 ) -> Reaped:
-    """Reap in batches until one is not full, at most 100: each is one statement and a transaction of its own.
+    """Reap in batches until one is not full, at most 100: each is a transaction of its own.
 
     Emits ``Failed`` for each row that was given up, after its commit, and ``Reaped`` for all together when there was
     anything, also when the database breaks off in the middle; the error then passes through. Several may run at once,
     each row is reaped by one of them; what a missed or broken run leaves is the next one's.
+    A partly delivered message is recorded as SENT instead of being given up, and emits ``Accepted``.
     """
     signals = signals.of(outbox.name)
     released = given_up = 0
     try:
         for _ in range(_MAX_ROUNDS):
-            freed, ended = transitions.reap(
-                connection, outbox, lease_seconds=lease_seconds, max_reaps=max_reaps, limit=batch_size
+            freed, ended = _reap_batch(
+                connection, outbox, remove_secrets, lease_seconds=lease_seconds, max_reaps=max_reaps, limit=batch_size
             )
             released += freed
-            given_up += len(ended)
-            for failed in ended:
-                signals.emit(failed)
+            given_up += sum(isinstance(signal, Failed) for signal in ended)
+            for signal in ended:
+                signals.emit(signal)
             if freed + len(ended) < batch_size:
                 break
     finally:
@@ -46,3 +49,32 @@ def run_reaper(
         if released or given_up:
             signals.emit(reaped)
     return reaped
+
+
+def _reap_batch(
+    connection: Connection[Any],
+    outbox: Outbox,
+    remove_secrets: SecretRemover | None,
+    *,
+    lease_seconds: float,
+    max_reaps: int,
+    limit: int,
+) -> tuple[int, list[Accepted | Failed]]:
+    with connection.transaction():
+        freed, failed = transitions.reap(
+            connection, outbox, lease_seconds=lease_seconds, max_reaps=max_reaps, limit=limit
+        )
+        return freed, settle_failures(connection, outbox, failed, remove_secrets)
+
+
+def run_expiry(
+    connection: Connection[Any], outbox: Outbox, signals: Signals, *, batch_size: int, remove_secrets: SecretRemover
+) -> None:
+    """End expired messages in up to 100 batches, and emit ``Failed`` or ``Accepted`` for each."""
+    signals = signals.of(outbox.name)
+    for _ in range(_MAX_ROUNDS):
+        ended = expire_and_settle(connection, outbox, remove_secrets, limit=batch_size)
+        for signal in ended:
+            signals.emit(signal)
+        if len(ended) < batch_size:
+            break

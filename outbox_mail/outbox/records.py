@@ -35,6 +35,8 @@ class Outbox:
     """The column that says of a SENT row what it was made of; None: it has none."""
     content: str | None = None
     """The JSON column that ``Acceptance.remains`` is for; None: it has none."""
+    has_multiple_recipients: bool = False
+    """Whether a provider can accept a message for only some of its recipients."""
 
 
 CLAIMED: Final = (

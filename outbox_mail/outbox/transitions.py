@@ -1,7 +1,8 @@
 """The SQL of every transition, derived from the table in ``status.py``; the only code that writes a status.
 
-Each function is one statement on a psycopg connection in autocommit: a transition is a transaction of its own. Time is
-the database's. Each says what changed; that nothing did is a normal answer, never an error.
+Each function is one statement on a psycopg connection in autocommit: a transition is a transaction of its own, except
+in ``partial_delivery.py``. Time is the database's.
+Each says what changed; that nothing did is a normal answer, never an error.
 """
 
 from __future__ import annotations
@@ -17,15 +18,17 @@ from psycopg.types.json import Jsonb
 
 from outbox_mail.outbox import status
 from outbox_mail.outbox.conditions import (
+    IS_SUSPECT,
     covering_hold,
     hold_matches,
     in_force,
     is_head,
     last_accepted,
+    relay_may_expire_sql,
     seconds_until_held,
 )
 from outbox_mail.outbox.records import CLAIMED, Acceptance, Failure, Outbox, storable_text
-from outbox_mail.outbox.signals import Failed
+from outbox_mail.outbox.signals import Accepted, Failed
 from outbox_mail.outbox.status import STATUS_STAMPS, Status, Transition
 
 
@@ -36,11 +39,9 @@ def _guard(transition: Transition) -> str:
     return f"{condition} AND m.claims = %(claims)s" if transition.needs_claim else condition
 
 
-def _set(transition: Transition) -> str:
+def _set(transition: Transition, *, at: str = "now()") -> str:
     """The SET that every move shares: the status, its own time stamp, no other's, and the attempt it used up."""
-    stamps = [
-        f"{stamp} = {'now()' if owner is transition.target else 'NULL'}" for owner, stamp in STATUS_STAMPS.items()
-    ]
+    stamps = [f"{stamp} = {at if owner is transition.target else 'NULL'}" for owner, stamp in STATUS_STAMPS.items()]
     counted = ["attempt_count = m.attempt_count + 1"] if transition.counts_attempt else []
     freed = ["hold_id = NULL"] if transition.target is not Status.PENDING else []
     return ", ".join([f"status = '{transition.target}'", *stamps, *counted, *freed])
@@ -68,17 +69,21 @@ def _which(outbox: Outbox, *, waits: bool) -> str:
     return "m.id = ANY (%(ids)s::uuid[])" if waits else f"m.id = ANY (ARRAY({free}))"
 
 
+def _claimable_sql(outbox: Outbox) -> str:
+    return f"""m.hold_id IS NULL AND {_guard(status.CLAIM)} AND m.due_at <= now()
+          AND (m.expires_at IS NULL OR m.expires_at > now())
+          AND {is_head(outbox)}
+          AND NOT EXISTS (SELECT FROM {outbox.holds} h WHERE {hold_matches(outbox)})"""
+
+
 @cache
-def _claim_sql(outbox: Outbox, *, waits: bool) -> str:
+def _claim_sql(outbox: Outbox, *, waits: bool, isolated: bool = False) -> str:
     columns = [f'm."{column}"' for column in (*CLAIMED, outbox.kind, *outbox.claimed)]
     return f"""
         UPDATE {outbox.table} m
         SET {_set(status.CLAIM)}, claims = m.claims + 1, at_most_once = m.{outbox.kind} = ANY (%(at_most_once)s),
             staging = %(staging)s
-        WHERE {_which(outbox, waits=waits)} AND {_guard(status.CLAIM)} AND m.due_at <= now() AND m.hold_id IS NULL
-          AND (m.expires_at IS NULL OR m.expires_at > now())
-          AND {is_head(outbox)}
-          AND NOT EXISTS (SELECT FROM {outbox.holds} h WHERE {hold_matches(outbox)})
+        WHERE {_which(outbox, waits=waits)} AND {_claimable_sql(outbox)} {"" if isolated else f"AND NOT {IS_SUSPECT}"}
         RETURNING {", ".join([*columns, *outbox.beside])},
           extract(epoch FROM now() - greatest(m.due_at, m.created_at))::float8 AS waited_seconds,
           extract(epoch FROM now() - greatest(m.created_at, m.send_at))::float8 AS age_seconds,
@@ -97,6 +102,7 @@ def claim_all(
     at_most_once: Sequence[str] = (),
     staging: str | None = None,
     waits: bool = False,
+    isolated: bool = True,
 ) -> dict[UUID, dict[str, Any]]:
     """Take the rows that are PENDING, due, in turn, not expired and not held; returns them by id.
 
@@ -108,10 +114,11 @@ def claim_all(
     so on the row, for the reaper. ``provider`` is the one whose holds apply; None: no provider's, since there are
     several and the message's way is not known yet. ``staging`` stays on the row: the rules of a deployment that is not
     production. Leaves rows that somebody has locked (the relay marking them), unless this ``waits`` for them.
+    Skips suspects unless the caller is ``isolated``: its process has no other delivery in flight.
     """
     parameters = {"ids": _array(ids), "only_provider": provider, "at_most_once": list(at_most_once), "staging": staging}
     with connection.cursor(row_factory=dict_row) as cursor:
-        rows = cursor.execute(_claim_sql(outbox, waits=waits), parameters).fetchall()
+        rows = cursor.execute(_claim_sql(outbox, waits=waits, isolated=isolated), parameters).fetchall()
     return {row["id"]: row for row in rows}
 
 
@@ -134,11 +141,13 @@ def claim(
 @cache
 def _withdraw_sql(outbox: Outbox) -> str:
     return f"""
-        WITH looked AS (SELECT m.status FROM {outbox.table} m WHERE m.id = %(id)s),
+        WITH looked AS (
+            SELECT m.status, {IS_SUSPECT} AND {_claimable_sql(outbox)} AS suspect
+            FROM {outbox.table} m WHERE m.id = %(id)s),
         unpublished AS (
             UPDATE {outbox.table} m
             SET published_at = NULL, hold_id = coalesce(m.hold_id, ({covering_hold(outbox)}))
-            WHERE m.id = %(id)s AND m.status = '{Status.PENDING}'
+            WHERE m.id = %(id)s AND m.status = '{Status.PENDING}' AND NOT (SELECT suspect FROM looked)
             RETURNING CASE
                 WHEN m.expires_at <= now() THEN 'expired'
                 WHEN m.hold_id IS NOT NULL THEN 'held'
@@ -147,6 +156,7 @@ def _withdraw_sql(outbox: Outbox) -> str:
                 ELSE 'free' END AS reason)
         SELECT coalesce(
             (SELECT reason FROM unpublished),
+            (SELECT 'suspect' FROM looked WHERE suspect),
             (SELECT CASE status WHEN '{Status.SENDING}' THEN 'taken' WHEN '{Status.PENDING}' THEN 'free'
                 ELSE 'finished' END FROM looked),
             'gone')"""
@@ -157,6 +167,7 @@ def withdraw(connection: Connection[Any], outbox: Outbox, id_: UUID, *, provider
 
     ``finished``, ``taken`` and ``gone`` change nothing. ``not_due``, ``out_of_turn``, ``free``, ``held``, ``expired``
     make the row not published, so that the relay looks at it again in its time; ``held`` parks it under its hold, too.
+    ``suspect`` changes nothing: the caller keeps the id and claims it in isolation.
     """
     row = connection.execute(_withdraw_sql(outbox), {"id": id_, "only_provider": provider}).fetchone()
     return cast("str", row[0]) if row else "gone"
@@ -203,6 +214,30 @@ def accept_all(
         parameters["remains"] = [Jsonb(each) if each else None for each in remains]
     sql = _accept_sql(outbox, waits=waits, with_secrets=with_secrets)
     return {id_ for (id_,) in connection.execute(sql, parameters)}
+
+
+def accept_partial(connection: Connection[Any], outbox: Outbox, ids: Sequence[UUID]) -> dict[UUID, Accepted]:
+    """Record those of the FAILED ``ids`` that have an accepted recipient as SENT. Return their signals by id.
+
+    ``sent_at`` and ``provider`` come from the last attempt that deferred recipients, if there is one: the current time
+    would tell the circuit breaker that the provider is accepting messages now.
+    """
+    deferral = f"""FROM {outbox.attempts} a WHERE a.message_id = m.id AND a.error_code = 'recipients_deferred'
+        ORDER BY a.id DESC LIMIT 1"""
+    rows = connection.execute(
+        f"""UPDATE {outbox.table} m
+            SET {_set(status.ACCEPT, at=f"coalesce((SELECT a.failed_at {deferral}), now())")},
+                provider = coalesce((SELECT a.provider {deferral}), m.provider), error_code = 'some_recipients_refused',
+                error_message = concat_ws(': ', 'Gave up on the other recipients', m.error_code, m.error_message),
+                outcomes = (SELECT jsonb_object_agg(o.key, CASE o.value ->> 'state' WHEN 'deferred'
+                    THEN o.value || '{{"state": "refused"}}' ELSE o.value END) FROM jsonb_each(m.outcomes) o)
+            WHERE m.id = ANY (%s::uuid[]) AND {_guard(status.ACCEPT)}
+                AND m.outcomes @? 'strict $.* ? (@.state == "accepted")'
+            RETURNING m.id, m.{outbox.kind}, coalesce(m.provider, ''), 0::float8, m.attempt_count,
+                (SELECT count(*) FROM jsonb_each(m.outcomes) o WHERE o.value ->> 'state' = 'refused'), m.error_code""",
+        [_array(ids)],
+    )
+    return {row[0]: Accepted(*row) for row in rows}
 
 
 def _recorded(outbox: Outbox, update: str) -> str:
@@ -295,12 +330,14 @@ def release(
 
 @cache
 def _reap_sql(outbox: Outbox) -> str:
+    # Only a suspect ran alone. Any other message may have died with a neighbour.
+    is_poison = f"({IS_SUSPECT} AND m.reap_count + 1 >= %(max_reaps)s)"
     return f"""
         WITH stuck AS (
             SELECT m.id, m.at_most_once,
-                m.at_most_once OR m.reap_count + 1 >= %(max_reaps)s AS hopeless,
+                m.at_most_once OR {is_poison} AS hopeless,
                 CASE WHEN m.at_most_once THEN 'outcome_unknown'
-                    WHEN m.reap_count + 1 >= %(max_reaps)s THEN 'poison' ELSE 'lease_expired' END AS code
+                    WHEN {is_poison} THEN 'poison' ELSE 'lease_expired' END AS code
             FROM {outbox.table} m
             WHERE {_guard(status.REAP)} AND m.locked_at < now() - make_interval(secs => %(lease_seconds)s)
             ORDER BY m.locked_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED),
@@ -329,7 +366,7 @@ def reap(
 ) -> tuple[int, list[Failed]]:
     """Free up to ``limit`` rows whose lease ran out, the oldest first; rows locked by another reaper are left to it.
 
-    At-most-once rows end FAILED ``outcome_unknown``; rows whose lease ran out for the ``max_reaps``-th time end FAILED
+    At-most-once rows end FAILED ``outcome_unknown``; suspects whose lease ran out ``max_reaps`` times end FAILED
     ``poison``; the rest go back to PENDING. No attempt is counted: nobody knows whether there was one.
 
     Returns how many went back, and what is to be told of those that ended.
@@ -359,12 +396,17 @@ def _expire_sql(outbox: Outbox, condition: str) -> str:
         RETURNING m.id, m.{outbox.kind}, m.error_code, m.attempt_count"""
 
 
-def expire(connection: Connection[Any], outbox: Outbox, *, limit: int = 500, id_: UUID | None = None) -> list[Failed]:
+def expire(
+    connection: Connection[Any], outbox: Outbox, *, limit: int = 500, id_: UUID | None = None, as_relay: bool = False
+) -> list[Failed]:
     """End rows that are worthless by now, one or up to ``limit``: FAILED ``expired``.
 
-    Returns what is to be told of each. Rows locked by somebody are left for the next call.
+    Returns what is to be told of each. Rows locked by somebody are left for the next call. ``as_relay`` skips rows
+    that may be partly delivered; other callers use ``partial_delivery.expire_and_settle``.
     """
     condition = "true" if id_ is None else "m.id = %(id)s"
+    if as_relay:
+        condition += f" AND {relay_may_expire_sql(outbox)}"
     return [Failed(*row) for row in connection.execute(_expire_sql(outbox, condition), {"limit": limit, "id": id_})]
 
 

@@ -70,7 +70,7 @@ _FUNCTIONS: Final[dict[Point, tuple[tuple[str, str, Callable[[Any], Iterable[Any
         ("outbox_mail.outbox.transitions", "accept_all", lambda arguments: (len(arguments[2]) > 1,)),
     ),
     Point.GROUP_SENT: (("outbox_mail.outbox.transitions", "accept_all", lambda done: (len(done) > 1,)),),
-    Point.REAPED: (("outbox_mail.outbox.transitions", "reap", lambda done: (any(done),)),),
+    Point.REAPED: (("outbox_mail.outbox.reaper", "_reap_batch", lambda done: (any(done),)),),
     Point.EVENT_ACCEPTED: (("outbox_mail.events.destinations.http", "HttpDestination.send", _itself),),
     Point.CONSUMED: (("outbox_mail.events.destinations.python", "PythonDestination.send", _itself),),
     Point.ROUTED: (("relay.compose_root", "route", _itself),),

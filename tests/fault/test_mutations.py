@@ -167,15 +167,15 @@ MUTATIONS = (
     Mutation(
         "an at-most-once message is sent again after its worker fell silent",
         "outbox_mail/outbox/transitions.py",
-        "m.at_most_once OR m.reap_count + 1 >= %(max_reaps)s AS hopeless",
-        "m.reap_count + 1 >= %(max_reaps)s AS hopeless",
+        "m.at_most_once OR {is_poison} AS hopeless",
+        "{is_poison} AS hopeless",
         f"{MATRIX}::test_an_at_most_once_row_ends_failed_when_its_lease_runs_out",
         "assert reaped == (0, [Failed(id_",
     ),
     Mutation(
         "a message that kills its workers goes on for ever",
         "outbox_mail/outbox/transitions.py",
-        "m.at_most_once OR m.reap_count + 1 >= %(max_reaps)s AS hopeless",
+        "m.at_most_once OR {is_poison} AS hopeless",
         "m.at_most_once AS hopeless",
         f"{MATRIX}::test_a_message_that_kills_its_workers_ends_failed",
         "assert ('PENDING', 'poison', 0) ==",

@@ -42,6 +42,7 @@ class Modelled:
     claims: int = 0
     attempts: int = 0
     reaps: int = 0
+    suspect: bool = False
     at_most_once: bool = False
     """Whether its last claim said so."""
     out: bool = False
@@ -150,6 +151,7 @@ class Life(RuleBasedStateMachine):
         assert moved is (known is not None)
         if known is not None:
             known.status, known.attempts, known.out = Status.PENDING, known.attempts + 1, countdown
+            known.suspect = False
         self.forward()
 
     @rule(held=holders)
@@ -165,7 +167,7 @@ class Life(RuleBasedStateMachine):
         moved = transitions.release(self.connection, MAIL, held.id, held.claims, FAILURE, delay_seconds=60)
         assert moved is (known is not None)
         if known is not None:
-            known.status, known.out = Status.PENDING, False
+            known.status, known.out, known.suspect = Status.PENDING, False, False
         self.forward()
 
     @rule(id_=messages)
@@ -180,8 +182,9 @@ class Life(RuleBasedStateMachine):
             assert released + len(given_up) == 0
             return
         known.reaps += 1
-        known.status = Status.FAILED if known.at_most_once or known.reaps >= MAX_REAPS else Status.PENDING
-        known.out = False
+        is_poison = known.suspect and known.reaps >= MAX_REAPS
+        known.status = Status.FAILED if known.at_most_once or is_poison else Status.PENDING
+        known.out, known.suspect = False, True
         assert (released, len(given_up)) == ((0, 1) if known.status is Status.FAILED else (1, 0))
 
     @rule(id_=messages)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from typing import Any, Final
@@ -63,6 +64,20 @@ def sensitive_manifests(connection: Connection[Any], templates: Templates) -> di
             continue  # doctor tells of it
     found |= last_manifests(connection, besides=found)
     return {name: manifest for name, manifest in found.items() if manifest.sensitive}
+
+
+def remove_sent_secrets(connection: Connection[Any], templates: Templates | None, ids: Sequence[UUID]) -> None:
+    """Remove the sensitive parameters from these SENT rows.
+
+    If the templates cannot be read, the manifests stored when they were last rendered say what is sensitive.
+    """
+    manifests = None
+    if templates is not None:
+        with suppress(TemplateError):
+            manifests = sensitive_manifests(connection, templates)
+    if manifests is None:
+        manifests = last_manifests(connection, besides=()) | {READY_MADE: OF_READY_MADE}
+    _rewrite(connection, MAIL.table, ids, Status.SENT, _without(manifests))
 
 
 def take_out(

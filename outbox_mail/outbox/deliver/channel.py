@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 from uuid import UUID
 
 from psycopg import Connection
@@ -27,6 +27,14 @@ class Policy:
     """After ``max_attempts`` of unknown outcome it ends FAILED, however long its provider takes nothing."""
     waits_alone: bool = True
     """While its provider says that nothing passes just now, it waits without an attempt, even if others do pass."""
+
+
+@runtime_checkable
+class SecretStore(Protocol):
+    """An optional interface for a channel whose rows contain secrets."""
+
+    def remove_secrets(self, connection: Connection[Any], ids: Sequence[UUID]) -> None:
+        """Remove the secrets from partly delivered rows, which become SENT without ``Prepared.remains``."""
 
 
 class Channel(Protocol):

@@ -62,6 +62,8 @@ class After(NamedTuple):
     """The next message of its ordering key."""
     met: Met | None = None
     """The limit that it met, and that others may meet: see ``Delivery.park_alike``."""
+    needs_isolation: bool = False
+    """The message is a suspect and was not claimed: deliver it again when nothing else is in flight."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,21 +97,22 @@ class Delivery:
         )
         object.__setattr__(self, "_ledger", ledger)
 
-    def deliver(self, id_: UUID, following: Following = lambda: None) -> After:
+    def deliver(self, id_: UUID, following: Following | None = None) -> After:
         """Claim one message, prepare it, send it with no connection held, and record at once what became of it.
 
-        ``following`` gives the id that this thread calls with next, if it knows it by then.
+        ``following`` gives the id that this thread calls with next, if it knows it by then. Omit it only if the
+        process has no other delivery in flight: a suspect is claimed only then.
 
         Never raises for anything that is wrong with the message or the provider: that ends in the row. Raises
         ``DatabaseUnavailableError`` when the database stays away: before the claim nothing has happened to the message,
         after it the reaper frees the row.
         """
-        row = self._ledger.claim(id_, self.channel.at_most_once)
-        if row is None:
-            return After()
+        row = self._ledger.claim(id_, self.channel.at_most_once, isolated=following is None)
+        if isinstance(row, str):
+            return After(needs_isolation=row == "suspect")
         message = self.channel.read(row)
         with self.span(message):
-            met = self._deliver(message, row, following)
+            met = self._deliver(message, row, following or (lambda: None))
         return After(self._ledger.next_in_turn(message), met)
 
     def _deliver(self, message: ClaimedMessage, row: Mapping[str, Any], following: Following) -> Met | None:

@@ -23,6 +23,12 @@ from outbox_mail.outbox.database import Database
 from outbox_mail.outbox.deliver.claimed import ClaimedMessage
 from outbox_mail.outbox.deliver.group_commit import GroupCommit
 from outbox_mail.outbox.parked import next_in_turn
+from outbox_mail.outbox.partial_delivery import (
+    SecretRemover,
+    expire_and_settle,
+    has_accepted_recipient,
+    settle_failures,
+)
 from outbox_mail.outbox.records import Acceptance, Failure, Outbox
 from outbox_mail.outbox.signals import (
     Accepted,
@@ -57,6 +63,7 @@ class Countdowns(Protocol):
 class _Claim(NamedTuple):
     id: UUID
     at_most_once: Sequence[str]
+    isolated: bool = False
 
 
 class _Step(NamedTuple):
@@ -100,14 +107,18 @@ class Ledger:
         only_provider: str | None,
         staging: str | None,
         countdowns: Countdowns | None,
+        remove_secrets: SecretRemover | None = None,
     ) -> None:
+        self._remove_secrets = remove_secrets
         self._database, self._outbox, self._signals = database, outbox, signals.of(outbox.name)
         self._only_provider, self._staging, self._countdowns = only_provider, staging, countdowns
         self._steps: GroupCommit[_Step, _Written] = GroupCommit(self._write_all)
         self._own = _Own()
 
-    def claim(self, id_: UUID, at_most_once: Callable[[], Sequence[str]]) -> dict[str, Any] | None:
-        """Take a message; None when it is not there to be taken, which is nobody's fault.
+    def claim(self, id_: UUID, at_most_once: Callable[[], Sequence[str]], *, isolated: bool) -> dict[str, Any] | str:
+        """Claim a message and return its row, or the reason from ``transitions.withdraw`` if it cannot be claimed.
+
+        A suspect is claimed only if the caller is ``isolated``.
 
         Raises ``DatabaseUnavailableError`` when the database stays away.
         """
@@ -117,14 +128,14 @@ class Ledger:
         with suppress(*[DatabaseUnavailableError] if row else []):
             self._own.at_most_once = at_most_once()
         if row is None:
-            claim = _Claim(id_, self._own.at_most_once)
+            claim = _Claim(id_, self._own.at_most_once, isolated)
             written = self._together(_Step(None, claim))
             row = (written and written.row) or self._claim_alone(claim)
         if isinstance(row, str):
             self._signals.emit(Withdrawn(id_, row))
             if row == "expired":
                 self._expire(id_)
-            return None
+            return row
         first_try_seconds = row["age_seconds"] if row["claims"] == 1 else None
         provider = row[self._outbox.route] if self._outbox.route else None
         self._signals.emit(Claimed(id_, row[self._outbox.kind], row["waited_seconds"], first_try_seconds, provider))
@@ -184,10 +195,20 @@ class Ledger:
             self.write(lambda connection: due.unpublish(connection, self._outbox, [message.id]))
 
     def fail(self, message: ClaimedMessage, failure: Failure) -> None:
-        """FAILED for good."""
-        if self._move("fail", message, failure, transitions.fail):
-            attempts = message.attempt_count + 1
-            self._signals.emit(Failed(message.id, message.kind, failure.code, attempts, failure.provider))
+        """End the message: FAILED, or SENT if one of its recipients was accepted."""
+        failed = Failed(message.id, message.kind, failure.code, message.attempt_count + 1, failure.provider)
+        signal: Accepted | Failed = failed
+
+        def fail_and_settle(connection: Connection[Any], *arguments: Any) -> bool:
+            nonlocal signal
+            with connection.transaction():
+                if moved := transitions.fail(connection, *arguments):
+                    [signal] = settle_failures(connection, self._outbox, [failed], self._remove_secrets)
+            return moved
+
+        is_partial = has_accepted_recipient(message.outcomes) or has_accepted_recipient(failure.outcomes)
+        if self._move("fail", message, failure, fail_and_settle if is_partial else transitions.fail):
+            self._signals.emit(signal)
 
     def release(
         self, message: ClaimedMessage, failure: Failure, delay_seconds: float | None, *, hold_id: int | None
@@ -282,10 +303,11 @@ class Ledger:
             at_most_once=sorted({kind for claim in claims for kind in claim.at_most_once}),
             staging=self._staging,
             waits=waits,
+            isolated=all(claim.isolated for claim in claims),
         )
         return {id_: row | {"claimed_at": claimed_at} for id_, row in rows.items()}
 
     def _expire(self, id_: UUID) -> None:
         with self._database.connection() as connection:
-            for failed in transitions.expire(connection, self._outbox, id_=id_):
-                self._signals.emit(failed)
+            for signal in expire_and_settle(connection, self._outbox, self._remove_secrets, id_=id_):
+                self._signals.emit(signal)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import math
 import sys
 import threading
 import time
@@ -12,12 +13,13 @@ from collections import deque
 from collections.abc import Sequence
 from functools import partial
 from itertools import groupby
-from typing import Final
+from typing import Final, NamedTuple
 from uuid import UUID
 
 from outbox_mail.errors import DatabaseUnavailableError, cause_of
 from outbox_mail.names import Priority
 from outbox_mail.outbox.deliver.delivery import Delivery, Met
+from outbox_mail.outbox.deliver.isolation import IsolationSchedule
 
 _log = logging.getLogger(__name__)
 
@@ -29,6 +31,8 @@ itself within a millisecond, whenever it talks to a server."""
 _OBJECTS_PER_COLLECTION: Final = 10_000
 """What dozens of threads have in hand is more than Python's 700 objects, and none of it is garbage. To look through it
 again and again would take 3 % of the processor time."""
+_ISOLATION_POLL_SECONDS: Final = 0.25
+"""How often idle threads check whether a delivery that they wait for has outlived its lease."""
 
 
 def tune_interpreter() -> None:
@@ -37,7 +41,11 @@ def tune_interpreter() -> None:
     gc.set_threshold(_OBJECTS_PER_COLLECTION)
 
 
-_Waiting = tuple[Delivery, UUID]
+class _Waiting(NamedTuple):
+    delivery: Delivery
+    id: UUID
+    priority: Priority
+    isolated: bool = False
 
 
 class _Own(threading.local):
@@ -49,10 +57,13 @@ class _Own(threading.local):
 class Senders:
     """Whoever has ids hands them over, of any channel; a sender that is free takes the most urgent."""
 
-    def __init__(self, number: int, *, patience_seconds: float, hangs_after_seconds: float) -> None:
+    def __init__(
+        self, number: int, *, patience_seconds: float, hangs_after_seconds: float, lease_seconds: float = math.inf
+    ) -> None:
         """``patience_seconds``: after so long ``hand_over`` gives up, and other workers get the ids.
 
-        No message takes ``hangs_after_seconds``, whatever its provider and the database do.
+        No message takes ``hangs_after_seconds``, whatever its provider and the database do. Isolation ignores a
+        delivery that has been running for ``lease_seconds``.
         """
         self._patience_seconds, self._hangs_after_seconds = patience_seconds, hangs_after_seconds
         self._queues: Final[dict[Priority, deque[_Waiting]]] = {priority: deque() for priority in Priority}
@@ -62,7 +73,9 @@ class Senders:
         self._parking = threading.Lock()
         self._leaving = False
         self._own = _Own()
-        self._busy_since: Final[dict[int, float]] = {}
+        self._suspects: Final[dict[UUID, _Waiting]] = {}
+        """Unclaimed, so no lease runs while they wait. Keyed by id, because the relay may republish them."""
+        self._schedule = IsolationSchedule(lease_seconds)
         self._threads = [
             threading.Thread(target=self._run, name=f"sender {each}", daemon=True) for each in range(1, number + 1)
         ]
@@ -99,7 +112,7 @@ class Senders:
     def doing(self) -> str | None:
         """What they do; None: one of them hangs."""
         now = time.monotonic()
-        busy_seconds = [now - since for since in list(self._busy_since.values())]
+        busy_seconds = [now - since for since in list(self._schedule.started_at.values())]
         if max(busy_seconds, default=0) > self._hangs_after_seconds:
             return None
         return f"delivering {len(busy_seconds)} at once" if busy_seconds else "idle"
@@ -109,12 +122,14 @@ class Senders:
         with self._lock:
             self._leaving = True
             rest = [waiting for queue in self._queues.values() for waiting in queue]
+            rest += self._suspects.values()
             self._queues.clear()
+            self._suspects.clear()
             self._filled.notify_all()
             self._has_room.notify_all()
-        for _, waiting in groupby(rest, key=lambda each: id(each[0])):
-            [delivery, *_], ids = zip(*waiting, strict=True)
-            delivery.give_back(ids)
+        for _, group in groupby(rest, key=lambda each: id(each.delivery)):
+            batch = list(group)
+            batch[0].delivery.give_back([waiting.id for waiting in batch])
 
     def join(self) -> None:
         """Wait until what is under way is sent and written down."""
@@ -124,7 +139,7 @@ class Senders:
     def _queue(self, delivery: Delivery, priority: Priority, ids: Sequence[UUID]) -> bool:
         """False: they leave, and nobody would come to these."""
         if not self._leaving:
-            self._queues[priority].extend((delivery, id_) for id_ in ids)
+            self._queues[priority].extend(_Waiting(delivery, id_, priority) for id_ in ids)
             self._filled.notify(len(ids))
         return not self._leaving
 
@@ -136,28 +151,43 @@ class Senders:
 
     def _run(self) -> None:
         thread = threading.get_ident()
-        while (waiting := self._next()) is not None:
-            self._busy_since[thread] = time.monotonic()
+        while (waiting := self._next(thread)) is not None:
             try:
-                self._deliver(*waiting)
+                self._deliver(waiting)
             except DatabaseUnavailableError as error:
                 # Nothing is lost: the row stands as it is, and the relay publishes it again.
-                _log.warning("delivery_put_off", extra={"message_id": str(waiting[1]), "error": cause_of(error)})
+                _log.warning("delivery_put_off", extra={"message_id": str(waiting.id), "error": cause_of(error)})
             except Exception as error:  # noqa: BLE001 - the next message is not at fault
                 frames = "".join(traceback.format_tb(error.__traceback__))
                 _log.error("sender_failed", extra={"exception": type(error).__name__, "traceback": frames})
-            finally:
-                del self._busy_since[thread]
 
-    def _next(self) -> _Waiting | None:
+    def _next(self, thread: int) -> _Waiting | None:
         if waiting := self._own.following:
+            # It may be claimed already, so the thread stays in flight. Replacing a value needs no lock.
+            self._schedule.started_at[thread] = time.monotonic()
             self._own.following = None
             return waiting
         with self._lock:
+            self._schedule.finish(thread)
+            if self._is_isolating():
+                self._filled.notify_all()
             while not self._leaving:
-                if waiting := self._most_urgent():
+                if waiting := self._start_next(thread):
                     return waiting
-                self._filled.wait()
+                self._filled.wait(_ISOLATION_POLL_SECONDS if self._is_isolating() else None)
+        return None
+
+    def _is_isolating(self) -> bool:
+        return bool(self._suspects) or self._schedule.is_reserved
+
+    def _start_next(self, thread: int) -> _Waiting | None:
+        now = time.monotonic()
+        priority = next((priority for priority, queue in self._queues.items() if queue), None)
+        self._schedule.advance(now, has_suspects=bool(self._suspects), waiting=priority)
+        if self._suspects and self._schedule.start_suspect(thread, now):
+            return self._suspects.pop(min(self._suspects.values(), key=lambda suspect: suspect.priority).id)
+        if priority is not None and self._schedule.start_ordinary(thread, now, priority):
+            return self._most_urgent()
         return None
 
     def _most_urgent(self) -> _Waiting | None:
@@ -173,11 +203,21 @@ class Senders:
     def _following(self, delivery: Delivery) -> UUID | None:
         """What this sender takes next, if it is the same channel's."""
         with self._lock:
-            self._own.following = None if self._leaving else self._most_urgent()
-        return self._own.following[1] if self._own.following and self._own.following[0] is delivery else None
+            following = self._own.following = None if self._leaving or self._is_isolating() else self._most_urgent()
+        return following.id if following and following.delivery is delivery else None
 
-    def _deliver(self, delivery: Delivery, id_: UUID) -> None:
-        after = delivery.deliver(id_, partial(self._following, delivery))
+    def _queue_suspect(self, waiting: _Waiting) -> None:
+        with self._lock:
+            if not self._leaving:
+                self._suspects[waiting.id] = waiting._replace(isolated=True)
+                return
+        waiting.delivery.give_back([waiting.id])
+
+    def _deliver(self, waiting: _Waiting) -> None:
+        delivery = waiting.delivery
+        after = delivery.deliver(waiting.id, None if waiting.isolated else partial(self._following, delivery))
+        if after.needs_isolation:
+            self._queue_suspect(waiting)
         if after.next_in_turn is not None:
             priority, next_id = after.next_in_turn
             # Behind the others: long keys would else keep all senders for themselves.
@@ -191,11 +231,11 @@ class Senders:
             return
         try:
             with self._lock:
-                ids = [id_ for queue in self._queues.values() for other, id_ in queue if other is delivery]
+                ids = [each.id for queue in self._queues.values() for each in queue if each.delivery is delivery]
             if parked := set(delivery.park_alike(met, ids)):
                 with self._lock:
                     for priority, queue in self._queues.items():
-                        self._queues[priority] = deque(waiting for waiting in queue if waiting[1] not in parked)
+                        self._queues[priority] = deque(waiting for waiting in queue if waiting.id not in parked)
                     self._has_room.notify_all()
         finally:
             self._parking.release()

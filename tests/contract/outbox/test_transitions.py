@@ -44,6 +44,8 @@ def test_a_transition_happens_from_its_sources_and_from_nowhere_else(
     connection: Connection, outbox: Outbox, source: Status, transition: Transition
 ) -> None:
     columns: dict[str, object] = {}
+    if transition.name == "give_up":
+        columns["reap_count"] = 1
     if transition.name == "expire":
         columns["expires_at"] = "now() - interval '1 minute'"
     id_ = insert(connection, outbox, source, **columns)

@@ -1,0 +1,85 @@
+"""Decides when a process may deliver a suspect: a message that was in flight when a worker died.
+
+A suspect runs with no other delivery in its process, so a second crash affects no other message. Suspects and ordinary
+messages share the process in turns. This module has no I/O, clock or lock; ``Senders`` supplies them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Hashable
+from dataclasses import dataclass
+from typing import Final
+
+from outbox_mail.names import Priority
+
+
+@dataclass(slots=True)
+class _Turn:
+    """A period reserved for suspects: deliveries in flight drain, then suspects run one at a time."""
+
+    started_at: float
+    ends_at: float | None = None
+    """None while draining."""
+
+
+class IsolationSchedule:
+    """Tracks the deliveries in flight in one process, and says what may start next."""
+
+    def __init__(self, timeout_seconds: float) -> None:
+        """Nothing waits for a delivery that has been running for longer than ``timeout_seconds``."""
+        self._timeout_seconds = timeout_seconds
+        self.started_at: Final[dict[Hashable, float]] = {}
+        """The start of each delivery in flight, by thread."""
+        self._isolated_thread: Hashable | None = None
+        self._turn: _Turn | None = None
+        self._next_turn_at = -math.inf
+
+    @property
+    def is_reserved(self) -> bool:
+        """Whether it is the suspects' turn."""
+        return self._turn is not None
+
+    def finish(self, thread: Hashable) -> None:
+        """Record that ``thread`` has no delivery in flight."""
+        self.started_at.pop(thread, None)
+        if thread == self._isolated_thread:
+            self._isolated_thread = None
+
+    def advance(self, now: float, *, has_suspects: bool, waiting: Priority | None) -> None:
+        """End or begin the suspects' turn. ``waiting`` is the priority of the most urgent ordinary message, if any."""
+        if self._isolated_thread is not None:
+            if now - self.started_at[self._isolated_thread] < self._timeout_seconds:
+                return
+            self._isolated_thread = None
+        turn = self._turn
+        if turn and turn.ends_at is not None and (not has_suspects or waiting is Priority.HIGH or now >= turn.ends_at):
+            # Ordinary messages get as much time as the suspects had.
+            self._turn, self._next_turn_at = None, now + (now - turn.started_at)
+        if has_suspects and not self._turn:
+            is_idle = waiting is None and not self._list_start_times(now)
+            if is_idle or now > self._next_turn_at:
+                self._turn = _Turn(now)
+
+    def start_suspect(self, thread: Hashable, now: float) -> bool:
+        """Start a suspect on ``thread``. Return False if it must wait."""
+        if not self._turn or self._list_start_times(now):
+            return False
+        if self._turn.ends_at is None:
+            # Suspects run for as long as draining took, so a slow destination is not drained once per suspect.
+            self._turn.ends_at = now + (now - self._turn.started_at)
+        self.started_at[thread], self._isolated_thread = now, thread
+        return True
+
+    def start_ordinary(self, thread: Hashable, now: float, priority: Priority) -> bool:
+        """Start an ordinary message on ``thread``. Return False if it must wait."""
+        if turn := self._turn:
+            # Urgent messages pass only while older deliveries drain, or a stream of them would starve the suspects.
+            is_draining = any(started_at < turn.started_at for started_at in self._list_start_times(now))
+            if priority is not Priority.HIGH or not is_draining:
+                return False
+        self.started_at[thread] = now
+        return True
+
+    def _list_start_times(self, now: float) -> list[float]:
+        return [started_at for started_at in self.started_at.values() if now - started_at < self._timeout_seconds]

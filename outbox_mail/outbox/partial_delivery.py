@@ -1,0 +1,50 @@
+"""Ends a message as SENT instead of FAILED when a provider has already accepted one of its recipients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+from uuid import UUID
+
+from psycopg import Connection
+
+from outbox_mail.outbox import transitions
+from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.signals import Accepted, Failed
+
+SecretRemover = Callable[[Connection[Any], Sequence[UUID]], None]
+"""Removes the secrets from SENT rows, in the connection's current transaction."""
+
+
+def has_accepted_recipient(outcomes: Mapping[str, Mapping[str, Any]] | None) -> bool:
+    """Return whether any recipient in a value of the ``outcomes`` column was accepted."""
+    return any(outcome.get("state") == "accepted" for outcome in (outcomes or {}).values())
+
+
+def settle_failures(
+    connection: Connection[Any], outbox: Outbox, failures: Sequence[Failed], remove_secrets: SecretRemover | None
+) -> list[Accepted | Failed]:
+    """Record the partly delivered messages among ``failures`` as SENT. Return the signal to emit for each message.
+
+    Call this in the transaction that failed the rows, so that no other session sees them as FAILED.
+    """
+    if not failures:
+        return []
+    accepted = transitions.accept_partial(connection, outbox, [failed.message_id for failed in failures])
+    if accepted and remove_secrets:
+        remove_secrets(connection, list(accepted))
+    return [accepted.get(failed.message_id, failed) for failed in failures]
+
+
+def expire_and_settle(
+    connection: Connection[Any],
+    outbox: Outbox,
+    remove_secrets: SecretRemover | None,
+    *,
+    limit: int = 1,
+    id_: UUID | None = None,
+) -> list[Accepted | Failed]:
+    """End up to ``limit`` expired messages. Return the signal to emit for each."""
+    with connection.transaction():
+        expired = transitions.expire(connection, outbox, limit=limit, id_=id_)
+        return settle_failures(connection, outbox, expired, remove_secrets)
