@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC
 from email.utils import parsedate_to_datetime
@@ -28,6 +28,8 @@ class Answer:
     headers: Mapping[str, str] = field(default_factory=dict)
     body: bytes = field(default=b"", repr=False)
     whole: bool = True
+    strip_echoes: Callable[[str], str] = field(default=str, repr=False, compare=False)
+    """Removes the request's user-supplied text from a part of this response. Call it before matching any wording."""
 
     @property
     def accepted(self) -> bool:

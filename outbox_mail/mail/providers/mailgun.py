@@ -93,13 +93,15 @@ class MailgunProvider(HttpProvider):
 
     def refusal(self, answer: Answer) -> Refusal | None:
         """By words and status. Another 404 with JSON may pass: their system agrees with itself only after a while."""
+        if answer.accepted and answer.object.get("id"):
+            return None
         words = str(answer.object.get("message") or answer.text)
         refusal = self.judged(answer, "", words)
         if answer.accepted:
             return refusal if refusal.hint else None
         if answer.status == 404 and answer.object and not refusal.hint:
             return replace(refusal, error_class=ErrorClass.TRANSIENT, reach=None)
-        if told := _UNTIL.search(words):
+        if told := _UNTIL.search(answer.strip_echoes(words)):
             return replace(refusal, pause_seconds=answer.seconds_until(told[1]) or refusal.pause_seconds)
         return refusal
 

@@ -119,6 +119,18 @@ def parts_of(mail: Composed) -> Parts:
     )
 
 
+def read_header_texts(mail: Composed) -> Iterator[str]:
+    """Yield the subject, display names, custom header values and file names, without decoding any body."""
+    message, _ = _head(mail.data, 0, len(mail.data))
+    for name, value in message.items():
+        if name.lower() == "subject" or name.lower() not in _OWN:
+            yield from (str(value), _decoded(str(value)))
+    for name in ("from", "to", "cc", "reply-to"):
+        yield from (contact.name for contact in _contacts(message, name))
+    for head, _body in _leaves(mail.data, 0, len(mail.data)):
+        yield head.get_filename("")
+
+
 def _served(contacts: list[Contact], left: dict[str, None]) -> tuple[Contact, ...]:
     served = []
     for contact in contacts:

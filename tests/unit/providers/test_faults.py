@@ -18,7 +18,7 @@ def refused(text, stage):
 
 @pytest.mark.parametrize(("fault", "example"), EXAMPLES)
 def test_an_example_of_the_table_is_the_fault_of_its_own_entry(fault, example):
-    assert fault_of(int(example[:3]), example[4:], Stage.RCPT) is fault
+    assert fault_of(int(example[:3]), Reply(0, example[4:].encode()).wording, Stage.RCPT) is fault
 
 
 @pytest.mark.parametrize(("fault", "example"), EXAMPLES)

@@ -80,7 +80,7 @@ ROWS = [line.split(None, 2) for line in REPLIES.splitlines() if line.startswith(
 
 @pytest.mark.parametrize(("stage", "fault", "reply"), ROWS)
 def test_a_reply_is_the_fault_of_whoever_can_mend_it(stage: str, fault: str, reply: str) -> None:
-    found = fault_of(int(reply[:3]), reply[4:], Stage[stage])
+    found = fault_of(int(reply[:3]), Reply(0, reply[4:].encode()).wording, Stage[stage])
 
     assert (found.name if found else "-") == fault
 

@@ -18,6 +18,7 @@ from outbox_mail.http.answers import Answer, pause_seconds, wait_seconds
 from outbox_mail.http.client import HttpClient
 from outbox_mail.http.options import HttpOptions
 from outbox_mail.mail.providers.base import Capabilities, Composed, Deadline, RecipientOutcome, SendResult
+from outbox_mail.mail.providers.echoes import EchoFilter
 from outbox_mail.mail.providers.handing import send_to_others
 from outbox_mail.mail.providers.http.options import http_options, key_of, refuse_all_but_key
 from outbox_mail.mail.providers.http.rules import Rule, first_fitting
@@ -105,6 +106,7 @@ class HttpProvider(ABC):
 
     def result(self, mail: Composed, answer: Answer) -> SendResult:
         """What ``answer`` means for ``mail``; raises ``ProviderError``."""
+        answer = replace(answer, strip_echoes=EchoFilter(mail).strip)
         refusal = self.refusal(answer)
         if refusal is not None:
             raise self._error(answer, refusal)
@@ -140,7 +142,7 @@ class HttpProvider(ABC):
 
         ``code`` and ``words`` are the API's own; without a code of its own the status takes its place in the error's.
         """
-        rule = first_fitting(self.rules, answer.status, code, words)
+        rule = first_fitting(self.rules, answer.status, code, answer.strip_echoes(words))
         if rule is not None:
             return Refusal(rule.error_class, code, words, rule.pause_seconds, rule.reach, rule.hint)
         if answer.accepted:

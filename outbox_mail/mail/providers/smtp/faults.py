@@ -1,7 +1,7 @@
 """Whose fault it is when a mail server says no: the table that decides, read from top to bottom.
 
-Servers say the same thing with different codes, and different things with the same code. So their words count first,
-then the enhanced status code (RFC 3463), then the reply code with the command that it answers.
+Servers say the same thing with different codes, and different things with the same code. A recipient-specific enhanced
+status code (RFC 3463) counts first, then the wording, then any other enhanced code, then the reply code and command.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ WORDS: Final = (
         Fault.OPERATOR,
         r"""credits?\ exceeded
         | \b (?:account|domain|user|sender|sending|outbounds?|outgoing\ mail)
-          (?:\ address)? (?:\ from)? (?:\ \S+[.@]\S+)?
+          (?:\ address)? (?:\ from)? (?:\ \S+[.@]\S+ | \ \S?\*\S?)?
           (?:\ (?:is|was|has\ been))? (?:\ (?:currently|temporarily))?
           \ (?:suspended|disabled|paused|blocked|deactivated|restricted|under\ review)""",
         "451 Authentication failed: Maximum credits exceeded",
@@ -191,8 +191,9 @@ ENHANCED: Final = {
 
 _FAULT_OF_ENHANCED: Final = {code: fault for fault, codes in ENHANCED.items() for code in codes}
 _ENHANCED_CODE: Final = re.compile(r"[245]\.(\d{1,3}\.\d{1,3})(?:\s|$)")
-_MAILBOX_FULL: Final = re.compile(r"[45]\.2\.2\s(?!mailbox full; STOREDRV\.Submission)")
-"""Said of a recipient, whatever words of quotas and limits stand behind it."""
+_RECIPIENT_CODE: Final = re.compile(r"[45]\.(?:1\.(?:[12346]|10)|2\.(?:[12]|12[12]))(?:\s|$)")
+_ACCOUNT_MAILBOX: Final = re.compile(r"storedrv\.submission|peak smtp relay limit", re.IGNORECASE)
+"""Microsoft (5.2.2) and Google (4.2.1) also use mailbox status codes for the sending account's own mailbox."""
 _ASKS_FOR_LOGIN: Final = frozenset({530, 534, 535, 538})
 _SYNTAX: Final = frozenset({500, 501, 502, 504, 552, 555})
 
@@ -201,11 +202,12 @@ def fault_of(code: int, text: str, stage: Stage) -> Fault | None:
     """Whose fault a 4yz or 5yz reply is; None: its words and codes don't tell, so it may be anybody's.
 
     Nothing that is said before MAIL is about a mail, and at MAIL the server has seen a sender and a size. 421 closes
-    the connection, whatever it answers.
+    the connection, whatever it answers. ``text`` is ``Reply.wording``, which has no user-supplied text.
     """
-    if stage is Stage.RCPT and _MAILBOX_FULL.match(text):
-        return Fault.RECIPIENT
-    found = _by_words(text) or _by_enhanced_code(text)
+    names_recipient = (
+        stage in {Stage.RCPT, Stage.DATA} and _RECIPIENT_CODE.match(text) and not _ACCOUNT_MAILBOX.search(text)
+    )
+    found = Fault.RECIPIENT if names_recipient else _by_words(text) or _by_enhanced_code(text)
     if found in OF_ALL_MAIL:
         return found
     if (
@@ -219,7 +221,10 @@ def fault_of(code: int, text: str, stage: Stage) -> Fault | None:
     return found if stage in {Stage.RCPT, Stage.DATA} else _before_recipients(code, found, stage)
 
 
-def _before_recipients(code: int, found: Fault | None, stage: Stage) -> Fault:
+def _before_recipients(code: int, found: Fault | None, stage: Stage) -> Fault | None:
+    if stage is Stage.MAIL and found is None and code in _SYNTAX:
+        # Servers also report an exhausted quota with 552.
+        return None
     if stage is Stage.MAIL and (found is Fault.MESSAGE or code in _SYNTAX):
         return Fault.MESSAGE
     return Fault.SERVER if code < 500 and found is not Fault.OPERATOR else Fault.OPERATOR

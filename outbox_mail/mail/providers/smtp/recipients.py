@@ -44,6 +44,8 @@ class Transaction:
     """The command that the server answered last, or should have answered."""
     replies: dict[str, Reply] = field(default_factory=dict)
     """The server's reply for each recipient that it was asked about."""
+    rejection: Reply | None = None
+    """The reply that rejected the whole email, at ``stage``."""
     handing_over: bool = False
     """Whether the server may have seen some of the mail's body."""
     handed_over: bool = False
@@ -103,7 +105,7 @@ class Recipients:
     def refused(self, transaction: Transaction, error: ProviderError) -> None:
         """The server refused the mail for all of the transaction's recipients."""
         taken, stage = self._read(transaction), transaction.stage
-        if len(taken) > 1 and _TOO_MANY.search(str(error)):
+        if len(taken) > 1 and transaction.rejection and _TOO_MANY.search(transaction.rejection.wording):
             self._most = len(taken) // 2
         elif self._served and stage is Stage.DATA and error.error_class in _PERHAPS_THE_MAILS:
             # The server took the same bytes for others, so the refusal is about these recipients.
@@ -163,7 +165,7 @@ class Recipients:
         for address, reply in replies.items():
             if reply.positive:
                 continue
-            if taken and _TOO_MANY.search(reply.text):
+            if taken and _TOO_MANY.search(reply.wording):
                 self._most = len(taken)
                 continue
             error_class = class_of(reply, Stage.RCPT)
@@ -180,7 +182,7 @@ class Recipients:
                 State.REFUSED if refused else State.DEFERRED,
                 str(reply.code),
                 self._options.scrub(reply.text),
-                reach_of(fault_of(reply.code, reply.text, Stage.RCPT), Stage.RCPT) or Reach.ONE,
+                reach_of(fault_of(reply.code, reply.wording, Stage.RCPT), Stage.RCPT) or Reach.ONE,
             )
         return taken
 

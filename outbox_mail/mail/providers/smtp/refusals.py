@@ -24,7 +24,7 @@ def refusal(options: SmtpOptions, reply: Reply, stage: Stage) -> ProviderError:
     told = f"{options.host} answered {reply.code} to {stage}: {options.scrub(reply.text)}"
     if not reply.negative:
         return ProviderError(Trouble.GARBAGE.value, told, error_class=ErrorClass.UNAVAILABLE)
-    fault, error_class = fault_of(reply.code, reply.text, stage), class_of(reply, stage)
+    fault, error_class = fault_of(reply.code, reply.wording, stage), class_of(reply, stage)
     hint = wait_hint_seconds(reply) if error_class in {ErrorClass.TRANSIENT, ErrorClass.UNAVAILABLE} else None
     kind = TooManyConnectionsError if fault is Fault.CONNECTIONS else ProviderError
     return kind(
@@ -41,4 +41,6 @@ def reach_of(fault: Fault | None, stage: Stage) -> Reach | None:
     """How many mails would meet the same refusal; None: as many as its class says."""
     if stage in {Stage.CONNECT, Stage.AUTH} or fault is Fault.RELAY:
         return Reach.ALL
+    if fault in {Fault.RECIPIENT, Fault.MESSAGE}:
+        return Reach.ONE
     return Reach.PERHAPS_ALL if fault is None else None

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Final
 
 from outbox_mail.errors import ErrorClass
+from outbox_mail.mail.providers.echoes import EchoFilter
 from outbox_mail.mail.providers.smtp.faults import OF_ALL_MAIL, Fault, Stage, fault_of
 from outbox_mail.server_words import printable
 
+_NO_EMAIL: Final = EchoFilter()
 _LONGEST_HINT_SECONDS: Final = 24 * 3600.0
 _ENHANCED: Final = re.compile(r"([245]\.\d{1,3}\.\d{1,3})(?:\s|$)")
 _WAIT: Final = re.compile(
@@ -32,13 +35,15 @@ _QUEUED: Final = (
 )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Reply:
     """One reply, of one or several lines."""
 
     code: int
     raw: bytes
     """The lines after their codes, joined by LF."""
+    echoes: EchoFilter = field(default=_NO_EMAIL, repr=False, compare=False)
+    """The filter for the email that this reply is about."""
 
     @property
     def positive(self) -> bool:
@@ -55,6 +60,11 @@ class Reply:
         """The words, on one line, bounded, with nothing that a terminal or a log could take for more than words."""
         return printable(self.raw.decode("utf-8", "replace"))
 
+    @cached_property
+    def wording(self) -> str:
+        """The text without anything user-supplied. Patterns are matched against this, never against ``text``."""
+        return self.echoes.strip(self.text)
+
 
 def enhanced_code(reply: Reply) -> str:
     """The status code of RFC 3463 at the start of the text, or nothing."""
@@ -69,7 +79,7 @@ def class_of(reply: Reply, stage: Stage) -> ErrorClass:
     (RFC 5321 §4.5.3.1.10) or a full mailbox, and waits; 552 and 554 elsewhere wait if their words say so. At RCPT a
     refusal to relay counts for the recipient alone: one odd address must not stop everybody's mail.
     """
-    fault = fault_of(reply.code, reply.text, stage)
+    fault = fault_of(reply.code, reply.wording, stage)
     if fault in OF_ALL_MAIL:
         return ErrorClass.UNAVAILABLE
     if fault is Fault.OPERATOR:
@@ -86,12 +96,12 @@ def _is_for_now(reply: Reply, stage: Stage) -> bool:
             return False
         if stage is Stage.RCPT or enhanced == "5.2.2":
             return True
-    return _LATER.search(reply.text) is not None
+    return _LATER.search(reply.wording) is not None
 
 
 def wait_hint_seconds(reply: Reply) -> float | None:
     """How long a reply asks to wait ("try again in 300 seconds", "come back in 00:04:59"), a day at most."""
-    text = reply.text
+    text = reply.wording
     if found := _CLOCK.search(text):
         hours, minutes, seconds = (int(part) for part in found.groups())
         hint = hours * 3600.0 + minutes * 60.0 + seconds

@@ -9,6 +9,7 @@ from typing import Final
 
 from outbox_mail.errors import ProviderError
 from outbox_mail.mail.providers.base import Composed, Deadline
+from outbox_mail.mail.providers.echoes import EchoFilter
 from outbox_mail.mail.providers.smtp.envelope import body_of, mail_command, rcpt_command, unsendable
 from outbox_mail.mail.providers.smtp.faults import Stage
 from outbox_mail.mail.providers.smtp.handshake import open_connection, within
@@ -63,6 +64,14 @@ class Session:
         """
         transaction.fresh = not self.mails
         self._ready.wire.deadline = deadline
+        self._ready.wire.echoes = EchoFilter(mail)
+        try:
+            return self._transact(mail, transaction)
+        finally:
+            # An idle connection must not keep the email in memory.
+            self._ready.wire.echoes = EchoFilter()
+
+    def _transact(self, mail: Composed, transaction: Transaction) -> Reply | None:
         extensions = self._ready.extensions
         opening = mail_command(mail, extensions)
         body = body_of(mail.data)
@@ -144,7 +153,7 @@ class Session:
                 reply = self._read()
                 if not reply.positive:
                     self._skip(transaction, len(chunk), last=last)
-                    raise refusal(self._options, reply, Stage.MAIL)
+                    raise self._record_rejection(transaction, reply)
             for address in chunk:
                 self._hear(address, transaction)
             if last:
@@ -183,7 +192,7 @@ class Session:
         self._dirty = True
         reply = self._read()
         if not reply.positive:
-            raise refusal(self._options, reply, Stage.MAIL)
+            raise self._record_rejection(transaction, reply)
         for address in transaction.recipients:
             self._ask(rcpt_command(address))
             self._hear(address, transaction)
@@ -200,7 +209,7 @@ class Session:
         transaction.stage = Stage.DATA
         reply = self._read(Stage.DATA)
         if reply.code != 354:
-            raise refusal(self._options, reply, Stage.DATA)
+            raise self._record_rejection(transaction, reply)
 
     def _deliver(self, body: Sequence[bytes], transaction: Transaction) -> Reply:
         wire = self._ready.wire
@@ -210,7 +219,7 @@ class Session:
                 wire.write(piece)
         except WireError as error:
             if error.trouble is Trouble.LOST and (early := self._early_reply()):
-                raise refusal(self._options, early, Stage.DATA) from None
+                raise self._record_rejection(transaction, early) from None
             raise
         transaction.handed_over = True
         reply = wire.read_reply()
@@ -221,9 +230,14 @@ class Session:
         if reply.code == 421:
             self.usable = False
         if not reply.positive:
-            raise refusal(self._options, reply, Stage.DATA)
+            raise self._record_rejection(transaction, reply)
         self._refusals = 0
         return reply
+
+    def _record_rejection(self, transaction: Transaction, reply: Reply) -> ProviderError:
+        """Record that ``reply`` rejected the whole email, and return the error to raise."""
+        transaction.rejection = reply
+        return refusal(self._options, reply, transaction.stage)
 
     def _early_reply(self) -> Reply | None:
         """What a server said before it cut a mail short (most often: too large); the connection is over then."""

@@ -9,6 +9,7 @@ from typing import Final
 
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
 from outbox_mail.mail.providers.base import Deadline
+from outbox_mail.mail.providers.echoes import EchoFilter
 from outbox_mail.mail.providers.smtp.replies import Reply
 from outbox_mail.tcp import DialError, TimedSocket, dial, reason_of
 
@@ -39,12 +40,13 @@ class WireError(Exception):
 class Wire:
     """One connection. Each wait is as long as the deadline has left, at most."""
 
-    __slots__ = ("_buffer", "_socket", "deadline")
+    __slots__ = ("_buffer", "_socket", "deadline", "echoes")
 
     def __init__(self, connected: socket.socket, deadline: Deadline) -> None:
         self._socket = TimedSocket(connected)
         self._buffer = bytearray()
         self.deadline = deadline
+        self.echoes = EchoFilter()
 
     def write(self, data: bytes) -> None:
         """Hand all of ``data`` to the kernel. A ``WireError`` means that some of its end was not handed over."""
@@ -67,7 +69,7 @@ class Wire:
                 raise WireError(Trouble.GARBAGE, "the server's reply has lines without end, or with different codes")
             lines.append(line[4:])
             if mark != b"-":
-                return Reply(int(code), b"\n".join(lines))
+                return Reply(int(code), b"\n".join(lines), self.echoes)
 
     def is_quiet(self) -> bool:
         """Whether an idle connection is still open with nothing to read: no end of file, no parting 421."""

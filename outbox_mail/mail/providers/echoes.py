@@ -1,0 +1,72 @@
+"""Removal of user-supplied text from a provider's response, so that only the provider's own wording is classified."""
+
+from __future__ import annotations
+
+import re
+from functools import cached_property
+from typing import Final
+
+from outbox_mail.mail.providers.base import Composed
+from outbox_mail.mail.providers.parts import read_header_texts
+from outbox_mail.server_words import printable
+
+_PLACEHOLDER: Final = "*"
+_IDENTIFIER: Final = re.compile(
+    r"""<[^<>]*>
+    | \b(?i:https?://|www\.)\S+
+    | (?<![^\s:;,(\[]) [^\s:;,(\[@]* @ [\w.-]*                              # address
+    | (?<![\w.-]) (?:[a-z0-9_-]+\.)+ [a-z][a-z0-9-]+ (?![\w-])              # host or file name
+    """,
+    re.VERBOSE,
+)
+_QUOTED: Final = re.compile(r"""(?<!\w)(?:"[^"]*"|[`'](?:[^']|'(?=\w))*'|[“„«][^“”»]*[“”»])(?!\w)""")
+_ENTIRELY_QUOTED: Final = re.compile(r'[\d. ]*"[^"]*"$|\[?\{')
+"""A quoted sentence or a JSON document: here the quotation marks enclose the provider's own wording."""
+_NEUTRAL_WORDS: Final = frozenset(
+    {"account", "address", "domain", "email", "mail", "mailbox", "message", "recipient", "relay", "sender", "user"}
+)
+"""Common local parts that indicate no failure, but without which "Sender address rejected" would be misread."""
+_PREFIX_LENGTH: Final = 20
+"""Servers truncate long values, so a prefix of this length counts as an echo."""
+
+
+class EchoFilter:
+    """Removes what a server may have echoed from one email. The email is parsed on first use."""
+
+    def __init__(self, mail: Composed | None = None) -> None:
+        self._mail = mail
+
+    def strip(self, response: str) -> str:
+        """Return ``response`` in lowercase, with ``*`` for addresses, URLs, quotations and the email's own text."""
+        text = _strip_identifiers(response)
+        for value in self._values:
+            if value[:_PREFIX_LENGTH] in text:
+                text = _strip_value(text, value)
+        return text if _ENTIRELY_QUOTED.match(text) else _QUOTED.sub(_PLACEHOLDER, text)
+
+    @cached_property
+    def _values(self) -> list[str]:
+        """The email's own text, longest first because a subject may contain a name."""
+        if self._mail is None:
+            return []
+        texts = set(read_header_texts(self._mail))
+        for address in (self._mail.envelope_sender, *self._mail.recipients):
+            texts.update(address.rsplit("@", 1))
+        values = {form for text in texts for form in (printable(text).lower(), _strip_identifiers(text))}
+        # A value without letters could be mistaken for part of a status code or a wait hint.
+        usable = (value for value in values - _NEUTRAL_WORDS if any(map(str.isalpha, value)))
+        return sorted(usable, key=lambda value: (-len(value), value))
+
+
+def _strip_identifiers(text: str) -> str:
+    # Case distinguishes a host name from a diagnostic such as STOREDRV.Submission.
+    return _IDENTIFIER.sub(_PLACEHOLDER, printable(text)).lower()
+
+
+def _strip_value(text: str, value: str) -> str:
+    if len(value) < _PREFIX_LENGTH:
+        return re.sub(rf"(?<!\w){re.escape(value)}(?!\w)", _PLACEHOLDER, text)
+    while (start := text.find(value[:_PREFIX_LENGTH])) >= 0:
+        length = next(size for size in range(len(value), 0, -1) if text.startswith(value[:size], start))
+        text = text[:start] + _PLACEHOLDER + text[start + length :]
+    return text
