@@ -252,3 +252,13 @@ class EventRefusedError(OutboxMailError):
 
 class EventVersionError(OutboxMailError):
     """An event comes in a version that this program can't read; nothing was recorded."""
+
+
+class TransactionAbortedError(OutboxMailError):
+    """The transaction that recorded an event in the inbox did not commit, or no longer can."""
+
+    def __str__(self) -> str:
+        return (
+            "The transaction that recorded the event was not committed. Catch database errors only around a savepoint, "
+            "do not roll back or close the connection, and use a transaction that commits, such as Session.begin"
+        )

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -12,7 +13,7 @@ from outbox_mail.events.event import Event
 from outbox_mail.events.upcast import BY_STEPS, place_of
 
 Function = Callable[[Event, Any], object]
-Transactions = Callable[[], AbstractContextManager[Any]]
+Transactions = Callable[[], AbstractContextManager[Any] | AbstractAsyncContextManager[Any]]
 
 _places: Final[dict[str, str]] = {}
 
@@ -44,15 +45,16 @@ def consumer(
 
     One transaction records the event in ``outbox_inbox`` of that database, runs the function and commits. The function
     never commits. If it raises, nothing of it stays, and the event comes again later; after ``EventRefusedError`` it
-    does not.
+    does not. The function may be ``async def``; a generator function raises ``ConfigurationError``.
 
     ``name``
         Under it the inbox knows what was seen. Each function has a name of its own, which never changes: under a new
         name, events that are repeated take effect again.
     ``database``
-        The environment variable that holds the database's URL; the function gets a psycopg connection. Or something
-        that opens a transaction and commits it, such as ``sessionmaker(engine).begin``; the function gets what that
-        gives, here a SQLAlchemy ``Session``.
+        The environment variable that holds the database's URL; the function gets a psycopg ``Connection``, or an
+        ``AsyncConnection`` if it is ``async def``. Or a factory for a context manager that opens a transaction and
+        commits it, such as ``sessionmaker(engine).begin`` or ``async_sessionmaker(engine).begin``; the function gets
+        what that yields.
     ``versions``
         By type, the version whose data the function reads, where no ``upcast`` leads to it and it is not 1. None: all
         events as they were emitted.
@@ -62,6 +64,8 @@ def consumer(
 
     def make(function: Function) -> Consumer:
         place = place_of(function)
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise ConfigurationError(f"consumer: {place} is a generator, so its body would never run. Remove the yield")
         if _places.setdefault(name, place) != place:
             # The second would never see an event that the first has seen.
             raise ConfigurationError(

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 
-from outbox_mail.errors import ConfigurationError, InvalidRequestError
+from outbox_mail.errors import ConfigurationError, InvalidRequestError, TransactionAbortedError
 from outbox_mail.events.cloudevents import read
 from outbox_mail.events.event import Event
-from outbox_mail.events.seen import record, record_async, remove_old
+from outbox_mail.events.seen import IS_RECORDED_SQL, bind_key, record, record_async, remove_old
 from outbox_mail.events.signing import check_secret, verify
 from outbox_mail.events.upcast import BY_STEPS, in_newest_version
+from outbox_mail.outbox.write.handles import Statement, run_async, runner
 
 
 class Inbox:
@@ -20,8 +22,8 @@ class Inbox:
 
         inbox = Inbox("finance", secrets=[os.environ["SHOP_SECRET"]])
 
-        with Session.begin() as session:
-            if event := inbox.accept(session, request.headers, body):
+        with Session.begin() as session, inbox.receive(session, request.headers, body) as event:
+            if event:
                 session.add(Refund(order_id=event.data["order"]))
 
     ``consumer``
@@ -43,6 +45,36 @@ class Inbox:
             raise ConfigurationError("secrets: there is none, so nobody could send anything. Pass the sender's")
         for secret in self._secrets:
             check_secret(secret)
+
+    @contextmanager
+    def receive(self, handle: Any, headers: Mapping[str, str], body: bytes) -> Iterator[Event | None]:
+        """Like ``accept``, and check at the end of the block that the transaction still contains the event.
+
+        Raises ``TransactionAbortedError`` if the block caught a database error outside a savepoint, rolled back or
+        closed the handle. The commit would raise nothing then, and the receiver would acknowledge a lost event.
+        """
+        event = self.accept(handle, headers, body)
+        yield event
+        if event:
+            try:
+                [(recorded,)] = runner(handle)(self._build_check(event))
+            except Exception as error:
+                raise TransactionAbortedError from error
+            if not recorded:
+                raise TransactionAbortedError
+
+    @asynccontextmanager
+    async def areceive(self, handle: Any, headers: Mapping[str, str], body: bytes) -> AsyncIterator[Event | None]:
+        """``receive`` on an asynchronous handle."""
+        event = await self.aaccept(handle, headers, body)
+        yield event
+        if event:
+            try:
+                [(recorded,)] = await run_async(handle, self._build_check(event))
+            except Exception as error:
+                raise TransactionAbortedError from error
+            if not recorded:
+                raise TransactionAbortedError
 
     def accept(self, handle: Any, headers: Mapping[str, str], body: bytes) -> Event | None:
         """Verify a request and record its event in the transaction of ``handle``; None: it was seen before.
@@ -74,6 +106,9 @@ class Inbox:
         shares the table.
         """
         return remove_old(handle, sender_keeps_days=sender_keeps_days, limit=limit)
+
+    def _build_check(self, event: Event) -> Statement:
+        return Statement(IS_RECORDED_SQL, bind_key(self._consumer, event.source, event.id))
 
     def _verified(self, headers: Mapping[str, str], body: bytes) -> Event:
         if not isinstance(body, bytes):

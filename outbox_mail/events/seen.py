@@ -9,6 +9,10 @@ from outbox_mail.outbox.write.handles import Rows, Statement, for_writing, run_a
 
 CREATE_IT: Final = "The table outbox_inbox is not there: run the SQL that `outbox-mail events inbox` prints"
 
+IS_RECORDED_SQL: Final = """
+    SELECT EXISTS (SELECT FROM outbox_inbox
+        WHERE consumer = %(consumer)s AND source = %(source)s AND event_id = %(event_id)s)"""
+
 _RECORD: Final = """
     INSERT INTO outbox_inbox (consumer, source, event_id) VALUES (%(consumer)s, %(source)s, %(event_id)s)
     ON CONFLICT (consumer, source, event_id) DO UPDATE SET copies = outbox_inbox.copies + 1
@@ -64,11 +68,20 @@ def remove_old(handle: Any, *, sender_keeps_days: float, limit: int) -> int:
     That is after twice the time for which the sender keeps an event once it is done with it: what was received on the
     first day may be given up late, and sent again by hand at the very last.
     """
+    return int(runner(handle)(build_removal(sender_keeps_days=sender_keeps_days, limit=limit))[0][0])
+
+
+def build_removal(*, sender_keeps_days: float, limit: int) -> Statement:
+    """Return the statement that ``remove_old`` runs."""
     if sender_keeps_days <= 0 or limit < 1:
         raise UsageError("sender_keeps_days, limit", "one of them is not above 0", "Pass days, and rows for one batch")
     age_seconds = _KEPT_TIMES * sender_keeps_days * _DAY_SECONDS
-    removed = runner(handle)(Statement(_REMOVE, {"age_seconds": str(age_seconds), "limit": str(limit)}))
-    return int(removed[0][0])
+    return Statement(_REMOVE, {"age_seconds": str(age_seconds), "limit": str(limit)})
+
+
+def bind_key(consumer: str, source: str, event_id: str) -> dict[str, str]:
+    """Return the statement parameters that identify an inbox row."""
+    return {"consumer": consumer, "source": source, "event_id": event_id}
 
 
 def table_sql() -> str:
@@ -86,7 +99,7 @@ def table_sql() -> str:
 
 
 def _recorded(consumer: str, source: str, event_id: str) -> Statement:
-    return Statement(_RECORD, {"consumer": consumer, "source": source, "event_id": event_id})
+    return Statement(_RECORD, bind_key(consumer, source, event_id))
 
 
 def _is_first(rows: Rows) -> bool:

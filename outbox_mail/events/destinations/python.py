@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import logging
+import time
 import traceback
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any, Final, Self
 
@@ -16,24 +16,24 @@ from outbox_mail.errors import (
     EventVersionError,
     ProviderError,
     Reach,
-    is_not_migrated,
+    TransactionAbortedError,
 )
 from outbox_mail.events.consumers import Consumer
 from outbox_mail.events.destinations.base import Capabilities, Destination
+from outbox_mail.events.destinations.consumer_database import ConsumerCall, ConsumerDatabase
 from outbox_mail.events.destinations.modules import load_module
-from outbox_mail.events.destinations.transactions import Transactions
 from outbox_mail.events.event import Outgoing
-from outbox_mail.events.seen import CREATE_IT, record, remove_old
+from outbox_mail.events.seen import build_removal
 from outbox_mail.events.upcast import in_newest_version
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
-from outbox_mail.outbox.write.handles import Statement, runner
 from outbox_mail.secret_files import secret_of
 from outbox_mail.settings import plain_database_url
 from outbox_mail.toml_keys import TomlKeys, within
 
 _log = logging.getLogger(__name__)
 
-_TIMEOUT: Final = "SELECT set_config('statement_timeout', %(milliseconds)s, true)"
+_OVERRUN_SECONDS: Final = 0.5
+"""A function that ends this long after the deadline was not interrupted by it."""
 _REMEMBERED_SECONDS: Final = 90 * 86_400.0
 _BATCH_SECONDS: Final = 30.0
 _PAUSE_SECONDS: Final = 0.05
@@ -51,7 +51,7 @@ class PythonDestination:
     def __init__(self, consumer: Consumer, url: str = "") -> None:
         """``url`` is that of the consumer's database, unless the consumer opens its transactions itself."""
         self._consumer = consumer
-        self._transactions = Transactions(url, user=consumer.name)
+        self._database = ConsumerDatabase(consumer, url)
 
     @classmethod
     def from_table(cls, name: str, table: Mapping[str, Any], environment: Mapping[str, str]) -> Self:  # noqa: ARG003
@@ -76,71 +76,63 @@ class PythonDestination:
         return self._consumer.name
 
     def send(self, event: Outgoing, deadline: Deadline) -> SendResult:
-        """Call the function, unless its inbox has the event already."""
+        """Call the function, unless its inbox has the event already. Return only if the transaction committed."""
         deadline.require("before the consumer was called")
-        result = SendResult.all_accepted(event.recipients)
+        call = ConsumerCall(self._consumer, self._database, deadline)
         try:
-            # Before anything is written: an event that can't be read was not seen.
-            received = in_newest_version(event.received(), self._consumer.versions)
-            with self._begin(deadline) as handle:
-                if not self._record(handle, event):
-                    return replace(result, remark="it had no effect: the inbox has it", remark_code="seen_before")
-                self._consumer.function(received, handle)
-                deadline.require("before the consumer's commit")
-        except ProviderError:
-            raise
-        except Exception as error:
-            raise self._failure(event, error, deadline) from error
-        return result
+            # Upcast first: an event that can't be read must not be recorded as seen.
+            call.run(in_newest_version(event.received(), self._consumer.versions))
+        except BaseException as error:  # A consumer's sys.exit() or CancelledError must not end the delivery thread.
+            failure = self._classify(event, error, deadline, connecting=call.connecting)
+            overran = call.function_called and time.monotonic() > deadline.at + _OVERRUN_SECONDS
+            if overran and failure.error_class is ErrorClass.TRANSIENT:
+                # With a wider reach, so late a failure would be blamed on a stalled worker and count no attempt.
+                failure = ProviderError(failure.code, str(failure), error_class=failure.error_class, reach=Reach.ONE)
+            if failure is error:
+                raise
+            raise failure from error
+        result = SendResult.all_accepted(event.recipients)
+        if call.function_called:
+            return result
+        return replace(result, remark="it had no effect: the inbox has it", remark_code="seen_before")
 
     def retain(self, *, sender_keeps_days: float, batch_size: int, wait: Callable[[float], bool]) -> int:
         """Remove old events from the inbox, as ``remove_old`` does, until none is left; returns how many went.
 
         ``wait`` pauses between two batches; its True ends it. The driver's errors pass through.
         """
-        total = 0
+        total, removal = 0, build_removal(sender_keeps_days=sender_keeps_days, limit=batch_size)
         while True:
-            with self._begin(Deadline.after(_BATCH_SECONDS)) as handle:
-                removed = remove_old(handle, sender_keeps_days=sender_keeps_days, limit=batch_size)
+            removed = int(self._database.fetch_value(removal, Deadline.after(_BATCH_SECONDS)))
             total += removed
             if removed < batch_size or wait(_PAUSE_SECONDS):
                 return total
 
     def close(self) -> None:
         """Let go of kept connections."""
-        self._transactions.close()
+        self._database.close()
 
-    @contextmanager
-    def _begin(self, deadline: Deadline) -> Iterator[Any]:
-        database = self._consumer.database
-        with self._transactions.begin(deadline) if isinstance(database, str) else database() as handle:
-            milliseconds = max(1, int(deadline.remaining_seconds() * 1000))
-            runner(handle)(Statement(_TIMEOUT, {"milliseconds": str(milliseconds)}))
-            yield handle
-
-    def _record(self, handle: Any, event: Outgoing) -> bool:
-        try:
-            return record(handle, self._consumer.name, event.source, str(event.id))
-        except Exception as error:
-            if not is_not_migrated(error):
-                raise
-            raise ProviderError(
-                "inbox_missing",
-                f"{CREATE_IT}, in the database of the consumer {self._consumer.name}",
-                error_class=ErrorClass.OPERATOR,
-                reach=Reach.ALL,
-            ) from error
-
-    def _failure(self, event: Outgoing, error: Exception, deadline: Deadline) -> ProviderError:
-        name = self._consumer.name
+    def _classify(
+        self, event: Outgoing, error: BaseException, deadline: Deadline, *, connecting: bool
+    ) -> ProviderError:
+        if isinstance(error, ProviderError):
+            return error
+        if isinstance(error, TransactionAbortedError):
+            return ProviderError("consumer_not_committed", f"{self.name}: {error}", error_class=ErrorClass.TRANSIENT)
         if isinstance(error, EventRefusedError):
             return ProviderError("event_refused", str(error), error_class=ErrorClass.PERMANENT)
         if isinstance(error, EventVersionError):
             return ProviderError("event_version", str(error), error_class=ErrorClass.OPERATOR)
-        state = _sqlstate(error)
-        if state == _CANCELED or (state and not deadline.remaining_seconds()):
+        return self._classify_unexpected(event, error, deadline, connecting=connecting)
+
+    def _classify_unexpected(
+        self, event: Outgoing, error: BaseException, deadline: Deadline, *, connecting: bool
+    ) -> ProviderError:
+        name, state = self.name, _sqlstate(error)
+        if state == _CANCELED or ((state or isinstance(error, TimeoutError)) and not deadline.remaining_seconds()):
             return ProviderError("timeout", f"{name}: its transaction took too long", error_class=ErrorClass.TRANSIENT)
-        if state and state.startswith(_AWAY):
+        # asyncpg reports a failed connection attempt as a plain OSError.
+        if (state and state.startswith(_AWAY)) or (isinstance(error, OSError) and connecting):
             return ProviderError(
                 "database_unavailable",
                 f"{name}: its database is away ({type(error).__name__}). See that server's log",

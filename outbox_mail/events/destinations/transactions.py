@@ -5,17 +5,18 @@ from __future__ import annotations
 import json
 import time
 from collections import deque
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, Final
 
-from psycopg import Connection
+from psycopg import AsyncConnection, Connection, OperationalError
 from psycopg.abc import RV, PQGen
 from psycopg.errors import ReadOnlySqlTransaction
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 from psycopg.types.json import set_json_loads
 
+from outbox_mail.events.destinations.consumer_modes import CANCEL_GRACE_SECONDS, make_not_run_error
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.outbox.sessions import ENCODING, KEEPALIVES, BoundedConnection, is_alive
 
@@ -30,6 +31,11 @@ class _Connection(BoundedConnection):
 
     deadline = Deadline.after(0)
 
+    def __init__(self, pgconn: Any) -> None:
+        super().__init__(pgconn)
+        # The consumer's function reads JSON as it would on a connection of its own.
+        set_json_loads(json.loads, self)
+
     def cursor(self, *args: Any, **options: Any) -> Any:
         """Raises ``ProviderError`` after the deadline: many short statements would else go on without end."""
         self.deadline.require("in the middle of the consumer's transaction")
@@ -40,68 +46,113 @@ class _Connection(BoundedConnection):
         return super().wait(gen, interval, timeout)
 
 
+class _AsyncConnection(AsyncConnection[Any]):
+    """Stops waiting for the server soon after the deadline, and counts statements that were never awaited."""
+
+    deadline = Deadline.after(0)
+    unawaited = 0
+
+    def execute(self, *args: Any, **options: Any) -> Any:
+        execute = super().execute
+
+        async def run() -> Any:
+            self.unawaited -= 1
+            return await execute(*args, **options)
+
+        self.unawaited += 1
+        return run()
+
+    async def wait(self, gen: PQGen[RV], interval: float = 0.1, timeout: float | None = None) -> RV:  # noqa: ASYNC109
+        if timeout is not None:
+            return await super().wait(gen, interval, timeout)
+        try:
+            # Give up before the task is cancelled: psycopg then waits 10 s more for a server that does not respond.
+            return await super().wait(gen, interval, self.deadline.remaining_seconds() + CANCEL_GRACE_SECONDS / 4)
+        except OperationalError as error:
+            if error.sqlstate is None:  # The server did not respond.
+                await self.close()
+            raise
+
+
 class Transactions:
-    """One instance serves all threads of a process: each has a connection to itself while its event lasts."""
+    """A connection pool for one consumer, which uses either ``begin`` or ``begin_async``. Thread-safe."""
 
     def __init__(self, url: str, *, user: str) -> None:
-        """``user`` is who asks, shown in ``pg_stat_activity``."""
+        """``user`` is the consumer's name, shown in ``pg_stat_activity``."""
         self._url, self._user = url, user
-        self._kept: deque[tuple[float, _Connection]] = deque()
+        self._idle: deque[tuple[float, Any]] = deque()
 
     @contextmanager
     def begin(self, deadline: Deadline) -> Iterator[Connection[Any]]:
-        """A transaction that is committed when the block ends, and rolled back when it raises.
+        """Open a transaction that is committed when the block ends, and rolled back when it raises.
 
         Raises ``psycopg.OperationalError`` when the server can't be reached.
         """
-        connection = self._kept_one() or self._new_one(deadline)
-        connection.deadline = deadline
-        try:
-            with connection.transaction():
+        connection = self._take_idle() or _Connection.connect(self._url, **self._build_options(deadline))
+        with self._borrow(connection, deadline), connection.transaction():
+            yield connection
+
+    @asynccontextmanager
+    async def begin_async(self, deadline: Deadline) -> AsyncIterator[AsyncConnection[Any]]:
+        """Like ``begin``, on an asynchronous connection."""
+        connection = self._take_idle() or await _AsyncConnection.connect(self._url, **self._build_options(deadline))
+        connection.unawaited = 0
+        with self._borrow(connection, deadline):
+            async with connection.transaction():
                 yield connection
-        except ReadOnlySqlTransaction:
-            # After a fail-over it is healthy, but at the standby: only a new one may lead to the primary.
-            connection.close()
-            raise
-        finally:
-            self._keep(connection)
+                if connection.unawaited:
+                    raise make_not_run_error("The consumer did not await a statement. Write await connection.execute()")
 
     def close(self) -> None:
-        """Let go of kept connections."""
+        """Close idle connections."""
         with suppress(IndexError):
             while True:
-                self._kept.pop()[1].close()
+                _close(self._idle.pop()[1])
 
-    def _kept_one(self) -> _Connection | None:
+    def _take_idle(self) -> Any:
         with suppress(IndexError):  # there is none left
-            while not is_alive(connection := self._kept.pop()[1]):
-                connection.close()
+            while not is_alive(connection := self._idle.pop()[1]):
+                _close(connection)
             return connection
         return None
 
-    def _new_one(self, deadline: Deadline) -> _Connection:
-        connection = _Connection.connect(
-            self._url,
-            # The block of ``transaction()`` begins and ends each one; and a transaction pooler bears no prepared plans.
-            autocommit=True,
-            prepare_threshold=None,
-            connect_timeout=max(2, min(_LONGEST_CONNECT_SECONDS, int(deadline.remaining_seconds()))),
-            client_encoding=ENCODING,
-            application_name=f"outbox-mail {self._user}",
+    def _build_options(self, deadline: Deadline) -> dict[str, Any]:
+        return {
+            # In autocommit, statements that follow a consumer's own ROLLBACK would commit without the inbox row.
+            "autocommit": False,
+            # Transaction poolers do not support prepared statements.
+            "prepare_threshold": None,
+            "connect_timeout": max(2, min(_LONGEST_CONNECT_SECONDS, int(deadline.remaining_seconds()))),
+            "client_encoding": ENCODING,
+            "application_name": f"outbox-mail {self._user}",
             **KEEPALIVES,
-        )
-        # The consumer's function reads JSON as it would on a connection of its own.
-        set_json_loads(json.loads, connection)
-        return connection
+        }
 
-    def _keep(self, connection: _Connection) -> None:
+    @contextmanager
+    def _borrow(self, connection: _Connection | _AsyncConnection, deadline: Deadline) -> Iterator[None]:
+        connection.deadline = deadline
+        try:
+            yield
+        except ReadOnlySqlTransaction:
+            # After a failover the connection leads to the standby. Only a new one can reach the primary.
+            _close(connection)
+            raise
+        finally:
+            self._release(connection)
+
+    def _release(self, connection: _Connection | _AsyncConnection) -> None:
         if connection.closed or connection.info.transaction_status != TransactionStatus.IDLE:
-            connection.close()
+            _close(connection)
             return
         connection.row_factory = tuple_row
         now = time.monotonic()
-        self._kept.append((now, connection))
-        # The last one given back is taken first, so those at the other end are the ones that a burst needed.
+        self._idle.append((now, connection))
+        # Connections are reused last in, first out, so the oldest ones are left over from a burst.
         with suppress(IndexError):  # another thread was quicker
-            while self._kept[0][0] < now - _UNUSED_SECONDS:
-                self._kept.popleft()[1].close()
+            while self._idle[0][0] < now - _UNUSED_SECONDS:
+                _close(self._idle.popleft()[1])
+
+
+def _close(connection: _Connection | _AsyncConnection) -> None:
+    """Close either kind of connection, without an event loop."""
+    connection.pgconn.finish()

@@ -291,7 +291,7 @@ def test_the_file_of_destinations_is_read_strictly(
     assert "secret" not in str(caught.value)
 
 
-@pytest.mark.parametrize(("name", "function"), [("consumer", "cancelled"), ("session", "report")])
+@pytest.mark.parametrize(("name", "function"), [("consumer", "cancelled"), ("session", "report"), ("async", "refund")])
 def test_the_guides_functions_work(
     name: str,
     function: str,

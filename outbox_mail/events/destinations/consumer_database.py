@@ -1,0 +1,140 @@
+"""Calls a consumer in a transaction of its database, and establishes that the transaction committed."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from outbox_mail.errors import ErrorClass, ProviderError, Reach, TransactionAbortedError, is_not_migrated
+from outbox_mail.events.consumers import Consumer
+from outbox_mail.events.destinations.consumer_modes import Mode, select_mode
+from outbox_mail.events.destinations.transactions import Transactions
+from outbox_mail.events.event import Event
+from outbox_mail.events.seen import CREATE_IT, IS_RECORDED_SQL, bind_key
+from outbox_mail.outbox.deliver.provider import Deadline
+from outbox_mail.outbox.write.handles import Rows, Statement
+
+_SET_TIMEOUT: Final = "SELECT set_config('statement_timeout', %(milliseconds)s, true)"
+_BEGIN: Final = f"{_SET_TIMEOUT}, CAST(pg_current_xact_id() AS text)"
+_STATUS: Final = "SELECT pg_xact_status(CAST(%(transaction_id)s AS xid8))"
+_IS_COMMITTED: Final = f"{_STATUS} = 'committed' AND ({IS_RECORDED_SQL})"
+_MIN_VERIFY_SECONDS: Final = 0.5
+
+
+class ConsumerDatabase:
+    """Opens a consumer's transactions. One instance serves all threads of a process."""
+
+    def __init__(self, consumer: Consumer, url: str) -> None:
+        """``url`` is unused if the consumer has its own transaction factory."""
+        self._factory = None if isinstance(consumer.database, str) else consumer.database
+        self._pool = Transactions(url, user=consumer.name)
+        self._is_async = any(map(inspect.iscoroutinefunction, (consumer.function, type(consumer.function).__call__)))
+
+    @property
+    def always_commits(self) -> bool:
+        """Whether leaving a healthy transaction is known to commit it. A user's factory might only close it."""
+        return self._factory is None
+
+    def run(self, work: Callable[[Mode, Any], Awaitable[None]], deadline: Deadline) -> None:
+        """Call ``work`` with the handle of a new transaction. A user's factory may swallow what ``work`` raises."""
+        transaction: object
+        if self._factory is not None:
+            transaction = self._factory()
+        else:
+            transaction = self._pool.begin_async(deadline) if self._is_async else self._pool.begin(deadline)
+        mode = select_mode(transaction)
+
+        async def run_in_transaction() -> None:
+            async with mode.enter(transaction, deadline) as handle:
+                await work(mode, handle)
+
+        mode.run(run_in_transaction())
+
+    def fetch_value(self, statement: Statement, deadline: Deadline) -> Any:
+        """Run one statement in its own transaction. Return its first value, or None if there is none."""
+        rows: Rows = ()
+
+        async def fetch(mode: Mode, handle: Any) -> None:
+            nonlocal rows
+            await mode.execute(handle, _bind_timeout(_SET_TIMEOUT, deadline))
+            rows = await mode.execute(handle, statement)
+
+        self.run(fetch, deadline)
+        return rows[0][0] if rows else None
+
+    def close(self) -> None:
+        """Close idle connections."""
+        self._pool.close()
+
+
+class ConsumerCall:
+    """One attempt to apply one event."""
+
+    def __init__(self, consumer: Consumer, database: ConsumerDatabase, deadline: Deadline) -> None:
+        self._consumer, self._database, self._deadline = consumer, database, deadline
+        self._transaction: dict[str, str] = {}
+        """The transaction's id, as a statement parameter."""
+        self._ready_to_commit = False
+        self.connecting = False
+        """True while the transaction is being opened."""
+        self.function_called = False
+        """False for a duplicate, and after a failure that preceded the call."""
+
+    def run(self, event: Event) -> None:
+        """Record the event, call the function unless the event is a duplicate, and commit.
+
+        Raises ``TransactionAbortedError`` if nothing else was raised and yet the transaction did not commit.
+        PostgreSQL answers the COMMIT of a failed transaction with a rollback, and drivers report no error.
+        """
+        key = (self._consumer.name, event.source, event.id)
+        self.connecting = True
+        # A handle is also unusable after the function itself has committed, so the database has the last word.
+        with suppress(TransactionAbortedError):
+            self._database.run(lambda mode, handle: self._apply(mode, handle, event, key), self._deadline)
+        if not ((self._ready_to_commit and self._database.always_commits) or self._is_committed(key)):
+            raise TransactionAbortedError
+
+    async def _apply(self, mode: Mode, handle: Any, event: Event, key: tuple[str, str, str]) -> None:
+        [(_, self._transaction["transaction_id"])] = await mode.execute(handle, _bind_timeout(_BEGIN, self._deadline))
+        self.connecting = False
+        if await self._record(mode, handle, key):
+            self.function_called = True
+            await mode.finish(self._consumer.function(event, handle), handle, self._deadline)
+            self._deadline.require("before the consumer's commit")
+            await self._raise_if_aborted(mode, handle)
+        self._ready_to_commit = True
+
+    async def _record(self, mode: Mode, handle: Any, key: tuple[str, str, str]) -> bool:
+        try:
+            return await mode.record(handle, key)
+        except Exception as error:
+            if not is_not_migrated(error):
+                raise
+            raise ProviderError(
+                "inbox_missing",
+                f"{CREATE_IT}, in the database of the consumer {self._consumer.name}",
+                error_class=ErrorClass.OPERATOR,
+                reach=Reach.ALL,
+            ) from error
+
+    async def _raise_if_aborted(self, mode: Mode, handle: Any) -> None:
+        """Check before the commit, so that writes made after a rollback are not committed without the inbox row."""
+        try:
+            [(status,)] = await mode.execute(handle, Statement(_STATUS, self._transaction))
+        except Exception as error:
+            raise TransactionAbortedError from error
+        if status == "aborted":
+            raise TransactionAbortedError
+
+    def _is_committed(self, key: tuple[str, str, str]) -> bool:
+        if not self._transaction:
+            return False
+        statement = Statement(_IS_COMMITTED, self._transaction | bind_key(*key))
+        deadline = Deadline.after(max(_MIN_VERIFY_SECONDS, self._deadline.remaining_seconds()))
+        return bool(self._database.fetch_value(statement, deadline))
+
+
+def _bind_timeout(sql: str, deadline: Deadline) -> Statement:
+    return Statement(sql, {"milliseconds": str(max(1, int(deadline.remaining_seconds() * 1000)))})

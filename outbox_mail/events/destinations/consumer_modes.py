@@ -1,0 +1,113 @@
+"""Synchronous and asynchronous transactions behind one interface, so that a consumer call is implemented once."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import asynccontextmanager
+from typing import Any, Final, TypeVar
+
+from outbox_mail.errors import ErrorClass, ProviderError
+from outbox_mail.events.destinations.event_loop import run_on_shared_loop, run_without_loop
+from outbox_mail.events.seen import record, record_async
+from outbox_mail.outbox.deliver.provider import Deadline
+from outbox_mail.outbox.write.handles import Rows, Statement, run_async, runner
+
+T = TypeVar("T")
+
+CANCEL_GRACE_SECONDS: Final = 0.4
+"""A task is cancelled this long after its deadline, so that a running statement can time out first."""
+
+
+class SyncMode:
+    """Works on a synchronous handle, in the delivery thread. None of its coroutines suspends."""
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run ``work`` to completion."""
+        return run_without_loop(work)
+
+    @asynccontextmanager
+    async def enter(self, transaction: Any, _deadline: Deadline) -> AsyncIterator[Any]:
+        """Enter the transaction's context manager and yield its handle."""
+        with transaction as handle:
+            yield handle
+
+    async def execute(self, handle: Any, statement: Statement) -> Rows:
+        """Run one statement."""
+        return runner(handle)(statement)
+
+    async def record(self, handle: Any, key: tuple[str, str, str]) -> bool:
+        """Add an event to the inbox. Return False for a duplicate."""
+        return record(handle, *key)
+
+    async def finish(self, result: object, handle: Any, deadline: Deadline) -> None:
+        """Await the function's result if it is awaitable, on a private loop: the handle would block the shared one."""
+
+        async def resolve() -> None:
+            async with asyncio.timeout(deadline.remaining_seconds()):
+                await _resolve(result)
+
+        if not inspect.isawaitable(result):
+            _reject_generator(result)
+        elif hasattr(handle, "vendor"):
+            from asgiref.sync import async_to_sync  # noqa: PLC0415 - installed with Django
+
+            # Django's async ORM then runs its queries in this thread, which owns the transaction.
+            async_to_sync(resolve)()
+        else:
+            asyncio.run(resolve())
+
+
+class AsyncMode:
+    """Works on an asynchronous handle, on the shared event loop."""
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run ``work`` to completion."""
+        return run_on_shared_loop(work)
+
+    @asynccontextmanager
+    async def enter(self, transaction: Any, deadline: Deadline) -> AsyncIterator[Any]:
+        """Enter the transaction's context manager and yield its handle. The block is cancelled at the deadline."""
+        async with asyncio.timeout(deadline.remaining_seconds() + CANCEL_GRACE_SECONDS), transaction as handle:
+            yield handle
+
+    async def execute(self, handle: Any, statement: Statement) -> Rows:
+        """Run one statement."""
+        return await run_async(handle, statement)
+
+    async def record(self, handle: Any, key: tuple[str, str, str]) -> bool:
+        """Add an event to the inbox. Return False for a duplicate."""
+        return await record_async(handle, *key)
+
+    async def finish(self, result: object, _handle: Any, _deadline: Deadline) -> None:
+        """Await the function's result. A function that returns no awaitable cannot have run its statements."""
+        if not inspect.isawaitable(result):
+            raise make_not_run_error("The consumer's database is asynchronous. Define its function with async def")
+        await _resolve(result)
+
+
+Mode = SyncMode | AsyncMode
+
+
+def select_mode(transaction: object) -> Mode:
+    """Return the mode that can enter this context manager."""
+    return SyncMode() if hasattr(transaction, "__enter__") else AsyncMode()
+
+
+def make_not_run_error(message: str) -> ProviderError:
+    """Return the error for a function that returned with part of its code still to be run."""
+    return ProviderError("consumer_not_run", message, error_class=ErrorClass.TRANSIENT)
+
+
+async def _resolve(result: object) -> None:
+    while inspect.isawaitable(result):
+        awaited, result = result, await result
+        if result is awaited:  # Some clients are awaitable and return themselves.
+            break
+    _reject_generator(result)
+
+
+def _reject_generator(result: object) -> None:
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise make_not_run_error("The consumer returned a generator, which never runs. Remove the yield")
