@@ -15,9 +15,10 @@ from typing import Final
 
 import psycopg
 
-from outbox_mail.errors import OutboxMailError
+from outbox_mail.errors import MigrationError, OutboxMailError
 from outbox_mail.observe.start import connecting, observe
 from outbox_mail.operations.processes import list_processes
+from outbox_mail.operations.schema_version import find_schema_problem, require_schema, wait_for_schema
 from outbox_mail.outbox.minutes import MinuteCounts, MinuteWriter
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings, load_settings
@@ -58,12 +59,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(f"relay: {error}", file=sys.stderr)  # noqa: T201 - the command's answer
         return 2
     minutes.start()
-    code = _run(relay, once=chosen.once)
+    code = _run(relay, settings, signals, once=chosen.once)
     minutes.leave()
     return code
 
 
-def _run(relay: Relay, *, once: bool) -> int:
+def _run(relay: Relay, settings: Settings, signals: Signals, *, once: bool) -> int:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, _stopper(relay))
     # What was loaded until now is never garbage: looking through it would take as long as publishing hundreds of ids.
@@ -71,11 +72,12 @@ def _run(relay: Relay, *, once: bool) -> int:
     _log.info("relay_started", extra={"pid": os.getpid()})
     try:
         if once:
+            require_schema(settings, process="relay")
             published = relay.run_once()
             print(f"relay: {published} published")  # noqa: T201 - the command's answer
-        else:
+        elif wait_for_schema(settings, signals, process="relay", wait=relay.wait):
             relay.run()
-    except (BrokerError, psycopg.Error) as error:
+    except (BrokerError, MigrationError, psycopg.Error) as error:
         print(f"relay: {redacted(error)}", file=sys.stderr)  # noqa: T201 - the command's answer
         return 1
     _log.info("relay_stopped", extra={"pid": os.getpid()})
@@ -108,6 +110,9 @@ def _health(settings: Settings) -> int:
     host = socket.gethostname()
     try:
         with relay_sessions(settings).open() as connection:
+            if problem := find_schema_problem(connection):
+                print(problem, file=sys.stderr)  # noqa: T201 - the command's output
+                return 1
             here = [each for each in list_processes(connection) if each.kind == "relay" and each.host == host]
     except psycopg.Error as error:
         print(f"the database can't be asked: {redacted(error)}", file=sys.stderr)  # noqa: T201 - the command's answer

@@ -30,6 +30,7 @@ from outbox_mail.errors import DatabaseUnavailableError, OutboxMailError
 from outbox_mail.mail.providers.chosen import require_choice, say_what_is_left
 from outbox_mail.names import FILL_SEARCH_SECONDS, Priority
 from outbox_mail.observe.start import observe
+from outbox_mail.operations.schema_version import wait_for_schema
 from outbox_mail.outbox.database import Database
 from outbox_mail.outbox.deliver.delivery import Delivery
 from outbox_mail.outbox.deliver.senders import Senders, tune_interpreter
@@ -103,6 +104,8 @@ def main() -> int:
         return 2
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: relay.stop())
+    if not wait_for_schema(settings, signals, process="run", wait=relay.wait):
+        return 0
     upkeep = Upkeep(settings, database, compose_stores(settings), signals, leaving.wait)
     for job, first_seconds, pause_seconds in (
         (upkeep.reap, 0.0, lambda: settings.reap_interval_seconds),

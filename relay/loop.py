@@ -74,6 +74,11 @@ class Relay:
         """Finish the round under way and leave. May be called from a signal handler or another thread."""
         self._rest.stopping = True
 
+    def wait(self, seconds: float) -> bool:
+        """Sleep for ``seconds``, or until ``stop`` is called. Return whether it was."""
+        self._rest.wait(seconds)
+        return self._rest.stopping
+
     def run(self) -> None:
         """Publish until told to stop. Neither a broker nor a database that is down ends it."""
         try:

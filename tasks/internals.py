@@ -16,6 +16,7 @@ Which pool a worker has, and which queues:
 
 - ``celery.concurrency.thread:TaskPool.num_processes``
 - ``celery.concurrency.prefork:TaskPool.num_processes``
+- ``celery.concurrency.solo:TaskPool.num_processes``
 - ``celery.app.amqp:Queues.consume_from``
 
 The broker's Redis, and what workers keep there of messages that are under way:
@@ -48,8 +49,9 @@ from __future__ import annotations
 import logging
 import random
 import time
+import traceback
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from importlib import import_module
 from typing import Any, Final
@@ -61,6 +63,7 @@ from celery.bin.base import CLIContext
 from celery.bin.worker import detach, worker
 from celery.concurrency import get_implementation
 from celery.concurrency.prefork import TaskPool as Processes
+from celery.concurrency.solo import TaskPool as Solo
 from celery.concurrency.thread import TaskPool as Threads
 from celery.exceptions import CPendingDeprecationWarning
 from celery.utils.nodenames import node_format
@@ -75,11 +78,14 @@ __all__ = ("Consumer", "detach", "node_format", "worker")
 
 _CONNECTIONS: Final = 1000
 _REFUSED_SECONDS: Final = 2.0
+_RECEIVE_PAUSE_SECONDS: Final = 1.0
 _FETCHED: Final = 4
 """Tasks that wait with their ids for the senders. The others stay with the broker, where each worker can take them."""
 
 _NO_MESSAGE: Final = (AttributeError, LookupError, RecursionError, TypeError, ValueError)
 """What kombu raises when it reads something from a queue that is none of its messages."""
+
+_OPTIONAL_TEXT_HEADERS: Final = ("shadow", "root_id", "parent_id", "group", "argsrepr", "kwargsrepr", "eta", "expires")
 
 _EVENTS: Final = ("enable_events", "disable_events", "heartbeat")
 """Orders that change nothing but what Flower sees."""
@@ -109,6 +115,9 @@ class Consumer(CeleryConsumer):
     the relay publishes them again.
     """
 
+    receive_failed = False
+    """Whether receiving the latest valid task raised an internal error."""
+
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         # Workers need to know nothing of each other; asking costs a second before each new start.
         kwargs |= {"without_mingle": True, "without_gossip": True}
@@ -119,10 +128,9 @@ class Consumer(CeleryConsumer):
         self.connection_errors = (*known, *_NO_MESSAGE)
 
     def create_task_handler(self, *args: Any, **kwargs: Any) -> Callable[[Any], None]:
-        """Refuse a message that is no task.
+        """Drop malformed messages, and requeue valid ones that this worker fails to receive.
 
-        Celery would keep one that it can't begin unacknowledged: it would take a place of the few that are fetched at
-        once, and come back with each new connection.
+        Celery would leave both unacknowledged, where they use up the few prefetch slots.
         """
         handle = super().create_task_handler(*args, **kwargs)
         # A timer would hold what is due in years, and each copy of it that Redis hands out again.
@@ -131,17 +139,33 @@ class Consumer(CeleryConsumer):
         def received(message: Any) -> None:
             try:
                 _require_task(message.payload)
+                _validate_headers(message)
                 _require_soon(message.headers.get("eta"), longest_countdown)
-                # By it a message could have a child process killed, and with it the mails of others.
-                message.headers["timelimit"] = None
-                handle(message)
-            except (*_NO_MESSAGE, KombuError) as error:
-                if message.acknowledged:
-                    raise
+            except (*_NO_MESSAGE, OverflowError, KombuError) as error:
                 _log.error("task_refused", extra={"problem": f"{type(error).__name__} while Celery read it"})
                 message.reject()
+                return
+            # A time limit could have a child process killed, along with the other messages that it is sending.
+            message.headers["timelimit"] = None
+            try:
+                handle(message)
+            except self.conninfo.connection_errors:
+                raise
+            except Exception as error:  # noqa: BLE001 - the message is valid, so any error is the worker's
+                self._requeue_after_error(message, error)
+            else:
+                self.receive_failed = False
 
         return received
+
+    def _requeue_after_error(self, message: Any, error: Exception) -> None:
+        self.receive_failed = True
+        frames = "".join(traceback.format_tb(error.__traceback__))
+        _log.error("task_receive_failed", extra={"exception": type(error).__name__, "traceback": frames})
+        if not message.acknowledged:
+            message.requeue()
+        # Lets a healthy worker fetch the task first.
+        time.sleep(_RECEIVE_PAUSE_SECONDS)
 
     def on_connection_error_before_connected(self, exc: Exception) -> None:
         """The broker answers and refuses, as one without memory does: Celery would ask again at once, without end."""
@@ -166,6 +190,20 @@ def _require_task(payload: Any) -> None:
         raise TypeError("no task's arguments")
     if any(embedded.values()):
         raise ValueError("tasks of ours call no others")
+
+
+def _validate_headers(message: Any) -> None:
+    """Raise if a field that Celery reads on receipt is malformed, so that later errors are known to be internal."""
+    headers = message.headers
+    texts = [headers["id"], headers["task"]]
+    texts += [headers[name] for name in _OPTIONAL_TEXT_HEADERS if headers.get(name) is not None]
+    if not all(isinstance(text, str) for text in texts) or not isinstance(message.delivery_info, dict):
+        raise TypeError("a header has the wrong type")
+    if headers.get("stamped_headers") or headers.get("stamps"):
+        raise ValueError("stamps are not supported")
+    for name in ("eta", "expires"):
+        if headers.get(name) is not None:
+            datetime.fromisoformat(headers[name]).astimezone(UTC)
 
 
 def _require_soon(eta: Any, longest: timedelta) -> None:
@@ -232,6 +270,16 @@ def load() -> None:
     """Load what Celery loads only when a worker starts."""
     for module in ("celery.apps.worker", "celery.worker.components", "celery.worker.loops", "kombu.transport.redis"):
         import_module(module)
+
+
+def find_pool_problem(pool: Any, options: Mapping[str, Any]) -> str | None:
+    """Explain why a worker cannot run with this pool (a class or an alias) and these options, or return None."""
+    if options.get("autoscale"):
+        # A task ends once its ids are queued, so the autoscaler takes a process that is still sending for an idle one.
+        return "--autoscale is not supported. Set OUTBOX_MAIL_WORKER_CONCURRENCY, or start more workers"
+    if pool in {"eventlet", "gevent"} or not issubclass(get_implementation(pool), (Threads, Processes, Solo)):
+        return "--pool must be threads, prefork or solo"
+    return None
 
 
 def sizes_of(pool: Any) -> tuple[int, int]:

@@ -12,7 +12,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from celery import bootsteps
 from celery import signals as celery_signals
+from celery.exceptions import WorkerShutdown
 
 from outbox_mail.compose_root import (
     compose_database,
@@ -24,8 +26,10 @@ from outbox_mail.compose_root import (
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.mail.providers.chosen import require_choice, say_what_is_left
 from outbox_mail.names import DELIVER_EVENTS_TASK, DELIVER_TASK, EVENT_QUEUES, QUEUES, Priority
+from outbox_mail.observe.log_signals import LogSignals
 from outbox_mail.observe.logs import configure_logging
 from outbox_mail.observe.start import observe
+from outbox_mail.operations.schema_version import wait_for_schema
 from outbox_mail.outbox.database import Database
 from outbox_mail.outbox.deliver.delivery import Delivery
 from outbox_mail.outbox.deliver.senders import Senders, tune_interpreter
@@ -36,7 +40,7 @@ from outbox_mail.settings import Settings, load_settings
 from outbox_mail.upkeep import Upkeep
 from tasks import app
 from tasks.countdowns import Countdowns
-from tasks.internals import distrust_broker, node_format, redis_client
+from tasks.internals import distrust_broker, find_pool_problem, node_format, redis_client
 from tasks.limits import ANSWER_SECONDS, RedisBook
 
 signals: Final = Signals()
@@ -166,9 +170,33 @@ def check(*, detached: bool = False) -> None:
         raise SystemExit(f"tasks: {error}") from None
 
 
+def _check_pool(worker: Any) -> None:
+    if problem := find_pool_problem(worker.pool_cls, worker.options):
+        raise SystemExit(f"tasks: {problem}")
+
+
+class SchemaCheck(bootsteps.StartStopStep):
+    """Delays a worker's consumer and heartbeat until the database is migrated."""
+
+    def start(self, _parent: Any) -> None:
+        """Wait for the schema. Celery's signal handlers are installed by now, so SIGTERM ends the wait."""
+        if not wait_for_schema(settings(), signals, process="worker", wait=leaving.wait):
+            raise WorkerShutdown(0)
+
+
+@celery_signals.beat_init.connect
+def _start_beat(**_: Any) -> None:
+    logged = Signals()
+    logged.subscribe(LogSignals())
+    # Beat's signal handler ends the wait by raising SystemExit.
+    wait_for_schema(settings(), logged, process="beat", wait=leaving.wait)
+
+
 @celery_signals.worker_init.connect
-def _start(sender: Any = None, **_: Any) -> None:
+def _start(sender: Any, **_: Any) -> None:
+    """Check and prepare a worker, whichever command or Celery application loaded these tasks."""
     try:
+        _check_pool(sender)
         check()
     except SystemExit as refusal:
         if logfile := getattr(sender, "logfile", None):
@@ -176,6 +204,7 @@ def _start(sender: Any = None, **_: Any) -> None:
             with Path(node_format(logfile, sender.hostname)).open("a", encoding="utf-8") as file:
                 file.write(f"{refusal}\n")
         raise
+    sender.app.steps["worker"].add(SchemaCheck)
     distrust_broker(takes_orders=settings().remote_control == "all")
     port = settings().worker_metrics_port
     observe(settings(), signals, port=port and port + number - 1)

@@ -1,4 +1,4 @@
-"""The worker's progress, as health reads it: silent when the consumer's loop or a sender hangs, and only then."""
+"""The worker's heartbeat. It stops when the consumer's loop or a delivery thread hangs, or tasks cannot be received."""
 
 from __future__ import annotations
 
@@ -31,6 +31,7 @@ class ProgressStep(bootsteps.StartStopStep):
     def __init__(self, parent: Any, **_: Any) -> None:
         super().__init__(parent)
         parent.progress = self
+        self._consumer = parent
         self._turned_at: float | None = None
         self._reached = threading.Event()
         """The broker, once."""
@@ -83,12 +84,12 @@ class ProgressStep(bootsteps.StartStopStep):
         self._turned_at = time.monotonic()
 
     def doing(self) -> str | None:
-        """What the worker does; None when it hangs."""
+        """What the worker does; None when it hangs or cannot receive tasks."""
         # Not to tell of a wait that is but the start.
         self._reached.wait(REPORT_SECONDS)
         if self._turned_at is None:
             return WAITS_FOR_BROKER
-        if time.monotonic() - self._turned_at > _LOOP_LIMIT_SECONDS:
+        if time.monotonic() - self._turned_at > _LOOP_LIMIT_SECONDS or self._consumer.receive_failed:
             return None
         return "handing out to child processes" if self.children else process.parts().senders.doing()
 
@@ -96,7 +97,7 @@ class ProgressStep(bootsteps.StartStopStep):
 class FirstWord(bootsteps.StartStopStep):
     """Has the worker report before it reaches the broker: one that can't is at work, and says what it waits for."""
 
-    requires = ("celery.worker.components:Pool",)
+    requires = ("celery.worker.components:Pool", process.SchemaCheck)
 
     def start(self, parent: Any) -> None:
         """Its pool is there, the consumer is not connected yet."""

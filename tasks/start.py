@@ -91,6 +91,8 @@ def main() -> None:
 def _parsed(options: Sequence[str]) -> click.Context:
     """``celery worker`` with these options and those in ``CELERY_WORKER_…``, checked."""
     context = internals.read_options(app, options)
+    if problem := internals.find_pool_problem(context.params["pool"], context.params):
+        raise click.UsageError(problem, context)
     for name, advice in _ALONE.items():
         if context.params[name] and process.settings().worker_processes > 1:
             raise click.UsageError(advice, context)

@@ -85,6 +85,7 @@ def health(
     runs does not count. Whether mail gets through is for doctor to say.
     """
     from outbox_mail.operations import processes
+    from outbox_mail.operations.schema_version import find_schema_problem
 
     if stale_seconds is None:
         from outbox_mail.settings import load_settings
@@ -93,7 +94,11 @@ def health(
     wanted = [kind.value for kind in kinds or Kind]
     with database(answer_seconds=_ANSWER_SECONDS) as connection:
         found = processes.health(connection, stale_seconds=stale_seconds, host=socket.gethostname() if here else None)
-    healthy = found.healthy(wanted)
+        schema_problem = find_schema_problem(connection)
+    # Heartbeats of the previous release on this machine must not vouch for a process that waits for a migration.
+    healthy = found.healthy(wanted) and not (here and schema_problem)
+    if schema_problem:
+        typer.echo(schema_problem, err=True)
     if json:
         print_json({"ok": healthy, "stale_seconds": stale_seconds, "alive": found.alive, "stale": found.stale})
     else:

@@ -22,8 +22,9 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import NullPool
 
 from outbox_mail.errors import MigrationError, UsageError
-from outbox_mail.operations.revisions import Revision, after, enter, migrations_folder, versions
+from outbox_mail.operations.revisions import Revision, after, enter, migrations_folder
 from outbox_mail.operations.schema import Ask, identifier
+from outbox_mail.operations.schema_version import read_versions
 from outbox_mail.operations.words import ago
 from outbox_mail.outbox.locks import AdvisoryLock
 from outbox_mail.outbox.sessions import LOOK_SECONDS, BoundedConnection, open_session
@@ -115,7 +116,7 @@ def pending(database_url: str, *, schema: str = "") -> list[Revision]:
 
 def pending_on(connection: psycopg.Connection[Any]) -> list[Revision]:
     """``pending``, asked on a psycopg connection. Raises ``MigrationError`` for a database of a newer version."""
-    return after(versions(asking(connection)))
+    return after(read_versions(asking(connection)))
 
 
 def asking(connection: psycopg.Connection[Any]) -> Ask:

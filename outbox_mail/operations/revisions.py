@@ -18,6 +18,7 @@ import outbox_mail
 from outbox_mail.errors import MigrationError
 from outbox_mail.names import VERSION_TABLE
 from outbox_mail.operations.schema import Ask, chosen, identifier
+from outbox_mail.operations.schema_version import read_versions
 
 _BY_REVISIONS: Final = "kept by the revisions of the application"
 """The comment on the version table by which others know that it is so."""
@@ -38,32 +39,6 @@ def migrations_folder() -> Path:
         if (folder / "env.py").is_file():
             return folder
     raise MigrationError(f"migrations: not found in {package}. Install the package again; its files are not complete")
-
-
-def versions(ask: Ask) -> list[str]:
-    """The last migration that the database has; empty when it has none.
-
-    Tables without a version were made from their metadata by a team's own Alembic.
-    """
-    tables = ask(
-        f"""SELECT found FROM unnest(ARRAY['{VERSION_TABLE}', 'outbox_turns', 'outbox_event_deliveries',
-                'outbox_journal', 'email_template_retention', 'outbox_event_routes']) AS t (found)
-                WHERE to_regclass(found) IS NOT NULL
-            UNION ALL SELECT 'email_search.sent_at' FROM pg_attribute
-                WHERE attrelid = to_regclass('email_search') AND attname = 'sent_at'"""
-    )
-    if VERSION_TABLE in tables:
-        return list(ask(f"SELECT version_num FROM {VERSION_TABLE}"))
-    if "outbox_turns" not in tables:
-        return []
-    made = {
-        "outbox_event_routes": "0008",
-        "email_search.sent_at": "0007",
-        "email_template_retention": "0006",
-        "outbox_journal": "0005",
-        "outbox_event_deliveries": "0004",
-    }
-    return [next((version for table, version in made.items() if table in tables), "0003")]
 
 
 def after(done: Sequence[str]) -> list[Revision]:
@@ -132,14 +107,14 @@ def run_within(version: str, *, since: str | None, schema: str) -> None:
 
 
 def enter(connection: Connection, schema: str = "") -> list[str]:
-    """``versions`` of the tables in ``schema``, else of those in sight. The transaction works there from here on."""
+    """Switch the transaction to ``schema``, by default the one with the outbox tables, and return its revision."""
 
     def ask(query: str) -> Sequence[Any]:
         return connection.exec_driver_sql(query).scalars().all()
 
     if where := chosen(ask, schema):
         connection.exec_driver_sql(f"SET LOCAL search_path = {where}")
-    return versions(ask)
+    return read_versions(ask)
 
 
 def _scripts_after(done: Sequence[str]) -> list[Script]:

@@ -18,7 +18,7 @@ def step(monkeypatch: pytest.MonkeyPatch) -> Any:
 
     idle = SimpleNamespace(senders=SimpleNamespace(doing=lambda: "idle"))
     monkeypatch.setattr(process, "parts", lambda: idle)
-    made = ProgressStep(SimpleNamespace())
+    made = ProgressStep(SimpleNamespace(receive_failed=False))
     made.start(SimpleNamespace(timer=SimpleNamespace(call_repeatedly=lambda *_: None)))
     return made
 
@@ -43,3 +43,9 @@ def test_a_pools_parent_does_not_look_for_senders_in_itself(step: Any) -> None:
     step.children = 1
 
     assert step.doing() == "handing out to child processes"
+
+
+def test_a_worker_that_cannot_receive_tasks_sends_no_heartbeat(step: Any) -> None:
+    step._consumer.receive_failed = True
+
+    assert step.doing() is None

@@ -1,0 +1,142 @@
+"""Every entry point checks the schema and the pool options before it starts work."""
+
+from __future__ import annotations
+
+import subprocess
+from typing import Any
+
+import psycopg
+import pytest
+from alembic import command
+
+from outbox_mail import enqueue_many
+from outbox_mail.operations.migrate import _config, _transaction, migrate
+from outbox_mail.operations.processes import list_processes
+from outbox_mail.operations.revisions import after
+from outbox_mail.operations.rights import roles_sql
+from outbox_mail.operations.schema_version import REQUIRED_VERSION, find_schema_problem
+from outbox_mail.outbox.processes import report_progress
+from outbox_mail.testing.command import Command
+from outbox_mail.testing.deployment import Deployment
+from outbox_mail.testing.proxy import Proxy
+from tests.logins import url_of
+
+Connection = psycopg.Connection[Any]
+Child = subprocess.Popen[bytes]
+REQUEST: Any = {"to": "a@example.com", "template": "HELLO", "parameters": {"name": "x"}}
+CELERY = ("celery", "-A", "tasks", "worker")
+OWN_APP = ("celery", "-A", "tests.integration.tasks.own_app", "worker")
+
+
+def downgrade(database_url: str) -> None:
+    with _transaction(database_url) as connection:
+        command.downgrade(_config(connection), "-1")
+
+
+def wait_for_log(deployment: Deployment, children: list[Child], event: str) -> None:
+    deployment.until(lambda: all(event in deployment.log(child) for child in children))
+
+
+def test_the_required_version_is_the_latest_migration() -> None:
+    assert after([])[-1].id == REQUIRED_VERSION
+
+
+def test_no_entry_point_works_until_the_database_is_migrated(deployment: Deployment, connection: Connection) -> None:
+    enqueue_many(connection, [REQUEST] * 5)
+    # The ids are in the broker already, as the previous release's relay would leave them.
+    assert deployment.start("relay", "--once").wait(60) == 0
+    downgrade(deployment.database_url)
+    reporting = [deployment.worker(), deployment.relay(), deployment.beat()]
+    reporting += [deployment.start("relay.alone"), deployment.start(*CELERY)]
+
+    wait_for_log(deployment, [*reporting, deployment.start(*OWN_APP)], "schema_outdated")
+    for option in ("--once", "--health"):
+        relay = deployment.start("relay", option)
+        assert relay.wait(60) == 1
+        assert "outbox-mail migrate" in deployment.log(relay)
+    assert list_processes(connection) == []
+    assert deployment.query("SELECT sum(claims) FROM email_messages") == [(0,)]
+
+    migrate(deployment.database_url)
+    connection.execute(roles_sql().encode())
+
+    deployment.until(deployment.all_sent(5))
+    deployment.until(lambda: {each.pid for each in list_processes(connection)} == {each.pid for each in reporting})
+    assert len(deployment.sink.accepted) == 5
+
+
+def test_an_outage_does_not_skip_the_check_and_sigterm_ends_it(deployment: Deployment, connection: Connection) -> None:
+    downgrade(deployment.database_url)
+    with Proxy(deployment.database_url) as database:
+        database.refuse()
+        deployment.environment["OUTBOX_MAIL_DATABASE_URL"] = database.url
+        children = [deployment.worker(), deployment.relay(), deployment.beat(), deployment.start("relay.alone")]
+        children.append(deployment.worker("--pool=prefork", "--concurrency=1"))
+        wait_for_log(deployment, children, "database_unavailable")
+
+        database.heal()
+        wait_for_log(deployment, children, "schema_outdated")
+        assert list_processes(connection) == []
+
+        for child in children:
+            child.terminate()
+        assert [child.wait(60) for child in children] == [0] * len(children)
+    assert not [child.args for child in children if "Traceback" in deployment.log(child)]
+
+
+def test_the_local_probe_fails_beside_a_worker_of_the_previous_release(
+    deployment: Deployment, connection: Connection
+) -> None:
+    downgrade(deployment.database_url)
+    report_progress(connection, "worker", "idle")
+
+    probe = Command(OUTBOX_MAIL_DATABASE_URL=deployment.database_url)("health", "worker", "--here")
+
+    assert probe.code == 1
+    assert "outbox-mail migrate" in probe.err
+
+
+@pytest.mark.parametrize("role", ["worker", "relay", "beat"])
+def test_newer_and_unversioned_schemas_are_accepted(connection: Connection, database_url: str, role: str) -> None:
+    with psycopg.connect(url_of(role, database_url), autocommit=True) as restricted:
+        connection.execute("UPDATE outbox_alembic_version SET version_num = '0999'")
+        assert find_schema_problem(restricted) is None
+
+        connection.execute("DROP TABLE outbox_alembic_version")
+        assert find_schema_problem(restricted) is None
+
+        connection.execute("DROP SCHEMA public CASCADE")
+        assert find_schema_problem(restricted) is not None
+
+
+@pytest.mark.parametrize(
+    ("arguments", "environment", "option"),
+    [
+        (("tasks.start", "--autoscale=10,3"), {}, "--autoscale"),
+        (("tasks.start",), {"CELERY_WORKER_AUTOSCALE": "10,3"}, "--autoscale"),
+        ((*CELERY, "--autoscale=10,3"), {}, "--autoscale"),
+        ((*OWN_APP, "--autoscale=10,3"), {}, "--autoscale"),
+        (OWN_APP, {"OWN_POOL": "celery.concurrency.base:BasePool"}, "--pool"),
+    ],
+)
+def test_unsupported_pool_options_are_rejected(
+    deployment: Deployment, arguments: tuple[str, ...], environment: dict[str, str], option: str
+) -> None:
+    worker = deployment.start(*arguments, **environment)
+
+    assert worker.wait(60) > 0
+    assert option in deployment.log(worker)
+    assert "Traceback" not in deployment.log(worker)
+
+
+def test_a_task_that_a_worker_fails_to_receive_goes_to_another(deployment: Deployment, connection: Connection) -> None:
+    enqueue_many(connection, [REQUEST] * 3)
+    # No relay keeps running, so a dropped task would never be published again.
+    assert deployment.start("relay", "--once").wait(60) == 0
+    broken = deployment.start(*OWN_APP, OWN_POOL="tests.integration.tasks.own_app:BrokenPool")
+    wait_for_log(deployment, [broken], "task_receive_failed")
+
+    deployment.worker()
+
+    deployment.until(deployment.all_sent(3))
+    assert "task_refused" not in deployment.log(broken)
