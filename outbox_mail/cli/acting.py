@@ -54,7 +54,10 @@ def requeue(
 ) -> None:
     """Send FAILED messages again, by id or by filter.
 
-    Each becomes PENDING, due now, with a fresh set of attempts. Addresses that were accepted are not mailed again.
+    Each becomes PENDING with a fresh set of attempts, due now or at its send_at if that is later. Addresses that were
+    accepted are not mailed again.
+
+    A filter leaves out cancelled, discarded and skipped messages. Select those by id or with --error-code.
     """
     from outbox_mail.operations.actions import REQUEUE
 
@@ -282,7 +285,7 @@ class How:
 
 def do(action: Action, ids: list[str], wanted: Filter | None, how: How, *, by: str | None, reason: str | None) -> None:
     """Do ``action`` to the messages that were named by id or found by the filter, and tell what became of them."""
-    from outbox_mail.operations.actions import act_on_all, find, refusal
+    from outbox_mail.operations.actions import act_on_all, find, refusal, sort_within_ordering_keys
     from outbox_mail.operations.filters import message_id
     from outbox_mail.operations.trial import act_after_trial
 
@@ -298,7 +301,7 @@ def do(action: Action, ids: list[str], wanted: Filter | None, how: How, *, by: s
             if not found:
                 doubt_filter(connection, wanted)
         else:
-            found = list(dict.fromkeys(map(message_id, ids)))
+            found = sort_within_ordering_keys(connection, action, [message_id(id_) for id_ in ids], outbox)
         if wanted and found and not how.yes:
             confirm(f"{action.name} {_of_all(connection, action, found, wanted, how)}?")
         act_on = act_after_trial if how.first else act_on_all

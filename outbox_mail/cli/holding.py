@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import shlex
-from datetime import timedelta
+from datetime import datetime, timedelta
+from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -25,6 +26,14 @@ ScopeArgument = Annotated[
 ]
 _LONG: Final = timedelta(hours=12)
 Value = Annotated[str, typer.Argument(help="Which one; none for all.")]
+
+
+class HoldKind(StrEnum):
+    """The kinds of hold that an operator can lift."""
+
+    PAUSE = "pause"
+    MAINTENANCE = "maintenance"
+    BREAKER = "breaker"
 
 
 def pause(
@@ -51,7 +60,9 @@ def pause(
     ] = None,
     change: Annotated[
         bool,
-        typer.Option("--change", help="Of what is paused: its reason, and its end if --until is there."),
+        typer.Option(
+            "--change", help="Change the reason of an existing hold and, with --until, its end. --from selects a plan."
+        ),
     ] = False,
     by: options.By = None,
     json: options.Json = False,
@@ -67,14 +78,26 @@ def pause(
     typed, scope = scope, _of_events(scope)
     outbox = channel()
     begins_at = coming("from", starts)
-    if change and (starts or repeat):
-        raise UsageError("--from", "a start can't be changed", "Resume it, and pause it anew")
+    if change and repeat is not None:
+        raise UsageError(
+            "--repeat", "a schedule cannot be changed", "Cancel the plan with resume, then create a new one"
+        )
+    plan_starts_at = _require_time(begins_at) if change else None
     with database() as connection:
         if change:
-            begins_at = holds.start(connection, scope, value, outbox)
+            begins_at = plan_starts_at or holds.start(connection, scope, value, outbox)
         ends_at = coming("until", until, after=begins_at)
         if change:
-            hold = holds.change(connection, scope, value, by=who(by), reason=reason, until=ends_at, outbox=outbox)
+            hold = holds.change(
+                connection,
+                scope,
+                value,
+                by=who(by),
+                reason=reason,
+                until=ends_at,
+                starts_at=plan_starts_at,
+                outbox=outbox,
+            )
         else:
             hold = holds.pause(
                 connection,
@@ -97,6 +120,13 @@ def pause(
     other_day = _next_day(until, hold) or _open_now(starts, until, hold)
     doubts = f"{_zone(starts, until)}{other_day}{length(hold.repeats, hold.until)}"
     console().print(f"{what} is paused {_times(hold)}.{doubts}{back}", soft_wrap=True)
+
+
+def _require_time(starts: datetime | timedelta | None) -> datetime | None:
+    """Reject a duration, which cannot identify an existing plan."""
+    if isinstance(starts, timedelta):
+        raise UsageError("--from", "must be the start time of a plan", "Copy the time from outbox-mail status")
+    return starts
 
 
 def _times(hold: Hold) -> str:
@@ -145,6 +175,7 @@ def resume(
     starts: Annotated[
         str | None, typer.Option("--from", help="Cancel only the planned maintenance that is to begin at this time.")
     ] = None,
+    kind: Annotated[HoldKind | None, typer.Option(help="Lift only this kind of hold. Default: every kind.")] = None,
     by: options.By = None,
     reason: options.Why = None,
     json: options.Json = False,
@@ -153,11 +184,11 @@ def resume(
     from outbox_mail.operations import holds
 
     scope = _of_events(scope)
-    starts_at = coming("from", starts)
-    if isinstance(starts_at, timedelta):
-        raise UsageError("--from", "it is no time", "Copy the time from outbox-mail status")
+    starts_at, outbox = _require_time(coming("from", starts)), channel()
     with database() as connection:
-        lifted = holds.lift(connection, scope, value, by=who(by), reason=reason, starts_at=starts_at, outbox=channel())
+        lifted = holds.lift(
+            connection, scope, value, by=who(by), reason=reason, starts_at=starts_at, kind=kind, outbox=outbox
+        )
     planned = {"cancelled": lifted.cancelled} if lifted.cancelled else {}
     if json:
         print_json({"scope": scope, "value": value, "freed": lifted.freed, **planned})
@@ -165,6 +196,8 @@ def resume(
     what = safe(holds.target(scope, value, channel()))
     if planned:
         times = ", ".join(map(when, lifted.cancelled))
-        console().print(f"{what} was not held. Planned maintenance is cancelled: {times} UTC.", soft_wrap=True)
+        state = "is still held" if lifted.still_held else "was not held"
+        console().print(f"{what} {state}. Planned maintenance is cancelled: {times} UTC.", soft_wrap=True)
         return
-    console().print(f"{what} goes on; {messages(lifted.freed)} freed.", soft_wrap=True)
+    state = "is still held by another hold" if lifted.still_held else f"goes on; {messages(lifted.freed)} freed"
+    console().print(f"{what} {state}.", soft_wrap=True)

@@ -10,7 +10,7 @@ from starlette.routing import Route
 from outbox_mail.console.pages import Console, Question
 from outbox_mail.errors import UsageError
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.operations.actions import REQUEUE, SKIP, act
+from outbox_mail.operations.actions import DISMISSED_CODES, REQUEUE, SKIP, act
 from outbox_mail.operations.filters import Filter, message_id
 from outbox_mail.operations.messages import list_messages
 from outbox_mail.operations.roles import Role
@@ -38,7 +38,7 @@ def _refused(question: Question) -> Response:
     wanted = Filter(status=Status.FAILED, provider=name, outbox=EVENTS)
     with question.console.database.connection() as connection:
         page = list_messages(connection, wanted, limit=_PAGE, after=question.query.get("after"))
-    return question.page("destination.html", name=name, page=page)
+    return question.page("destination.html", name=name, page=page, dismissed_codes=DISMISSED_CODES)
 
 
 def _act(question: Question) -> Response:
@@ -47,6 +47,16 @@ def _act(question: Question) -> Response:
     if action is None:
         raise UsageError("action", "there is none of this name", f"Give one of {', '.join(_ACTIONS)}")
     id_ = message_id(form.get("id", ""))
+    # The page lists dead letters only. Skipping by id alone would cancel an event that has since been requeued.
+    wanted = Filter(status=Status.FAILED, outbox=EVENTS) if action is SKIP else None
     with question.console.database.connection() as connection:
-        act(connection, action, id_, by=question.asked.user.name, reason=form.get("reason", ""), outbox=EVENTS)
+        act(
+            connection,
+            action,
+            id_,
+            by=question.asked.user.name,
+            reason=form.get("reason", ""),
+            outbox=EVENTS,
+            wanted=wanted,
+        )
     return question.go_to(question.url, f"The event is {action.done}.")

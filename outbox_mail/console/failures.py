@@ -9,10 +9,19 @@ from starlette.routing import Route
 
 from outbox_mail.console.messages import ACTIONS, action_of
 from outbox_mail.console.pages import Console, Question
-from outbox_mail.console.runs import Run
-from outbox_mail.console.searches import PERIODS, filter_of, in_words, typed
+from outbox_mail.console.runs import Run, Selection
+from outbox_mail.console.searches import NO_PROVIDER, PERIODS, filter_of, in_words, read_strictly
 from outbox_mail.errors import NotFoundError, UsageError
-from outbox_mail.operations.actions import DISCARDED, MAX_AT_ONCE, REQUEUE, find, groups, why
+from outbox_mail.operations.actions import (
+    CANCEL,
+    DISMISSED_CODES,
+    MAX_AT_ONCE,
+    REQUEUE,
+    find,
+    get_excluded_codes,
+    groups,
+    why,
+)
 from outbox_mail.operations.overview import DeadLetters
 from outbox_mail.operations.roles import Role
 from outbox_mail.outbox.status import Status
@@ -31,17 +40,21 @@ def routes(console: Console) -> list[Route]:
 
 def _failures(question: Question) -> Response:
     found = question.console.read().overview.failed_groups
-    decided = {DISCARDED, "cancelled"}
     return question.page(
         "failures.html",
-        groups=[(group, _link(group)) for group in found if group.error_code not in decided],
-        decided=sum(group.messages for group in found if group.error_code in decided),
+        groups=[(group, _link(group)) for group in found if group.error_code not in DISMISSED_CODES],
+        decided=sum(group.messages for group in found if group.error_code in DISMISSED_CODES),
     )
 
 
 def _link(group: DeadLetters) -> dict[str, str]:
     """The search for these. Its period spares the database the dead letters of other months."""
-    fields = {"status": Status.FAILED.value, "template": group.kind, "error_code": group.error_code}
+    fields = {
+        "status": Status.FAILED.value,
+        "template": group.kind,
+        "error_code": group.error_code,
+        "provider": group.provider or NO_PROVIDER,
+    }
     age = (datetime.now(UTC) - group.first_failed_at) * 1.1
     period = next((name for name, (_, length) in PERIODS.items() if age < length), None)
     return fields | {"since": period} if period else fields
@@ -49,22 +62,26 @@ def _link(group: DeadLetters) -> dict[str, str]:
 
 def _dry_run(question: Question) -> Response:
     """What would be done, and to how many. Nothing is."""
-    action = action_of(question.query.get("action", REQUEUE.name))
-    fields = typed(question) | {"status": action.status.value}
+    fields = read_strictly(question)
     wanted = filter_of(fields)
+    default = CANCEL if wanted.status is Status.PENDING else REQUEUE
+    action = action_of(question.form.get("action") or question.query.get("action", default.name))
+    description = in_words(fields | {"status": action.status.value})
     with question.console.database.connection() as connection:
         ids = find(connection, action, wanted, limit=MAX_AT_ONCE)
         found = groups(connection, action, ids)
     return question.page(
         "act.html",
         action=action,
-        actions=ACTIONS.values(),
+        actions=[one for one in ACTIONS.values() if wanted.status in {None, one.status}],
+        listed_status=wanted.status,
+        excluded_codes=get_excluded_codes(action, wanted),
         query={name: value for name, value in question.query.items() if name not in {"action", "told"}},
         since=fields.get("since", ""),
-        words=in_words(fields),
+        words=description,
         periods={name: period[0] for name, period in PERIODS.items()},
         total=len(ids),
-        counted=question.console.counted.keep(ids),
+        counted=question.console.counted.keep(Selection(action, description, wanted, ids)),
         groups=found,
         most=MAX_AT_ONCE,
     )
@@ -73,20 +90,18 @@ def _dry_run(question: Question) -> Response:
 def _start(question: Question) -> Response:
     form, runs = question.form, question.console.runs
     action = action_of(form.get("action", ""))
-    fields = typed(question) | {"status": action.status.value}
-    wanted = filter_of(fields)
-    # Those that were counted, and none that has come since.
-    ids = question.console.counted.find(form.get("counted", ""))
-    if ids is None:
-        raise NotFoundError("They were counted too long ago. Go back, and count again")
+    reason, rate = why(form.get("reason", "")), _rate(form.get("rate", ""))
+    selection = question.console.counted.pop(form.get("counted", ""))
+    if selection is None or selection.action is not action:
+        raise NotFoundError("This confirmation has expired or was already used. Check the new count before you confirm")
     run = Run(
         action=action,
-        about=in_words(fields),
-        wanted=wanted,
-        ids=ids,
+        about=selection.description,
+        wanted=selection.wanted,
+        ids=selection.ids,
         by=question.asked.user.name,
-        reason=why(form.get("reason", "")),
-        rate=_rate(form.get("rate", "")),
+        reason=reason,
+        rate=rate,
         trial="trial" in form and action is REQUEUE,
     )
     return question.go_to(f"/runs/{runs.start(run)}")

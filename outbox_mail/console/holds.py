@@ -15,10 +15,11 @@ from starlette.routing import Route
 
 from outbox_mail.console.pages import Console, Question
 from outbox_mail.console.state import without_answers
-from outbox_mail.errors import ConfigurationError, UsageError
+from outbox_mail.errors import ConfigurationError, NotFoundError, UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.maintenance_windows import zone_of
+from outbox_mail.names import PLANNER
 from outbox_mail.operations import holds
 from outbox_mail.operations.naming import doubt
 from outbox_mail.operations.repeats import length
@@ -51,14 +52,24 @@ def _list(question: Question) -> Response:
     console, may_name = question.console, question.asked.user.role.may(Role.SUPPORT)
     with console.database.connection() as connection:
         found = [
-            (outbox, _as_typed(outbox, hold if may_name else holds.unnamed(hold, outbox)))
+            (outbox, _as_typed(outbox, hold if may_name else holds.unnamed(hold, outbox)), _identify(hold))
             for outbox in (MAIL, EVENTS)
             for hold in without_answers(holds.list_holds(connection, outbox))
         ]
     chosen = {name: question.query.get(name, "") for name in ("scope", "value")}
     return question.page(
-        "holds.html", holds=found, scopes=SCOPES, names=sorted(chain(*names(question).values())), chosen=chosen
+        "holds.html",
+        holds=found,
+        planner=PLANNER,
+        scopes=SCOPES,
+        names=sorted(chain(*names(question).values())),
+        chosen=chosen,
     )
+
+
+def _identify(hold: holds.Hold) -> str:
+    """Return a form value that changes when the hold starts, ends or is replaced."""
+    return f"{hold.kind}/{hold.created_at}/{hold.starts_at}/{hold.active}"
 
 
 def _as_typed(outbox: Outbox, hold: holds.Hold) -> holds.Hold:
@@ -97,7 +108,7 @@ def _pause(question: Question) -> Response:
         made = holds.pause(
             connection,
             scope,
-            "" if scope == Scope.ALL else value,
+            value,
             by=question.asked.user.name,
             reason=form.get("reason", ""),
             starts=_moment("from", form.get("from", ""), zone),
@@ -117,14 +128,17 @@ def _change(question: Question) -> Response:
     """Another reason or another end. What waits goes on waiting."""
     form = question.form
     scope, outbox = _target(form.get("scope", ""))
+    if form.get("repeat", "").strip():
+        raise UsageError("repeat", "a schedule cannot be changed", "Cancel the plan, then create a new one")
     with question.console.database.connection() as connection:
         made = holds.change(
             connection,
             scope,
-            "" if scope == Scope.ALL else form.get("value", "").strip(),
+            form.get("value", "").strip(),
             by=question.asked.user.name,
             reason=form.get("reason", ""),
             until=_moment("until", form.get("until", ""), form.get("zone", "")),
+            starts_at=_moment("from", form.get("from", ""), form.get("zone", "")),
             outbox=outbox,
         )
     ends = f"until {dated(made.until)}" if made.until else "until somebody resumes it"
@@ -133,16 +147,30 @@ def _change(question: Question) -> Response:
 
 def _resume(question: Question) -> Response:
     form = question.form
-    (scope, outbox), value = _target(form.get("scope", "")), form.get("value", "")
+    scope, value = form.get("scope", ""), form.get("value", "")
+    scope, outbox = (scope, EVENTS) if scope == EVENTS.kind else _target(scope)
     if form.get("channel") == EVENTS.name:
         outbox = EVENTS
     with question.console.database.connection() as connection:
+        only = next(
+            (hold for hold in holds.list_holds(connection, outbox) if _identify(hold) == form.get("hold")), None
+        )
+        if "hold" in form and only is None:
+            raise NotFoundError("This hold has changed since the page was loaded. Check the list and try again")
         lifted = holds.lift(
-            connection, scope, value, by=question.asked.user.name, reason=form.get("reason", ""), outbox=outbox
+            connection,
+            scope,
+            value,
+            by=question.asked.user.name,
+            reason=form.get("reason", ""),
+            only=only,
+            outbox=outbox,
         )
     if lifted.cancelled:
         times = ", ".join(map(dated, lifted.cancelled))
-        told = f"was not held. Planned maintenance is cancelled: {times}."
+        told = f"{'is still held' if lifted.still_held else 'was not held'}. Planned maintenance is cancelled: {times}."
+    elif lifted.still_held:
+        told = "is still held by another hold."
     else:
         told = f"goes on; {lifted.freed:,} messages were freed."
     return question.go_to("/holds", f"{_said(scope, value, outbox)} {told}")

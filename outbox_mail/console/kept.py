@@ -34,3 +34,9 @@ class Kept(Generic[T]):
         with self._lock:
             kept_at, value = self._values.get(name, (0.0, None))
         return value if time.monotonic() - kept_at < KEPT_SECONDS else None
+
+    def pop(self, name: str) -> T | None:
+        """Remove and return a value, so that only one caller gets it."""
+        value = self.find(name)
+        with self._lock:
+            return value if self._values.pop(name, None) else None

@@ -65,9 +65,15 @@ def _found(question: Question) -> Response:
         page = list_messages(connection, wanted, limit=_PAGE, after=question.query.get("after"))
         named = () if page.messages else names_in(wanted)
         doubted = doubts(question, connection, MAIL, named) if named else ""
-    query = {name: value for name, value in question.query.items() if name not in {"after", "told"}}
+    query = {
+        name: value
+        for name, value in question.query.items()
+        if fields.get(name) == value or (name == "search" and value)
+    }
+    listed = {row["status"] for row in page.messages}
     return question.page(
         "messages.html",
+        bulk_actions=[action for action in (REQUEUE, CANCEL) if action.status in listed],
         fields=dict.fromkeys(FIELDS, "") | fields | question.refused.form,
         words=in_words(fields),
         query=query,

@@ -11,7 +11,6 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlencode
-from uuid import UUID
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import psycopg
@@ -24,7 +23,7 @@ from starlette.routing import Route
 from outbox_mail.console.guard import Asked
 from outbox_mail.console.kept import Kept
 from outbox_mail.console.problems import problem_of, status_of
-from outbox_mail.console.runs import Runs
+from outbox_mail.console.runs import Runs, Selection
 from outbox_mail.console.state import Mode, Reader
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.mail.templates import Templates
@@ -139,7 +138,7 @@ class Console:
         self.searches: Kept[Mapping[str, str]] = Kept()
         self.shown: Kept[str] = Kept(most=_MOST_SHOWN)
         """Bodies of mails, for the frames of pages."""
-        self.counted: Kept[Sequence[UUID]] = Kept(most=_MOST_COUNTED)
+        self.counted: Kept[Selection] = Kept(most=_MOST_COUNTED)
         """The messages of a dry run, for acting on these alone."""
         self.runs = Runs(settings.database_url.get_secret_value())
         self._pages = Environment(

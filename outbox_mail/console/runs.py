@@ -22,6 +22,16 @@ MOST_AT_ONCE: Final = 3
 _CONNECT_SECONDS: Final = 5
 
 
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """The action and the messages that a confirmation page offered."""
+
+    action: Action
+    description: str
+    wanted: Filter
+    ids: Sequence[UUID]
+
+
 @dataclass(slots=True)
 class Run:
     """One action on many messages. Its thread writes, its page reads."""

@@ -18,6 +18,8 @@ PERIODS: Final = {
     "30d": ("the last 30 days", timedelta(days=30)),
 }
 FIELDS: Final = ("to", "template", "status", "error_code", "provider", "tag", "entity", "since")
+NO_PROVIDER: Final = "(none)"
+"""The value of the provider field for messages that never reached one."""
 _PERSONAL: Final = frozenset({"to", "entity", "tag"})
 """They may name a person, so they stand in no URL."""
 
@@ -34,6 +36,18 @@ def typed(question: Question) -> dict[str, str]:
         raise NotFoundError("This search is too old. Search again")
     # The period alone may be changed on the way.
     return {**found, "since": question.query["since"]} if "since" in question.query else dict(found)
+
+
+def read_strictly(question: Question) -> dict[str, str]:
+    """Return the search fields for a bulk action. Raise ``UsageError`` rather than ignore a condition in the URL."""
+    fields = typed(question)
+    for name, value in question.query.items():
+        # An empty period is the form's "at any time".
+        if name in {"action", "told", "since"} or (name == "search" and value):
+            continue
+        if fields.get(name) != value:
+            raise UsageError(name[:40], "this condition is empty or not supported in a URL", "Search under Messages")
+    return fields
 
 
 def kept(question: Question, fields: Mapping[str, str]) -> dict[str, str]:
@@ -57,12 +71,14 @@ def filter_of(fields: Mapping[str, str]) -> Filter:
     status = fields.get("status")
     if status and status not in list(Status):
         raise UsageError("status", "there is no such status", f"Give one of {', '.join(Status)}")
+    provider = fields.get("provider")
     return Filter(
         status=Status(status) if status else None,
         kind=fields.get("template"),
         tag=fields.get("tag"),
         recipient=addresses_in(fields.get("to", "")) or None,
-        provider=fields.get("provider"),
+        provider=None if provider == NO_PROVIDER else provider,
+        has_provider=False if provider == NO_PROVIDER else None,
         error_code=fields.get("error_code"),
         entity=entity,
         # When it came into that status; without one, when it was asked for.

@@ -5,13 +5,24 @@ from __future__ import annotations
 from typing import Any, Final
 from uuid import UUID
 
-from django.contrib import admin
+from django import forms
+from django.contrib import admin, messages
+from django.contrib.admin.helpers import ActionForm
 from django.core.paginator import Paginator
 from django.db import connections
 from django.utils.functional import cached_property
 
 from outbox_mail.django.models import Message
-from outbox_mail.operations.actions import CANCEL, MAX_AT_ONCE, REQUEUE, Action, act_on_all
+from outbox_mail.operations.actions import (
+    CANCEL,
+    MAX_AT_ONCE,
+    REQUEUE,
+    Action,
+    act_on_all,
+    get_excluded_codes,
+    sort_within_ordering_keys,
+)
+from outbox_mail.operations.filters import Filter
 from outbox_mail.outbox.status import Status
 
 _COUNTED_UP_TO: Final = 10_000
@@ -34,9 +45,13 @@ class StatusFilter(admin.SimpleListFilter):
     def queryset(self, _request: Any, queryset: Any) -> Any:
         """Those with the chosen status."""
         if self.value() not in set(Status):
-            return queryset
-        condition = _WAITS if self.value() == Status.PENDING else f"status = '{self.value()}'"
-        return queryset.extra(where=[condition])  # noqa: S610 - of constants alone
+            return queryset.none() if self.value() else queryset
+        return _filter_by_status(queryset, Status(self.value()))
+
+
+def _filter_by_status(queryset: Any, status: Status) -> Any:
+    condition = _WAITS if status is Status.PENDING else f"status = '{status}'"
+    return queryset.extra(where=[condition])  # noqa: S610 - constants only
 
 
 class BoundedPaginator(Paginator):
@@ -46,6 +61,18 @@ class BoundedPaginator(Paginator):
     def count(self) -> int:
         """Reads no more rows than that."""
         return int(self.object_list.order_by()[:_COUNTED_UP_TO].count())
+
+
+def _read_database_time() -> float:
+    with connections[Message.objects.db].cursor() as cursor:
+        cursor.execute("SELECT extract(epoch FROM clock_timestamp())")
+        return float(cursor.fetchone()[0])
+
+
+class TimestampedActionForm(ActionForm):
+    """Records when the list was shown, because Django evaluates "Select all" only when the form is submitted."""
+
+    listed_at = forms.FloatField(label="", required=False, initial=_read_database_time, widget=forms.HiddenInput)
 
 
 @admin.register(Message)
@@ -61,6 +88,7 @@ class MessageAdmin(admin.ModelAdmin):
     search_help_text = "A message's id"
     show_full_result_count = False
     paginator = BoundedPaginator
+    action_form = TimestampedActionForm
     actions = ("requeue", "cancel")
 
     def has_add_permission(self, _request: Any) -> bool:
@@ -99,10 +127,25 @@ class MessageAdmin(admin.ModelAdmin):
         self._act(CANCEL, request, queryset)
 
     def _act(self, action: Action, request: Any, queryset: Any) -> None:
-        ids = list(queryset.values_list("pk", flat=True)[:MAX_AT_ONCE])
-        connection = connections[queryset.db]
-        connection.ensure_connection()
+        form = self.action_form(request.POST)
+        form.full_clean()
+        # "Select all" is a filter, whereas ticked rows are selected by id.
+        wanted = Filter(status=action.status) if form.cleaned_data["select_across"] else None
+        if wanted:
+            queryset = _filter_by_status(queryset, action.status)
+            queryset = queryset.exclude(error_code__in=get_excluded_codes(action, wanted))
+            if listed_at := form.cleaned_data.get("listed_at"):
+                queryset = queryset.extra(
+                    where=["extract(epoch FROM coalesce(failed_at, created_at)) <= %s"], params=[listed_at]
+                )
+        found = list(queryset.order_by("pk").values_list("pk", flat=True)[: MAX_AT_ONCE + 1])
+        database = connections[queryset.db]
+        database.ensure_connection()
+        ids = sort_within_ordering_keys(database.connection, action, found[:MAX_AT_ONCE])
         done = act_on_all(
-            connection.connection, action, ids, by=request.user.get_username(), reason="in Django's admin"
+            database.connection, action, ids, by=request.user.get_username(), reason="in Django's admin", wanted=wanted
         )
         self.message_user(request, f"{len(done)} of {len(ids)} messages {action.done}")
+        if len(found) > MAX_AT_ONCE:
+            warning = f"Only the oldest {MAX_AT_ONCE:,} messages were processed. Repeat the action for the rest."
+            self.message_user(request, warning, messages.WARNING)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import time
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol
 from uuid import UUID
@@ -25,6 +27,8 @@ from outbox_mail.outbox.status import Status
 
 DISCARDED: Final = "discarded"
 SKIPPED: Final = "skipped"
+DISMISSED_CODES: Final = ("cancelled", DISCARDED, SKIPPED)
+"""Error codes of messages that an operator decided not to send."""
 MAX_AT_ONCE: Final = 10_000
 """For who waits for an answer, as a browser does."""
 MAX_FOUND: Final = 100_000
@@ -75,7 +79,10 @@ def _discard(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: 
 
 
 REQUEUE: Final = Action("requeue", "requeued", Status.FAILED, transitions.requeue)
-"""FAILED → PENDING, due now, with a fresh set of attempts; accepted addresses stay settled."""
+"""FAILED → PENDING, due now or at its ``send_at``, with a fresh set of attempts; accepted addresses stay settled.
+
+A filter matches a message with one of ``DISMISSED_CODES`` only if it names that code.
+"""
 CANCEL: Final = Action("cancel", "cancelled", Status.PENDING, transitions.cancel)
 """PENDING → FAILED ``cancelled``. What a worker has claimed can't be called back."""
 DISCARD: Final = Action("discard", "discarded", Status.FAILED, _discard)
@@ -88,14 +95,25 @@ It stays FAILED, coded ``skipped``, and can be requeued. One that is PENDING is 
 """
 
 
-def act(connection: Connection[Any], action: Action, id_: UUID, *, by: str, reason: str, outbox: Outbox = MAIL) -> None:
-    """Do ``action`` to one message, in a transaction of its own.
+def act(
+    connection: Connection[Any],
+    action: Action,
+    id_: UUID,
+    *,
+    by: str,
+    reason: str,
+    outbox: Outbox = MAIL,
+    wanted: Filter | None = None,
+) -> None:
+    """Apply ``action`` to one message, in its own transaction. See ``act_on_all`` for ``wanted``.
 
     Raises ``NotFoundError``, and ``RefusedError`` when the message is in another status.
     """
     note = _note(action, by, reason)
     with connection.transaction():
-        done = action.change(connection, outbox, id_, reason=note)
+        done = _lock_if_eligible(connection, action, id_, wanted) and action.change(
+            connection, outbox, id_, reason=note
+        )
         if done:
             journal.note(connection, outbox, action.name, by=who(by), reason=why(reason), messages=1, message_ids=[id_])
     if not done:
@@ -116,7 +134,7 @@ def refusal(connection: Connection[Any], action: Action, id_: UUID, outbox: Outb
 
 
 def find(connection: Connection[Any], action: Action, wanted: Filter, *, limit: int) -> list[UUID]:
-    """The ids of up to ``limit`` messages that ``action`` can be done to now, the oldest first.
+    """Return the ids of the oldest ``limit`` eligible messages, in the order of ``sort_within_ordering_keys``.
 
     Raises ``UsageError`` for a filter on another status or on an address that is none, ``OutboxMailError`` when the
     database needs too long.
@@ -126,9 +144,30 @@ def find(connection: Connection[Any], action: Action, wanted: Filter, *, limit: 
     sql, parameters = _matching(action, wanted)
     with bounded(connection, TIMEOUT_SECONDS, advice="Narrow the filter"):
         rows = connection.execute(sql, parameters | {"limit": limit}).fetchall()
+        ids = sort_within_ordering_keys(connection, action, [row[0] for row in rows], wanted.outbox)
     if not rows or len(wanted.recipients) > 1:
         wanted.require_address()
-    return [row[0] for row in rows]
+    return ids
+
+
+def sort_within_ordering_keys(
+    connection: Connection[Any], action: Action, ids: Sequence[UUID], outbox: Outbox = MAIL
+) -> list[UUID]:
+    """Deduplicate ``ids`` and reorder those that share an ordering key; the others keep their positions.
+
+    Workers keep running during a bulk action. Requeue goes first to last, so that no message overtakes an earlier one.
+    Other actions go last to first, because cancelling the first message would release the next one.
+    """
+    rows = connection.execute(
+        f"""SELECT id, ordering_key FROM {outbox.table} WHERE id = ANY (%s) AND ordering_key IS NOT NULL
+            ORDER BY ordering_seq {"ASC" if action is REQUEUE else "DESC"}""",
+        [list(ids)],
+    ).fetchall()
+    queues: defaultdict[str, deque[UUID]] = defaultdict(deque)
+    for id_, key in rows:
+        queues[key].append(id_)
+    keys = dict(rows)
+    return [queues[keys[id_]].popleft() if id_ in keys else id_ for id_ in dict.fromkeys(ids)]
 
 
 def count(connection: Connection[Any], action: Action, wanted: Filter) -> int:
@@ -159,16 +198,39 @@ def groups(connection: Connection[Any], action: Action, ids: Sequence[UUID], out
     """What ``action`` would be done to, were it done to ``ids`` now: the largest group first. Changes nothing."""
     rows = connection.execute(
         f"""SELECT m.{outbox.kind}, m.error_code, count(*), (array_agg(m.id ORDER BY m.created_at, m.id))[1]
-            FROM {outbox.table} m WHERE m.id = ANY (%s) AND {" AND ".join(_can_be(action))}
+            FROM {outbox.table} m WHERE m.id = ANY (%s) AND {_eligible_sql(action, None)}
             GROUP BY 1, 2 ORDER BY 3 DESC, 1, 2""",
         [list(ids)],
     )
     return [Group(*row) for row in rows]
 
 
-def _can_be(action: Action) -> list[str]:
-    own = {DISCARD.name: [f"m.error_code <> '{DISCARDED}'"], SKIP.name: ["m.blocks"]}
-    return [f"m.status = '{action.status}'", *own.get(action.name, ())]
+def get_excluded_codes(action: Action, wanted: Filter | None) -> tuple[str, ...]:
+    """Return the error codes that ``action`` leaves out. ``wanted`` is None for messages selected by id."""
+    if action is REQUEUE and wanted is not None and wanted.error_code is None:
+        return DISMISSED_CODES
+    return (DISCARDED,) if action is DISCARD else ()
+
+
+def _eligible_sql(action: Action, wanted: Filter | None) -> str:
+    """Return the condition under which ``action`` applies to row ``m``, selected by ``wanted`` or, if None, by id."""
+    excluded = (f"m.error_code <> '{code}'" for code in get_excluded_codes(action, wanted))
+    eligible = " AND ".join([f"m.status = '{action.status}'", *excluded])
+    if action is not SKIP:
+        return eligible
+    return f"{eligible} AND m.blocks" if wanted else f"({eligible} AND m.blocks OR m.status = '{Status.PENDING}')"
+
+
+def _lock_if_eligible(connection: Connection[Any], action: Action, id_: UUID, wanted: Filter | None) -> bool:
+    """Lock a message that ``wanted`` selected earlier, and return whether ``action`` still applies to it."""
+    # A PENDING message stays selected even if a retry has changed its error code: leaving it out would send it.
+    if wanted is None or action.status is Status.PENDING:
+        return True
+    row = connection.execute(
+        f"SELECT {_eligible_sql(action, wanted)}, m.error_code FROM {wanted.outbox.table} m WHERE m.id = %s FOR UPDATE",
+        [id_],
+    ).fetchone()
+    return row is not None and row[0] and wanted.error_code in {None, row[1]}
 
 
 def _matching(action: Action, wanted: Filter) -> tuple[str, dict[str, Any]]:
@@ -176,7 +238,7 @@ def _matching(action: Action, wanted: Filter) -> tuple[str, dict[str, Any]]:
     if wanted.status not in {None, action.status}:
         raise UsageError("status", f"only {action.status} messages can be {action.done}", "Leave the status out")
     conditions, parameters = replace(wanted, status=None).conditions()
-    return oldest_first_sql(wanted.outbox, action.status, [*_can_be(action), *conditions]), parameters
+    return oldest_first_sql(wanted.outbox, action.status, [_eligible_sql(action, wanted), *conditions]), parameters
 
 
 def act_on_all(
@@ -195,7 +257,8 @@ def act_on_all(
     """Do ``action`` to each message, each in a transaction of its own, and return those that it was done to.
 
     One that has changed its status meanwhile is left as it is; what was done stays done when the connection breaks.
-    All are one entry in the journal, which names the filter ``wanted`` by which they were found.
+    All are one entry in the journal, which names the filter ``wanted`` by which they were found. With ``wanted``, a
+    FAILED message is also left out if an operator has since dismissed it, or its error code no longer matches.
 
     ``rate``: so many a second at most. ``on_progress(gone_through, total)`` is called after each message, and while
     one waits for its turn; when it returns False, the others are left. ``after_first`` is called with the first
@@ -221,7 +284,7 @@ def act_on_all(
                 if not goes_on(number):
                     return done
             next_at = max(next_at, time.monotonic()) + (1 / rate if rate else 0)
-            if _changed(connection, action, outbox, id_, note):
+            if _apply(connection, action, outbox, id_, note=note, wanted=wanted):
                 done.append(id_)
                 if after_first and len(done) == 1 and number + 1 < len(ids):
                     after_first(id_)
@@ -230,13 +293,17 @@ def act_on_all(
     return done
 
 
-def _changed(connection: Connection[Any], action: Action, outbox: Outbox, id_: UUID, note: str) -> bool:
-    """One of many. The disk is waited for once: when the journal's entry is settled, all before it is written, too."""
-    if connection.info.transaction_status is not TransactionStatus.IDLE:
-        return action.change(connection, outbox, id_, reason=note)
-    with connection.transaction():
-        connection.execute("SET LOCAL synchronous_commit = off")
-        return action.change(connection, outbox, id_, reason=note)
+def _apply(
+    connection: Connection[Any], action: Action, outbox: Outbox, id_: UUID, *, note: str, wanted: Filter | None
+) -> bool:
+    """Change one message of a bulk action. The commit is asynchronous; the final audit log update flushes it."""
+    with ExitStack() as stack:
+        if connection.info.transaction_status is TransactionStatus.IDLE:
+            stack.enter_context(connection.transaction())
+            connection.execute("SET LOCAL synchronous_commit = off")
+        return _lock_if_eligible(connection, action, id_, wanted) and action.change(
+            connection, outbox, id_, reason=note
+        )
 
 
 def _note(action: Action, by: str, reason: str) -> str:

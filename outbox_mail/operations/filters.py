@@ -56,6 +56,8 @@ class Filter:
     """Accepted by the provider since then; it leaves messages out that are not SENT."""
     sent_until: Moment | None = None
     outbox: Outbox = MAIL
+    has_provider: bool | None = None
+    """False selects messages that never reached a provider."""
 
     def __post_init__(self) -> None:
         named = {
@@ -137,22 +139,12 @@ class Filter:
         for column, value in columns.items():
             if value is not None:
                 yield f"m.{column} = %({column})s", {column: value}
+        if self.has_provider is not None:
+            yield f"m.provider IS {'NOT NULL' if self.has_provider else 'NULL'}", {}
         if self.tag is not None:
             yield "%(tag)s = ANY (m.tags)", {"tag": self.tag}
         if self.recipients:
-            # Twice: in the database's own locale, which may be Turkish, the small letter of I may be no i; the C locale
-            # knows no letters outside ASCII.
-            known = sorted({spelling for address in self.recipients for spelling in spellings(address)})
-            if len(known) <= _MOST_PATTERNS:
-                yield (
-                    f"""lower({_EVERYBODY} COLLATE "C") || lower({_EVERYBODY}) LIKE ANY (%(recipients_like)s)""",
-                    {"recipients_like": [_containing(one) for one in known]},
-                )
-            yield (
-                f"""EXISTS (SELECT FROM unnest(m."to" || m.cc || m.bcc) t, {ADDRESS} a
-                    WHERE lower(a COLLATE "C") = ANY (%(recipients)s) OR lower(a) = ANY (%(recipients)s))""",
-                {"recipients": known},
-            )
+            yield from self._build_recipient_conditions()
         if self.entity is not None:
             yield (
                 "m.entity_type = %(entity_type)s AND m.entity_id = %(entity_id)s",
@@ -161,6 +153,21 @@ class Filter:
         for name, (column, sign) in _TIMES.items():
             if (moment := getattr(self, name)) is not None:
                 yield f"m.{column} {sign} {moment_sql(name)}", moment_parameters(name, moment)
+
+    def _build_recipient_conditions(self) -> Iterator[tuple[str, dict[str, Any]]]:
+        # Twice: in the database's own locale, which may be Turkish, the small letter of I may be no i; the C locale
+        # knows no letters outside ASCII.
+        known = sorted({spelling for address in self.recipients for spelling in spellings(address)})
+        if len(known) <= _MOST_PATTERNS:
+            yield (
+                f"""lower({_EVERYBODY} COLLATE "C") || lower({_EVERYBODY}) LIKE ANY (%(recipients_like)s)""",
+                {"recipients_like": [_containing(one) for one in known]},
+            )
+        yield (
+            f"""EXISTS (SELECT FROM unnest(m."to" || m.cc || m.bcc) t, {ADDRESS} a
+                WHERE lower(a COLLATE "C") = ANY (%(recipients)s) OR lower(a) = ANY (%(recipients)s))""",
+            {"recipients": known},
+        )
 
 
 def addresses_in(text: str) -> list[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -67,6 +67,12 @@ _HOLD: Final = f"""h.id, h.scope, h.value, h.reason, h.held_by, h.created_at, h.
     h.kind, h.error_class, h.error_code, h.probe_at, h.starts_at, h.repeats"""
 _IS_OVER: Final = "coalesce(h.until <= greatest(now(), h.starts_at), false)"
 _HAS_BEGUN: Final = "coalesce(h.starts_at <= now(), true) AND coalesce(h.until > now(), true)"
+_STARTS_IN_MINUTE: Final = """(%(starts_at)s::timestamptz IS NULL
+    OR date_trunc('minute', h.starts_at) = date_trunc('minute', %(starts_at)s::timestamptz))"""
+_IS_CANCELLABLE: Final = f"h.held_by <> '{PLANNER}' AND h.starts_at > now()"
+# The id does not identify what an operator saw: rows are reused, and provider holds are renumbered.
+_IS_UNCHANGED: Final = f"""h.created_at = %(created_at)s
+    AND h.starts_at IS NOT DISTINCT FROM %(starts_at)s AND ({in_force("h")}) = %(active)s"""
 _SHOWN: Final = f"""(h.kind = 'pause' OR h.kind = 'breaker' AND h.until IS NULL
     OR h.kind = 'maintenance' AND NOT {_IS_OVER})"""
 
@@ -143,7 +149,7 @@ def pause(
                 VALUES (%(scope)s, %(value)s, %(kind)s, %(reason)s, %(held_by)s, {begins}, {ends}, %(repeats)s)
                 {ONE_HOLD} DO UPDATE SET reason = excluded.reason, held_by = excluded.held_by,
                     starts_at = excluded.starts_at, until = excluded.until, created_at = now(), noted_id = NULL,
-                    freed_at = NULL, repeats = excluded.repeats WHERE h.until <= now()
+                    freed_at = NULL, repeats = excluded.repeats WHERE h.until <= now() AND h.repeats IS NULL
                 RETURNING {_HOLD}""",
             parameters,
         ).fetchone()
@@ -165,19 +171,24 @@ def change(
     by: str,
     reason: str | None = None,
     until: Moment | None = None,
+    starts_at: datetime | None = None,
     outbox: Outbox = MAIL,
 ) -> Hold:
     """Give a person's hold another reason or another end; None leaves it. What it parked stays parked.
 
     ``until`` is a time, or a duration from now, or from a start that is to come. Of several planned ones it is the one
-    in force, else the next. Raises ``NotFoundError`` when there is none, ``UsageError`` when the end is over already.
+    in force, else the next. ``starts_at`` selects the plan that starts in that minute instead.
+
+    Raises ``NotFoundError`` when there is none, ``UsageError`` when the end is over already.
     """
     _check_target(scope, value)
     aware("until", until)
+    aware("from", starts_at)
     ends = "coalesce(%(until_at)s::timestamptz, greatest(now(), h.starts_at) + %(until_by)s::interval, h.until)"
     parameters = {
         "scope": scope,
         "value": value,
+        "starts_at": starts_at,
         "reason": None if reason is None else why(reason),
         "held_by": who(by),
         **moment_parameters("until", until, future=True),
@@ -206,7 +217,7 @@ def start(connection: Connection[Any], scope: str, value: str = "", outbox: Outb
     with any_cursor(connection, class_row(Hold)) as cursor:
         found = cursor.execute(
             f"SELECT {_HOLD} FROM {outbox.holds} h WHERE h.id = ({_persons(outbox)}) AND h.starts_at > now()",
-            {"scope": scope, "value": value},
+            {"scope": scope, "value": value, "starts_at": None},
         ).fetchone()
     return found.starts_at if found else None
 
@@ -215,7 +226,7 @@ def _persons(outbox: Outbox) -> str:
     """SELECTs the id of a person's hold on a target: the one in force, else the next."""
     return f"""SELECT h.id FROM {outbox.holds} h
         WHERE h.scope = %(scope)s AND h.value = %(value)s AND h.kind IN ('pause', 'maintenance')
-            AND h.held_by <> '{PLANNER}' AND NOT {_IS_OVER}
+            AND h.held_by <> '{PLANNER}' AND NOT {_IS_OVER} AND {_STARTS_IN_MINUTE}
         ORDER BY h.starts_at NULLS FIRST, h.id LIMIT 1"""
 
 
@@ -239,7 +250,9 @@ class Lifted:
     freed: int
     """Messages that it had parked."""
     cancelled: Sequence[datetime] = ()
-    """When each planned maintenance would have begun. If there is any, nothing was in force."""
+    """When each planned maintenance would have begun."""
+    still_held: bool = False
+    """Whether another hold on the same target is in force."""
 
 
 def lift(
@@ -250,6 +263,8 @@ def lift(
     by: str | None = None,
     reason: str | None = None,
     starts_at: datetime | None = None,
+    kind: str | None = None,
+    only: Hold | None = None,
     outbox: Outbox = MAIL,
 ) -> Lifted:
     """Lift a hold and free what it parked.
@@ -259,21 +274,22 @@ def lift(
     A provider that was held because it failed is tried by all mail at once then.
 
     What people have only planned is cancelled when nothing is in force. With ``starts_at`` it is only what is to begin
-    in that minute, whatever is in force.
+    in that minute, whatever is in force. ``kind`` leaves holds of other kinds in place. ``only`` selects one hold from
+    ``list_holds``, provided that it has not started, ended or been replaced since.
 
     Raises ``NotFoundError`` when there is no such hold, ``OutboxMailError`` when rows stay locked by others for 10 s.
     """
     _check_target(scope, value)
     aware("from", starts_at)
+    selected = f"h.kind = coalesce(%(kind)s, h.kind) AND {_IS_UNCHANGED if only else _STARTS_IN_MINUTE}"
+    parameters = (asdict(only) if only else {"starts_at": starts_at, "kind": kind}) | {"scope": scope, "value": value}
     with connection.transaction():
         # A pause whose time is over may have messages parked yet. What is in force or planned is another hold.
-        over = [] if starts_at else _end(connection, outbox, scope, value, "h.until <= now()")
-        ended = [] if starts_at else _end(connection, outbox, scope, value, _HAS_BEGUN)
+        over = [] if starts_at else _end(connection, outbox, f"{selected} AND h.until <= now()", parameters)
+        ended = [] if starts_at else _end(connection, outbox, f"{selected} AND {_HAS_BEGUN}", parameters)
         cancelled = []
         if not ended:
-            planned = f"""h.held_by <> '{PLANNER}' AND h.starts_at > now() AND coalesce(
-                date_trunc('minute', h.starts_at) = date_trunc('minute', %(starts_at)s::timestamptz), true)"""
-            ended = _end(connection, outbox, scope, value, planned, starts_at)
+            ended = _end(connection, outbox, f"{selected} AND {_IS_CANCELLABLE}", parameters)
             cancelled = sorted(begins_at for _, begins_at in ended if begins_at)
         ended = over + ended
         if not ended:
@@ -301,17 +317,18 @@ def lift(
         look_again(connection, outbox)
     if not cancelled:
         journal.settle(connection, entry, freed)
-    return Lifted(freed, cancelled)
+    held = {(hold.scope, hold.value) for hold in list_holds(connection, outbox) if hold.active}
+    return Lifted(freed, cancelled, still_held=(scope, value) in held)
 
 
 def _end(
-    connection: Connection[Any], outbox: Outbox, scope: str, value: str, which: str, starts_at: datetime | None = None
+    connection: Connection[Any], outbox: Outbox, which: str, parameters: dict[str, Any]
 ) -> list[tuple[int, datetime | None]]:
     return connection.execute(
         f"""UPDATE {outbox.holds} h SET until = least(h.until, now()),
                 repeats = CASE WHEN h.starts_at > now() THEN NULL ELSE h.repeats END
             WHERE h.scope = %(scope)s AND h.value = %(value)s AND {_SHOWN} AND {which} RETURNING h.id, h.starts_at""",
-        {"scope": scope, "value": value, "starts_at": starts_at},
+        parameters,
     ).fetchall()
 
 
@@ -419,7 +436,11 @@ def _require_to_come(found: tuple[Any, ...] | None) -> None:
 
 def _check_target(scope: str, value: str) -> None:
     if scope == Scope.ALL and value:
-        raise UsageError("value", "the scope all takes none", "Leave it out")
+        raise UsageError(
+            "value",
+            "the scope all covers every message and takes no name",
+            "Choose the scope that the name belongs to, such as template, or remove the name",
+        )
     if scope != Scope.ALL:
         if not value:
             raise UsageError("value", "it is missing", f"Name the one that you mean behind {scope}, or write all")

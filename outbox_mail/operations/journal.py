@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 MAX_PAGE: Final = 1000
 TIMEOUT_SECONDS: Final = 15.0
 NOT_KEPT: Final = "(not kept)"
-_KEPT: Final = {"kind", "type", "provider", "error_code"}
+_KEPT: Final = {"kind", "type", "provider", "has_provider", "error_code"}
 """What a filter says in the journal as it was typed. Of all else only that there was a condition: it may name a person,
 whom nobody could erase there."""
 

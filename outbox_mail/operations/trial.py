@@ -70,13 +70,17 @@ def require_success(
     give_up_at = time.monotonic() + patience_seconds
     while True:
         row = connection.execute(
-            f"SELECT status, attempt_count, error_code FROM {outbox.table} WHERE id = %s", [id_]
+            f"""SELECT status, attempt_count, error_code, send_at > now() + make_interval(secs => %s)
+                FROM {outbox.table} WHERE id = %s""",
+            [patience_seconds, id_],
         ).fetchone()
-        status, attempts, code = row or (Status.FAILED, 0, "gone")
+        status, attempts, code, is_scheduled = row or (Status.FAILED, 0, "gone", False)
         if status == Status.SENT:
             return
         if status == Status.FAILED or attempts:
             found = f"it failed again ({code})"
+        elif is_scheduled:
+            found = "the message was requeued, but is not due before its send_at"
         elif not goes_on():
             found = "it was requeued, and you stopped before it went out"
         elif time.monotonic() >= give_up_at:

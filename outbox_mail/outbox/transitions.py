@@ -427,13 +427,14 @@ def cancel(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: st
 
 # Infinity is no date to most who read the row.
 _NEVER: Final = "9999-12-31T00:00:00Z"
-_AFRESH: Final = f"""{_set(status.REQUEUE)}, attempt_count = 0, reap_count = 0, published_at = NULL, due_at = now(),
+_AFRESH: Final = f"""{_set(status.REQUEUE)}, attempt_count = 0, reap_count = 0, published_at = NULL,
+            due_at = greatest(now(), m.send_at),
             outcomes = (SELECT jsonb_object_agg(o.key, o.value) FROM jsonb_each(m.outcomes) o
                 WHERE o.value ->> 'state' = 'accepted')"""
 
 
 def requeue(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: str) -> bool:
-    """Give a FAILED row a fresh set of attempts, due now. False: it is not FAILED.
+    """Give a FAILED row a fresh set of attempts, due now or at a later ``send_at``. False: it is not FAILED.
 
     Addresses that were accepted stay settled; those that were refused are tried again. It never expires, neither by
     itself nor by its template, unless its own expiry lies ahead: somebody wants it sent. A row with an ordering key

@@ -289,12 +289,18 @@ def test_a_refused_form_comes_back_with_its_reason_and_what_was_typed(connection
     id_, console = failed(connection), browse()
     dry_run = "/act?template=ORDER_SHIPPED"
     (counted,) = re.findall(r'name="counted" value="([^"]+)"', console.get(dry_run).text)
+    (hold,) = re.findall(r'name="hold" value="([^"]+)"', console.get("/holds").text)
     typed = "a reason & more"
     planned = {"scope": "tag", "value": "vip", "from": "2100-07-01T22:00", "until": "2100-07-01T21:00"}
     for page, path, fields, status in (
         ("/holds", "/holds", planned, 400),
         ("/holds", "/holds/change", planned, 404),
-        ("/holds", "/holds/resume", {"channel": "mail", "scope": "template", "value": "ORDER_SHIPPED"}, 400),
+        (
+            "/holds",
+            "/holds/resume",
+            {"channel": "mail", "scope": "template", "value": "ORDER_SHIPPED", "hold": hold},
+            400,
+        ),
         (dry_run, dry_run, {"action": "requeue", "counted": counted, "rate": "many", "trial": "on"}, 400),
         (f"/messages/{id_}", f"/messages/{id_}", {"action": "cancel"}, 409),
     ):

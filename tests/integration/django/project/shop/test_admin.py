@@ -1,5 +1,7 @@
 """Messages in the admin."""
 
+import re
+from unittest.mock import patch
 from uuid import UUID
 
 from django.contrib.auth.models import Permission, User
@@ -57,6 +59,40 @@ class MessagesInTheAdmin(TestCase):
 
         assert "2 of 2 messages cancelled" in self.act("cancel")
         assert self.statuses() == {self.failed: "FAILED", self.waiting: "FAILED"}
+
+    def act_on_all_pages(self, action: str, page: str = "") -> str:
+        hidden = dict(re.findall(r'name="(listed_at)" value="([^"]+)"', page))
+        form = {"action": action, "index": 0, "select_across": 1, "_selected_action": [str(self.failed)], **hidden}
+        return self.client.post(MESSAGES, form, follow=True).content.decode()
+
+    def test_a_cancelled_email_is_requeued_by_its_checkbox_but_not_by_select_all(self) -> None:
+        self.act("cancel")
+
+        self.act_on_all_pages("requeue")
+        assert self.statuses() == {self.failed: "PENDING", self.waiting: "FAILED"}
+
+        self.act("requeue")
+        assert self.statuses()[self.waiting] == "PENDING"
+
+    def test_select_all_leaves_an_email_enqueued_after_the_page_was_loaded(self) -> None:
+        page = self.client.get(MESSAGES).content.decode()
+        later = enqueue(connection, to="ada@example.com", template="RESET", parameters={"code": "5678"})
+        with connection.cursor() as cursor:
+            # now() does not advance within the test's transaction.
+            cursor.execute("UPDATE email_messages SET created_at = clock_timestamp() WHERE id = %s", [later])
+
+        self.act_on_all_pages("cancel", page)
+
+        assert self.statuses() == {self.failed: "FAILED", self.waiting: "FAILED", later: "PENDING"}
+
+    def test_the_select_all_limit_counts_eligible_emails_and_is_reported(self) -> None:
+        with patch("outbox_mail.django.admin.MAX_AT_ONCE", 1):
+            assert 'class="warning"' not in self.act_on_all_pages("requeue")
+            assert self.statuses()[self.failed] == "PENDING"
+            assert 'class="warning"' in self.act_on_all_pages("cancel")
+
+    def test_an_unknown_status_matches_nothing(self) -> None:
+        assert "WELCOME" not in self.client.get(MESSAGES, {"status": "failed"}).content.decode()
 
     def test_a_page_reads_no_more_of_the_table_than_it_must(self) -> None:
         with CaptureQueriesContext(connection) as asked:

@@ -1,0 +1,171 @@
+"""Operator actions change the selected messages and holds, and no others."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+from uuid import UUID
+
+import psycopg
+import pytest
+
+from outbox_mail.errors import RefusedError
+from outbox_mail.events.outbox import EVENTS
+from outbox_mail.mail.outbox import MAIL
+from outbox_mail.operations.actions import CANCEL, DISCARD, REQUEUE, SKIP, Action, act, act_on_all, find
+from outbox_mail.operations.filters import Filter
+from outbox_mail.operations.holds import list_holds, pause
+from outbox_mail.operations.messages import show
+from outbox_mail.operations.trial import act_after_trial
+from outbox_mail.outbox import transitions
+from outbox_mail.testing.command import Command
+
+Connection = psycopg.Connection[Any]
+Make = Callable[..., UUID]
+AUDIT: dict[str, Any] = {"by": "ayse", "reason": "ticket 12"}
+CONFIRMED = ("--reason", "ticket 12", "--yes", "--json")
+
+
+@pytest.fixture
+def run(database_url: str) -> Command:
+    return Command(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
+
+
+def insert_failed_delivery(connection: Connection) -> UUID:
+    [(id_,)] = connection.execute(
+        """INSERT INTO outbox_event_deliveries (event_id, destination, type, status, failed_at, error_code)
+            VALUES (gen_random_uuid(), 'erp', 'order.placed', 'FAILED', now(), 'http_422') RETURNING id"""
+    )
+    return id_
+
+
+def schedule_and_cancel(connection: Connection, id_: UUID) -> None:
+    connection.execute(
+        "UPDATE email_messages SET send_at = now() + '30 days', due_at = now() + '30 days' WHERE id = %s", [id_]
+    )
+    act(connection, CANCEL, id_, **AUDIT)
+
+
+def test_cancelled_and_discarded_emails_are_requeued_only_when_selected_explicitly(
+    connection: Connection, make: Make, run: Command
+) -> None:
+    failed, cancelled, discarded = make("FAILED"), make(), make("FAILED")
+    act(connection, CANCEL, cancelled, **AUDIT)
+    act(connection, DISCARD, discarded, **AUDIT)
+
+    assert run("requeue", "--template", "ORDER", "--dry-run", "--json").json["found"] == 1
+    assert run("requeue", "--template", "ORDER", *CONFIRMED).json["done"] == [str(failed)]
+    assert run("requeue", "--error-code", "cancelled", *CONFIRMED).json["done"] == [str(cancelled)]
+    assert run("requeue", str(discarded), *CONFIRMED).json["done"] == [str(discarded)]
+
+
+def test_skipped_events_are_requeued_only_when_selected_explicitly(connection: Connection) -> None:
+    failed, skipped = insert_failed_delivery(connection), insert_failed_delivery(connection)
+    act(connection, SKIP, skipped, outbox=EVENTS, **AUDIT)
+
+    assert find(connection, REQUEUE, Filter(provider="erp", outbox=EVENTS), limit=9) == [failed]
+    assert find(connection, REQUEUE, Filter(error_code="skipped", outbox=EVENTS), limit=9) == [skipped]
+
+
+@pytest.mark.parametrize(("action", "meanwhile"), [(REQUEUE, DISCARD), (REQUEUE, SKIP), (SKIP, REQUEUE)])
+def test_a_bulk_action_keeps_a_decision_made_after_its_confirmation(
+    connection: Connection, action: Action, meanwhile: Action
+) -> None:
+    changed, unchanged = insert_failed_delivery(connection), insert_failed_delivery(connection)
+    wanted = Filter(provider="erp", outbox=EVENTS)
+    ids = find(connection, action, wanted, limit=9)
+    act(connection, meanwhile, changed, outbox=EVENTS, **AUDIT)
+
+    assert act_on_all(connection, action, ids, outbox=EVENTS, wanted=wanted, **AUDIT) == [unchanged]
+
+
+def test_a_message_that_has_since_failed_with_another_code_is_not_discarded(connection: Connection, make: Make) -> None:
+    changed, unchanged = make("FAILED"), make("FAILED")
+    wanted = Filter(error_code="smtp_550")
+    ids = find(connection, DISCARD, wanted, limit=9)
+    connection.execute("UPDATE email_messages SET error_code = 'template_error' WHERE id = %s", [changed])
+
+    assert act_on_all(connection, DISCARD, ids, wanted=wanted, **AUDIT) == [unchanged]
+
+
+def test_a_dry_run_counts_a_pending_event_that_skip_would_cancel(connection: Connection, run: Command) -> None:
+    id_ = insert_failed_delivery(connection)
+    act(connection, REQUEUE, id_, outbox=EVENTS, **AUDIT)
+
+    assert run("events", "skip", str(id_), "--dry-run", "--json").json["found"] == 1
+    assert run("events", "skip", str(id_), *CONFIRMED).json["done"] == [str(id_)]
+
+
+def test_requeue_keeps_send_at(connection: Connection, make: Make) -> None:
+    scheduled, due = make(), make("FAILED")
+    schedule_and_cancel(connection, scheduled)
+
+    act_on_all(connection, REQUEUE, [scheduled, due], **AUDIT)
+
+    assert list(transitions.claim_all(connection, MAIL, [scheduled, due], provider="smtp")) == [due]
+    row = show(connection, scheduled)
+    assert (row["status"], row["due_at"]) == ("PENDING", row["send_at"])
+
+
+def test_a_trial_does_not_wait_for_a_scheduled_message(connection: Connection, make: Make) -> None:
+    scheduled, other = make(), make("FAILED")
+    schedule_and_cancel(connection, scheduled)
+
+    with pytest.raises(RefusedError, match="send_at"):
+        act_after_trial(connection, REQUEUE, [scheduled, other], outbox=MAIL, on_progress=lambda *_: False, **AUDIT)
+
+    assert show(connection, other)["status"] == "FAILED"
+
+
+def test_bulk_cancel_and_requeue_respect_an_ordering_key_while_workers_run(connection: Connection, make: Make) -> None:
+    ids = [make(ordering_key="order:1", tags=tags) for tags in (("held",), (), ())]
+    pause(connection, "tag", "held", **AUDIT)
+    claimed: list[UUID] = []
+
+    def claim(*_: int) -> None:
+        claimed.extend(transitions.claim_all(connection, MAIL, ids, provider="smtp"))
+
+    for action, wanted in ((CANCEL, Filter(kind="ORDER")), (REQUEUE, Filter(error_code="cancelled"))):
+        found = find(connection, action, wanted, limit=9)
+        done = act_on_all(connection, action, found, wanted=wanted, on_progress=claim, **AUDIT)
+
+        assert (set(done), claimed) == (set(ids), [])
+
+
+@pytest.mark.parametrize("option", ["--tag", "--to", "--provider", "--error-code", "--entity", "--since"])
+def test_an_empty_option_does_not_widen_the_selection(
+    connection: Connection, make: Make, run: Command, option: str
+) -> None:
+    id_ = make()
+
+    assert run("cancel", "--template", "ORDER", option, "", *CONFIRMED).code == 2
+    assert show(connection, id_)["status"] == "PENDING"
+
+
+def test_a_new_plan_does_not_replace_a_recurring_one_between_two_windows(connection: Connection) -> None:
+    weekly = pause(connection, "provider", "smtp", repeat="Sun 22:00-23:00 UTC", **AUDIT)
+    connection.execute("UPDATE outbox_holds SET starts_at = now() - interval '1 hour', until = now()")
+
+    with pytest.raises(RefusedError):
+        pause(connection, "provider", "smtp", starts=timedelta(days=1), **AUDIT)
+
+    assert connection.execute("SELECT repeats FROM outbox_holds").fetchall() == [(weekly.repeats,)]
+
+
+def test_resume_by_kind_lifts_one_of_the_holds_on_a_target(connection: Connection, run: Command) -> None:
+    pause(connection, "provider", "smtp", **AUDIT)
+    pause(connection, "provider", "smtp", starts=timedelta(0), **AUDIT)
+
+    assert run("resume", "provider", "smtp", "--kind", "breaker").code == 1
+    assert "still held" in run("resume", "provider", "smtp", "--kind", "maintenance").out
+    assert [hold.kind for hold in list_holds(connection)] == ["pause"]
+
+
+def test_a_plan_is_changed_by_its_start_while_its_target_is_paused(connection: Connection, run: Command) -> None:
+    paused = pause(connection, "all", **AUDIT)
+    plan = ("pause", "all", "--from", "2199-01-01 22:00", "--reason", "new disks")
+    run(*plan, "--until", "1h")
+
+    assert run(*plan, "--change", "--until", "2h", "--json").json["until"] == "2199-01-02T00:00:00+00:00"
+    assert paused in list_holds(connection)
