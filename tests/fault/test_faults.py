@@ -14,7 +14,7 @@ from outbox_mail import enqueue_many
 from outbox_mail.embedded import RedisServer
 from outbox_mail.testing.deployment import Deployment
 
-PATIENCE_SECONDS = 90
+TIMEOUT_SECONDS = 90
 
 
 @pytest.fixture
@@ -44,11 +44,11 @@ def test_processes_that_start_with_a_full_broker_wait_for_it(deployment: Deploym
     fill(deployment.database_url, 50)
     children = [deployment.relay(), deployment.worker(), deployment.beat()]
     refusal = "command not allowed when used memory"
-    deployment.until(lambda: all(refusal in deployment.log(child) for child in children), PATIENCE_SECONDS)
+    deployment.until(lambda: all(refusal in deployment.log(child) for child in children), TIMEOUT_SECONDS)
 
     full_broker.command("CONFIG", "SET", "maxmemory", "0")
 
-    deployment.until(deployment.all_sent(50), PATIENCE_SECONDS)
+    deployment.until(deployment.all_sent(50), TIMEOUT_SECONDS)
     assert deployment.query("SELECT sum(attempt_count)::int FROM email_messages") == [(0,)]
     assert deployment.ledger().copies == 0
     assert [child.poll() for child in children] == [None] * 3
@@ -62,7 +62,6 @@ def test_a_message_that_kills_its_worker_each_time_ends_failed_and_the_rest_is_s
         "OUTBOX_MAIL_LEASE_SECONDS": "3",
         "OUTBOX_MAIL_SEND_DEADLINE_SECONDS": "2",
         "OUTBOX_MAIL_REAP_INTERVAL_SECONDS": "1",
-        "OUTBOX_MAIL_WORKER_CONCURRENCY": "1",
     }
     deployment.relay()
     deployment.beat()
@@ -71,7 +70,7 @@ def test_a_message_that_kills_its_worker_each_time_ends_failed_and_the_rest_is_s
     workers: list[subprocess.Popen[bytes]] = []
     while deployment.statuses() != done:
         workers.append(deployment.start("outbox_mail.testing.crash", "--poison", poison, "tasks.start"))
-        deployment.until(lambda: workers[-1].poll() is not None or deployment.statuses() == done, PATIENCE_SECONDS)
+        deployment.until(lambda: workers[-1].poll() is not None or deployment.statuses() == done, TIMEOUT_SECONDS)
 
     assert [worker.poll() for worker in workers] == [-signal.SIGKILL, -signal.SIGKILL, None]
     assert deployment.query("SELECT error_code FROM email_messages WHERE status = 'FAILED'") == [("poison",)]

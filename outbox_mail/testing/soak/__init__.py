@@ -1,4 +1,4 @@
-"""The service under faults: real processes, proxies between them, traffic, and a ledger that must balance.
+"""Soak test: inject faults into a running service, then verify its delivery guarantees.
 
-``python -m outbox_mail.testing.soak --seconds 60 --seed 7`` from a checkout.
+Run ``python -m outbox_mail.testing.soak --seconds 60 --seed 7`` from a checkout.
 """

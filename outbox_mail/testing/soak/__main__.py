@@ -1,4 +1,4 @@
-"""``python -m outbox_mail.testing.soak``: faults at random from a seed, and a ledger that must balance."""
+"""The command line of the soak test."""
 
 from __future__ import annotations
 
@@ -7,54 +7,68 @@ import json
 import secrets
 import sys
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 
-from outbox_mail.testing.soak.run import Outcome, soak
-from outbox_mail.testing.soak.stage import Stage
-from outbox_mail.testing.soak.table import as_table
+from outbox_mail.testing.soak.cluster import Cluster
+from outbox_mail.testing.soak.faults.base import Fault
+from outbox_mail.testing.soak.faults.catalog import FAULTS
+from outbox_mail.testing.soak.report import Report
+from outbox_mail.testing.soak.runner import run_soak
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run; 0 when every promise was kept, 1 when not."""
+    """Run the soak test. Return 0 if every check passed, otherwise 1."""
     parser = argparse.ArgumentParser(
         prog="make soak ARGS=…",
-        description="Real relays, workers, beats, outbox-mail run, PostgreSQL, Redis and an SMTP server, broken while "
-        "mail and events flow; then the ledgers are held against the tables. Run it in a checkout.",
+        description="Inject faults into real relays, workers, PostgreSQL, Redis and providers while emails and events "
+        "flow, then compare the tables with what was received. Run this from a checkout.",
     )
-    parser.add_argument("--seconds", type=float, default=600, help="how long faults are done (default: 600)")
-    parser.add_argument("--seed", type=int, help="which faults, in which order (default: a new one, printed)")
-    parser.add_argument("--rate", type=float, default=20, help="messages a second that are asked for (default: 20)")
-    parser.add_argument("--json", action="store_true", help="the last line is one JSON object")
+    parser.add_argument("--seconds", type=float, default=600, help="how long to inject faults (default: 600)")
+    parser.add_argument("--seed", type=int, help="seed for the order of faults (default: random, and printed)")
+    parser.add_argument("--rate", type=float, default=20, help="emails enqueued per second (default: 20)")
+    parser.add_argument(
+        "--fault", action="append", metavar="TEXT", help="inject only faults whose name contains TEXT (repeatable)"
+    )
+    parser.add_argument("--single-provider", action="store_true", help="use SMTP only, without a providers file")
+    parser.add_argument("--json", action="store_true", help="print the report as JSON on the last line")
     parser.add_argument("--table", type=Path, help="write the results as a Markdown table to this file")
     parser.add_argument("--keep", type=Path, help="keep data and logs in this folder, which must not exist")
-    given = parser.parse_args(arguments)
-    seed = secrets.randbelow(1_000_000) if given.seed is None else given.seed
-    _tell(f"seed {seed}")
-    if given.keep:
-        given.keep.mkdir(parents=True)
-        outcome = _run(given.keep, seed, given.seconds, given.rate)
+    options = parser.parse_args(arguments)
+    faults = [
+        fault
+        for fault in FAULTS
+        if any(text in fault.name for text in options.fault or [""])
+        and not (options.single_provider and fault.needs_api)
+    ]
+    if not faults:
+        parser.error("--fault matches no available fault. Pass part of a name, such as 'poison' or 'Redis'.")
+    seed = secrets.randbelow(1_000_000) if options.seed is None else options.seed
+    _log(f"seed {seed}")
+    if options.keep:
+        options.keep.mkdir(parents=True)
+        report = _run(options.keep, seed, faults, options)
     else:
         with tempfile.TemporaryDirectory(prefix="outbox-mail-soak-") as folder:
-            outcome = _run(Path(folder), seed, given.seconds, given.rate)
-    if given.table:
-        given.table.write_text(as_table(outcome), "utf-8")
-    for breach in outcome.breaches:
-        _tell(f"BREACH {breach}")
-    for detail in (*outcome.balance.details, *outcome.events.details):
-        _tell(f"  {detail}")
-    report = outcome.as_json()
-    sys.stdout.write(
-        (json.dumps(report) if given.json else "\n".join(f"{name}: {value}" for name, value in report.items())) + "\n"
-    )
-    return 0 if outcome.ok else 1
+            report = _run(Path(folder), seed, faults, options)
+    if options.table:
+        options.table.write_text(report.format_table(), "utf-8")
+    for violation in report.violations:
+        _log(f"VIOLATION {violation}")
+    for detail in (*report.emails.details, *report.events.details):
+        _log(f"  {detail}")
+    fields = report.as_json()
+    text = json.dumps(fields) if options.json else "\n".join(f"{name}: {value}" for name, value in fields.items())
+    sys.stdout.write(text + "\n")
+    return 0 if report.ok else 1
 
 
-def _run(folder: Path, seed: int, seconds: float, rate: float) -> Outcome:
-    with Stage(Path.cwd(), folder, seed=seed, rate=rate) as stage:
-        return soak(stage, seed=seed, seconds=seconds, tell=_tell)
+def _run(folder: Path, seed: int, faults: Sequence[Fault], options: argparse.Namespace) -> Report:
+    with Cluster(Path.cwd(), folder, seed=seed, rate=options.rate, single_provider=options.single_provider) as cluster:
+        return run_soak(cluster, faults, seed=seed, seconds=options.seconds, log=_log)
 
 
-def _tell(line: str) -> None:
+def _log(line: str) -> None:
     sys.stderr.write(line + "\n")
 
 

@@ -1,64 +1,66 @@
-"""Who gets the events of a soak: three HTTP endpoints behind proxies, and a consumer with a database of its own."""
+"""The event destinations: HTTP endpoints behind proxies, and a Python consumer with its own database."""
 
 from __future__ import annotations
 
 from contextlib import ExitStack
-from pathlib import Path
 from typing import Final, Self
-from urllib.parse import urlsplit
+from uuid import UUID
 
 import psycopg
 
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.embedded.ports import LOOPBACK
 from outbox_mail.testing.proxy import Proxy
-from outbox_mail.testing.soak import bookings
-from outbox_mail.testing.soak.endpoint import Receiver, Sight
-from outbox_mail.testing.soak.event_ledger import Seen
+from outbox_mail.testing.soak import consumer
+from outbox_mail.testing.soak.event_checks import DestinationLog
+from outbox_mail.testing.soak.receiver import EventRecord, Receiver
 
-_RECEIVERS: Final = ("erp", "marketplace", "logistics")
+_INITIAL_RECEIVERS: Final = ("erp", "marketplace", "logistics")
 
 
 class Destinations:
-    """They take events within ``with``, while ``postgres`` runs."""
+    """A context manager that runs the destinations. ``postgres`` must be running."""
 
     def __init__(self, postgres: PostgresServer) -> None:
-        self.receivers = {name: Receiver() for name in _RECEIVERS}
+        self.receivers: dict[str, Receiver] = {}
         self.proxies: dict[str, Proxy] = {}
-        """In front of each receiver."""
+        self.earlier_events: dict[str, frozenset[UUID]] = {}
+        """For each destination added during the run, the events that predate it."""
         self._postgres = postgres
         self._stack = ExitStack()
 
     def __enter__(self) -> Self:
-        self._postgres.create_database(bookings.NAME)
-        with psycopg.connect(self._postgres.url_for(bookings.NAME)) as connection:
-            connection.execute(bookings.TABLES)
-        for name, receiver in self.receivers.items():
-            url = self._stack.enter_context(receiver).url
-            self.proxies[name] = self._stack.enter_context(Proxy(url))
+        self._postgres.create_database(consumer.NAME)
+        with psycopg.connect(self._postgres.url_for(consumer.NAME)) as connection:
+            connection.execute(consumer.SCHEMA_SQL)
+        for name in _INITIAL_RECEIVERS:
+            self.add_receiver(name)
         return self
 
     def __exit__(self, *_: object) -> None:
         self._stack.close()
 
-    def environment(self, file: Path, postgres_url: str) -> dict[str, str]:
-        """Settings for processes that reach the server at ``postgres_url``; writes the ``file`` of destinations."""
-        function = f"{bookings.__name__}:{bookings.book.function.__name__}"
-        kinds = {bookings.NAME: f'python = "{function}"'} | {
+    def add_receiver(self, name: str) -> None:
+        """Start an HTTP endpoint and its proxy."""
+        self.receivers[name] = self._stack.enter_context(Receiver())
+        self.proxies[name] = self._stack.enter_context(Proxy(self.receivers[name].url))
+
+    def format_file(self) -> str:
+        """Return the TOML of the destinations file."""
+        function = f"{consumer.__name__}:{consumer.book.function.__name__}"
+        targets = {consumer.NAME: f'python = "{function}"'} | {
             name: f'url = "{proxy.url}"\nallow = ["{LOOPBACK}"]\nsecrets = []' for name, proxy in self.proxies.items()
         }
-        tables = (f'[destinations.{name}]\n{kind}\nevents = ["*"]\n' for name, kind in kinds.items())
-        file.write_text("".join(tables), "utf-8")
-        return {
-            "OUTBOX_MAIL_DESTINATIONS": str(file),
-            bookings.DATABASE: urlsplit(postgres_url)._replace(path=f"/{bookings.NAME}").geturl(),
-        }
+        return "".join(f'[destinations.{name}]\n{target}\nevents = ["*"]\n' for name, target in targets.items())
 
-    def seen(self) -> dict[str, Seen]:
-        """What each of them has to say."""
-        with psycopg.connect(self._postgres.url_for(bookings.NAME)) as connection:
-            rows = connection.execute("SELECT event_id, order_id, number FROM bookings ORDER BY place").fetchall()
-        booked = [Sight(*row) for row in rows]
-        return {bookings.NAME: Seen(booked, booked, once=True)} | {
-            name: Seen(receiver.sights(), receiver.endpoint.accepted) for name, receiver in self.receivers.items()
+    def collect_logs(self) -> dict[str, DestinationLog]:
+        """Return the events that each destination received."""
+        with psycopg.connect(self._postgres.url_for(consumer.NAME)) as connection:
+            rows = connection.execute("SELECT event_id, order_id, number FROM bookings ORDER BY position").fetchall()
+        booked = [EventRecord(*row) for row in rows]
+        return {consumer.NAME: DestinationLog(booked, booked, is_consumer=True)} | {
+            name: DestinationLog(
+                receiver.list_requests(), receiver.endpoint.accepted, earlier_events=self.earlier_events.get(name)
+            )
+            for name, receiver in self.receivers.items()
         }

@@ -1,4 +1,4 @@
-"""Somebody who goes on with one transaction after the other, whatever happens to the database."""
+"""Base class for producers that keep running through database failures."""
 
 from __future__ import annotations
 
@@ -10,58 +10,58 @@ from typing import Any, Final
 import psycopg
 
 _CONNECT_SECONDS: Final = 2
-_PAUSE_SECONDS: Final = 0.2
+_RECONNECT_SECONDS: Final = 0.2
 
 
 class Producer(ABC):
-    """Works in a thread of its own, and asks for ``rate`` messages a second or a little less."""
+    """Produces up to ``rate`` messages per second in a background thread."""
 
     def __init__(self, url: str, seed: int, *, rate: float) -> None:
         self._url = url
-        self._random = random.Random(seed)  # noqa: S311 - to be repeated, not to be secret
+        self._random = random.Random(seed)  # noqa: S311 - must be reproducible
         self._rate = rate
         self._stopping = threading.Event()
-        self._going = threading.Event()
-        self._resting = threading.Event()
+        self._running = threading.Event()
+        self._paused = threading.Event()
         self._thread = threading.Thread(target=self._run, name=type(self).__name__, daemon=True)
 
     def start(self) -> None:
-        """Begin, or go on after a rest."""
-        self._going.set()
+        """Start or resume producing."""
+        self._running.set()
         if not self._thread.is_alive():
             self._thread.start()
 
-    def rest(self) -> None:
-        """Ask for no more until ``start``; returns when the last transaction has ended."""
-        self._going.clear()
-        self._resting.wait()
+    def pause(self) -> None:
+        """Pause until ``start`` is called. Block until the current transaction ends."""
+        self._running.clear()
+        self._paused.wait()
 
     def stop(self) -> None:
-        """Ask for no more, for good."""
+        """Stop permanently."""
         self._stopping.set()
-        self._going.set()
+        self._running.set()
         self._thread.join()
 
     @abstractmethod
     def _transact(self, connection: psycopg.Connection[Any]) -> int:
-        """Do a transaction, or several, and remember what was promised; returns how many messages it asked for."""
+        """Run one or more transactions and record their outcomes. Return the number of messages."""
 
     def _run(self) -> None:
         connection: psycopg.Connection[Any] | None = None
         while not self._stopping.is_set():
-            if not self._going.is_set():
-                self._resting.set()
-                self._going.wait()
-                self._resting.clear()
-            asked = 1
+            if not self._running.is_set():
+                self._paused.set()
+                self._running.wait()
+                self._paused.clear()
+            count = 1
             try:
                 if connection is None or connection.closed:
                     connection = psycopg.connect(self._url, connect_timeout=_CONNECT_SECONDS)
-                asked = self._transact(connection)
+                count = self._transact(connection)
             except psycopg.Error:
                 if connection is not None:
                     connection.close()
-                self._stopping.wait(_PAUSE_SECONDS)
-            self._stopping.wait(asked / self._rate)
+                self._stopping.wait(_RECONNECT_SECONDS)
+            self._stopping.wait(count / self._rate)
         if connection is not None:
             connection.close()

@@ -1,25 +1,50 @@
-"""What ``make soak`` answers: the last line and the exit code."""
+"""The soak test's options, fault schedule, output and exit code."""
 
 from __future__ import annotations
 
 import json
+import random
+from itertools import islice
 
 import pytest
 
 from outbox_mail.testing.soak import __main__ as command
-from outbox_mail.testing.soak.ledger import Balance
-from outbox_mail.testing.soak.run import Outcome
+from outbox_mail.testing.soak.email_checks import EmailSummary
+from outbox_mail.testing.soak.faults.catalog import EARLY_FAULTS, FAULTS, schedule_faults
+from outbox_mail.testing.soak.report import Report
 
 
-@pytest.mark.parametrize(("breaches", "code"), [([], 0), (["lost: 1"], 1)])
-def test_a_breach_is_exit_code_1_and_the_last_line_is_the_ledger(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], breaches: list[str], code: int
+@pytest.mark.parametrize(("violations", "code"), [([], 0), (["lost: 1"], 1)])
+def test_violations_set_the_exit_code_and_appear_in_the_json(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], violations: list[str], code: int
 ) -> None:
-    outcome = Outcome(7, 60.0, [], Balance(lost=len(breaches), committed=5), breaches)
-    monkeypatch.setattr(command, "_run", lambda *_: outcome)
+    report = Report(7, 60.0, [], EmailSummary(lost=len(violations), committed=5), violations)
+    monkeypatch.setattr(command, "_run", lambda *_: report)
 
     assert command.main(["--seconds", "60", "--seed", "7", "--json"]) == code
 
-    told = json.loads(capsys.readouterr().out.splitlines()[-1])
-    assert (told["ok"], told["seed"], told["lost"], told["committed"]) == (not breaches, 7, len(breaches), 5)
-    assert told["breaches"] == breaches
+    printed = json.loads(capsys.readouterr().out.splitlines()[-1])
+    assert (printed["ok"], printed["seed"], printed["lost"], printed["committed"]) == (
+        not violations,
+        7,
+        len(violations),
+        5,
+    )
+    assert printed["breaches"] == violations
+
+
+@pytest.mark.parametrize("arguments", [["--fault", "meteor"], ["--fault", "failover", "--single-provider"]])
+def test_selecting_no_fault_is_a_usage_error(arguments: list[str]) -> None:
+    with pytest.raises(SystemExit) as raised:
+        command.main(arguments)
+
+    assert raised.value.code == 2
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_round_has_every_fault_and_does_not_leave_early_faults_until_last(seed: int) -> None:
+    singles = (group[0] for group in schedule_faults(random.Random(seed), FAULTS) if len(group) == 1)
+    first_round = list(islice(singles, len(FAULTS)))
+
+    assert set(first_round) == set(FAULTS)
+    assert set(EARLY_FAULTS) <= set(first_round[: len(FAULTS) * 2 // 3])

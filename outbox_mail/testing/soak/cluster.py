@@ -1,0 +1,271 @@
+"""The service under test, with its servers, proxies and traffic."""
+
+from __future__ import annotations
+
+import signal
+import ssl
+import subprocess
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, Final, Self
+from urllib.parse import quote, urlsplit
+from uuid import UUID
+
+import trustme
+
+from outbox_mail.embedded import PostgresServer, RedisServer
+from outbox_mail.embedded.ports import LOOPBACK
+from outbox_mail.operations.migrate import migrate
+from outbox_mail.testing.apis.postmark import PostmarkApi
+from outbox_mail.testing.apis.server import ApiServer
+from outbox_mail.testing.deployment import Deployment, environment_for
+from outbox_mail.testing.proxy import Proxy
+from outbox_mail.testing.sink import Accepted, Sink
+from outbox_mail.testing.soak import consumer, poison
+from outbox_mail.testing.soak.configuration import PROCESSES, ROUTES, SENDING_KINDS, SETTINGS, format_providers_file
+from outbox_mail.testing.soak.destinations import Destinations
+from outbox_mail.testing.soak.email_checks import count_deliveries
+from outbox_mail.testing.soak.email_producer import EmailProducer, write_templates
+from outbox_mail.testing.soak.event_producer import EmittedEvents, EventProducer
+from outbox_mail.testing.soak.recipients import RejectingBehaviour
+from outbox_mail.testing.waiting import until
+
+_CREDENTIALS: Final = ("shop", "secret")
+_NOOP_SECONDS: Final = 0.3
+"""Chosen so that some SMTP connections idle long enough to need a NOOP and others do not."""
+_EVENT_PRODUCERS: Final = 3
+_EVENTS_PER_EMAIL: Final = 0.4
+_START_SECONDS: Final = 60.0
+_SHUTDOWN_SECONDS: Final = 15.0
+_POLL_SECONDS: Final = 0.1
+_ATTEMPTS_SQL: Final = """
+    SELECT (SELECT count(*) FROM email_attempts a JOIN email_messages m ON m.id = a.message_id
+            WHERE a.error_class <> 'unknown' AND m."to"[1] LIKE 'healthy%')
+        + (SELECT count(*) FROM outbox_event_attempts WHERE error_class <> 'unknown')"""
+_UNFINISHED_EMAILS_SQL: Final = """
+    SELECT id FROM email_messages WHERE status IN ('PENDING', 'SENDING')
+    UNION ALL SELECT id FROM email_messages
+    WHERE status = 'FAILED' AND "to"[1] LIKE 'healthy%' AND error_code NOT IN ('outcome_unknown', 'poison')"""
+_UNFINISHED_EVENTS_SQL: Final = """
+    SELECT id FROM outbox_events WHERE routed_at IS NULL
+    UNION SELECT event_id FROM outbox_event_deliveries WHERE status IN ('PENDING', 'SENDING')"""
+_Child = subprocess.Popen[bytes]
+
+
+class Cluster:
+    """A context manager that runs the service from the checkout ``root``, with data and logs in ``folder``.
+
+    Inject faults from the main thread, as the embedded servers require.
+    """
+
+    def __init__(self, root: Path, folder: Path, *, seed: int, rate: float, single_provider: bool = False) -> None:
+        self.postgres = PostgresServer(folder / "postgres", settings={"max_connections": "60"})
+        self.redis = RedisServer(folder / "redis")
+        behaviour = RejectingBehaviour(
+            latency_seconds=0.03, greylist_times=1, greylist_hint_seconds=0, credentials=_CREDENTIALS
+        )
+        self.sink = Sink(behaviour)
+        self.rejections = behaviour.rejections
+        self.api = ApiServer(PostmarkApi())
+        """The second provider."""
+        self.routes = dict(ROUTES)
+        self.destinations = Destinations(self.postgres)
+        self.emitted = EmittedEvents()
+        self.proxies: dict[tuple[str, str], Proxy] = {}
+        """Keyed by process kind and server name."""
+        self.running: dict[str, list[_Child]] = {kind: [] for kind in PROCESSES}
+        self.active_faults = 0
+        self._root, self._folder, self._seed, self._rate = root, folder, seed, rate
+        self._single_provider = single_provider
+        self._stack = ExitStack()
+
+    def __enter__(self) -> Self:
+        with ExitStack() as stack:
+            stack.enter_context(self.postgres)
+            migrate(self.postgres.url)
+            stack.enter_context(self.redis)
+            stack.enter_context(self.sink)
+            stack.enter_context(self.api)
+            stack.enter_context(self.destinations)
+            self.proxies |= {("worker", name): proxy for name, proxy in self.destinations.proxies.items()}
+            servers = {"postgres": self.postgres.url, "redis": self.redis.url, "smtp": self._enable_smtp_tls()}
+            for kind in PROCESSES:
+                for server, url in servers.items():
+                    self.proxies[kind, server] = stack.enter_context(Proxy(url))
+            templates = write_templates(self._folder / "templates")
+            self.write_configuration()
+            self.deployments = {kind: self._create_deployment(kind, templates) for kind in PROCESSES}
+            stack.callback(self._stop_processes)
+            for kind, count in PROCESSES.items():
+                for _ in range(count):
+                    self.launch(kind)
+            self.emails = EmailProducer(self.postgres.url, self._seed, rate=self._rate)
+            rate = self._rate * _EVENTS_PER_EMAIL / _EVENT_PRODUCERS
+            event_producers = (
+                EventProducer(self.postgres.url, self._seed + number, rate=rate, emitted=self.emitted)
+                for number in range(_EVENT_PRODUCERS)
+            )
+            self._producers = (self.emails, *event_producers)
+            self.wait_until_ready()
+            self.resume_traffic()
+            for producer in self._producers:
+                stack.callback(producer.stop)
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
+
+    def resume_traffic(self) -> None:
+        """Start or resume all producers."""
+        for producer in self._producers:
+            producer.start()
+
+    def pause_traffic(self) -> None:
+        """Pause all producers and wait for their transactions to end."""
+        for producer in self._producers:
+            producer.pause()
+
+    def write_configuration(self) -> None:
+        """Write the destinations file and the providers files, which processes read at startup."""
+        (self._folder / "destinations.toml").write_text(self.destinations.format_file(), "utf-8")
+        for kind in PROCESSES:
+            urls = {"smtp": self.proxies[kind, "smtp"].url, "api": f"postmark://{self.api.api.key}@?api={self.api.url}"}
+            (self._folder / f"{kind}.toml").write_text(format_providers_file(urls, self.routes), "utf-8")
+
+    def launch(self, kind: str, *crash_options: str) -> _Child:
+        """Start a process. With options for ``outbox_mail.testing.crash``, it is not added to ``running``."""
+        deployment = self.deployments[kind]
+        arguments = {
+            "relay": ["relay"],
+            "worker": ["tasks.start", "-n", f"worker{len(deployment.children)}@%h"],
+            "beat": ["celery", "-A", "tasks", "beat"],
+            "run": ["relay.alone"],
+        }[kind]
+        if crash_options:
+            return deployment.start("outbox_mail.testing.crash", *crash_options, *arguments)
+        if kind in SENDING_KINDS:
+            arguments.insert(0, poison.__name__)
+        child = deployment.start(*arguments)
+        self.running[kind].append(child)
+        return child
+
+    def terminate(self, kind: str, child: _Child) -> None:
+        """Send SIGTERM. Raise ``AssertionError`` unless the process exits promptly with code 0."""
+        child.send_signal(signal.SIGTERM)
+        try:
+            code = child.wait(_SHUTDOWN_SECONDS)
+        except subprocess.TimeoutExpired:
+            raise AssertionError(f"{kind} did not exit within {_SHUTDOWN_SECONDS:g} s of SIGTERM") from None
+        if code:
+            raise AssertionError(f"{kind} exited with {code}: {self.deployments[kind].log(child)[-2000:]}")
+
+    def replace(self, kind: str, child: _Child) -> None:
+        """Start a replacement for a process that has exited."""
+        self.running[kind].remove(child)
+        self.launch(kind)
+
+    def restart(self, kind: str, child: _Child) -> None:
+        """Shut a process down gracefully and wait until its replacement is ready."""
+        self.terminate(kind, child)
+        self.replace(kind, child)
+        self.wait_until_ready()
+
+    def list_processes(self) -> list[tuple[str, _Child]]:
+        """Return the processes that should be running, each with its kind."""
+        return [(kind, child) for kind, children in self.running.items() for child in children]
+
+    def assert_processes_alive(self) -> None:
+        """Raise ``AssertionError``, with the end of its log, if a process has exited unexpectedly."""
+        for kind, child in self.list_processes():
+            if child.poll() is not None:
+                log = self.deployments[kind].log(child)[-1500:]
+                raise AssertionError(f"{kind} exited unexpectedly with {child.returncode}: {log}")
+
+    def has_heartbeat(self, *children: _Child) -> bool:
+        """Return whether all these processes have recorded a heartbeat."""
+        return {(child.pid,) for child in children} <= set(self.query("SELECT pid FROM outbox_processes"))
+
+    def get_proxies(self, server: str) -> list[Proxy]:
+        """Return the proxies in front of one server."""
+        return [proxy for (_, target), proxy in self.proxies.items() if target == server]
+
+    def query(self, sql: str, parameters: Any = None) -> list[tuple[Any, ...]]:
+        """Query the database directly, without a proxy."""
+        return self.deployments["relay"].query(sql, parameters)
+
+    def count_attempts(self) -> int:
+        """Return the number of failed attempts counted against healthy messages so far."""
+        return int(self.query(_ATTEMPTS_SQL)[0][0])
+
+    def find_unfinished_emails(self) -> set[UUID]:
+        """Return the waiting emails, including healthy FAILED ones that the service has yet to requeue."""
+        return {id_ for (id_,) in self.query(_UNFINISHED_EMAILS_SQL)}
+
+    def find_unfinished(self) -> set[UUID]:
+        """Return the unfinished emails, and the events that are waiting for any destination."""
+        return self.find_unfinished_emails() | {id_ for (id_,) in self.query(_UNFINISHED_EVENTS_SQL)}
+
+    def find_sending_deliveries(self) -> set[tuple[UUID, int]]:
+        """Return the id and claim counter of each event delivery in flight."""
+        return set(self.query("SELECT id, claims FROM outbox_event_deliveries WHERE status = 'SENDING'"))
+
+    @property
+    def accepted(self) -> dict[str, list[Accepted]]:
+        """The emails that each provider accepted, in order."""
+        by_api = [
+            Accepted(email.message_id or "", "", tuple(email.recipients), 0.0, b"")
+            for email in list(self.api.api.taken)
+        ]
+        return {"smtp": self.sink.accepted, "api": by_api}
+
+    def count_duplicates(self) -> int:
+        """Return the number of duplicate emails so far, across both providers."""
+        counts = count_deliveries([email for emails in self.accepted.values() for email in emails])
+        return counts.total() - len(counts)
+
+    def wait_until(self, condition: Callable[[], object], seconds: float, description: str) -> None:
+        """Poll until ``condition`` is true. Raise ``TimeoutError`` after ``seconds``."""
+        until(condition, seconds, description, every_seconds=_POLL_SECONDS)
+
+    def wait_for_sending(self, seconds: float = _START_SECONDS) -> None:
+        """Wait until an email is in flight. Raise ``TimeoutError`` after ``seconds``."""
+        sending = "SELECT FROM email_messages WHERE status = 'SENDING' LIMIT 1"
+        self.wait_until(lambda: self.query(sending), seconds, "an email is in flight")
+
+    def wait_until_ready(self) -> None:
+        """Wait until every process has recorded a heartbeat."""
+
+        def is_ready() -> bool:
+            self.assert_processes_alive()
+            return self.has_heartbeat(*(child for _, child in self.list_processes()))
+
+        self.wait_until(is_ready, _START_SECONDS, "every process sends a heartbeat")
+
+    def _enable_smtp_tls(self) -> str:
+        """Enable STARTTLS on the SMTP server and return its URL, with credentials."""
+        authority = trustme.CA()
+        authority.cert_pem.write_to_path(str(self._folder / "ca.pem"))
+        self.sink.behaviour.tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+        authority.issue_cert(LOOPBACK).configure_cert(self.sink.behaviour.tls)
+        return (
+            f"smtp://{':'.join(_CREDENTIALS)}@{LOOPBACK}:{self.sink.port}"
+            f"?ca_file={quote(str(self._folder / 'ca.pem'))}&noop_seconds={_NOOP_SECONDS:g}"
+        )
+
+    def _create_deployment(self, kind: str, templates: Path) -> Deployment:
+        postgres, redis, smtp = (self.proxies[kind, server].url for server in ("postgres", "redis", "smtp"))
+        environment = environment_for(postgres, redis, smtp, templates) | SETTINGS
+        environment["OUTBOX_MAIL_DESTINATIONS"] = str(self._folder / "destinations.toml")
+        environment[consumer.DATABASE_VARIABLE] = urlsplit(postgres)._replace(path=f"/{consumer.NAME}").geturl()
+        if not self._single_provider:
+            del environment["OUTBOX_MAIL_PROVIDER_URL"]
+            environment["OUTBOX_MAIL_PROVIDERS"] = str(self._folder / f"{kind}.toml")
+        folder = self._folder / kind
+        folder.mkdir()
+        return Deployment(self._root, folder, environment, self.postgres.url, self.sink)
+
+    def _stop_processes(self) -> None:
+        for deployment in self.deployments.values():
+            deployment.end()

@@ -1,0 +1,50 @@
+"""The settings and the providers file of the service under test."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from outbox_mail.settings import Settings
+
+PROCESSES: Final = {"relay": 2, "worker": 2, "beat": 2, "run": 1}
+"""Number of processes of each kind. ``run`` is ``outbox-mail run``, the all-in-one process without a broker."""
+SENDING_KINDS: Final = ("worker", "run")
+CONCURRENCY: Final[int] = Settings.model_fields["worker_concurrency"].default
+MAX_REAPS: Final[int] = Settings.model_fields["max_reaps"].default
+MAX_IN_FLIGHT: Final = CONCURRENCY * sum(PROCESSES[kind] for kind in SENDING_KINDS)
+LEASE_SECONDS: Final = 6.0
+REPUBLISH_SECONDS: Final = 6.0
+RECOVERY_LIMIT_SECONDS: Final = LEASE_SECONDS + REPUBLISH_SECONDS
+"""Messages that are waiting when a fault ends must finish within this time."""
+
+SETTINGS: Final = {
+    "OUTBOX_MAIL_LEASE_SECONDS": f"{LEASE_SECONDS:g}",
+    "OUTBOX_MAIL_REPUBLISH_SECONDS": f"{REPUBLISH_SECONDS:g}",
+    "OUTBOX_MAIL_SEND_DEADLINE_SECONDS": "3",
+    "OUTBOX_MAIL_REAP_INTERVAL_SECONDS": "1",
+    "OUTBOX_MAIL_DATABASE_TIMEOUT_SECONDS": "3",
+    "OUTBOX_MAIL_RELAY_DATABASE_TIMEOUT_SECONDS": "3",
+    "OUTBOX_MAIL_BROKER_TIMEOUT_SECONDS": "2",
+    "OUTBOX_MAIL_RELAY_BACKOFF_MAX_SECONDS": "1",
+    "OUTBOX_MAIL_OPERATOR_DELAY_SECONDS": "1",
+    "OUTBOX_MAIL_WORKER_CONCURRENCY": str(CONCURRENCY),
+    # Retries are only seconds apart here, so one fault could exhaust the default number of attempts.
+    "OUTBOX_MAIL_MAX_ATTEMPTS": "100",
+}
+
+ROUTES: Final[Mapping[str, Sequence[str]]] = {
+    "api": ["api"],
+    "smtp_first": ["smtp", "api"],
+    "api_first": ["api", "smtp"],
+    "rerouted": ["smtp"],
+}
+"""The initial providers for each tag, in failover order. Untagged email has no fallback and must wait for SMTP."""
+
+
+def format_providers_file(urls: Mapping[str, str], routes: Mapping[str, Sequence[str]]) -> str:
+    """Return the TOML for the given provider URLs and tag routes."""
+    tables = [f'[providers.{name}]\nurl = "{url}"\n' for name, url in urls.items()]
+    tables += [f'[[routes]]\ntags = ["{tag}"]\nproviders = {json.dumps(names)}\n' for tag, names in routes.items()]
+    return "".join(tables) + '[[routes]]\nproviders = ["smtp"]\n'

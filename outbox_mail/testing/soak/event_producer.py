@@ -1,0 +1,63 @@
+"""Event traffic: concurrent transactions on the same orders, a third of which roll back."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, Final
+from uuid import UUID
+
+import psycopg
+
+from outbox_mail.events.emission import emit_many
+from outbox_mail.events.request import EventRequest
+from outbox_mail.testing.soak.producer import Producer
+
+_ACTIVE_ORDERS: Final = 20
+"""Size of the sliding window of orders that receive events."""
+_EVENTS_PER_ORDER: Final = 3
+_MAX_BATCH: Final = 4
+"""Maximum number of events in one transaction."""
+_ROLLBACK_SHARE: Final = 1 / 3
+_MAX_OPEN_SECONDS: Final = 0.1
+"""Maximum time a transaction stays open after emitting."""
+
+
+@dataclass
+class EmittedEvents:
+    """The producers' shared record of the events they emitted."""
+
+    committed: set[UUID] = field(default_factory=set)
+    rolled_back: set[UUID] = field(default_factory=set)
+    in_doubt: set[UUID] = field(default_factory=set)
+    """The connection failed during COMMIT, so only the table shows whether these exist."""
+    poison: set[UUID] = field(default_factory=set)
+    """Committed events that kill the process running the Python consumer."""
+
+
+class EventProducer(Producer):
+    """Emits events for random orders."""
+
+    def __init__(self, url: str, seed: int, *, rate: float, emitted: EmittedEvents) -> None:
+        super().__init__(url, seed, rate=rate)
+        self._emitted = emitted
+
+    def _transact(self, connection: psycopg.Connection[Any]) -> int:
+        events = [self._build_event() for _ in range(self._random.randint(1, _MAX_BATCH))]
+        ids = emit_many(connection, events)
+        # Hold the locks, so that other producers contend for the same orders.
+        self._stopping.wait(self._random.uniform(0, _MAX_OPEN_SECONDS))
+        if self._random.random() < _ROLLBACK_SHARE:
+            self._emitted.rolled_back.update(ids)
+            connection.rollback()
+            return len(ids)
+        try:
+            connection.commit()
+        except psycopg.Error:
+            self._emitted.in_doubt.update(ids)
+            raise
+        self._emitted.committed.update(ids)
+        return len(ids)
+
+    def _build_event(self) -> EventRequest:
+        order = len(self._emitted.committed) // _EVENTS_PER_ORDER + self._random.randint(1, _ACTIVE_ORDERS)
+        return {"type": "order.changed", "data": {"order": order}, "entity": ("order", order)}

@@ -1,0 +1,58 @@
+"""The definition of a fault: how to inject it, and which side effects it may have."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import Any
+
+from outbox_mail.testing.soak.cluster import Cluster
+
+IsFinished = Callable[[], bool]
+"""Returns True once the fault can have no further effect."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """A fault that is active inside the context ``activate(cluster, victim)``.
+
+    The context may yield an ``IsFinished`` callback to end the fault early.
+    """
+
+    name: str
+    activate: Callable[[Cluster, Any], AbstractContextManager[IsFinished | None]]
+    max_duplicates: int = 0
+    """Maximum number of emails that it can interrupt between acceptance and SENT."""
+    min_seconds: float = 0.0
+    needs_traffic: bool = False
+    """The fault needs flowing email to start, so it is activated before any fault that may block email."""
+    costs_attempts: bool = False
+    """The fault is indistinguishable from a bad message, so healthy messages may lose attempts."""
+    needs_api: bool = False
+    """The fault requires the second provider."""
+    victim: tuple[str, ...] = ()
+    """Arguments for ``Cluster.launch``, to start a self-killing process before any fault is activated."""
+
+
+def define_fault(
+    name: str,
+    activate: Callable[..., AbstractContextManager[IsFinished | None]],
+    max_duplicates: int = 0,
+    min_seconds: float = 0.0,
+    *,
+    needs_traffic: bool = False,
+    costs_attempts: bool = False,
+    needs_api: bool = False,
+    **options: Any,
+) -> Fault:
+    """Define a fault whose context is ``activate(cluster, **options)``."""
+    return Fault(
+        name,
+        lambda cluster, _: activate(cluster, **options),
+        max_duplicates,
+        min_seconds,
+        needs_traffic,
+        costs_attempts,
+        needs_api,
+    )

@@ -1,0 +1,67 @@
+"""The list of all faults, and the order in which a run injects them."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+from outbox_mail.testing.soak.cluster import Cluster
+from outbox_mail.testing.soak.faults.base import Fault, define_fault
+from outbox_mail.testing.soak.faults.messages import POISON_FAULT, RECIPIENT_FAULTS
+from outbox_mail.testing.soak.faults.processes import BACKLOG, PROCESS_FAULTS
+from outbox_mail.testing.soak.faults.providers import FAILOVER_FAULTS, PROVIDER_FAULTS
+from outbox_mail.testing.soak.faults.receivers import RECEIVER_FAULTS
+from outbox_mail.testing.soak.faults.rollouts import ROLLOUT_FAULTS
+from outbox_mail.testing.soak.faults.servers import SERVER_FAULTS
+from outbox_mail.testing.soak.faults.smtp import SMTP_FAULTS
+
+
+@contextmanager
+def _create_backlog(cluster: Cluster) -> Iterator[None]:
+    """Make the relays, workers and reapers compete for a backlog, which must not cause duplicates."""
+    cluster.emails.request_backlog(BACKLOG)
+    yield
+
+
+EARLY_FAULTS: Final = (POISON_FAULT, *RECIPIENT_FAULTS, *FAILOVER_FAULTS, *ROLLOUT_FAULTS)
+"""Some checks depend on these, so they come early in each round, which a run may not have time to complete."""
+FAULTS: Final = (
+    define_fault("backlog with competing processes", _create_backlog),
+    *PROCESS_FAULTS,
+    *SERVER_FAULTS,
+    *SMTP_FAULTS,
+    *PROVIDER_FAULTS,
+    *RECEIVER_FAULTS,
+    *EARLY_FAULTS,
+)
+
+# Name prefixes of the faults that can be paired. Two faults of the same component must not overlap.
+_COMPONENTS: Final = (
+    "Redis",
+    "PostgreSQL",
+    "SMTP",
+    "API",
+    "worker",
+    "relay",
+    "beat",
+    "run",
+    "receiver",
+    "bad recipients",
+)
+_EARLY_SHARE: Final = 0.4
+
+
+def schedule_faults(rng: random.Random, faults: Sequence[Fault]) -> Iterator[list[Fault]]:
+    """Yield endless rounds of every fault in random order, with a random pair after every fourth fault."""
+    groups = [
+        group for prefix in _COMPONENTS if (group := [fault for fault in faults if fault.name.startswith(prefix)])
+    ]
+    while True:
+        shuffled = sorted(faults, key=lambda fault: rng.uniform(0, _EARLY_SHARE if fault in EARLY_FAULTS else 1))
+        for number, fault in enumerate(shuffled, 1):
+            yield [fault]
+            if number % 4 == 0 and len(groups) > 1:
+                pair = [rng.choice(group) for group in rng.sample(groups, 2)]
+                yield sorted(pair, key=lambda fault: not fault.needs_traffic)

@@ -1,0 +1,83 @@
+"""Faults of the HTTP endpoints that receive events."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import psycopg
+
+from outbox_mail.events.outbox import EVENTS
+from outbox_mail.operations.actions import REQUEUE, act_on_all, find
+from outbox_mail.operations.filters import Filter
+from outbox_mail.testing.apis.server import Fault as HttpFault
+from outbox_mail.testing.apis.server import Reply
+from outbox_mail.testing.soak.cluster import Cluster
+from outbox_mail.testing.soak.faults.base import define_fault
+from outbox_mail.testing.soak.faults.servers import disrupt_network
+
+_REQUEUE_LIMIT: Final = 10_000
+_RECORD_SECONDS: Final = 60.0
+
+
+@contextmanager
+def _override_responses(cluster: Cluster, *, destination: str, mode: Reply | HttpFault) -> Iterator[None]:
+    """Make one receiver handle every request as ``mode`` specifies."""
+    cluster.destinations.receivers[destination].always = mode
+    try:
+        yield
+    finally:
+        cluster.destinations.receivers[destination].always = None
+
+
+@contextmanager
+def _reject_orders(cluster: Cluster, *, destination: str) -> Iterator[None]:
+    """Reject some orders, which blocks their later events. Requeue the dead letters when the fault ends."""
+    receiver = cluster.destinations.receivers[destination].endpoint
+    receiver.rejecting = True
+    try:
+        yield
+    finally:
+        receiver.rejecting = False
+    # Some rejections may not be recorded yet.
+    in_flight = cluster.find_sending_deliveries()
+    cluster.wait_until(
+        lambda: not in_flight & cluster.find_sending_deliveries(),
+        _RECORD_SECONDS,
+        f"all responses from {destination} are recorded",
+    )
+    with psycopg.connect(cluster.postgres.url, autocommit=True) as connection:
+        rejected = find(connection, REQUEUE, Filter(provider=destination, outbox=EVENTS), limit=_REQUEUE_LIMIT)
+        act_on_all(connection, REQUEUE, rejected, by="soak", reason="the orders are known now", outbox=EVENTS)
+
+
+# Each group of three targets different receivers, so a group can run concurrently.
+RECEIVER_FAULTS: Final = (
+    define_fault("receiver unreachable", disrupt_network, costs_attempts=True, server="erp", mode="refuse"),
+    define_fault("receiver half-open", disrupt_network, server="logistics", mode="stall"),
+    define_fault("receiver slow", disrupt_network, server="marketplace", mode="slow"),
+    define_fault("receiver connections cut", disrupt_network, costs_attempts=True, server="erp", mode="cut"),
+    define_fault("receiver silent", _override_responses, destination="marketplace", mode=HttpFault.SILENT),
+    define_fault(
+        "receiver accepts events without responding",
+        _override_responses,
+        destination="logistics",
+        mode=HttpFault.UNANSWERED,
+    ),
+    define_fault("receiver: 500", _override_responses, costs_attempts=True, destination="erp", mode=Reply(500)),
+    define_fault("receiver: 503", _override_responses, destination="marketplace", mode=Reply(503)),
+    define_fault(
+        "receiver: 429 with Retry-After",
+        _override_responses,
+        destination="logistics",
+        mode=Reply(429, headers={"Retry-After": "1"}),
+    ),
+    define_fault("receiver: 410", _override_responses, destination="erp", mode=Reply(410)),
+    define_fault(
+        "receiver: 422 for some orders, which are requeued",
+        _reject_orders,
+        costs_attempts=True,
+        destination="marketplace",
+    ),
+)

@@ -1,0 +1,39 @@
+"""Recipient addresses, and the SMTP server's replies to the bad ones."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import Final
+
+from outbox_mail.testing.sink.behaviour import Behaviour
+
+REJECTIONS: Final = {
+    "unknown_user": "550 5.1.1 <{address}>: Recipient address rejected: User unknown",
+    "unrecognised_rejection": "550 Zustellung nicht vorgesehen",
+    "bad_domain": "450 4.1.2 <{address}>: Recipient address rejected: Domain not found",
+}
+"""The reply to RCPT for each kind of bad recipient."""
+
+
+def build_address(kind: str, number: int) -> str:
+    """Return a recipient for this kind of email. It starts with ``healthy`` if the first attempt should succeed."""
+    if kind in ("unknown_user", "bad_domain"):
+        # The reply quotes the address, whose "max" and "daily" must not be mistaken for a quota error.
+        return f"{kind}-max@dailynews{number}.example.com"
+    fails = kind in (*REJECTIONS, "greylisted", "refused", "broken", "broken_ordered", "poison")
+    return f"{kind if fails else 'healthy'}-{number}@example.com"
+
+
+@dataclass
+class RejectingBehaviour(Behaviour):
+    """Sink behaviour that rejects the bad recipients and counts how often each is tried."""
+
+    rejections: Counter[str] = field(default_factory=Counter)
+
+    def reply_to(self, recipient: str) -> bytes:
+        """Return the reply to RCPT."""
+        if reply := REJECTIONS.get(recipient.partition("-")[0]):
+            self.rejections[recipient] += 1
+            return reply.format(address=recipient).encode() + b"\r\n"
+        return super().reply_to(recipient)

@@ -1,0 +1,76 @@
+"""The results of a soak test, as JSON and as a Markdown table."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, field
+from typing import Any
+
+from outbox_mail.testing.soak.configuration import RECOVERY_LIMIT_SECONDS
+from outbox_mail.testing.soak.email_checks import EmailSummary
+from outbox_mail.testing.soak.event_checks import EventSummary
+
+
+@dataclass(frozen=True, slots=True)
+class Injection:
+    """The measured effects of one fault, or of several concurrent ones."""
+
+    name: str
+    duration_seconds: float
+    recovery_seconds: float
+    """Time from the end of the fault until the messages waiting at that point were finished."""
+    duplicates: int
+    max_duplicates: int
+    attempts: int
+    """Failed attempts counted against healthy messages."""
+    attempts_allowed: bool
+
+
+@dataclass(slots=True)
+class Report:
+    """The results of a whole run."""
+
+    seed: int
+    seconds: float
+    injections: list[Injection]
+    emails: EmailSummary
+    violations: list[str] = field(default_factory=list)
+    events: EventSummary = field(default_factory=EventSummary)
+
+    @property
+    def ok(self) -> bool:
+        """Whether every check passed."""
+        return not self.violations
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the report as a JSON object."""
+        return {
+            "ok": self.ok,
+            "seed": self.seed,
+            "seconds": round(self.seconds, 1),
+            "faults": len(self.injections),
+            **self.emails.as_json(),
+            "copies_allowed": sum(item.max_duplicates for item in self.injections),
+            "faults_that_allow_copies": sum(item.max_duplicates > 0 for item in self.injections),
+            "recovery_bound_seconds": RECOVERY_LIMIT_SECONDS,
+            "recovery_seconds_max": round(max((item.recovery_seconds for item in self.injections), default=0.0), 2),
+            "breaches": self.violations,
+            "events": self.events.as_json(),
+        }
+
+    def format_table(self) -> str:
+        """Return a Markdown table with one row per fault and one row for all pairs."""
+        groups: dict[str, list[Injection]] = defaultdict(list)
+        for item in self.injections:
+            groups["two concurrent faults" if " + " in item.name else item.name].append(item)
+        lines = [
+            "| Fault | Runs | Longest duration | Slowest recovery | Duplicates | Allowed |",
+            "|---|---:|---:|---:|---:|---:|",
+        ]
+        lines += [
+            f"| {name} | {len(group)} | {max(item.duration_seconds for item in group):.1f} s"
+            f" | {max(item.recovery_seconds for item in group):.1f} s"
+            f" | {sum(item.duplicates for item in group)} | {sum(item.max_duplicates for item in group)} |"
+            for name, group in sorted(groups.items())
+        ]
+        return "\n".join(lines) + "\n"

@@ -1,0 +1,161 @@
+"""Inject faults until the time is up, then check the delivery guarantees."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from typing import Final
+from uuid import UUID
+
+import psycopg
+
+from outbox_mail.events.outbox import EVENTS
+from outbox_mail.mail.outbox import MAIL
+from outbox_mail.testing.soak.cluster import Cluster
+from outbox_mail.testing.soak.configuration import RECOVERY_LIMIT_SECONDS
+from outbox_mail.testing.soak.email_checks import EmailRow, EmailSummary, check_emails
+from outbox_mail.testing.soak.event_checks import DeliveryRow, EventSummary, check_events
+from outbox_mail.testing.soak.faults.base import Fault
+from outbox_mail.testing.soak.faults.catalog import schedule_faults
+from outbox_mail.testing.soak.receiver import EventRecord
+from outbox_mail.testing.soak.report import Injection, Report
+
+_MAX_FAULT_SECONDS: Final = 3.0
+"""Upper limit of a fault's random duration. ``Fault.min_seconds`` overrides it."""
+_TIMEOUT_SECONDS: Final = 60.0
+_POLL_SECONDS: Final = 0.05
+_STUCK_SQL: Final = """
+    SELECT json_strip_nulls(to_json(stuck))::text FROM (
+        SELECT id, status, priority, {outbox.kind}, due_at - now() AS due_in, now() - published_at AS published_ago,
+            now() - locked_at AS locked_ago, claims, attempt_count, reap_count, hold_id, ordering_key, ordering_seq,
+            error_code
+        FROM {outbox.table} WHERE status IN ('PENDING', 'SENDING') OR id = ANY (%s) ORDER BY id LIMIT 10) stuck"""
+_EMAILS_SQL: Final = """
+    SELECT m.id, m."to"[1], m.status, m.error_code,
+        (SELECT count(*) FROM email_attempts a WHERE a.message_id = m.id AND a.error_class = 'unknown')
+    FROM email_messages m"""
+_DELIVERIES_SQL: Final = """
+    SELECT d.event_id, d.destination, d.status,
+        (SELECT count(*) FROM outbox_event_attempts a WHERE a.message_id = d.id AND a.error_class = 'unknown'),
+        d.error_code
+    FROM outbox_event_deliveries d"""
+
+
+def inject(cluster: Cluster, faults: Sequence[Fault], *, seconds: float) -> Injection:
+    """Activate ``faults`` together for ``seconds`` or until all are finished, then wait for the service to recover.
+
+    Raise ``AssertionError`` if a process exits unexpectedly, and ``TimeoutError`` if messages are stuck.
+    """
+    duplicates_before, attempts_before = cluster.count_duplicates(), cluster.count_attempts()
+    cluster.active_faults = len(faults)
+    started_at = time.monotonic()
+    # Processes are slow to start, so launch them all first.
+    victims = [cluster.launch(*fault.victim) if fault.victim else None for fault in faults]
+    with ExitStack() as stack:
+        callbacks = [
+            stack.enter_context(fault.activate(cluster, victim)) for fault, victim in zip(faults, victims, strict=True)
+        ]
+        ends_at = time.monotonic() + max(seconds, *(fault.min_seconds for fault in faults))
+        while time.monotonic() < ends_at and not all(is_finished and is_finished() for is_finished in callbacks):
+            time.sleep(_POLL_SECONDS)
+    ended_at = time.monotonic()
+    waiting = _find_unfinished_with_retry(cluster)
+    try:
+        cluster.wait_until(lambda: not waiting & cluster.find_unfinished(), _TIMEOUT_SECONDS, "the service recovers")
+    except TimeoutError:
+        raise TimeoutError(_describe_stuck_messages(cluster)) from None
+    cluster.assert_processes_alive()
+    return Injection(
+        " + ".join(fault.name for fault in faults),
+        ended_at - started_at,
+        time.monotonic() - ended_at,
+        cluster.count_duplicates() - duplicates_before,
+        sum(fault.max_duplicates for fault in faults),
+        cluster.count_attempts() - attempts_before,
+        any(fault.costs_attempts for fault in faults),
+    )
+
+
+def reconcile(cluster: Cluster) -> tuple[EmailSummary, EventSummary]:
+    """Pause the traffic, wait for the outbox to drain, and compare the tables with what was received."""
+    cluster.pause_traffic()
+    rows = _read_emails(cluster)
+
+    def is_drained() -> bool:
+        nonlocal rows
+        # A FAILED email may be requeued automatically, so the snapshot itself must have no waiting rows.
+        unfinished, rows = cluster.find_unfinished(), _read_emails(cluster)
+        return not unfinished and all(row.status in ("SENT", "FAILED") for row in rows.values())
+
+    with suppress(TimeoutError):  # the checks report whatever is left
+        cluster.wait_until(is_drained, _TIMEOUT_SECONDS, "the outbox drains")
+    return (
+        check_emails(cluster.emails.enqueued, rows, cluster.accepted),
+        check_events(
+            cluster.emitted,
+            [EventRecord(*row) for row in cluster.query("SELECT id, entity_id::int, seq FROM outbox_events")],
+            [DeliveryRow(*row) for row in cluster.query(_DELIVERIES_SQL)],
+            cluster.destinations.collect_logs(),
+        ),
+    )
+
+
+def run_soak(
+    cluster: Cluster, faults: Sequence[Fault], *, seed: int, seconds: float, log: Callable[[str], None]
+) -> Report:
+    """Inject ``faults`` in seeded order for at least ``seconds``. Stop early if the service does not recover."""
+    rng = random.Random(seed)  # noqa: S311 - must be reproducible
+    started_at = time.monotonic()
+    injections: list[Injection] = []
+    violations: list[str] = []
+    for group in schedule_faults(rng, faults):
+        if time.monotonic() - started_at >= seconds:
+            break
+        name = " + ".join(fault.name for fault in group)
+        try:
+            result = inject(cluster, group, seconds=rng.uniform(0.5, _MAX_FAULT_SECONDS))
+        except (AssertionError, TimeoutError, psycopg.Error) as error:
+            violations.append(f"{name}: {error}")
+            log(f"{name}: {error}")
+            break
+        injections.append(result)
+        log(
+            f"{time.monotonic() - started_at:6.1f} s  {name}: lasted {result.duration_seconds:.1f} s,"
+            f" recovered in {result.recovery_seconds:.1f} s, {result.duplicates} duplicates"
+        )
+        if result.attempts and not result.attempts_allowed:
+            violations.append(f"{name}: {result.attempts} attempts were counted against healthy messages")
+        if result.recovery_seconds > RECOVERY_LIMIT_SECONDS:
+            violations.append(
+                f"{name}: recovery took {result.recovery_seconds:.1f} s (limit {RECOVERY_LIMIT_SECONDS:g} s)"
+            )
+    emails, events = reconcile(cluster)
+    violations += [f"{name}: {count}" for name, count in emails.find_violations().items()]
+    violations += [f"events: {name}: {count}" for name, count in events.find_violations().items()]
+    max_duplicates = sum(result.max_duplicates for result in injections)
+    if emails.copies > max_duplicates:
+        violations.append(f"copies: {emails.copies} (limit {max_duplicates})")
+    return Report(seed, time.monotonic() - started_at, injections, emails, violations, events)
+
+
+def _read_emails(cluster: Cluster) -> dict[UUID, EmailRow]:
+    return {
+        id_: EmailRow(status, error_code, unknown, cluster.rejections[address])
+        for id_, address, status, error_code, unknown in cluster.query(_EMAILS_SQL)
+    }
+
+
+def _find_unfinished_with_retry(cluster: Cluster) -> set[UUID]:
+    while True:
+        try:
+            return cluster.find_unfinished()
+        except psycopg.OperationalError:
+            time.sleep(_POLL_SECONDS)  # PostgreSQL is still starting
+
+
+def _describe_stuck_messages(cluster: Cluster) -> str:
+    ids = list(cluster.find_unfinished_emails())
+    rows = [row for outbox in (MAIL, EVENTS) for (row,) in cluster.query(_STUCK_SQL.format(outbox=outbox), [ids])]
+    return f"unfinished after {_TIMEOUT_SECONDS:g} s: {', '.join(rows)}"

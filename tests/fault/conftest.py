@@ -1,0 +1,14 @@
+"""Fixtures for the fault tests."""
+
+from __future__ import annotations
+
+import pytest
+
+from outbox_mail.testing.deployment import Deployment
+
+
+@pytest.fixture
+def deployment(deployment: Deployment) -> Deployment:
+    """Use the default worker concurrency, at which one crash interrupts many messages."""
+    del deployment.environment["OUTBOX_MAIL_WORKER_CONCURRENCY"]
+    return deployment

@@ -1,0 +1,135 @@
+"""Each event check of the soak test detects its violation, and accepts correct behaviour."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from uuid import UUID
+
+import pytest
+
+from outbox_mail.testing.soak.event_checks import DeliveryRow, DestinationLog, check_events
+from outbox_mail.testing.soak.event_producer import EmittedEvents
+from outbox_mail.testing.soak.receiver import EventRecord
+
+FIRST, SECOND, OTHER = (
+    EventRecord(UUID(int=number), order, sequence) for number, order, sequence in ((1, 7, 1), (2, 7, 2), (3, 8, 1))
+)
+ALL = (FIRST, SECOND, OTHER)
+
+
+def find_violations(
+    requests: Sequence[EventRecord] = ALL,
+    accepted: Sequence[EventRecord] = ALL,
+    *,
+    events: Sequence[EventRecord] = ALL,
+    statuses: Sequence[str] = ("SENT", "SENT", "SENT"),
+    unknown: int = 0,
+    emitted: EmittedEvents | None = None,
+    is_consumer: bool = False,
+    earlier_events: frozenset[UUID] | None = None,
+    error_code: str | None = None,
+) -> dict[str, int]:
+    emitted = emitted or EmittedEvents(committed={event.id for event in ALL})
+    rows = [
+        DeliveryRow(event.id, "erp", status, unknown, error_code)
+        for event, status in zip(ALL, statuses, strict=False)
+        if status
+    ]
+    return check_events(
+        emitted, events, rows, {"erp": DestinationLog(requests, accepted, is_consumer, earlier_events)}
+    ).find_violations()
+
+
+def test_events_in_order_pass() -> None:
+    assert find_violations() == {}
+    assert find_violations([OTHER, FIRST, FIRST, SECOND, FIRST], [OTHER, FIRST, SECOND]) == {}
+
+
+@pytest.mark.parametrize(
+    ("requests", "orders"),
+    [([SECOND, FIRST, OTHER], 1), ([FIRST, OTHER], 1), ([], 2), ([SECOND, FIRST, SECOND, OTHER], 1)],
+    ids=["the later first", "one is missing", "nothing came", "the later one is repeated in its place"],
+)
+def test_each_order_must_arrive_in_sequence(requests: Sequence[EventRecord], orders: int) -> None:
+    assert find_violations(requests) == {"wrong_order": orders}
+
+
+@pytest.mark.parametrize(
+    ("status", "accepted", "found"),
+    [
+        ("", ALL[1:], "lost"),
+        ("PENDING", ALL[1:], "waiting"),
+        ("FAILED", ALL[1:], "dead_letters"),
+        ("FAILED", ALL, "sent_but_unrecorded"),
+        ("SENT", ALL[1:], "recorded_but_unsent"),
+    ],
+)
+def test_committed_events_must_be_accepted_and_recorded(
+    status: str, accepted: Sequence[EventRecord], found: str
+) -> None:
+    assert find_violations(accepted=accepted, statuses=(status, "SENT", "SENT")) == {found: 1}
+
+
+def test_duplicates_need_an_unknown_outcome_and_never_pass_an_inbox() -> None:
+    assert find_violations(accepted=(*ALL, FIRST)) == {"copies_without_need": 1}
+    assert find_violations(accepted=(*ALL, FIRST), unknown=1) == {}
+    assert find_violations(accepted=(*ALL, FIRST), unknown=1, is_consumer=True) == {"twice_in_effect": 1}
+
+
+def test_rollback_leaves_neither_events_nor_gaps() -> None:
+    rolled_back = EmittedEvents(committed={FIRST.id, SECOND.id}, rolled_back={OTHER.id})
+    assert find_violations(emitted=rolled_back) == {"rolled_back_but_there": 1}
+
+    gap = EmittedEvents(committed={SECOND.id, OTHER.id}, rolled_back={FIRST.id})
+    stored = (SECOND, OTHER)
+    assert find_violations(stored, stored, events=stored, emitted=gap) == {"misnumbered": 1, "wrong_order": 1}
+
+
+def test_the_table_resolves_an_in_doubt_commit() -> None:
+    in_doubt = EmittedEvents(committed={FIRST.id, SECOND.id}, in_doubt={OTHER.id})
+    assert find_violations(emitted=in_doubt) == {}
+    assert find_violations(ALL[:2], ALL[:2], events=ALL[:2], emitted=in_doubt) == {}
+
+
+@pytest.mark.parametrize(
+    ("earlier", "received", "expected"),
+    [
+        ([FIRST], [SECOND, OTHER], {}),
+        ([FIRST], ALL, {}),
+        (ALL, [], {}),
+        ([FIRST], [OTHER], {"skipped": 1, "wrong_order": 1}),
+        ([], [SECOND, OTHER], {"skipped": 1, "wrong_order": 1}),
+        (ALL, [FIRST], {"wrong_order": 1}),
+        ([FIRST], [SECOND, FIRST, OTHER], {"wrong_order": 1}),
+    ],
+)
+def test_added_destination_must_receive_every_later_event(
+    earlier: Sequence[EventRecord], received: Sequence[EventRecord], expected: dict[str, int]
+) -> None:
+    statuses = ["SENT" if event in received else "" for event in ALL]
+    earlier_events = frozenset(event.id for event in earlier)
+
+    assert find_violations(received, received, statuses=statuses, earlier_events=earlier_events) == expected
+
+
+@pytest.mark.parametrize(
+    ("poison", "is_consumer", "status", "expected"),
+    [
+        ({OTHER.id}, True, "FAILED", {}),
+        ({OTHER.id}, True, "PENDING", {"poison_not_detected": 1}),
+        ({OTHER.id}, True, "SENT", {"poison_not_detected": 1}),
+        ({OTHER.id}, False, "FAILED", {"healthy_marked_poison": 1, "dead_letters": 1, "wrong_order": 1}),
+        (set(), True, "FAILED", {"healthy_marked_poison": 1, "dead_letters": 1, "wrong_order": 1}),
+    ],
+)
+def test_only_the_delivery_that_crashes_ends_as_poison(
+    *, poison: set[UUID], is_consumer: bool, status: str, expected: dict[str, int]
+) -> None:
+    emitted = EmittedEvents(committed={event.id for event in ALL}, poison=poison)
+    statuses = ("SENT", "SENT", status)
+
+    found = find_violations(
+        ALL[:2], ALL[:2], statuses=statuses, emitted=emitted, is_consumer=is_consumer, error_code="poison"
+    )
+
+    assert found == expected
