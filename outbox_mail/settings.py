@@ -164,7 +164,9 @@ class Settings(BaseSettings):
     )
     reap_interval_seconds: float = Field(15, gt=0, le=3600, description="how often beat runs the reaper")
     reap_batch_size: int = Field(500, ge=1, le=10_000, description="messages that one statement of the reaper frees")
-    max_reaps: int = Field(5, ge=1, description="a message whose lease ran out this often ends FAILED as poison")
+    max_reaps: int = Field(
+        5, ge=1, description="a message whose lease ran out this often, and at least twice, ends FAILED as poison"
+    )
 
     max_attempts: int = Field(5, ge=1, le=100, description="failed attempts after which a message ends FAILED")
     retry_schedule_seconds: Annotated[tuple[float, ...], NoDecode] = Field(
