@@ -117,6 +117,10 @@ class Behaviour:
     place_taken_at: Step = Step.CONNECT
     """Where: at CONNECT by 421 (as Exim and Postfix do), at AUTH or DATA by 432 (as Microsoft does). A connection keeps
     its place until it is closed."""
+    connection_limit_reply: bytes | None = None
+    """Replaces the default reply to a connection over the limit. An empty greeting closes it silently."""
+    session_limit: tuple[int, Fault] | None = None
+    """After this many accepted emails on one connection, the fault applies to that connection."""
     _greylisted: Counter[str] = field(default_factory=Counter, repr=False)
     _lock: threading.Lock = field(default_factory=threading.Lock, repr=False)
 

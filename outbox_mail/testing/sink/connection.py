@@ -19,6 +19,7 @@ _TOKEN: Final = re.compile(
 # Commands behind which nothing may follow in the same write (RFC 2920 §3.1).
 _LAST_IN_GROUP: Final = frozenset({b"EHLO", b"HELO", b"DATA", b"NOOP", b"QUIT", b"STARTTLS", b"AUTH"})
 
+_LIMIT_GREETING: Final = b"421 Too many concurrent SMTP connections; please try again later.\r\n"
 _TOO_MANY_CONNECTIONS: Final = b"432 4.3.2 Concurrent connections limit exceeded\r\n"
 
 
@@ -65,6 +66,7 @@ class Connection:
         self._protected = self._behaviour.implicit_tls
         self._known = False
         self._recipients = 0
+        self._accepted = 0
         self._errors = 0
         self._commands: dict[bytes, Callable[[bytes], Awaitable[None]]] = {
             b"EHLO": self._on_ehlo,
@@ -84,7 +86,8 @@ class Connection:
         try:
             if not await self._struck(Step.CONNECT):
                 if not self._has_place(Step.CONNECT):
-                    await self._part(b"421 Too many concurrent SMTP connections; please try again later.\r\n")
+                    reply = self._behaviour.connection_limit_reply
+                    await self._part(_LIMIT_GREETING if reply is None else reply)
                 self._say(b"220 sink.test ESMTP\r\n")
             while True:
                 line = await self._line()
@@ -156,11 +159,17 @@ class Connection:
 
     async def _struck(self, step: Step) -> bool:
         """Whether a fault took the place of the ordinary answer."""
-        fault = self._behaviour.fault_at(step)
+        fault = self._behaviour.fault_at(step) or self._check_session_limit(step)
         if fault is None:
             return False
         await self._flush()
         return await self._strike(fault)
+
+    def _check_session_limit(self, step: Step) -> Fault | None:
+        if self._behaviour.session_limit is None:
+            return None
+        limit, fault = self._behaviour.session_limit
+        return fault if self._accepted >= limit and fault.at is step and fault.strikes() else None
 
     async def _strike(self, fault: Fault) -> bool:
         if fault.way is Way.DELAY:
@@ -212,7 +221,7 @@ class Connection:
 
     async def _on_auth(self, line: bytes) -> None:
         if not self._has_place(Step.AUTH):
-            self._say(_TOO_MANY_CONNECTIONS)
+            self._say(self._behaviour.connection_limit_reply or _TOO_MANY_CONNECTIONS)
             return
         words = line.split(b" ")
         if words[1:2] in ([b"XOAUTH2"], [b"OAUTHBEARER"]) and words[1].decode() in self._behaviour.mechanisms:
@@ -308,7 +317,7 @@ class Connection:
             self._say(b"554 5.5.1 no valid recipients\r\n")
             return
         if not self._has_place(Step.DATA):
-            self._say(_TOO_MANY_CONNECTIONS)
+            self._say(self._behaviour.connection_limit_reply or _TOO_MANY_CONNECTIONS)
             return
         self._say(b"354 go ahead\r\n")
         data = await self._body()
@@ -321,6 +330,7 @@ class Connection:
         if self._behaviour.latency_seconds:
             await asyncio.sleep(self._behaviour.latency_seconds)
         queued = self._ledger.accept(envelope.sender, envelope.recipients, data)
+        self._accepted += 1
         self._errors = 0
         if await self._struck(Step.ACCEPTED):
             return

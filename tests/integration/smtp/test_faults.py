@@ -314,7 +314,7 @@ def test_hostile_words_are_bounded_and_harmless(either: Provider, sink: Sink) ->
     assert len(text) <= 300
     assert text.isprintable()
     assert text.startswith("[31mred gnp.exe xxx")
-    sink.behaviour.faults.append(Fault(Step.MAIL, Way.REPLY, hostile.encode() + b"\r\n"))
+    sink.behaviour.faults.append(Fault(Step.MAIL, Way.REPLY, hostile.encode() + b"\r\n", times=None))
     error = failure(either)
     assert error.code == "smtp_550"
     assert str(error).isprintable()

@@ -180,7 +180,7 @@ def test_a_second_mail_that_the_connection_does_not_take_goes_by_another(either,
 @pytest.mark.parametrize("reply", [b"451 4.3.0 not now\r\n", b"554 5.7.1 no\r\n"])
 def test_a_refusal_of_a_mail_that_others_have_is_its_recipients(reply, either, sink):
     sink.behaviour.recipients_per_mail = 2
-    sink.behaviour.faults.append(Fault(Step.END, Way.REPLY, reply, skip=1))
+    sink.behaviour.faults.append(Fault(Step.END, Way.REPLY, reply, times=2, skip=1))
     result = send(either, addresses(5))
     refused = State.DEFERRED if reply.startswith(b"4") else State.REFUSED
     assert list(states(result).values()) == [State.ACCEPTED, State.ACCEPTED, refused, refused, State.ACCEPTED]

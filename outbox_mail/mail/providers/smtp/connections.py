@@ -12,8 +12,9 @@ from typing import Final
 
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Deadline
-from outbox_mail.mail.providers.smtp.refusals import TooManyConnectionsError
+from outbox_mail.mail.providers.smtp.evidence import describe_handshake_failure
 from outbox_mail.mail.providers.smtp.session import Session
+from outbox_mail.outbox.policy.connections import ConnectionAction, decide_connection_action
 
 _YIELD_SECONDS: Final = 10.0
 """While the server limits connections, this process closes one this often: other processes may wait for one, too."""
@@ -30,16 +31,21 @@ _CLOSE_SECONDS: Final = 1.0
 class Connections:
     """A send takes the connection that was used last. So those that are not needed stay idle, and are closed.
 
-    When the server refuses a new connection, it allows as many as are open at that moment. From then on a send waits
-    until another one has put its connection back.
+    When the server refuses a new connection while others work, the limit is the number that are open. From then on a
+    send waits until another one has put its connection back.
     """
 
     def __init__(self, connect: Callable[[Deadline], Session]) -> None:
-        """``connect`` opens one; it raises ``TooManyConnectionsError`` when the server has too many."""
+        """``connect`` opens a connection or raises ``ProviderError``."""
         self._connect = connect
         self._idle: deque[Session] = deque()
         self._open = 0
         """How many there are, in use or not."""
+        self._handshakes: set[object] = set()
+        """One token for each connection in ``_open`` that is still being opened."""
+        self._completed_handshakes = 0
+        self._limited_at = math.inf
+        """When the current limit was first observed."""
         self._most = math.inf
         """How many the server allows, as far as this process knows."""
         self._more_at = 0.0
@@ -52,6 +58,7 @@ class Connections:
         self._tidies = False
         lock = threading.Lock()
         self._changed, self._closed = threading.Condition(lock), threading.Condition(lock)
+        self._handshake_ended = threading.Condition(lock)
 
     def take(self, deadline: Deadline, *, until: float, fresh: bool = False) -> Session:
         """An idle connection that still works, else a new one, else the next that another send puts back.
@@ -60,19 +67,24 @@ class Connections:
         by ``until``, raises the server's refusal.
         """
         while True:
-            session = self._next(until, fresh=fresh)
+            token = object()
+            session = self._next(token, until, fresh=fresh)
             if session is None:
-                try:
-                    return self._connect(deadline)
-                except TooManyConnectionsError as refusal:
-                    self._refused(refusal)
-                except BaseException:
-                    self._ended()
-                    raise
+                if session := self._open_session(token, deadline, until):
+                    return session
             elif session.is_fit(deadline):
                 return session
             else:
                 self.part(session)
+
+    def reconnect(self, session: Session, deadline: Deadline, *, until: float) -> Session:
+        """Replace ``session`` with a new connection, keeping its slot in the pool. Raises as ``take`` does."""
+        token = object()
+        with self._changed:
+            self._handshakes.add(token)
+        # Until it has replied to QUIT, the server may count the old connection against its limit.
+        session.quit(wait=True)
+        return self._open_session(token, deadline, until) or self.take(deadline, until=until)
 
     def put_back(self, session: Session) -> None:
         """A send is done with ``session``. It is kept if it may carry another mail."""
@@ -91,10 +103,12 @@ class Connections:
         session.abandon()
         self._ended()
 
-    def give_up(self, session: Session, refusal: TooManyConnectionsError) -> None:
-        """Close one on which the server refused the mail because there are too many connections."""
+    def reduce(self, session: Session, error: ProviderError) -> None:
+        """Close ``session`` and limit the pool to the remaining connections."""
         session.abandon()
-        self._refused(refusal)
+        with self._changed:
+            self._open -= 1
+            self._set_limit(error)
 
     def abandon_idle(self) -> None:
         """Close those that are not in use, without a word."""
@@ -113,7 +127,46 @@ class Connections:
         for session in self._idle:
             session.abandon()
 
-    def _next(self, until: float, *, fresh: bool) -> Session | None:
+    def _open_session(self, token: object, deadline: Deadline, until: float) -> Session | None:
+        """Open a connection in a reserved slot. Return None if the server's connection limit is reached."""
+        try:
+            session = self._connect(deadline)
+        except BaseException as error:
+            with self._changed:
+                self._open -= 1
+                self._end_handshake(token)
+                if isinstance(error, ProviderError) and self._is_limit(error, until):
+                    self._set_limit(error)
+                    return None
+                # Waiting sends must see the failure now, so that they can fail over.
+                self._most = self._yield_at = self._limited_at = math.inf
+                self._changed.notify_all()
+            raise
+        with self._changed:
+            self._completed_handshakes += 1
+            self._end_handshake(token)
+        return session
+
+    def _end_handshake(self, token: object) -> None:
+        self._handshakes.remove(token)
+        self._handshake_ended.notify_all()
+
+    def _is_limit(self, error: ProviderError, until: float) -> bool:
+        """Return whether a failed handshake indicates a connection limit. The caller holds the lock."""
+        concurrent, completed = set(self._handshakes), self._completed_handshakes
+
+        def must_reduce() -> bool:
+            connected = self._open > len(self._handshakes) or self._completed_handshakes > completed
+            rejection = describe_handshake_failure(error, others_connected=connected)
+            return decide_connection_action(rejection) is ConnectionAction.REDUCE_CONNECTIONS
+
+        # On a cold start, refusals arrive before the admitted connections have completed TLS and AUTH.
+        self._handshake_ended.wait_for(
+            lambda: must_reduce() or concurrent.isdisjoint(self._handshakes), until - time.monotonic()
+        )
+        return must_reduce()
+
+    def _next(self, token: object, until: float, *, fresh: bool) -> Session | None:
         """An idle connection. None: the caller may open a new one, which is counted already."""
         with self._changed:
             # Those who wait come first. Else the thread that puts one back would take it again at once.
@@ -122,6 +175,7 @@ class Connections:
                 now = time.monotonic()
                 if (fresh or not self._idle) and self._has_place(now, may_take=may_take):
                     self._open += 1
+                    self._handshakes.add(token)
                     return None
                 if self._idle and may_take:
                     return self._idle.pop()
@@ -145,7 +199,8 @@ class Connections:
         """Keep it for the next send. False: it is to be closed, for other processes."""
         with self._changed:
             now = time.monotonic()
-            if self._open > self._most:
+            if self._open - len(self._handshakes) > self._most:
+                self._limited_at = math.inf
                 self._most, self._more_at, self._yield_at = self._open, now, math.inf
                 self._changed.notify()
             elif now >= self._yield_at:
@@ -166,14 +221,15 @@ class Connections:
             self._open -= 1
             self._changed.notify()
 
-    def _refused(self, refusal: TooManyConnectionsError) -> None:
-        with self._changed:
-            now = time.monotonic()
-            self._open -= 1
-            self._most, self._refusal = self._open, (refusal.code, str(refusal))
-            self._more_at = now + (2 * _YIELD_SECONDS if self._open else _ASK_SECONDS)
-            self._yield_at = now + _YIELD_SECONDS
-            self._changed.notify()
+    def _set_limit(self, error: ProviderError) -> None:
+        now = time.monotonic()
+        self._most, self._refusal = self._open, (error.code, str(error))
+        self._limited_at = min(self._limited_at, now)
+        # The limit may be a wrong guess, so test it soon, and then at doubling intervals.
+        interval_seconds = min(max(_ASK_SECONDS, now - self._limited_at), 2 * _YIELD_SECONDS)
+        self._more_at = now + (interval_seconds if self._open else _ASK_SECONDS)
+        self._yield_at = min(self._yield_at if self._open else math.inf, now + _YIELD_SECONDS)
+        self._changed.notify()
 
     def _take_idle(self) -> deque[Session]:
         with self._changed:

@@ -161,8 +161,8 @@ WORDS: Final = (
     ),
     _words(
         Fault.MESSAGE,
-        r"""(?:message|mail|size) \b .{0,30} \b
-        (?:too\ (?:large|big|long) | (?:exceeds|exceeded) .{0,20} \b (?:size|limit|maximum))""",
+        r"""(?:message|mail|size) \b .{0,30} \b too\ (?:large|big|long)
+        | \b (?:size|length) \b .{0,30} \b exceed | exceed(?:s|ed) .{0,30} \b size""",
         "552 5.3.4 Message size exceeds fixed limit",
         "552 Message size exceeds maximum permitted",
     ),

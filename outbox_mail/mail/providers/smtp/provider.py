@@ -10,12 +10,15 @@ from urllib.parse import urlsplit
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Capabilities, Composed, Deadline, SendResult
 from outbox_mail.mail.providers.smtp.connections import Connections
+from outbox_mail.mail.providers.smtp.evidence import RejectionHistory
 from outbox_mail.mail.providers.smtp.faults import Stage
 from outbox_mail.mail.providers.smtp.options import SmtpOptions, Tls, options_from_url
 from outbox_mail.mail.providers.smtp.recipients import Recipients, Transaction
-from outbox_mail.mail.providers.smtp.refusals import TooManyConnectionsError, refusal
+from outbox_mail.mail.providers.smtp.refusals import refusal
+from outbox_mail.mail.providers.smtp.replies import Reply
 from outbox_mail.mail.providers.smtp.session import Session
 from outbox_mail.mail.providers.smtp.wire import Trouble, WireError
+from outbox_mail.outbox.policy.connections import ConnectionAction, decide_connection_action
 
 _FOR_THE_LAST: Final = 0.25
 """In this last share of its time a send begins no transaction: the deadline could leave its outcome unknown."""
@@ -34,6 +37,7 @@ class SmtpProvider:
         self._context = None if options.tls is Tls.NONE else options.ssl_context()
         self._pid = os.getpid()
         self._kept = Connections(self._connect)
+        self._rejections = RejectionHistory()
 
     @classmethod
     def from_url(cls, url: str) -> SmtpProvider:
@@ -55,18 +59,27 @@ class SmtpProvider:
         recipients = Recipients(mail.recipients, self._options)
         leave_off_at = deadline.at - deadline.remaining_seconds() * _FOR_THE_LAST
         connections = self._connections()
-        session, broke = None, False
+        session, broke, reconnects = None, False, 0
         while group := recipients.next_group():
-            if recipients.outcomes and time.monotonic() > leave_off_at:
+            if (recipients.outcomes or reconnects) and time.monotonic() > leave_off_at:
                 recipients.stop(self._error(WireError(Trouble.TIMEOUT, "the send deadline neared")))
                 break
             try:
-                session = session or connections.take(deadline, until=leave_off_at, fresh=broke)
+                if session is None:
+                    session = connections.take(deadline, until=leave_off_at, fresh=broke)
+                elif not session.usable:
+                    exhausted, session = session, None
+                    session = connections.reconnect(exhausted, deadline, until=leave_off_at)
             except ProviderError as error:
                 recipients.stop(error)
                 break
-            if not self._transact(session, mail, recipients, Transaction(group), deadline):
+            transaction = Transaction(group, reconnects=reconnects)
+            if not self._transact(session, mail, recipients, transaction, deadline):
                 session, broke = None, True
+            elif session.usable:
+                reconnects = 0
+            else:
+                reconnects += 1
         if session is not None:
             connections.put_back(session)
         return recipients.result()
@@ -74,38 +87,67 @@ class SmtpProvider:
     def _transact(
         self, session: Session, mail: Composed, recipients: Recipients, transaction: Transaction, deadline: Deadline
     ) -> bool:
-        """Run one transaction and report it to ``recipients``. Whether the connection can carry the next one."""
+        """Run one transaction and report it to ``recipients``.
+
+        Return whether the caller still holds the connection. If it does and it is not ``usable``, it must reconnect.
+        """
         connections = self._connections()
         try:
-            recipients.ended(transaction, session.transact(mail, transaction, deadline))
-            stays = not session.is_unwelcome
-        except WireError as broken:
-            error = self._error(broken, transaction)
-            if isinstance(error, TooManyConnectionsError):
-                connections.give_up(session, error)
-                return False
-            connections.abandon(session)
-            if not (transaction.fresh or transaction.replies):
-                # The server closed it while it was idle. Most likely it closed the other idle ones, too.
-                connections.abandon_idle()
-            recipients.broke(transaction, broken, error)
-            return False
-        except TooManyConnectionsError as error:
-            connections.give_up(session, error)
-            return False
-        except ProviderError as error:
-            recipients.refused(transaction, error)
-            if transaction.stage is Stage.MAIL and session.usable and not transaction.fresh:
-                # The server may take no more mail on this connection, so that the next one needs another.
-                connections.part(session)
-                return False
-            stays = session.usable and transaction.stage is not Stage.MAIL
+            final = session.transact(mail, transaction, deadline)
+            self._discard_session_rejections(session, transaction)
+            recipients.ended(transaction, final)
+            stays = not (session.usable and session.is_unwelcome)
+        except (WireError, ProviderError) as failure:
+            return self._handle_failure(session, recipients, transaction, failure)
         except BaseException:
             connections.abandon(session)
             raise
         if not stays:
             connections.put_back(session)
         return stays
+
+    def _handle_failure(
+        self, session: Session, recipients: Recipients, transaction: Transaction, failure: WireError | ProviderError
+    ) -> bool:
+        """Handle a transaction that failed as a whole. Return whether the caller still holds the connection."""
+        connections = self._connections()
+        if isinstance(failure, WireError):
+            error, reply = self._error(failure, transaction), failure.reply
+        else:
+            error, reply = failure, transaction.rejection
+        action = self._decide(reply, transaction.stage, transaction)
+        if action is ConnectionAction.REDUCE_CONNECTIONS:
+            connections.reduce(session, error)
+            return False
+        if isinstance(failure, WireError):
+            connections.abandon(session)
+            if not (transaction.fresh or transaction.replies):
+                # The server closed it while it was idle. Most likely it closed the other idle ones, too.
+                connections.abandon_idle()
+            self._discard_session_rejections(session, transaction)
+            recipients.broke(transaction, failure, error)
+            return False
+        if action is ConnectionAction.RECONNECT:
+            session.usable = False
+            return True
+        recipients.refused(transaction, error)
+        if not session.usable:
+            connections.abandon(session)
+        return session.usable
+
+    def _discard_session_rejections(self, session: Session, transaction: Transaction) -> None:
+        """Discard RCPT replies that may be a session limit, so that a new connection retries those recipients."""
+        for address, reply in list(transaction.replies.items()):
+            if self._decide(reply, Stage.RCPT, transaction) is ConnectionAction.RECONNECT:
+                del transaction.replies[address]
+                session.usable = False
+
+    def _decide(self, reply: Reply | None, stage: Stage, transaction: Transaction) -> ConnectionAction:
+        if reply is None or not reply.negative:
+            return ConnectionAction.REPORT
+        return decide_connection_action(
+            self._rejections.observe(reply, stage, fresh=transaction.fresh, reconnects=transaction.reconnects)
+        )
 
     def has_token(self, deadline: Deadline) -> bool:
         """Whether it logs in by an access token, and has one. Raises ``ProviderError`` when there is none to be had."""

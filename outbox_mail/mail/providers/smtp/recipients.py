@@ -36,6 +36,8 @@ class Transaction:
     """One mail on one connection, for some of its recipients, and how far the server got with it."""
 
     recipients: Sequence[str]
+    reconnects: int = 0
+    """The number of consecutive reconnects that preceded it."""
     fresh: bool = True
     """The connection carried no mail before. If it did, that may be why this one fails."""
     unfit: Mapping[str, RecipientOutcome] = field(default_factory=dict)
@@ -112,7 +114,7 @@ class Recipients:
             state = State.REFUSED if error.error_class is ErrorClass.PERMANENT else State.DEFERRED
             outcome = RecipientOutcome(state, error.code.removeprefix("smtp_"), str(error))
             self.outcomes.update(dict.fromkeys(taken, outcome))
-        elif not self._served or stage is not Stage.MAIL or transaction.fresh:
+        else:
             self.stop(error)
         self._forget_settled()
 

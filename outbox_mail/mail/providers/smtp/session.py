@@ -53,7 +53,7 @@ class Session:
         self.mails = 0
         """How many mails it has carried, or tried to."""
         self.usable = True
-        """False once the server said 421 or broke the protocol."""
+        """False once the server said 421, broke the protocol, or seems to have reached a per-session limit."""
 
     def transact(self, mail: Composed, transaction: Transaction, deadline: Deadline) -> Reply | None:
         """Send ``mail`` to the recipients whom the server accepts, and note in ``transaction`` how far it came.

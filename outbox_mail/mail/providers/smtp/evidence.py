@@ -1,0 +1,56 @@
+"""Translates SMTP failures into the evidence that the connection policy reads."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections import deque
+from typing import Final
+
+from outbox_mail.errors import ErrorClass, ProviderError
+from outbox_mail.mail.providers.smtp.faults import Fault, Stage, fault_of
+from outbox_mail.mail.providers.smtp.refusals import TooManyConnectionsError
+from outbox_mail.mail.providers.smtp.replies import Reply, enhanced_code, wait_hint_seconds
+from outbox_mail.outbox.policy.connections import ConnectionState, Rejection
+
+_REMEMBER_SECONDS: Final = 10.0
+_REMEMBER_REPLIES: Final = 64
+_UNRELATED_TO_SESSION: Final = frozenset({Fault.RECIPIENT, Fault.MESSAGE, Fault.RELAY})
+_REPLY_EXCEPT_FAILED_LOGIN: Final = re.compile(r"smtp_(?!53)\d{3}")
+
+
+def describe_handshake_failure(error: ProviderError, *, others_connected: bool) -> Rejection:
+    """Return the evidence about a connection that could not be opened."""
+    may_be_limit = error.error_class is ErrorClass.UNAVAILABLE or _REPLY_EXCEPT_FAILED_LOGIN.fullmatch(error.code)
+    return Rejection(
+        ConnectionState.HANDSHAKE,
+        names_connection_limit=isinstance(error, TooManyConnectionsError),
+        has_other_cause=not may_be_limit,
+        others_connected=others_connected,
+    )
+
+
+class RejectionHistory:
+    """Recent rejections on fresh connections, for which reconnecting is pointless. Shared by all threads."""
+
+    def __init__(self) -> None:
+        # Appending and copying are atomic.
+        self._recent: deque[tuple[float, str]] = deque(maxlen=_REMEMBER_REPLIES)
+
+    def observe(self, reply: Reply, stage: Stage, *, fresh: bool, reconnects: int) -> Rejection:
+        """Record a rejection within a transaction, and return the evidence about it."""
+        now, fault = time.monotonic(), fault_of(reply.code, reply.wording, stage)
+        # Words with digits are queue ids, counters and timestamps, which differ between otherwise equal replies.
+        words = [word for word in reply.wording.split() if not any(map(str.isdigit, word))]
+        key = " ".join([stage, str(reply.code), enhanced_code(reply), *words])
+        seen = any(key == other and now < expires_at for expires_at, other in self._recent.copy())
+        if fresh and not seen:
+            self._recent.append((now + _REMEMBER_SECONDS, key))
+        names_limit = fault is Fault.CONNECTIONS
+        return Rejection(
+            ConnectionState.FRESH if fresh else ConnectionState.REUSED,
+            names_connection_limit=names_limit,
+            has_other_cause=fault in _UNRELATED_TO_SESSION or (not names_limit and bool(wait_hint_seconds(reply))),
+            seen_on_fresh_connection=seen,
+            reconnects=reconnects,
+        )

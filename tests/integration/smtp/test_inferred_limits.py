@@ -1,0 +1,101 @@
+"""Inferring connection and session limits neither hides a real failure nor multiplies the calls."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from outbox_mail.errors import ErrorClass, ProviderError
+from outbox_mail.mail.providers.base import Deadline, State
+from outbox_mail.testing.mails import composed_mail
+from outbox_mail.testing.sink import Fault, Step, Way
+from outbox_mail.testing.waiting import until
+
+
+def send(provider, *recipients):
+    try:
+        return provider.send(composed_mail(*recipients), Deadline.after(40))
+    except ProviderError as error:
+        return error
+
+
+def send_concurrently(provider, count):
+    with ThreadPoolExecutor(count) as pool:
+        return list(pool.map(send, [provider] * count))
+
+
+@pytest.mark.parametrize("step", [Step.MAIL, Step.RCPT, Step.END])
+@pytest.mark.parametrize(
+    ("reply", "extra_calls"), [(b"450 Too many requests\r\n", 1), (b"450 Try again in 30 seconds\r\n", 0)]
+)
+def test_throttling_is_verified_on_one_new_connection_at_most(either, sink, step, reply, extra_calls):
+    send(either)
+    fault = Fault(step, Way.REPLY, reply, times=None)
+    sink.behaviour.faults.append(fault)
+
+    for _ in range(5):
+        send(either)
+
+    assert (fault.struck, sink.connections) == (5 + extra_calls, 1 + extra_calls)
+
+
+def test_a_session_limit_between_recipients_causes_no_duplicate(either, sink):
+    sink.behaviour.session_limit = (1, Fault(Step.RCPT, Way.REPLY, b"550 Genug\r\n", times=None, skip=1))
+    send(either, "a@example.com")
+
+    result = send(either, "b@example.com", "c@example.com")
+
+    assert [outcome.state for outcome in result.outcomes.values()] == [State.ACCEPTED] * 2
+    assert sink.copies == {"a@example.com": 1, "b@example.com": 1, "c@example.com": 1}
+
+
+@pytest.mark.parametrize("step", [Step.MAIL, Step.RCPT, Step.DATA, Step.END])
+@pytest.mark.parametrize("reply", [b"550 Message count exceeds the limit\r\n", b"421 Per-connection limit hit\r\n"])
+def test_a_server_may_disconnect_at_its_session_limit(either, sink, step, reply):
+    sink.behaviour.session_limit = (1, Fault(step, Way.REPLY_AND_CLOSE, reply, times=None))
+
+    for _ in range(3):
+        send(either)
+
+    assert (len(sink.accepted), sink.connections) == (3, 3)
+
+
+def test_an_outage_on_a_cold_start_is_reported_after_one_connection_per_send(provider, sink):
+    sink.behaviour.faults.append(Fault(Step.CONNECT, Way.DRIP, b"421 No\r\n", seconds=0.01, times=None))
+
+    errors = send_concurrently(provider, 48)
+
+    assert {(error.code, error.error_class) for error in errors} == {("smtp_421", ErrorClass.UNAVAILABLE)}
+    assert sink.connections == 48
+
+
+def test_an_outage_is_not_mistaken_for_the_limit_found_earlier(provider, sink):
+    sink.behaviour.connections, sink.behaviour.connection_limit_reply = 2, b"421 No\r\n"
+    sink.behaviour.latency_seconds = 0.02
+    send_concurrently(provider, 12)
+    sink.stop()
+
+    assert {error.code for error in send_concurrently(provider, 12)} == {"smtp_connect_failed"}
+
+
+def test_a_failed_login_is_reported_although_another_connection_works(connect, sink):
+    sink.behaviour.credentials = ("shop", "secret")
+    provider = connect(sink.url.replace("//", "//shop:secret@"))
+    busy = Fault(Step.END, Way.SILENCE)
+    sink.behaviour.faults.append(busy)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(send, provider)
+        until(lambda: busy.struck)
+        sink.behaviour.credentials = ("shop", "rotated")
+        error = send(provider)
+        sink.drop_connections()
+
+    assert (error.code, error.error_class, sink.connections) == ("smtp_535", ErrorClass.OPERATOR, 2)
+
+
+def test_a_single_refused_greeting_does_not_limit_the_pool_permanently(provider, sink):
+    sink.behaviour.latency_seconds = 0.05
+    fault = Fault(Step.CONNECT, Way.REPLY_AND_CLOSE, b"421 No\r\n", skip=1)
+    sink.behaviour.faults.append(fault)
+    until(lambda: send_concurrently(provider, 2) and fault.struck)
+
+    until(lambda: send_concurrently(provider, 12) and len(sink.placed) >= 4)
