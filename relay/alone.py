@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from datetime import UTC, datetime, time, timedelta
+from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
@@ -27,6 +28,8 @@ from outbox_mail.compose_root import (
     details_of,
 )
 from outbox_mail.errors import DatabaseUnavailableError, OutboxMailError
+from outbox_mail.events.destinations.file import destinations_of
+from outbox_mail.events.routes import announce_routes
 from outbox_mail.mail.providers.chosen import require_choice, say_what_is_left
 from outbox_mail.names import FILL_SEARCH_SECONDS, Priority
 from outbox_mail.observe.start import observe
@@ -160,8 +163,9 @@ def _seconds_to_sweep() -> float:
 def _reporters(settings: Settings, senders: Senders) -> list[Reporter]:
     """To health and ``doctor`` this process is what it does; the relay reports by itself."""
     url, details = settings.database_url.get_secret_value(), details_of(settings)
+    announce = partial(announce_routes, destinations_of(settings).described)
     reporters = [
-        Reporter(Progress("worker", url), senders.doing, lambda: details),
+        Reporter(Progress("worker", url, announce), senders.doing, lambda: details),
         Reporter(Progress("beat", url), lambda: "scheduling", dict),
     ]
     for reporter in reporters:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final, Protocol
 
@@ -43,6 +43,8 @@ class Feed:
     """The relay was not told ``provider``, and takes the one that the workers report."""
     fill: Callable[[Connection[Any]], bool] | None = None
     """Makes the rows before each look at them, a bounded number. True: there are more to make."""
+    details: Mapping[str, Any] = field(default_factory=dict)
+    """Added to the relay's heartbeat."""
 
 
 @dataclass(frozen=True, slots=True)

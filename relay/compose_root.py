@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from psycopg import Connection
-
 from outbox_mail.events.destinations.file import destinations_of
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.planned_holds import Planner
-from outbox_mail.events.routing import BATCH, route
+from outbox_mail.events.router import Router
+from outbox_mail.events.routes import HEARTBEAT_KEY, compute_fingerprints
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.named import named_providers
 from outbox_mail.names import DELIVER_EVENTS_TASK, DELIVER_TASK, EVENT_QUEUES, QUEUES
@@ -37,13 +33,10 @@ def compose_relay(settings: Settings, signals: Signals, broker: Broker, *, mail:
     """A relay to whatever takes its ids, those of ``mail`` included."""
     feeds = [_mail(settings)] if mail else []
     if described := destinations_of(settings).described:
-        maintenance = Planner(described)
-
-        def fan_out(connection: Connection[Any]) -> bool:
-            maintenance.look(connection)
-            return route(connection, described) == BATCH
-
-        feeds.append(Feed(EVENTS, DELIVER_EVENTS_TASK, EVENT_QUEUES, fill=fan_out))
+        details = {HEARTBEAT_KEY: compute_fingerprints(described)}
+        feeds.append(
+            Feed(EVENTS, DELIVER_EVENTS_TASK, EVENT_QUEUES, fill=Router(described).create_deliveries, details=details)
+        )
     return Relay(settings, feeds, broker, signals)
 
 

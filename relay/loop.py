@@ -202,11 +202,12 @@ class Relay:
         return min(LOST_SECONDS, max(0.2, self._settings.republish_seconds / 5))
 
     def _report_progress(self, connection: Connection[Any]) -> float:
+        details = {key: value for served in self._served for key, value in served.feed.details.items()}
         self._name = processes.report_progress(
             connection,
             "relay",
             self._doing,
-            {"published": self._published} | ({SHARES_BROKER: True} if self._shares_broker else {}),
+            details | {"published": self._published} | ({SHARES_BROKER: True} if self._shares_broker else {}),
             started=self._name is None,
         )
         if any(served.feed.workers_know_provider for served in self._served):

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import threading
 import time
+from functools import partial
 from typing import Any, Final
 
 from celery import bootsteps
 
 from outbox_mail.compose_root import details_of
+from outbox_mail.events.destinations.file import destinations_of
+from outbox_mail.events.routes import announce_routes
 from outbox_mail.names import WAITS_FOR_BROKER
 from outbox_mail.outbox.due import BROKER_LOST
 from outbox_mail.outbox.processes import QUEUES_TAKEN
@@ -47,8 +50,12 @@ class ProgressStep(bootsteps.StartStopStep):
         self.children, process.senders_number = sizes_of(pool)
         settings = process.settings()
         details, mark = details_of(settings), SeenMark(app)
+        announce = partial(announce_routes, destinations_of(settings).described)
+        progress = Progress("worker", settings.database_url.get_secret_value(), announce)
+        if settings.destinations:
+            progress.announce()
         self._reporter = Reporter(
-            Progress("worker", settings.database_url.get_secret_value()),
+            progress,
             self.doing,
             lambda: (
                 details

@@ -29,9 +29,9 @@ REVOKE ALL ON email_attempts, email_files_to_remove, email_messages, email_messa
     email_search_progress, email_sent_template_files, email_sent_templates, email_template_activations,
     email_template_files, email_template_retention, email_template_versions, outbox_alembic_version,
     outbox_event_attempts, outbox_event_deliveries, outbox_event_deliveries_archive, outbox_event_entities,
-    outbox_event_holds, outbox_events, outbox_holds, outbox_inbox, outbox_journal, outbox_minutes, outbox_processes,
-    outbox_relay_state FROM outbox_producer, outbox_api, outbox_relay, outbox_worker, outbox_beat, outbox_console,
-    outbox_support, outbox_author;
+    outbox_event_holds, outbox_event_routes, outbox_events, outbox_holds, outbox_inbox, outbox_journal, outbox_minutes,
+    outbox_processes, outbox_relay_state FROM outbox_producer, outbox_api, outbox_relay, outbox_worker, outbox_beat,
+    outbox_console, outbox_support, outbox_author;
 
 REVOKE ALL ON SEQUENCE outbox_turns_seq_seq FROM outbox_producer, outbox_api, outbox_relay, outbox_worker, outbox_beat,
     outbox_console, outbox_support, outbox_author;
@@ -84,7 +84,7 @@ GRANT SELECT (id, type, version, entity_type, entity_id, seq, priority, occurred
     position, created_at, routed_at) ON outbox_events TO outbox_api;
 GRANT SELECT ON email_attempts, outbox_event_attempts, outbox_holds, outbox_event_holds, email_search,
     email_search_progress, outbox_journal, outbox_minutes, outbox_processes, outbox_relay_state TO outbox_api;
-GRANT SELECT ON outbox_alembic_version TO outbox_api;
+GRANT SELECT ON outbox_event_routes, outbox_alembic_version TO outbox_api;
 GRANT SELECT ON email_template_versions, email_template_files, email_template_activations TO outbox_api;
 
 -- outbox_relay reads no addresses, no parameters and no data of events.
@@ -107,6 +107,8 @@ GRANT UPDATE (routed_at) ON outbox_events TO outbox_relay;
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_holds, outbox_event_holds, outbox_processes TO outbox_relay;
 GRANT SELECT, INSERT, UPDATE ON outbox_relay_state, outbox_journal TO outbox_relay;
 GRANT SELECT ON outbox_minutes, outbox_alembic_version TO outbox_relay;
+GRANT SELECT, INSERT ON outbox_event_routes TO outbox_relay;
+GRANT UPDATE (retired_at, backfill_cursor) ON outbox_event_routes TO outbox_relay;
 
 -- outbox_worker writes no message, and changes neither its addresses nor its template.
 GRANT SELECT, DELETE ON email_messages, outbox_event_deliveries, outbox_events TO outbox_worker;
@@ -118,7 +120,8 @@ GRANT UPDATE (status, due_at, expires_at, published_at, locked_at, sent_at, fail
     provider_message_id, outcomes, blocks) ON outbox_event_deliveries TO outbox_worker;
 GRANT UPDATE (parameters) ON email_messages TO outbox_worker;
 GRANT UPDATE (routed_at) ON outbox_events TO outbox_worker;
-GRANT SELECT, INSERT ON email_attempts, outbox_event_attempts TO outbox_worker;
+GRANT SELECT, INSERT ON email_attempts, outbox_event_attempts, outbox_event_routes TO outbox_worker;
+GRANT UPDATE (retired_at) ON outbox_event_routes TO outbox_worker;
 GRANT SELECT, INSERT, UPDATE ON email_messages_archive, outbox_event_deliveries_archive, outbox_journal TO
     outbox_worker;
 GRANT DELETE ON email_messages_archive TO outbox_worker;
@@ -149,6 +152,8 @@ GRANT SELECT ON outbox_events TO outbox_console;
 GRANT UPDATE (data, trace_context, routed_at) ON outbox_events TO outbox_console;
 GRANT UPDATE ON email_search_progress TO outbox_console;
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_holds, outbox_event_holds TO outbox_console;
+GRANT SELECT ON outbox_event_routes TO outbox_console;
+GRANT UPDATE (retired_at) ON outbox_event_routes TO outbox_console;
 GRANT SELECT, INSERT, UPDATE ON outbox_journal, email_files_to_remove TO outbox_console;
 GRANT SELECT ON email_template_versions, email_template_files, email_template_activations, email_sent_templates,
     email_sent_template_files, outbox_minutes, outbox_processes, outbox_relay_state, outbox_alembic_version TO
@@ -179,7 +184,7 @@ GRANT SELECT (id, type, version, entity_type, entity_id, seq, priority, occurred
     position, created_at, routed_at) ON outbox_events TO outbox_support;
 GRANT SELECT ON email_attempts, outbox_event_attempts, outbox_holds, outbox_event_holds, email_search,
     email_search_progress, outbox_journal, outbox_minutes, outbox_processes, outbox_relay_state TO outbox_support;
-GRANT SELECT ON outbox_alembic_version TO outbox_support;
+GRANT SELECT ON outbox_event_routes, outbox_alembic_version TO outbox_support;
 
 -- outbox_author reads no message, and changes no version that is there.
 GRANT SELECT, INSERT ON email_template_versions, email_template_files, email_template_activations, outbox_journal TO

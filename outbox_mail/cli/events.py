@@ -11,6 +11,7 @@ import typer
 from outbox_mail.cli import acting, options
 from outbox_mail.cli.channels import group, in_words_of
 from outbox_mail.cli.destinations import check, file_of_destinations
+from outbox_mail.cli.event_routes import retire, show_routes
 from outbox_mail.cli.history import decisions_if_gone, decisions_on
 from outbox_mail.cli.naming import doubt_name
 from outbox_mail.cli.show import STYLES, console, fields, print_json, safe, table, text, when
@@ -155,7 +156,7 @@ def replay(
     yes: options.Yes = False,
     json: options.Json = False,
 ) -> None:
-    """Send a destination once more what it took already, in order; and what it never got, because it is new.
+    """Replay events to a destination, including those it never received. Warns if any would arrive out of order.
 
     Receivers see the same event ids again. One with an inbox lets none take effect twice: to have it work through them
     anew, it must forget them first. Later events of the same entities wait until these have gone, also with --rate.
@@ -174,13 +175,21 @@ def replay(
         if not json:
             rows = [(kind, f"{count:,}") for kind, count in sorted(found.by_type.items())]
             console().print(table(("type", "events"), rows, right=("events",)) if rows else "No event matches.")
+        if found.out_of_order:
+            sys.stderr.write(
+                f"outbox-mail: warning: {found.out_of_order:,} of these events would arrive out of order, because "
+                f"{destination} has already received a later event of the same entity. "
+                "Check that the receiver compares sequence numbers.\n"
+            )
         if found.ids and not (yes or dry_run):
             minutes = f" in {max(1, round(len(found.ids) / rate / 60)):,} min" if rate else ""
             events = f"{len(found.ids):,} events to {safe(destination)}"
-            acting.confirm(f"send {events}{minutes}, before later events of the same entities?")
+            acting.confirm(f"send {events}{minutes}, ahead of pending events of the same entities?")
         done = 0 if dry_run else send(connection, described, found.ids, by=name, reason=why, wanted=wanted, rate=rate)
     if json:
-        print_json({"destination": destination, "found": found.by_type, "replayed": done})
+        print_json(
+            {"destination": destination, "found": found.by_type, "replayed": done, "out_of_order": found.out_of_order}
+        )
     elif found.ids and not dry_run:
         events = "1 event goes" if done == 1 else f"{done:,} events go"
         console().print(f"{events} to {safe(destination)}.", soft_wrap=True)
@@ -265,3 +274,5 @@ app.command("forget")(forget)
 app.command("inbox")(inbox)
 app.command("secret")(secret)
 app.command("check")(check)
+app.command("routes")(show_routes)
+app.command("retire")(retire)

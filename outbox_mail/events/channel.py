@@ -10,9 +10,10 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.errors import BusyError, DeliveryError, ErrorClass, ProviderError, Reach
+from outbox_mail.errors import BusyError, DeliveryError, ErrorClass, HeldError, ProviderError
 from outbox_mail.events.destinations.base import Capabilities
 from outbox_mail.events.event import Outgoing
+from outbox_mail.events.missing_destinations import ERROR_CODE
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.outbox.deliver.channel import Policy
 from outbox_mail.outbox.deliver.claimed import ClaimedMessage
@@ -38,6 +39,7 @@ class EventMessage(ClaimedMessage):
 
 
 _COLUMNS: Final = tuple(each.name for each in fields(EventMessage))
+_MISSING_RETRY_SECONDS: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +112,7 @@ class Routes:
 
 
 class Takers(dict[str, Provider]):
-    """The destinations by name. One that the file names no more has a stand-in, which fails: its events wait."""
+    """The destinations by name. Events for one that is not in this worker's file are left to other workers."""
 
     def __missing__(self, name: str) -> Provider:
         return _Missing(name)
@@ -122,13 +124,14 @@ class _Missing:
     capabilities: Capabilities = field(default_factory=Capabilities)
 
     def send(self, event: Outgoing, deadline: Deadline) -> SendResult:  # noqa: ARG002
-        """Breakers hold it for this failure, until it is in the file again."""
-        raise ProviderError(
-            "destination_missing",
-            f"The file of destinations does not name {self.name} any more. Put it back, or cancel its events",
+        """Release the event without counting an attempt or affecting the destination's circuit breaker."""
+        cause = ProviderError(
+            ERROR_CODE,
+            f"{self.name} is not in this worker's destinations file. Add the destination, or cancel its events",
             error_class=ErrorClass.OPERATOR,
-            reach=Reach.ALL,
         )
+        cause.provider = self.name
+        raise HeldError(self.name, cause=cause, retry_after_seconds=_MISSING_RETRY_SECONDS)
 
     def close(self) -> None:
         """There is nothing."""

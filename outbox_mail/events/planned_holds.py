@@ -1,16 +1,20 @@
-"""Planned maintenance of destinations: what the file says of it becomes holds, which begin and end by themselves."""
+"""Turns the maintenance windows of the routes into holds, which begin and end by the database clock."""
 
 from __future__ import annotations
 
+import logging
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.events.destinations.file import Described
+from outbox_mail.errors import ConfigurationError
+from outbox_mail.maintenance_windows import MaintenanceWindow, read_window
 from outbox_mail.names import PLANNER
+
+_log = logging.getLogger(__name__)
 
 _EVERY_SECONDS: Final = 60.0
 _AHEAD: Final = 3
@@ -33,28 +37,38 @@ _PLAN: Final = f"""
 
 
 class Planner:
-    """Plans what the file says, at once and then every minute."""
+    """Plans holds whenever the windows change, and otherwise once a minute."""
 
-    def __init__(self, destinations: Mapping[str, Described]) -> None:
-        self._destinations, self._due_at = destinations, 0.0
+    def __init__(self) -> None:
+        self._windows: Mapping[str, Sequence[str]] = {}
+        self._due_at = 0.0
 
-    def look(self, connection: Connection[Any]) -> None:
-        """Do it if it is time."""
-        if time.monotonic() >= self._due_at:
-            plan(connection, self._destinations)
-            self._due_at = time.monotonic() + _EVERY_SECONDS
+    def update(self, connection: Connection[Any], windows: Mapping[str, Sequence[str]]) -> None:
+        """Plan holds for the windows of each destination, if that is due."""
+        if windows != self._windows or time.monotonic() >= self._due_at:
+            plan(connection, windows)
+            self._windows, self._due_at = windows, time.monotonic() + _EVERY_SECONDS
 
 
-def plan(connection: Connection[Any], destinations: Mapping[str, Described]) -> None:
-    """Hold each destination for the next times of its windows. Call it now and then; several relays may.
+def _parse_windows(destination: str, texts: Sequence[str]) -> Iterator[MaintenanceWindow]:
+    for text in texts:
+        try:
+            yield read_window(text)
+        except ConfigurationError:
+            # The process that registered the window may have a time zone that this host lacks.
+            _log.error("maintenance_window_invalid", extra={"destination": destination})
 
-    Windows that are no longer in the file are forgotten, also one that is in force.
+
+def plan(connection: Connection[Any], windows: Mapping[str, Sequence[str]]) -> None:
+    """Hold each destination for the next occurrences of its windows. Several relays may call this concurrently.
+
+    Holds of windows that are no longer listed are removed, even while in force.
     """
     [(now,)] = connection.execute("SELECT now()").fetchall()
     planned = [
         (name, *period, window.text)
-        for name, described in destinations.items()
-        for window in described.maintenance
+        for name, texts in windows.items()
+        for window in _parse_windows(name, texts)
         for period in islice(window.periods(now), _AHEAD)
     ]
     names, starts, ends, reasons = zip(*planned, strict=True) if planned else ((), (), (), ())

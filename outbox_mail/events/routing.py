@@ -6,9 +6,12 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from psycopg import Connection
+from psycopg.types.json import Jsonb
 
 from outbox_mail.events.destinations.file import Described
 from outbox_mail.events.destinations.patterns import as_like
+from outbox_mail.events.routes import Subscription, list_routes, merge_routes, register_routes
+from outbox_mail.names import Priority
 from outbox_mail.outbox.conditions import in_force
 from outbox_mail.outbox.locks import AdvisoryLock
 
@@ -37,14 +40,32 @@ _WAITS: Final = f"""
         THEN EXISTS (SELECT FROM outbox_event_deliveries w WHERE w.hold_id = h.id) ELSE {in_force("h")} END
     ORDER BY h.kind = 'pace', h.id LIMIT 1"""
 
-# No content of an event may make this fail: it would stop all that come after it. Patterns have no spaces.
+# A backfill scans the events in (entity type, entity id, number) order, and its cursor divides the work: new events up
+# to the cursor are routed as usual, and those beyond it are left to the scan. So an entity's deliveries are always
+# created in order.
+_CURSOR: Final = """
+    SELECT r.backfill_cursor ->> 0 AS entity_type, r.backfill_cursor ->> 1 AS entity_id,
+        (r.backfill_cursor ->> 2)::bigint AS seq, r.registered_at
+    FROM outbox_event_routes r WHERE r.destination = d.name AND r.backfill_cursor IS NOT NULL ORDER BY r.id LIMIT 1"""
+
+# Patterns contain no spaces.
+_WANTED: Final = f"""
+    SELECT d.*, c.*, ({_WAITS}) AS hold_id
+    FROM unnest(%(names)s::text[], %(patterns)s::text[], %(blocks)s::boolean[]) AS d (name, patterns, blocks)
+    LEFT JOIN LATERAL ({_CURSOR}) c ON true"""
+
+# A route registered after the caller read the table must not miss events that were emitted after its registration.
+_ROUTES_UNCHANGED: Final = """
+    SELECT bool_and(r.destination || ' ' || r.fingerprint = ANY (%(versions)s))
+    FROM outbox_event_routes r WHERE r.retired_at IS NULL"""
+
+# No content of an event may make this fail: it would stop all that come after it.
 _ROUTE: Final = f"""
-    WITH wanted AS MATERIALIZED (
-        SELECT d.*, ({_WAITS}) AS hold_id
-        FROM unnest(%(names)s::text[], %(patterns)s::text[], %(blocks)s::boolean[]) AS d (name, patterns, blocks)),
+    WITH wanted AS MATERIALIZED ({_WANTED}),
     batch AS MATERIALIZED (
         SELECT e.id, e.position, e.type, e.priority, e.entity_type, e.entity_id, e.seq, e.trace_context, e.created_at
-        FROM outbox_events e WHERE e.routed_at IS NULL ORDER BY e.position LIMIT %(limit)s),
+        FROM outbox_events e WHERE e.routed_at IS NULL AND ({_ROUTES_UNCHANGED})
+        ORDER BY e.position LIMIT %(limit)s),
     made AS (
         INSERT INTO outbox_event_deliveries (id, event_id, destination, type, priority, entity_type, entity_id,
             ordering_key, ordering_seq, trace_context, blocks, created_at, due_at, hold_id)
@@ -52,28 +73,80 @@ _ROUTE: Final = f"""
             {ordering_key("d.name", "b")}, b.seq, b.trace_context, d.blocks,
             greatest('2000-01-01', least(b.created_at, now())), least(b.created_at, now()), d.hold_id
         FROM batch b JOIN wanted d ON b.type LIKE ANY (string_to_array(d.patterns, ' '))
+        WHERE d.seq IS NULL OR (b.entity_type, b.entity_id, b.seq) <= (d.entity_type, d.entity_id, d.seq)
         ORDER BY b.position
         ON CONFLICT (event_id, destination) DO NOTHING)
     UPDATE outbox_events e SET routed_at = now() WHERE e.id = ANY (ARRAY(SELECT b.id FROM batch b))"""
 
+# The relay's role cannot read event data, so it finds erased events in the audit log.
+_BACKFILL: Final = f"""
+    WITH wanted AS MATERIALIZED ({_WANTED}),
+    batch AS MATERIALIZED (
+        SELECT e.* FROM wanted d CROSS JOIN LATERAL (
+            SELECT e.id, e.type, e.priority, e.entity_type, e.entity_id, e.seq, e.trace_context, e.routed_at
+            FROM outbox_events e WHERE (e.entity_type, e.entity_id, e.seq) > (d.entity_type, d.entity_id, d.seq)
+            ORDER BY e.entity_type, e.entity_id, e.seq LIMIT %(limit)s) e),
+    erased AS (
+        SELECT unnest(j.message_ids) AS id FROM outbox_journal j
+        WHERE j.action = 'forget' AND j.message_ids && ARRAY(SELECT b.id FROM batch b)),
+    made AS (
+        INSERT INTO outbox_event_deliveries (id, event_id, destination, type, priority, entity_type, entity_id,
+            ordering_key, ordering_seq, trace_context, blocks, tags, hold_id)
+        SELECT {delivery_id("b")}, b.id, d.name, b.type,
+            CASE WHEN b.routed_at < d.registered_at THEN {Priority.BULK.value} ELSE b.priority END,
+            b.entity_type, b.entity_id, {ordering_key("d.name", "b")}, b.seq, b.trace_context, d.blocks,
+            CASE WHEN b.routed_at < d.registered_at THEN ARRAY['backfill'] ELSE '{{}}' END, d.hold_id
+        FROM batch b JOIN wanted d ON b.type LIKE ANY (string_to_array(d.patterns, ' '))
+        WHERE b.routed_at IS NOT NULL AND b.id NOT IN (SELECT id FROM erased)
+        ON CONFLICT (event_id, destination) DO NOTHING)
+    SELECT b.entity_type, b.entity_id, b.seq FROM batch b ORDER BY 1, 2, 3 OFFSET %(limit)s - 1"""
+
 
 def route(connection: Connection[Any], destinations: Mapping[str, Described], *, limit: int = BATCH) -> int:
-    """Make the deliveries of up to ``limit`` events, in the order in which they were emitted; returns of how many.
+    """Create the deliveries of up to ``limit`` events in emission order, and return the number of events.
 
-    An event that no destination wants is done with. One router works at a time; another one returns 0 at once.
+    The routes table decides who receives them; ``destinations``, the caller's file, is registered there first. An event
+    that matches no route is finished. Returns 0 if there are no active routes, or if another relay is routing.
     """
     if not connection.execute("SELECT FROM outbox_events WHERE routed_at IS NULL LIMIT 1").rowcount:
         return 0
+    register_routes(connection, destinations)
     with connection.transaction():
-        # A statement of its own: the next one's snapshot is younger than the lock, and sees what the last router did.
-        [(locked, _)] = connection.execute(_LOCK).fetchall()
-        if not locked:
+        if not _try_lock(connection) or not (routes := list_routes(connection)):
             return 0
-        described = destinations.values()
-        parameters = {
-            "names": [each.name for each in described],
-            "patterns": [" ".join(map(as_like, each.events)) for each in described],
-            "blocks": [each.after_failure == "wait" for each in described],
-            "limit": limit,
-        }
+        parameters = _build_parameters(merge_routes(routes), limit)
+        parameters["versions"] = [f"{each.destination} {each.fingerprint}" for each in routes]
         return connection.execute(_ROUTE, parameters).rowcount
+
+
+def backfill(connection: Connection[Any], *, limit: int = BATCH) -> bool:
+    """Advance each backfill by up to ``limit`` events. Return whether to call again immediately."""
+    more = False
+    with connection.transaction():
+        if not _try_lock(connection):
+            return False
+        for name, subscription in merge_routes(each for each in list_routes(connection) if each.backfilling).items():
+            # The statement returns the last event of a full batch, and nothing at the end of the table.
+            cursor = connection.execute(_BACKFILL, _build_parameters({name: subscription}, limit)).fetchone()
+            connection.execute(
+                """UPDATE outbox_event_routes SET backfill_cursor = %s
+                    WHERE destination = %s AND backfill_cursor IS NOT NULL""",
+                [cursor and Jsonb(cursor), name],
+            )
+            more = more or cursor is not None
+    return more
+
+
+def _try_lock(connection: Connection[Any]) -> bool:
+    # A separate statement, so that the next one's snapshot includes the work of the previous lock holder.
+    [(locked, _)] = connection.execute(_LOCK).fetchall()
+    return bool(locked)
+
+
+def _build_parameters(subscriptions: Mapping[str, Subscription], limit: int) -> dict[str, Any]:
+    return {
+        "names": list(subscriptions),
+        "patterns": [" ".join(map(as_like, each.events)) for each in subscriptions.values()],
+        "blocks": [each.blocks for each in subscriptions.values()],
+        "limit": limit,
+    }

@@ -23,7 +23,7 @@ from sqlalchemy import (
     func,
     text,
 )
-from sqlalchemy.dialects.postgresql import JSON, JSONB
+from sqlalchemy.dialects.postgresql import ARRAY, JSON, JSONB
 
 from outbox_mail.names import Priority
 from outbox_mail.outbox.columns import (
@@ -92,7 +92,16 @@ outbox_event_routes: Final = Table(
     "outbox_event_routes",
     metadata,
     Column("destination", Text, primary_key=True),
+    Column("fingerprint", Text, primary_key=True, comment="hash of events, after_failure and maintenance"),
+    Column("id", BigInteger, Identity(always=True), nullable=False, comment="order of first registration"),
+    Column("events", ARRAY(Text), nullable=False, comment="type patterns"),
+    Column("after_failure", Text, nullable=False),
+    Column("maintenance", ARRAY(Text), nullable=False),
+    Column("backfill_cursor", JSONB, comment="last scanned [entity_type, entity_id, seq]; NULL: not backfilling"),
+    _now("registered_at"),
+    Column("retired_at", DateTime(timezone=True), comment="NULL: active"),
 )
+"""Each version of each destination's routing keys. URLs and secrets stay in the destinations file."""
 
 _DELIVERIES: Final = "outbox_event_deliveries"
 

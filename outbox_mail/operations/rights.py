@@ -49,6 +49,7 @@ _MESSAGES: Final = (MAIL.table, EVENTS.table)
 _ARCHIVES: Final = (MAIL.archive, EVENTS.archive)
 _ATTEMPTS: Final = (MAIL.attempts, EVENTS.attempts)
 _HOLDS: Final = (MAIL.holds, EVENTS.holds)
+_ROUTES: Final = ("outbox_event_routes",)
 _SEARCH: Final = ("email_search", "email_search_progress")
 _STORED: Final = ("email_template_versions", "email_template_files", "email_template_activations")
 _SENT: Final = ("email_sent_templates", "email_sent_template_files")
@@ -173,6 +174,8 @@ _RELAY: Final = (
     Right(_ALL, (*_HOLDS, "outbox_processes")),
     Right(_KEEP, ("outbox_relay_state", "outbox_journal")),
     Right(_READ, ("outbox_minutes", VERSION_TABLE)),
+    Right(_ADD, _ROUTES),
+    Right("UPDATE", _ROUTES, ("retired_at", "backfill_cursor")),
 )
 
 _WORKER: Final = (
@@ -181,7 +184,8 @@ _WORKER: Final = (
     # Secret ones leave the row when its mail is SENT.
     Right("UPDATE", (MAIL.table,), ("parameters",)),
     Right("UPDATE", ("outbox_events",), ("routed_at",)),
-    Right(_ADD, _ATTEMPTS),
+    Right(_ADD, (*_ATTEMPTS, *_ROUTES)),
+    Right("UPDATE", _ROUTES, ("retired_at",)),
     Right(_KEEP, (*_ARCHIVES, "outbox_journal")),
     # Of templates that say how long their messages are kept.
     Right("DELETE", (MAIL.archive,)),
@@ -210,7 +214,7 @@ _SUPPORT: Final = (
         _READ,
         (*_ATTEMPTS, *_HOLDS, *_SEARCH, "outbox_journal", "outbox_minutes", "outbox_processes", "outbox_relay_state"),
     ),
-    Right(_READ, (VERSION_TABLE,)),
+    Right(_READ, (*_ROUTES, VERSION_TABLE)),
 )
 
 _CONSOLE: Final = (
@@ -222,6 +226,8 @@ _CONSOLE: Final = (
     Right("UPDATE", ("outbox_events",), ("data", "trace_context", "routed_at")),
     Right("UPDATE", ("email_search_progress",)),
     Right(_ALL, _HOLDS),
+    Right(_READ, _ROUTES),
+    Right("UPDATE", _ROUTES, ("retired_at",)),
     Right(_KEEP, ("outbox_journal", "email_files_to_remove")),
     Right(_READ, (*_STORED, *_SENT, "outbox_minutes", "outbox_processes", "outbox_relay_state", VERSION_TABLE)),
     Right("INSERT", ("email_template_activations",)),

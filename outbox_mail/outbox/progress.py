@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 import psycopg
@@ -22,14 +23,23 @@ _log = logging.getLogger(__name__)
 class Progress:
     """The line of a process of ``kind`` in ``outbox_processes``. A database that is away is logged and passed over."""
 
-    def __init__(self, kind: str, url: str) -> None:
-        self._kind, self._url = kind, url
+    def __init__(
+        self, kind: str, url: str, announce: Callable[[psycopg.Connection[Any]], Mapping[str, Any]] = lambda _: {}
+    ) -> None:
+        """``announce`` stores the process's configuration before each report, and returns details to add to it."""
+        self._kind, self._url, self._announce = kind, url, announce
         self._started = True
+
+    def announce(self) -> None:
+        """Store the configuration ahead of the first report, which tries again and logs a failure."""
+        with suppress(psycopg.Error), self._connected() as connection:
+            self._announce(connection)
 
     def report(self, doing: str, details: Mapping[str, Any] | None = None) -> None:
         """This process got somewhere just now."""
         try:
             with self._connected() as connection:
+                details = {**(details or {}), **self._announce(connection)}
                 report_progress(connection, self._kind, doing, details, started=self._started)
             self._started = False
         except psycopg.Error as error:

@@ -24,7 +24,7 @@ from outbox_mail.toml_keys import TomlKeys, within
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,39}")
 _SOURCE: Final = re.compile(r"[A-Za-z0-9._~:/?#\[\]@!$&'()*+,;=%-]{1,200}")
 _LIMITS: Final = ("concurrency", "rate_per_second")
-_COMMON: Final = ("events", "after_failure", "maintenance", *_LIMITS)
+_COMMON: Final = ("events", "after_failure", "maintenance", "backfill", *_LIMITS)
 _ALIKE: Final = 0.85
 """No kind has a key of its own that is so near to a common one: it is a slip."""
 
@@ -42,6 +42,8 @@ class Described:
     """What the later events of an entity do when one ended FAILED."""
     limit: Limit = field(default_factory=Limit)
     maintenance: tuple[MaintenanceWindow, ...] = ()
+    backfill: bool = False
+    """Whether a new destination receives the stored events of each entity before its live events."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +110,7 @@ def _described(path: Path, name: str, table: Any, environment: Mapping[str, str]
             after_failure=after_failure,
             limit=limit,
             maintenance=_windows(keys),
+            backfill=keys.flag("backfill", default=False),
         )
 
 

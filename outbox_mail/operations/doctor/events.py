@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import UTC
 from typing import Any, Final
 
@@ -11,9 +12,12 @@ from psycopg import Connection
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destinations.file import destinations_of
 from outbox_mail.events.personal_data import types_with_addresses
+from outbox_mail.events.routes import HEARTBEAT_KEY, compute_fingerprints, list_routes
 from outbox_mail.events.standing import Standing, State, standings, unrouted
 from outbox_mail.operations.doctor.check import Check, duration, ok, problem, warning
+from outbox_mail.operations.processes import list_processes
 from outbox_mail.operations.words import counted
+from outbox_mail.outbox.processes import FRESH_SECONDS
 from outbox_mail.settings import Settings
 
 _SETTING: Final = "OUTBOX_MAIL_DESTINATIONS"
@@ -44,7 +48,7 @@ def routing(connection: Connection[Any], settings: Settings) -> Check | list[Che
     found = f"waiting for a relay: {counted(waiting.events)}, the oldest for {duration(waiting.oldest_age_seconds)}"
     late = waiting.oldest_age_seconds > _UNROUTED_SECONDS
     brief = f"{_events(waiting.events, 'waits', 'wait')} for a relay that has {_SETTING}" if late else ""
-    if not settings.destinations:
+    if not settings.destinations and not list_routes(connection):
         advice = f"Name the file that says who gets which events, in {_SETTING}, and restart relays and workers"
         return problem("new events", f"{found}. There is no file of destinations", advice, brief)
     if late:
@@ -52,8 +56,46 @@ def routing(connection: Connection[Any], settings: Settings) -> Check | list[Che
     return ok("new events", found)
 
 
+def compare_routes(connection: Connection[Any], settings: Settings) -> list[Check]:
+    """Report differences between the routes table, the files of running processes and the local file."""
+    files = {
+        process.name: process.details[HEARTBEAT_KEY]
+        for process in list_processes(connection)
+        if process.idle_seconds < FRESH_SECONDS and process.details.get(HEARTBEAT_KEY)
+    }
+    if settings.destinations:
+        with suppress(ConfigurationError):  # Reported by the check of the file.
+            files["the local file"] = compute_fingerprints(destinations_of(settings).described)
+    routes = list_routes(connection)
+    if not routes or not files:
+        return []
+    checks = []
+    for name in sorted({route.destination for route in routes}.union(*files.values())):
+        active = {route.fingerprint for route in routes if route.destination == name}
+        sources: dict[str | None, list[str]] = {}
+        for source, fingerprints in files.items():
+            sources.setdefault(fingerprints.get(name), []).append(source)
+        if len(sources) > 1:
+            found = "destinations files differ: " + "; ".join(
+                f"{f'version {version}' if version else 'missing'} in {', '.join(names)}"
+                for version, names in sources.items()
+            )
+            advice = "Restart all relays and workers with the same file. See outbox-mail events routes"
+        elif sources.keys() - active - {None}:
+            found, advice = "the configured route is not registered yet", "Start a relay or worker with this file"
+        elif active - sources.keys():
+            found = "a route that is in no destinations file is still active"
+            advice = f"Restore it in the file, or run: outbox-mail events retire {name} --reason removed"
+        else:
+            continue
+        checks.append(warning(f"route {name}", found, advice))
+    return checks or [ok("routes", "the database and all destinations files agree")]
+
+
 def standing(connection: Connection[Any], settings: Settings) -> list[Check]:
     """How each destination stands, and which of them the file does not name."""
+    if not settings.destinations and list_routes(connection):
+        return flowing(connection, settings)
     try:
         named = destinations_of(settings).described
     except ConfigurationError:
@@ -72,7 +114,8 @@ def _unnamed(one: Standing) -> Iterator[Check]:
         yield problem(
             f"destination {one.destination}",
             f"the file of destinations does not name it. Events waiting: {counted(one.waiting)}",
-            "Put it back. If nobody is to get them: "
+            f"Restore it in the file. To remove it instead, run outbox-mail events retire {one.destination} "
+            "--reason gone, then "
             f"outbox-mail events cancel --destination {one.destination} --reason gone",
         )
 
@@ -134,4 +177,4 @@ def personal_data(connection: Connection[Any], _settings: Settings) -> list[Chec
     ]
 
 
-CHECKS: Final = (routing, standing, personal_data)
+CHECKS: Final = (routing, compare_routes, standing, personal_data)

@@ -194,7 +194,12 @@ def test_a_replay_sends_what_was_taken_again_in_order(connection: Connection, ru
         end(connection, event)
 
     tried = run("replay", "erp", "--since", "1h", *REASON, "--dry-run", "--json").json
-    assert tried == {"destination": "erp", "found": {"order.placed": 1, "order.paid": 1}, "replayed": 0}
+    assert tried == {
+        "destination": "erp",
+        "found": {"order.placed": 1, "order.paid": 1},
+        "replayed": 0,
+        "out_of_order": 2,
+    }
     assert run("replay", "erp", "--entity", "order:42", *REASON, "--yes", "--json").json["replayed"] == 2
 
     assert [can_go(connection, event) for event in events if event != events[2]] == [True, False, False]

@@ -6,21 +6,12 @@ from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from uuid import UUID, uuid4
 
-from outbox_mail.events.destinations.file import Described
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.planned_holds import plan
-from outbox_mail.maintenance_windows import read_window
 from outbox_mail.operations.ended_holds import look_after
 from outbox_mail.outbox import parked, transitions
 
 HOLDS = "SELECT value, starts_at, until, reason FROM outbox_event_holds WHERE kind = 'maintenance' ORDER BY starts_at"
-
-
-def described(**windows: list[str]) -> dict[str, Described]:
-    return {
-        name: Described(name, ("*",), make=lambda: None, maintenance=tuple(map(read_window, texts)))
-        for name, texts in windows.items()
-    }
 
 
 def deliveries(connection, *destinations: str) -> list[UUID]:
@@ -39,9 +30,9 @@ def claimed(connection, ids: list[UUID]) -> set[UUID]:
 
 
 def test_the_next_times_of_each_window_are_held_and_only_once(connection) -> None:
-    plan(connection, described(erp=["daily 02:00-04:00 Europe/Istanbul"], shop=[]))
+    plan(connection, {"erp": ["daily 02:00-04:00 Europe/Istanbul"], "shop": []})
     first = connection.execute(HOLDS).fetchall()
-    plan(connection, described(erp=["daily 02:00-04:00 Europe/Istanbul"], shop=[]))
+    plan(connection, {"erp": ["daily 02:00-04:00 Europe/Istanbul"], "shop": []})
     assert connection.execute(HOLDS).fetchall() == first
     assert len(first) == 3
     for before, after in pairwise(first):
@@ -58,8 +49,8 @@ def test_what_the_file_names_no_more_is_forgotten_and_a_persons_plan_is_not(conn
             ('provider', 'erp', 'maintenance', 'new disks', 'ayse', now() + interval '1 h', now() + interval '2 h'),
             ('provider', 'erp', 'maintenance', 'old disks', 'ayse', now() - interval '2 h', now() - interval '1 h')"""
     )
-    plan(connection, described(erp=["daily 02:00-04:00 UTC"]))
-    plan(connection, described(erp=["Sun 02:00-04:00 UTC"]))
+    plan(connection, {"erp": ["daily 02:00-04:00 UTC"]})
+    plan(connection, {"erp": ["Sun 02:00-04:00 UTC"]})
     look_after(connection, EVENTS)
     assert {reason for *_, reason in connection.execute(HOLDS)} == {"new disks", "Sun 02:00-04:00 UTC"}
 
@@ -68,18 +59,16 @@ def test_a_window_that_a_person_has_ended_does_not_come_back(connection) -> None
     now = datetime.now(UTC)
     window = [f"{now - timedelta(hours=1):%Y-%m-%d %H:%M} - {now + timedelta(hours=1):%Y-%m-%d %H:%M} UTC"]
     [id_] = deliveries(connection, "erp")
-    plan(connection, described(erp=window))
+    plan(connection, {"erp": window})
     assert not claimed(connection, [id_])
     connection.execute("UPDATE outbox_event_holds SET until = now()")
-    plan(connection, described(erp=window))
+    plan(connection, {"erp": window})
     assert claimed(connection, [id_]) == {id_}
 
 
 def test_a_claim_is_refused_within_the_window_though_nobody_looks_at_the_clock(connection) -> None:
     now = datetime.now(UTC)
-    plan(
-        connection, described(erp=[f"{now + timedelta(hours=1):%Y-%m-%d %H:%M} - {now + timedelta(days=1):%F %R} UTC"])
-    )
+    plan(connection, {"erp": [f"{now + timedelta(hours=1):%Y-%m-%d %H:%M} - {now + timedelta(days=1):%F %R} UTC"]})
     first, second, other, third = deliveries(connection, "erp", "erp", "shop", "erp")
     row = transitions.claim(connection, EVENTS, first, provider=None)
     assert 3000 < row["held_in_seconds"] <= 3600

@@ -52,7 +52,7 @@ def test_each_event_is_routed_once_and_in_order(connection: Connection) -> None:
 
 def test_the_backlog_of_one_that_is_back_goes_at_its_pace_behind_nobody(connection: Connection) -> None:
     emit_many(connection, [{"type": "order.placed", "data": {}, "entity": ("order", n)} for n in range(50)])
-    route(connection, ALL)
+    route(connection, described("order.*"))
     connection.execute("UPDATE outbox_event_deliveries SET hold_id = 4711")  # one that is over
     pace_hold(connection, EVENTS, "provider", "erp", 5)
     emit(connection, "stock.moved", {}, entity=("stock", 1))

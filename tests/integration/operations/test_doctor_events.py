@@ -61,8 +61,9 @@ def test_a_destination_that_left_the_file_while_events_wait_is_found(
     path = Path(settings.destinations)
     path.write_text(path.read_text().replace("[destinations.erp]", "[destinations.epr]"))
 
-    (check,) = found(connection, settings)
+    *routes, check = found(connection, settings)
 
+    assert [each.name for each in routes] == ["route epr", "route erp"]
     assert (check.name, check.level) == ("destination erp", Level.PROBLEM)
     assert check.found == "the file of destinations does not name it. Events waiting: 1"
 

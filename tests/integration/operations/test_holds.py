@@ -12,11 +12,9 @@ import psycopg
 import pytest
 
 from outbox_mail.errors import NotFoundError, OutboxMailError, RefusedError, UsageError
-from outbox_mail.events.destinations.file import Described
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.planned_holds import plan
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.maintenance_windows import read_window
 from outbox_mail.operations import holds, words
 from outbox_mail.operations.holds import Scope, change, list_holds, pause, resume
 from outbox_mail.operations.overview import overview
@@ -151,13 +149,12 @@ def test_a_window_of_the_file_is_listed_once_and_can_be_ended_but_not_cancelled(
     now = datetime.now(UTC)
     running = f"{now - timedelta(hours=1):%H:%M}-{now + timedelta(hours=1):%H:%M} UTC"
     later = f"{now + timedelta(hours=2):%H:%M}-{now + timedelta(hours=3):%H:%M} UTC"
-    windows = tuple(map(read_window, (running, later)))
-    described = {"erp": Described("erp", ("*",), make=lambda: pytest.fail("nobody sends"), maintenance=windows)}
-    plan(connection, described)
+    windows = {"erp": [running, later]}
+    plan(connection, windows)
     assert [(hold.reason, hold.active) for hold in list_holds(connection, EVENTS)] == [(running, True), (later, False)]
 
     resume(connection, Scope.PROVIDER, "erp", outbox=EVENTS)
-    plan(connection, described)
+    plan(connection, windows)
 
     assert [hold.active for hold in list_holds(connection, EVENTS)] == [False, False]
     with pytest.raises(NotFoundError):

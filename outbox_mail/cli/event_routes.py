@@ -1,0 +1,80 @@
+"""The commands ``events routes`` and ``events retire``."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from outbox_mail.cli import acting, options
+from outbox_mail.cli.show import console, print_json, safe, table, when
+from outbox_mail.cli.values import database, setting, who
+
+if TYPE_CHECKING:
+    from outbox_mail.events.routes import Route
+
+
+def show_routes(json: options.Json = False) -> None:
+    """List the active routes in the database, and the running processes whose destinations file contains each one."""
+    from outbox_mail.events.routes import list_routes
+
+    with database() as connection:
+        routes = list_routes(connection)
+    if json:
+        print_json({"routes": routes})
+    elif routes:
+        _print_routes(routes)
+    else:
+        console().print("There are no active routes. Start a relay or worker with OUTBOX_MAIL_DESTINATIONS set.")
+
+
+def retire(
+    destination: Annotated[str, typer.Argument(help="The name of the destination.")],
+    *,
+    reason: options.ReasonToAct = None,
+    by: options.By = None,
+    yes: options.Yes = False,
+    json: options.Json = False,
+) -> None:
+    """Stop routing new events to a removed destination, or by a version of it that was rolled back.
+
+    Routes in the local destinations file, or in that of a running process, stay active. Pending deliveries are kept;
+    use events cancel to drop them.
+    """
+    from outbox_mail.events.destinations.file import read_destinations
+    from outbox_mail.operations.events.retire import find_unused_routes, retire_routes
+
+    reason, operator = acting.given(reason), who(by)
+    path = setting("OUTBOX_MAIL_DESTINATIONS")
+    configured = read_destinations(Path(path), os.environ).described if path else {}
+    with database() as connection:
+        unused = find_unused_routes(connection, destination, configured)
+        if not json:
+            _print_routes(unused)
+        if not yes:
+            acting.confirm(f"retire the unused routes of {safe(destination)}?")
+        retired = retire_routes(connection, unused, by=operator, reason=reason)
+    if json:
+        print_json({"retired": retired})
+    else:
+        console().print(f"Routes retired: {len(retired)} of {len(unused)}.")
+    if len(retired) < len(unused):
+        raise typer.Exit(1)
+
+
+def _print_routes(routes: Sequence[Route]) -> None:
+    rows = [
+        (
+            route.destination + (" (backfilling)" if route.backfilling else ""),
+            ", ".join(route.events),
+            route.after_failure,
+            ", ".join(route.maintenance),
+            when(route.registered_at),
+            ", ".join(route.processes) or "no running process",
+        )
+        for route in routes
+    ]
+    console().print(table(("destination", "events", "after failure", "maintenance", "registered", "used by"), rows))

@@ -1,0 +1,50 @@
+"""Holds for destinations that have a route but are in no running worker's destinations file."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from psycopg import Connection
+
+from outbox_mail.errors import ErrorClass
+from outbox_mail.events.routes import HEARTBEAT_KEY, IS_RUNNING_SQL
+from outbox_mail.outbox.conditions import ONE_HOLD
+from outbox_mail.outbox.journal import SYSTEM
+from outbox_mail.outbox.status import Status
+
+ERROR_CODE: Final = "destination_missing"
+
+# Workers of earlier releases report no destinations, so they may have any. The hold has no `probe_at`: heartbeats show
+# when it can be lifted.
+_UPDATE_HOLDS: Final = f"""
+    WITH workers AS MATERIALIZED (
+        SELECT p.details -> '{HEARTBEAT_KEY}' AS routes FROM outbox_processes p
+        WHERE p.kind = 'worker' AND {IS_RUNNING_SQL} AND p.details -> '{HEARTBEAT_KEY}' IS DISTINCT FROM '{{}}'),
+    unserved AS MATERIALIZED (
+        SELECT DISTINCT r.destination FROM outbox_event_routes r
+        WHERE NOT EXISTS (SELECT FROM workers w WHERE w.routes IS NULL OR w.routes ? r.destination)),
+    missing AS MATERIALIZED (
+        SELECT u.destination FROM unserved u CROSS JOIN LATERAL (
+            SELECT FROM outbox_event_deliveries d
+            WHERE d.destination = u.destination AND d.status <> '{Status.FAILED}' AND d.sent_at IS NULL LIMIT 1) d),
+    lifted AS (
+        UPDATE outbox_event_holds h SET until = now()
+        WHERE h.kind = 'breaker' AND h.until IS NULL AND h.error_code = '{ERROR_CODE}' AND h.probe_at IS NULL
+            AND h.value NOT IN (SELECT destination FROM missing))
+    INSERT INTO outbox_event_holds AS h (scope, value, kind, reason, held_by, error_class, error_code)
+    SELECT 'provider', m.destination, 'breaker', 'No running worker has this destination in its destinations file',
+        '{SYSTEM}', '{ErrorClass.OPERATOR}', '{ERROR_CODE}'
+    FROM missing m WHERE EXISTS (SELECT FROM workers) ORDER BY m.destination
+    {ONE_HOLD} DO UPDATE
+    SET until = NULL, probe_id = NULL, probe_at = NULL, created_at = now(), reason = excluded.reason,
+        error_class = excluded.error_class, error_code = excluded.error_code
+    WHERE h.until IS NOT NULL OR h.probe_at IS NOT NULL"""
+
+
+def hold_missing_destinations(connection: Connection[Any]) -> None:
+    """Hold each destination whose pending events no running worker can send, and lift the hold once one can.
+
+    This parks the backlog, which workers would otherwise claim and release indefinitely, and triggers the alert for a
+    held destination.
+    """
+    connection.execute(_UPDATE_HOLDS)

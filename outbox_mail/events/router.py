@@ -1,0 +1,44 @@
+"""The relay's work for events: maintain the routes and the holds that follow from them, and create deliveries."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from typing import Any, Final
+
+from psycopg import Connection
+
+from outbox_mail.events.destinations.file import Described
+from outbox_mail.events.missing_destinations import hold_missing_destinations
+from outbox_mail.events.planned_holds import Planner
+from outbox_mail.events.routes import list_routes, merge_routes, register_routes, retire_superseded_routes
+from outbox_mail.events.routing import BATCH, backfill, route
+
+_REFRESH_SECONDS: Final = 1.0
+
+
+class Router:
+    """Routes events for one relay. ``destinations`` is the relay's own file, and may be empty."""
+
+    def __init__(self, destinations: Mapping[str, Described]) -> None:
+        self._destinations = destinations
+        self._planner = Planner()
+        self._refresh_at = 0.0
+        self._backfilling = False
+
+    def create_deliveries(self, connection: Connection[Any]) -> bool:
+        """Route one batch of new events and one of each backfill. Return whether more work is waiting."""
+        if time.monotonic() >= self._refresh_at:
+            self._refresh(connection)
+            self._refresh_at = time.monotonic() + _REFRESH_SECONDS
+        routed = route(connection, self._destinations)
+        self._backfilling = self._backfilling and backfill(connection)
+        return routed == BATCH or self._backfilling
+
+    def _refresh(self, connection: Connection[Any]) -> None:
+        register_routes(connection, self._destinations)
+        retire_superseded_routes(connection)
+        hold_missing_destinations(connection)
+        routes = list_routes(connection)
+        self._backfilling = any(each.backfilling for each in routes)
+        self._planner.update(connection, {name: each.maintenance for name, each in merge_routes(routes).items()})

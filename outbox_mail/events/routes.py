@@ -1,0 +1,151 @@
+"""The routes table: the single source of truth for which destination receives which events.
+
+A route is one version of a destination's routing keys. Processes register the routes of their destinations file, and
+never remove another's, so a process with an outdated file cannot cause an event to be skipped.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final
+
+from psycopg import Connection
+from psycopg.rows import class_row
+
+from outbox_mail.events.destinations.file import Described
+from outbox_mail.outbox.processes import FRESH_SECONDS
+from outbox_mail.outbox.status import Status
+
+HEARTBEAT_KEY: Final = "routes"
+"""The key in a process's heartbeat details that maps its destinations to their fingerprints."""
+
+IS_RUNNING_SQL: Final = f"p.progress_at > now() - make_interval(secs => {FRESH_SECONDS})"
+
+# Existing deliveries identify a destination that predates the routes table, which must not be backfilled.
+_REGISTER: Final = f"""
+    INSERT INTO outbox_event_routes AS r (destination, fingerprint, events, after_failure, maintenance, backfill_cursor)
+    VALUES (%(destination)s, %(fingerprint)s, %(events)s, %(after_failure)s, %(maintenance)s,
+        CASE WHEN %(backfill)s
+            AND NOT EXISTS (SELECT FROM outbox_event_routes WHERE destination = %(destination)s)
+            AND NOT EXISTS (SELECT FROM outbox_event_deliveries
+                WHERE destination = %(destination)s AND status <> '{Status.FAILED}')
+        THEN '["", "", 0]'::jsonb END)
+    ON CONFLICT (destination, fingerprint) DO UPDATE SET retired_at = NULL"""
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """An active version of a destination's routing keys."""
+
+    destination: str
+    fingerprint: str
+    events: Sequence[str]
+    after_failure: str
+    maintenance: Sequence[str]
+    registered_at: datetime
+    backfilling: bool
+    processes: Sequence[str]
+    """The running processes whose destinations file contains this version."""
+
+
+def processes_using_sql(route: str) -> str:
+    """Return a query for the names of the running processes whose file contains the row aliased ``route``."""
+    return f"""SELECT p.name FROM outbox_processes p
+        WHERE {IS_RUNNING_SQL} AND p.details -> '{HEARTBEAT_KEY}' ->> {route}.destination = {route}.fingerprint"""
+
+
+def compute_fingerprints(destinations: Mapping[str, Described]) -> dict[str, str]:
+    """Return a hash of each destination's routing keys. URLs, secrets and limits are not part of it."""
+    return {
+        name: hashlib.sha256(json.dumps(_extract_keys(destination), sort_keys=True).encode()).hexdigest()[:12]
+        for name, destination in destinations.items()
+    }
+
+
+def _extract_keys(destination: Described) -> dict[str, Any]:
+    return {
+        "events": sorted(set(destination.events)),
+        "after_failure": destination.after_failure,
+        "maintenance": sorted({window.text for window in destination.maintenance}),
+    }
+
+
+def register_routes(connection: Connection[Any], destinations: Mapping[str, Described]) -> None:
+    """Activate the routes of a destinations file. Writes nothing if they are all active already."""
+    if not destinations:
+        return
+    active = connection.execute("SELECT destination, fingerprint FROM outbox_event_routes WHERE retired_at IS NULL")
+    if missing := compute_fingerprints(destinations).items() - set(active):
+        # Atomic, or a relay could route waiting events to only some of the destinations. Sorted to avoid deadlocks.
+        with connection.transaction():
+            for name, fingerprint in sorted(missing):
+                row = {"destination": name, "fingerprint": fingerprint, "backfill": destinations[name].backfill}
+                connection.execute(_REGISTER, row | _extract_keys(destinations[name]))
+
+
+def announce_routes(destinations: Mapping[str, Described], connection: Connection[Any]) -> dict[str, Any]:
+    """Register a worker's routes and return the heartbeat details that identify them."""
+    register_routes(connection, destinations)
+    return {HEARTBEAT_KEY: compute_fingerprints(destinations)}
+
+
+def retire_superseded_routes(connection: Connection[Any]) -> None:
+    """Retire each route that no running process uses, provided that one uses a newer route of its destination."""
+    connection.execute(
+        f"""UPDATE outbox_event_routes r SET retired_at = now()
+            WHERE r.retired_at IS NULL AND NOT EXISTS ({processes_using_sql("r")}) AND EXISTS (
+                SELECT FROM outbox_event_routes n
+                WHERE n.destination = r.destination AND n.id > r.id AND n.retired_at IS NULL
+                    AND EXISTS ({processes_using_sql("n")}))"""
+    )
+
+
+def has_routes(connection: Connection[Any]) -> bool:
+    """Return whether any destination was ever registered. A retired one may still have pending deliveries."""
+    return bool(connection.execute("SELECT FROM outbox_event_routes LIMIT 1").rowcount)
+
+
+def list_routes(connection: Connection[Any]) -> list[Route]:
+    """Return the active routes by destination, oldest version first."""
+    with connection.cursor(row_factory=class_row(Route)) as cursor:
+        return cursor.execute(
+            f"""SELECT r.destination, r.fingerprint, r.events, r.after_failure, r.maintenance, r.registered_at,
+                    EXISTS (SELECT FROM outbox_event_routes b
+                        WHERE b.destination = r.destination AND b.backfill_cursor IS NOT NULL) AS backfilling,
+                    ARRAY({processes_using_sql("r")} ORDER BY p.name) AS processes
+                FROM outbox_event_routes r WHERE r.retired_at IS NULL ORDER BY r.destination, r.id"""
+        ).fetchall()
+
+
+@dataclass(frozen=True, slots=True)
+class Subscription:
+    """The combined effect of a destination's active routes."""
+
+    events: Sequence[str]
+    blocks: bool
+    """Whether a failed delivery blocks the later events of its entity."""
+    maintenance: Sequence[str]
+
+
+def merge_routes(routes: Iterable[Route]) -> dict[str, Subscription]:
+    """Combine the versions of each destination.
+
+    The type patterns of every version apply, because a skipped event is lost. The other keys come from the versions
+    that running processes use, if there are any, so reverting them needs no further step.
+    """
+    by_destination: dict[str, list[Route]] = {}
+    for route in routes:
+        by_destination.setdefault(route.destination, []).append(route)
+    merged = {}
+    for name, versions in by_destination.items():
+        current = [route for route in versions if route.processes] or versions
+        merged[name] = Subscription(
+            events=sorted({pattern for route in versions for pattern in route.events}),
+            blocks=any(route.after_failure == "wait" for route in current),
+            maintenance=sorted({window for route in current for window in route.maintenance}),
+        )
+    return merged

@@ -1,0 +1,246 @@
+"""The routes table decides who receives an event, whichever destinations file each process has."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+from psycopg.types.json import Jsonb
+
+from outbox_mail import emit
+from outbox_mail.events import routing
+from outbox_mail.events.destinations.file import Described, read_destinations
+from outbox_mail.events.router import Router
+from outbox_mail.events.routes import Route, announce_routes, list_routes, register_routes
+from outbox_mail.events.routing import backfill, route
+from outbox_mail.maintenance_windows import read_window
+from outbox_mail.names import Priority
+from outbox_mail.operations.doctor import Level, events
+from outbox_mail.operations.events.forget import forget
+from outbox_mail.operations.events.retire import find_unused_routes, retire_routes
+from outbox_mail.settings import load_settings
+from outbox_mail.testing.command import Command
+from tests.logins import url_of
+
+Connection = psycopg.Connection[Any]
+File = dict[str, Described]
+CONFIRMED = ("--reason", "test", "--yes", "--json")
+
+
+def configure(name: str, *patterns: str, **keys: Any) -> File:
+    return {name: Described(name, patterns or ("*",), make=pytest.fail, **keys)}
+
+
+ERP, CRM = configure("erp"), configure("crm")
+
+
+@pytest.fixture
+def run(database_url: str) -> Command:
+    return Command(OUTBOX_MAIL_DATABASE_URL=url_of("console", database_url), USER="ayse")
+
+
+@pytest.fixture
+def crm_file(tmp_path: Path) -> Path:
+    path = tmp_path / "destinations.toml"
+    path.write_text('[destinations.crm]\nurl = "https://crm.example/"\nsecrets = ["env:KEY"]\nevents = ["*"]\n')
+    return path
+
+
+def set_workers(connection: Connection, *files: File) -> None:
+    """Replace the running workers with one per file."""
+    connection.execute("DELETE FROM outbox_processes")
+    for pid, file in enumerate(files):
+        connection.execute(
+            "INSERT INTO outbox_processes (name, kind, host, pid, details) VALUES (%s, 'worker', 'a', %s, %s)",
+            [f"worker@a:{pid}", pid, Jsonb(announce_routes(file, connection))],
+        )
+
+
+def emit_and_route(connection: Connection, type_: str = "order.placed", *, order: int = 1) -> set[str]:
+    """Route one new event through a relay without a file, and return its destinations."""
+    id_ = emit(connection, type_, {}, entity=("order", order))
+    Router({}).create_deliveries(connection)
+    rows = connection.execute("SELECT destination FROM outbox_event_deliveries WHERE event_id = %s", [id_])
+    return {name for (name,) in rows}
+
+
+def list_held(connection: Connection, kind: str) -> set[str]:
+    Router({}).create_deliveries(connection)
+    query = "SELECT value FROM outbox_event_holds WHERE kind = %s AND (until IS NULL OR until > now())"
+    return {name for (name,) in connection.execute(query, [kind])}
+
+
+def test_events_wait_for_the_first_route(connection: Connection) -> None:
+    assert emit_and_route(connection) == set()
+    set_workers(connection, ERP)
+    assert route(connection, {}) == 1
+
+
+def test_restarting_with_the_old_file_keeps_new_destinations_and_patterns(connection: Connection) -> None:
+    old, new = configure("erp", "order.*"), configure("erp", "order.*", "stock.*") | CRM
+    set_workers(connection, old)
+    for files in ([old, new], [new], [], [old]):
+        set_workers(connection, *files)
+        assert emit_and_route(connection, "stock.moved") == {"erp", "crm"}
+
+
+def test_a_removed_pattern_applies_while_a_process_has_it(connection: Connection) -> None:
+    narrow = configure("erp", "order.*")
+    for files, expected in (([ERP, narrow], {"erp"}), ([narrow], set()), ([ERP], {"erp"}), ([], {"erp"})):
+        set_workers(connection, *files)
+        assert emit_and_route(connection, "stock.moved") == expected
+
+
+def test_a_route_registered_during_a_round_misses_nothing(
+    connection: Connection, database_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def list_then_register(connection: Connection) -> list[Route]:
+        routes = list_routes(connection)
+        monkeypatch.setattr(routing, "list_routes", list_routes)
+        with psycopg.connect(database_url, autocommit=True) as other:
+            register_routes(other, configure("crm", "stock.*"))
+            emit(other, "stock.moved", {}, entity=("stock", 1))
+        return routes
+
+    emit(connection, "order.placed", {}, entity=("order", 1))
+    monkeypatch.setattr(routing, "list_routes", list_then_register)
+
+    assert route(connection, ERP) + route(connection, ERP) == 2
+    assert connection.execute("SELECT FROM outbox_event_deliveries WHERE destination = 'crm'").rowcount == 1
+
+
+def test_maintenance_and_after_failure_follow_the_running_processes(connection: Connection) -> None:
+    old = configure("erp", after_failure="skip")
+    new = configure("erp", maintenance=(read_window("Sun 02:00 to 04:00 UTC"),))
+    for files, strict in (([old], False), ([old, new], True), ([old], False)):
+        set_workers(connection, *files)
+        emit_and_route(connection)
+        assert bool(list_held(connection, "maintenance")) == strict
+        assert connection.execute("DELETE FROM outbox_event_deliveries RETURNING blocks").fetchall() == [(strict,)]
+
+
+def test_a_removed_destination_collects_events_until_it_is_retired(
+    connection: Connection, run: Command, crm_file: Path
+) -> None:
+    set_workers(connection, ERP | CRM, ERP)
+    emit_and_route(connection)
+    assert list_held(connection, "breaker") == set()
+    assert run("events", "retire", "crm", *CONFIRMED).code == 2
+
+    set_workers(connection, ERP)
+    assert emit_and_route(connection) == {"erp", "crm"}
+    assert list_held(connection, "breaker") == {"crm"}
+    assert "destination_missing" in run("events", "status", "--json").out
+    assert "held" in run("events", "status").out
+    assert run("events", "retire", "crm", *CONFIRMED, OUTBOX_MAIL_DESTINATIONS=str(crm_file)).code == 2
+    assert run("events", "retire", "cmr", *CONFIRMED).code == 2
+
+    assert run("events", "retire", "crm", *CONFIRMED).code == 0
+    assert emit_and_route(connection) == {"erp"}
+    assert [each["destination"] for each in run("events", "routes", "--json").json["routes"]] == ["erp"]
+    assert connection.execute("SELECT done_by FROM outbox_journal WHERE action = 'retire'").fetchall() == [("ayse",)]
+    assert list_held(connection, "breaker") == {"crm"}
+    assert run("events", "cancel", "--destination", "crm", *CONFIRMED).code == 0
+    assert list_held(connection, "breaker") == set()
+
+
+def test_retiring_keeps_a_route_that_came_into_use_after_the_preview(connection: Connection) -> None:
+    register_routes(connection, CRM)
+    unused = find_unused_routes(connection, "crm", {})
+    set_workers(connection, CRM)
+    assert retire_routes(connection, unused, by="ayse", reason="test") == []
+
+
+def test_doctor_reports_differing_files_and_leftover_routes(
+    connection: Connection, database_url: str, run: Command, crm_file: Path
+) -> None:
+    def list_warnings(*files: File, local: str = "") -> set[str]:
+        set_workers(connection, *files)
+        checks = events.compare_routes(connection, load_settings(database_url=database_url, destinations=local))
+        return {check.name for check in checks if check.level is Level.WARNING}
+
+    assert list_warnings(ERP, ERP, {}) == set()
+    assert list_warnings(ERP, local=str(crm_file)) == {"route crm", "route erp"}
+    assert list_warnings(ERP, configure("erp", "order.*")) == {"route erp"}
+    assert list_warnings(ERP) == {"route erp"}
+    run("events", "retire", "erp", *CONFIRMED)
+    assert list_warnings(ERP) == set()
+    assert list_warnings(ERP, ERP | CRM) == {"route crm"}
+    assert list_warnings(ERP) == {"route crm"}
+
+
+def test_urls_and_secrets_are_not_stored(connection: Connection, crm_file: Path) -> None:
+    set_workers(connection, dict(read_destinations(crm_file, {"KEY": "hunter2"}).described))
+    [(stored,)] = connection.execute("SELECT r::text || p::text FROM outbox_event_routes r, outbox_processes p")
+    assert not [text for text in ("crm.example", "KEY", "hunter2") if text in stored]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_backfill_never_leaves_a_gap_before_a_live_event(connection: Connection, seed: int) -> None:
+    generator = random.Random(seed)
+
+    def emit_some(count: int) -> None:
+        for _ in range(count):
+            emit(connection, "order.changed", {}, entity=("order", generator.choice(["1", "10", "2", "a", "B"])))
+
+    emit_some(30)
+    route(connection, ERP)
+    register_routes(connection, configure("crm", backfill=True))
+    gaps = """SELECT entity_id FROM outbox_event_deliveries WHERE destination = 'crm'
+        GROUP BY 1 HAVING count(*) <> max(ordering_seq)"""
+    while backfill(connection, limit=4):
+        emit_some(2)
+        route(connection, ERP, limit=generator.randint(1, 2))
+        assert connection.execute(gaps).fetchall() == []
+    route(connection, ERP)
+
+    emitted = connection.execute("SELECT FROM outbox_events").rowcount
+    counts = connection.execute(
+        "SELECT priority, count(*) FROM outbox_event_deliveries WHERE destination = 'crm' GROUP BY 1"
+    )
+    assert dict(counts.fetchall()) == {Priority.BULK: 30, Priority.NORMAL: emitted - 30}
+
+
+def test_a_backfill_omits_erased_events_and_other_types(connection: Connection, database_url: str) -> None:
+    set_workers(connection, configure("erp", "invoice.*"))
+    for order, type_ in enumerate(("order.placed", "order.placed", "stock.moved")):
+        emit_and_route(connection, type_, order=order)
+    forget(connection, ("order", "0"), by="ayse", reason="test")
+
+    with psycopg.connect(url_of("relay", database_url), autocommit=True) as relay:
+        Router(configure("crm", "order.*", backfill=True)).create_deliveries(relay)
+
+    assert connection.execute("SELECT entity_id, tags FROM outbox_event_deliveries").fetchall() == [("1", ["backfill"])]
+
+
+@pytest.mark.parametrize("emptied", ["outbox_event_routes", "outbox_event_deliveries"])
+def test_an_existing_destination_is_not_backfilled(connection: Connection, emptied: str) -> None:
+    set_workers(connection, CRM)
+    emit_and_route(connection)
+    connection.execute(f"DELETE FROM {emptied}")
+    register_routes(connection, configure("crm", "order.*", backfill=True))
+    assert {each.backfilling for each in list_routes(connection)} == {False}
+
+
+def test_a_replay_warns_if_it_would_reorder(connection: Connection, run: Command, crm_file: Path) -> None:
+    def replay(*arguments: str) -> int:
+        result = run("events", "replay", "crm", *arguments, *CONFIRMED, OUTBOX_MAIL_DESTINATIONS=str(crm_file))
+        assert ("warning" in result.err) == bool(result.json["out_of_order"])
+        return int(result.json["out_of_order"])
+
+    mark_sent = "UPDATE outbox_event_deliveries SET status = 'SENT', sent_at = now(), claims = 1"
+    set_workers(connection, ERP)
+    emit_and_route(connection, order=1)
+    emit_and_route(connection, order=2)
+    set_workers(connection, ERP | CRM)
+    emit_and_route(connection, "order.cancelled", order=1)
+    assert replay("--dry-run") == 0
+    connection.execute(mark_sent)
+    assert replay("--dry-run", "--entity", "order:2") == 0
+    assert replay() == 1
+    connection.execute(mark_sent)
+    assert replay("--dry-run") == 0
+    assert replay("--dry-run", "--type", "order.placed") == 1
