@@ -1,4 +1,4 @@
-"""The first release, taken from this repository's own history."""
+"""Earlier releases, taken from this repository's own history."""
 
 from __future__ import annotations
 
@@ -12,15 +12,26 @@ import pytest
 
 RELEASE: Final = "0a40a7e53963f7fc2d02b89769eee33b326511c6"
 """The commit that 0.1.0 is."""
+FORMAT_5_RELEASE: Final = "e6c9391a964c8623cf7bee88d47a7229f01d611b"
 
 
 @pytest.fixture(scope="session")
 def released(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A checkout of 0.1.0. With its folder in PYTHONPATH this environment's Python runs that version."""
+    return _check_out(root, RELEASE, tmp_path_factory)
+
+
+@pytest.fixture(scope="session")
+def format_5_release(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A checkout of the release with database format 5, which has events but no routes table."""
+    return _check_out(root, FORMAT_5_RELEASE, tmp_path_factory)
+
+
+def _check_out(root: Path, commit: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
     try:
-        archive = subprocess.run(["git", "-C", root, "archive", RELEASE], capture_output=True, check=True).stdout
+        archive = subprocess.run(["git", "-C", root, "archive", commit], capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"0.1.0 ({RELEASE[:7]}) is not in this checkout's history: a shallow clone, or no clone")
+        pytest.skip(f"{commit[:7]} is not in this checkout's history: a shallow clone, or no clone")
     folder = tmp_path_factory.mktemp("released")
     with tarfile.open(fileobj=io.BytesIO(archive)) as files:
         files.extractall(folder, filter="data")

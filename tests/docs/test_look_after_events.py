@@ -8,15 +8,23 @@ from pathlib import Path
 from typing import Any
 
 import psycopg
+import pytest
 
 from outbox_mail import emit
 from outbox_mail.events.destinations.file import Described
 from outbox_mail.events.outbox import EVENTS
+from outbox_mail.events.routes import register_routes
 from outbox_mail.events.routing import route
 from outbox_mail.testing.command import Command
 
 EVENT = "01902a5e-8c1f-7000-8000-000000000042"
-PRINTED = {"status": "blocked entities", "list": "order:42 #1", "show": "http_422", "replay": "order.placed"}
+PRINTED = {
+    "status": "blocked entities",
+    "list": "order:42 #1",
+    "show": "http_422",
+    "replay": "order.placed",
+    "routes": "crm",
+}
 
 
 def test_each_command_of_the_page(
@@ -30,6 +38,7 @@ def test_each_command_of_the_page(
     emit(connection, "order.placed", {}, entity=("order", 42))
     connection.execute("UPDATE outbox_events SET id = %s", [EVENT])
     route(connection, {"erp": Described("erp", ("*",), make=lambda: None)}, limit=9)  # type: ignore[arg-type,return-value]
+    register_routes(connection, {"crm": Described("crm", ("*",), make=pytest.fail)})
 
     done = []
     for line in snippets.splitlines():
@@ -42,10 +51,25 @@ def test_each_command_of_the_page(
                 failed_at = CASE WHEN %s THEN now() END, sent_at = CASE WHEN NOT %s THEN now() END""",
             ["FAILED" if refused else "SENT", refused, refused],
         )
-        asks = command[1] not in {"status", "list", "show"}
+        if command[1] == "cancel":
+            connection.execute(f"UPDATE {EVENTS.table} SET destination = 'crm', status = 'PENDING', failed_at = NULL")
+        asks = command[1] not in {"status", "list", "show", "routes"}
         answer = run(*command, *(["--yes"] if asks else []))
         assert answer.code == 0, answer
         assert PRINTED.get(command[1], "1") in answer.out
         done.append(command[1])
 
-    assert done == ["status", "list", "show", "requeue", "skip", "discard", "replay", "replay", "forget"]
+    assert done == [
+        "status",
+        "list",
+        "show",
+        "requeue",
+        "skip",
+        "discard",
+        "replay",
+        "replay",
+        "routes",
+        "retire",
+        "cancel",
+        "forget",
+    ]

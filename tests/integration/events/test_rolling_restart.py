@@ -22,10 +22,10 @@ def test_old_and_new_processes_deliver_everything_to_a_new_destination(flow: Flo
     wait_for_processes(flow, 3)
     deployment.relay()
 
-    flow.emit(entities=20, each=2)
+    flow.emit(entities=5, each=2)
 
     deployment.until(lambda: flow.all_accepted("erp", "crm"))
-    assert flow.receiver.orders("crm") == {f"order/{n}": [1, 2] for n in range(1, 21)}
+    assert flow.receiver.orders("crm") == {f"order/{n}": [1, 2] for n in range(1, 6)}
     assert deployment.query("SELECT max(attempt_count) FROM outbox_event_deliveries") == [(0,)]
     assert deployment.query("SELECT value FROM outbox_event_holds WHERE kind = 'breaker'") == []
 

@@ -1,0 +1,68 @@
+"""Upgrading from database format 5 loses and repeats no event."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from outbox_mail.embedded import PostgresServer
+from outbox_mail.operations.migrate import migrate
+from outbox_mail.testing.deployment import Deployment
+from tests.integration.events.conftest import Flow
+from tests.integration.events.receiver import Receiver
+
+RUN = ("tests.integration.events.plugged", "relay.alone")
+
+
+@pytest.fixture
+def empty_url(postgres: PostgresServer) -> Iterator[str]:
+    postgres.create_database("event_upgrade")
+    yield postgres.url_for("event_upgrade")
+    with psycopg.connect(postgres.url, autocommit=True) as connection:
+        connection.execute("DROP DATABASE event_upgrade WITH (FORCE)")
+
+
+def test_sent_pending_and_unrouted_events_survive_the_upgrade(
+    deployment: Deployment, format_5_release: Path, empty_url: str, tmp_path: Path
+) -> None:
+    environment = deployment.environment | {"OUTBOX_MAIL_DATABASE_URL": empty_url}
+    new = Deployment(deployment.root, tmp_path, environment, empty_url, deployment.sink)
+    with Receiver() as receiver, psycopg.connect(empty_url, autocommit=True) as connection, ExitStack() as cleanup:
+        flow = Flow(new, receiver, tmp_path)
+        flow.destinations(erp={}, bus={})
+        (tmp_path / "old").mkdir()
+        old_environment = new.environment | {"PYTHONPATH": str(format_5_release)}
+        old = Deployment(format_5_release, tmp_path / "old", old_environment, empty_url, deployment.sink)
+        cleanup.callback(old.end)
+        cleanup.callback(new.end)
+        command = [sys.executable, "-c", "from outbox_mail.cli.main import run; run()", "migrate"]
+        subprocess.run(command, cwd=old.root, env=old.environment, check=True, capture_output=True)
+        connection.execute(
+            "INSERT INTO outbox_event_holds (scope, value, reason, held_by) VALUES ('provider', 'bus', 'test', 'ayse')"
+        )
+        old.start(*RUN)
+        flow.emit(entities=3)
+        old.until(lambda: flow.all_accepted("erp"))
+
+        assert migrate(empty_url)[0].id == "0008"
+        flow.emit(entities=3)
+        old.until(lambda: flow.all_accepted("erp"))
+        old.end()
+        flow.emit(entities=3)
+
+        flow.destinations(erp={}, bus={}, crm={})
+        file = tmp_path / "destinations.toml"
+        file.write_text(file.read_text().replace("events =", "backfill = true\nevents ="))
+        connection.execute("DELETE FROM outbox_event_holds")
+        new.start(*RUN)
+
+        new.until(lambda: flow.all_accepted("erp", "bus", "crm"))
+        for name in ("erp", "bus", "crm"):
+            assert receiver.orders(name) == {f"order/{n}": [1, 2, 3] for n in (1, 2, 3)}
+            assert len(receiver.got[name]) == 9
