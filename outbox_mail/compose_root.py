@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager
 from typing import Any, Final
 
 from outbox_mail.events.channel import EventChannel, Routes, Takers
+from outbox_mail.events.destinations.dry_run import DryRunDestination
 from outbox_mail.events.destinations.file import destinations_of
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.share import SharedSenders
@@ -23,6 +24,7 @@ from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.kept import Keeper
 from outbox_mail.mail.templates.places import open_places
 from outbox_mail.mail.templates.stored import DatabaseShelf
+from outbox_mail.names import EVENT_QUEUES, QUEUES
 from outbox_mail.observe.traces import delivery_span
 from outbox_mail.outbox.database import Database
 from outbox_mail.outbox.deliver.breakers import Breakers
@@ -33,8 +35,9 @@ from outbox_mail.outbox.deliver.limiter import Limiter
 from outbox_mail.outbox.deliver.limits import Limit, RateLimits
 from outbox_mail.outbox.deliver.retry import RetryPolicy
 from outbox_mail.outbox.deliver.senders import Senders
-from outbox_mail.outbox.deliver.slots import LocalBook, OwnShare
-from outbox_mail.outbox.processes import PROVIDERS
+from outbox_mail.outbox.deliver.shares import OwnShare
+from outbox_mail.outbox.deliver.slots import LocalBook, ShareLookup, make_domain_key
+from outbox_mail.outbox.processes import LIMIT_KEYS, PROVIDERS
 from outbox_mail.outbox.provider_holds import ProbePolicy
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.signals import Signals
@@ -52,7 +55,7 @@ def compose_delivery(
     *,
     process: str,
     countdowns: Countdowns | None = None,
-    book: Callable[[Database], LocalBook] = lambda _: LocalBook(),
+    book: Callable[[ShareLookup], LocalBook] = lambda _: LocalBook(),
 ) -> Delivery:
     """Everything that delivering needs, for this process. Nothing is connected yet; make it after any fork.
 
@@ -65,7 +68,8 @@ def compose_delivery(
     dkim = dkim_of(settings)
     database = compose_database(settings, signals, process=process)
     places = open_places(settings.templates, DatabaseShelf(database.connection))
-    dispatch, staging = compose_dispatch(settings, database, signals, book(database)), staging_of(settings)
+    share = OwnShare(database, MAIL.name, QUEUES.values())
+    dispatch, staging = compose_dispatch(settings, database, signals, book(share)), staging_of(settings)
     mail = MailChannel(
         templates=Templates(places, default_locale=settings.default_locale),
         stores=compose_stores(settings),
@@ -98,7 +102,7 @@ def compose_event_delivery(
     database: Database,
     *,
     countdowns: Countdowns | None = None,
-    book: Callable[[Database], LocalBook] = lambda _: LocalBook(),
+    book: Callable[[ShareLookup], LocalBook] = lambda _: LocalBook(),
 ) -> Delivery | None:
     """Everything that delivering integration events needs, on the connections that the process has for mail.
 
@@ -111,18 +115,24 @@ def compose_event_delivery(
     part = Limit(concurrency=max(1, settings.worker_concurrency // _SHARE))
     parts = {name: part for name, each in described.items() if each.limit.concurrency is None}
     stated = {name: each.limit for name, each in described.items() if each.limit != Limit()}
+    share = OwnShare(database, EVENTS.name, EVENT_QUEUES.values())
+    # The real destinations are created in a dry run too, which validates their configuration and connects nothing.
+    takers = Takers(destinations.make())
+    staging = staging_of(settings) if settings.dry_run else None
+    if staging:
+        takers = Takers(dict.fromkeys(takers, DryRunDestination()))
     return Delivery(
         channel=EventChannel(destinations.source),
         database=database,
         dispatch=Dispatch(
-            Takers(destinations.make()),
+            takers,
             Routes(tuple(described)),
             compose_breakers(settings, database, EVENTS, signals),
             SharedSenders(
                 RateLimits(stated),
-                book(database),
+                book(share),
                 own=Limiter(RateLimits(parts), LocalBook()),
-                share=OwnShare(database),
+                share=share,
             ),
         ),
         retry_policy=compose_retry_policy(settings),
@@ -130,6 +140,7 @@ def compose_event_delivery(
         deadline_seconds=settings.send_deadline_seconds,
         send_within_seconds=settings.send_within_seconds,
         countdowns=countdowns,
+        staging=staging.rule if staging else None,
     )
 
 
@@ -160,8 +171,13 @@ def compose_dispatch(settings: Settings, database: Database, signals: Signals, b
 def details_of(settings: Settings) -> dict[str, Any]:
     """What a process that sends reports of itself: for relays that don't know the provider, and for people."""
     staging = staging_of(settings)
+    named = None if settings.only_events else named_providers(settings)
     return {
-        PROVIDERS: [] if settings.only_events else list(named_providers(settings).urls),
+        PROVIDERS: list(named.urls) if named else [],
+        LIMIT_KEYS: {
+            MAIL.name: [*named.limits.providers, *map(make_domain_key, named.limits.domains)] if named else [],
+            EVENTS.name: list(destinations_of(settings).described),
+        },
         **({"staging": staging.rule} if staging else {}),
     }
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+from pathlib import Path
 from typing import Annotated, Any, Final, Literal, Self
 from urllib.parse import parse_qs, urlsplit
 
@@ -144,7 +145,7 @@ class Settings(BaseSettings):
         pattern=r"^[^\x00-\x1f\x7f]*$",
         description="staging: stands before every subject: [staging]",
     )
-    dry_run: bool = Field(False, description="staging: everything is done but handing mails to a provider")
+    dry_run: bool = Field(False, description="staging: emails and events are processed, but nothing is sent")
     attachment_stores: CommaSeparated = Field(
         (), description="the only places that attachments are read from: file:///folder, s3://bucket/prefix"
     )
@@ -368,7 +369,10 @@ class Settings(BaseSettings):
     @property
     def only_events(self) -> bool:
         """Whether workers leave mail alone: nothing carries it away, and there are destinations of events."""
-        return self.provider_is_missing and bool(self.destinations)
+        if self.names_provider or not self.destinations:
+            return False
+        # A dry run needs no provider, so only templates show that the service has email.
+        return not (self.dry_run and ("templates" in self.model_fields_set or Path(self.templates[0]).is_dir()))
 
     @property
     def send_within_seconds(self) -> float:

@@ -169,8 +169,8 @@ class Upkeep:
             wait=self.wait,
         )
 
-        # From the archive, events can be replayed for ever.
-        if self.settings.retention_mode == "delete":
+        # From the archive, events can be replayed for ever. A dry run never touches a consumer's database.
+        if self.settings.retention_mode == "delete" and not self.settings.dry_run:
             retain_inboxes(
                 destinations_of(self.settings).make().values(),
                 sender_keeps_days=max(

@@ -34,10 +34,9 @@ from outbox_mail.mail.providers.chosen import require_choice, say_what_is_left
 from outbox_mail.names import FILL_SEARCH_SECONDS, Priority
 from outbox_mail.observe.start import observe
 from outbox_mail.operations.schema_version import wait_for_schema
-from outbox_mail.outbox.database import Database
 from outbox_mail.outbox.deliver.delivery import Delivery
 from outbox_mail.outbox.deliver.senders import Senders, tune_interpreter
-from outbox_mail.outbox.deliver.slots import LocalBook, OwnShare
+from outbox_mail.outbox.deliver.slots import LocalBook
 from outbox_mail.outbox.minutes import MinuteCounts, MinuteWriter
 from outbox_mail.outbox.processes import uses_broker
 from outbox_mail.outbox.progress import Progress, Reporter
@@ -92,9 +91,9 @@ def main() -> int:
     try:
         settings = load_settings()
         require_choice(settings)
-        mail = None if settings.only_events else compose_delivery(settings, signals, process="run", book=_book)
+        mail = None if settings.only_events else compose_delivery(settings, signals, process="run", book=LocalBook)
         database = mail.database if mail else compose_database(settings, signals, process="run")
-        events = compose_event_delivery(settings, signals, database, book=_book)
+        events = compose_event_delivery(settings, signals, database, book=LocalBook)
         deliveries = {each.channel.outbox.name: each for each in (mail, events) if each}
         senders = compose_senders(settings, settings.worker_concurrency)
         broker = OwnSenders(senders, deliveries, database.connection)
@@ -135,10 +134,6 @@ def main() -> int:
     database.close()
     _log.info("run_stopped", extra={"pid": os.getpid()})
     return 0
-
-
-def _book(database: Database) -> LocalBook:
-    return LocalBook(OwnShare(database))
 
 
 def repeat(

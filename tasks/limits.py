@@ -13,7 +13,7 @@ import redis
 from kombu.exceptions import KombuError
 
 from outbox_mail.names import MAX_RECIPIENTS
-from outbox_mail.outbox.deliver.slots import BURST_SECONDS, Admission, Gate, LocalBook, Share
+from outbox_mail.outbox.deliver.slots import BURST_SECONDS, Admission, Gate, LocalBook, ShareLookup
 
 ANSWER_SECONDS: Final = 0.5
 """A Redis that takes longer is away: mail must not wait for what only slows it down."""
@@ -79,7 +79,7 @@ class RedisBook(LocalBook):
     def __init__(
         self,
         connect: Callable[[], redis.Redis],
-        share: Callable[[], Share],
+        share: ShareLookup,
         *,
         lease_seconds: float,
         longest_pause_seconds: float = 3600,

@@ -33,7 +33,7 @@ from outbox_mail.operations.schema_version import wait_for_schema
 from outbox_mail.outbox.database import Database
 from outbox_mail.outbox.deliver.delivery import Delivery
 from outbox_mail.outbox.deliver.senders import Senders, tune_interpreter
-from outbox_mail.outbox.deliver.slots import OwnShare
+from outbox_mail.outbox.deliver.slots import ShareLookup
 from outbox_mail.outbox.minutes import MinuteCounts, MinuteWriter
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings, load_settings
@@ -132,12 +132,12 @@ def upkeep() -> Upkeep:
     return Upkeep(settings(), parts().database, compose_stores(settings()), signals, leaving.wait)
 
 
-def _book(database: Database, *, prefix: str) -> RedisBook:
+def _book(share: ShareLookup, *, prefix: str) -> RedisBook:
     # Longer than any send and the wait before it: a lease that ends early lets one too many begin.
     lease_seconds = settings().send_deadline_seconds + 30
     return RedisBook(
         lambda: redis_client(app, ANSWER_SECONDS),
-        OwnShare(database),
+        share,
         lease_seconds=lease_seconds,
         longest_pause_seconds=settings().max_retry_after_seconds,
         prefix=prefix,

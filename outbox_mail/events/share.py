@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Final
 
 from outbox_mail.errors import BusyError
 from outbox_mail.outbox.deliver.limiter import Limiter
 from outbox_mail.outbox.deliver.limits import RateLimits
-from outbox_mail.outbox.deliver.slots import LocalBook, Share
+from outbox_mail.outbox.deliver.slots import LocalBook, ShareLookup
 
 _PATIENCE_SECONDS: Final = 0.1
 
@@ -21,7 +21,7 @@ class SharedSenders(Limiter):
     ``share`` says how many processes send: what one of them takes, times that, is what the relay may let pass.
     """
 
-    def __init__(self, limits: RateLimits, book: LocalBook, *, own: Limiter, share: Callable[[], Share]) -> None:
+    def __init__(self, limits: RateLimits, book: LocalBook, *, own: Limiter, share: ShareLookup) -> None:
         super().__init__(limits, book)
         self._own, self._share = own, share
         self._slow: set[str] = set()
@@ -38,7 +38,7 @@ class SharedSenders(Limiter):
             except BusyError as busy:
                 self._slow.add(provider)
                 if busy.pace_per_second is not None:
-                    busy.pace_per_second *= self._share().of
+                    busy.pace_per_second *= self._share(provider).of
                 raise
             entered.enter_context(super().enter(provider, domains, patience_seconds=patience_seconds))
             began_at = time.monotonic()

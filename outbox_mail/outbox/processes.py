@@ -19,6 +19,9 @@ FORGOTTEN_AFTER_SECONDS: Final = 86_400
 PROVIDERS: Final = "providers"
 """Among a worker's details: the names of those that it sends mail by."""
 
+LIMIT_KEYS: Final = "limit_keys"
+"""Among a worker's details: by channel, the providers, recipient domains or destinations whose limits it shares."""
+
 QUEUES_TAKEN: Final = "queues"
 """Among a Celery worker's details: the names of the queues that it takes from."""
 
@@ -88,8 +91,16 @@ def report_progress(
 
 def workers(connection: Connection[Any], *, fresh_seconds: float = FRESH_SECONDS) -> dict[str, int]:
     """The workers that made progress lately, in the order of their names, each with how many processes send for it."""
+    found = read_worker_details(connection, fresh_seconds=fresh_seconds)
+    return {name: details.get("processes", 1) for name, details in found.items()}
+
+
+def read_worker_details(
+    connection: Connection[Any], *, fresh_seconds: float = FRESH_SECONDS
+) -> dict[str, dict[str, Any]]:
+    """Return the details of each worker with a recent heartbeat, ordered by name."""
     rows = connection.execute(
-        """SELECT name, coalesce((details ->> 'processes')::int, 1) FROM outbox_processes
+        """SELECT name, details FROM outbox_processes
             WHERE kind = 'worker' AND progress_at > now() - make_interval(secs => %s) ORDER BY name""",
         [fresh_seconds],
     ).fetchall()

@@ -20,7 +20,7 @@ RARELY = 0.001
 
 
 def limiter_of(limits: RateLimits, share: Share = ALL) -> Limiter:
-    return Limiter(limits, LocalBook(lambda: share))
+    return Limiter(limits, LocalBook(lambda _: share))
 
 
 BAD: dict[str, list[Any]] = {

@@ -101,7 +101,10 @@ def staging(settings: Settings) -> Check | list[Check]:
         return problem("staging", str(error), "Mend it")
     if rules is None:
         return []
-    return warning("staging", f"mail is {rules.rule}", "Right where this is not production; see the how-to of staging")
+    found = f"mail is {rules.rule}"
+    if settings.destinations:
+        found += "; no event is delivered" if rules.dry_run else "; events are delivered as in production"
+    return warning("staging", found, "Right where this is not production; see the how-to of staging")
 
 
 def _connection(settings: Settings) -> Callable[[], AbstractContextManager[Connection[Any]]]:
@@ -315,4 +318,4 @@ def remote_control(settings: Settings) -> Check | list[Check]:
 
 
 CHECKS: Final = (provider, staging, templates, attachment_stores, sender, dkim, api, console, broker, remote_control)
-CHECKS_WITHOUT_MAIL: Final = (provider, api, console, broker, remote_control)
+CHECKS_WITHOUT_MAIL: Final = (provider, staging, api, console, broker, remote_control)

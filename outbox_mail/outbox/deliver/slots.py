@@ -6,17 +6,12 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
 from typing import Final, NamedTuple
 
-from outbox_mail.errors import DatabaseUnavailableError
-from outbox_mail.outbox.database import Database
 from outbox_mail.outbox.deliver.limits import Limit, RateLimits
-from outbox_mail.outbox.processes import process_name, workers
 
 BURST_SECONDS: Final = 0.01
 """Slots that nobody took are kept for so long: a moment in which no mail was ready costs nothing."""
-_LOOK_SECONDS: Final = 5.0
 
 
 class Gate(NamedTuple):
@@ -31,13 +26,20 @@ class Gate(NamedTuple):
     concurrency: int | None = None
 
 
+def make_domain_key(domain: str) -> str:
+    """Return the ``Gate.key`` of a recipient domain's limit."""
+    return f"@{domain}"
+
+
 def gates_of(limits: RateLimits, provider: str, domains: Collection[str]) -> list[Gate]:
     """The limits that apply to a mail by ``provider`` to recipients of ``domains``."""
     found: list[tuple[str, str | None, Limit | None, int]] = [
         (provider, None, limits.providers.get(provider), max(1, len(domains)))
     ]
     if limits.domains:
-        found += [(f"@{name}", name, limits.domains.get(name), count) for name, count in Counter(domains).items()]
+        found += [
+            (make_domain_key(name), name, limits.domains.get(name), count) for name, count in Counter(domains).items()
+        ]
     return [
         Gate(key, domain, limit.interval_seconds(recipients), limit.concurrency)
         for key, domain, limit, recipients in found
@@ -68,7 +70,7 @@ def next_slot(now: float, free_at: float, interval_seconds: float) -> tuple[floa
 
 
 class Share(NamedTuple):
-    """This process's part of the limits: it is number ``rank``, from 0, of ``of`` that send."""
+    """This process's part of one limit: it is number ``rank``, from 0, of ``of`` processes that use it."""
 
     rank: int
     of: int
@@ -79,40 +81,14 @@ class Share(NamedTuple):
 
 
 ALL: Final = Share(0, 1)
-_NOTHING: Final = Share(10_000, 10_001)
-"""Of a process that can ask neither Redis nor the database, and never could: it sends next to nothing."""
-
-
-class OwnShare:
-    """This process's share: counts in the database those that send, every few seconds while it is asked."""
-
-    def __init__(self, database: Database) -> None:
-        self._database = database
-        self._lock = threading.Lock()
-        self._share = _NOTHING
-        self._look_at = 0.0
-
-    def __call__(self) -> Share:
-        """The share as it was counted last."""
-        with self._lock:
-            if time.monotonic() >= self._look_at:
-                with suppress(DatabaseUnavailableError), self._database.connection() as connection:
-                    self._share = share_of(workers(connection), process_name("worker"))
-                self._look_at = time.monotonic() + _LOOK_SECONDS
-            return self._share
-
-
-def share_of(found: dict[str, int], worker: str) -> Share:
-    """The share of ``worker`` among those ``found``; last if it is not there yet, or as a child of one that is."""
-    earlier = sum(processes for name, processes in found.items() if name < worker)
-    of = sum(found.values())
-    return Share(earlier, of) if worker in found else Share(of, of + 1)
+ShareLookup = Callable[[str], Share]
+"""Returns this process's share of the limit with a given ``Gate.key``."""
 
 
 class LocalBook:
     """Where slots are written down: those of this process alone, which has its ``share`` of each limit."""
 
-    def __init__(self, share: Callable[[], Share] = lambda: ALL) -> None:
+    def __init__(self, share: ShareLookup = lambda _: ALL) -> None:
         self._share = share
         self._lock = threading.Lock()
         self._free_at: dict[str, float] = {}
@@ -123,18 +99,18 @@ class LocalBook:
         """Take the next slot that passes all ``gates`` if it begins within ``patience_seconds``; else nothing."""
         if not gates and provider not in self._paused_until:
             return Admission(True, 0.0)
-        share = self._share() if gates else ALL
+        shares = {gate.key: self._share(gate.key) for gate in gates}
         with self._lock:
             now = time.monotonic()
             for gate in gates:
-                if gate.concurrency and self._under_way[gate.key] >= share.places(gate.concurrency):
+                if gate.concurrency and self._under_way[gate.key] >= shares[gate.key].places(gate.concurrency):
                     return Admission(False, 0.0, gate)
             start = max(now, self._paused_until.get(provider, 0.0))
             at, last, free_at = start, None, {}
             for gate in gates:
                 if gate.interval_seconds:
                     slot, free_at[gate.key] = next_slot(
-                        start, self._free_at.get(gate.key, 0.0), gate.interval_seconds * share.of
+                        start, self._free_at.get(gate.key, 0.0), gate.interval_seconds * shares[gate.key].of
                     )
                     if slot > at:
                         at, last = slot, gate

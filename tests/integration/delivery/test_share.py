@@ -3,12 +3,20 @@
 from __future__ import annotations
 
 from importlib.util import find_spec, module_from_spec
+from pathlib import Path
 from typing import Any
 
 import psycopg
 import pytest
+import redis
+from psycopg.types.json import Jsonb
 
-from outbox_mail.outbox.deliver.slots import Share
+from outbox_mail.compose_root import compose_database, details_of
+from outbox_mail.embedded import ports
+from outbox_mail.names import QUEUES
+from outbox_mail.outbox.deliver.shares import OwnShare, compute_share
+from outbox_mail.outbox.deliver.slots import Gate, Share
+from outbox_mail.settings import Settings
 
 FOUND = {"worker@a:1": 1, "worker@a:2": 4, "worker@b:1": 1}
 
@@ -29,15 +37,11 @@ def _environment(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_each_worker_has_a_place_of_its_own_among_all(worker: str, share: Share) -> None:
-    from outbox_mail.outbox.deliver.slots import share_of
-
-    assert share_of(FOUND, worker) == share
+    assert compute_share(FOUND, worker) == share
 
 
 def test_who_is_alone_has_all() -> None:
-    from outbox_mail.outbox.deliver.slots import share_of
-
-    assert share_of({}, "worker@a:1") == Share(0, 1)
+    assert compute_share({}, "worker@a:1") == Share(0, 1)
 
 
 def test_workers_that_made_progress_lately_are_counted_with_their_children(
@@ -91,12 +95,46 @@ def test_containers_that_share_the_host_s_name_and_the_process_s_number_are_told
 
 def test_a_process_that_can_ask_nobody_sends_next_to_nothing() -> None:
     from outbox_mail.outbox.database import Database
-    from outbox_mail.outbox.deliver.slots import OwnShare
     from outbox_mail.outbox.signals import Signals
 
     database = Database("postgresql://x@127.0.0.1:1/x", Signals(), process="test", pool_size=1, timeout_seconds=1)
-    share = OwnShare(database)()
+    share = OwnShare(database, "mail", ["mail.normal"])("ses")
     database.close()
 
     assert share.places(100) == 0
     assert share.of > 1000
+
+
+def test_a_limit_is_shared_only_with_the_workers_that_use_it(
+    connection: psycopg.Connection[Any], database_url: str, tmp_path: Path
+) -> None:
+    from outbox_mail.outbox.signals import Signals
+    from tasks.limits import RedisBook
+
+    def add_worker(name: str, details: dict[str, Any]) -> None:
+        connection.execute(
+            "INSERT INTO outbox_processes (name, kind, host, pid, details) VALUES (%s, 'worker', 'a', 1, %s)",
+            [name, Jsonb(details)],
+        )
+
+    def describe(provider: str, extra: str = "") -> dict[str, Any]:
+        file = tmp_path / "providers.toml"
+        file.write_text(f'[providers.{provider}]\nurl = "console:"\nconcurrency = 1\n{extra}')
+        return details_of(Settings(providers=str(file)))
+
+    add_worker("other-file", describe("bulk", '[recipient_domains."example.com"]\nconcurrency = 2'))
+    add_worker("event-queues", describe("main") | {"queues": ["events.normal"]})
+    add_worker("mail-queues", describe("bulk") | {"queues": ["mail.bulk"], "processes": 3})
+    database = compose_database(Settings(database_url=database_url), Signals(), process="test")
+    share = OwnShare(database, "mail", QUEUES.values())
+
+    assert [share(key).of for key in ("main", "bulk", "@example.com")] == [1, 5, 2]
+
+    # A Celery worker falls back to these shares while Redis is down.
+    book = RedisBook(lambda: redis.Redis.from_url(f"redis://127.0.0.1:{ports.pick()}"), share, lease_seconds=60)
+    taken = [book.take(key, [Gate(key, None, 0, 1)], "t", patience_seconds=0).taken for key in ("main", "main", "bulk")]
+    assert taken == [True, False, False]
+
+    add_worker("previous-release", {"providers": ["main"]})
+    assert OwnShare(database, "mail", QUEUES.values())("main").of == 2
+    database.close()

@@ -170,3 +170,57 @@ def test_an_event_that_is_too_new_waits_for_its_consumer_though_others_pass(
     deployment.until(came_again)
 
     assert deployment.query("SELECT DISTINCT attempt_count FROM outbox_event_deliveries") == [(0,)]
+
+
+_MIXED = """
+import time
+from contextlib import suppress
+from outbox_mail.events import consumer
+
+@consumer("finance", database="FINANCE_DATABASE_URL")
+def cancelled(event, connection):
+    order = event.data["order"]
+    connection.execute("INSERT INTO refunds VALUES (%s)", [order])
+    if order == 1:
+        time.sleep(3.5)
+    if order == 2:
+        with suppress(Exception):
+            connection.execute("INSERT INTO refunds VALUES (%s)", [order])
+
+@consumer("reports", database="FINANCE_DATABASE_URL")
+async def report(event, connection):
+    await connection.execute("INSERT INTO refunds VALUES (%s)", [100 + event.data["order"]])
+"""
+
+
+def test_slow_and_uncommitted_calls_count_an_attempt_and_back_off_while_others_are_sent(
+    deployment: Deployment,
+    tmp_path: Path,
+    day: list[int],
+    finance_url: str,
+    finance: psycopg.Connection[Any],
+    refunds: Callable[[], list[int]],
+) -> None:
+    finance.execute("ALTER TABLE refunds ADD UNIQUE (order_id)")
+    (tmp_path / "finance.py").write_text(_MIXED)
+    (tmp_path / "destinations.toml").write_text(
+        _FILE + '[destinations.reports]\npython = "finance:report"\nevents = ["*"]'
+    )
+    del deployment.environment["OUTBOX_MAIL_WORKER_CONCURRENCY"]
+    deployment.start(
+        "relay.alone",
+        OUTBOX_MAIL_DESTINATIONS=str(tmp_path / "destinations.toml"),
+        OUTBOX_MAIL_SEND_DEADLINE_SECONDS="2",
+        OUTBOX_MAIL_RETRY_SCHEDULE_SECONDS="600",
+        FINANCE_DATABASE_URL=finance_url,
+        PYTHONPATH=str(tmp_path),
+    )
+    settled = "SELECT count(*) FROM outbox_event_deliveries WHERE status = 'SENT' OR attempt_count > 0"
+
+    deployment.until(lambda: deployment.query(settled) == [(40,)])
+
+    assert deployment.query(
+        """SELECT entity_id, status, attempt_count, error_code, due_at > now() + interval '5 minutes'
+            FROM outbox_event_deliveries WHERE status <> 'SENT' ORDER BY 1"""
+    ) == [("1", "PENDING", 1, "timeout", True), ("2", "PENDING", 1, "consumer_not_committed", True)]
+    assert refunds() == day[2:] + [100 + order for order in day]

@@ -35,7 +35,7 @@ def book_at(url: str, *, lease_seconds: float = 60, share: Share = ALL) -> Local
     """One process's way to the common slots."""
     from tasks.limits import RedisBook
 
-    return RedisBook(lambda: redis.Redis.from_url(url, socket_timeout=5), lambda: share, lease_seconds=lease_seconds)
+    return RedisBook(lambda: redis.Redis.from_url(url, socket_timeout=5), lambda _: share, lease_seconds=lease_seconds)
 
 
 def limiter_at(url: str, limits: RateLimits, **options: Any) -> Limiter:
@@ -129,7 +129,7 @@ def test_places_are_given_back_together_when_redis_is_slower_than_the_senders(re
             go_on.wait(60)
             return super().zrem(name, *values)
 
-    book = RedisBook(lambda: Slow.from_url(redis_url, socket_timeout=5), lambda: ALL, lease_seconds=60)
+    book = RedisBook(lambda: Slow.from_url(redis_url, socket_timeout=5), lambda _: ALL, lease_seconds=60)
     gates = [Gate("smtp", None, 0, 50)]
     for number in range(50):
         assert book.take("smtp", gates, str(number), patience_seconds=0).taken

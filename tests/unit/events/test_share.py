@@ -13,7 +13,7 @@ from outbox_mail.outbox.deliver.slots import LocalBook, Share
 
 def test_who_finds_no_sender_free_takes_no_slot_from_all_workers() -> None:
     own = Limiter(RateLimits({"erp": Limit(concurrency=1)}), LocalBook())
-    senders = SharedSenders(RateLimits({"erp": Limit(0.001)}), LocalBook(), own=own, share=lambda: Share(0, 3))
+    senders = SharedSenders(RateLimits({"erp": Limit(0.001)}), LocalBook(), own=own, share=lambda _: Share(0, 3))
     event = {"provider": "erp", "domains": (), "patience_seconds": 0}
     with own.enter(**event), pytest.raises(BusyError) as caught, senders.enter(**event):
         pass
@@ -26,7 +26,7 @@ def test_who_finds_no_sender_free_takes_no_slot_from_all_workers() -> None:
 def test_what_was_not_sent_says_nothing_about_how_long_a_send_takes() -> None:
     own = Limiter(RateLimits({"erp": Limit(concurrency=1)}), LocalBook())
     limits, book = RateLimits({"erp": Limit(0.001)}), LocalBook()
-    senders = SharedSenders(limits, book, own=own, share=lambda: Share(0, 1))
+    senders = SharedSenders(limits, book, own=own, share=lambda _: Share(0, 1))
     event = {"provider": "erp", "domains": (), "patience_seconds": 0}
     with Limiter(limits, book).enter(**event), pytest.raises(BusyError), senders.enter(**event):
         pass

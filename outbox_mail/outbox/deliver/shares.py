@@ -1,0 +1,61 @@
+"""Divides each limit among the processes that use it, when Redis does not coordinate them."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from outbox_mail.errors import DatabaseUnavailableError
+from outbox_mail.outbox.database import Database
+from outbox_mail.outbox.deliver.slots import Share
+from outbox_mail.outbox.processes import LIMIT_KEYS, QUEUES_TAKEN, process_name, read_worker_details
+
+_REFRESH_SECONDS: Final = 5.0
+_NOTHING: Final = Share(10_000, 10_001)
+"""The share of a process that has never reached the database: it sends almost nothing."""
+
+
+class OwnShare:
+    """This process's share of each limit of one channel, computed from the workers' heartbeats."""
+
+    def __init__(self, database: Database, channel: str, queues: Collection[str]) -> None:
+        """``queues`` are the channel's Celery queues."""
+        self._database, self._channel, self._queues = database, channel, frozenset(queues)
+        self._lock = threading.Lock()
+        self._workers: dict[str, dict[str, Any]] | None = None
+        self._shares: dict[str, Share] = {}
+        self._refresh_at = 0.0
+
+    def __call__(self, key: str) -> Share:
+        """Return the share of the limit with this ``Gate.key``. It may be a few seconds old."""
+        with self._lock:
+            if time.monotonic() >= self._refresh_at:
+                with suppress(DatabaseUnavailableError), self._database.connection() as connection:
+                    self._workers, self._shares = read_worker_details(connection), {}
+                self._refresh_at = time.monotonic() + _REFRESH_SECONDS
+            if self._workers is None:
+                return _NOTHING
+            if key not in self._shares:
+                users = {
+                    name: each.get("processes", 1) for name, each in self._workers.items() if self._uses(each, key)
+                }
+                self._shares[key] = compute_share(users, process_name("worker"))
+            return self._shares[key]
+
+    def _uses(self, details: Mapping[str, Any], key: str) -> bool:
+        if self._queues.isdisjoint(details.get(QUEUES_TAKEN, self._queues)):
+            return False
+        if LIMIT_KEYS in details:
+            return key in details[LIMIT_KEYS].get(self._channel, ())
+        # A worker of an earlier release takes a share of every limit.
+        return True
+
+
+def compute_share(users: Mapping[str, int], worker: str) -> Share:
+    """Return the share of ``worker``, given each user's number of processes. An unlisted worker ranks last."""
+    earlier = sum(processes for name, processes in users.items() if name < worker)
+    total = sum(users.values())
+    return Share(earlier, total) if worker in users else Share(total, total + 1)

@@ -1,0 +1,28 @@
+"""Processes that use different providers and destinations take nothing from each other's limits."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from outbox_mail import enqueue
+from tests.integration.events.conftest import Flow
+
+
+def test_an_email_process_and_an_events_process_each_have_their_whole_limit(flow: Flow, tmp_path: Path) -> None:
+    # Both limits have one slot and the same name. Sharing them would starve one process, whichever sorts first.
+    deployment, providers = flow.deployment, tmp_path / "providers.toml"
+    providers.write_text(f'[providers.main]\nurl = "{deployment.sink.url}"\nconcurrency = 1')
+    del deployment.environment["OUTBOX_MAIL_PROVIDER_URL"]
+    flow.destinations(main={"concurrency": 1})
+    deployment.start("relay.alone")
+    del deployment.environment["OUTBOX_MAIL_DESTINATIONS"]
+    deployment.start("relay.alone", OUTBOX_MAIL_PROVIDERS=str(providers))
+    deployment.until(lambda: len(deployment.query("SELECT 1 FROM outbox_processes WHERE kind = 'worker'")) == 2)
+
+    with flow.connected() as connection:
+        for _ in range(3):
+            enqueue(connection, to="a@example.com", template="HELLO", parameters={"name": "x"})
+    flow.emit(entities=3)
+
+    deployment.until(lambda: deployment.all_sent(3)() and flow.all_accepted("main"), 30)
+    assert flow.receiver.most["main"] == 1
