@@ -18,6 +18,7 @@ from outbox_mail.http.answers import Answer
 from outbox_mail.http.options import HttpOptions
 from outbox_mail.http.sockets import Sockets, deadline_of_send
 from outbox_mail.outbox.deliver.provider import Deadline
+from outbox_mail.outbox.deliver.unsent import guard_unsent, report_unsent
 from outbox_mail.server_words import printable
 from outbox_mail.tcp import Choose, any_of
 
@@ -66,12 +67,13 @@ class HttpClient:
         """
         deadline.require("before the request was made")
         self._forget_parent()
-        fields = [
-            *((name.encode(), value.encode("latin-1", "replace")) for name, value in headers.items()),
-            (b"User-Agent", self._user_agent.encode()),
-            # Nothing to unpack: a small answer may not become a large one.
-            (b"Accept-Encoding", b"identity"),
-        ]
+        with guard_unsent():
+            fields = [
+                *((name.encode(), value.encode("latin-1", "replace")) for name, value in headers.items()),
+                (b"User-Agent", self._user_agent.encode()),
+                # Nothing to unpack: a small answer may not become a large one.
+                (b"Accept-Encoding", b"identity"),
+            ]
         again = True
         token = deadline_of_send.set(deadline)
         try:
@@ -85,6 +87,10 @@ class HttpClient:
                         again = False
                         continue
                     raise self._error(error, trip) from None
+                except Exception as error:
+                    if trip.sent or isinstance(error, ProviderError):
+                        raise
+                    raise report_unsent(error, connecting=not trip.begun) from None
         finally:
             deadline_of_send.reset(token)
 

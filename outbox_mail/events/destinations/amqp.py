@@ -16,6 +16,7 @@ from outbox_mail.events.destinations.base import Capabilities
 from outbox_mail.events.destinations.wire import Address, BrokerSessions, Wire, unreachable
 from outbox_mail.events.event import Outgoing
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
+from outbox_mail.outbox.deliver.unsent import guard_unsent
 from outbox_mail.server_words import printable
 from outbox_mail.toml_keys import TomlKeys
 
@@ -44,15 +45,16 @@ class RabbitDestination:
     def send(self, event: Outgoing, deadline: Deadline) -> SendResult:
         """As ``Destination.send``."""
         deadline.require("before the event was published")
-        message = amqp.Message(
-            cloudevents.envelope(event),
-            content_type=cloudevents.CONTENT_TYPE,
-            delivery_mode=_PERSISTENT,
-            message_id=str(event.id),
-            type=event.type,
-            # An exchange that shares events out by this header keeps those of one entity together.
-            application_headers={"partitionkey": cloudevents.subject_of(event.entity)},
-        )
+        with guard_unsent():
+            message = amqp.Message(
+                cloudevents.envelope(event),
+                content_type=cloudevents.CONTENT_TYPE,
+                delivery_mode=_PERSISTENT,
+                message_id=str(event.id),
+                type=event.type,
+                # An exchange that shares events out by this header keeps those of one entity together.
+                application_headers={"partitionkey": cloudevents.subject_of(event.entity)},
+            )
         with self._sessions.one(deadline) as session:
             session.publish(message, self._exchange, self._routing_key or event.type)
         return SendResult.all_accepted(event.recipients)
@@ -97,10 +99,11 @@ class _Session:
         """Return when the broker has taken the message for at least one queue. Raises ``ProviderError``."""
         if not self._blocked:
             self._confirmed, self._returned, self.settled = None, False, False
-            try:
-                self._channel.basic_publish(message, exchange=exchange, routing_key=routing_key, mandatory=True)
-            except (AMQPError, OSError) as error:
-                raise unreachable(f"the connection broke before the event was out ({_words(error)})") from None
+            with guard_unsent():
+                try:
+                    self._channel.basic_publish(message, exchange=exchange, routing_key=routing_key, mandatory=True)
+                except (AMQPError, OSError) as error:
+                    raise unreachable(f"the connection broke before the event was out ({_words(error)})") from None
             self._await_answer()
         self.settled = True
         if self._blocked:

@@ -22,6 +22,7 @@ from outbox_mail.http.answers import Answer, StatusRule, first_rule, wait_second
 from outbox_mail.http.client import HttpClient
 from outbox_mail.http.options import HttpOptions
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
+from outbox_mail.outbox.deliver.unsent import guard_unsent
 from outbox_mail.server_words import printable, without
 from outbox_mail.toml_keys import TomlKeys, within
 
@@ -100,9 +101,10 @@ class HttpDestination:
 
     def send(self, event: Outgoing, deadline: Deadline) -> SendResult:
         """As ``Destination.send``. Each attempt is signed anew, since receivers refuse old signatures."""
-        body = envelope(event)
-        headers = self._headers | sign(self._secrets, str(event.id), int(time.time()), body)
-        trace = str((event.trace_context or {}).get("traceparent"))
+        with guard_unsent():
+            body = envelope(event)
+            headers = self._headers | sign(self._secrets, str(event.id), int(time.time()), body)
+            trace = str((event.trace_context or {}).get("traceparent"))
         if _TRACE.fullmatch(trace):
             # The receiver's spans join the trace in which the event was emitted.
             headers["traceparent"] = trace

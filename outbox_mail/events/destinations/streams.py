@@ -14,6 +14,7 @@ from outbox_mail.events.destinations.base import Capabilities
 from outbox_mail.events.destinations.wire import Address, BrokerSessions, Wire, unreachable
 from outbox_mail.events.event import Outgoing
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
+from outbox_mail.outbox.deliver.unsent import guard_unsent
 from outbox_mail.server_words import printable
 from outbox_mail.toml_keys import TomlKeys
 
@@ -50,7 +51,8 @@ class StreamDestination:
     def send(self, event: Outgoing, deadline: Deadline) -> SendResult:
         """As ``Destination.send``."""
         deadline.require("before the event was added")
-        subject, body = cloudevents.subject_of(event.entity), cloudevents.envelope(event)
+        with guard_unsent():
+            subject, body = cloudevents.subject_of(event.entity), cloudevents.envelope(event)
         fields = ("id", str(event.id), "type", event.type, "subject", subject, "event", body)
         with self._sessions.one(deadline) as session:
             entry = session.add(*self._add, *fields)
@@ -92,10 +94,11 @@ class _Session:
     def add(self, *words: str | bytes) -> str:
         """Have the server do what adds an event; its answer. Raises ``ProviderError``."""
         self.settled = False
-        try:
-            self._connection.send_command(*words)
-        except redis.RedisError as error:
-            raise unreachable(f"the connection broke before the event was out ({error})") from None
+        with guard_unsent():
+            try:
+                self._connection.send_command(*words)
+            except redis.RedisError as error:
+                raise unreachable(f"the connection broke before the event was out ({error})") from None
         try:
             answer = self._connection.read_response()
         except redis.RedisError as error:

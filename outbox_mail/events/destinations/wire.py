@@ -14,6 +14,7 @@ from urllib.parse import unquote, urlsplit
 
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError, Reach
 from outbox_mail.outbox.deliver.provider import Deadline
+from outbox_mail.outbox.deliver.unsent import guard_unsent
 from outbox_mail.tcp import DialError, dial, reason_of
 from outbox_mail.toml_keys import TomlKeys
 
@@ -175,7 +176,8 @@ class BrokerSessions(Generic[S]):
     @contextmanager
     def one(self, deadline: Deadline) -> Iterator[S]:
         """The one that was used last, else a new one. One that is not ``settled`` afterwards is closed."""
-        session = self._kept(deadline) or self._connect(deadline)
+        with guard_unsent(connecting=True):
+            session = self._kept(deadline) or self._connect(deadline)
         try:
             yield session
         finally:

@@ -11,6 +11,7 @@ from typing import Final, TextIO
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Capabilities, Composed, Deadline, SendResult
 from outbox_mail.mail.providers.url import Query, refuse_host, refuse_path, split
+from outbox_mail.outbox.deliver.unsent import guard_unsent
 
 NOT_CHOSEN: Final = (
     "OUTBOX_MAIL_PROVIDER_URL: is not set, and no mail would reach anybody. Set it to what carries mail away, "
@@ -48,7 +49,8 @@ class ConsoleProvider:
     def send(self, mail: Composed, deadline: Deadline) -> SendResult:
         """Print ``mail`` as one piece. Raises a transient ``ProviderError`` when the stream is closed or broken."""
         deadline.require("before the mail was printed")
-        shown = readable(mail)
+        with guard_unsent():
+            shown = readable(mail)
         stream = self._stream or sys.stdout
         encoding = getattr(stream, "encoding", None) or "utf-8"
         try:

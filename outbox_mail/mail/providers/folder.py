@@ -12,6 +12,7 @@ from urllib.parse import unquote
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Capabilities, Composed, Deadline, SendResult
 from outbox_mail.mail.providers.url import Query, refuse_user, split
+from outbox_mail.outbox.deliver.unsent import guard_unsent
 
 _FOR_NOW = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EAGAIN, errno.EINTR, errno.EMFILE, errno.ENFILE})
 
@@ -60,10 +61,12 @@ class FolderProvider:
         be written. Writing to a disk that hangs can't be cut off: ``deadline`` is looked at before it begins.
         """
         deadline.require("before the mail was written")
+        with guard_unsent():
+            content = _envelope_headers(mail) + mail.data
         temporary = self._folder / "tmp" / f"{mail.id}.{os.getpid()}.{secrets.token_hex(4)}"
         try:
             try:
-                _write(temporary, _envelope_headers(mail) + mail.data)
+                _write(temporary, content)
                 temporary.replace(self._folder / "new" / str(mail.id))
                 _sync_folder(self._folder / "new")
             except BaseException:

@@ -31,7 +31,15 @@ def hand_over(provider: Provider, mail: Composed, deadline: Deadline) -> SendRes
         _require_limits(provider, others)
         return provider.send(others, deadline)
 
-    return send_to_others(_refused(provider, mail), mail, send)
+    result = send_to_others(_refused(provider, mail), mail, send)
+    if not result.cut_short and {outcome.code for outcome in result.outcomes.values()} == {"smtputf8_not_supported"}:
+        # Unlike refused recipients, an error lets another provider carry the email.
+        raise ProviderError(
+            "smtputf8_not_supported",
+            f"to, cc, bcc: every remaining recipient has non-ASCII characters before the @, which {provider.name} "
+            "does not support. Use other addresses or another provider",
+        )
+    return result
 
 
 def send_to_others(

@@ -12,7 +12,7 @@ import botocore.session
 from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
-from botocore.exceptions import BotoCoreError
+from botocore.exceptions import ClientError
 
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError, Reach
 from outbox_mail.http.answers import Answer
@@ -23,6 +23,8 @@ from outbox_mail.mail.providers.http.provider import HttpProvider, Refusal, Requ
 from outbox_mail.mail.providers.http.rules import Rule
 from outbox_mail.mail.providers.quota import QUOTA_SECONDS
 from outbox_mail.mail.providers.url import Query, credentials_of, refuse_path
+from outbox_mail.outbox.deliver.unsent import guard_unsent
+from outbox_mail.server_words import printable
 
 _PATH: Final = "/v2/email/outbound-emails"
 _REGION: Final = re.compile(r"[a-z]{2}(?:-[a-z]+){1,3}-\d{1,2}")
@@ -133,7 +135,8 @@ class SesProvider(HttpProvider):
             payload["ConfigurationSetName"] = self._configuration_set
         body = json_bytes(payload)
         unsigned = AWSRequest("POST", self.options.api + _PATH, data=body, headers={"Content-Type": "application/json"})
-        SigV4Auth(self._keys(), "ses", self._region).add_auth(unsigned)
+        with guard_unsent(connecting=True):
+            SigV4Auth(self._keys(), "ses", self._region).add_auth(unsigned)
         return Request(_PATH, dict(unsigned.headers.items()), body)
 
     def refusal(self, answer: Answer) -> Refusal | None:
@@ -159,10 +162,12 @@ class SesProvider(HttpProvider):
                 if self._credentials is None:
                     self._credentials = botocore.session.Session().get_credentials()
                 keys = self._credentials and self._credentials.get_frozen_credentials()
-        except BotoCoreError as error:
+        except Exception as error:  # noqa: BLE001 - credential sources also raise OSError, ValueError and RuntimeError
+            code = error.response.get("Error", {}).get("Code") if isinstance(error, ClientError) else None
+            reason = printable(str(code or type(error).__name__))
             raise ProviderError(
                 "ses_credentials_failed",
-                f"AWS credentials could not be had ({type(error).__name__}). Look at the role or profile",
+                f"AWS credentials could not be loaded ({reason}). Check the role or profile",
                 error_class=ErrorClass.OPERATOR,
                 reach=Reach.ALL,
             ) from None

@@ -24,6 +24,7 @@ from outbox_mail.mail.providers.http.options import http_options, key_of, refuse
 from outbox_mail.mail.providers.http.rules import Rule, first_fitting
 from outbox_mail.mail.providers.http.statuses import rule_of_status
 from outbox_mail.mail.providers.url import Query
+from outbox_mail.outbox.deliver.unsent import guard_unsent
 from outbox_mail.server_words import printable
 from outbox_mail.toml_keys import within
 
@@ -93,7 +94,8 @@ class HttpProvider(ABC):
         texts, bounded and cleaned, without the key. Where it refuses the mail for some addresses and names them, the
         others are served without these.
         """
-        request = self.request(mail)
+        with guard_unsent():
+            request = self.request(mail)
         answer = self._client.post(self.options.api + request.path, request.headers, request.body, deadline)
         illegal = {} if answer.accepted else self.illegal(mail, answer)
         if 0 < len(illegal) < len(mail.recipients):

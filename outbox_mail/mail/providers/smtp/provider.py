@@ -18,6 +18,7 @@ from outbox_mail.mail.providers.smtp.refusals import refusal
 from outbox_mail.mail.providers.smtp.replies import Reply
 from outbox_mail.mail.providers.smtp.session import Session
 from outbox_mail.mail.providers.smtp.wire import Trouble, WireError
+from outbox_mail.outbox.deliver.unsent import guard_unsent, report_unsent
 from outbox_mail.outbox.policy.connections import ConnectionAction, decide_connection_action
 
 _FOR_THE_LAST: Final = 0.25
@@ -65,11 +66,12 @@ class SmtpProvider:
                 recipients.stop(self._error(WireError(Trouble.TIMEOUT, "the send deadline neared")))
                 break
             try:
-                if session is None:
-                    session = connections.take(deadline, until=leave_off_at, fresh=broke)
-                elif not session.usable:
-                    exhausted, session = session, None
-                    session = connections.reconnect(exhausted, deadline, until=leave_off_at)
+                with guard_unsent(connecting=True):
+                    if session is None:
+                        session = connections.take(deadline, until=leave_off_at, fresh=broke)
+                    elif not session.usable:
+                        exhausted, session = session, None
+                        session = connections.reconnect(exhausted, deadline, until=leave_off_at)
             except ProviderError as error:
                 recipients.stop(error)
                 break
@@ -99,9 +101,12 @@ class SmtpProvider:
             stays = not (session.usable and session.is_unwelcome)
         except (WireError, ProviderError) as failure:
             return self._handle_failure(session, recipients, transaction, failure)
-        except BaseException:
+        except BaseException as error:
             connections.abandon(session)
-            raise
+            if transaction.handed_over or not isinstance(error, Exception):
+                raise
+            recipients.stop(report_unsent(error))
+            return False
         if not stays:
             connections.put_back(session)
         return stays

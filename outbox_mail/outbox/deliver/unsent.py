@@ -1,0 +1,45 @@
+"""Classification of unexpected exceptions raised before a message has left the process.
+
+Any other exception from a provider's ``send`` is an unknown outcome, which fails an at-most-once message.
+"""
+
+from __future__ import annotations
+
+import logging
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from outbox_mail.errors import DeliveryError, ErrorClass, ProviderError, Reach
+
+_log: Final = logging.getLogger(__name__)
+
+
+def report_unsent(error: Exception, *, connecting: bool = False) -> ProviderError:
+    """Log ``error`` and return the ``ProviderError`` to raise in its place.
+
+    ``connecting`` means that the failed step does not depend on the message, so no attempt is counted.
+    """
+    # The exception's text may contain secrets or parameters; the traceback's source lines do not.
+    name, frames = type(error).__name__, "".join(traceback.format_tb(error.__traceback__))
+    _log.error("delivery_internal_error", extra={"exception": name, "traceback": frames})
+    if isinstance(error, OSError):
+        error_class, reach = ErrorClass.UNAVAILABLE, Reach.ALL
+    elif connecting:
+        error_class, reach = ErrorClass.OPERATOR, Reach.ALL
+    else:
+        error_class, reach = ErrorClass.TRANSIENT, Reach.PERHAPS_ALL
+    text = f"{name} before the message was sent. See the worker's log"
+    return ProviderError("internal_error", text, error_class=error_class, reach=reach)
+
+
+@contextmanager
+def guard_unsent(*, connecting: bool = False) -> Iterator[None]:
+    """Apply ``report_unsent`` to a block that cannot have delivered the message if it raises."""
+    try:
+        yield
+    except DeliveryError:
+        raise
+    except Exception as error:  # noqa: BLE001 - third-party code may raise anything
+        raise report_unsent(error, connecting=connecting) from None

@@ -1,0 +1,158 @@
+"""An error raised before a message has left the process is never an unknown outcome."""
+
+import errno
+import os
+from contextlib import closing
+from unittest.mock import Mock
+
+import pytest
+
+from outbox_mail.errors import ErrorClass, ProviderError
+from outbox_mail.events.destinations.registry import destination_of
+from outbox_mail.mail.providers.base import Deadline
+from outbox_mail.mail.providers.handing import hand_over
+from outbox_mail.mail.providers.registry import provider_from_url
+from outbox_mail.testing.apis.server import ApiServer, Reply
+from outbox_mail.testing.apis.ses import SesApi
+from outbox_mail.testing.destinations import an_event
+from outbox_mail.testing.mails import composed_mail
+from outbox_mail.testing.sink import Behaviour, Sink
+
+BUG = KeyError("confidential")
+NO_DESCRIPTORS = OSError(errno.EMFILE, "Too many open files")
+DENIED = Reply(403, b"<ErrorResponse><Error><Code>AccessDenied</Code><Message>No</Message></Error></ErrorResponse>")
+GRANTED = """<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentityResult><Credentials>
+<AccessKeyId>{0.access_key}</AccessKeyId><SecretAccessKey>{0.key}</SecretAccessKey><SessionToken>t</SessionToken>
+<Expiration>2099-01-01T00:00:00Z</Expiration>
+</Credentials></AssumeRoleWithWebIdentityResult></AssumeRoleWithWebIdentityResponse>"""
+
+
+@pytest.fixture
+def api():
+    with ApiServer(SesApi()) as server:
+        yield server
+
+
+@pytest.fixture
+def sts(monkeypatch, tmp_path):
+    """A local STS that is botocore's only source of credentials."""
+    for name in list(os.environ):
+        if name.startswith("AWS_") or name.lower().endswith("_proxy"):
+            monkeypatch.delenv(name)
+    with ApiServer(SesApi()) as server:
+        for name, value in {
+            "EC2_METADATA_DISABLED": "true",
+            "CONFIG_FILE": tmp_path / "none",
+            "SHARED_CREDENTIALS_FILE": tmp_path / "none",
+            "ENDPOINT_URL_STS": server.url,
+            "DEFAULT_REGION": "eu-west-1",
+            "ROLE_ARN": "arn:aws:iam::123456789012:role/mailer",
+            "WEB_IDENTITY_TOKEN_FILE": tmp_path / "token",
+        }.items():
+            monkeypatch.setenv(f"AWS_{name}", str(value))
+        yield server
+
+
+@pytest.fixture
+def urls(api):
+    with Sink(Behaviour(extensions=("PIPELINING",))) as sink:
+        oauth = f"oauth=generic&client_id=a&client_secret=b&token_url={api.url}"
+        yield {
+            "ses": f"ses://{api.api.access_key}:{api.api.key}@eu-west-1?api={api.url}",
+            "smtp": sink.url,
+            "oauth": f"{sink.url.replace('//', '//shop%40example.com@')}&{oauth}",
+            "console": "console:",
+        }
+
+
+def send(url, *recipients):
+    with closing(provider_from_url(url)) as provider:
+        hand_over(provider, composed_mail(*recipients), Deadline.after(20))
+
+
+@pytest.mark.parametrize("has_token", [True, False], ids=["role denied", "token file missing"])
+def test_at_most_once_email_waits_for_aws_credentials(office, api, sts, tmp_path, has_token):
+    if has_token:
+        (tmp_path / "token").write_text("identity")
+    sts.always = DENIED
+    office.template("ONCE", body="Hello", manifest='delivery = "at_most_once"\n')
+    ids = [office.enqueue(template="ONCE", to=f"customer{number}@example.com") for number in range(8)]
+    with closing(provider_from_url(f"ses://eu-west-1?api={api.url}")) as provider:
+        office.sends_by(provider)
+        office.work()
+
+        assert {(row["status"], row["attempt_count"]) for row in map(office.row, ids)} == {("PENDING", 0)}
+        holds = office.connection.execute("SELECT error_class, error_code FROM outbox_holds").fetchall()
+        assert holds == [("operator", "ses_credentials_failed")]
+        assert (api.seen, bool(sts.seen)) == ([], has_token)
+
+        (tmp_path / "token").write_text("identity")
+        sts.always = Reply(200, GRANTED.format(api.api).encode())
+        for _ in range(10):
+            office.jump()
+            office.work()
+
+    assert {office.row(id_)["status"] for id_ in ids} == {"SENT"}
+    assert len(api.api.taken) == 8
+
+
+@pytest.mark.parametrize(
+    ("name", "target", "exception", "error_class"),
+    [
+        ("ses", "mail.providers.ses.json_bytes", BUG, ErrorClass.TRANSIENT),
+        ("ses", "mail.providers.ses.SigV4Auth", BUG, ErrorClass.OPERATOR),
+        ("ses", "http.sockets.dial", NO_DESCRIPTORS, ErrorClass.UNAVAILABLE),
+        ("smtp", "mail.providers.smtp.wire.dial", NO_DESCRIPTORS, ErrorClass.UNAVAILABLE),
+        ("smtp", "mail.providers.smtp.session.body_of", BUG, ErrorClass.TRANSIENT),
+        ("oauth", "mail.providers.smtp.tokens.urlencode", BUG, ErrorClass.OPERATOR),
+        ("console", "mail.providers.console.readable", BUG, ErrorClass.TRANSIENT),
+    ],
+)
+def test_a_provider_classifies_an_early_exception(urls, monkeypatch, name, target, exception, error_class):
+    monkeypatch.setattr(f"outbox_mail.{target}", Mock(side_effect=exception))
+
+    with pytest.raises(ProviderError) as caught:
+        send(urls[name])
+
+    assert (caught.value.code, caught.value.error_class) == ("internal_error", error_class)
+    assert "confidential" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("name", "target"), [("ses", "http.client.Answer"), ("smtp", "mail.providers.smtp.recipients.queue_id")]
+)
+def test_an_exception_after_sending_is_not_reported_as_unsent(urls, monkeypatch, name, target):
+    monkeypatch.setattr(f"outbox_mail.{target}", Mock(side_effect=BUG))
+
+    with pytest.raises(KeyError):
+        send(urls[name])
+
+
+@pytest.mark.parametrize("name", ["ses", "smtp"])
+def test_a_provider_that_can_carry_no_recipient_raises_a_capability_error(urls, name):
+    with pytest.raises(ProviderError) as caught:
+        send(urls[name], "çiçek@example.com")
+
+    assert (caught.value.code, caught.value.error_class) == ("smtputf8_not_supported", ErrorClass.PERMANENT)
+
+
+@pytest.mark.parametrize(
+    ("scheme", "target", "error_class"),
+    [
+        ("http", "events.destinations.http.sign", ErrorClass.TRANSIENT),
+        ("http", "http.sockets.dial", ErrorClass.OPERATOR),
+        ("amqp", "events.cloudevents.envelope", ErrorClass.TRANSIENT),
+        ("amqp", "events.destinations.wire.dial", ErrorClass.OPERATOR),
+        ("redis", "events.cloudevents.envelope", ErrorClass.TRANSIENT),
+        ("redis", "events.destinations.wire.dial", ErrorClass.OPERATOR),
+    ],
+)
+def test_a_destination_classifies_an_early_exception(api, monkeypatch, scheme, target, error_class):
+    options = {"http": {"secrets": [], "allow": ["127.0.0.1"]}, "amqp": {}, "redis": {"stream": "events"}}[scheme]
+    destination = destination_of("erp", {"url": api.url.replace("http", scheme), **options}, {})
+    monkeypatch.setattr(f"outbox_mail.{target}", Mock(side_effect=BUG))
+
+    with closing(destination), pytest.raises(ProviderError) as caught:
+        destination.send(an_event(), Deadline.after(20))
+
+    assert (caught.value.code, caught.value.error_class) == ("internal_error", error_class)
