@@ -14,6 +14,7 @@ from psycopg import Connection
 from psycopg.pq import TransactionStatus
 
 from outbox_mail.errors import NotFoundError, OutboxMailError, RefusedError, UsageError
+from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.names import COUNTED_UP_TO
 from outbox_mail.operations.filters import Filter, storable
@@ -56,6 +57,21 @@ _NOTED: Final = f"""left(concat(%(reason)s::text, ' (was ', error_code, ': ', er
                     {MAX_ERROR_MESSAGE_CHARS})"""
 
 
+def _requeue(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: str) -> bool:
+    requeued = transitions.requeue(connection, outbox, id_, reason=reason)
+    if requeued and outbox is EVENTS:
+        # The Django admin imports this module without the service's dependencies.
+        from outbox_mail.events.routes import list_routes, merge_routes  # noqa: PLC0415
+
+        # Skip, cancel and discard clear the flag, which would let later events overtake this one if it fails again.
+        blocking = [name for name, merged in merge_routes(list_routes(connection)).items() if merged.blocks]
+        connection.execute(
+            f"UPDATE {outbox.table} SET blocks = true WHERE id = %s AND NOT blocks AND destination = ANY (%s)",
+            [id_, blocking],
+        )
+    return requeued
+
+
 def _skip(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: str) -> bool:
     unblocked = connection.execute(
         f"""UPDATE {outbox.table} SET blocks = false, error_code = '{SKIPPED}', error_message = {_NOTED}
@@ -78,7 +94,7 @@ def _discard(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: 
     )
 
 
-REQUEUE: Final = Action("requeue", "requeued", Status.FAILED, transitions.requeue)
+REQUEUE: Final = Action("requeue", "requeued", Status.FAILED, _requeue)
 """FAILED → PENDING, due now or at its ``send_at``, with a fresh set of attempts; accepted addresses stay settled.
 
 A filter matches a message with one of ``DISMISSED_CODES`` only if it names that code.

@@ -97,6 +97,23 @@ def test_a_dry_run_counts_a_pending_event_that_skip_would_cancel(connection: Con
     assert run("events", "skip", str(id_), *CONFIRMED).json["done"] == [str(id_)]
 
 
+@pytest.mark.parametrize(("after_failure", "blocks"), [("wait", True), ("skip", False)])
+def test_a_requeued_event_follows_its_destinations_after_failure_again(
+    connection: Connection, after_failure: str, blocks: bool
+) -> None:
+    connection.execute(
+        """INSERT INTO outbox_event_routes (destination, fingerprint, events, after_failure, maintenance)
+            VALUES ('erp', 'a', '{*}', %s, '{}'), ('crm', 'b', '{*}', 'wait', '{}')""",
+        [after_failure],
+    )
+    id_ = insert_failed_delivery(connection)
+    act(connection, SKIP, id_, outbox=EVENTS, **AUDIT)
+
+    act(connection, REQUEUE, id_, outbox=EVENTS, **AUDIT)
+
+    assert show(connection, id_, outbox=EVENTS)["blocks"] is blocks
+
+
 def test_requeue_keeps_send_at(connection: Connection, make: Make) -> None:
     scheduled, due = make(), make("FAILED")
     schedule_and_cancel(connection, scheduled)
