@@ -13,6 +13,7 @@ from psycopg.types.json import Jsonb
 from outbox_mail import emit
 from outbox_mail.events import routing
 from outbox_mail.events.destinations.file import Described, read_destinations
+from outbox_mail.events.retention import retain_events
 from outbox_mail.events.router import Router
 from outbox_mail.events.routes import Route, announce_routes, list_routes, register_routes
 from outbox_mail.events.routing import backfill, route
@@ -21,6 +22,7 @@ from outbox_mail.names import Priority
 from outbox_mail.operations.doctor import Level, events
 from outbox_mail.operations.events.forget import forget
 from outbox_mail.operations.events.retire import find_unused_routes, retire_routes
+from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.command import Command
 from tests.logins import url_of
@@ -214,6 +216,18 @@ def test_a_backfill_omits_erased_events_and_other_types(connection: Connection, 
         Router(configure("crm", "order.*", backfill=True)).create_deliveries(relay)
 
     assert connection.execute("SELECT entity_id, tags FROM outbox_event_deliveries").fetchall() == [("1", ["backfill"])]
+
+
+def test_retention_removes_no_event_during_a_backfill(connection: Connection) -> None:
+    def remove_old_events() -> int:
+        return retain_events(connection, Signals(), sent_days=1, failed_days=1, batch_size=10, archive=False)
+
+    emit(connection, "stock.moved", {}, entity=("stock", 1))
+    connection.execute("UPDATE outbox_events SET routed_at = now() - interval '2 days'")
+    register_routes(connection, configure("crm", "order.*", backfill=True))
+    assert remove_old_events() == 0
+    backfill(connection)
+    assert remove_old_events() == 1
 
 
 @pytest.mark.parametrize("emptied", ["outbox_event_routes", "outbox_event_deliveries"])
