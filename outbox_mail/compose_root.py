@@ -16,7 +16,7 @@ from outbox_mail.mail.channel import MailChannel
 from outbox_mail.mail.from_address import dkim_of, sender_domains_of, sender_of
 from outbox_mail.mail.message import Message
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.providers.handing import hand_over
+from outbox_mail.mail.providers.handing import hand_over, reaches_all_recipients
 from outbox_mail.mail.providers.named import named_providers
 from outbox_mail.mail.secrets.keys import keys_of
 from outbox_mail.mail.staging import Guarded, staging_of
@@ -165,7 +165,7 @@ def compose_dispatch(settings: Settings, database: Database, signals: Signals, b
     if staging is not None:
         providers = {name: Guarded(provider, staging) for name, provider in providers.items()}
     breakers = compose_breakers(settings, database, MAIL, signals)
-    return Dispatch(providers, named.routes, breakers, Limiter(named.limits, book), hand_over)
+    return Dispatch(providers, named.routes, breakers, Limiter(named.limits, book), hand_over, reaches_all_recipients)
 
 
 def details_of(settings: Settings) -> dict[str, Any]:

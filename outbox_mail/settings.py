@@ -183,7 +183,7 @@ class Settings(BaseSettings):
         description="wait after a fault that a person must mend and that holds no provider; no attempt is counted",
     )
     breaker_failures: int = Field(
-        5, ge=1, le=10_000, description="a provider is held after it failed this many messages in a row, in one worker"
+        5, ge=1, le=10_000, description="consecutive failed messages, across all workers, that open a circuit breaker"
     )
     probe_first_seconds: float = Field(
         10, gt=0, le=86_400, description="after this long one message tries a provider that is held"

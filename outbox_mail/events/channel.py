@@ -37,6 +37,14 @@ class EventMessage(ClaimedMessage):
         """Its type."""
         return self.type
 
+    def get_subject(self, recipients: Sequence[str]) -> str:  # noqa: ARG002 - always the destination
+        """Return the ordering key, which identifies the entity."""
+        return self.ordering_key or str(self.id)
+
+    def get_traits(self) -> dict[str, str]:
+        """Return the event type and the entity."""
+        return {"kind": self.type, "entity": self.ordering_key or ""}
+
 
 _COLUMNS: Final = tuple(each.name for each in fields(EventMessage))
 _MISSING_RETRY_SECONDS: Final = 1.0

@@ -46,6 +46,10 @@ class Message(ClaimedMessage):
         """Policies, holds and metrics go by the template."""
         return self.template
 
+    def get_traits(self) -> dict[str, str]:
+        """Return the template and the From address."""
+        return {"kind": self.template, "from": self.sender or ""}
+
     @property
     def dated_at(self) -> datetime:
         """What ``Date:`` says: the later of when it was asked for and when it was wanted. The same on every attempt."""

@@ -35,6 +35,7 @@ from outbox_mail.outbox.columns import (
     minutes_table,
     outbox_table,
     processes_table,
+    provider_records_table,
     relay_state_table,
     stored_with,
     turns_table,
@@ -94,6 +95,7 @@ email_attempts: Final = attempts_table("email_attempts", _TABLE, metadata)
 email_messages_archive: Final = archive_table("email_messages_archive", email_messages, metadata)
 outbox_holds: Final = holds_table("outbox_holds", metadata, "template", "recipient_domain")
 outbox_journal: Final = journal_table(metadata)
+outbox_provider_records: Final = provider_records_table(metadata)
 outbox_minutes: Final = minutes_table(metadata)
 outbox_processes: Final = processes_table(metadata)
 outbox_relay_state: Final = relay_state_table(metadata)

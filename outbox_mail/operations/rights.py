@@ -80,6 +80,8 @@ _STANDING: Final = (
     "trace_context",
     "provider",
     "bound_until",
+    "failure_history",
+    "refund_claim",
 )
 _OF_MAIL: Final = ("template", "template_version")
 _OF_DELIVERIES: Final = ("event_id", "destination", "type", "entity_type", "entity_id", "blocks")
@@ -133,6 +135,8 @@ _MOVED: Final = (
     "staging",
     "provider",
     "bound_until",
+    "failure_history",
+    "refund_claim",
     "provider_message_id",
     "outcomes",
 )
@@ -195,6 +199,7 @@ _WORKER: Final = (
             *_HOLDS,
             "outbox_processes",
             "outbox_minutes",
+            "outbox_provider_records",
             *_SEARCH,
             "email_files_to_remove",
             *_SENT,

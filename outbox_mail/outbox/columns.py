@@ -156,6 +156,8 @@ def _delivery_columns() -> list[SchemaItem]:
         _timestamp("bound_until", comment="until then it goes by no other provider"),
         Column("provider_message_id", Text),
         Column("outcomes", JSONB, comment="per address, only when not all were accepted at once"),
+        Column("failure_history", JSONB, comment="per provider, for the failure policy"),
+        Column("refund_claim", Integer, comment="the claim whose failed attempt is to be refunded"),
     ]
 
 
@@ -302,6 +304,7 @@ def holds_table(name: str, metadata: MetaData, kind: str, *limited: str, many_pl
         _timestamp("freed_at", comment="rows were, last"),
         Column("repeats", Text, comment="when maintenance comes again: Sun 22:00-23:00 Europe/Istanbul"),
         Column("noted_id", BigInteger, comment="the journal's entry on its end"),
+        _timestamp("early_probe_at", comment="when the next untried message may test an inferred circuit"),
         CheckConstraint(f"scope IN ({scopes})", name=f"{name}_scope_check"),
         CheckConstraint("(scope = 'all') = (value = '')", name=f"{name}_value_check"),
         CheckConstraint(f"kind IN ({', '.join(map(repr, kinds))})", name=f"{name}_kind_check"),
@@ -346,6 +349,18 @@ def minutes_table(metadata: MetaData) -> Table:
         Column("retried", BigInteger, nullable=False, comment="attempts that failed, and will be repeated"),
         Column("waited_seconds", Double, nullable=False, comment="from due to claimed, of all that were sent"),
         Column("send_seconds", Double, nullable=False, comment="of the provider's calls, of all that were sent"),
+    )
+
+
+def provider_records_table(metadata: MetaData) -> Table:
+    """Define the table of each provider's recent results, which the failure policy reads."""
+    return Table(
+        "outbox_provider_records",
+        metadata,
+        Column("channel", Text, primary_key=True),
+        Column("provider", Text, primary_key=True),
+        _timestamp("failed_at", comment="the latest failure, until a success follows"),
+        Column("state", JSONB, nullable=False, server_default=text("'{}'::jsonb")),
     )
 
 

@@ -48,10 +48,10 @@ def hold_matches(outbox: Outbox) -> str:
 
     Needs the parameter ``only_provider``: the one that every message goes by, or NULL when there are several, whose
     holds then cover no row by themselves. Where rows name their provider themselves, the parameter says nothing. A hold
-    lets the message pass that tries the provider for it.
+    does not cover its probe. An inferred circuit covers no row, because workers decide which messages test it.
     """
     provider = f"m.{outbox.route}" if outbox.route else "%(only_provider)s"
-    return f"""{in_force("h")} AND h.kind <> 'pace' AND h.probe_id IS DISTINCT FROM m.id
+    return f"""{in_force("h")} AND h.kind <> 'pace' AND h.probe_id IS DISTINCT FROM m.id AND h.early_probe_at IS NULL
         AND CASE h.scope
         WHEN 'all' THEN true
         WHEN '{outbox.kind}' THEN h.value = m.{outbox.kind}
@@ -96,16 +96,16 @@ def out_by_route(outbox: Outbox) -> str:
         WHERE m.status = '{Status.PENDING}' AND m.published_at IS NOT NULL AND m.due_at <= now() GROUP BY 1"""
 
 
-def last_accepted(outbox: Outbox, condition: str = "true") -> str:
-    """The query for when the provider ``%(provider)s`` last accepted a message ``s`` that meets ``condition``.
+def last_accepted_sql(outbox: Outbox) -> str:
+    """Return the query for the latest acceptance by ``%(provider)s``.
 
-    It looks at a bounded number of the newest acceptances: by whatever provider, or where rows name theirs, by it.
+    It reads a bounded number of rows, so an empty result does not prove that the provider is idle.
     """
     accepted = f"m.status = '{Status.SENT}'"
     if outbox.route:
         # As the index of each one's rows has it.
         accepted = f"m.{outbox.route} = %(provider)s AND m.status <> '{Status.FAILED}' AND m.sent_at IS NOT NULL"
     return f"""SELECT s.sent_at FROM (
-            SELECT m.sent_at, m.provider, m.{outbox.kind} AS kind FROM {outbox.table} m
+            SELECT m.sent_at, m.provider FROM {outbox.table} m
             WHERE {accepted} ORDER BY m.sent_at DESC LIMIT {_ACCEPTED_TO_LOOK_AT}) s
-        WHERE s.provider = %(provider)s AND {condition} ORDER BY s.sent_at DESC LIMIT 1"""
+        WHERE s.provider = %(provider)s ORDER BY s.sent_at DESC LIMIT 1"""

@@ -45,6 +45,7 @@ CLAIMED: Final = (
     "claims",
     "attempt_count",
     "outcomes",
+    "failure_history",
     "ordering_key",
     "at_most_once",
     "trace_context",

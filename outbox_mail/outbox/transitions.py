@@ -23,7 +23,6 @@ from outbox_mail.outbox.conditions import (
     hold_matches,
     in_force,
     is_head,
-    last_accepted,
     relay_may_expire_sql,
     seconds_until_held,
 )
@@ -54,10 +53,12 @@ def _array(uuids: Iterable[UUID | str | None]) -> str:
 
 # One look into a table that is mostly empty spares those a statement who choose between several providers.
 def _provider_holds(outbox: Outbox) -> str:
+    own = f" AND h.value = m.{outbox.route}" if outbox.route else ""
     return f"""(SELECT jsonb_agg(jsonb_build_array(h.value, h.id, CASE WHEN h.probe_id = m.id THEN 'probe'
-            WHEN h.probe_id IS NULL AND h.probe_at <= now() THEN 'due' ELSE 'held' END))
+            WHEN h.probe_id IS NULL AND h.probe_at <= now() OR h.early_probe_at IS NOT NULL THEN 'due' ELSE 'held' END,
+            extract(epoch FROM h.probe_at - now())))
           FROM {outbox.holds} h
-          WHERE h.scope = 'provider' AND h.kind <> 'pace' AND {in_force("h")})"""
+          WHERE h.scope = 'provider' AND h.kind <> 'pace' AND {in_force("h")}{own})"""
 
 
 def _which(outbox: Outbox, *, waits: bool) -> str:
@@ -90,6 +91,9 @@ def _claim_sql(outbox: Outbox, *, waits: bool, isolated: bool = False) -> str:
           m.expires_at IS NOT NULL AS expires,
           CASE WHEN m.bound_until > now() THEN m.provider END AS bound_to,
           {seconds_until_held(outbox)} AS held_in_seconds,
+          extract(epoch FROM m.locked_at)::float8 AS locked_at,
+          (SELECT jsonb_object_agg(r.provider, r.failed_at) FROM outbox_provider_records r
+            WHERE r.channel = '{outbox.name}' AND r.failed_at IS NOT NULL) AS provider_failures,
           {_provider_holds(outbox)} AS provider_holds"""
 
 
@@ -106,9 +110,7 @@ def claim_all(
 ) -> dict[UUID, dict[str, Any]]:
     """Take the rows that are PENDING, due, in turn, not expired and not held; returns them by id.
 
-    A row also says which providers are held, as ``[name, hold's id, standing]``: ``held``, ``due`` when somebody
-    should try it, ``probe`` when this message is to; to which provider the message is bound, if to any; and in how many
-    seconds the provider that it names is held, as planned.
+    Each row has the fields of ``ClaimedMessage``, and the seconds until its provider's next maintenance window.
 
     Raises its ``claims``, which the holder must show for every later move. Kinds listed in ``at_most_once`` are marked
     so on the row, for the reaper. ``provider`` is the one whose holds apply; None: no provider's, since there are
@@ -427,7 +429,8 @@ def cancel(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: st
 
 # Infinity is no date to most who read the row.
 _NEVER: Final = "9999-12-31T00:00:00Z"
-_AFRESH: Final = f"""{_set(status.REQUEUE)}, attempt_count = 0, reap_count = 0, published_at = NULL,
+_AFRESH: Final = f"""{_set(status.REQUEUE)}, attempt_count = 0, reap_count = 0, failure_history = NULL,
+            published_at = NULL,
             due_at = greatest(now(), m.send_at),
             outcomes = (SELECT jsonb_object_agg(o.key, o.value) FROM jsonb_each(m.outcomes) o
                 WHERE o.value ->> 'state' = 'accepted')"""
@@ -450,23 +453,19 @@ def requeue(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: s
     return requeued.rowcount == 1
 
 
-@cache
-def _take_back_sql(outbox: Outbox) -> str:
-    return f"""
-        WITH held AS (
-            SELECT h.*, coalesce(({last_accepted(outbox)}), h.created_at - interval '1 hour') AS worked_at
-            FROM {outbox.holds} h
-            WHERE h.scope = 'provider' AND h.value = %(provider)s AND h.kind = 'breaker' AND h.until IS NULL)
-        UPDATE {outbox.table} m SET {_AFRESH}
-        FROM held h
-        WHERE {_guard(status.REQUEUE)} AND m.failed_at > least(h.created_at, h.worked_at)
-          AND m.provider = h.value AND m.error_code = h.error_code AND m.error_code <> 'outcome_unknown'"""
+def refund_attempts(connection: Connection[Any], outbox: Outbox, provider: str, ids: Sequence[UUID]) -> int:
+    """Undo the last failed attempt at ``provider`` of rows that are marked for a refund, and make them due.
 
-
-def take_back(connection: Connection[Any], outbox: Outbox, provider: str) -> int:
-    """What a provider refused since it last took a message, and for which it is held now, waits like all others.
-
-    It is parked under no hold yet: another provider may carry it. What the provider may have accepted stays FAILED: it
-    was given up so that nobody gets one more copy.
+    A row that was cancelled, discarded, expired or claimed since that attempt is left alone.
     """
-    return connection.execute(_take_back_sql(outbox), {"provider": provider}).rowcount
+    return connection.execute(
+        f"""UPDATE {outbox.table} m
+            SET {_set(status.REQUEUE)}, attempt_count = m.attempt_count - 1, refund_claim = NULL, published_at = NULL,
+                due_at = now(), outcomes = (SELECT jsonb_object_agg(o.key, o.value) FROM jsonb_each(m.outcomes) o
+                    WHERE o.value ->> 'state' = 'accepted' OR m.status = '{Status.PENDING}')
+            WHERE m.id = ANY (%(ids)s::uuid[]) AND m.refund_claim = m.claims AND m.attempt_count > 0
+              AND ({_guard(status.REQUEUE)} OR m.status = '{Status.PENDING}')
+              AND (SELECT a.claim = m.claims AND a.error_code = m.error_code AND a.provider = %(provider)s
+                FROM {outbox.attempts} a WHERE a.message_id = m.id ORDER BY a.id DESC LIMIT 1)""",
+        {"ids": _array(ids), "provider": provider},
+    ).rowcount

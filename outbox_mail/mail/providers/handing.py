@@ -42,6 +42,11 @@ def hand_over(provider: Provider, mail: Composed, deadline: Deadline) -> SendRes
     return result
 
 
+def reaches_all_recipients(provider: Provider, mail: Composed) -> bool:
+    """Return whether the provider supports every recipient address of the email."""
+    return provider.capabilities.utf8_addresses or all(address.isascii() for address in mail.recipients)
+
+
 def send_to_others(
     refused: Mapping[str, RecipientOutcome], mail: Composed, send: Callable[[Composed], SendResult]
 ) -> SendResult:

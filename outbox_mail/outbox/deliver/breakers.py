@@ -1,272 +1,137 @@
-"""When a provider counts as failing, seen from one process, and the holds that follow from it."""
+"""Applies the failure policy to the provider records that all workers share."""
 
 from __future__ import annotations
 
 import re
-import time
-from collections.abc import Callable, Hashable, Iterable
-from dataclasses import dataclass, field
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar
+import threading
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Final, TypeVar
 from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.errors import DatabaseUnavailableError, ErrorClass, HeldError, ProviderError, Reach
-from outbox_mail.outbox import provider_holds, transitions
+from outbox_mail.errors import DeliveryError, ErrorClass
+from outbox_mail.outbox import provider_holds, provider_records, transitions
 from outbox_mail.outbox.database import Database
 from outbox_mail.outbox.deliver.claimed import ClaimedMessage
-from outbox_mail.outbox.provider_holds import ProbePolicy, took_others
+from outbox_mail.outbox.policy.failures import FailurePolicy, record_success
+from outbox_mail.outbox.policy.model import Attempt, Decision, ProbePolicy, ProviderRecord, Response, Update
 from outbox_mail.outbox.records import Failure, Outbox
 from outbox_mail.outbox.signals import ProviderHeld, ProviderRecovered, Signals
 
 T = TypeVar("T")
-P = ParamSpec("P")
 
-_LATELY_SECONDS: Final = 60.0
-"""A provider that took a mail within this time is held for a run of failures only, however clear each is."""
-_OF_LATE_SECONDS: Final = 3600.0
-"""Mails that passed within this time speak for the provider when it is one template, or one recipient, that fails."""
-LONG_PAUSE_SECONDS: Final = 30.0
-"""What a provider asks of all mail for longer than this is a hold; for less it is a matter of its limits."""
-_NOT_REACHED: Final = "_connect_failed"
+_DATABASE_TIMEOUT_SECONDS: Final = 900.0
+"""As long as for recording the outcome, which cannot happen before the decision."""
 _LOCAL_PART: Final = re.compile(r"(?:\"[^\"]*\"|[^\s<>\"'(),:;@]+)@")
-_OF_ONE_MAIL: Final = re.compile(r"<[^>]*>|\S+@\S+|\w*\d\w*")
-"""Addresses, queue ids and times in a server's words: without them two refusals for one reason are the same."""
-
-
-@dataclass(slots=True)
-class _Run:
-    """Failures one after the other, with no success between them."""
-
-    words: frozenset[str] = frozenset()
-    """Of a run of refusals: what all of them said."""
-    began_at: float = field(default_factory=time.monotonic)
-    marks: set[Hashable] = field(default_factory=set)
-    """Who suffered: of one message, or one recipient, only the first failure counts."""
-    kinds: set[str] = field(default_factory=set)
-
-    @property
-    def seconds(self) -> float:
-        """For how long it has lasted."""
-        return time.monotonic() - self.began_at
-
-
-@dataclass(slots=True)
-class _Watched:
-    """What this process has seen of a provider."""
-
-    worked_at: float = float("-inf")
-    failures: _Run | None = None
-    refusals: _Run | None = None
 
 
 class Breakers:
-    """Watches the providers of a process and holds one that fails. One instance serves all threads.
-
-    ``failures`` different messages in a row without one success make it so. Sooner do: the provider's wish for a long
-    pause, and when it took nothing within the last minute, a failure that any mail would have met, or an operator's
-    fault with two messages. One template never holds a provider that took others of late.
-    """
+    """The circuit breakers of one channel. Thread-safe; sends no statement while nothing fails."""
 
     def __init__(
         self, database: Database, outbox: Outbox, signals: Signals, policy: ProbePolicy, *, failures: int
     ) -> None:
         self._database, self._outbox, self._signals = database, outbox, signals.of(outbox.name)
-        self._policy, self._failures = policy, failures
-        self._watched: dict[str, _Watched] = {}
+        self._policy = FailurePolicy(policy, failures)
+        self._locks: dict[str, threading.Lock] = {}
+        self._reported: dict[str, str | None] = {}
+        """By provider, the latest failure after which this process has reported a success."""
 
-    def worked(self, provider: str) -> None:
-        """It took a mail."""
-        watched = self._of(provider)
-        watched.worked_at = time.monotonic()
-        watched.failures = watched.refusals = None
+    def admit(self, provider: str, attempt: Attempt) -> bool:
+        """Return whether the message may probe a provider whose circuit is open."""
 
-    def failed(
-        self,
-        provider: str,
-        message: ClaimedMessage,
-        marks: Iterable[object],
-        error: ProviderError,
-        *,
-        probe: bool,
-        began_at: float | None = None,
-    ) -> None:
-        """It failed for a message. Raises ``HeldError`` when it is held for that, by now or since others failed.
+        def apply(connection: Connection[Any], record: ProviderRecord, now: float) -> bool:
+            admitted = self._policy.admit(attempt, record, now)
+            if admitted and admitted.circuit and admitted != record:
+                provider_records.save_record(connection, self._outbox, provider, admitted)
+                provider_holds.save_circuit(connection, self._outbox, provider, admitted.circuit)
+            return admitted is not None
 
-        After an unknown outcome it is held without a word: what may have gone out is the message's own affair.
+        return self._run_locked(provider, apply)
 
-        ``marks`` say who suffered: the message, or the domains of its recipients. ``began_at``: when it was asked, on
-        the monotonic clock; None: just now. ``probe``: the message was to try a held provider.
-        """
-        if probe:
-            seconds = self._probe_failed(provider, message.id, error)
-        else:
-            seconds = self._failed(provider, message, marks, error, began_at or time.monotonic())
-        if seconds is not None and error.error_class is not ErrorClass.UNKNOWN:
-            raise HeldError(provider, cause=error, retry_after_seconds=seconds)
+    def record_failure(
+        self, provider: str, attempt: Attempt, response: Response, error: DeliveryError
+    ) -> tuple[Decision, int | None]:
+        """Record a failure. Return the decision, and the id of the hold if the circuit is open."""
+        outbox, id_, cause = self._outbox, UUID(attempt.message_id), _describe_cause(error, provider)
 
-    def is_only_busy(self, provider: str) -> bool:
-        """It asks for a short pause: whether it has taken mail since it began to, or began within the last minute."""
-        watched = self._of(provider)
-        run = watched.failures = watched.failures or _Run()
-        return run.seconds < _LATELY_SECONDS
+        def apply(
+            connection: Connection[Any], record: ProviderRecord, now: float
+        ) -> tuple[Decision, int | None, ProviderHeld | None]:
+            unknown = response.error_class is ErrorClass.UNKNOWN
+            count = provider_records.count_unknown_outcomes(connection, outbox, id_) if unknown else 0
+            decision, update = self._policy.decide(response, replace(attempt, unknown_outcomes=count), record, now)
+            self._save(connection, provider, update)
+            if update.history:
+                provider_records.save_history(connection, outbox, id_, provider, update.history)
+            if (circuit := update.record.circuit) is None:
+                return decision, None, None
+            if record.circuit:
+                return decision, provider_holds.save_circuit(connection, outbox, provider, circuit, cause), None
+            opened = ProviderHeld(provider, cause.code, cause.error_class, round(circuit.probe_at - now, 3))
+            return decision, provider_holds.open_circuit(connection, outbox, provider, circuit, cause), opened
 
-    def refused(
-        self, provider: str, message: ClaimedMessage, recipients: Iterable[str], error: ProviderError, *, probe: bool
-    ) -> None:
-        """It refused a message for good. Raises ``HeldError`` when that is found to be the account's fault.
+        decision, hold_id, signal = self._run_locked(provider, apply)
+        if signal:
+            self._signals.emit(signal)
+        return decision, hold_id
 
-        It is when different mails to different recipients hear the same words one after the other and nothing passes in
-        between. Then those of the run that ended FAILED wait like the others. Words with ``Reach.ALL`` are enough alone
-        when nothing has passed of late. A message that was refused before, and now again though others passed
-        meanwhile, is at fault itself.
+    def should_report_success(self, provider: str, message: ClaimedMessage) -> bool:
+        """Return whether the message's success could change the provider's record. True once for each failure."""
+        failed_at = (message.provider_failures or {}).get(provider)
+        if failed_at is not None and failed_at != self._reported.get(provider):
+            self._reported[provider] = failed_at
+            return True
+        return bool(message.failure_history) or provider in message.get_holds()
 
-        ``probe``: the message was to try a held provider. Where that is held for the same refusal, it says enough.
-        """
-        if error.reach is Reach.ONE:
-            # The provider may not even have been asked.
-            return
-        seconds = self._probe_failed(provider, message.id, error, same=True) if probe else None
-        if seconds is None:
-            run = self._refusals_of_all(provider, message, recipients, error, held=probe)
-            if run is None:
-                return
-            seconds = self._probe_failed(provider, message.id, error) if probe else None
-            if seconds is None:
-                seconds = self._hold(provider, error, run)
-        # What ended FAILED by the refusals for which the provider is held waits under the hold.
-        self.ask(transitions.take_back, provider)
-        if seconds is not None:
-            raise HeldError(provider, cause=error, retry_after_seconds=seconds)
+    def record_success(self, provider: str, attempt: Attempt) -> None:
+        """Record that the provider accepted a message. Call it after the message's outcome is stored."""
 
-    def takes_others(self, provider: str, message_id: UUID) -> bool:
-        """Whether the provider took other messages since this one's last failed attempt, or else within a minute."""
-        return bool(self.ask(took_others, provider, seconds=_LATELY_SECONDS, since_attempt_of=message_id))
-
-    def is_copied_enough(self, message_id: UUID, max_attempts: int) -> bool:
-        """Whether ``max_attempts`` of a message, the present one included, left its outcome unknown."""
-        in_doubt = self.ask(provider_holds.attempts_in_doubt, message_id)
-        return in_doubt is not None and in_doubt + 1 >= max_attempts
-
-    def probe_succeeded(self, provider: str, message_id: UUID) -> None:
-        """The message that tried a held provider got through, and that is recorded: lift the hold."""
-        self.ask(transitions.take_back, provider)
-        seconds = self.ask(provider_holds.probe_succeeded, provider, message_id)
-        if seconds is not None:
-            self._signals.emit(ProviderRecovered(provider, seconds))
-
-    def _of(self, provider: str) -> _Watched:
-        return self._watched.get(provider) or self._watched.setdefault(provider, _Watched())
-
-    def _failed(
-        self, provider: str, message: ClaimedMessage, marks: Iterable[object], error: ProviderError, began_at: float
-    ) -> float | None:
-        """When the message is to be looked at again if the provider is held now; None: it is not."""
-        watched = self._of(provider)
-        run = watched.failures = watched.failures or _Run(began_at=began_at)
-        run.marks.update(marks)
-        run.kinds.add(message.kind)
-        if (error.pause_seconds or 0.0) < LONG_PAUSE_SECONDS:
-            if len(run.marks) < self._failures and not self._is_clear(watched, run, error):
+        def apply(connection: Connection[Any], record: ProviderRecord, now: float) -> float | None:
+            update = record_success(attempt, record, now)
+            self._save(connection, provider, update)
+            if record.circuit is None or update.record.circuit:
                 return None
-            if error.reach is not Reach.ALL and self._is_one_kind(provider, run):
-                return None
-            if self.ask(took_others, provider, seconds=run.seconds):
-                watched.failures = None
-                return None
-        return self._hold(provider, error, run)
+            provider_holds.close_circuit(connection, self._outbox, provider, now - record.circuit.opened_at)
+            return now - record.circuit.opened_at
 
-    @staticmethod
-    def _is_clear(watched: _Watched, run: _Run, error: ProviderError) -> bool:
-        if time.monotonic() - watched.worked_at < _LATELY_SECONDS:
-            return False
-        # One message alone may come from an address that the provider does not know, and is not to keep the others.
-        return (
-            error.reach is Reach.ALL
-            or error.code.endswith(_NOT_REACHED)
-            or (error.error_class is ErrorClass.OPERATOR and len(run.marks) > 1)
-        )
+        if (open_seconds := self._run_locked(provider, apply)) is not None:
+            self._signals.emit(ProviderRecovered(provider, open_seconds))
+            self.reroute_parked()
 
-    def _refusals_of_all(
-        self, provider: str, message: ClaimedMessage, recipients: Iterable[str], error: ProviderError, *, held: bool
-    ) -> _Run | None:
-        """The refusals in a row that are the account's fault, this one included; None: it may be the message's own."""
-        if self.ask(took_others, provider, seconds=0, since_refusal_of=message.id):
-            return None
-        watched, words = self._of(provider), _reasons(error)
-        run = watched.refusals
-        if run is None or not run.words & words:
-            run = watched.refusals = _Run(words)
-        run.words &= words
-        run.marks.add(frozenset(recipients))
-        run.kinds.add(message.kind)
-        of_all = error.reach is Reach.ALL
-        in_a_row = len(run.marks) >= self._failures and (held or of_all or not self._is_one_kind(provider, run))
-        if not in_a_row and (not of_all or self.ask(took_others, provider, seconds=_OF_LATE_SECONDS)):
-            return None
-        if self.ask(took_others, provider, seconds=run.seconds):
-            watched.refusals = None
-            return None
-        return run
+    def reroute_parked(self) -> None:
+        """Let messages that are parked for one provider try their other providers again."""
+        if self._outbox.route is None:
+            self._run(lambda connection: provider_holds.look_again(connection, self._outbox))
 
-    def _is_one_kind(self, provider: str, run: _Run) -> bool:
-        """Whether all failures are one template's, while the provider takes others."""
-        kind, *others = run.kinds
-        return not others and bool(self.ask(took_others, provider, seconds=_OF_LATE_SECONDS, but_kind=kind))
+    def collect_refund(self, provider: str, message_id: UUID) -> None:
+        """Apply a refund that another worker granted before this message's failure was stored."""
+        self._run(lambda connection: transitions.refund_attempts(connection, self._outbox, provider, [message_id]))
 
-    def _probe_failed(
-        self, provider: str, message_id: UUID, error: ProviderError, *, same: bool = False
-    ) -> float | None:
-        seconds = self.ask(
-            provider_holds.probe_failed,
-            provider,
-            message_id,
-            _reason(error, provider),
-            self._policy,
-            wait_seconds=error.pause_seconds,
-            same=same,
-        )
-        return None if seconds is None else min(seconds, self._policy.longest_seconds)
+    def _save(self, connection: Connection[Any], provider: str, update: Update) -> None:
+        provider_records.save_record(connection, self._outbox, provider, update.record)
+        if update.refund:
+            provider_records.refund(connection, self._outbox, provider, update.refund)
+        if update.wake:
+            provider_records.wake(connection, self._outbox, provider, update.wake)
 
-    def _hold(self, provider: str, error: ProviderError, run: _Run) -> float | None:
-        failure = _reason(error, provider)
-        held = self.ask(
-            provider_holds.open_hold,
-            provider,
-            failure,
-            self._policy,
-            failing_seconds=run.seconds,
-            wait_seconds=error.pause_seconds,
-        )
-        if held is None:
-            # Another process' message got through meanwhile: from here on it is a new run.
-            run.began_at = time.monotonic()
-            run.marks.clear()
-            return None
-        if held.opened:
-            self._signals.emit(ProviderHeld(provider, failure.code, failure.error_class, held.wait_seconds))
-        # Looked at again it is parked, so that it goes with the others when a person lifts the hold.
-        return min(held.wait_seconds, self._policy.first_seconds)
+    def _run_locked(self, provider: str, apply: Callable[[Connection[Any], ProviderRecord, float], T]) -> T:
+        def run(connection: Connection[Any]) -> T:
+            with connection.transaction():
+                return apply(connection, *provider_records.lock_record(connection, self._outbox, provider))
 
-    def ask(
-        self, question: Callable[Concatenate[Connection[Any], Outbox, P], T], *args: P.args, **options: P.kwargs
-    ) -> T | None:
-        """What a function of ``provider_holds`` answers. None: the database is away."""
-        try:
-            with self._database.connection() as connection:
-                return question(connection, self._outbox, *args, **options)
-        except DatabaseUnavailableError:
-            # Nobody is held then. The message's own fate has patience with the database.
-            return None
+        # Threads queue here rather than in the database, where they would occupy the whole connection pool.
+        with self._locks.setdefault(provider, threading.Lock()):
+            return self._run(run)
+
+    def _run(self, operation: Callable[[Connection[Any]], T]) -> T:
+        return self._database.persist(operation, patience_seconds=_DATABASE_TIMEOUT_SECONDS, until_stop=False)[0]
 
 
-def _reason(error: ProviderError, provider: str) -> Failure:
-    """Why a provider is held. What it refuses to everybody for good is for an operator to mend."""
+def _describe_cause(error: DeliveryError, provider: str) -> Failure:
+    # A permanent rejection of every message needs an operator.
     error_class = ErrorClass.OPERATOR if error.error_class is ErrorClass.PERMANENT else error.error_class
-    # A hold is shown to everybody who looks after the service, and outlives the message: it names no recipient.
+    # Every operator sees the hold, and it outlives the message, so it must not name a recipient.
     return Failure(error_class, error.code, _LOCAL_PART.sub("***@", str(error)), provider)
-
-
-def _reasons(error: ProviderError) -> frozenset[str]:
-    """What was said, without what is of one mail: the same for a mail to one and to several recipients."""
-    return frozenset(_OF_ONE_MAIL.sub("", reason).strip() for reason in str(error).split("; "))

@@ -4,10 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from outbox_mail.names import Priority
+
+
+class ProviderHold(NamedTuple):
+    """A hold on a provider at the time of a claim."""
+
+    provider: str
+    id: int
+    state: str
+    """``probe`` if the claimed message is the probe, ``due`` if it could become one, otherwise ``held``."""
+    probe_in_seconds: float | None = None
+    """None for a pause or a maintenance window."""
+
+    @property
+    def may_probe(self) -> bool:
+        """Whether the failure policy might admit the message."""
+        return self.state != "held"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,8 +42,29 @@ class ClaimedMessage:
     trace_context: Mapping[str, str] | None = None
     bound_to: str | None = None
     """The only provider that it may go by just now: there its outcome is unknown."""
-    provider_holds: Sequence[tuple[str, int, str]] | None = None
-    """What ``transitions.claim`` says of providers that are held."""
+    provider_holds: Sequence[Sequence[Any]] | None = None
+    """The fields of each ``ProviderHold``."""
+    provider_failures: Mapping[str, str] | None = None
+    """By provider, the time of its latest failure, if no success has followed."""
+    failure_history: object = None
+    """The column's JSON; see ``provider_records.read_history``."""
+    locked_at: float = 0.0
+    """The time of the claim, as a Unix timestamp from the database's clock."""
+
+    def get_holds(self) -> dict[str, ProviderHold]:
+        """Return the hold on each provider. A pause overrides an open circuit: a paused provider is never probed."""
+        if not self.provider_holds:
+            return {}
+        holds = [ProviderHold(*fields) for fields in self.provider_holds]
+        return {hold.provider: hold for hold in sorted(holds, key=lambda hold: hold.probe_in_seconds is None)}
+
+    def get_subject(self, recipients: Sequence[str]) -> str:
+        """Return a key that related messages share. Their rejections count as one against a provider."""
+        return ",".join(sorted(recipients))
+
+    def get_traits(self) -> dict[str, str]:
+        """Return the properties that a provider might object to, apart from the recipient domains."""
+        return {"kind": self.kind}
 
     @property
     def kind(self) -> str:

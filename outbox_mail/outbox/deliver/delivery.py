@@ -9,6 +9,7 @@ import traceback
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
@@ -17,31 +18,31 @@ from outbox_mail.errors import (
     DatabaseUnavailableError,
     DeliveryError,
     ErrorClass,
-    HeldError,
-    ProviderError,
     Reach,
     cause_of,
 )
 from outbox_mail.names import Priority
 from outbox_mail.outbox import due
 from outbox_mail.outbox.database import Database
-from outbox_mail.outbox.deliver.channel import Channel, Policy
+from outbox_mail.outbox.deliver.channel import Channel, Policy, SecretStore
 from outbox_mail.outbox.deliver.claimed import ClaimedMessage
-from outbox_mail.outbox.deliver.dispatch import Dispatch, Sent
+from outbox_mail.outbox.deliver.classify import classify, fingerprint
+from outbox_mail.outbox.deliver.dispatch import Dispatch, DispatchResult
 from outbox_mail.outbox.deliver.ledger import Countdowns, Ledger
 from outbox_mail.outbox.deliver.outcomes import as_json, failure_of, refusal_of, states_of, words_of
-from outbox_mail.outbox.deliver.provider import Deadline, Prepared, State
+from outbox_mail.outbox.deliver.provider import Deadline, Prepared, SendResult, State
 from outbox_mail.outbox.deliver.retry import RetryPolicy
 from outbox_mail.outbox.pace import pace_hold
 from outbox_mail.outbox.parked import park
+from outbox_mail.outbox.policy.failures import decide_alone
+from outbox_mail.outbox.policy.model import Action, Attempt, Decision
+from outbox_mail.outbox.provider_records import read_history
 from outbox_mail.outbox.records import Acceptance, Failure
 from outbox_mail.outbox.signals import Signals
 
 _log = logging.getLogger(__name__)
 
 _GIVE_BACK_PATIENCE_SECONDS: Final = 60.0
-_NOT_AT_FAULT: Final = frozenset({ErrorClass.OPERATOR, ErrorClass.UNAVAILABLE})
-"""The message waits, and no attempt is counted."""
 
 Span = Callable[[Any], AbstractContextManager[object]]
 Following = Callable[[], UUID | None]
@@ -94,6 +95,7 @@ class Delivery:
             only_provider=self.dispatch.only,
             staging=self.staging,
             countdowns=self.countdowns,
+            remove_secrets=self.channel.remove_secrets if isinstance(self.channel, SecretStore) else None,
         )
         object.__setattr__(self, "_ledger", ledger)
 
@@ -120,23 +122,43 @@ class Delivery:
         try:
             _require_worth(self.channel.policy(message.kind), row)
             prepared = self.channel.prepare(message)
+            describe = partial(self._describe, message, prepared)
             began_at = time.monotonic()
-            sent = self._send(message, prepared, row)
+            sent = self.dispatch.send(message, prepared, self._get_deadline(row), describe)
             send_seconds = time.monotonic() - began_at
-        except BusyError as busy:
-            return self._wait_for_slot(message, busy)
-        except HeldError as held:
-            self._wait_for_provider(message, held)
-        except DeliveryError as error:
-            self._record_failure(message, error)
-        except Exception as error:  # noqa: BLE001 - whatever a part raises, the row must not hang
-            self._record_failure(message, _unexpected(message, error, sending=began_at is not None))
-        else:
-            self._record_result(message, prepared, sent, send_seconds, following)
-            self.dispatch.recorded(message, sent)
+        except Exception as error:  # noqa: BLE001 - the row must not stay SENDING, whatever a component raises
+            known = error if isinstance(error, DeliveryError) else _unexpected(message, error, sending=bool(began_at))
+            self._apply(message, decide_alone(classify(known), self._describe(message, None, "")), failure_of(known))
+            return None
+        if isinstance(sent.error, BusyError):
+            return self._wait_for_slot(message, sent.error)
+        if sent.decision and not _is_settled(sent):
+            self._apply(message, sent.decision, _describe_failure(sent), sent.hold_id)
+        elif sent.result:
+            self._record_result(message, prepared, sent.provider, sent.result, send_seconds, following)
+        self.dispatch.finish(message, sent, describe)
         return None
 
-    def _send(self, message: ClaimedMessage, prepared: Prepared, row: Mapping[str, Any]) -> Sent:
+    def _describe(self, message: ClaimedMessage, prepared: Prepared | None, provider: str) -> Attempt:
+        policy = self.channel.policy(message.kind)
+        traits = message.get_traits() | {"domain": ",".join(sorted(set(prepared.domains if prepared else ())))}
+        return Attempt(
+            message_id=str(message.id),
+            claim=message.claims,
+            claimed_at=message.locked_at,
+            number=message.attempt_count + 1,
+            max_attempts=policy.max_attempts or self.retry_policy.max_attempts,
+            backoff=self.retry_policy,
+            subject=fingerprint(message.get_subject(prepared.recipients if prepared else ())),
+            traits={name: fingerprint(value) for name, value in traits.items()},
+            urgent=message.priority == Priority.HIGH,
+            at_most_once=message.at_most_once,
+            duplicates_matter=policy.copies_matter,
+            trusts_reach=policy.waits_alone,
+            history=read_history(message.failure_history, provider),
+        )
+
+    def _get_deadline(self, row: Mapping[str, Any]) -> Deadline:
         now, until = time.monotonic(), row["claimed_at"] + self.send_within_seconds
         held_in_seconds = row["held_in_seconds"]
         held_at = math.inf if held_in_seconds is None else row["claimed_at"] + held_in_seconds
@@ -145,37 +167,35 @@ class Delivery:
             raise DeliveryError(
                 "late", "not sent within the lease: the worker stood still", error_class=ErrorClass.UNAVAILABLE
             )
-        deadline = Deadline(min(now + self.deadline_seconds, until, held_at), held_at)
-        return self.dispatch.send(message, prepared, deadline)
+        return Deadline(min(now + self.deadline_seconds, until, held_at), held_at)
 
     def _record_result(
-        self, message: ClaimedMessage, prepared: Prepared, sent: Sent, send_seconds: float, following: Following
+        self,
+        message: ClaimedMessage,
+        prepared: Prepared,
+        provider: str,
+        result: SendResult,
+        send_seconds: float,
+        following: Following,
     ) -> None:
-        outcomes = dict(sent.result.outcomes)
-        if sent.result.cut_short is not None:
-            return self._record_failure(message, sent.result.cut_short, outcomes)
-        deferred = [recipient for recipient, outcome in outcomes.items() if outcome.state is State.DEFERRED]
+        # A recipient that is still deferred has no attempts left.
+        outcomes = {
+            address: replace(outcome, state=State.REFUSED) if outcome.state is State.DEFERRED else outcome
+            for address, outcome in result.outcomes.items()
+        }
         states = states_of(message, outcomes)
-        works = State.ACCEPTED in states
-        # A full mailbox is its reader's fault, whether the provider takes others meanwhile or there are none.
-        own_fault = works or all(outcomes[recipient].reach is Reach.ONE for recipient in deferred)
-        if deferred and not self._gives_up(message, ErrorClass.TRANSIENT, None if own_fault else sent.provider):
-            failure = refusal_of(ErrorClass.TRANSIENT, "recipients_deferred", sent.provider, outcomes)
-            return self._retry(message, failure, sent.result.retry_after_seconds)
-        for recipient in deferred:
-            outcomes[recipient] = replace(outcomes[recipient], state=State.REFUSED)
-        if not works:
+        if State.ACCEPTED not in states:
             return self._ledger.fail(
-                message, refusal_of(ErrorClass.PERMANENT, "recipients_refused", sent.provider, outcomes)
+                message, refusal_of(ErrorClass.PERMANENT, "recipients_refused", provider, outcomes)
             )
-        refused = states.count(State.REFUSED) + len(deferred)
-        words = "; ".join(filter(None, (words_of(outcomes), sent.result.remark)))
+        refused = states.count(State.REFUSED)
+        words = "; ".join(filter(None, (words_of(outcomes), result.remark)))
         acceptance = Acceptance(
             message.id,
-            sent.provider,
-            sent.result.provider_message_id,
+            provider,
+            result.provider_message_id,
             as_json(outcomes) if refused or message.outcomes else None,
-            ("some_recipients_refused" if refused else sent.result.remark_code, words) if refused or words else None,
+            ("some_recipients_refused" if refused else result.remark_code, words) if refused or words else None,
             prepared.made_of,
             prepared.remains,
         )
@@ -183,46 +203,26 @@ class Delivery:
             message, acceptance, send_seconds=send_seconds, refused_recipients=refused, following=following()
         )
 
-    def _record_failure(
-        self, message: ClaimedMessage, error: DeliveryError, outcomes: Mapping[str, Any] | None = None
-    ) -> None:
-        failure = failure_of(error, outcomes)
-        waits = error.error_class in _NOT_AT_FAULT and not self._fails_alone(message, error)
-        if waits and error.error_class is ErrorClass.OPERATOR:
-            return self._release(message, failure, self.retry_policy.operator_delay_seconds)
-        if waits:
-            # A provider that is down is held. Nothing holds a store, which may take long to fail.
-            tries = message.claims if error.provider is None else 1
-            return self._release(
-                message, failure, self.retry_policy.wait_seconds(error.retry_after_seconds, tries=tries)
-            )
-        if self._gives_up(message, error.error_class, error.provider):
-            if error.error_class is ErrorClass.UNKNOWN:
-                failure = replace(failure, code="outcome_unknown", message=f"{error.code}: {failure.message}")
-            return self._ledger.fail(message, failure)
-        if error.error_class is ErrorClass.UNKNOWN and error.provider is not None:
-            may_double = self.channel.policy(message.kind).duplicate_rather_than_late
-            bound_seconds = None if may_double else self.dispatch.bound_seconds(error.provider)
-            failure = replace(failure, bound_seconds=bound_seconds)
-        return self._retry(message, failure, error.retry_after_seconds)
-
-    def _fails_alone(self, message: ClaimedMessage, error: DeliveryError) -> bool:
-        """Whether what the provider says of all messages is true of this one only: it came again and again."""
-        return (
-            error.provider is not None
-            and error.reach is Reach.ALL
-            and self._came_often(message)
-            and self.dispatch.breakers.takes_others(error.provider, message.id)
-        )
-
-    def _came_often(self, message: ClaimedMessage) -> bool:
-        """Whether it was sent so often in vain that the cause may be itself, where its channel looks for that."""
-        return message.claims > self.retry_policy.max_attempts and not self.channel.policy(message.kind).waits_alone
-
-    def _wait_for_provider(self, message: ClaimedMessage, held: HeldError) -> None:
-        waits = Failure(ErrorClass.TRANSIENT, "provider_held", str(held), held.provider)
-        failure = waits if held.cause is None else failure_of(held.cause)
-        self._release(message, failure, held.retry_after_seconds, hold_id=held.hold_id)
+    def _apply(self, message: ClaimedMessage, decision: Decision, failure: Failure, hold_id: int | None = None) -> None:
+        unknown = failure.error_class == ErrorClass.UNKNOWN
+        match decision.action:
+            case Action.FAIL | Action.SKIP:
+                if unknown:
+                    failure = replace(failure, code="outcome_unknown", message=f"{failure.code}: {failure.message}")
+                self._ledger.fail(message, failure)
+            case Action.RETRY:
+                if unknown and failure.provider and not self.channel.policy(message.kind).duplicate_rather_than_late:
+                    failure = replace(failure, bound_seconds=self.dispatch.bound_seconds(failure.provider))
+                self._ledger.retry(message, failure, self.retry_policy.spread(decision.delay_seconds))
+            case Action.THROTTLE:
+                throttled = replace(failure, error_class=ErrorClass.TRANSIENT, code="limit_reached")
+                self._release(message, throttled, decision.delay_seconds)
+            case Action.WAIT:
+                self._release(message, failure, decision.delay_seconds)
+            case Action.PARK:
+                # A rejected urgent message goes behind the untried ones. All others keep their place.
+                rejected_urgent = message.priority == Priority.HIGH and failure.code != "provider_held"
+                self._release(message, failure, 0.0 if rejected_urgent else None, hold_id=hold_id)
 
     def _wait_for_slot(self, message: ClaimedMessage, busy: BusyError) -> Met | None:
         pace, outbox = busy.pace_per_second, self.channel.outbox
@@ -233,11 +233,7 @@ class Delivery:
                 lambda connection: pace_hold(connection, outbox, scope, value, pace, guessed=busy.guessed)
             )
         waits = Failure(ErrorClass.TRANSIENT, "limit_reached", str(busy), busy.provider)
-        seconds = busy.retry_after_seconds
-        if isinstance(busy.__cause__, ProviderError) and self._came_often(message):
-            # The provider says so to this one each time, and each time all others have to wait, too.
-            seconds = self.retry_policy.wait_seconds(seconds)
-        self._release(message, waits, None if hold_id else seconds, hold_id=hold_id)
+        self._release(message, waits, None if hold_id else busy.retry_after_seconds, hold_id=hold_id)
         return Met(message, busy, hold_id) if hold_id else None
 
     def park_alike(self, met: Met, ids: Collection[UUID]) -> list[UUID]:
@@ -250,28 +246,6 @@ class Delivery:
             if alike := self.channel.alike(connection, self.dispatch.routes, met.message, met.busy, ids):
                 return park(connection, self.channel.outbox, alike, met.hold_id)
         return []
-
-    def _gives_up(self, message: ClaimedMessage, error_class: ErrorClass, provider: str | None) -> bool:
-        """Whether it ends FAILED. ``provider``: who has to take others meanwhile, else it is no message's fault."""
-        policy = self.channel.policy(message.kind)
-        max_attempts = policy.max_attempts or self.retry_policy.max_attempts
-        gives_up = self.retry_policy.gives_up(
-            error_class, message.attempt_count + 1, at_most_once=message.at_most_once, max_attempts=max_attempts
-        )
-        if not gives_up or provider is None or error_class is ErrorClass.PERMANENT:
-            return gives_up
-        if error_class is ErrorClass.UNKNOWN and (
-            message.at_most_once
-            or (policy.copies_matter and self.dispatch.breakers.is_copied_enough(message.id, max_attempts))
-        ):
-            return True
-        return self.dispatch.breakers.takes_others(provider, message.id)
-
-    def _retry(self, message: ClaimedMessage, failure: Failure, retry_after_seconds: float | None) -> None:
-        attempts = message.attempt_count + 1
-        # While answers get lost each attempt may be one more copy: later ones wait longer.
-        step = attempts + 1 if failure.error_class == ErrorClass.UNKNOWN and attempts > 1 else attempts
-        self._ledger.retry(message, failure, self.retry_policy.delay_seconds(step, retry_after_seconds))
 
     def _release(
         self, message: ClaimedMessage, failure: Failure, seconds: float | None, *, hold_id: int | None = None
@@ -293,6 +267,26 @@ class Delivery:
                 "not_given_back",
                 extra={"channel": self.channel.outbox.name, "messages": len(ids), "error": cause_of(error)},
             )
+
+
+def _is_settled(sent: DispatchResult) -> bool:
+    """Return whether the provider answered for every recipient and none will be tried again."""
+    final = sent.decision is None or sent.decision.action in {Action.FAIL, Action.SKIP}
+    return final and sent.result is not None and sent.result.cut_short is None
+
+
+def _describe_failure(sent: DispatchResult) -> Failure:
+    error, result = sent.error, sent.result
+    if not isinstance(error, DeliveryError):
+        return Failure(ErrorClass.TRANSIENT, "provider_held", str(error), sent.provider)
+    if result is None or result.cut_short:
+        return failure_of(error, result.outcomes if result else None)
+    failure = refusal_of(error.error_class, error.code, sent.provider, result.outcomes)
+    if error.error_class is not ErrorClass.PERMANENT:
+        return failure
+    # The provider may be at fault, so only the refusals that name their recipient as the cause are final.
+    final = {address: outcome for address, outcome in result.outcomes.items() if outcome.reach is Reach.ONE}
+    return replace(failure, outcomes=as_json(final))
 
 
 def _require_worth(policy: Policy, row: Mapping[str, Any]) -> None:

@@ -1,51 +1,59 @@
-"""Between a prepared message and its provider: which one carries it, and who steps in."""
+"""Offers a prepared message to each of its providers in turn, as the failure policy directs."""
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol
 
-from outbox_mail.errors import BusyError, ErrorClass, HeldError, ProviderError, Reach
+from outbox_mail.errors import BusyError, DeliveryError, ErrorClass, HeldError, ProviderError, Reach
 from outbox_mail.names import Priority
-from outbox_mail.outbox.deliver.breakers import LONG_PAUSE_SECONDS, Breakers
-from outbox_mail.outbox.deliver.claimed import ClaimedMessage
+from outbox_mail.outbox.deliver.breakers import Breakers
+from outbox_mail.outbox.deliver.claimed import ClaimedMessage, ProviderHold
+from outbox_mail.outbox.deliver.classify import classify, find_error, has_acceptance
 from outbox_mail.outbox.deliver.limiter import Limiter
+from outbox_mail.outbox.deliver.outcomes import states_of
 from outbox_mail.outbox.deliver.provider import Deadline, Prepared, Provider, SendResult, State
-from outbox_mail.outbox.provider_holds import look_again, win_probe
+from outbox_mail.outbox.policy.failures import LONG_PAUSE_SECONDS, choose_decision, decide_alone, is_message_specific
+from outbox_mail.outbox.policy.model import Action, Attempt, Decision
 
-_PATIENCE_SECONDS: Final = 0.1
-"""So long a thread itself waits for a limit to have a place. Urgent mail, which waits longer, gets the next one."""
-_URGENT_PATIENCE_SECONDS: Final = 1.0
-_BOUND_SECONDS: Final = 60.0
-"""A message whose only provider is held is looked at again after so long."""
-_STOOD_STILL_SECONDS: Final = 1.0
-"""A failure that comes so long after the deadline is this process's, which was stopped or starved meanwhile."""
-_LAST_SECONDS: Final = 1.0
-"""So shortly before a planned hold nothing is sent any more."""
-_GOING_DOWN_SECONDS: Final = 10.0
-"""A provider that fails so shortly before a planned hold, or is cut off by it, goes down as planned."""
-_DID_NOT_GO_OUT: Final = frozenset({ErrorClass.TRANSIENT, ErrorClass.UNAVAILABLE, ErrorClass.OPERATOR})
+_SLOT_TIMEOUT_SECONDS: Final = 0.1
+"""The wait for a rate-limit slot. Urgent messages wait longer, so they get the next one."""
+_URGENT_SLOT_TIMEOUT_SECONDS: Final = 1.0
+_BOUND_RECHECK_SECONDS: Final = 60.0
+_STALL_SECONDS: Final = 1.0
+"""A failure this long after the deadline means that the worker was suspended or starved of CPU."""
+_MAINTENANCE_MARGIN_SECONDS: Final = 1.0
+"""No send starts this close to a maintenance window."""
+_MAINTENANCE_GRACE_SECONDS: Final = 10.0
+"""A failure this close to a maintenance window is attributed to it."""
+
+AttemptFactory = Callable[[str], Attempt]
+"""Describes the current claim for the named provider. Only called if something has failed."""
 
 
-class Sent(NamedTuple):
-    """What came back, and the provider whose word it is."""
+class DispatchResult(NamedTuple):
+    """One provider's response to a message, with the policy's decision if the message is not finished."""
 
     provider: str
-    result: SendResult
+    result: SendResult | None = None
+    error: DeliveryError | BusyError | HeldError | None = None
+    decision: Decision | None = None
+    hold_id: int | None = None
 
 
 class Routes(Protocol):
-    """Which providers a message may go by."""
+    """Selects the providers for a message."""
 
     @property
     def providers(self) -> Sequence[str]:
-        """All of them, by name."""
+        """The names of all providers."""
 
     def order(self, message: Any, recipients: Sequence[str]) -> Sequence[str]:
-        """Those that may carry the message: the first is meant to, the others step in for it."""
+        """Return the preferred provider, followed by the fallbacks."""
 
 
 def _send(provider: Any, prepared: Prepared, deadline: Deadline) -> SendResult:
@@ -55,185 +63,166 @@ def _send(provider: Any, prepared: Prepared, deadline: Deadline) -> SendResult:
 
 @dataclass(frozen=True, slots=True)
 class Dispatch:
-    """The providers by name, and the routes between them. One instance serves all threads of a process."""
+    """The providers of a channel and the routes to them. Thread-safe."""
 
     providers: Mapping[str, Provider]
     routes: Routes
     breakers: Breakers
     limiter: Limiter | None = None
-    """None: there are no limits to keep, and no pauses that a provider asks for."""
+    """None disables rate limits and the short pauses that providers request."""
     hand_over: Callable[[Any, Any, Deadline], SendResult] = _send
-    """How the channel hands a prepared message to one of its providers."""
+    """Sends a prepared message through a provider."""
+    reaches_all_recipients: Callable[[Any, Any], bool] = lambda _provider, _prepared: True
+    """Tells whether a provider supports every recipient address of a prepared message."""
 
     @property
     def only(self) -> str | None:
-        """The provider's name when there is but one, so that its holds cover every message; else None."""
+        """The provider's name if there is only one, whose holds then cover every message."""
         return self.routes.providers[0] if len(self.providers) == 1 else None
 
-    def send(self, message: ClaimedMessage, prepared: Prepared, deadline: Deadline) -> Sent:
-        """Hand ``prepared`` to the first of its providers that is not held and takes it.
-
-        The next one is asked only after a failure that leaves no doubt: the message did not go out. Raises
-
-        - ``ProviderError`` with its ``provider``: a permanent or unknown one at once, else that of one not held;
-        - ``BusyError`` when all others are held, and its limit has no place;
-        - ``HeldError`` when all are held. Nothing of the two is the message's fault.
-        """
-        order = self.routes.order(message, prepared.recipients)
+    def send(
+        self, message: ClaimedMessage, prepared: Prepared, deadline: Deadline, describe: AttemptFactory
+    ) -> DispatchResult:
+        """Try the message's providers until one accepts it or the policy forbids failing over."""
+        order = self._select_providers(message, prepared)
         if not prepared.recipients:
-            # Every address was settled by an earlier attempt whose last word was not recorded.
-            return Sent(order[0], SendResult({}))
-        bound = message.bound_to if message.bound_to in self.providers else None
-        if bound:
-            order = (bound,)
-        # A person's pause may stand beside the breaker's hold: nobody tries a provider that is paused.
-        in_force = sorted(message.provider_holds or (), key=lambda hold: hold[2] == "held")
-        holds = {name: (hold_id, standing) for name, hold_id, standing in in_force}
-        problems: list[ProviderError | BusyError | HeldError] = []
-        for others, name in zip(reversed(range(len(order))), order, strict=True):
-            hold_id, standing = holds.get(name, (None, ""))
-            probe = self._is_probe(message, name, standing)
-            if hold_id is not None and not probe:
-                # Another may carry it when it is bound no more: it is not left to this one's hold.
-                problems.append(
-                    HeldError(name, retry_after_seconds=_BOUND_SECONDS) if bound else HeldError(name, hold_id=hold_id)
-                )
-                continue
-            try:
-                until = deadline.share(others + 1) if others else deadline
-                return Sent(name, self._ask(name, message, prepared, until, probe=probe))
-            except (BusyError, HeldError) as problem:
-                problems.append(problem)
-            except ProviderError as error:
-                if error.error_class not in _DID_NOT_GO_OUT:
-                    raise
-                problems.append(error)
-        raise min(problems, key=_blame)
+            # An earlier attempt settled every recipient, but its outcome was not recorded.
+            return DispatchResult(order[0], SendResult({}))
+        holds = message.get_holds()
+        results, decisions = [], []
+        for index, name in enumerate(order):
+            hold = holds.get(name)
+            if hold and not (hold.may_probe and self.breakers.admit(name, describe(name))):
+                result = _wait_for_hold(hold)
+            else:
+                share = deadline.share(len(order) - index) if index + 1 < len(order) else deadline
+                result = self._try_provider(name, message, prepared, share, describe)
+            if result.decision is None:
+                return result
+            results.append(result)
+            decisions.append(result.decision)
+            if not result.decision.fail_over:
+                break
+        chosen = choose_decision(decisions)
+        if decisions[chosen].action is Action.PARK and message.bound_to in self.providers:
+            # Another provider may carry it once the binding expires, so it must not stay parked for this one.
+            return results[chosen]._replace(decision=Decision(Action.WAIT, _BOUND_RECHECK_SECONDS))
+        return results[chosen]
 
     def bound_seconds(self, provider: str) -> float | None:
-        """After an unknown outcome: how long a message is to go by no other provider. None: that would gain nothing.
+        """Return how long a message must stay with this provider after an unknown outcome, if at all.
 
-        While the provider knows the mail by its token, trying there again makes no duplicate, and elsewhere may.
+        A retry creates no duplicate while the provider remembers the idempotency token. A failover might.
         """
         seconds = self.providers[provider].capabilities.idempotency_seconds
         return seconds if seconds and len(self.providers) > 1 else None
 
-    def recorded(self, message: ClaimedMessage, sent: Sent) -> None:
-        """The outcome of a message is recorded. If it got through where it was to try a held provider, all may follow.
-
-        When another provider carried it, that one is new here, or free again: it may carry what is parked, too. The
-        hold of a provider that the settings name no more is lifted, since nobody would ever get through there.
-        """
-        if not _took_it(sent.result):
+    def finish(self, message: ClaimedMessage, sent: DispatchResult, describe: AttemptFactory) -> None:
+        """Update the provider records after the message's outcome has been stored."""
+        if sent.result is None or not has_acceptance(sent.result):
+            counted = sent.decision and sent.decision.action in {Action.FAIL, Action.RETRY}
+            if counted and isinstance(sent.error, ProviderError) and sent.error.reach is not Reach.ONE:
+                self.breakers.collect_refund(sent.provider, message.id)
             return
-        for name, _, standing in message.provider_holds or ():
-            if name == sent.provider or (name not in self.providers and self._is_probe(message, name, standing)):
-                self.breakers.probe_succeeded(name, message.id)
-            elif name in self.providers and standing == "probe":
-                self.breakers.ask(look_again)
-
-    def _is_probe(self, message: ClaimedMessage, name: str, standing: str) -> bool:
-        """Whether the message is the one that tries a held provider, by now or since before."""
-        return standing == "probe" or (standing == "due" and bool(self.breakers.ask(win_probe, name, message.id)))
+        if self.breakers.should_report_success(sent.provider, message):
+            self.breakers.record_success(sent.provider, describe(sent.provider))
+        for name, hold in message.get_holds().items():
+            if name not in self.providers:
+                # The provider was removed from the settings, so no probe would ever close its circuit.
+                if hold.may_probe and self.breakers.admit(name, describe(name)):
+                    self.breakers.record_success(name, describe(name))
+            elif name != sent.provider and hold.state == "probe":
+                # This message was parked, so the provider that accepted it is new or has recovered.
+                self.breakers.reroute_parked()
 
     def close(self) -> None:
-        """Let go of all kept connections."""
+        """Close the connections of all providers."""
         for provider in self.providers.values():
             provider.close()
 
-    def _ask(
-        self, name: str, message: ClaimedMessage, prepared: Prepared, deadline: Deadline, *, probe: bool
-    ) -> SendResult:
-        """``_hand_over``, of which the breaker hears; a failure that has the provider held becomes ``HeldError``."""
-        began_at = time.monotonic()
+    def _select_providers(self, message: ClaimedMessage, prepared: Prepared) -> Sequence[str]:
+        if message.bound_to in self.providers:
+            return (message.bound_to,)
+        order = self.routes.order(message, prepared.recipients)
+        if len(order) == 1:
+            return order
+        return [name for name in order if self.reaches_all_recipients(self.providers[name], prepared)] or order
+
+    def _try_provider(
+        self, name: str, message: ClaimedMessage, prepared: Prepared, deadline: Deadline, describe: AttemptFactory
+    ) -> DispatchResult:
+        result = None
         try:
-            result = self._hand_over(name, message, prepared, deadline)
-        except ProviderError as error:
-            error.provider = name
-            if error.error_class is ErrorClass.PERMANENT:
-                self.breakers.refused(name, message, prepared.recipients, error, probe=probe)
-            elif time.monotonic() < deadline.at + _STOOD_STILL_SECONDS:
-                self._failed(name, message, error, probe=probe, began_at=began_at)
-            elif error.error_class is not ErrorClass.UNKNOWN:
-                raise BusyError(name, None, retry_after_seconds=0.0) from error
-            raise
-        if result.cut_short is not None:
-            result.cut_short.provider = name
-        if _took_it(result):
-            self.breakers.worked(name)
-            return result
-        if result.cut_short is not None:
-            # What was settled is kept, so this is told and not raised.
-            with suppress(HeldError):
-                self.breakers.failed(name, message, [message.id], result.cut_short, probe=probe)
-            return result
-        words = "; ".join(f"{outcome.code} {outcome.text}" for outcome in result.outcomes.values())
-        states = {outcome.state for outcome in result.outcomes.values()}
-        if states == {State.DEFERRED}:
-            deferred = ProviderError("recipients_deferred", words, error_class=ErrorClass.TRANSIENT)
-            self.breakers.failed(name, message, prepared.domains, deferred, probe=probe)
-        elif states == {State.REFUSED}:
-            reach = max((outcome.reach for outcome in result.outcomes.values()), key=list(Reach).index)
-            refusal = ProviderError("recipients_refused", words, reach=reach)
-            self.breakers.refused(name, message, prepared.recipients, refusal, probe=probe)
-        return result
+            result = self._call_provider(name, message, prepared, deadline)
+            error = find_error(result)
+        except (BusyError, HeldError) as blocked:
+            action = Action.THROTTLE if isinstance(blocked, BusyError) else Action.WAIT
+            return DispatchResult(
+                name, None, blocked, Decision(action, blocked.retry_after_seconds or 0, fail_over=True)
+            )
+        except ProviderError as raised:
+            error = raised
+        if error is None:
+            return DispatchResult(name, result)
+        error.provider = name
+        response, hold_id = classify(error), None
+        stalled = result is None and time.monotonic() > deadline.at + _STALL_SECONDS
+        # The provider has accepted this message for some recipients, so the others are the problem.
+        partial = result is not None and State.ACCEPTED in states_of(message, result.outcomes)
+        if is_message_specific(response) or partial or (stalled and error.error_class is ErrorClass.UNKNOWN):
+            decision = decide_alone(response, describe(name))
+        elif stalled and error.error_class is not ErrorClass.PERMANENT:
+            decision = Decision(Action.THROTTLE, fail_over=True)
+        else:
+            decision, hold_id = self.breakers.record_failure(name, describe(name), response, error)
+            if not response.pause_seconds:
+                self._pause(name, decision.pause_seconds)
+        if result is not None and (partial or result.cut_short or decision.action in {Action.RETRY, Action.FAIL}):
+            # The outcomes per recipient must be stored before another provider sees the message.
+            decision = decision._replace(fail_over=False)
+        return DispatchResult(name, result, error, decision, hold_id)
 
-    def _failed(
-        self, name: str, message: ClaimedMessage, error: ProviderError, *, probe: bool, began_at: float
-    ) -> None:
-        """Raise ``HeldError`` when a failure has the provider held, ``BusyError`` when it is only asked too often."""
-        short = 0 < (error.pause_seconds or 0) < LONG_PAUSE_SECONDS
-        busy = short and not probe and error.error_class is not ErrorClass.UNKNOWN
-        if not (busy and self.breakers.is_only_busy(name)):
-            self.breakers.failed(name, message, [message.id], error, probe=probe, began_at=began_at)
-        if busy:
-            # It works: no message's fault.
-            raise BusyError(name, None, retry_after_seconds=error.pause_seconds or 0.0) from error
-
-    def _hand_over(self, name: str, message: ClaimedMessage, prepared: Prepared, deadline: Deadline) -> SendResult:
-        patience_seconds = _URGENT_PATIENCE_SECONDS if message.priority == Priority.HIGH else _PATIENCE_SECONDS
+    def _call_provider(self, name: str, message: ClaimedMessage, prepared: Prepared, deadline: Deadline) -> SendResult:
+        timeout_seconds = _URGENT_SLOT_TIMEOUT_SECONDS if message.priority == Priority.HIGH else _SLOT_TIMEOUT_SECONDS
         limiter = self.limiter
-        with limiter.enter(name, prepared.domains, patience_seconds=patience_seconds) if limiter else nullcontext():
-            if time.monotonic() > deadline.held_at - _LAST_SECONDS:
-                raise _held_soon(name, deadline)
+        with limiter.enter(name, prepared.domains, patience_seconds=timeout_seconds) if limiter else nullcontext():
+            if time.monotonic() > deadline.held_at - _MAINTENANCE_MARGIN_SECONDS:
+                raise _wait_for_maintenance(name, deadline)
+            if not deadline.remaining_seconds():
+                # The time went on an earlier provider or on the database, and the lease may be over.
+                raise BusyError(name, None, retry_after_seconds=0.0)
             try:
                 result = self.hand_over(self.providers[name], prepared, deadline)
             except ProviderError as error:
-                if _goes_down(message, error, deadline):
-                    raise _held_soon(name, deadline) from error
-                self._keep_pause(name, error)
+                if _is_due_to_maintenance(message, error, deadline):
+                    raise _wait_for_maintenance(name, deadline) from error
+                self._pause(name, _get_short_pause(error))
                 raise
-            self._keep_pause(name, result.cut_short or result)
+            self._pause(name, _get_short_pause(result.cut_short) if result.cut_short else result.pause_seconds)
             return result
 
-    def _keep_pause(self, name: str, outcome: SendResult | ProviderError) -> None:
-        seconds = outcome.pause_seconds or 0.0
-        # A long pause after a failure becomes a hold, which a person can end; the limiter's pause nobody can.
-        if self.limiter and seconds and (isinstance(outcome, SendResult) or seconds < LONG_PAUSE_SECONDS):
+    def _pause(self, name: str, seconds: float | None) -> None:
+        if self.limiter and seconds:
             self.limiter.pause(name, seconds)
 
 
-def _goes_down(message: ClaimedMessage, error: ProviderError, deadline: Deadline) -> bool:
-    """Whether it failed because a planned hold is about to begin."""
-    may_go_again = error.error_class in _DID_NOT_GO_OUT or (
-        error.error_class is ErrorClass.UNKNOWN and not message.at_most_once
-    )
-    return may_go_again and time.monotonic() > deadline.held_at - _GOING_DOWN_SECONDS
+def _get_short_pause(error: ProviderError) -> float | None:
+    # A long pause opens the circuit instead: an operator can close that, but cannot end the limiter's pause.
+    return error.pause_seconds if (error.pause_seconds or 0.0) < LONG_PAUSE_SECONDS else None
 
 
-def _held_soon(name: str, deadline: Deadline) -> HeldError:
-    """The message waits until the hold has begun, and then under it."""
-    return HeldError(name, retry_after_seconds=max(0.0, deadline.held_at - time.monotonic()) + _LAST_SECONDS)
+def _wait_for_hold(hold: ProviderHold) -> DispatchResult:
+    seconds = math.inf if hold.probe_in_seconds is None else hold.probe_in_seconds
+    error = HeldError(hold.provider, hold_id=hold.id)
+    return DispatchResult(hold.provider, None, error, Decision(Action.PARK, seconds, fail_over=True), hold.id)
 
 
-def _took_it(result: SendResult) -> bool:
-    return any(outcome.state is State.ACCEPTED for outcome in result.outcomes.values())
+def _is_due_to_maintenance(message: ClaimedMessage, error: ProviderError, deadline: Deadline) -> bool:
+    if error.error_class is ErrorClass.PERMANENT or (error.error_class is ErrorClass.UNKNOWN and message.at_most_once):
+        return False
+    return time.monotonic() > deadline.held_at - _MAINTENANCE_GRACE_SECONDS
 
 
-def _blame(problem: ProviderError | BusyError | HeldError) -> int:
-    """Which of several problems is told: an attempt that counts, else the shortest wait."""
-    if isinstance(problem, ProviderError):
-        return 0
-    if isinstance(problem, BusyError):
-        return 1
-    return 2 if problem.cause else 3
+def _wait_for_maintenance(name: str, deadline: Deadline) -> HeldError:
+    seconds = max(0.0, deadline.held_at - time.monotonic()) + _MAINTENANCE_MARGIN_SECONDS
+    return HeldError(name, retry_after_seconds=seconds)

@@ -1,11 +1,9 @@
-"""When a failed attempt is tried again: a pure function of error class, attempts and policy."""
+"""The retry schedule and its jitter."""
 
 from __future__ import annotations
 
 import random
 from dataclasses import dataclass
-
-from outbox_mail.errors import ErrorClass
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,13 +22,6 @@ class RetryPolicy:
     max_retry_after_seconds: float = 3600.0
     """A provider's wish for a longer pause is cut to this."""
 
-    def delay_seconds(self, failed_attempts: int, retry_after_seconds: float | None = None) -> float:
-        """How long to wait after the ``failed_attempts``-th failure (1 is the first).
-
-        The provider's ``retry_after_seconds`` counts when it is longer than the schedule's entry.
-        """
-        return self.spread(self.wait_seconds(retry_after_seconds, tries=failed_attempts))
-
     def spread(self, seconds: float) -> float:
         """Lengthen a delay by jitter."""
         return seconds * random.uniform(1, 1 + self.jitter)  # noqa: S311 - spreading, not secrecy
@@ -42,13 +33,3 @@ class RetryPolicy:
         """
         scheduled = self.schedule_seconds[min(max(tries, 1), len(self.schedule_seconds)) - 1]
         return max(scheduled, min(retry_after_seconds or 0.0, self.max_retry_after_seconds))
-
-    def gives_up(
-        self, error_class: ErrorClass, failed_attempts: int, *, at_most_once: bool, max_attempts: int | None = None
-    ) -> bool:
-        """Whether the message ends FAILED now, ``failed_attempts`` counting the one that has just failed."""
-        if error_class is ErrorClass.PERMANENT:
-            return True
-        if error_class is ErrorClass.UNKNOWN and at_most_once:
-            return True
-        return failed_attempts >= (max_attempts or self.max_attempts)

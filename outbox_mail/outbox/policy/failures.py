@@ -1,0 +1,377 @@
+"""The failure policy: decides whether a message or its provider is at fault, and what happens next.
+
+Everything here is a pure function of a classified response, the message's history and the provider's record.
+``docs/explanation/failure-policy.md`` shows the rules as a table, and ``tests/simulation`` tests them together.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple
+
+from outbox_mail.errors import ErrorClass, Reach
+from outbox_mail.outbox.policy.model import (
+    Action,
+    Attempt,
+    Candidate,
+    Circuit,
+    Decision,
+    History,
+    ProbePolicy,
+    ProviderRecord,
+    RecentFailure,
+    Response,
+    Update,
+)
+
+LONG_PAUSE_SECONDS: Final = 30.0
+"""A requested pause this long opens the circuit, which an operator can close. A shorter one throttles."""
+RECENT_SECONDS: Final = 60.0
+THROTTLE_SECONDS: Final = 1.0
+MEMORY_SECONDS: Final = 86_400.0
+"""Older failures are forgotten, so a message is never requeued automatically after more than a day."""
+REPEATS_WHILE_OPEN: Final = 2
+REPEATS_WHILE_OTHERS_RECOVER: Final = 20
+MAX_TRAIT_VALUES: Final = 8
+"""Once this many values of a trait have failed, a new value is no reason to expect success."""
+UNSUPPORTED_CODES: Final = frozenset(
+    {"not_supported", "smtputf8_not_supported", "8bitmime_not_supported", "too_many_recipients", "message_too_large"}
+)
+_MAX_FAILURES: Final = 128
+_MAX_SIGNATURES: Final = 16
+_UNCOUNTED: Final = frozenset({ErrorClass.OPERATOR, ErrorClass.UNAVAILABLE})
+
+
+class _Evidence(NamedTuple):
+    history: History
+    accepted_others: bool
+    """The provider accepted another message since this one's previous failure."""
+    message_at_fault: bool
+    provider_suspected: bool
+
+
+@dataclass(frozen=True, slots=True)
+class FailurePolicy:
+    """The rules that depend on settings. ``threshold`` consecutive failures open a circuit."""
+
+    probes: ProbePolicy
+    threshold: int
+
+    def decide(
+        self, response: Response, attempt: Attempt, record: ProviderRecord, now: float
+    ) -> tuple[Decision, Update]:
+        """Decide what happens to a failed message, to its provider, and to messages that failed in the same way."""
+        if is_message_specific(response):
+            return decide_alone(response, attempt), Update(record)
+        history = _extend_history(response, attempt, record, now)
+        at_fault = _is_message_at_fault(response, attempt, history, record)
+        failure = RecentFailure(
+            attempt.message_id,
+            attempt.claim,
+            attempt.subject if response.error_class is ErrorClass.PERMANENT else attempt.message_id,
+            response.signature,
+            now,
+            history.repeats,
+            is_evidence=not at_fault and attempt.claimed_at >= record.closed_at,
+        )
+        others = [
+            f for f in record.failures if f.message_id != attempt.message_id and now - f.failed_at < MEMORY_SECONDS
+        ]
+        alike = [f for f in (*others, failure) if f.is_evidence and f.signature == response.signature]
+        run = len({f.subject for f in alike if f.failed_at > record.active_at}) if failure.is_evidence else 0
+        if record.failing_since_at <= record.active_at:
+            record = replace(record, failing_since_at=now)
+        if run >= self.threshold and _behaves_like_throttling(response, record, now):
+            response = response._replace(pause_seconds=response.pause_seconds or THROTTLE_SECONDS)
+        circuit = self._update_circuit(response, attempt, record, run, now)
+
+        suspected = not at_fault and (
+            circuit is not None or _others_recovered(history, record) or self._is_shared(response, alike)
+        )
+        previous_at = attempt.history.failed_at if attempt.history else None
+        accepted_others = _is_active(record, now) if previous_at is None else record.accepted_at > previous_at
+        decision = _decide_message(
+            response, attempt, _Evidence(history, accepted_others, at_fault, suspected), circuit, now
+        )
+
+        if not response.retry_after_seconds and response.error_class is not ErrorClass.UNKNOWN:
+            failure = failure._replace(
+                refundable=decision.action in {Action.FAIL, Action.RETRY},
+                awaits_success=decision.action is Action.WAIT and not at_fault,
+            )
+        refund = _select_refunds(others, response.signature, REPEATS_WHILE_OPEN if circuit else 0) if suspected else ()
+        record = replace(
+            record,
+            circuit=circuit,
+            failures=self._trim([*_mark_refunded(others, refund), failure]),
+            tried_traits=_add_traits(record, attempt),
+        )
+        return decision, Update(record, history, refund)
+
+    def admit(self, attempt: Attempt, record: ProviderRecord, now: float) -> ProviderRecord | None:
+        """Return the updated record if the message may be sent to the provider, or None if it must wait."""
+        circuit = record.circuit
+        if circuit is None or circuit.probe_id == attempt.message_id:
+            return record
+        if circuit.early_probe_at is not None and _is_untried(attempt, record):
+            if attempt.urgent or _is_unlike_failures(attempt, record):
+                return replace(record, tried_traits=_add_traits(record, attempt))
+            if now >= circuit.early_probe_at:
+                next_at = now + self._early_probe_seconds(now - circuit.opened_at)
+                return replace(record, circuit=circuit._replace(early_probe_at=next_at))
+        if circuit.probe_id is None and now >= circuit.probe_at:
+            return replace(record, circuit=circuit._replace(probe_id=attempt.message_id))
+        return None
+
+    def _is_shared(self, response: Response, alike: Sequence[RecentFailure]) -> bool:
+        # Blaming the message wrongly loses it after a permanent error, but costs only an attempt otherwise.
+        needed = 2 if response.error_class is ErrorClass.PERMANENT else self.threshold
+        return len({failure.subject for failure in alike}) >= needed
+
+    def _update_circuit(
+        self, response: Response, attempt: Attempt, record: ProviderRecord, run: int, now: float
+    ) -> Circuit | None:
+        circuit, resume_at = record.circuit, _get_resume_time(response, now)
+        if circuit is None:
+            if not self._should_open(response, record, run, now):
+                return None
+            flapping = now - record.closed_at < 10 * self.probes.first_seconds
+            seconds = self._double(record.closed_probe_seconds) if flapping else self.probes.first_seconds
+            circuit = Circuit(now, seconds, now + seconds, early_probe_at=now)
+        elif circuit.probe_id == attempt.message_id:
+            seconds = self._double(circuit.probe_seconds)
+            # A probe that is rejected for what may be its own fault makes the circuit a guess again.
+            ambiguous = response.reach is not Reach.ALL or response.error_class is ErrorClass.PERMANENT
+            early_at = circuit.early_probe_at or (now if ambiguous and circuit.probe_at <= now else None)
+            circuit = Circuit(circuit.opened_at, seconds, max(circuit.probe_at, now + seconds), None, early_at)
+        early_at = None if self._is_confirmed(response, attempt, run) else circuit.early_probe_at
+        return circuit._replace(
+            probe_at=max(circuit.probe_at, resume_at), early_probe_at=early_at and max(early_at, resume_at)
+        )
+
+    def _should_open(self, response: Response, record: ProviderRecord, run: int, now: float) -> bool:
+        if response.pause_seconds >= LONG_PAUSE_SECONDS:
+            return True
+        if _is_throttled(response):
+            return run > 0 and now - record.failing_since_at >= RECENT_SECONDS
+        if not _is_active(record, now):
+            if response.reach is Reach.ALL or _is_unreachable(response):
+                return run > 0
+            if response.error_class is ErrorClass.OPERATOR:
+                return run >= min(2, self.threshold)
+        return run >= self.threshold
+
+    def _is_confirmed(self, response: Response, attempt: Attempt, run: int) -> bool:
+        if _is_conclusive(response, attempt) or response.pause_seconds:
+            return True
+        if response.error_class is ErrorClass.UNKNOWN:
+            # Every extra probe could be a duplicate.
+            return attempt.duplicates_matter
+        provider_wide = response.reach is Reach.ALL and response.error_class is not ErrorClass.PERMANENT
+        return provider_wide and run >= (2 if attempt.trusts_reach else self.threshold)
+
+    def _double(self, probe_seconds: float) -> float:
+        return min(2 * probe_seconds, self.probes.longest_seconds)
+
+    def _early_probe_seconds(self, open_seconds: float) -> float:
+        return min(max(1.0, open_seconds / 30), self.probes.first_seconds)
+
+    def _trim(self, failures: list[RecentFailure]) -> tuple[RecentFailure, ...]:
+        if len(failures) > max(_MAX_FAILURES, 2 * self.threshold):
+            # A flood of one rejection must not push out a message that failed for another reason.
+            counts = Counter(failure.signature for failure in failures)
+            failures.remove(min(failures[:-1], key=lambda f: (-counts[f.signature], f.is_evidence, f.refundable)))
+        return tuple(failures)
+
+
+def record_success(attempt: Attempt, record: ProviderRecord, now: float) -> Update:
+    """Close the circuit if the message was a probe, and retry the messages that waited for a success."""
+    refund: tuple[RecentFailure, ...] = ()
+    others = [failure for failure in record.failures if failure.message_id != attempt.message_id]
+    if attempt.history:
+        signature = attempt.history.signature
+        latest = sorted({**record.recovered_at, signature: now}.items(), key=lambda item: item[1])
+        record = replace(record, recovered_at=dict(latest[-_MAX_SIGNATURES:]))
+        refund = _select_refunds([f for f in others if f.repeats], signature, REPEATS_WHILE_OTHERS_RECOVER)
+    if (circuit := record.circuit) and _closes(circuit, attempt, now):
+        record = replace(record, circuit=None, closed_at=now, closed_probe_seconds=circuit.probe_seconds)
+    remaining = tuple(f for f in _mark_refunded(others, refund) if not _began_after(attempt, f.failed_at))
+    record = replace(
+        record,
+        failures=remaining,
+        tried_traits=record.tried_traits if record.circuit else {},
+        accepted_at=max(record.accepted_at, attempt.claimed_at),
+        active_at=now,
+    )
+    wake = tuple(f for f in others if f.awaits_success and _began_after(attempt, f.failed_at))
+    return Update(record, refund=refund, wake=wake)
+
+
+def is_message_specific(response: Response) -> bool:
+    """Return whether the response says nothing about the provider, so that ``decide_alone`` applies."""
+    return response.reach is Reach.ONE and not response.pause_seconds
+
+
+def decide_alone(response: Response, attempt: Attempt) -> Decision:
+    """Decide for a failure that involves no other message, such as an unknown recipient or a template error."""
+    if response.error_class is ErrorClass.PERMANENT and response.code in UNSUPPORTED_CODES:
+        return Decision(Action.SKIP, fail_over=True)
+    if response.error_class in _UNCOUNTED:
+        return _wait(response, attempt, attempt.claim)
+    return _count_attempt(response, attempt, accepted_others=True)
+
+
+def choose_decision(decisions: Sequence[Decision]) -> int:
+    """Return the index of the decision that applies after no provider accepted a message."""
+    if not decisions[-1].fail_over:
+        return len(decisions) - 1
+    ranks = [(list(Action).index(decision.action), decision.delay_seconds) for decision in decisions]
+    return ranks.index(min(ranks))
+
+
+def choose_probe(candidates: Sequence[Candidate], *, retest: bool = False) -> Candidate | None:
+    """Pick the parked message most likely to succeed: untried, urgent, of the kind that failed least, and newest.
+
+    ``retest`` prefers the message that failed longest ago, for a circuit whose untried messages get early probes.
+    """
+    failed = Counter(candidate.kind for candidate in candidates if candidate.failed_at)
+    return min(
+        candidates,
+        key=lambda c: (retest and not c.failed_at, c.failed_at or 0.0, c.priority, failed[c.kind], -c.created_at),
+        default=None,
+    )
+
+
+def _decide_message(
+    response: Response, attempt: Attempt, evidence: _Evidence, circuit: Circuit | None, now: float
+) -> Decision:
+    history = evidence.history
+    if response.error_class is ErrorClass.UNKNOWN:
+        return _count_attempt(response, attempt, accepted_others=evidence.accepted_others and circuit is None)
+    if circuit and evidence.provider_suspected and response.retry_after_seconds <= response.pause_seconds:
+        return Decision(Action.PARK, circuit.probe_at - now, fail_over=True)
+    persistent = evidence.message_at_fault and history.failures > attempt.max_attempts
+    if _is_throttled(response):
+        # A message that alone is throttled every time would otherwise keep pausing all the others.
+        delay_seconds = attempt.backoff.wait_seconds(response.pause_seconds) if persistent else response.pause_seconds
+        return Decision(Action.THROTTLE, delay_seconds, fail_over=True, pause_seconds=response.pause_seconds)
+    if response.error_class in _UNCOUNTED:
+        if attempt.trusts_reach or response.reach is not Reach.ALL or not (persistent and evidence.accepted_others):
+            return _wait(response, attempt, history.failures if evidence.message_at_fault else 1)
+    elif evidence.provider_suspected:
+        return _wait(response, attempt, history.failures)
+    return _count_attempt(response, attempt, accepted_others=evidence.accepted_others)
+
+
+def _wait(response: Response, attempt: Attempt, tries: int) -> Decision:
+    seconds = attempt.backoff.wait_seconds(response.retry_after_seconds, tries=tries)
+    if response.error_class is ErrorClass.OPERATOR:
+        seconds = attempt.backoff.operator_delay_seconds
+    elif response.error_class is ErrorClass.TRANSIENT and not response.retry_after_seconds:
+        # This may be a rate limit, which passes within seconds.
+        seconds = min(seconds, 2 ** min(tries, 20))
+    return Decision(Action.WAIT, seconds, fail_over=True)
+
+
+def _count_attempt(response: Response, attempt: Attempt, *, accepted_others: bool) -> Decision:
+    unknown = response.error_class is ErrorClass.UNKNOWN
+    if response.error_class is ErrorClass.PERMANENT or (unknown and attempt.at_most_once):
+        return Decision(Action.FAIL)
+    duplicate_limit = unknown and attempt.duplicates_matter and attempt.unknown_outcomes + 1 >= attempt.max_attempts
+    if attempt.number >= attempt.max_attempts and (accepted_others or duplicate_limit):
+        return Decision(Action.FAIL, fail_over=not unknown)
+    # While responses get lost, every attempt may be a duplicate, so later ones wait longer.
+    tries = attempt.number + (unknown and attempt.number > 1)
+    delay_seconds = attempt.backoff.wait_seconds(response.retry_after_seconds, tries=tries)
+    return Decision(Action.RETRY, delay_seconds, fail_over=not unknown)
+
+
+def _extend_history(response: Response, attempt: Attempt, record: ProviderRecord, now: float) -> History:
+    history = attempt.history
+    if history is None:
+        return History(response.signature, now, now)
+    if history.signature != response.signature:
+        return History(response.signature, now, now, history.failures + 1)
+    if record.accepted_at > history.round_at:
+        history = history._replace(repeats=history.repeats + 1, round_at=now, previous_round_at=history.round_at)
+    return history._replace(failed_at=now, failures=history.failures + 1)
+
+
+def _is_message_at_fault(response: Response, attempt: Attempt, history: History, record: ProviderRecord) -> bool:
+    if _is_conclusive(response, attempt):
+        return False
+    # A quota or rate limit also rejects a message twice with successes in between.
+    if _others_recovered(history, record):
+        return history.repeats > REPEATS_WHILE_OTHERS_RECOVER
+    return history.repeats > (REPEATS_WHILE_OPEN if record.circuit else 0)
+
+
+def _others_recovered(history: History, record: ProviderRecord) -> bool:
+    return history.repeats > 0 and record.recovered_at.get(history.signature, 0.0) > history.previous_round_at
+
+
+def _is_conclusive(response: Response, attempt: Attempt) -> bool:
+    """Return whether no message could have caused the response."""
+    login = response.error_class is ErrorClass.OPERATOR and response.reach is Reach.ALL and attempt.trusts_reach
+    return login or _is_unreachable(response) or response.pause_seconds >= LONG_PAUSE_SECONDS
+
+
+def _is_unreachable(response: Response) -> bool:
+    return response.code.endswith(("_connect_failed", "_host_unknown"))
+
+
+def _is_throttled(response: Response) -> bool:
+    return 0 < response.pause_seconds < LONG_PAUSE_SECONDS and response.error_class is not ErrorClass.UNKNOWN
+
+
+def _behaves_like_throttling(response: Response, record: ProviderRecord, now: float) -> bool:
+    return (
+        response.error_class is ErrorClass.TRANSIENT
+        and record.circuit is None
+        and now - record.recovered_at.get(response.signature, 0.0) < 10 * THROTTLE_SECONDS
+    )
+
+
+def _get_resume_time(response: Response, now: float) -> float:
+    return now + response.pause_seconds if response.pause_seconds else 0.0
+
+
+def _is_active(record: ProviderRecord, now: float) -> bool:
+    return now - record.active_at < RECENT_SECONDS
+
+
+def _began_after(attempt: Attempt, at: float) -> bool:
+    return attempt.claimed_at >= at
+
+
+def _closes(circuit: Circuit, attempt: Attempt, now: float) -> bool:
+    if circuit.inferred:
+        return _began_after(attempt, circuit.opened_at)
+    return circuit.probe_id == attempt.message_id and circuit.probe_at <= now
+
+
+def _is_untried(attempt: Attempt, record: ProviderRecord) -> bool:
+    return attempt.history is None or (attempt.urgent and attempt.history.failed_at < record.accepted_at)
+
+
+def _is_unlike_failures(attempt: Attempt, record: ProviderRecord) -> bool:
+    return _add_traits(record, attempt) != record.tried_traits
+
+
+def _add_traits(record: ProviderRecord, attempt: Attempt) -> Mapping[str, tuple[str, ...]]:
+    traits = dict(record.tried_traits)
+    for name, value in attempt.traits.items():
+        values = traits.get(name, ())
+        if value not in values and len(values) < MAX_TRAIT_VALUES:
+            traits[name] = (*values, value)
+    return traits
+
+
+def _select_refunds(failures: Sequence[RecentFailure], signature: str, max_repeats: int) -> tuple[RecentFailure, ...]:
+    return tuple(f for f in failures if f.refundable and f.signature == signature and f.repeats <= max_repeats)
+
+
+def _mark_refunded(failures: Sequence[RecentFailure], refund: Sequence[RecentFailure]) -> list[RecentFailure]:
+    return [failure._replace(refundable=False) if failure in refund else failure for failure in failures]

@@ -1,0 +1,108 @@
+"""Stores the failure policy's state: one record per provider, and the failure history of each message."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import fields
+from typing import Any, Final
+from uuid import UUID
+
+from psycopg import Connection
+from psycopg.types.json import Jsonb
+
+from outbox_mail.outbox import provider_holds, transitions
+from outbox_mail.outbox.conditions import last_accepted_sql
+from outbox_mail.outbox.policy.model import History, ProviderRecord, RecentFailure
+from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.status import Status
+
+# The circuit is stored as a hold, where the claim and operators see it.
+_STORED_FIELDS: Final = tuple(field.name for field in fields(ProviderRecord) if field.name != "circuit")
+
+
+def lock_record(connection: Connection[Any], outbox: Outbox, provider: str) -> tuple[ProviderRecord, float]:
+    """Lock a provider's record until the transaction ends. Return it with the current time."""
+    [(stored, now, sent_at, *_)] = connection.execute(
+        # Workers queue for this lock, so its holder neither waits for the disk nor keeps it while frozen.
+        f"""INSERT INTO outbox_provider_records AS r (channel, provider) VALUES (%(channel)s, %(provider)s)
+            ON CONFLICT (channel, provider) DO UPDATE SET failed_at = r.failed_at
+            RETURNING r.state, extract(epoch FROM clock_timestamp())::float8,
+                extract(epoch FROM least(clock_timestamp(), coalesce(({last_accepted_sql(outbox)}), 'epoch')))::float8,
+                set_config('synchronous_commit', 'off', true),
+                set_config('idle_in_transaction_session_timeout', '3s', true)""",
+        {"channel": outbox.name, "provider": provider},
+    ).fetchall()
+    state = {name: stored[name] for name in _STORED_FIELDS if name in stored}
+    state["failures"] = tuple(RecentFailure(*failure) for failure in state.get("failures", ()))
+    state["tried_traits"] = {name: tuple(values) for name, values in state.get("tried_traits", {}).items()}
+    # Workers do not report successes while nothing fails.
+    state["active_at"] = max(state.get("active_at", 0.0), sent_at)
+    return ProviderRecord(circuit=provider_holds.lock_circuit(connection, outbox, provider), **state), now
+
+
+def save_record(connection: Connection[Any], outbox: Outbox, provider: str, record: ProviderRecord) -> None:
+    """Store a locked record, except for its circuit."""
+    connection.execute(
+        """UPDATE outbox_provider_records SET state = %s, failed_at = to_timestamp(%s)
+            WHERE channel = %s AND provider = %s""",
+        [
+            Jsonb({name: getattr(record, name) for name in _STORED_FIELDS}),
+            record.failures[-1].failed_at if record.failures else None,
+            outbox.name,
+            provider,
+        ],
+    )
+
+
+def read_history(failure_history: object, provider: str) -> History | None:
+    """Return a provider's entry in the ``failure_history`` column, or None if it is missing or malformed."""
+    entry = failure_history.get(provider) if isinstance(failure_history, Mapping) else None
+    match entry:
+        case [str(), int() | float(), int() | float(), int(), int(), int() | float()]:
+            return History(*entry)
+    return None
+
+
+def save_history(connection: Connection[Any], outbox: Outbox, id_: UUID, provider: str, history: History) -> None:
+    """Replace a provider's entry in a message's ``failure_history``."""
+    connection.execute(
+        f"UPDATE {outbox.table} SET failure_history = coalesce(failure_history, '{{}}') || %s WHERE id = %s",
+        [Jsonb({provider: history}), id_],
+    )
+
+
+def refund(connection: Connection[Any], outbox: Outbox, provider: str, failures: Sequence[RecentFailure]) -> None:
+    """Refund the attempts of these failures.
+
+    A worker may not have recorded its failure yet. It finds the mark afterwards and applies the refund itself.
+    """
+    marked = connection.execute(
+        f"""UPDATE {outbox.table} m SET refund_claim = m.claims
+            FROM unnest(%(ids)s::uuid[], %(claims)s::int[]) f (id, claim)
+            WHERE m.id = ANY (%(ids)s::uuid[]) AND m.id = f.id AND m.claims = f.claim RETURNING m.id""",
+        _select(failures),
+    ).fetchall()
+    transitions.refund_attempts(connection, outbox, provider, [id_ for (id_,) in marked])
+
+
+def wake(connection: Connection[Any], outbox: Outbox, provider: str, failures: Sequence[RecentFailure]) -> None:
+    """Make the messages due that still wait because of these failures."""
+    connection.execute(
+        f"""UPDATE {outbox.table} m SET due_at = now(), published_at = NULL
+            FROM unnest(%(ids)s::uuid[], %(claims)s::int[]) f (id, claim)
+            WHERE m.id = ANY (%(ids)s::uuid[]) AND m.id = f.id AND m.claims = f.claim
+              AND m.status = '{Status.PENDING}' AND m.provider = %(provider)s AND m.due_at > now()""",
+        _select(failures) | {"provider": provider},
+    )
+
+
+def count_unknown_outcomes(connection: Connection[Any], outbox: Outbox, id_: UUID) -> int:
+    """Count the attempts of a message that may have been delivered."""
+    [(count,)] = connection.execute(
+        f"SELECT count(*) FROM {outbox.attempts} WHERE message_id = %s AND error_class = 'unknown'", [id_]
+    ).fetchall()
+    return int(count)
+
+
+def _select(failures: Sequence[RecentFailure]) -> dict[str, Any]:
+    return {"ids": [failure.message_id for failure in failures], "claims": [failure.claim for failure in failures]}
