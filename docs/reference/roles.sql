@@ -30,8 +30,8 @@ REVOKE ALL ON email_attempts, email_files_to_remove, email_messages, email_messa
     email_template_files, email_template_retention, email_template_versions, outbox_alembic_version,
     outbox_event_attempts, outbox_event_deliveries, outbox_event_deliveries_archive, outbox_event_entities,
     outbox_event_holds, outbox_event_routes, outbox_events, outbox_holds, outbox_inbox, outbox_journal, outbox_minutes,
-    outbox_processes, outbox_relay_state FROM outbox_producer, outbox_api, outbox_relay, outbox_worker, outbox_beat,
-    outbox_console, outbox_support, outbox_author;
+    outbox_processes, outbox_provider_records, outbox_relay_state FROM outbox_producer, outbox_api, outbox_relay,
+    outbox_worker, outbox_beat, outbox_console, outbox_support, outbox_author;
 
 REVOKE ALL ON SEQUENCE outbox_turns_seq_seq FROM outbox_producer, outbox_api, outbox_relay, outbox_worker, outbox_beat,
     outbox_console, outbox_support, outbox_author;
@@ -63,23 +63,24 @@ GRANT USAGE ON SEQUENCE outbox_turns_seq_seq TO outbox_api;
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_inbox TO outbox_api;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, template, template_version, "to", cc, bcc, sender, reply_to, locale,
-    schema_version, entity_type, entity_id, idempotency_key, error_message, provider_message_id, outcomes) ON
-    email_messages TO outbox_api;
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, template, template_version, "to", cc,
+    bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key, error_message,
+    provider_message_id, outcomes) ON email_messages TO outbox_api;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, template, template_version, "to", cc, bcc, sender, reply_to, locale,
-    schema_version, entity_type, entity_id, idempotency_key, error_message, provider_message_id, outcomes, archived_at)
-    ON email_messages_archive TO outbox_api;
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, template, template_version, "to", cc,
+    bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key, error_message,
+    provider_message_id, outcomes, archived_at) ON email_messages_archive TO outbox_api;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, event_id, destination, type, entity_type, entity_id, blocks,
-    idempotency_key, error_message, provider_message_id, outcomes) ON outbox_event_deliveries TO outbox_api;
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, event_id, destination, type,
+    entity_type, entity_id, blocks, idempotency_key, error_message, provider_message_id, outcomes) ON
+    outbox_event_deliveries TO outbox_api;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, event_id, destination, type, entity_type, entity_id, blocks,
-    idempotency_key, error_message, provider_message_id, outcomes, archived_at) ON outbox_event_deliveries_archive TO
-    outbox_api;
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, event_id, destination, type,
+    entity_type, entity_id, blocks, idempotency_key, error_message, provider_message_id, outcomes, archived_at) ON
+    outbox_event_deliveries_archive TO outbox_api;
 GRANT SELECT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
     position, created_at, routed_at) ON outbox_events TO outbox_api;
 GRANT SELECT ON email_attempts, outbox_event_attempts, outbox_holds, outbox_event_holds, email_search,
@@ -90,17 +91,18 @@ GRANT SELECT ON email_template_versions, email_template_files, email_template_ac
 -- outbox_relay reads no addresses, no parameters and no data of events.
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, template, template_version) ON email_messages TO outbox_relay;
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, template, template_version) ON
+    email_messages TO outbox_relay;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, event_id, destination, type, entity_type, entity_id, blocks) ON
-    outbox_event_deliveries TO outbox_relay;
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, event_id, destination, type,
+    entity_type, entity_id, blocks) ON outbox_event_deliveries TO outbox_relay;
 GRANT UPDATE (status, published_at, locked_at, sent_at, failed_at, error_code, error_message, hold_id) ON
     email_messages, outbox_event_deliveries TO outbox_relay;
 GRANT INSERT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, event_id, destination, type, entity_type, entity_id, blocks) ON
-    outbox_event_deliveries TO outbox_relay;
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, event_id, destination, type,
+    entity_type, entity_id, blocks) ON outbox_event_deliveries TO outbox_relay;
 GRANT SELECT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
     position, created_at, routed_at) ON outbox_events TO outbox_relay;
 GRANT UPDATE (routed_at) ON outbox_events TO outbox_relay;
@@ -113,11 +115,11 @@ GRANT UPDATE (retired_at, backfill_cursor) ON outbox_event_routes TO outbox_rela
 -- outbox_worker writes no message, and changes neither its addresses nor its template.
 GRANT SELECT, DELETE ON email_messages, outbox_event_deliveries, outbox_events TO outbox_worker;
 GRANT UPDATE (status, due_at, expires_at, published_at, locked_at, sent_at, failed_at, claims, reap_count,
-    attempt_count, at_most_once, error_code, error_message, hold_id, staging, provider, bound_until,
-    provider_message_id, outcomes, template_version) ON email_messages TO outbox_worker;
+    attempt_count, at_most_once, error_code, error_message, hold_id, staging, provider, bound_until, failure_history,
+    refund_claim, provider_message_id, outcomes, template_version) ON email_messages TO outbox_worker;
 GRANT UPDATE (status, due_at, expires_at, published_at, locked_at, sent_at, failed_at, claims, reap_count,
-    attempt_count, at_most_once, error_code, error_message, hold_id, staging, provider, bound_until,
-    provider_message_id, outcomes, blocks) ON outbox_event_deliveries TO outbox_worker;
+    attempt_count, at_most_once, error_code, error_message, hold_id, staging, provider, bound_until, failure_history,
+    refund_claim, provider_message_id, outcomes, blocks) ON outbox_event_deliveries TO outbox_worker;
 GRANT UPDATE (parameters) ON email_messages TO outbox_worker;
 GRANT UPDATE (routed_at) ON outbox_events TO outbox_worker;
 GRANT SELECT, INSERT ON email_attempts, outbox_event_attempts, outbox_event_routes TO outbox_worker;
@@ -126,8 +128,8 @@ GRANT SELECT, INSERT, UPDATE ON email_messages_archive, outbox_event_deliveries_
     outbox_worker;
 GRANT DELETE ON email_messages_archive TO outbox_worker;
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_holds, outbox_event_holds, outbox_processes, outbox_minutes,
-    email_search, email_search_progress, email_files_to_remove, email_sent_templates, email_sent_template_files,
-    email_template_retention TO outbox_worker;
+    outbox_provider_records, email_search, email_search_progress, email_files_to_remove, email_sent_templates,
+    email_sent_template_files, email_template_retention TO outbox_worker;
 GRANT SELECT ON email_template_versions, email_template_files, email_template_activations, outbox_relay_state,
     outbox_alembic_version TO outbox_worker;
 
@@ -138,15 +140,15 @@ GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_processes TO outbox_beat;
 GRANT SELECT, DELETE ON email_messages, outbox_event_deliveries, email_attempts, outbox_event_attempts,
     email_messages_archive, outbox_event_deliveries_archive, email_search, email_search_progress TO outbox_console;
 GRANT UPDATE (status, due_at, expires_at, published_at, locked_at, sent_at, failed_at, claims, reap_count,
-    attempt_count, at_most_once, error_code, error_message, hold_id, staging, provider, bound_until,
-    provider_message_id, outcomes, template_version) ON email_messages TO outbox_console;
+    attempt_count, at_most_once, error_code, error_message, hold_id, staging, provider, bound_until, failure_history,
+    refund_claim, provider_message_id, outcomes, template_version) ON email_messages TO outbox_console;
 GRANT UPDATE (status, due_at, expires_at, published_at, locked_at, sent_at, failed_at, claims, reap_count,
-    attempt_count, at_most_once, error_code, error_message, hold_id, staging, provider, bound_until,
-    provider_message_id, outcomes, blocks) ON outbox_event_deliveries TO outbox_console;
+    attempt_count, at_most_once, error_code, error_message, hold_id, staging, provider, bound_until, failure_history,
+    refund_claim, provider_message_id, outcomes, blocks) ON outbox_event_deliveries TO outbox_console;
 GRANT INSERT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, event_id, destination, type, entity_type, entity_id, blocks,
-    error_message) ON outbox_event_deliveries TO outbox_console;
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, event_id, destination, type,
+    entity_type, entity_id, blocks, error_message) ON outbox_event_deliveries TO outbox_console;
 GRANT UPDATE (error_message, outcomes) ON outbox_event_deliveries_archive TO outbox_console;
 GRANT SELECT ON outbox_events TO outbox_console;
 GRANT UPDATE (data, trace_context, routed_at) ON outbox_events TO outbox_console;
@@ -163,23 +165,24 @@ GRANT INSERT ON email_template_activations TO outbox_console;
 -- outbox_support reads no parameters and no data of events, and changes nothing.
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, template, template_version, "to", cc, bcc, sender, reply_to, locale,
-    schema_version, entity_type, entity_id, idempotency_key, error_message, provider_message_id, outcomes) ON
-    email_messages TO outbox_support;
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, template, template_version, "to", cc,
+    bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key, error_message,
+    provider_message_id, outcomes) ON email_messages TO outbox_support;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, template, template_version, "to", cc, bcc, sender, reply_to, locale,
-    schema_version, entity_type, entity_id, idempotency_key, error_message, provider_message_id, outcomes, archived_at)
-    ON email_messages_archive TO outbox_support;
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, template, template_version, "to", cc,
+    bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key, error_message,
+    provider_message_id, outcomes, archived_at) ON email_messages_archive TO outbox_support;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, event_id, destination, type, entity_type, entity_id, blocks,
-    idempotency_key, error_message, provider_message_id, outcomes) ON outbox_event_deliveries TO outbox_support;
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, event_id, destination, type,
+    entity_type, entity_id, blocks, idempotency_key, error_message, provider_message_id, outcomes) ON
+    outbox_event_deliveries TO outbox_support;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, event_id, destination, type, entity_type, entity_id, blocks,
-    idempotency_key, error_message, provider_message_id, outcomes, archived_at) ON outbox_event_deliveries_archive TO
-    outbox_support;
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, event_id, destination, type,
+    entity_type, entity_id, blocks, idempotency_key, error_message, provider_message_id, outcomes, archived_at) ON
+    outbox_event_deliveries_archive TO outbox_support;
 GRANT SELECT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
     position, created_at, routed_at) ON outbox_events TO outbox_support;
 GRANT SELECT ON email_attempts, outbox_event_attempts, outbox_holds, outbox_event_holds, email_search,

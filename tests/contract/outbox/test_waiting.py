@@ -14,9 +14,9 @@ from outbox_mail.names import Priority
 from outbox_mail.outbox import due, pace, parked
 from outbox_mail.outbox import transitions as t
 from outbox_mail.outbox.processes import report_progress
-from outbox_mail.outbox.provider_holds import ProbePolicy, open_hold
 from outbox_mail.outbox.records import Acceptance, Failure, Outbox
 from outbox_mail.outbox.status import Status
+from tests.circuits import open_circuit
 from tests.contract.outbox.channels import CHANNELS, hold, insert, row
 
 Connection = psycopg.Connection[Any]
@@ -53,7 +53,7 @@ def test_a_hold_keeps_what_it_covers_from_relay_and_workers_until_it_ends(
 def test_a_hold_is_of_one_channel_alone(connection: Connection, outbox: Outbox) -> None:
     other = next(each for each in CHANNELS if each is not outbox)
     hold(connection, other, "all")
-    open_hold(connection, other, "smtp", Failure("transient", "x", "y"), ProbePolicy(), failing_seconds=0)
+    open_circuit(connection, other, "smtp", Failure("transient", "x", "y"))
     pace.pace_hold(connection, other, "provider", "smtp", 1)
     id_ = insert(connection, outbox)
 

@@ -16,9 +16,9 @@ from outbox_mail import enqueue
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates.names import READY_MADE
 from outbox_mail.outbox.processes import report_progress
-from outbox_mail.outbox.provider_holds import ProbePolicy, open_hold
 from outbox_mail.outbox.records import Failure
 from outbox_mail.testing.command import Command
+from tests.circuits import open_circuit
 
 Connection = psycopg.Connection[Any]
 ACTIONS = ("requeue", "cancel", "discard")
@@ -400,7 +400,7 @@ def test_providers_shows_who_carries_what_and_how_each_stands_without_secrets(
         """
     )
     failure = Failure("transient", "smtp_421", "busy", "ses")
-    open_hold(connection, MAIL, "ses", failure, ProbePolicy(), failing_seconds=0)
+    open_circuit(connection, MAIL, "ses", failure)
     run = Command(OUTBOX_MAIL_DATABASE_URL=database_url, OUTBOX_MAIL_PROVIDERS=str(file))
 
     shown = run("providers").out

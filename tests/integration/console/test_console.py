@@ -23,10 +23,10 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations import holds
 from outbox_mail.operations.scope import Scope
 from outbox_mail.outbox.processes import report_progress
-from outbox_mail.outbox.provider_holds import ProbePolicy, open_hold
 from outbox_mail.outbox.records import Failure
 from outbox_mail.testing.command import Command
 from outbox_mail.testing.forked import python
+from tests.circuits import open_circuit
 from tests.logins import url_of
 
 HOSTILE = "</td><script>alert(1)</script><img src=x onerror=alert(1)>\"'{{ 7*7 }}\u202e"
@@ -99,13 +99,11 @@ def test_the_page_tells_what_an_operator_must_know_and_nobody_s_address(connecti
     id_ = dead_letter(connection)
     discarded = dead_letter(connection, code="discarded")
     holds.pause(connection, Scope.TEMPLATE, "NEWSLETTER", by="ayse", reason="wrong prices")
-    open_hold(
+    open_circuit(
         connection,
         MAIL,
         "console",
         Failure("operator", "auth_failed", "no such user"),
-        ProbePolicy(),
-        failing_seconds=0,
     )
     report_progress(connection, "worker", "sending", started=True)
     console = start()

@@ -23,10 +23,10 @@ from outbox_mail.events.signing import sign, verify
 from outbox_mail.operations.events.forget import forget_again
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.locks import AdvisoryLock
-from outbox_mail.outbox.provider_holds import ProbePolicy, open_hold
 from outbox_mail.outbox.records import Acceptance, Failure
 from outbox_mail.outbox.sessions import open_session
 from outbox_mail.testing.command import Command
+from tests.circuits import open_circuit
 
 Connection = psycopg.Connection[Any]
 REASON = ("--reason", "ticket 4711")
@@ -120,7 +120,7 @@ def test_skipping_a_dead_letter_lets_the_rest_of_its_entity_pass(
     assert told[1]["error_message"].startswith("skipped by ayse: ticket 4711 (was http_422")
     # A destination that refuses everything by now gets what it refused once more, but not what a person decided.
     refuses_all = Failure("permanent", "http_422", "no", "erp")
-    open_hold(connection, EVENTS, "erp", refuses_all, ProbePolicy(), failing_seconds=0)
+    open_circuit(connection, EVENTS, "erp", refuses_all)
     assert transitions.take_back(connection, EVENTS, "erp") == 0
     # There is nothing left to skip, and what is skipped can go again.
     assert run("skip", str(delivery(connection, first)), *REASON).code == 1

@@ -20,10 +20,10 @@ from outbox_mail.observe.start import connecting, observe
 from outbox_mail.observe.table import GAUGES, GAUGES_OF_MAIL, UP, TableGauges
 from outbox_mail.operations.holds import pause
 from outbox_mail.outbox.processes import report_progress
-from outbox_mail.outbox.provider_holds import ProbePolicy, open_hold
 from outbox_mail.outbox.records import Failure
 from outbox_mail.outbox.signals import PublishFailed, Signals
 from outbox_mail.settings import load_settings
+from tests.circuits import open_circuit
 
 Connection = psycopg.Connection[Any]
 
@@ -103,7 +103,7 @@ def test_they_tell_what_is_in_the_table(database_url: str, connection: Connectio
             ('tag', 'y', 'r', 'a', now() - interval '1 s')"""
     )
     failure = Failure("operator", "smtp_535", "bad credentials", "smtp")
-    open_hold(connection, MAIL, "smtp", failure, ProbePolicy(), failing_seconds=0)
+    open_circuit(connection, MAIL, "smtp", failure)
     report_progress(connection, "relay", "idle", started=True)
 
     found = registry(TableGauges(connecting(database_url)))
@@ -140,7 +140,7 @@ def test_they_tell_from_the_first_failure_on_whose_fault_it_is(database_url: str
 def test_a_provider_in_maintenance_does_not_fail(database_url: str, connection: Connection) -> None:
     for provider in ("smtp", "ses"):
         failure = Failure("unavailable", "smtp_connect_failed", "refused", provider)
-        open_hold(connection, MAIL, provider, failure, ProbePolicy(), failing_seconds=0)
+        open_circuit(connection, MAIL, provider, failure)
     pause(connection, "provider", "smtp", by="ayse", reason="maintenance: new disks")
     found = registry(TableGauges(connecting(database_url)))
     held = {

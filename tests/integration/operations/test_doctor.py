@@ -25,12 +25,12 @@ from outbox_mail.operations.doctor import Check, Level, examine, parts
 from outbox_mail.operations.migrate import _config, _transaction
 from outbox_mail.operations.processes import KINDS
 from outbox_mail.outbox.processes import report_progress
-from outbox_mail.outbox.provider_holds import ProbePolicy, open_hold
 from outbox_mail.outbox.records import Failure
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.testing.apis.server import ApiServer, Reply
 from outbox_mail.testing.apis.tokens import TokenApi
+from tests.circuits import open_circuit
 
 Connection = psycopg.Connection[Any]
 
@@ -184,7 +184,7 @@ def test_a_provider_that_fails_is_a_problem_with_its_last_words(
     settings: Settings, running: None, connection: Connection, error_class: str, code: str, advice: str
 ) -> None:
     failure = Failure(error_class, code, "its words", "smtp")
-    open_hold(connection, MAIL, "smtp", failure, ProbePolicy(), failing_seconds=0)
+    open_circuit(connection, MAIL, "smtp", failure)
 
     check = findings(settings)["holds"]
 
@@ -199,7 +199,7 @@ def test_a_pause_is_shown_beside_a_provider_that_fails(
 ) -> None:
     connection.execute("INSERT INTO outbox_holds (scope, value, reason, held_by) VALUES ('tag', 'vip', 'why', 'ayse')")
     failure = Failure("unavailable", "smtp_connect_failed", "refused", "smtp")
-    open_hold(connection, MAIL, "smtp", failure, ProbePolicy(), failing_seconds=0)
+    open_circuit(connection, MAIL, "smtp", failure)
 
     fails, paused = (check for check in examine(settings) if check.name == "holds")
     assert "smtp fails" in fails.found

@@ -19,8 +19,8 @@ from outbox_mail.operations import holds, words
 from outbox_mail.operations.holds import Scope, change, list_holds, pause, resume
 from outbox_mail.operations.overview import overview
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.provider_holds import ProbePolicy, open_hold, probe_succeeded, win_probe
 from outbox_mail.outbox.records import Failure
+from tests.circuits import open_circuit
 
 Connection = psycopg.Connection[Any]
 Make = Callable[..., UUID]
@@ -227,7 +227,7 @@ def test_two_who_resume_at_once_free_each_row_once(connection: Connection, datab
 
 def held_by_workers(connection: Connection) -> None:
     failure = Failure("operator", "smtp_535", "bad credentials", "smtp")
-    assert open_hold(connection, MAIL, "smtp", failure, ProbePolicy(), failing_seconds=0)
+    assert open_circuit(connection, MAIL, "smtp", failure)
 
 
 def test_a_provider_that_workers_hold_is_listed_and_goes_on_at_a_persons_word(

@@ -18,8 +18,8 @@ from outbox_mail.operations.actions import CANCEL, REQUEUE, act, act_on_all, cou
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.holds import Scope, change, in_journal, pause, resume
 from outbox_mail.operations.journal import NOT_KEPT, history, of_filter
-from outbox_mail.outbox.provider_holds import ProbePolicy, open_hold, probe_succeeded, win_probe
 from outbox_mail.outbox.records import Failure
+from tests.circuits import open_circuit
 
 Connection = psycopg.Connection[Any]
 Make = Callable[..., UUID]
@@ -148,7 +148,7 @@ def test_holds_of_people_and_of_failing_providers_are_told_from_beginning_to_end
     resume(connection, Scope.TEMPLATE, "T", by="fatma", reason="mended")
     resumed_without_a_name(connection)
     refusal = Failure("operator", "smtp_535", "no access for ayse@example.com", "smtp")
-    open_hold(connection, MAIL, "smtp", refusal, ProbePolicy(), failing_seconds=0)
+    open_circuit(connection, MAIL, "smtp", refusal)
     connection.execute("UPDATE outbox_holds SET probe_at = now()")
     probe = make()
     assert win_probe(connection, MAIL, "smtp", probe)

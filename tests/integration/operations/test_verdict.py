@@ -17,9 +17,9 @@ from outbox_mail.operations.doctor import Level
 from outbox_mail.operations.holds import pause, resume
 from outbox_mail.operations.verdict import verdict
 from outbox_mail.outbox.processes import report_progress
-from outbox_mail.outbox.provider_holds import ProbePolicy, open_hold
 from outbox_mail.outbox.records import Failure
 from outbox_mail.settings import Settings, load_settings
+from tests.circuits import open_circuit
 
 Connection = psycopg.Connection[Any]
 Make = Callable[..., UUID]
@@ -83,7 +83,7 @@ def test_a_provider_that_is_down_is_named_with_what_waits(
     connection: Connection, settings: Settings, make: Make
 ) -> None:
     failure = Failure("unavailable", "smtp_connect_failed", "refused ada@example.com", "smtp")
-    open_hold(connection, MAIL, "smtp", failure, ProbePolicy(), failing_seconds=0)
+    open_circuit(connection, MAIL, "smtp", failure)
     for _ in range(2):
         make()
     connection.execute("UPDATE email_messages SET hold_id = (SELECT id FROM outbox_holds)")
