@@ -64,9 +64,11 @@ def _requeue(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: 
         from outbox_mail.events.routes import list_routes, merge_routes  # noqa: PLC0415
 
         # Skip, cancel and discard clear the flag, which would let later events overtake this one if it fails again.
+        # An erased event can never be delivered, so it must not block.
         blocking = [name for name, merged in merge_routes(list_routes(connection)).items() if merged.blocks]
         connection.execute(
-            f"UPDATE {outbox.table} SET blocks = true WHERE id = %s AND NOT blocks AND destination = ANY (%s)",
+            f"""UPDATE {outbox.table} m SET blocks = true WHERE m.id = %s AND NOT m.blocks AND m.destination = ANY (%s)
+                AND NOT EXISTS (SELECT FROM outbox_events e WHERE e.id = m.event_id AND e.data IS NULL)""",
             [id_, blocking],
         )
     return requeued
