@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import psycopg
 
@@ -14,7 +14,9 @@ from outbox_mail.names import VERSION_TABLE
 from outbox_mail.operations.schema import Ask
 from outbox_mail.outbox.sessions import open_session
 from outbox_mail.outbox.signals import DatabaseUnavailable, Signals
-from outbox_mail.settings import Settings
+
+if TYPE_CHECKING:
+    from outbox_mail.settings import Settings
 
 _MARKERS: Final = {
     "0003": ("outbox_turns", "ctid"),
