@@ -67,6 +67,8 @@ def compose_delivery(
     sender_of(settings)
     dkim = dkim_of(settings)
     database = compose_database(settings, signals, process=process)
+    if settings.destinations:
+        database = database.create_channel_view()
     places = open_places(settings.templates, DatabaseShelf(database.connection))
     share = OwnShare(database, MAIL.name, QUEUES.values())
     dispatch, staging = compose_dispatch(settings, database, signals, book(share)), staging_of(settings)
@@ -111,6 +113,8 @@ def compose_event_delivery(
     destinations = destinations_of(settings)
     if not (described := destinations.described):
         return None
+    if not settings.only_events:
+        database = database.create_channel_view()
     # Those that the file allows so many sends at once may take all senders, if they are as many.
     part = Limit(concurrency=max(1, settings.worker_concurrency // _SHARE))
     parts = {name: part for name, each in described.items() if each.limit.concurrency is None}

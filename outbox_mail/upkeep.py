@@ -30,6 +30,7 @@ from outbox_mail.outbox import minutes
 from outbox_mail.outbox.database import Database
 from outbox_mail.outbox.processes import FORGOTTEN_AFTER_SECONDS, providers
 from outbox_mail.outbox.reaper import run_expiry, run_reaper
+from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import Settings
@@ -64,19 +65,32 @@ class Upkeep:
     signals: Signals
     wait: Callable[[float], bool]
 
+    def reap(self) -> None:
+        """Free the rows whose lease ran out. A locked table of one channel does not stop the other."""
+        self.reap_emails()
+        if self.settings.destinations:
+            self.reap_deliveries()
+
+    def _reap_outbox(self, connection: Connection[Any], outbox: Outbox) -> None:
+        run_reaper(
+            connection,
+            outbox,
+            self.signals,
+            lease_seconds=self.settings.lease_seconds,
+            max_reaps=self.settings.max_reaps,
+            batch_size=self.settings.reap_batch_size,
+            remove_secrets=self._remove_secrets if outbox is MAIL else None,
+        )
+
     @_job
-    def reap(self, connection: Connection[Any]) -> None:
-        """Free the rows whose lease ran out, and end the expired emails that the relay leaves to workers."""
-        for outbox in (MAIL, EVENTS) if self.settings.destinations else (MAIL,):
-            run_reaper(
-                connection,
-                outbox,
-                self.signals,
-                lease_seconds=self.settings.lease_seconds,
-                max_reaps=self.settings.max_reaps,
-                batch_size=self.settings.reap_batch_size,
-                remove_secrets=self._remove_secrets if outbox is MAIL else None,
-            )
+    def reap_deliveries(self, connection: Connection[Any]) -> None:
+        """Reap event deliveries."""
+        self._reap_outbox(connection, EVENTS)
+
+    @_job
+    def reap_emails(self, connection: Connection[Any]) -> None:
+        """Reap emails, and end the expired ones that the relay leaves to workers."""
+        self._reap_outbox(connection, MAIL)
         run_expiry(
             connection,
             MAIL,

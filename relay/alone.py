@@ -35,6 +35,7 @@ from outbox_mail.names import FILL_SEARCH_SECONDS, Priority
 from outbox_mail.observe.start import observe
 from outbox_mail.operations.schema_version import wait_for_schema
 from outbox_mail.outbox.deliver.delivery import Delivery
+from outbox_mail.outbox.deliver.lock_monitor import start_lock_monitors
 from outbox_mail.outbox.deliver.senders import Senders, tune_interpreter
 from outbox_mail.outbox.deliver.slots import LocalBook
 from outbox_mail.outbox.minutes import MinuteCounts, MinuteWriter
@@ -70,8 +71,10 @@ class OwnSenders(Broker):
             self._senders.take(self._deliveries[task.feed.outbox.name], task.priority, list(map(UUID, task.ids)))
         return sum(len(task.ids) for task in tasks)
 
-    def room(self, feed: Feed) -> Mapping[Priority, int]:  # noqa: ARG002 - one queue for all channels
-        """As many as the senders come to soon."""
+    def room(self, feed: Feed) -> Mapping[Priority, int]:
+        """Return the free places in the delivery queue. A suspended channel has none."""
+        if self._senders.is_suspended(self._deliveries[feed.outbox.name]):
+            return dict.fromkeys(Priority, 0)
         return self._senders.room()
 
     def fronts(self, feed: Feed) -> Mapping[Priority, datetime]:
@@ -96,7 +99,7 @@ def main() -> int:
         events = compose_event_delivery(settings, signals, database, book=LocalBook)
         deliveries = {each.channel.outbox.name: each for each in (mail, events) if each}
         senders = compose_senders(settings, settings.worker_concurrency)
-        broker = OwnSenders(senders, deliveries, database.connection)
+        broker = OwnSenders(senders, deliveries, database.shared_connection)
         relay = compose_relay(settings, signals, broker, mail=mail is not None)
         observe(settings, signals, port=settings.worker_metrics_port or settings.relay_metrics_port, table=True)
         say_what_is_left(settings)
@@ -108,6 +111,7 @@ def main() -> int:
         signal.signal(number, lambda *_: relay.stop())
     if not wait_for_schema(settings, signals, process="run", wait=relay.wait):
         return 0
+    start_lock_monitors(senders, list(deliveries.values()), leaving.wait)
     upkeep = Upkeep(settings, database, compose_stores(settings), signals, leaving.wait)
     for job, first_seconds, pause_seconds in (
         (upkeep.reap, 0.0, lambda: settings.reap_interval_seconds),
@@ -118,7 +122,7 @@ def main() -> int:
         threading.Thread(target=repeat, args=(job, first_seconds, pause_seconds, leaving), daemon=True).start()
     reporters = _reporters(settings, senders)
     signals.subscribe(counts := MinuteCounts())
-    minutes = MinuteWriter(counts, database.connection)
+    minutes = MinuteWriter(counts, database.shared_connection)
     minutes.start()
     _log.info("run_started", extra={"pid": os.getpid()})
     relay.run()

@@ -12,6 +12,8 @@ _PLANS: Final = {"enable_bitmapscan": "off", "enable_sort": "off"}
 # Connecting, logging in, and the answer each have the broker's timeout; a session that is silent for longer than all
 # of them in the middle of a round belongs to a relay that was stopped, and its rows are given to another.
 _BROKER_STEPS: Final = 5
+# One thread serves all channels, so it cannot afford to wait for the tables of one.
+_LOCK_TIMEOUT: Final = {"lock_timeout": "250ms"}
 
 
 def relay_sessions(settings: Settings) -> Sessions:
@@ -22,6 +24,6 @@ def relay_sessions(settings: Settings) -> Sessions:
         settings.database_url.get_secret_value(),
         part="relay",
         timeout_seconds=seconds,
-        parameters={"idle_in_transaction_session_timeout": f"{idle_seconds * 1000:.0f}", **_PLANS},
+        parameters={"idle_in_transaction_session_timeout": f"{idle_seconds * 1000:.0f}", **_PLANS, **_LOCK_TIMEOUT},
         pooler=settings.transaction_pooler,
     )

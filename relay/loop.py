@@ -3,29 +3,31 @@
 from __future__ import annotations
 
 import logging
-import random
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
 
 import psycopg
 from psycopg import Connection
 
 from outbox_mail.names import SHARES_BROKER, WAITS_FOR_BROKER
 from outbox_mail.outbox import due, processes, relay_state
+from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.signals import BrokerLost, DatabaseUnavailable, Published, PublishFailed, Signals
 from outbox_mail.settings import Settings
+from relay.backoff import BACKOFF_SECONDS, ChannelBackoff, wait_seconds
 from relay.broker import Broker, BrokerError, Feed, SharedBrokerError, redacted
 from relay.database import relay_sessions
 from relay.housekeeping import Housekeeping
-from relay.repair import repair
+from relay.repair import repair, unpublish_all
 from relay.rest import Rest
 from relay.window import Window, pack
 
 BROKER_SECONDS: Final = 1.0
 PROGRESS_SECONDS: Final = 3.0
 LOST_SECONDS: Final = 10.0
-BACKOFF_SECONDS: Final = 0.2
 
 _OWN_REDIS: Final = "another installation uses this Redis database. Give each its own: OUTBOX_MAIL_BROKER_URL"
 
@@ -35,10 +37,15 @@ Job = Callable[[Connection[Any]], float]
 """Does what is due, and returns in how many seconds it is to be done again; 0: at once."""
 
 
-class _Served(NamedTuple):
+@dataclass(slots=True)
+class _Channel:
     feed: Feed
     window: Window
     housekeeping: Housekeeping
+    backoff: ChannelBackoff
+    is_counted: bool = False
+    """Whether the window has been counted on the current connection."""
+    is_publishing: bool = False
 
 
 class Relay:
@@ -51,13 +58,24 @@ class Relay:
     def __init__(self, settings: Settings, feeds: Sequence[Feed], broker: Broker, signals: Signals) -> None:
         self._settings, self._broker, self._signals = settings, broker, signals
         self._sessions = relay_sessions(settings)
-        self._served = [
-            _Served(feed, Window(feed, broker, settings), Housekeeping(feed, settings, signals, self._look_now))
+        self._channels = [
+            _Channel(
+                feed,
+                Window(feed, broker, settings),
+                Housekeeping(feed, settings, signals, self._look_now),
+                ChannelBackoff(settings.relay_backoff_max_seconds),
+            )
             for feed in feeds
         ]
-        self._broker_jobs: Sequence[Job] = (self._check_broker, self._publish, self._free_lost)
-        housekeeping = (job for served in self._served for job in served.housekeeping.jobs)
+        self._publish_jobs: dict[Job, _Channel] = {partial(self._publish, each): each for each in self._channels}
+        recovery: dict[Job, _Channel] = {partial(self._free_lost, each): each for each in self._channels}
+        housekeeping: dict[Job, _Channel] = {job: each for each in self._channels for job in each.housekeeping.jobs}
+        self._channel_jobs = self._publish_jobs | recovery | housekeeping
+        self._broker_jobs: Sequence[Job] = (self._check_broker, *self._publish_jobs, *recovery)
         self._table_jobs: Sequence[Job] = (self._report_progress, *housekeeping)
+        self._unrepaired: set[Outbox] = set()
+        """Outboxes whose table was unavailable when the broker lost its contents."""
+        self._channel_error: psycopg.Error | None = None
         self._due_at: dict[Job, float] = dict.fromkeys((*self._broker_jobs, *self._table_jobs), 0.0)
         self._rest = Rest(listens=settings.relay_listen and not settings.transaction_pooler)
         self._idle_looks = self._failures = 0
@@ -84,12 +102,11 @@ class Relay:
         try:
             while not self._rest.stopping:
                 try:
-                    connection = self._session()
                     try:
-                        self._round(connection)
+                        self._round()
                     except BrokerError as error:
                         self._broker_down(error)
-                    self._rest_until_due(connection)
+                    self._rest_until_due(self._session())
                 except psycopg.Error as error:
                     self._database_down(error)
         finally:
@@ -101,59 +118,101 @@ class Relay:
         Raises ``BrokerError`` or ``psycopg.Error`` when broker or database is down.
         """
         try:
-            while not self._due_at[self._publish] and not self._rest.stopping:
-                self._round(self._session())
+            while not self._rest.stopping and (pending := self._list_unfinished_publish_jobs()):
+                self._rest.wait(min(map(self._get_due_at, pending)) - time.monotonic())
+                self._round()
         finally:
             self._leave()
+        if self._channel_error:
+            raise self._channel_error
         return self._published
 
-    def _round(self, connection: Connection[Any]) -> None:
+    def _list_unfinished_publish_jobs(self) -> list[Job]:
+        jobs = self._publish_jobs.items()
+        return [job for job, channel in jobs if not self._due_at[job] and not channel.backoff.is_failing(job)]
+
+    def _round(self) -> None:
         try:
-            published = self._do(self._broker_jobs, connection)
+            published = self._run_due(self._broker_jobs)
         finally:
-            self._do(self._table_jobs, connection)
+            # A lost connection is reopened only after the backoff.
+            if self._connection is not None and not self._connection.closed:
+                self._run_due(self._table_jobs)
         if published:
             if self._failures:
                 _log.info("relay_recovered", extra={"failures": self._failures})
             self._failures = 0
 
-    def _do(self, jobs: Sequence[Job], connection: Connection[Any]) -> bool:
-        """Do those whose time has come; returns whether there was one."""
+    def _get_due_at(self, job: Job) -> float:
+        channel = self._channel_jobs.get(job)
+        return max(self._due_at[job], channel.backoff.get_ready_at(job) if channel else 0.0)
+
+    def _run_due(self, jobs: Sequence[Job]) -> bool:
+        """Run the jobs that are due. Return whether there were any."""
         done = False
         for job in jobs:
-            if self._due_at[job] <= time.monotonic():
-                with self._sessions.limits(connection):
-                    seconds = job(connection)
-                self._due_at[job] = time.monotonic() + seconds if seconds else 0.0
+            if self._get_due_at(job) <= time.monotonic():
+                self._run_job(job)
                 done = True
         return done
 
+    def _run_job(self, job: Job) -> None:
+        """Run a job. If a channel's job fails and the connection survives, only that channel backs off."""
+        connection, channel, started_at = self._session(), self._channel_jobs.get(job), time.monotonic()
+        try:
+            with self._sessions.limits(connection):
+                seconds = job(connection)
+        except psycopg.Error as error:
+            if channel is None or connection.closed:
+                raise
+            self._channel_error = error
+            seconds = channel.backoff.record_failure(job, started_at=started_at, now=time.monotonic())
+            self._signals.emit(DatabaseUnavailable("relay", f"{channel.feed.outbox.name}: {redacted(error)}", seconds))
+            if not isinstance(error, psycopg.errors.LockNotAvailable):
+                # The session may be the cause: it may be on a standby, or have plans from before a migration.
+                connection.close()
+                self._session()
+        else:
+            self._due_at[job] = time.monotonic() + seconds if seconds else 0.0
+            if channel:
+                channel.backoff.record_success(job)
+
     def _rest_until_due(self, connection: Connection[Any]) -> None:
-        seconds = min(self._due_at.values()) - time.monotonic()
+        seconds = min(map(self._get_due_at, self._due_at)) - time.monotonic()
         if seconds > 0 and self._rest.until_new_mail(connection, seconds):
             self._look_now()
 
-    def _publish(self, connection: Connection[Any]) -> float:
-        """Publish what is due of each feed. While nothing is, the relay looks less and less often by itself."""
+    def _publish(self, channel: _Channel, connection: Connection[Any]) -> float:
+        """Publish a channel's due rows. The polling interval grows while no channel has any."""
+        channel.is_publishing = False
+        if channel.feed.outbox in self._unrepaired:
+            self._lost += unpublish_all(connection, channel.feed.outbox)
+            self._unrepaired.remove(channel.feed.outbox)
+            return 0.0
+        if not channel.is_counted:
+            channel.window.count(connection)
+            channel.is_counted = True
         before = self._published
-        more = [self._publish_feed(connection, served) for served in self._served]
-        if self._published > before:
+        more = self._publish_feed(connection, channel)
+        channel.is_publishing = self._published > before
+        if any(each.is_publishing for each in self._channels):
             self._idle_looks = 0
             self._doing = "publishing"
         else:
             self._idle_looks += 1
-            is_full = any(0 in served.window.room.values() for served in self._served)
+            is_full = any(0 in each.window.room.values() for each in self._channels)
             self._doing = "waiting for workers" if is_full else "idle"
-        if any(more):
+        if more:
             return 0.0
-        return wait_seconds(self._idle_looks, self._settings.relay_busy_poll_seconds, self._settings.relay_poll_seconds)
+        idle_rounds = self._idle_looks // len(self._channels)
+        return wait_seconds(idle_rounds, self._settings.relay_busy_poll_seconds, self._settings.relay_poll_seconds)
 
-    def _publish_feed(self, connection: Connection[Any], served: _Served) -> bool:
+    def _publish_feed(self, connection: Connection[Any], channel: _Channel) -> bool:
         """Take due rows, mark them, publish their ids, commit. Whatever fails before the commit publishes them again.
 
         Returns whether there is more to publish.
         """
-        feed, window, housekeeping = served
+        feed, window, housekeeping = channel.feed, channel.window, channel.housekeeping
         more = feed.fill is not None and feed.fill(connection)
         started = time.monotonic()
         # A broker that takes ids but is too slow to say so gets the same ones again: few, while that lasts.
@@ -182,7 +241,9 @@ class Relay:
 
     def _check_broker(self, connection: Connection[Any]) -> float:
         try:
-            freed = repair(connection, (served.feed.outbox for served in self._served), self._broker)
+            freed = repair(
+                connection, (each.feed.outbox for each in self._channels), self._broker, self._unrepaired.add
+            )
         except SharedBrokerError:
             if not self._shares_broker:
                 _log.error("broker_shared", extra={"advice": _OWN_REDIS})
@@ -194,15 +255,15 @@ class Relay:
             self._look_now()
         return BROKER_SECONDS
 
-    def _free_lost(self, connection: Connection[Any]) -> float:
-        freed = sum(each.housekeeping.free_lost(connection, self._broker) for each in self._served)
+    def _free_lost(self, channel: _Channel, connection: Connection[Any]) -> float:
+        freed = channel.housekeeping.free_lost(connection, self._broker)
         if freed:
             self._lost += freed
             self._look_now()
         return min(LOST_SECONDS, max(0.2, self._settings.republish_seconds / 5))
 
     def _report_progress(self, connection: Connection[Any]) -> float:
-        details = {key: value for served in self._served for key, value in served.feed.details.items()}
+        details = {key: value for each in self._channels for key, value in each.feed.details.items()}
         self._name = processes.report_progress(
             connection,
             "relay",
@@ -210,14 +271,14 @@ class Relay:
             details | {"published": self._published} | ({SHARES_BROKER: True} if self._shares_broker else {}),
             started=self._name is None,
         )
-        if any(served.feed.workers_know_provider for served in self._served):
+        if any(each.feed.workers_know_provider for each in self._channels):
             names = processes.providers(connection)
             self._workers_provider = names[0] if len(names) == 1 else None
         return min(PROGRESS_SECONDS, self._settings.health_stale_seconds / 3)
 
     def _look_now(self) -> None:
         # But not before a broker that is down is tried again.
-        self._due_at[self._publish] = self._broker_at
+        self._due_at |= dict.fromkeys(self._publish_jobs, self._broker_at)
 
     def _broker_down(self, error: BrokerError) -> None:
         seconds = self._backoff_seconds()
@@ -244,8 +305,8 @@ class Relay:
             with self._sessions.limits(self._connection):
                 # Before the windows are counted, which are shared among the relays that are known.
                 self._report_progress(self._connection)
-                for served in self._served:
-                    served.window.count(self._connection)
+            for channel in self._channels:
+                channel.is_counted = False
         return self._connection
 
     def _leave(self) -> None:
@@ -258,12 +319,3 @@ class Relay:
                 _log.warning("relay_left_without_a_word", extra={"reason": redacted(error)})
             self._connection.close()
         self._broker.close()
-
-
-def wait_seconds(earlier: int, first_seconds: float, longest_seconds: float) -> float:
-    """A wait after so many ``earlier`` ones in a row, each twice as long as the one before it.
-
-    It is at random between half and all of that, so that relays spread.
-    """
-    seconds: float = min(longest_seconds, first_seconds * 2 ** min(earlier, 30))
-    return seconds * random.uniform(0.5, 1)  # noqa: S311 - spreading, not secrecy

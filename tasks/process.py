@@ -32,6 +32,7 @@ from outbox_mail.observe.start import observe
 from outbox_mail.operations.schema_version import wait_for_schema
 from outbox_mail.outbox.database import Database
 from outbox_mail.outbox.deliver.delivery import Delivery
+from outbox_mail.outbox.deliver.lock_monitor import start_lock_monitors
 from outbox_mail.outbox.deliver.senders import Senders, tune_interpreter
 from outbox_mail.outbox.deliver.slots import ShareLookup
 from outbox_mail.outbox.minutes import MinuteCounts, MinuteWriter
@@ -90,9 +91,10 @@ def parts() -> Parts:
     with _lock:
         if (pid := os.getpid()) not in _parts:
             database, mail, events = _composed()
-            writer = MinuteWriter(_minutes, database.connection)
+            writer = MinuteWriter(_minutes, database.shared_connection)
             _parts[pid] = Parts(database, mail, events, compose_senders(settings(), senders_number), writer)
             writer.start()
+            start_lock_monitors(_parts[pid].senders, _parts[pid].deliveries, leaving.wait)
         return _parts[pid]
 
 

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import copy
 import random
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
-from typing import Any, Final, TypeVar
+from contextlib import AbstractContextManager, closing, contextmanager
+from typing import Any, Final, Self, TypeVar
 
 import psycopg
 from psycopg import Connection
-from psycopg_pool import ConnectionPool
+from psycopg_pool import ConnectionPool, PoolTimeout
 
 from outbox_mail.errors import DatabaseUnavailableError
 from outbox_mail.outbox.sessions import BoundedConnection, Sessions, is_alive
@@ -29,6 +30,7 @@ _AWAY: Final = (
     psycopg.errors.ReadOnlySqlTransaction,
     psycopg.errors.IdleInTransactionSessionTimeout,
 )
+_STALL_SECONDS: Final = 0.5
 _FIRST_PAUSE_SECONDS: Final = 0.1
 _LONGEST_PAUSE_SECONDS: Final = 5.0
 
@@ -46,6 +48,9 @@ class Database:
         self._signals = signals
         self._process = process
         self._stopping = threading.Event()
+        self._quota: threading.Semaphore | None = None
+        self._borrowed_at: dict[object, float] = {}
+        self._last_use_failed = False
         self._sessions = Sessions(url, part=process, timeout_seconds=timeout_seconds, parameters=_PLANS, pooler=pooler)
         self._pool = ConnectionPool(
             url,
@@ -60,13 +65,49 @@ class Database:
             open=False,
         )
 
-    @contextmanager
-    def connection(self) -> Iterator[Connection[Any]]:
+    def create_channel_view(self) -> Self:
+        """Return a view of this pool that leaves one connection to other channels, if the pool has more than one."""
+        view = copy.copy(self)
+        view._quota = threading.Semaphore(max(1, self._pool.max_size - 1))  # noqa: SLF001 - the same class
+        view._borrowed_at = {}  # noqa: SLF001
+        return view
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether a channel view is waiting for a slow statement, or its latest one failed."""
+        now = time.monotonic()
+        return self._last_use_failed or now - min(self._borrowed_at.copy().values(), default=now) > _STALL_SECONDS
+
+    def connection(self) -> AbstractContextManager[Connection[Any]]:
         """A connection for as long as the block lasts; hold it for statements only, never while a provider is called.
 
         Raises ``DatabaseUnavailableError`` when there is none in time, it breaks or takes no writes; what the block
         did may then have been committed or not. Other errors of the database pass through.
         """
+        return self._borrow_within(self._quota) if self._quota else self.shared_connection()
+
+    @contextmanager
+    def _borrow_within(self, quota: threading.Semaphore) -> Iterator[Connection[Any]]:
+        if not quota.acquire(timeout=self._pool.timeout):
+            error = PoolTimeout("all of the channel's connections are in use")
+            raise _unavailable(error) from error
+        key = object()
+        try:
+            with self.shared_connection() as connection:
+                self._borrowed_at[key] = time.monotonic()
+                yield connection
+        except DatabaseUnavailableError:
+            self._last_use_failed = True
+            raise
+        else:
+            self._last_use_failed = False
+        finally:
+            self._borrowed_at.pop(key, None)
+            quota.release()
+
+    @contextmanager
+    def shared_connection(self) -> Iterator[Connection[Any]]:
+        """Like ``connection``, but not counted against the quota of a channel view."""
         try:
             self._pool.open()
             # Not by the pool's own context manager, which would commit: in autocommit there is nothing to. What a block

@@ -29,17 +29,25 @@ class Progress:
         """``announce`` stores the process's configuration before each report, and returns details to add to it."""
         self._kind, self._url, self._announce = kind, url, announce
         self._started = True
+        self._announced: Mapping[str, Any] = {}
 
     def announce(self) -> None:
         """Store the configuration ahead of the first report, which tries again and logs a failure."""
         with suppress(psycopg.Error), self._connected() as connection:
-            self._announce(connection)
+            self._announce_unless_locked(connection)
+
+    def _announce_unless_locked(self, connection: psycopg.Connection[Any]) -> Mapping[str, Any]:
+        """Return the latest details. A lock on one channel's tables must not stop the process's heartbeat."""
+        with suppress(psycopg.errors.LockNotAvailable), connection.transaction():
+            connection.execute("SET LOCAL lock_timeout = '2s'")
+            self._announced = self._announce(connection)
+        return self._announced
 
     def report(self, doing: str, details: Mapping[str, Any] | None = None) -> None:
         """This process got somewhere just now."""
         try:
             with self._connected() as connection:
-                details = {**(details or {}), **self._announce(connection)}
+                details = {**(details or {}), **self._announce_unless_locked(connection)}
                 report_progress(connection, self._kind, doing, details, started=self._started)
             self._started = False
         except psycopg.Error as error:

@@ -9,8 +9,8 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.names import DELIVER_TASK, QUEUES, Priority
 from outbox_mail.outbox.due import DueRow
 from outbox_mail.settings import load_settings
+from relay.backoff import wait_seconds
 from relay.broker import Feed
-from relay.loop import wait_seconds
 from relay.window import SPREAD, ids_per_task, pack, rooms
 
 FEED = Feed(MAIL, DELIVER_TASK, QUEUES)

@@ -12,7 +12,7 @@ import traceback
 from collections import deque
 from collections.abc import Sequence
 from functools import partial
-from itertools import groupby
+from itertools import chain, groupby
 from typing import Final, NamedTuple
 from uuid import UUID
 
@@ -76,11 +76,14 @@ class Senders:
         self._suspects: Final[dict[UUID, _Waiting]] = {}
         """Unclaimed, so no lease runs while they wait. Keyed by id, because the relay may republish them."""
         self._schedule = IsolationSchedule(lease_seconds)
-        self._threads = [
-            threading.Thread(target=self._run, name=f"sender {each}", daemon=True) for each in range(1, number + 1)
-        ]
-        for thread in self._threads:
-            thread.start()
+        self._suspended: Final[dict[int, dict[UUID, _Waiting]]] = {}
+        """The ids set aside for each suspended channel, by the ``id()`` of its delivery."""
+        self._delivering: Final[dict[int, Delivery]] = {}
+        """The channel of each busy thread."""
+        self._replaced: Final[set[int]] = set()
+        """Threads that were blocked in a suspended channel. They exit once their message is recorded."""
+        self._threads: list[threading.Thread] = []
+        self._start_threads(number)
 
     def hand_over(self, delivery: Delivery, priority: Priority, ids: Sequence[UUID]) -> None:
         """Have these delivered. Waits while enough others wait that are as urgent.
@@ -88,9 +91,14 @@ class Senders:
         So nobody fetches more than this process comes to soon, and other workers get the rest. When the senders are
         slow, or leave, the ids go back to the relay.
         """
+
+        def is_ready() -> bool:
+            # A task of a suspended channel must not keep one of the prefetch slots that all channels share.
+            return id(delivery) in self._suspended or self._has_room_for(priority)
+
         with self._lock:
-            self._has_room.wait_for(lambda: self._leaving or self._has_room_for(priority), self._patience_seconds)
-            taken = self._has_room_for(priority) and self._queue(delivery, priority, ids)
+            self._has_room.wait_for(lambda: self._leaving or is_ready(), self._patience_seconds)
+            taken = is_ready() and self._queue(delivery, priority, ids)
         if not taken:
             delivery.give_back(ids)
 
@@ -109,10 +117,39 @@ class Senders:
         if not taken:
             delivery.give_back(ids)
 
+    def suspend(self, delivery: Delivery) -> None:
+        """Set a blocked channel's ids aside, and replace the threads that are waiting for it."""
+        with self._lock:
+            if self._leaving:
+                return
+            unclaimed = chain(self._suspects.values(), *self._queues.values())
+            aside = self._suspended[id(delivery)] = {each.id: each for each in unclaimed if each.delivery is delivery}
+            for id_ in aside:
+                self._suspects.pop(id_, None)
+            for priority, queue in self._queues.items():
+                self._queues[priority] = deque(each for each in queue if each.delivery is not delivery)
+            blocked = {thread for thread, each in self._delivering.items() if each is delivery} - self._replaced
+            self._replaced.update(blocked)
+            self._start_threads(len(blocked))
+            self._has_room.notify_all()
+
+    def is_suspended(self, delivery: Delivery) -> bool:
+        """Return whether the channel is suspended."""
+        return id(delivery) in self._suspended
+
+    def resume(self, delivery: Delivery) -> None:
+        """Deliver a suspended channel again. The ids set aside return to the relay, so that all workers share them."""
+        with self._lock:
+            aside = self._suspended.pop(id(delivery), {})
+        if aside:
+            # This blocks if the table is locked again, and the caller must stay free to notice that.
+            threading.Thread(target=delivery.give_back, args=(list(aside),), name="unpublish", daemon=True).start()
+
     def doing(self) -> str | None:
         """What they do; None: one of them hangs."""
         now = time.monotonic()
-        busy_seconds = [now - since for since in list(self._schedule.started_at.values())]
+        started_at = self._schedule.started_at.copy()
+        busy_seconds = [now - since for thread, since in started_at.items() if thread not in self._replaced]
         if max(busy_seconds, default=0) > self._hangs_after_seconds:
             return None
         return f"delivering {len(busy_seconds)} at once" if busy_seconds else "idle"
@@ -123,6 +160,8 @@ class Senders:
             self._leaving = True
             rest = [waiting for queue in self._queues.values() for waiting in queue]
             rest += self._suspects.values()
+            rest += [waiting for aside in self._suspended.values() for waiting in aside.values()]
+            self._suspended.clear()
             self._queues.clear()
             self._suspects.clear()
             self._filled.notify_all()
@@ -136,9 +175,18 @@ class Senders:
         for thread in self._threads:
             thread.join()
 
+    def _start_threads(self, number: int) -> None:
+        alive = [thread for thread in self._threads if thread.is_alive()]
+        for _ in range(number):
+            alive.append(threading.Thread(target=self._run, name=f"sender {len(alive) + 1}", daemon=True))
+            alive[-1].start()
+        self._threads = alive
+
     def _queue(self, delivery: Delivery, priority: Priority, ids: Sequence[UUID]) -> bool:
         """False: they leave, and nobody would come to these."""
-        if not self._leaving:
+        if id(delivery) in self._suspended:
+            self._suspended[id(delivery)].update({id_: _Waiting(delivery, id_, priority) for id_ in ids})
+        elif not self._leaving:
             self._queues[priority].extend(_Waiting(delivery, id_, priority) for id_ in ids)
             self._filled.notify(len(ids))
         return not self._leaving
@@ -171,8 +219,13 @@ class Senders:
             self._schedule.finish(thread)
             if self._is_isolating():
                 self._filled.notify_all()
+            self._delivering.pop(thread, None)
+            if thread in self._replaced:
+                self._replaced.remove(thread)
+                return None
             while not self._leaving:
                 if waiting := self._start_next(thread):
+                    self._delivering[thread] = waiting.delivery
                     return waiting
                 self._filled.wait(_ISOLATION_POLL_SECONDS if self._is_isolating() else None)
         return None
@@ -203,8 +256,14 @@ class Senders:
     def _following(self, delivery: Delivery) -> UUID | None:
         """What this sender takes next, if it is the same channel's."""
         with self._lock:
-            following = self._own.following = None if self._leaving or self._is_isolating() else self._most_urgent()
-        return following.id if following and following.delivery is delivery else None
+            if self._leaving or self._is_isolating() or threading.get_ident() in self._replaced:
+                return None
+            # Another channel's message stays queued: recording this one may block.
+            head = next((queue[0] for queue in self._queues.values() if queue), None)
+            if head is None or head.delivery is not delivery:
+                return None
+            self._own.following = self._most_urgent()
+            return head.id
 
     def _queue_suspect(self, waiting: _Waiting) -> None:
         with self._lock:

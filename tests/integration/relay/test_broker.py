@@ -304,9 +304,9 @@ def test_a_repair_that_the_database_broke_off_is_done_again_by_the_same_relay(
         other.execute("SELECT FROM outbox_relay_state FOR UPDATE")
         connection.execute("SET lock_timeout = '200ms'")
         with pytest.raises(psycopg.errors.LockNotAvailable):
-            repair(connection, [MAIL], relay._broker)
+            repair(connection, [MAIL], relay._broker, lambda outbox: pytest.fail(outbox.name))
 
-    assert repair(connection, [MAIL], relay._broker) == 10
+    assert repair(connection, [MAIL], relay._broker, lambda outbox: pytest.fail(outbox.name)) == 10
 
 
 def test_a_round_under_way_is_not_overlooked_by_another_relays_repair(

@@ -1,0 +1,55 @@
+"""Suspends a channel while its deliveries wait for a table lock, so that other channels keep their threads."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+import psycopg
+
+from outbox_mail.errors import DatabaseUnavailableError
+from outbox_mail.outbox.deliver.delivery import Delivery
+from outbox_mail.outbox.deliver.senders import Senders
+
+_POLL_SECONDS: Final = 0.5
+
+# The lock modes that block writes. A lock that is not granted yet blocks them too.
+_LOCKED_TABLES: Final = """
+    SELECT c.relname FROM pg_locks l JOIN pg_class c ON c.oid = l.relation
+    WHERE l.locktype = 'relation' AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database())
+        AND l.mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
+        AND c.relname ~ '^(email|outbox)_' AND pg_table_is_visible(c.oid)"""
+
+_log = logging.getLogger(__name__)
+
+
+def start_lock_monitors(senders: Senders, deliveries: Sequence[Delivery], wait: Callable[[float], bool]) -> None:
+    """Monitor each channel in a thread, if there are several. ``wait`` sleeps, and returns True on shutdown."""
+    if len(deliveries) > 1:
+        for delivery in deliveries:
+            threading.Thread(target=_monitor, args=(senders, delivery, wait), name="lock monitor", daemon=True).start()
+
+
+def _monitor(senders: Senders, delivery: Delivery, wait: Callable[[float], bool]) -> None:
+    channel = delivery.channel.outbox.name
+    while not wait(_POLL_SECONDS):
+        # A slow statement alone proves nothing: it may wait for a single row, or the whole database may be down.
+        if not delivery.database.is_stalled or not (tables := _find_locked_tables(delivery)):
+            continue
+        _log.warning("channel_locked", extra={"channel": channel, "tables": sorted(tables)})
+        senders.suspend(delivery)
+        # The lock may be another channel's, so any sign of recovery resumes. A wrong guess suspends it again.
+        while delivery.database.is_stalled and tables <= _find_locked_tables(delivery):
+            if wait(_POLL_SECONDS):
+                return
+        senders.resume(delivery)
+        _log.info("channel_unlocked", extra={"channel": channel})
+
+
+def _find_locked_tables(delivery: Delivery) -> set[str]:
+    with suppress(DatabaseUnavailableError, psycopg.Error), delivery.database.shared_connection() as connection:
+        return {name for (name,) in connection.execute(_LOCKED_TABLES)}
+    return set()

@@ -1,0 +1,52 @@
+"""Retry delays for the relay's jobs. No I/O and no clock."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Hashable
+from typing import Final
+
+BACKOFF_SECONDS: Final = 0.2
+_PAUSE_FACTOR: Final = 4
+"""Limits the failing jobs of a channel to a fifth of the relay's time."""
+
+
+def wait_seconds(earlier: int, first_seconds: float, longest_seconds: float) -> float:
+    """Return the exponential delay after ``earlier`` consecutive waits, less up to half as jitter."""
+    seconds: float = min(longest_seconds, first_seconds * 2 ** min(earlier, 30))
+    return seconds * random.uniform(0.5, 1)  # noqa: S311 - jitter, not a secret
+
+
+class ChannelBackoff:
+    """Tracks the failures of one channel's jobs.
+
+    Each job backs off separately, so failing housekeeping does not stop publishing. All channels share one thread, so
+    a failure also pauses the whole channel in proportion to the time that it wasted.
+    """
+
+    def __init__(self, max_seconds: float) -> None:
+        self._max_seconds = max_seconds
+        self._failures: dict[Hashable, int] = {}
+        self._retry_at: dict[Hashable, float] = {}
+        self._resume_at = 0.0
+
+    def get_ready_at(self, job: Hashable) -> float:
+        """Return the earliest time at which ``job`` may run."""
+        return max(self._resume_at, self._retry_at.get(job, 0.0))
+
+    def is_failing(self, job: Hashable) -> bool:
+        """Return whether the latest run of ``job`` failed."""
+        return job in self._failures
+
+    def record_success(self, job: Hashable) -> None:
+        """Reset the backoff of ``job``."""
+        self._failures.pop(job, None)
+
+    def record_failure(self, job: Hashable, *, started_at: float, now: float) -> float:
+        """Delay ``job`` and its channel. Return the seconds until the job is retried."""
+        earlier = self._failures.get(job, 0)
+        self._failures[job] = earlier + 1
+        self._resume_at = now + min(self._max_seconds, _PAUSE_FACTOR * (now - started_at))
+        # Counted from the end of the pause, so that the channel's other jobs run first.
+        self._retry_at[job] = self._resume_at + wait_seconds(earlier, BACKOFF_SECONDS, self._max_seconds)
+        return self._retry_at[job] - now

@@ -1,0 +1,88 @@
+"""A table lock, such as VACUUM FULL takes, stops only the channel that uses the table."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import psycopg
+import pytest
+
+from outbox_mail import enqueue_many
+from outbox_mail.testing.waiting import until
+from tests.integration.events.conftest import Flow
+
+Connection = psycopg.Connection[Any]
+REQUEST: Any = {"to": "a@example.com", "template": "HELLO", "parameters": {"name": "x"}}
+BACKLOG = 300
+"""Enough to occupy every delivery thread, their queue and Celery's prefetch slots."""
+MESSAGES = {"mail": "email_messages", "events": "outbox_event_deliveries"}
+
+
+@pytest.mark.parametrize(
+    ("has_broker", "locked", "table"),
+    [
+        (True, "events", "outbox_events"),
+        (True, "mail", "email_messages"),
+        (False, "events", "outbox_event_deliveries"),
+        (False, "mail", "outbox_holds"),
+    ],
+)
+def test_a_lock_during_a_backlog_does_not_stop_the_other_channel(
+    flow: Flow, connection: Connection, has_broker: bool, locked: str, table: str
+) -> None:
+    deployment = flow.deployment
+    [healthy] = MESSAGES.keys() - {locked}
+    flow.destinations(erp={"concurrency": 48})
+    for name in ("WORKER_CONCURRENCY", "REPUBLISH_SECONDS"):
+        del deployment.environment[f"OUTBOX_MAIL_{name}"]
+
+    def produce(channel: str, count: int) -> None:
+        if channel == "mail":
+            enqueue_many(connection, [REQUEST] * count)
+        else:
+            flow.emit(entities=count)
+
+    def count_sent(channel: str) -> Any:
+        return deployment.query(f"SELECT count(*) FROM {MESSAGES[channel]} WHERE status = 'SENT'")[0][0]
+
+    produce(locked, BACKLOG)
+    if has_broker:
+        deployment.relay()
+    worker = deployment.worker() if has_broker else deployment.start("relay.alone")
+    with psycopg.connect(deployment.database_url) as locker:
+        deployment.until(lambda: deployment.query(f"SELECT 1 FROM {MESSAGES[locked]} WHERE claims > 0 LIMIT 1"))
+        locker.execute(f"LOCK TABLE {table}".encode())
+        produce(healthy, 100)
+
+        # Deployment.until would read the locked table to report a failure.
+        until(lambda: count_sent(healthy) == 100)
+        until(lambda: "channel_locked" in deployment.log(worker))
+
+    deployment.until(lambda: count_sent(locked) == BACKLOG)
+    assert len(deployment.sink.accepted) + len(flow.receiver.got["erp"]) == BACKLOG + 100
+
+
+def test_events_are_reaped_while_the_email_table_is_locked(flow: Flow, connection: Connection) -> None:
+    flow.destinations(erp={})
+    flow.emit()
+    assert flow.deployment.start("relay", "--once").wait(60) == 0
+    connection.execute(
+        """UPDATE outbox_event_deliveries SET status = 'SENDING', claims = 1, published_at = NULL, hold_id = NULL,
+            locked_at = now() - interval '1 hour'"""
+    )
+    with connection.transaction():
+        connection.execute("LOCK TABLE email_messages")
+        flow.deployment.start("relay.alone", OUTBOX_MAIL_DATABASE_TIMEOUT_SECONDS="2")
+
+        until(lambda: flow.all_accepted("erp"))
+
+
+def test_a_process_starts_and_reports_while_the_routes_are_locked(flow: Flow, connection: Connection) -> None:
+    flow.destinations(erp={})
+    enqueue_many(connection, [REQUEST] * 3)
+    with connection.transaction():
+        connection.execute("LOCK TABLE outbox_event_routes, outbox_events")
+        flow.deployment.start("relay.alone")
+
+        until(flow.deployment.all_sent(3))
+        until(lambda: flow.deployment.query("SELECT 1 FROM outbox_processes WHERE kind = 'worker'"))
