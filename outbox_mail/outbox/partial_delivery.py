@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 from uuid import UUID
 
@@ -19,6 +20,14 @@ SecretRemover = Callable[[Connection[Any], Sequence[UUID]], None]
 def has_accepted_recipient(outcomes: Mapping[str, Mapping[str, Any]] | None) -> bool:
     """Return whether any recipient in a value of the ``outcomes`` column was accepted."""
     return any(outcome.get("state") == "accepted" for outcome in (outcomes or {}).values())
+
+
+@contextmanager
+def begin_settlement(connection: Connection[Any]) -> Iterator[None]:
+    """Open a transaction that PostgreSQL aborts if this process freezes, so that its row locks are released."""
+    with connection.transaction():
+        connection.execute("SET LOCAL idle_in_transaction_session_timeout = '15s'")
+        yield
 
 
 def settle_failures(
@@ -45,6 +54,6 @@ def expire_and_settle(
     id_: UUID | None = None,
 ) -> list[Accepted | Failed]:
     """End up to ``limit`` expired messages. Return the signal to emit for each."""
-    with connection.transaction():
+    with begin_settlement(connection):
         expired = transitions.expire(connection, outbox, limit=limit, id_=id_)
         return settle_failures(connection, outbox, expired, remove_secrets)

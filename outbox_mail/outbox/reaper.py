@@ -7,7 +7,7 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.partial_delivery import SecretRemover, expire_and_settle, settle_failures
+from outbox_mail.outbox.partial_delivery import SecretRemover, begin_settlement, expire_and_settle, settle_failures
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.signals import Accepted, Failed, Reaped, Signals
 
@@ -60,7 +60,7 @@ def _reap_batch(
     max_reaps: int,
     limit: int,
 ) -> tuple[int, list[Accepted | Failed]]:
-    with connection.transaction():
+    with begin_settlement(connection):
         freed, failed = transitions.reap(
             connection, outbox, lease_seconds=lease_seconds, max_reaps=max_reaps, limit=limit
         )

@@ -25,6 +25,7 @@ from outbox_mail.outbox.deliver.group_commit import GroupCommit
 from outbox_mail.outbox.parked import next_in_turn
 from outbox_mail.outbox.partial_delivery import (
     SecretRemover,
+    begin_settlement,
     expire_and_settle,
     has_accepted_recipient,
     settle_failures,
@@ -201,7 +202,7 @@ class Ledger:
 
         def fail_and_settle(connection: Connection[Any], *arguments: Any) -> bool:
             nonlocal signal
-            with connection.transaction():
+            with begin_settlement(connection):
                 if moved := transitions.fail(connection, *arguments):
                     [signal] = settle_failures(connection, self._outbox, [failed], self._remove_secrets)
             return moved
