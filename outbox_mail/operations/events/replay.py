@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import groupby
+from operator import itemgetter
 from typing import Any, Final
 from uuid import UUID
 
@@ -29,33 +31,26 @@ TAG: Final = "replay"
 _BATCH: Final = 1000
 
 _FIND: Final = f"""
-    SELECT e.id, e.type, d.id IS NULL FROM outbox_events e LEFT JOIN {EVENTS.table} d
+    SELECT e.id, e.type FROM outbox_events e LEFT JOIN {EVENTS.table} d
         ON d.event_id = e.id AND d.destination = %(destination)s
     WHERE e.routed_at IS NOT NULL AND e.data IS NOT NULL AND (d.id IS NULL OR d.status = '{Status.SENT}')
         AND e.type LIKE ANY (%(wanted)s) AND e.type LIKE %(type)s
         AND {{conditions}}
     ORDER BY e.position"""
 
-# An inbox discards an event that it has seen. So a missed event is late if any later one was sent, even one that is
-# replayed too, whereas a repeated event is late only if a later one is not repeated after it.
-_COUNT_OUT_OF_ORDER: Final = f"""
-    WITH selected AS MATERIALIZED (
-        SELECT e.id, e.entity_type, e.entity_id, e.seq, s.missed AND NOT EXISTS (
-            SELECT FROM {EVENTS.archive} a
-            WHERE a.event_id = e.id AND a.destination = %(destination)s AND a.status = '{Status.SENT}') AS missed
-        FROM unnest(%(ids)s::uuid[], %(missed)s::boolean[]) s (id, missed) JOIN outbox_events e USING (id)),
-    sent AS (
-        SELECT e.entity_type, e.entity_id, max(e.seq) AS last_seq,
-            max(e.seq) FILTER (WHERE s.id IS NULL) AS last_unselected_seq
-        FROM outbox_events e LEFT JOIN selected s ON s.id = e.id
-        WHERE (e.entity_type, e.entity_id) IN (SELECT entity_type, entity_id FROM selected) AND EXISTS (
-            SELECT FROM {EVENTS.table} d WHERE d.event_id = e.id AND d.destination = %(destination)s
-                AND d.status IN ('{Status.SENT}', '{Status.SENDING}')
-            UNION ALL SELECT FROM {EVENTS.archive} a
-            WHERE a.event_id = e.id AND a.destination = %(destination)s AND a.status = '{Status.SENT}')
-        GROUP BY 1, 2)
-    SELECT count(*) FROM selected s JOIN sent USING (entity_type, entity_id)
-    WHERE s.seq < CASE WHEN s.missed THEN last_seq ELSE last_unselected_seq END"""
+# All events of the selected entities, newest first. `|| ''` keeps a planner with outdated statistics from choosing
+# the partial index on the destination, which it would scan once per event.
+_HISTORY: Final = f"""
+    SELECT k.entity_type, k.entity_id, e.id, EXISTS (
+        SELECT FROM {EVENTS.table} d WHERE d.event_id = e.id AND d.destination = %(destination)s
+            AND d.status || '' IN ('{Status.SENT}', '{Status.SENDING}')
+        UNION ALL SELECT FROM {EVENTS.archive} a
+        WHERE a.event_id = e.id AND a.destination = %(destination)s AND a.status = '{Status.SENT}')
+    FROM (SELECT DISTINCT entity_type, entity_id FROM outbox_events WHERE id = ANY (%(ids)s)) k
+    CROSS JOIN LATERAL (
+        SELECT e.id, e.seq FROM outbox_events e
+        WHERE e.entity_type = k.entity_type AND e.entity_id = k.entity_id ORDER BY e.seq) e
+    ORDER BY k.entity_type, k.entity_id, e.seq DESC"""
 
 _AGAIN: Final = f"""
     INSERT INTO {EVENTS.table} (id, event_id, destination, type, priority, entity_type, entity_id, ordering_key,
@@ -123,10 +118,28 @@ def find(connection: Connection[Any], destination: Described, wanted: Wanted) ->
         connection.execute("SET TRANSACTION READ ONLY")
         connection.execute("SELECT set_config('statement_timeout', '0', true)")
         rows = connection.execute(_FIND.format(conditions=" AND ".join(conditions)), parameters).fetchall()
-        ids = [id_ for id_, _, _ in rows]
-        selected = {"destination": destination.name, "ids": ids, "missed": [missed for _, _, missed in rows]}
-        [(out_of_order,)] = connection.execute(_COUNT_OUT_OF_ORDER, selected).fetchall()
-    return Found(ids, Counter(type_ for _, type_, _ in rows), out_of_order)
+        ids = [id_ for id_, _ in rows]
+        out_of_order = _count_out_of_order(connection, destination.name, ids)
+    return Found(ids, Counter(type_ for _, type_ in rows), out_of_order)
+
+
+def _count_out_of_order(connection: Connection[Any], destination: str, ids: list[UUID]) -> int:
+    """Count the events that would take effect after a later event of their entity.
+
+    A repeated event is in order if all later ones are repeated too. A missed one is not, because the receiver's inbox
+    discards the repeats.
+    """
+    set_for_transaction(connection, BY_INDEX)
+    rows = connection.execute(_HISTORY, {"destination": destination, "ids": ids})
+    selected, count = set(ids), 0
+    for _, history in groupby(rows, key=itemgetter(0, 1)):
+        later_sent = later_not_repeated = False
+        for *_, id_, sent in history:
+            if id_ in selected and (later_not_repeated if sent else later_sent):
+                count += 1
+            later_sent |= sent
+            later_not_repeated |= sent and id_ not in selected
+    return count
 
 
 def replay(
