@@ -66,3 +66,23 @@ def test_a_session_limit_leads_to_a_reconnect(office, step, reply, limit, connec
     assert_all_sent_on_first_claim(office, behaviour, 60)
 
     assert 0 < fault.struck <= 60 // limit
+
+
+def test_a_worker_that_gets_no_connection_loses_no_attempt(office):
+    with Sink(Behaviour(connections=1, connection_limit_reply=b"421 Besetzt\r\n")) as sink:
+        url = f"{sink.url}&keep_seconds=60"
+        with closing(provider_from_url(url)) as first, closing(provider_from_url(url)) as second:
+            connected, excluded = replace(office), replace(office)
+            connected.sends_by(first)
+            excluded.sends_by(second)
+            for number in range(8):
+                healthy = office.enqueue(to=f"first{number}@example.com")
+                connected.deliver(healthy)
+                assert office.row(healthy)["status"] == "SENT"
+                refused = office.enqueue(to=f"second{number}@example.com")
+                excluded.deliver(refused)
+                assert (office.row(refused)["status"], office.row(refused)["attempt_count"]) == ("PENDING", 0)
+            office.due_now()
+            connected.work()
+
+    assert list(sink.copies.values()) == [1] * 16
