@@ -11,7 +11,8 @@ import pytest
 
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox import provider_holds, transitions
+from outbox_mail.outbox import provider_holds, provider_records, transitions
+from outbox_mail.outbox.policy.model import RecentFailure
 from outbox_mail.outbox.records import Failure
 
 Connection = psycopg.Connection[Any]
@@ -91,13 +92,44 @@ def test_expiring_reads_the_index_of_what_expires(filled: Connection) -> None:
     assert any(index == "email_messages_expiring" for _, index in used)
 
 
-def test_what_a_provider_took_and_refused_of_late_is_read_by_the_time_it_ended(filled: Connection) -> None:
-    took = {"provider": "memory", "seconds": 60, "but_kind": None, "id": UUID(int=1), "refusal": False}
-    indexes = {index for _, index in explained(filled, provider_holds._took_others_sql(MAIL), took)}
-    assert indexes - {""} == {"email_messages_sent", "email_attempts_message"}
+class IndexRecorder:
+    """A connection that collects the indexes in the plan of each statement it runs."""
 
-    indexes = {index for _, index in explained(filled, provider_holds._took_others_sql(EVENTS), took)}
-    assert indexes - {""} == {"outbox_event_deliveries_destination", "outbox_event_attempts_message"}
+    def __init__(self, connection: Connection) -> None:
+        self.connection, self.indexes = connection, set()
 
-    indexes = {index for _, index in explained(filled, transitions._take_back_sql(MAIL), {"provider": "memory"})}
-    assert {"email_messages_sent", "email_messages_failed"} <= indexes
+    def execute(self, sql: str, parameters: Any = None) -> Any:
+        self.indexes |= {index for _, index in explained(self.connection, sql, parameters)}
+        return self.connection.execute(sql.encode(), parameters)
+
+
+@pytest.mark.parametrize(
+    ("outbox", "index"), [(MAIL, "email_messages_sent"), (EVENTS, "outbox_event_deliveries_destination")]
+)
+def test_the_latest_acceptance_is_read_from_an_index(filled: Connection, outbox: Any, index: str) -> None:
+    recorder = IndexRecorder(filled)
+    with filled.transaction(force_rollback=True):
+        provider_records.lock_record(recorder, outbox, "memory")
+
+    assert {name for name in recorder.indexes if name.startswith(outbox.table)} == {index}
+
+
+@pytest.mark.parametrize("operation", [provider_records.refund, provider_records.wake])
+def test_recent_failures_are_updated_by_primary_key(filled: Connection, operation: Any) -> None:
+    recorder = IndexRecorder(filled)
+    failures = [RecentFailure(str(UUID(int=n)), 1, "", "", 0, 0, is_evidence=True) for n in range(5)]
+    with filled.transaction(force_rollback=True):
+        operation(recorder, MAIL, "memory", failures)
+        transitions.refund_attempts(recorder, MAIL, "memory", [UUID(int=1)])
+
+    assert {name for name in recorder.indexes if name.startswith(MAIL.table)} == {"email_messages_pkey"}
+
+
+@pytest.mark.parametrize("untried", [False, True])
+def test_probes_are_chosen_from_the_index_of_parked_rows(filled: Connection, untried: bool) -> None:
+    recorder = IndexRecorder(filled)
+    recorder.execute(provider_holds._due_probes_sql(MAIL))
+    recorder.execute(provider_holds._candidates_sql(MAIL, untried=untried), {"hold_id": 1, "provider": "memory"})
+
+    indexes = {name for name in recorder.indexes if name.startswith(MAIL.table)}
+    assert indexes == {"email_messages_held", "email_messages_pkey", "email_messages_turn"}

@@ -4,32 +4,33 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from typing import Any
 from uuid import UUID, uuid4
 
 import psycopg
 import pytest
 
+from outbox_mail.errors import ErrorClass, ProviderError, Reach
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.outbox import parked, transitions
-from outbox_mail.outbox.provider_holds import (
-    Held,
-    ProbePolicy,
-    attempts_in_doubt,
-    let_probes_go,
-    open_hold,
-    probe_failed,
-    probe_succeeded,
-    took_others,
-    win_probe,
-)
+from outbox_mail.outbox.deliver.breakers import Breakers
+from outbox_mail.outbox.deliver.classify import classify
+from outbox_mail.outbox.policy.model import Action, Decision
+from outbox_mail.outbox.provider_holds import let_probes_go
+from outbox_mail.outbox.provider_records import count_unknown_outcomes, lock_record
 from outbox_mail.outbox.records import Failure, Outbox
+from outbox_mail.outbox.signals import ProviderHeld, Signal, Signals
 from outbox_mail.outbox.status import Status
+from tests.circuits import age_failures, make_attempt, open_breakers, open_circuit, pass_probe
 from tests.contract.outbox.channels import CLAIMS, insert, row
 
 Connection = psycopg.Connection[Any]
 FAILURE = Failure("transient", "smtp_421", "busy", "smtp")
-POLICY = ProbePolicy(first_seconds=10, longest_seconds=25)
+UNREACHABLE = ProviderError("smtp_connect_failed", "refused", error_class=ErrorClass.TRANSIENT)
+QUOTA = ProviderError("smtp_550", "quota", error_class=ErrorClass.UNAVAILABLE, pause_seconds=600)
+REJECTED = ProviderError("smtp_554", "no", reach=Reach.PERHAPS_ALL)
+DEFERRED = ProviderError("smtp_451", "later", error_class=ErrorClass.TRANSIENT, reach=Reach.PERHAPS_ALL)
 AT_ONCE = 8
 
 
@@ -41,17 +42,48 @@ def connections(database_url: str) -> Iterator[list[Connection]]:
         connection.close()
 
 
-def all_at_once(connections: list[Connection], act: Callable[[Connection], object]) -> list[Any]:
+def all_at_once(connections: list[Any], act: Callable[[Any], object]) -> list[Any]:
     with ThreadPoolExecutor(len(connections)) as pool:
         return list(pool.map(act, connections))
 
 
-def open_(
-    connection: Connection, outbox: Outbox, *, failing_seconds: float = 0.0, wait_seconds: float | None = None
-) -> Held | None:
-    return open_hold(
-        connection, outbox, "smtp", FAILURE, POLICY, failing_seconds=failing_seconds, wait_seconds=wait_seconds
-    )
+@pytest.fixture
+def breakers(database_url: str, outbox: Outbox) -> Iterator[Breakers]:
+    with open_breakers(database_url, outbox) as made:
+        yield made
+
+
+@pytest.fixture
+def emitted() -> list[Signal]:
+    return []
+
+
+@pytest.fixture
+def workers(database_url: str, outbox: Outbox, emitted: list[Signal]) -> Iterator[list[Breakers]]:
+    signals = Signals()
+    signals.subscribe(emitted.append)
+    with ExitStack() as stack:
+        yield [stack.enter_context(open_breakers(database_url, outbox, signals)) for _ in range(AT_ONCE)]
+
+
+def report(breakers: Breakers, error: ProviderError, id_: UUID | None = None, **attempt: Any) -> Decision:
+    return breakers.record_failure("smtp", make_attempt(id_, claim=CLAIMS, **attempt), classify(error), error)[0]
+
+
+def reject(connection: Connection, outbox: Outbox, breakers: Breakers, error: ProviderError, **attempt: Any) -> UUID:
+    """Insert a message and store a failure that costs it an attempt."""
+    id_ = insert(connection, outbox, Status.SENDING)
+    failure = Failure(error.error_class, error.code, str(error), "smtp")
+    if report(breakers, error, id_, **attempt).action is Action.FAIL:
+        transitions.fail(connection, outbox, id_, CLAIMS, failure)
+    else:
+        transitions.retry(connection, outbox, id_, CLAIMS, failure, delay_seconds=30, countdown=False)
+    return id_
+
+
+def get_state(connection: Connection, outbox: Outbox, id_: UUID) -> tuple[str, int]:
+    found = row(connection, outbox, id_)
+    return found["status"], found["attempt_count"]
 
 
 def parked_rows(connection: Connection, outbox: Outbox, count: int) -> list[UUID]:
@@ -64,24 +96,27 @@ def due(connection: Connection, outbox: Outbox) -> None:
     connection.execute(f"UPDATE {outbox.holds} SET probe_at = now()")
 
 
-def test_many_who_find_it_failing_open_one_hold(connections: list[Connection], outbox: Outbox) -> None:
-    held = all_at_once(connections, lambda connection: open_(connection, outbox))
+def test_concurrent_failures_open_one_circuit(workers: list[Breakers], emitted: list[Signal]) -> None:
+    decisions = all_at_once(workers, lambda worker: report(worker, UNREACHABLE))
 
-    assert [one is not None and one.opened for one in held].count(True) == 1
-    assert {one and one.wait_seconds for one in held} == {10}
+    assert sum(isinstance(signal, ProviderHeld) for signal in emitted) == 1
+    assert {decision.action for decision in decisions} == {Action.PARK}
+    assert max(decision.delay_seconds for decision in decisions) == pytest.approx(10)
 
 
-def test_one_of_many_messages_tries_it_and_only_when_it_is_time(connections: list[Connection], outbox: Outbox) -> None:
-    open_(connections[0], outbox)
-    assert not win_probe(connections[0], outbox, "smtp", uuid4())
-    due(connections[0], outbox)
+def test_one_message_is_admitted_once_the_probe_is_due(
+    connection: Connection, workers: list[Breakers], outbox: Outbox
+) -> None:
+    open_circuit(connection, outbox, "smtp", FAILURE)
+    assert not workers[0].admit("smtp", make_attempt())
+    due(connection, outbox)
 
-    assert sum(all_at_once(connections, lambda connection: win_probe(connection, outbox, "smtp", uuid4()))) == 1
+    assert sum(all_at_once(workers, lambda worker: worker.admit("smtp", make_attempt()))) == 1
 
 
 def test_many_relays_free_one_parked_message_for_it(connections: list[Connection], outbox: Outbox) -> None:
     connection = connections[0]
-    open_(connection, outbox)
+    open_circuit(connection, outbox, "smtp", FAILURE)
     parked_rows(connection, outbox, 20)
     assert let_probes_go(connection, outbox) == 0
     due(connection, outbox)
@@ -92,7 +127,7 @@ def test_many_relays_free_one_parked_message_for_it(connections: list[Connection
 
 
 def test_the_hold_lets_its_probe_pass_and_no_other(connection: Connection, outbox: Outbox) -> None:
-    open_(connection, outbox)
+    open_circuit(connection, outbox, "smtp", FAILURE)
     ids = parked_rows(connection, outbox, 3)
     due(connection, outbox)
     let_probes_go(connection, outbox)
@@ -103,50 +138,46 @@ def test_the_hold_lets_its_probe_pass_and_no_other(connection: Connection, outbo
     assert connection.execute(f"SELECT probe_id FROM {outbox.holds}").fetchone() == (*claimed,)
 
 
-def test_the_wait_doubles_up_to_its_bound_and_what_the_provider_asks_for_counts(
-    connection: Connection, outbox: Outbox
+def test_the_probe_interval_doubles_up_to_its_limit_and_honours_a_pause(
+    connection: Connection, outbox: Outbox, breakers: Breakers
 ) -> None:
-    open_(connection, outbox)
+    open_circuit(connection, outbox, "smtp", FAILURE)
     waits = []
-    for asked in (None, None, None, 600.0):
+    for error in (*[UNREACHABLE] * 5, QUOTA):
         due(connection, outbox)
         id_ = uuid4()
-        assert win_probe(connection, outbox, "smtp", id_)
-        assert probe_failed(connection, outbox, "smtp", uuid4(), FAILURE, POLICY) is None
-        waits.append(probe_failed(connection, outbox, "smtp", id_, FAILURE, POLICY, wait_seconds=asked))
-    assert waits == [20, 25, 25, 600]
+        assert breakers.admit("smtp", make_attempt(id_))
+        # Only the probe's failure postpones the next probe.
+        assert report(breakers, UNREACHABLE).delay_seconds <= 0
+        waits.append(report(breakers, error, id_).delay_seconds)
+    assert waits == pytest.approx([20, 40, 80, 120, 120, 600])
 
 
-def test_one_that_comes_back_soon_goes_on_doubling_and_one_that_comes_late_begins_anew(
-    connection: Connection, outbox: Outbox
+def test_the_probe_interval_keeps_doubling_only_if_the_circuit_reopens_soon(
+    connection: Connection, database_url: str, outbox: Outbox, breakers: Breakers
 ) -> None:
-    def lifted(ago: str) -> None:
+    report(breakers, UNREACHABLE)
+    for closed_seconds, probe_seconds in ((5, 20), (3600, 10)):
         due(connection, outbox)
-        id_ = uuid4()
-        assert win_probe(connection, outbox, "smtp", id_)
-        assert probe_succeeded(connection, outbox, "smtp", id_) is not None
-        connection.execute(f"UPDATE {outbox.holds} SET until = now() - %s::interval", [ago])
-
-    assert open_(connection, outbox) == Held(opened=True, wait_seconds=10)
-    lifted("5 s")
-    assert open_(connection, outbox, failing_seconds=60) is None
-    assert open_(connection, outbox) == Held(opened=True, wait_seconds=20)
-    lifted("1 h")
-    assert open_(connection, outbox, wait_seconds=300) == Held(opened=True, wait_seconds=300)
+        pass_probe(database_url, outbox, "smtp")
+        age_failures(connection, outbox, closed_seconds)
+        # Sends that began before the circuit closed do not reopen it.
+        assert Action.PARK not in {report(breakers, UNREACHABLE, claimed_at=0.0).action for _ in range(5)}
+        for _ in range(5):
+            report(breakers, UNREACHABLE)
+        assert lock_record(connection, outbox, "smtp")[0].circuit.probe_seconds == probe_seconds
 
 
 def test_a_message_parked_under_a_hold_that_was_lifted_meanwhile_comes_back(
-    connection: Connection, outbox: Outbox
+    connection: Connection, database_url: str, outbox: Outbox
 ) -> None:
     id_ = insert(connection, outbox)
     row = transitions.claim(connection, outbox, id_, provider=None)
     assert row is not None
-    open_(connection, outbox)
+    open_circuit(connection, outbox, "smtp", FAILURE)
     ((hold_id,),) = connection.execute(f"SELECT id FROM {outbox.holds}")
     due(connection, outbox)
-    probe = uuid4()
-    assert win_probe(connection, outbox, "smtp", probe)
-    probe_succeeded(connection, outbox, "smtp", probe)
+    pass_probe(database_url, outbox, "smtp")
 
     transitions.release(connection, outbox, id_, row["claims"], FAILURE, delay_seconds=None, hold_id=hold_id)
 
@@ -154,19 +185,12 @@ def test_a_message_parked_under_a_hold_that_was_lifted_meanwhile_comes_back(
 
 
 def test_what_a_provider_took_of_late_speaks_for_it(connection: Connection, outbox: Outbox) -> None:
-    def took(**options: Any) -> bool:
-        return took_others(connection, outbox, "smtp", seconds=60, **options)
-
-    refused = insert(connection, outbox, Status.SENDING)
-    transitions.fail(connection, outbox, refused, CLAIMS, Failure("permanent", "smtp_554", "no", "smtp"))
     insert(connection, outbox, Status.SENT, sent_at="now()", provider="other")
-    assert not took()
+    assert lock_record(connection, outbox, "smtp")[0].active_at == 0
 
-    insert(connection, outbox, Status.SENT, sent_at="now()", provider="smtp")
+    sent = row(connection, outbox, insert(connection, outbox, Status.SENT, sent_at="now()", provider="smtp"))
 
-    assert took()
-    assert took(since_refusal_of=refused)
-    assert not took(but_kind="T")
+    assert lock_record(connection, outbox, "smtp")[0].active_at == pytest.approx(sent["sent_at"].timestamp(), abs=0.001)
 
 
 def test_what_it_took_counts_however_much_others_took_since(connection: Connection) -> None:
@@ -174,28 +198,44 @@ def test_what_it_took_counts_however_much_others_took_since(connection: Connecti
     for _ in range(300):
         insert(connection, EVENTS, Status.SENT, sent_at="now()", provider="busy", destination="busy")
 
-    assert took_others(connection, EVENTS, "erp", seconds=60)
+    assert lock_record(connection, EVENTS, "erp")[0].active_at > 0
 
 
-def test_what_it_refused_to_everybody_waits_with_the_others(connection: Connection, outbox: Outbox) -> None:
-    ids = [insert(connection, outbox, Status.SENDING) for _ in range(3)]
-    for id_, code in zip(ids, ("smtp_421", "smtp_421", "smtp_550"), strict=True):
-        transitions.fail(connection, outbox, id_, CLAIMS, Failure("permanent", code, "no", "smtp"))
-    open_(connection, outbox)
+def test_only_messages_with_the_shared_rejection_are_refunded(
+    connection: Connection, outbox: Outbox, breakers: Breakers
+) -> None:
+    shared = reject(connection, outbox, breakers, REJECTED)
+    other = reject(connection, outbox, breakers, ProviderError("smtp_550", "spam", reach=Reach.PERHAPS_ALL))
+    assert get_state(connection, outbox, shared) == ("FAILED", 1)
 
-    assert transitions.take_back(connection, outbox, "smtp") == 2
-    assert row(connection, outbox, ids[2])["status"] == Status.FAILED
+    assert report(breakers, REJECTED).action is Action.WAIT
+
+    assert [get_state(connection, outbox, id_) for id_ in (shared, other)] == [("PENDING", 0), ("FAILED", 1)]
 
 
-def test_what_it_may_have_accepted_stays_failed_when_it_answers_again(connection: Connection, outbox: Outbox) -> None:
-    """Its template says at most once, or it went out often enough."""
-    id_ = insert(connection, outbox, Status.SENDING)
-    no_answer = Failure("unknown", "outcome_unknown", "no answer", "smtp")
-    transitions.fail(connection, outbox, id_, CLAIMS, no_answer)
-    open_hold(connection, outbox, "smtp", no_answer, POLICY, failing_seconds=0, wait_seconds=None)
+def test_an_unknown_outcome_is_never_refunded(connection: Connection, outbox: Outbox, breakers: Breakers) -> None:
+    lost = ProviderError("outcome_unknown", "no response", error_class=ErrorClass.UNKNOWN)
+    ids = [reject(connection, outbox, breakers, lost, at_most_once=True) for _ in range(6)]
 
-    assert transitions.take_back(connection, outbox, "smtp") == 0
-    assert row(connection, outbox, id_)["status"] == Status.FAILED
+    assert lock_record(connection, outbox, "smtp")[0].circuit
+    assert {get_state(connection, outbox, id_) for id_ in ids} == {("FAILED", 1)}
+
+
+def test_cancelled_expired_and_reclaimed_messages_are_not_refunded(
+    connection: Connection, outbox: Outbox, breakers: Breakers
+) -> None:
+    cancelled, expired, claimed, waiting = (reject(connection, outbox, breakers, DEFERRED) for _ in range(4))
+    connection.execute(
+        f"UPDATE {outbox.table} SET due_at = now(), expires_at = CASE id WHEN %s THEN now() END", [expired]
+    )
+    assert transitions.cancel(connection, outbox, cancelled, reason="obsolete")
+    assert transitions.expire(connection, outbox, id_=expired)
+    assert transitions.claim(connection, outbox, claimed, provider="smtp")
+
+    assert report(breakers, DEFERRED).action is Action.PARK
+
+    states = [get_state(connection, outbox, id_) for id_ in (cancelled, expired, claimed, waiting)]
+    assert states == [("FAILED", 1), ("FAILED", 1), ("SENDING", 1), ("PENDING", 0)]
 
 
 def test_attempts_of_which_nobody_knows_the_outcome_are_counted(connection: Connection, outbox: Outbox) -> None:
@@ -203,4 +243,4 @@ def test_attempts_of_which_nobody_knows_the_outcome_are_counted(connection: Conn
     doubtful = Failure("unknown", "timeout", "no answer", "smtp")
     transitions.retry(connection, outbox, id_, CLAIMS, doubtful, delay_seconds=0, countdown=False)
 
-    assert attempts_in_doubt(connection, outbox, id_) == 1
+    assert count_unknown_outcomes(connection, outbox, id_) == 1

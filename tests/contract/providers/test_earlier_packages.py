@@ -7,17 +7,19 @@ from contextlib import closing
 
 import pytest
 
-from outbox_mail.errors import ErrorClass, HeldError, ProviderError
+from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import Capabilities, Composed, Deadline, RecipientOutcome, SendResult, State
 from outbox_mail.mail.routes import Routes
 from outbox_mail.outbox.database import Database
 from outbox_mail.outbox.deliver.breakers import Breakers
-from outbox_mail.outbox.deliver.dispatch import Dispatch
+from outbox_mail.outbox.deliver.dispatch import Dispatch, DispatchResult
+from outbox_mail.outbox.policy.model import Action
 from outbox_mail.outbox.provider_holds import ProbePolicy
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.testing.mails import composed_mail
 from outbox_mail.testing.messages import claimed_message
+from tests.circuits import make_attempt
 
 
 class LostError(ProviderError):
@@ -67,20 +69,20 @@ def dispatch(pigeon: Pigeon, database_url: str) -> Iterator[Dispatch]:
         yield Dispatch({"pigeon": pigeon}, Routes(("pigeon",)), breakers)
 
 
-def send(dispatch: Dispatch, *recipients: str) -> SendResult:
+def send(dispatch: Dispatch, *recipients: str) -> DispatchResult:
     mail = composed_mail(*recipients)
-    return dispatch.send(claimed_message(id=mail.id), mail, Deadline.after(10)).result
+    return dispatch.send(claimed_message(id=mail.id), mail, Deadline.after(10), lambda _: make_attempt(mail.id))
 
 
 def test_it_carries_mail_and_tells_what_became_of_each_recipient(pigeon: Pigeon, dispatch: Dispatch) -> None:
-    assert send(dispatch, "a@example.com").provider_message_id == "ring 7"
+    assert send(dispatch, "a@example.com").result.provider_message_id == "ring 7"
     outcomes = {
         "a@example.com": RecipientOutcome(State.ACCEPTED),
         "b@example.com": RecipientOutcome(State.REFUSED, "550", "no such loft"),
         "c@example.com": RecipientOutcome(State.DEFERRED, "451", "asleep"),
     }
     pigeon.next = SendResult(outcomes, "ring 8", 60.0, None)
-    assert send(dispatch, *outcomes) == pigeon.next
+    assert send(dispatch, *outcomes).result == pigeon.next
 
 
 @pytest.mark.parametrize(
@@ -98,14 +100,13 @@ def test_an_error_means_what_its_class_says(
     error: ProviderError, error_class: ErrorClass, pigeon: Pigeon, dispatch: Dispatch
 ) -> None:
     pigeon.next = error
-    with pytest.raises(ProviderError) as caught:
-        send(dispatch)
-    assert (caught.value.code, caught.value.error_class, caught.value.provider) == (error.code, error_class, "pigeon")
+    caught = send(dispatch).error
+    assert (caught.code, caught.error_class, caught.provider) == (error.code, error_class, "pigeon")
 
 
 def test_an_operators_fault_holds_it(pigeon: Pigeon, dispatch: Dispatch) -> None:
     pigeon.next = ProviderError("pigeon_unpaid", "no corn", error_class=ErrorClass.OPERATOR)
-    with pytest.raises(ProviderError):
-        send(dispatch)
-    with pytest.raises(HeldError):
-        send(dispatch)
+    first, second = send(dispatch), send(dispatch)
+    assert (first.decision.action, first.hold_id) == (Action.WAIT, None)
+    assert second.decision.action is Action.PARK
+    assert second.hold_id is not None

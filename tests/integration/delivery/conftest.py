@@ -31,6 +31,7 @@ from outbox_mail.outbox.deliver.dispatch import Dispatch
 from outbox_mail.outbox.deliver.retry import RetryPolicy
 from outbox_mail.outbox.provider_holds import ProbePolicy
 from outbox_mail.outbox.signals import Signal, Signals
+from tests.circuits import age_failures
 
 
 @dataclass
@@ -110,10 +111,11 @@ class Office:
             ("email_messages", ("due_at",), "status = 'PENDING' AND hold_id IS NULL"),
             ("email_messages", ("sent_at",), "status = 'SENT'"),
             ("email_attempts", ("failed_at",), "true"),
-            ("outbox_holds", ("probe_at", "created_at", "until"), "true"),
+            ("outbox_holds", ("probe_at", "early_probe_at", "created_at", "until"), "true"),
         ):
             moved = ", ".join(f"{column} = {column} - make_interval(secs => %(seconds)s)" for column in columns)
             self.connection.execute(f"UPDATE {table} SET {moved} WHERE {condition}", {"seconds": seconds or 0})
+        age_failures(self.connection, MAIL, seconds or 0)
         return float(seconds or 0)
 
     def said(self) -> list[str]:

@@ -9,7 +9,7 @@ from uuid import UUID
 
 import pytest
 
-from outbox_mail.errors import ErrorClass, ProviderError
+from outbox_mail.errors import ErrorClass, ProviderError, Reach
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import Capabilities, Composed, Deadline, RecipientOutcome, SendResult, State
 from outbox_mail.mail.providers.memory import MemoryProvider
@@ -62,19 +62,23 @@ def test_a_provider_that_can_not_be_reached_is_held_at_once_and_no_attempt_is_co
     office.deliver(first, second)
 
     assert holds(office) == [("memory", "transient", True)]
-    assert standing(office, first, second) == [("PENDING", 0, False), ("PENDING", 0, True)]
+    assert standing(office, first, second) == [("PENDING", 0, True)] * 2
     assert office.row(first)["error_code"] == "smtp_connect_failed"
     assert office.said() == ["Claimed", "ProviderHeld", "Released", "Withdrawn"]
 
 
 def test_a_wrong_key_holds_the_provider_with_the_second_message_that_meets_it(office: Office) -> None:
-    ids = [office.enqueue() for _ in range(3)]
-    fail(office.provider, WRONG_KEY, 2)
+    ids = [office.enqueue() for _ in range(4)]
+    fail(office.provider, WRONG_KEY, 4)
 
-    office.deliver(*ids)
+    office.deliver(ids[0])
+    assert holds(office) == []
+    office.deliver(ids[1])
+    assert holds(office) == [("memory", "operator", True)]
+    office.deliver(*ids[2:])
 
     assert holds(office) == [("memory", "operator", True)]
-    assert standing(office, *ids) == [("PENDING", 0, False), ("PENDING", 0, False), ("PENDING", 0, True)]
+    assert standing(office, *ids) == [("PENDING", 0, False), *[("PENDING", 0, True)] * 3]
 
 
 def test_a_sender_that_the_provider_does_not_know_keeps_nobody_else(office: Office) -> None:
@@ -104,9 +108,8 @@ def test_one_mail_tries_it_and_its_success_lets_the_others_go(office: Office) ->
 
     assert office.row(probe)["status"] == "SENT"
     assert len(office.provider.sent) == 1
-    assert office.said()[-1] == "Withdrawn"
-    assert "ProviderRecovered" in office.said()
-    assert relay_looks(office) == 2
+    assert office.said()[-1] == "ProviderRecovered"
+    assert relay_looks(office) == 3
     office.due_now()
     office.deliver(*ids)
     assert standing(office, *ids) == [("SENT", 0, False)] * 4
@@ -144,8 +147,8 @@ def test_a_run_of_failures_holds_it_and_a_success_ends_the_run(office: Office) -
     office.deliver(ids[6])
 
     assert holds(office) == [("memory", "transient", True)]
-    # The run itself has used up attempts; what was found out by its last has not.
-    assert [office.row(id_)["attempt_count"] for id_ in ids] == [0, 1, 1, 0, 1, 1, 0]
+    # Only the failures that opened the circuit are refunded.
+    assert [office.row(id_)["attempt_count"] for id_ in ids] == [0, 1, 1, 0, 0, 0, 0]
 
 
 def test_one_message_that_fails_again_and_again_holds_nobody(office: Office) -> None:
@@ -159,37 +162,32 @@ def test_one_message_that_fails_again_and_again_holds_nobody(office: Office) -> 
     assert (holds(office), office.row(id_)["status"]) == ([], "FAILED")
 
 
-def test_recipients_put_off_at_several_domains_are_a_failing_provider_and_at_one_domain_are_not(
-    office: Office,
-) -> None:
-    office.deliver(office.enqueue())
-    for name in ("a", "b", "c", "d"):
-        for domain in ("one.example", "two.example", "three.example"):
-            office.provider.answer(f"{name}@{domain}", RecipientOutcome(State.DEFERRED, "451", "later"))
-    office.deliver(*(office.enqueue(to=f"{name}@one.example") for name in "abcd"))
-    assert holds(office) == []
+def test_unrecognised_deferrals_open_a_circuit_that_does_not_delay_other_domains(office: Office) -> None:
+    office.others_pass()
+    addresses = ["a@one.example", "b@one.example", "c@two.example"]
+    for address in addresses:
+        office.provider.answer(address, RecipientOutcome(State.DEFERRED, "451", "later", Reach.PERHAPS_ALL))
+    ids = [office.enqueue(to=address) for address in addresses]
 
-    last = office.enqueue(to="a@three.example")
-    office.deliver(office.enqueue(to="a@two.example"), last)
+    office.deliver(*ids)
 
     assert holds(office) == [("memory", "transient", True)]
-    assert standing(office, last) == [("PENDING", 0, False)]
+    assert {state[:2] for state in standing(office, *ids)} == {("PENDING", 0)}
+    office.connection.execute("UPDATE outbox_holds SET early_probe_at = now() + interval '1 h'")
+    office.others_pass()
+    assert holds(office) == [("memory", "transient", False)]
 
 
 def test_failures_from_before_another_process_got_through_do_not_hold_it_again(office: Office) -> None:
-    fail(office.provider, OVERLOADED, 3)
+    fail(office.provider, OVERLOADED, 2)
     office.deliver(*(office.enqueue() for _ in range(2)))
-    # Ages are reckoned by two clocks: a machine that stalls between their readings makes the failures look younger.
-    office.connection.execute("SELECT pg_sleep(1)")
-    # What another process saw, and saw to.
-    office.connection.execute(
-        """INSERT INTO outbox_holds (scope, value, kind, reason, held_by, probe_seconds, until)
-            VALUES ('provider', 'memory', 'breaker', 'x', 'x', 10, now())"""
-    )
+    breakers = Breakers(office.delivery.database, MAIL, Signals(), ProbePolicy(), failures=3)
+    replace(office.delivery, dispatch=replace(office.delivery.dispatch, breakers=breakers)).deliver(office.enqueue())
+    fail(office.provider, OVERLOADED)
 
     office.deliver(office.enqueue())
 
-    assert holds(office) == [("memory", None, False)]
+    assert holds(office) == []
 
 
 def test_a_send_that_waits_in_vain_while_another_process_passes_mail_holds_nobody(office: Office) -> None:
@@ -326,14 +324,14 @@ def test_with_all_held_messages_are_parked_and_go_by_whoever_recovers_first(
     fail(office.provider, UNREACHABLE)
     fail(second, UNREACHABLE)
     office.deliver(*ids)
-    assert standing(office, *ids) == [("PENDING", 0, False), *[("PENDING", 0, True)] * 3]
+    assert standing(office, *ids) == [("PENDING", 0, True)] * 4
     assert office.row(ids[1])["error_code"] == "provider_held"
 
     office.connection.execute("UPDATE outbox_holds SET probe_at = now() WHERE value = 'second'")
-    office.due_now()
-    office.deliver(ids[0])
+    assert relay_looks(office) == 1
+    office.deliver(*ids)
 
-    assert (standing(office, ids[0]), len(second.sent)) == ([("SENT", 0, False)], 1)
+    assert len(second.sent) == 1
     assert relay_looks(office) == 3
     office.deliver(*ids)
     assert (standing(office, *ids), len(second.sent)) == ([("SENT", 0, False)] * 4, 4)
@@ -407,7 +405,7 @@ def test_a_provider_that_is_added_while_all_others_are_held_carries_what_is_park
     assert relay_looks(office) == 1
     office.deliver(*ids[1:])
 
-    assert relay_looks(office) == 2
+    assert relay_looks(office) == 3
     office.due_now()
     office.deliver(*ids)
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from outbox_mail.testing.apis.server import Api, ApiServer, Received, Reply
+from tests.circuits import use_default_settings
 from tests.integration.events.conftest import Flow
 
 _HOLD = """SELECT error_code, error_class, extract(epoch FROM probe_at - created_at)::int FROM outbox_event_holds
@@ -137,3 +138,18 @@ def test_however_many_events_are_refused_for_what_they_say_others_pass(flow: Flo
 
     flow.deployment.until(lambda: flow.account("erp") == (40, 20, 0, 20))
     assert flow.deployment.query(_HOLD) == []
+
+
+@pytest.mark.parametrize("status", [400, 500])
+def test_a_good_event_does_not_wait_for_the_probes_of_rejected_ones(status: int, flow: Flow) -> None:
+    flow.receiver.answers["erp"] = lambda event: 200 if event["subject"] == "order/41" else status
+    use_default_settings(flow.deployment)
+    start(flow)
+    flow.emit(entities=40)
+    flow.deployment.until(lambda: flow.deployment.query(_HOLD))
+    # The good event must not depend on a scheduled probe.
+    flow.deployment.query("UPDATE outbox_event_holds SET probe_at = now() + interval '1 h' RETURNING id")
+
+    flow.emit(first=41)
+
+    print("TIME", flow.deployment.until(lambda: flow.account("erp").accepted == 1))

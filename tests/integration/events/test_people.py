@@ -26,7 +26,6 @@ from outbox_mail.outbox.locks import AdvisoryLock
 from outbox_mail.outbox.records import Acceptance, Failure
 from outbox_mail.outbox.sessions import open_session
 from outbox_mail.testing.command import Command
-from tests.circuits import open_circuit
 
 Connection = psycopg.Connection[Any]
 REASON = ("--reason", "ticket 4711")
@@ -119,9 +118,8 @@ def test_skipping_a_dead_letter_lets_the_rest_of_its_entity_pass(
     ]
     assert told[1]["error_message"].startswith("skipped by ayse: ticket 4711 (was http_422")
     # A destination that refuses everything by now gets what it refused once more, but not what a person decided.
-    refuses_all = Failure("permanent", "http_422", "no", "erp")
-    open_circuit(connection, EVENTS, "erp", refuses_all)
-    assert transitions.take_back(connection, EVENTS, "erp") == 0
+    connection.execute("UPDATE outbox_event_deliveries SET refund_claim = claims")
+    assert transitions.refund_attempts(connection, EVENTS, "erp", [delivery(connection, first)]) == 0
     # There is nothing left to skip, and what is skipped can go again.
     assert run("skip", str(delivery(connection, first)), *REASON).code == 1
     assert run("requeue", str(delivery(connection, first)), *REASON).code == 0

@@ -20,7 +20,7 @@ from outbox_mail.operations.holds import Scope, change, list_holds, pause, resum
 from outbox_mail.operations.overview import overview
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import Failure
-from tests.circuits import open_circuit
+from tests.circuits import open_circuit, pass_probe
 
 Connection = psycopg.Connection[Any]
 Make = Callable[..., UUID]
@@ -251,14 +251,12 @@ def test_a_provider_that_workers_hold_is_listed_and_goes_on_at_a_persons_word(
 
 
 def test_a_person_can_pause_a_provider_that_workers_hold_and_keeps_it_so_when_it_recovers(
-    connection: Connection, make: Make
+    connection: Connection, database_url: str, make: Make
 ) -> None:
     held_by_workers(connection)
     pause(connection, Scope.PROVIDER, "smtp", by="ayse", reason="r")
     connection.execute("UPDATE outbox_holds SET probe_at = now() WHERE kind = 'breaker'")
-    probe = make()
-    assert win_probe(connection, MAIL, "smtp", probe)
-    assert probe_succeeded(connection, MAIL, "smtp", probe) is not None
+    pass_probe(database_url, MAIL, "smtp")
 
     assert [hold.kind for hold in list_holds(connection)] == ["pause"]
     assert transitions.claim(connection, MAIL, make(), provider="smtp") is None

@@ -19,7 +19,7 @@ from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.holds import Scope, change, in_journal, pause, resume
 from outbox_mail.operations.journal import NOT_KEPT, history, of_filter
 from outbox_mail.outbox.records import Failure
-from tests.circuits import open_circuit
+from tests.circuits import open_circuit, pass_probe
 
 Connection = psycopg.Connection[Any]
 Make = Callable[..., UUID]
@@ -141,7 +141,7 @@ def test_an_erasure_leaves_word_of_who_and_when_but_of_nobody_else(connection: C
 
 
 def test_holds_of_people_and_of_failing_providers_are_told_from_beginning_to_end(
-    connection: Connection, make: Make
+    connection: Connection, database_url: str
 ) -> None:
     pause(connection, Scope.TEMPLATE, "T", by="ayse", reason="wrong price", until=timedelta(hours=2))
     change(connection, Scope.TEMPLATE, "T", by="fatma", reason="wrong name, too")
@@ -150,9 +150,7 @@ def test_holds_of_people_and_of_failing_providers_are_told_from_beginning_to_end
     refusal = Failure("operator", "smtp_535", "no access for ayse@example.com", "smtp")
     open_circuit(connection, MAIL, "smtp", refusal)
     connection.execute("UPDATE outbox_holds SET probe_at = now()")
-    probe = make()
-    assert win_probe(connection, MAIL, "smtp", probe)
-    probe_succeeded(connection, MAIL, "smtp", probe)
+    pass_probe(database_url, MAIL, "smtp")
 
     found = list(reversed(history(connection).entries))
 
