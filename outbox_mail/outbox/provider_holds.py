@@ -99,29 +99,35 @@ def let_probes_go(connection: Connection[Any], outbox: Outbox) -> int:
         target = {"hold_id": hold_id, "provider": provider}
         if due:
             probe = choose_probe(_find_candidates(connection, outbox, target), retest=inferred)
-            # Of several relays, only the first finds the probe unchanged.
-            chosen = connection.execute(
-                f"""UPDATE {outbox.holds} h SET probe_id = %(new)s
-                    WHERE {_OPEN} AND h.probe_at <= now() AND h.probe_id IS NOT DISTINCT FROM %(old)s
-                      AND h.probe_id IS DISTINCT FROM %(new)s""",
-                target | {"new": probe and probe.message_id, "old": probe_id},
-            )
-            if probe and not chosen.rowcount and probe.message_id != probe_id:
-                continue
-            released += _release(connection, outbox, probe)
+            change = target | {"new": probe and probe.message_id, "old": probe_id}
+            if probe or probe_id:
+                released += connection.execute(_assign_probe_sql(outbox), change).rowcount
         if early_due:
             # The worker's admission check enforces the rate of these.
             untried = _find_candidates(connection, outbox, target, untried=True)
-            released += _release(connection, outbox, choose_probe(untried))
+            released += _release(connection, outbox, hold_id, choose_probe(untried))
     return released
 
 
-def _release(connection: Connection[Any], outbox: Outbox, probe: Candidate | None) -> int:
+def _release(connection: Connection[Any], outbox: Outbox, hold_id: int, probe: Candidate | None) -> int:
     if probe is None:
         return 0
+    # A plain comparison would let the planner scan the index of parked rows instead of the primary key.
     return connection.execute(
-        f"UPDATE {outbox.table} SET hold_id = NULL WHERE id = %s AND hold_id IS DISTINCT FROM NULL", [probe.message_id]
+        f"UPDATE {outbox.table} SET hold_id = NULL WHERE id = %s AND hold_id IS NOT DISTINCT FROM %s",
+        [probe.message_id, hold_id],
     ).rowcount
+
+
+def _assign_probe_sql(outbox: Outbox) -> str:
+    # One statement, because another relay would replace a probe that is assigned but still parked.
+    # Of several relays, only the first finds the probe unchanged.
+    return f"""
+        WITH assigned AS (
+            UPDATE {outbox.holds} h SET probe_id = %(new)s
+            WHERE {_OPEN} AND h.probe_at <= now() AND h.probe_id IS NOT DISTINCT FROM %(old)s RETURNING h.probe_id)
+        UPDATE {outbox.table} SET hold_id = NULL
+        WHERE id = (SELECT probe_id FROM assigned) AND hold_id IS NOT DISTINCT FROM %(hold_id)s"""
 
 
 def _due_probes_sql(outbox: Outbox) -> str:
@@ -146,10 +152,11 @@ def _candidates_sql(outbox: Outbox, *, untried: bool) -> str:
           {"AND m.failure_history -> %(provider)s::text IS NULL" if untried else ""}
         ORDER BY m.due_at {{}} LIMIT {_CANDIDATES_PER_PRIORITY}"""
     failed_at = "f.failure_history -> %(provider)s::text -> 1"
+    # In the order of jsonb, only numbers lie between two numbers, so a malformed history cannot fail the cast.
     # Only the first message of an ordering key can be claimed.
     return f"""
         SELECT DISTINCT f.id::text, f.priority, f.kind, extract(epoch FROM f.created_at)::float8,
-            CASE WHEN jsonb_typeof({failed_at}) = 'number' THEN ({failed_at})::float8 END
+            CASE WHEN {failed_at} BETWEEN '1' AND '1e12' THEN ({failed_at})::float8 END
         FROM (VALUES {_PRIORITIES}) each (priority)
         CROSS JOIN LATERAL (({parked.format("DESC")}) UNION ({parked.format("ASC")})) p
         CROSS JOIN LATERAL (

@@ -66,7 +66,9 @@ def read_history(failure_history: object, provider: str) -> History | None:
 def save_history(connection: Connection[Any], outbox: Outbox, id_: UUID, provider: str, history: History) -> None:
     """Replace a provider's entry in a message's ``failure_history``."""
     connection.execute(
-        f"UPDATE {outbox.table} SET failure_history = coalesce(failure_history, '{{}}') || %s WHERE id = %s",
+        f"""UPDATE {outbox.table} SET failure_history =
+                CASE jsonb_typeof(failure_history) WHEN 'object' THEN failure_history ELSE '{{}}' END || %s
+            WHERE id = %s""",
         [Jsonb({provider: history}), id_],
     )
 
@@ -82,7 +84,8 @@ def refund(connection: Connection[Any], outbox: Outbox, provider: str, failures:
             WHERE m.id = ANY (%(ids)s::uuid[]) AND m.id = f.id AND m.claims = f.claim RETURNING m.id""",
         _select(failures),
     ).fetchall()
-    transitions.refund_attempts(connection, outbox, provider, [id_ for (id_,) in marked])
+    if marked:
+        transitions.refund_attempts(connection, outbox, provider, [id_ for (id_,) in marked])
 
 
 def wake(connection: Connection[Any], outbox: Outbox, provider: str, failures: Sequence[RecentFailure]) -> None:

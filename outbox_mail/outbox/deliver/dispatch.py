@@ -6,7 +6,7 @@ import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple, Protocol
 
 from outbox_mail.errors import BusyError, DeliveryError, ErrorClass, HeldError, ProviderError, Reach
@@ -17,7 +17,13 @@ from outbox_mail.outbox.deliver.classify import classify, find_error, has_accept
 from outbox_mail.outbox.deliver.limiter import Limiter
 from outbox_mail.outbox.deliver.outcomes import states_of
 from outbox_mail.outbox.deliver.provider import Deadline, Prepared, Provider, SendResult, State
-from outbox_mail.outbox.policy.failures import LONG_PAUSE_SECONDS, choose_decision, decide_alone, is_message_specific
+from outbox_mail.outbox.policy.failures import (
+    LONG_PAUSE_SECONDS,
+    UNSUPPORTED_CODES,
+    choose_decision,
+    decide_alone,
+    is_message_specific,
+)
 from outbox_mail.outbox.policy.model import Action, Attempt, Decision
 
 _SLOT_TIMEOUT_SECONDS: Final = 0.1
@@ -89,7 +95,8 @@ class Dispatch:
             # An earlier attempt settled every recipient, but its outcome was not recorded.
             return DispatchResult(order[0], SendResult({}))
         holds = message.get_holds()
-        results, decisions = [], []
+        results: list[DispatchResult] = []
+        decisions: list[Decision] = []
         for index, name in enumerate(order):
             hold = holds.get(name)
             if hold and not (hold.may_probe and self.breakers.admit(name, describe(name))):
@@ -98,7 +105,8 @@ class Dispatch:
                 share = deadline.share(len(order) - index) if index + 1 < len(order) else deadline
                 result = self._try_provider(name, message, prepared, share, describe)
             if result.decision is None:
-                return result
+                has_alternative = any(decision.action is not Action.SKIP for decision in decisions)
+                return _defer_unsupported(result) if has_alternative else result
             results.append(result)
             decisions.append(result.decision)
             if not result.decision.fail_over:
@@ -204,6 +212,22 @@ class Dispatch:
     def _pause(self, name: str, seconds: float | None) -> None:
         if self.limiter and seconds:
             self.limiter.pause(name, seconds)
+
+
+def _defer_unsupported(sent: DispatchResult) -> DispatchResult:
+    """Leave the recipients that a fallback could not carry to the other providers.
+
+    An SMTP server reveals what it supports only during the send, too late to skip it.
+    """
+    outcomes = sent.result.outcomes if sent.result else {}
+    unsupported = next((outcome for outcome in outcomes.values() if outcome.code in UNSUPPORTED_CODES), None)
+    if sent.result is None or unsupported is None:
+        return sent
+    error = ProviderError(unsupported.code, unsupported.text, error_class=ErrorClass.UNAVAILABLE)
+    error.provider = sent.provider
+    settled = {address: outcome for address, outcome in outcomes.items() if outcome.code not in UNSUPPORTED_CODES}
+    result = replace(sent.result, outcomes=settled, cut_short=error)
+    return DispatchResult(sent.provider, result, error, Decision(Action.WAIT))
 
 
 def _get_short_pause(error: ProviderError) -> float | None:
