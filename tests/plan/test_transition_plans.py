@@ -12,7 +12,7 @@ import pytest
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import provider_holds, provider_records, transitions
-from outbox_mail.outbox.policy.model import RecentFailure
+from outbox_mail.outbox.policy.model import Candidate, RecentFailure
 from outbox_mail.outbox.records import Failure
 
 Connection = psycopg.Connection[Any]
@@ -133,3 +133,14 @@ def test_probes_are_chosen_from_the_index_of_parked_rows(filled: Connection, unt
 
     indexes = {name for name in recorder.indexes if name.startswith(MAIL.table)}
     assert indexes == {"email_messages_held", "email_messages_pkey", "email_messages_turn"}
+
+
+def test_probes_are_released_by_primary_key(filled: Connection) -> None:
+    recorder, id_ = IndexRecorder(filled), str(UUID(int=1))
+    with filled.transaction(force_rollback=True):
+        recorder.execute(
+            provider_holds._assign_probe_sql(MAIL), {"hold_id": 1, "provider": "x", "new": id_, "old": None}
+        )
+        provider_holds._release(recorder, MAIL, 1, Candidate(id_, 1, "T", 0, None))
+
+    assert {name for name in recorder.indexes if name.startswith(MAIL.table)} == {"email_messages_pkey"}

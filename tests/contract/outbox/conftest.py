@@ -32,7 +32,7 @@ def database_url(postgres: PostgresServer, both_channels: psycopg.Connection[Any
     """The same for all, and empty."""
     yield postgres.url_for(_NAME)
     tables = [table for outbox in CHANNELS for table in (outbox.table, outbox.holds, outbox.archive)]
-    both_channels.execute("; ".join(f"DELETE FROM {table}" for table in tables))
+    both_channels.execute("; ".join(f"DELETE FROM {table}" for table in (*tables, "outbox_provider_records")))
 
 
 @pytest.fixture(params=CHANNELS, ids=lambda outbox: outbox.name)

@@ -42,10 +42,12 @@ class Service:
         return self.query(sql, [list(ids)]) == [(len(ids),)]
 
     def wait_for(self, ids, condition):
-        t = self.deployment.until(lambda: self.all_match(ids, condition), 45); print("TIME", len(ids), condition, round(t, 1))
+        self.deployment.until(lambda: self.all_match(ids, condition))
 
     def skip_backoff(self):
-        self.connection.execute("UPDATE email_messages SET due_at = now(), published_at = NULL WHERE status = 'PENDING'")
+        self.connection.execute(
+            "UPDATE email_messages SET due_at = now(), published_at = NULL WHERE status = 'PENDING'"
+        )
 
     def count_circuits(self):
         return self.query("SELECT count(*) FROM outbox_holds WHERE kind = 'breaker'")[0][0]
@@ -62,7 +64,8 @@ def make_addresses(count, name="customer"):
 
 
 @pytest.mark.parametrize(
-    ("code", "reason", "status"), [("550 5.1.1", "User unknown", "FAILED"), ("450 4.1.2", "Domain not found", "PENDING")]
+    ("code", "reason", "status"),
+    [("550 5.1.1", "User unknown", "FAILED"), ("450 4.1.2", "Domain not found", "PENDING")],
 )
 def test_an_address_that_reads_like_a_quota_affects_only_its_email(service, code, reason, status):
     address = "max@dailynews.example"
@@ -117,11 +120,9 @@ def test_emails_rejected_by_a_quota_are_sent_after_it_resets(service, step, repl
     service.start()
     service.smtp.faults.append(Fault(step, Way.REPLY, reply + b"\r\n", times=None))
     ids = service.enqueue(*make_addresses(3))
-    service.wait_for(ids, "status = 'PENDING' AND (claims > 0 OR hold_id IS NOT NULL)")
+    service.wait_for(ids, "status = 'PENDING' AND claims > 0")
 
     service.smtp.faults.clear()
-    print("TIME holds", service.query("SELECT probe_at - now() FROM outbox_holds"))
-    service.connection.execute("UPDATE outbox_holds SET probe_at = now()")
     service.skip_backoff()
 
     service.wait_for(ids, "status = 'SENT' AND attempt_count = 0")
@@ -151,7 +152,9 @@ def test_a_rate_limit_costs_no_attempt(service, step):
 
 
 def test_max_attempts_applies_while_another_provider_sends_bulk_email(service):
-    routes = '[[routes]]\nrecipient_domains = ["bulk.example"]\nproviders = ["bulk"]\n[[routes]]\nproviders = ["main"]\n'
+    routes = (
+        '[[routes]]\nrecipient_domains = ["bulk.example"]\nproviders = ["bulk"]\n[[routes]]\nproviders = ["main"]\n'
+    )
     service.configure_providers(routes, main=service.deployment.sink.url, bulk="memory:")
     service.start(OUTBOX_MAIL_MAX_ATTEMPTS="2")
     deferred = service.enqueue("deferred@example.com")
@@ -180,6 +183,8 @@ def test_emails_wait_for_the_primary_if_the_fallback_cannot_carry_inline_images(
         service.wait_for(service.enqueue("plain@example.com"), "status = 'SENT' AND provider = 'brevo'")
 
         primary.always = None
+        service.connection.execute("UPDATE outbox_holds SET probe_at = now()")
+        service.skip_backoff()
 
         service.wait_for(ids, "status = 'SENT' AND provider = 'postmark' AND attempt_count = 0")
 
@@ -191,8 +196,7 @@ def test_emails_wait_for_the_primary_if_the_fallback_lacks_utf8_addresses(servic
         service.start()
         service.smtp.faults.append(Fault(Step.MAIL, Way.REPLY, b"452 4.3.1 Disk full\r\n", times=None))
         ids = service.enqueue(to)
-        service.wait_for(ids, "status <> 'SENDING' AND claims > 0")
-        assert service.all_match(ids, "status = 'PENDING'")
+        service.wait_for(ids, "status = 'PENDING' AND error_code = 'smtp_452'")
         service.wait_for(service.enqueue("plain@example.com"), "status = 'SENT' AND provider = 'fallback'")
 
         service.smtp.faults.clear()

@@ -327,7 +327,8 @@ def test_with_all_held_messages_are_parked_and_go_by_whoever_recovers_first(
     assert standing(office, *ids) == [("PENDING", 0, True)] * 4
     assert office.row(ids[1])["error_code"] == "provider_held"
 
-    office.connection.execute("UPDATE outbox_holds SET probe_at = now() WHERE value = 'second'")
+    probe_is_due(office)
+    fail(office.provider, UNREACHABLE)
     assert relay_looks(office) == 1
     office.deliver(*ids)
 

@@ -10,6 +10,7 @@ import pytest
 
 from outbox_mail import Priority
 from outbox_mail.errors import ErrorClass, ProviderError
+from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import RecipientOutcome, SendResult, State
 from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.mail.routes import Routes, routes_from_toml
@@ -18,6 +19,7 @@ from outbox_mail.operations.scope import Scope
 from outbox_mail.outbox.deliver.limiter import Limiter
 from outbox_mail.outbox.deliver.limits import Limit, RateLimits
 from outbox_mail.outbox.deliver.slots import LocalBook
+from tests.circuits import age_failures
 
 Office = Any
 RARELY = 0.001
@@ -166,8 +168,7 @@ def test_a_provider_that_asks_for_short_pauses_costs_no_attempt_however_long_it_
         id_ = office.enqueue()
         slow = ProviderError("pigeon_429", "slow down", error_class=ErrorClass.TRANSIENT, pause_seconds=5)
         office.provider.fail_next(slow)
-        if run := office.delivery.dispatch.breakers._of("memory").failures:
-            run.began_at -= began_seconds_ago
+        age_failures(office.connection, MAIL, began_seconds_ago)
         office.deliver(id_)
 
         assert (office.row(id_)["status"], office.row(id_)["attempt_count"]) == ("PENDING", 0)

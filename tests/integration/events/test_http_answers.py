@@ -152,4 +152,4 @@ def test_a_good_event_does_not_wait_for_the_probes_of_rejected_ones(status: int,
 
     flow.emit(first=41)
 
-    print("TIME", flow.deployment.until(lambda: flow.account("erp").accepted == 1))
+    flow.deployment.until(lambda: flow.account("erp").accepted == 1)
