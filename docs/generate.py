@@ -316,7 +316,7 @@ _COMES_OF_IT: Final = {
     Fault.PACE: "All mail slows down. No attempt is counted.",
     Fault.CONNECTIONS: "Mail waits for one of the connections that the server allows. No attempt is counted.",
     Fault.OPERATOR: "The provider is held and an alert fires. Its mail waits, and no attempt is counted.",
-    Fault.RELAY: "If nothing else has passed for an hour, the provider is held. Otherwise the recipient is refused.",
+    Fault.RELAY: "An idle provider is held. Otherwise it is treated as an unrecognised rejection.",
 }
 
 

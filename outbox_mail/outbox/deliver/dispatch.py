@@ -149,7 +149,7 @@ class Dispatch:
             provider.close()
 
     def _select_providers(self, message: ClaimedMessage, prepared: Prepared) -> Sequence[str]:
-        if message.bound_to in self.providers:
+        if message.bound_to is not None and message.bound_to in self.providers:
             return (message.bound_to,)
         order = self.routes.order(message, prepared.recipients)
         if len(order) == 1:

@@ -40,6 +40,7 @@ UNSUPPORTED_CODES: Final = frozenset(
     {"not_supported", "smtputf8_not_supported", "8bitmime_not_supported", "too_many_recipients", "message_too_large"}
 )
 _MAX_FAILURES: Final = 128
+_MAX_RATE_LIMIT_DOUBLINGS: Final = 3
 _MAX_SIGNATURES: Final = 16
 _UNCOUNTED: Final = frozenset({ErrorClass.OPERATOR, ErrorClass.UNAVAILABLE})
 
@@ -261,7 +262,11 @@ def _decide_message(
         if attempt.trusts_reach or response.reach is not Reach.ALL or not (persistent and evidence.accepted_others):
             return _wait(response, attempt, history.failures if evidence.message_at_fault else 1)
     elif evidence.provider_suspected:
-        return _wait(response, attempt, history.failures)
+        # Under a rate limit a message can be unlucky many times, and must not fall far behind the others.
+        rate_limited = response.error_class is ErrorClass.TRANSIENT and evidence.accepted_others
+        return _wait(
+            response, attempt, min(history.failures, _MAX_RATE_LIMIT_DOUBLINGS) if rate_limited else history.failures
+        )
     return _count_attempt(response, attempt, accepted_others=evidence.accepted_others)
 
 

@@ -16,7 +16,7 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.outbox import parked, transitions
 from outbox_mail.outbox.deliver.breakers import Breakers
 from outbox_mail.outbox.deliver.classify import classify
-from outbox_mail.outbox.policy.model import Action, Decision
+from outbox_mail.outbox.policy.model import Action, Decision, History
 from outbox_mail.outbox.provider_holds import let_probes_go
 from outbox_mail.outbox.provider_records import count_unknown_outcomes, lock_record
 from outbox_mail.outbox.records import Failure, Outbox
@@ -211,6 +211,16 @@ def test_only_messages_with_the_shared_rejection_are_refunded(
     assert report(breakers, REJECTED).action is Action.WAIT
 
     assert [get_state(connection, outbox, id_) for id_ in (shared, other)] == [("PENDING", 0), ("FAILED", 1)]
+
+
+def test_a_rate_limited_message_backs_off_further_only_if_nothing_is_accepted(breakers: Breakers) -> None:
+    history = History(classify(DEFERRED).signature, failed_at=1.0, round_at=1.0, failures=7, repeats=6)
+    recovered = make_attempt(history=history)
+    breakers.record_success("smtp", recovered)
+
+    assert report(breakers, DEFERRED, history=history)[:2] == (Action.WAIT, 8)
+    history = history._replace(failed_at=recovered.claimed_at, round_at=recovered.claimed_at)
+    assert report(breakers, DEFERRED, history=history)[:2] == (Action.WAIT, 256)
 
 
 def test_an_unknown_outcome_is_never_refunded(connection: Connection, outbox: Outbox, breakers: Breakers) -> None:

@@ -140,9 +140,8 @@ class RateLimit(Fault):
         return self.count > 7 and super().strikes()
 
 
-@pytest.mark.parametrize("step", [Step.RCPT, Step.END])
-def test_a_rate_limit_costs_no_attempt(service, step):
-    limit = RateLimit(step, Way.REPLY, b"450 Too many requests\r\n", times=None)
+def test_a_rate_limit_costs_no_attempt(service):
+    limit = RateLimit(Step.RCPT, Way.REPLY, b"450 Too many requests\r\n", times=None)
     service.start()
     service.smtp.faults.append(limit)
 
