@@ -36,13 +36,12 @@ def start_lock_monitors(senders: Senders, deliveries: Sequence[Delivery], wait: 
 def _monitor(senders: Senders, delivery: Delivery, wait: Callable[[float], bool]) -> None:
     channel = delivery.channel.outbox.name
     while not wait(_POLL_SECONDS):
-        # A slow statement alone proves nothing: it may wait for a single row, or the whole database may be down.
-        if not delivery.database.is_stalled or not (tables := _find_locked_tables(delivery)):
+        if not (tables := _find_locked_tables(delivery)):
             continue
         _log.warning("channel_locked", extra={"channel": channel, "tables": sorted(tables)})
         senders.suspend(delivery)
         # The lock may be another channel's, so any sign of recovery resumes. A wrong guess suspends it again.
-        while delivery.database.is_stalled and tables <= _find_locked_tables(delivery):
+        while tables <= _find_locked_tables(delivery):
             if wait(_POLL_SECONDS):
                 return
         senders.resume(delivery)
@@ -50,6 +49,12 @@ def _monitor(senders: Senders, delivery: Delivery, wait: Callable[[float], bool]
 
 
 def _find_locked_tables(delivery: Delivery) -> set[str]:
+    """Return the locked outbox tables if the channel is stalled.
+
+    A stall alone proves nothing: a statement may wait for a single row, or the whole database may be down.
+    """
+    if not delivery.database.is_stalled:
+        return set()
     with suppress(DatabaseUnavailableError, psycopg.Error), delivery.database.shared_connection() as connection:
         return {name for (name,) in connection.execute(_LOCKED_TABLES)}
     return set()

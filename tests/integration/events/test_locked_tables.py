@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from typing import Any
 
 import psycopg
@@ -45,6 +46,10 @@ def test_a_lock_during_a_backlog_does_not_stop_the_other_channel(
     def count_sent(channel: str) -> Any:
         return deployment.query(f"SELECT count(*) FROM {MESSAGES[channel]} WHERE status = 'SENT'")[0][0]
 
+    # Both servers are slow until the lock is taken, so that the backlog cannot drain before it.
+    lock_taken = threading.Event()
+    deployment.sink.behaviour.latency_seconds = 1
+    flow.receiver.answers["erp"] = lambda _: 202 if lock_taken.wait(30) else 503
     produce(locked, BACKLOG)
     if has_broker:
         deployment.relay()
@@ -52,6 +57,8 @@ def test_a_lock_during_a_backlog_does_not_stop_the_other_channel(
     with psycopg.connect(deployment.database_url) as locker:
         deployment.until(lambda: deployment.query(f"SELECT 1 FROM {MESSAGES[locked]} WHERE claims > 0 LIMIT 1"))
         locker.execute(f"LOCK TABLE {table}".encode())
+        lock_taken.set()
+        deployment.sink.behaviour.latency_seconds = 0
         produce(healthy, 100)
 
         # Deployment.until would read the locked table to report a failure.
