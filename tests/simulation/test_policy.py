@@ -62,52 +62,62 @@ def with_result(**changes):
     return lambda original: lambda *args, **options: original(*args, **options)._replace(**changes)
 
 
-# Rule: the attribute to replace, its replacement, and the guarantee that must then fail.
+# Rule: the attribute to replace, its replacement, the guarantee that must then fail, and a seed that shows it.
 MUTATIONS = {
     "recognised errors concern one message": (
         "is_message_specific",
         returning(False),
         "bad_messages_have_bounded_attempts",
+        11,
     ),
-    "unrecognised errors may concern all": ("is_message_specific", returning(True), "good_messages_are_sent"),
-    "a shared rejection is doubted": ("_is_shared", returning(False), "good_messages_are_sent"),
-    "the first rejection is refunded": ("_select_refunds", returning(()), "good_messages_are_sent"),
-    "a quiet service remembers": ("MEMORY_SECONDS", lambda _: 600, "good_messages_are_sent"),
-    "only a later success is evidence": ("_began_after", returning(True), "good_messages_are_sent"),
-    "recovered messages excuse a repeat": ("_others_recovered", returning(False), "good_messages_are_sent"),
-    "a repeat blames the message": ("_is_message_at_fault", returning(False), "bad_messages_do_not_reopen_the_circuit"),
-    "attempts run out": ("_count_attempt", with_attempt(1, max_attempts=10**6), "bad_messages_fail"),
-    "operator errors wait": ("_UNCOUNTED", lambda _: frozenset(), "bad_messages_fail"),
-    "an unsuitable fallback is skipped": ("UNSUPPORTED_CODES", lambda _: frozenset(), "good_messages_are_sent"),
-    "waiting outranks skipping": ("choose_decision", returning(-1), "good_messages_are_sent"),
-    "messages fail over": ("_decide_message", with_result(fail_over=False), "a_healthy_fallback_is_used"),
-    "unknown outcomes do not fail over": ("_count_attempt", with_result(fail_over=True), "duplicates_are_bounded"),
-    "at most once": ("_count_attempt", with_attempt(1, at_most_once=False), "duplicates_are_bounded"),
-    "duplicates are limited": ("_count_attempt", with_attempt(1, unknown_outcomes=0), "duplicates_are_bounded"),
-    "circuits open": ("_should_open", returning(False), "calls_during_an_outage_are_bounded"),
-    "circuits close": ("_closes", returning(False), "circuits_close_after_recovery"),
-    "rejections only infer": ("_is_confirmed", returning(True), "urgent_messages_are_not_delayed"),
-    "a failing login confirms": ("_is_confirmed", returning(False), "failing_logins_are_only_probed"),
-    "urgent messages probe": ("admit", with_attempt(1, urgent=False), "urgent_messages_are_not_delayed"),
-    "unlike messages probe": ("_is_unlike_failures", returning(False), "unlike_messages_are_not_delayed"),
-    "similar messages wait": ("_is_unlike_failures", returning(True), "calls_during_an_outage_are_bounded"),
-    "untried messages probe early": ("_early_probe_seconds", returning(1e6), "new_messages_are_tried_promptly"),
-    "early probes are limited": ("_early_probe_seconds", returning(0), "calls_during_an_outage_are_bounded"),
-    "probes back off": ("_double", returning(10), "calls_during_an_outage_are_bounded"),
-    "Retry-After delays probes": ("_get_resume_time", returning(0), "retry_after_is_honoured"),
-    "one failed login is conclusive": ("_is_conclusive", returning(False), "failing_logins_are_only_probed"),
-    "short pauses throttle": ("_decide_message", with_result(pause_seconds=0), "calls_during_an_outage_are_bounded"),
+    "unrecognised errors may concern all": ("is_message_specific", returning(True), "good_messages_are_sent", 0),
+    "a shared rejection is doubted": ("_is_shared", returning(False), "good_messages_are_sent", 449),
+    "the first rejection is refunded": ("_select_refunds", returning(()), "good_messages_are_sent", 0),
+    "a quiet service remembers": ("MEMORY_SECONDS", lambda _: 600, "good_messages_are_sent", 180),
+    "only a later success is evidence": ("_began_after", returning(True), "good_messages_are_sent", 10),
+    "recovered messages excuse a repeat": ("_others_recovered", returning(False), "good_messages_are_sent", 0),
+    "a repeat blames the message": (
+        "_is_message_at_fault",
+        returning(False),
+        "bad_messages_do_not_reopen_the_circuit",
+        9,
+    ),
+    "attempts run out": ("_count_attempt", with_attempt(1, max_attempts=10**6), "bad_messages_fail", 5),
+    "operator errors wait": ("_UNCOUNTED", lambda _: frozenset(), "bad_messages_fail", 9),
+    "an unsuitable fallback is skipped": ("UNSUPPORTED_CODES", lambda _: frozenset(), "good_messages_are_sent", 8),
+    "waiting outranks skipping": ("choose_decision", returning(-1), "good_messages_are_sent", 6),
+    "messages fail over": ("_decide_message", with_result(fail_over=False), "a_healthy_fallback_is_used", 170),
+    "unknown outcomes do not fail over": ("_count_attempt", with_result(fail_over=True), "duplicates_are_bounded", 164),
+    "at most once": ("_count_attempt", with_attempt(1, at_most_once=False), "duplicates_are_bounded", 164),
+    "duplicates are limited": ("_count_attempt", with_attempt(1, unknown_outcomes=0), "duplicates_are_bounded", 342),
+    "circuits open": ("_should_open", returning(False), "calls_during_an_outage_are_bounded", 5),
+    "circuits close": ("_closes", returning(False), "circuits_close_after_recovery", 0),
+    "rejections only infer": ("_is_confirmed", returning(True), "urgent_messages_are_not_delayed", 9),
+    "a failing login confirms": ("_is_confirmed", returning(False), "failing_logins_are_only_probed", 17),
+    "urgent messages probe": ("admit", with_attempt(1, urgent=False), "urgent_messages_are_not_delayed", 818),
+    "unlike messages probe": ("_is_unlike_failures", returning(False), "unlike_messages_are_not_delayed", 132),
+    "similar messages wait": ("_is_unlike_failures", returning(True), "calls_during_an_outage_are_bounded", 1099),
+    "untried messages probe early": ("_early_probe_seconds", returning(1e6), "new_messages_are_tried_promptly", 12),
+    "early probes are limited": ("_early_probe_seconds", returning(0), "calls_during_an_outage_are_bounded", 1099),
+    "probes back off": ("_double", returning(10), "calls_during_an_outage_are_bounded", 5),
+    "Retry-After delays probes": ("_get_resume_time", returning(0), "retry_after_is_honoured", 8),
+    "one failed login is conclusive": ("_is_conclusive", returning(False), "failing_logins_are_only_probed", 40),
+    "short pauses throttle": (
+        "_decide_message",
+        with_result(pause_seconds=0),
+        "calls_during_an_outage_are_bounded",
+        124,
+    ),
 }
 
 
-@pytest.mark.parametrize(("name", "mutate", "guarantee"), MUTATIONS.values(), ids=MUTATIONS)
-def test_breaking_a_rule_violates_a_guarantee(monkeypatch, name, mutate, guarantee):
+@pytest.mark.parametrize(("name", "mutate", "guarantee", "seed"), MUTATIONS.values(), ids=MUTATIONS)
+def test_breaking_a_rule_violates_a_guarantee(monkeypatch, name, mutate, guarantee, seed):
     owner = FailurePolicy if hasattr(FailurePolicy, name) else failures
     monkeypatch.setattr(owner, name, mutate(getattr(owner, name)))
 
-    # The deep backlogs come early, because several rules only matter there.
-    seeds = sorted(range(SCENARIOS), key=lambda seed: seed / 10 if seed % 100 == 99 else seed)
-    assert find_violation(seeds, [getattr(guarantees, guarantee)])
+    # The search starts at a seed that is known to need the rule, to save time.
+    assert find_violation([*range(seed, SCENARIOS), *range(seed)], [getattr(guarantees, guarantee)])
 
 
 @pytest.mark.parametrize("rule_applies", [True, False])
@@ -128,6 +138,7 @@ def test_messages_survive_when_urgent_ones_use_up_the_next_quota_too(monkeypatch
         monkeypatch.setattr(failures, "REPEATS_WHILE_OPEN", 0)
     messages = [Message(str(number), START_AT) for number in range(12)]
     messages += [Message(str(number), START_AT + 1800, HIGH) for number in range(12, 24)]
+    messages.append(Message("24", START_AT + 3600, HIGH))
 
     Simulator(Scenario(0, [Provider(0.01, error=REJECTED, limit=(5, 1800))], messages, threads=1)).run()
 
