@@ -45,6 +45,8 @@ class Feed:
     """Makes the rows before each look at them, a bounded number. True: there are more to make."""
     details: Mapping[str, Any] = field(default_factory=dict)
     """Added to the relay's heartbeat."""
+    is_needed: Callable[[Connection[Any]], bool] | None = None
+    """If given, the relay polls this and does nothing else for the feed until it returns True."""
 
 
 @dataclass(frozen=True, slots=True)

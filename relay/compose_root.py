@@ -5,7 +5,7 @@ from __future__ import annotations
 from outbox_mail.events.destinations.file import destinations_of
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.router import Router
-from outbox_mail.events.routes import HEARTBEAT_KEY, compute_fingerprints
+from outbox_mail.events.routes import HEARTBEAT_KEY, compute_fingerprints, has_routes
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.named import named_providers
 from outbox_mail.names import DELIVER_EVENTS_TASK, DELIVER_TASK, EVENT_QUEUES, QUEUES
@@ -26,17 +26,29 @@ def compose(settings: Settings, signals: Signals) -> Relay:
 
     app = Celery("relay", set_as_current=False)
     app.config_from_object("celeryconfig")
-    return compose_relay(settings, signals, Publisher(app, timeout_seconds=settings.broker_timeout_seconds))
+    publisher = Publisher(app, timeout_seconds=settings.broker_timeout_seconds)
+    return compose_relay(settings, signals, publisher, remote_workers=True)
 
 
-def compose_relay(settings: Settings, signals: Signals, broker: Broker, *, mail: bool = True) -> Relay:
-    """A relay to whatever takes its ids, those of ``mail`` included."""
+def compose_relay(
+    settings: Settings, signals: Signals, broker: Broker, *, mail: bool = True, remote_workers: bool = False
+) -> Relay:
+    """Build a relay that publishes to ``broker``.
+
+    With ``remote_workers``, it needs no destinations file: it serves events once a worker has registered a route.
+    """
     feeds = [_mail(settings)] if mail else []
-    if described := destinations_of(settings).described:
-        details = {HEARTBEAT_KEY: compute_fingerprints(described)}
-        feeds.append(
-            Feed(EVENTS, DELIVER_EVENTS_TASK, EVENT_QUEUES, fill=Router(described).create_deliveries, details=details)
+    described = destinations_of(settings).described
+    if described or remote_workers:
+        events = Feed(
+            EVENTS,
+            DELIVER_EVENTS_TASK,
+            EVENT_QUEUES,
+            fill=Router(described).create_deliveries,
+            details={HEARTBEAT_KEY: compute_fingerprints(described)} if described else {},
+            is_needed=None if described else has_routes,
         )
+        feeds.append(events)
     return Relay(settings, feeds, broker, signals)
 
 

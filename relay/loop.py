@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -27,6 +28,7 @@ from relay.window import Window, pack
 
 BROKER_SECONDS: Final = 1.0
 PROGRESS_SECONDS: Final = 3.0
+DORMANT_SECONDS: Final = 3.0
 LOST_SECONDS: Final = 10.0
 
 _OWN_REDIS: Final = "another installation uses this Redis database. Give each its own: OUTBOX_MAIL_BROKER_URL"
@@ -43,6 +45,7 @@ class _Channel:
     window: Window
     housekeeping: Housekeeping
     backoff: ChannelBackoff
+    is_active: bool
     is_counted: bool = False
     """Whether the window has been counted on the current connection."""
     is_publishing: bool = False
@@ -64,15 +67,19 @@ class Relay:
                 Window(feed, broker, settings),
                 Housekeeping(feed, settings, signals, self._look_now),
                 ChannelBackoff(settings.relay_backoff_max_seconds),
+                is_active=feed.is_needed is None,
             )
             for feed in feeds
         ]
         self._publish_jobs: dict[Job, _Channel] = {partial(self._publish, each): each for each in self._channels}
         recovery: dict[Job, _Channel] = {partial(self._free_lost, each): each for each in self._channels}
         housekeeping: dict[Job, _Channel] = {job: each for each in self._channels for job in each.housekeeping.jobs}
-        self._channel_jobs = self._publish_jobs | recovery | housekeeping
+        self._activation_jobs: dict[Job, _Channel] = {
+            partial(self._activate, each): each for each in self._channels if not each.is_active
+        }
+        self._channel_jobs = self._publish_jobs | recovery | housekeeping | self._activation_jobs
         self._broker_jobs: Sequence[Job] = (self._check_broker, *self._publish_jobs, *recovery)
-        self._table_jobs: Sequence[Job] = (self._report_progress, *housekeeping)
+        self._table_jobs: Sequence[Job] = (self._report_progress, *self._activation_jobs, *housekeeping)
         self._unrepaired: set[Outbox] = set()
         """Outboxes whose table was unavailable when the broker lost its contents."""
         self._channel_error: psycopg.Error | None = None
@@ -128,7 +135,7 @@ class Relay:
         return self._published
 
     def _list_unfinished_publish_jobs(self) -> list[Job]:
-        jobs = self._publish_jobs.items()
+        jobs = [(job, channel) for job, channel in self._publish_jobs.items() if channel.is_active]
         return [job for job, channel in jobs if not self._due_at[job] and not channel.backoff.is_failing(job)]
 
     def _round(self) -> None:
@@ -145,6 +152,8 @@ class Relay:
 
     def _get_due_at(self, job: Job) -> float:
         channel = self._channel_jobs.get(job)
+        if channel and not channel.is_active and job not in self._activation_jobs:
+            return math.inf
         return max(self._due_at[job], channel.backoff.get_ready_at(job) if channel else 0.0)
 
     def _run_due(self, jobs: Sequence[Job]) -> bool:
@@ -182,6 +191,10 @@ class Relay:
         if seconds > 0 and self._rest.until_new_mail(connection, seconds):
             self._look_now()
 
+    def _activate(self, channel: _Channel, connection: Connection[Any]) -> float:
+        channel.is_active = channel.feed.is_needed is None or channel.feed.is_needed(connection)
+        return math.inf if channel.is_active else DORMANT_SECONDS
+
     def _publish(self, channel: _Channel, connection: Connection[Any]) -> float:
         """Publish a channel's due rows. The polling interval grows while no channel has any."""
         channel.is_publishing = False
@@ -204,7 +217,7 @@ class Relay:
             self._doing = "waiting for workers" if is_full else "idle"
         if more:
             return 0.0
-        idle_rounds = self._idle_looks // len(self._channels)
+        idle_rounds = self._idle_looks // sum(each.is_active for each in self._channels)
         return wait_seconds(idle_rounds, self._settings.relay_busy_poll_seconds, self._settings.relay_poll_seconds)
 
     def _publish_feed(self, connection: Connection[Any], channel: _Channel) -> bool:
