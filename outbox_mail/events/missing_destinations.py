@@ -13,9 +13,11 @@ from outbox_mail.outbox.journal import SYSTEM
 from outbox_mail.outbox.status import Status
 
 ERROR_CODE: Final = "destination_missing"
+_REASON: Final = "No running worker has this destination in its destinations file"
+_PROBE_SECONDS: Final = 60
 
-# Workers of earlier releases report no destinations, so they may have any. The hold has no `probe_at`: heartbeats show
-# when it can be lifted.
+# Workers of earlier releases report no destinations, so they may have any. The hold is an open circuit whose probe is
+# postponed for as long as no worker could send it.
 _UPDATE_HOLDS: Final = f"""
     WITH workers AS MATERIALIZED (
         SELECT p.details -> '{HEARTBEAT_KEY}' AS routes FROM outbox_processes p
@@ -29,16 +31,19 @@ _UPDATE_HOLDS: Final = f"""
             WHERE d.destination = u.destination AND d.status <> '{Status.FAILED}' AND d.sent_at IS NULL LIMIT 1) d),
     lifted AS (
         UPDATE outbox_event_holds h SET until = now()
-        WHERE h.kind = 'breaker' AND h.until IS NULL AND h.error_code = '{ERROR_CODE}' AND h.probe_at IS NULL
+        WHERE h.kind = 'breaker' AND h.until IS NULL AND h.reason = '{_REASON}'
             AND h.value NOT IN (SELECT destination FROM missing))
-    INSERT INTO outbox_event_holds AS h (scope, value, kind, reason, held_by, error_class, error_code)
-    SELECT 'provider', m.destination, 'breaker', 'No running worker has this destination in its destinations file',
-        '{SYSTEM}', '{ErrorClass.OPERATOR}', '{ERROR_CODE}'
+    INSERT INTO outbox_event_holds AS h
+        (scope, value, kind, reason, held_by, error_class, error_code, probe_seconds, probe_at)
+    SELECT 'provider', m.destination, 'breaker', '{_REASON}', '{SYSTEM}', '{ErrorClass.OPERATOR}', '{ERROR_CODE}',
+        {_PROBE_SECONDS}, now() + make_interval(secs => {_PROBE_SECONDS})
     FROM missing m WHERE EXISTS (SELECT FROM workers) ORDER BY m.destination
     {ONE_HOLD} DO UPDATE
-    SET until = NULL, probe_id = NULL, probe_at = NULL, created_at = now(), reason = excluded.reason,
-        error_class = excluded.error_class, error_code = excluded.error_code
-    WHERE h.until IS NOT NULL OR h.probe_at IS NOT NULL"""
+    SET until = NULL, created_at = CASE WHEN h.until IS NULL THEN h.created_at ELSE now() END,
+        reason = excluded.reason, error_class = excluded.error_class, error_code = excluded.error_code,
+        probe_id = NULL, early_probe_at = NULL, probe_seconds = excluded.probe_seconds, probe_at = excluded.probe_at
+    WHERE h.until IS NOT NULL OR h.reason <> excluded.reason
+        OR h.probe_at < now() + make_interval(secs => {_PROBE_SECONDS / 2})"""
 
 
 def hold_missing_destinations(connection: Connection[Any]) -> None:

@@ -13,6 +13,7 @@ from psycopg.types.json import Jsonb
 from outbox_mail import emit
 from outbox_mail.events import routing
 from outbox_mail.events.destinations.file import Described, read_destinations
+from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.retention import retain_events
 from outbox_mail.events.router import Router
 from outbox_mail.events.routes import Route, announce_routes, list_routes, register_routes
@@ -22,6 +23,7 @@ from outbox_mail.names import Priority
 from outbox_mail.operations.doctor import Level, events
 from outbox_mail.operations.events.forget import forget
 from outbox_mail.operations.events.retire import find_unused_routes, retire_routes
+from outbox_mail.outbox.provider_holds import lock_circuit
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.command import Command
@@ -135,6 +137,9 @@ def test_a_removed_destination_collects_events_until_it_is_retired(
     set_workers(connection, ERP)
     assert emit_and_route(connection) == {"erp", "crm"}
     assert list_held(connection, "breaker") == {"crm"}
+    # A worker that is shutting down may still report a failure, for which the policy needs a complete circuit.
+    circuit = lock_circuit(connection, EVENTS, "crm")
+    assert circuit.probe_at == pytest.approx(circuit.opened_at + circuit.probe_seconds, abs=1)
     assert "destination_missing" in run("events", "status", "--json").out
     assert "held" in run("events", "status").out
     assert run("events", "retire", "crm", *CONFIRMED, OUTBOX_MAIL_DESTINATIONS=str(crm_file)).code == 2
