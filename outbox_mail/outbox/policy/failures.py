@@ -39,6 +39,7 @@ MAX_TRAIT_VALUES: Final = 8
 UNSUPPORTED_CODES: Final = frozenset(
     {"not_supported", "smtputf8_not_supported", "8bitmime_not_supported", "too_many_recipients", "message_too_large"}
 )
+_BUSY_SECONDS: Final = 2.0
 _MAX_FAILURES: Final = 128
 _MAX_RATE_LIMIT_DOUBLINGS: Final = 3
 _MAX_SIGNATURES: Final = 16
@@ -147,7 +148,9 @@ class FailurePolicy:
             ambiguous = response.reach is not Reach.ALL or response.error_class is ErrorClass.PERMANENT
             early_at = circuit.early_probe_at or (now if ambiguous and circuit.probe_at <= now else None)
             circuit = Circuit(circuit.opened_at, seconds, max(circuit.probe_at, now + seconds), None, early_at)
-        early_at = None if self._is_confirmed(response, attempt, run) else circuit.early_probe_at
+        early_at = (
+            None if self._is_confirmed(response, attempt, run, now - record.active_at) else circuit.early_probe_at
+        )
         return circuit._replace(
             probe_at=max(circuit.probe_at, resume_at), early_probe_at=early_at and max(early_at, resume_at)
         )
@@ -164,14 +167,17 @@ class FailurePolicy:
                 return run >= min(2, self.threshold)
         return run >= self.threshold
 
-    def _is_confirmed(self, response: Response, attempt: Attempt, run: int) -> bool:
+    def _is_confirmed(self, response: Response, attempt: Attempt, run: int, idle_seconds: float) -> bool:
         if _is_conclusive(response, attempt) or response.pause_seconds:
             return True
         if response.error_class is ErrorClass.UNKNOWN:
             # Every extra probe could be a duplicate.
             return attempt.duplicates_matter
         provider_wide = response.reach is Reach.ALL and response.error_class is not ErrorClass.PERMANENT
-        return provider_wide and run >= (2 if attempt.trusts_reach else self.threshold)
+        # Right after a success, this worker may only be turned away because another one has all the connections.
+        return (
+            provider_wide and idle_seconds >= _BUSY_SECONDS and run >= (2 if attempt.trusts_reach else self.threshold)
+        )
 
     def _double(self, probe_seconds: float) -> float:
         return min(2 * probe_seconds, self.probes.longest_seconds)
