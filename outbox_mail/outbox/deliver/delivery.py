@@ -18,6 +18,7 @@ from outbox_mail.errors import (
     DatabaseUnavailableError,
     DeliveryError,
     ErrorClass,
+    HeldError,
     Reach,
     cause_of,
 )
@@ -277,6 +278,8 @@ def _is_settled(sent: DispatchResult) -> bool:
 
 def _describe_failure(sent: DispatchResult) -> Failure:
     error, result = sent.error, sent.result
+    if isinstance(error, HeldError) and error.cause:
+        return failure_of(error.cause)
     if not isinstance(error, DeliveryError):
         return Failure(ErrorClass.TRANSIENT, "provider_held", str(error), sent.provider)
     if result is None or result.cut_short:
