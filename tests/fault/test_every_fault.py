@@ -15,6 +15,7 @@ from outbox_mail.testing.soak.cluster import Cluster
 from outbox_mail.testing.soak.configuration import RECOVERY_LIMIT_SECONDS
 from outbox_mail.testing.soak.faults.base import Fault
 from outbox_mail.testing.soak.faults.catalog import EARLY_FAULTS, FAULTS
+from outbox_mail.testing.soak.faults.processes import BACKLOG
 from outbox_mail.testing.soak.faults.providers import PROVIDER_FAULTS
 from outbox_mail.testing.soak.faults.receivers import RECEIVER_FAULTS
 from outbox_mail.testing.soak.runner import inject, reconcile
@@ -62,7 +63,7 @@ ALONE = [
     if not fault.victim
     and fault
     not in (*PROVIDER_FAULTS, *SMTP_421, *BEFORE_ACCEPTANCE, *AFTER_ACCEPTANCE, *RECEIVER_FAULTS, *EARLY_FAULTS)
-    and not fault.name.startswith("SMTP limit")
+    and not fault.name.startswith(("SMTP limit", "backlog"))
     and not any(fault.name in names for names in TOGETHER)
 ]
 
@@ -99,6 +100,20 @@ def assert_recovers(cluster: Cluster, faults: Sequence[Fault], seconds: float = 
     assert result.attempts == 0 or result.attempts_allowed
     # The soak test enforces the exact limit. Here other tests may load the machine.
     assert result.recovery_seconds <= 5 * RECOVERY_LIMIT_SECONDS
+
+
+def test_competing_processes_send_a_backlog_without_duplicates(root: Path, tmp_path: Path) -> None:
+    cluster = PersistentConnectionCluster(root, tmp_path, seed=SEED, rate=20)
+    # On a busy machine the sink cannot serve every delivery thread within the shortened deadline.
+    del cluster.settings["OUTBOX_MAIL_SEND_DEADLINE_SECONDS"], cluster.settings["OUTBOX_MAIL_LEASE_SECONDS"]
+
+    with cluster:
+        cluster.pause_traffic()
+        cluster.emails.enqueue_batch(["bulk"] * BACKLOG)
+        emails, events = reconcile(cluster)
+
+        assert (emails.find_violations(), events.find_violations()) == ({}, {})
+        assert (emails.copies, cluster.count_attempts()) == (0, 0)
 
 
 @pytest.mark.parametrize("fault", ALONE, ids=lambda fault: fault.name)

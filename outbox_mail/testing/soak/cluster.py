@@ -70,6 +70,8 @@ class Cluster:
         self.api = ApiServer(PostmarkApi())
         """The second provider."""
         self.routes = dict(ROUTES)
+        self.settings = dict(SETTINGS)
+        """Environment variables for all processes. Change them before entering the context."""
         self.destinations = Destinations(self.postgres)
         self.emitted = EmittedEvents()
         self.proxies: dict[tuple[str, str], Proxy] = {}
@@ -256,7 +258,7 @@ class Cluster:
 
     def _create_deployment(self, kind: str, templates: Path) -> Deployment:
         postgres, redis, smtp = (self.proxies[kind, server].url for server in ("postgres", "redis", "smtp"))
-        environment = environment_for(postgres, redis, smtp, templates) | SETTINGS
+        environment = environment_for(postgres, redis, smtp, templates) | self.settings
         environment["OUTBOX_MAIL_DESTINATIONS"] = str(self._folder / "destinations.toml")
         environment[consumer.DATABASE_VARIABLE] = urlsplit(postgres)._replace(path=f"/{consumer.NAME}").geturl()
         if not self._single_provider:
