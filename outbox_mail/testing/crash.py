@@ -73,7 +73,7 @@ _FUNCTIONS: Final[dict[Point, tuple[tuple[str, str, Callable[[Any], Iterable[Any
     Point.REAPED: (("outbox_mail.outbox.reaper", "_reap_batch", lambda done: (any(done),)),),
     Point.EVENT_ACCEPTED: (("outbox_mail.events.destinations.http", "HttpDestination.send", _itself),),
     Point.CONSUMED: (("outbox_mail.events.destinations.python", "PythonDestination.send", _itself),),
-    Point.ROUTED: (("relay.compose_root", "route", _itself),),
+    Point.ROUTED: (("outbox_mail.events.router", "route", _itself),),
     Point.PUBLISHED: (("relay.publisher", "Publisher.publish", _itself),),
     Point.HANDED_OVER: (("outbox_mail.outbox.deliver.senders", "Senders.take", lambda _: (True,)),),
     Point.MARKED: (("relay.loop", "Relay._report", lambda _: (True,)),),
