@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator, Sequence
-from functools import cached_property
 from itertools import cycle
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -19,7 +17,6 @@ from outbox_mail.testing.soak.faults.processes import BACKLOG
 from outbox_mail.testing.soak.faults.providers import PROVIDER_FAULTS
 from outbox_mail.testing.soak.faults.receivers import RECEIVER_FAULTS
 from outbox_mail.testing.soak.runner import inject, reconcile
-from tests.asking import Asking
 
 SEED = 20_261_201
 # Crash faults run concurrently here to save time. The soak test runs each alone.
@@ -68,25 +65,10 @@ ALONE = [
 ]
 
 
-class PersistentConnectionCluster(Cluster):
-    """A cluster that reuses one connection for its queries."""
-
-    @cached_property
-    def _connection(self) -> Asking:
-        return Asking(self.postgres.url)
-
-    def query(self, sql: str, parameters: Any = None) -> list[tuple[Any, ...]]:
-        return self._connection(sql, parameters)
-
-    def __exit__(self, *_: object) -> None:
-        self._connection.close()
-        super().__exit__()
-
-
 @pytest.fixture(scope="module")
 def cluster(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Run one cluster for all tests, and check the delivery guarantees at the end."""
-    with PersistentConnectionCluster(root, tmp_path_factory.mktemp("cluster"), seed=SEED, rate=5) as cluster:
+    with Cluster(root, tmp_path_factory.mktemp("cluster"), seed=SEED, rate=5) as cluster:
         yield cluster
         for summary in reconcile(cluster):
             assert summary.find_violations() == {}, summary.details
@@ -103,7 +85,7 @@ def assert_recovers(cluster: Cluster, faults: Sequence[Fault], seconds: float = 
 
 
 def test_competing_processes_send_a_backlog_without_duplicates(root: Path, tmp_path: Path) -> None:
-    cluster = PersistentConnectionCluster(root, tmp_path, seed=SEED, rate=20)
+    cluster = Cluster(root, tmp_path, seed=SEED, rate=20)
     # On a busy machine the sink cannot serve every delivery thread within the shortened deadline.
     del cluster.settings["OUTBOX_MAIL_SEND_DEADLINE_SECONDS"], cluster.settings["OUTBOX_MAIL_LEASE_SECONDS"]
 

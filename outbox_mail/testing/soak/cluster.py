@@ -6,12 +6,13 @@ import signal
 import ssl
 import subprocess
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final, Self
 from urllib.parse import quote, urlsplit
 from uuid import UUID
 
+import psycopg
 import trustme
 
 from outbox_mail.embedded import PostgresServer, RedisServer
@@ -80,11 +81,13 @@ class Cluster:
         self.active_faults = 0
         self._root, self._folder, self._seed, self._rate = root, folder, seed, rate
         self._single_provider = single_provider
+        self._connection: psycopg.Connection[Any] | None = None
         self._stack = ExitStack()
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
             stack.enter_context(self.postgres)
+            stack.callback(self._disconnect)
             migrate(self.postgres.url)
             stack.enter_context(self.redis)
             stack.enter_context(self.sink)
@@ -195,7 +198,13 @@ class Cluster:
 
     def query(self, sql: str, parameters: Any = None) -> list[tuple[Any, ...]]:
         """Query the database directly, without a proxy."""
-        return self.deployments["relay"].query(sql, parameters)
+        # Reuse the connection unless a fault broke it: connecting for every poll takes CPU time from the service.
+        if self._connection is not None:
+            with suppress(psycopg.OperationalError):
+                return self._connection.execute(sql.encode(), parameters).fetchall()
+        self._disconnect()
+        self._connection = psycopg.connect(self.postgres.url, autocommit=True, connect_timeout=5)
+        return self._connection.execute(sql.encode(), parameters).fetchall()
 
     def count_attempts(self) -> int:
         """Return the number of failed attempts counted against healthy messages so far."""
@@ -267,6 +276,11 @@ class Cluster:
         folder = self._folder / kind
         folder.mkdir()
         return Deployment(self._root, folder, environment, self.postgres.url, self.sink)
+
+    def _disconnect(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
 
     def _stop_processes(self) -> None:
         for deployment in self.deployments.values():
