@@ -9,7 +9,7 @@ from __future__ import annotations
 from celery.schedules import crontab
 from kombu.entity import Queue
 
-from outbox_mail import names
+from outbox_mail import constants
 from outbox_mail.settings import load_settings
 
 _settings = load_settings()
@@ -41,12 +41,12 @@ broker_transport_options = {
 }
 
 _channels = [
-    *([] if _settings.only_events else [names.QUEUES]),
-    *([names.EVENT_QUEUES] if _settings.destinations else []),
+    *([] if _settings.only_events else [constants.QUEUES]),
+    *([constants.EVENT_QUEUES] if _settings.destinations else []),
 ]
-_by_priority = [queues[priority] for priority in names.Priority for queues in _channels]
-task_queues = [Queue(name, routing_key=name) for name in (names.UPKEEP_QUEUE, *_by_priority)]
-task_default_queue = names.UPKEEP_QUEUE
+_by_priority = [queues[priority] for priority in constants.Priority for queues in _channels]
+task_queues = [Queue(name, routing_key=name) for name in (constants.UPKEEP_QUEUE, *_by_priority)]
+task_default_queue = constants.UPKEEP_QUEUE
 task_create_missing_queues = False
 
 accept_content = ["json"]
@@ -71,24 +71,24 @@ timezone = "UTC"
 beat_scheduler = "tasks.beat:Scheduler"
 beat_schedule = {
     "reap": {
-        "task": names.REAP_TASK,
+        "task": constants.REAP_TASK,
         "schedule": _settings.reap_interval_seconds,
         "options": _UPKEEP,
     },
     "retain": {
-        "task": names.RETAIN_TASK,
+        "task": constants.RETAIN_TASK,
         "schedule": _settings.retention_interval_seconds,
         "options": _UPKEEP,
     },
     "sweep": {
-        "task": names.SWEEP_TASK,
+        "task": constants.SWEEP_TASK,
         # By the clock: an interval of a day would begin anew with each deployment.
         "schedule": crontab(hour=3, minute=17),
         "options": _UPKEEP,
     },
     "fill_search": {
-        "task": names.FILL_SEARCH_TASK,
-        "schedule": names.FILL_SEARCH_SECONDS,
+        "task": constants.FILL_SEARCH_TASK,
+        "schedule": constants.FILL_SEARCH_SECONDS,
         "options": _UPKEEP,
     },
 }

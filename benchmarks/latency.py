@@ -27,8 +27,8 @@ from benchmarks.processes import stolen_seconds
 from benchmarks.service import Journal
 from benchmarks.stage import ROOT, Stage, end, peers_python, stage
 from outbox_mail import Priority, enqueue, enqueue_many
+from outbox_mail.constants import QUEUES
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.names import QUEUES
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import Acceptance
 from outbox_mail.testing.waiting import until

@@ -23,7 +23,7 @@ import redis
 from benchmarks.face import AtLeast, pairwise, parser, report
 from benchmarks.stage import PEERS, Stage, peers_python, stage
 from outbox_mail import enqueue_many
-from outbox_mail.names import QUEUES, Priority
+from outbox_mail.constants import QUEUES, Priority
 from outbox_mail.testing.waiting import until
 
 TARGETS: Final = {"vs_apply_async": AtLeast(20), "vs_django_celery_outbox": AtLeast(20)}

@@ -26,18 +26,18 @@ from outbox_mail import errors
 from outbox_mail.cli.app import app
 from outbox_mail.errors import ErrorClass, OutboxMailError
 from outbox_mail.events.destinations import http
-from outbox_mail.http.answers import StatusRule
 from outbox_mail.mail.providers.base import Capabilities
 from outbox_mail.mail.providers.http.provider import HttpProvider
 from outbox_mail.mail.providers.http.rules import Rule
 from outbox_mail.mail.providers.http.statuses import STATUSES
 from outbox_mail.mail.providers.registry import capabilities_of, own_schemes
 from outbox_mail.mail.providers.smtp.faults import WORDS, Fault
-from outbox_mail.observe.catalogue import METRICS
-from outbox_mail.observe.log_signals import LEVELS, event_name
-from outbox_mail.observe.table import GAUGES, GAUGES_OF_EVENTS, GAUGES_OF_MAIL, Gauge
+from outbox_mail.net.http.response import StatusRule
 from outbox_mail.operations.rights import PARTS, PREFIX, roles_sql
 from outbox_mail.settings import ENV_PREFIX, Settings
+from outbox_mail.telemetry.gauges import GAUGES, GAUGES_OF_EVENTS, GAUGES_OF_MAIL, Gauge
+from outbox_mail.telemetry.log_signals import LEVELS, event_name
+from outbox_mail.telemetry.metric_definitions import METRICS
 
 REFERENCE: Final = Path(__file__).parent / "reference"
 _BLOCK: Final = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -331,7 +331,7 @@ def smtp_faults() -> str:
 
 def python_api() -> str:
     """What ``outbox_mail`` offers, by its subject."""
-    groups: dict[str, list[str]] = {"mail": [], "events": [], "names": [], "errors": []}
+    groups: dict[str, list[str]] = {"mail": [], "events": [], "constants": [], "errors": []}
     for name in sorted(outbox_mail.__all__, key=_place):
         found = getattr(outbox_mail, name)
         written = class_reference(found) if inspect.isclass(found) else function_reference(found)

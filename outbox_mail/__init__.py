@@ -1,5 +1,6 @@
 """A row in your transaction becomes an e-mail in an inbox, or an event that other systems get. Neither is lost."""
 
+from outbox_mail.constants import Priority
 from outbox_mail.errors import IdempotencyKeyError, InvalidRequestError, OutboxMailError
 from outbox_mail.events.emission import aemit, aemit_many, emit, emit_many
 from outbox_mail.events.request import EventRequest
@@ -7,7 +8,6 @@ from outbox_mail.events.types import event_type
 from outbox_mail.mail.attachments.reference import Attachment
 from outbox_mail.mail.enqueue import aenqueue, aenqueue_many, enqueue, enqueue_many
 from outbox_mail.mail.request import MessageRequest
-from outbox_mail.names import Priority
 
 __all__ = [
     "Attachment",

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final, ParamSpec
 
+from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.events.tables import metadata as events
 from outbox_mail.mail.tables import metadata as mail
-from outbox_mail.names import VERSION_TABLE
 
 _Arguments = ParamSpec("_Arguments")
 

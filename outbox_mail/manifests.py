@@ -11,8 +11,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, Final
 
+from outbox_mail.config.files import content_of, text_of
 from outbox_mail.errors import ConfigurationError, InvalidRequestError
-from outbox_mail.file_text import content_of, text_of
 from outbox_mail.mail.addresses import parse_mailbox
 from outbox_mail.mail.addresses.canonical import canonical_mailbox
 from outbox_mail.mail.request import MessageRequest
@@ -22,7 +22,7 @@ from outbox_mail.mail.templates.manifest import FILE_NAME, Manifest, parse_manif
 from outbox_mail.mail.templates.names import is_template_name
 from outbox_mail.mail.templates.parameters import as_declared, read_parameters
 from outbox_mail.mail.templates.stand_ins import sensitive_names
-from outbox_mail.misspelt import did_you_mean
+from outbox_mail.text import did_you_mean
 
 _MARKS: Final = ("subject.txt", "body.html", "body.txt", FILE_NAME)
 _MAX_BYTES: Final = 200_000

@@ -14,10 +14,10 @@ from urllib.parse import parse_qs, urlsplit
 from pydantic import Field, SecretStr, ValidationError, field_validator, model_validator
 from pydantic_settings import BaseSettings, NoDecode, SettingsConfigDict
 
+from outbox_mail.config.environment import PREFIX, as_meant, check_names, is_address_of_kubernetes
+from outbox_mail.config.secret_files import SUFFIX, secret_of
+from outbox_mail.constants import MAX_ATTACHMENT_BYTES, MAX_MAIL_BYTES
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.names import MAX_ATTACHMENT_BYTES, MAX_MAIL_BYTES
-from outbox_mail.secret_files import SUFFIX, secret_of
-from outbox_mail.variables import PREFIX, as_meant, check_names, is_address_of_kubernetes
 
 ENV_PREFIX: Final = PREFIX
 

@@ -16,12 +16,12 @@ from typing import Final
 import psycopg
 
 from outbox_mail.errors import MigrationError, OutboxMailError
-from outbox_mail.observe.start import connecting, observe
 from outbox_mail.operations.processes import list_processes
 from outbox_mail.operations.schema_version import find_schema_problem, require_schema, wait_for_schema
 from outbox_mail.outbox.minutes import MinuteCounts, MinuteWriter
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings, load_settings
+from outbox_mail.telemetry.setup import connecting, observe
 from relay.broker import BrokerError, redacted
 from relay.compose_root import compose
 from relay.database import relay_sessions

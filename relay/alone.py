@@ -19,20 +19,11 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.compose_root import (
-    compose_database,
-    compose_delivery,
-    compose_event_delivery,
-    compose_senders,
-    compose_stores,
-    details_of,
-)
+from outbox_mail.constants import FILL_SEARCH_SECONDS, Priority
 from outbox_mail.errors import DatabaseUnavailableError, OutboxMailError
 from outbox_mail.events.destinations.file import destinations_of
 from outbox_mail.events.routes import announce_routes
 from outbox_mail.mail.providers.chosen import require_choice, say_what_is_left
-from outbox_mail.names import FILL_SEARCH_SECONDS, Priority
-from outbox_mail.observe.start import observe
 from outbox_mail.operations.schema_version import wait_for_schema
 from outbox_mail.outbox.deliver.delivery import Delivery
 from outbox_mail.outbox.deliver.lock_monitor import start_lock_monitors
@@ -42,8 +33,17 @@ from outbox_mail.outbox.minutes import MinuteCounts, MinuteWriter
 from outbox_mail.outbox.processes import uses_broker
 from outbox_mail.outbox.progress import Progress, Reporter
 from outbox_mail.outbox.signals import Signals
+from outbox_mail.runtime.periodic_jobs import Upkeep
+from outbox_mail.runtime.wiring import (
+    compose_database,
+    compose_delivery,
+    compose_event_delivery,
+    compose_senders,
+    compose_stores,
+    details_of,
+)
 from outbox_mail.settings import Settings, load_settings
-from outbox_mail.upkeep import Upkeep
+from outbox_mail.telemetry.setup import observe
 from relay.broker import Broker, Feed, Task
 from relay.compose_root import compose_relay
 

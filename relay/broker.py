@@ -10,8 +10,8 @@ from typing import Any, Final, Protocol
 
 from psycopg import Connection
 
+from outbox_mail.constants import Priority
 from outbox_mail.errors import RUN_MIGRATE, OutboxMailError, is_not_migrated
-from outbox_mail.names import Priority
 from outbox_mail.outbox.records import Outbox
 
 EMPTY: Final = datetime.max.replace(tzinfo=UTC)

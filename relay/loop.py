@@ -13,7 +13,7 @@ from typing import Any, Final
 import psycopg
 from psycopg import Connection
 
-from outbox_mail.names import SHARES_BROKER, WAITS_FOR_BROKER
+from outbox_mail.constants import SHARES_BROKER, WAITS_FOR_BROKER
 from outbox_mail.outbox import due, processes, relay_state
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.signals import BrokerLost, DatabaseUnavailable, Published, PublishFailed, Signals

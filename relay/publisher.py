@@ -19,8 +19,8 @@ import redis
 from celery import Celery
 from kombu.exceptions import KombuError
 
+from outbox_mail.constants import BROKER_MARK_KEY, Priority
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.names import BROKER_MARK_KEY, Priority
 from relay.broker import EMPTY, Broker, BrokerError, Feed, SharedBrokerError, Task, redacted
 
 _LOOKED_AT: Final = 50

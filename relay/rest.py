@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.names import DOORBELL_CHANNEL
+from outbox_mail.constants import DOORBELL_CHANNEL
 from outbox_mail.outbox import relay_state
 
 RINGS_WHEN_BUSY: Final = 100

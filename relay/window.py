@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.names import Priority
+from outbox_mail.constants import Priority
 from outbox_mail.outbox import due
 from outbox_mail.outbox.due import DueRow
 from outbox_mail.settings import Settings

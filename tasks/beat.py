@@ -11,7 +11,7 @@ from celery.beat import SchedulingError
 from celery.schedules import schedule
 from kombu.exceptions import KombuError
 
-from outbox_mail.names import UPKEEP_QUEUE, WAITS_FOR_BROKER
+from outbox_mail.constants import UPKEEP_QUEUE, WAITS_FOR_BROKER
 from outbox_mail.outbox.progress import REPORT_SECONDS, Progress
 from outbox_mail.settings import load_settings
 from tasks.broker_mark import SeenMark

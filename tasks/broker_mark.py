@@ -8,7 +8,7 @@ import redis
 from celery import Celery
 from kombu.exceptions import KombuError
 
-from outbox_mail.names import BROKER_MARK_KEY, SEEN_MARK
+from outbox_mail.constants import BROKER_MARK_KEY, SEEN_MARK
 from tasks.internals import redis_client
 
 _ANSWER_SECONDS: Final = 0.5

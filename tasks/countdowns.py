@@ -13,7 +13,7 @@ from celery import Celery
 from kombu.exceptions import KombuError, OperationalError
 from redis import RedisError
 
-from outbox_mail.names import Priority
+from outbox_mail.constants import Priority
 
 _log: Final = logging.getLogger(__name__)
 

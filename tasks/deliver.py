@@ -6,7 +6,7 @@ import logging
 from typing import Any, Final
 from uuid import UUID
 
-from outbox_mail.names import DELIVER_EVENTS_TASK, DELIVER_TASK, EVENT_QUEUES, QUEUES, Priority
+from outbox_mail.constants import DELIVER_EVENTS_TASK, DELIVER_TASK, EVENT_QUEUES, QUEUES, Priority
 from tasks import app, process
 
 _log = logging.getLogger(__name__)

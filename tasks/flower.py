@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from typing import Any, Final
 
-from outbox_mail.tcp import is_loopback
+from outbox_mail.net.tcp import is_loopback
 
 _THIS_MACHINE: Final = "127.0.0.1"
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 import redis
 from kombu.exceptions import KombuError
 
-from outbox_mail.names import MAX_RECIPIENTS
+from outbox_mail.constants import MAX_RECIPIENTS
 from outbox_mail.outbox.deliver.slots import BURST_SECONDS, Admission, Gate, LocalBook, ShareLookup
 
 ANSWER_SECONDS: Final = 0.5

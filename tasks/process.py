@@ -16,19 +16,9 @@ from celery import bootsteps
 from celery import signals as celery_signals
 from celery.exceptions import WorkerShutdown
 
-from outbox_mail.compose_root import (
-    compose_database,
-    compose_delivery,
-    compose_event_delivery,
-    compose_senders,
-    compose_stores,
-)
+from outbox_mail.constants import DELIVER_EVENTS_TASK, DELIVER_TASK, EVENT_QUEUES, QUEUES, Priority
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.mail.providers.chosen import require_choice, say_what_is_left
-from outbox_mail.names import DELIVER_EVENTS_TASK, DELIVER_TASK, EVENT_QUEUES, QUEUES, Priority
-from outbox_mail.observe.log_signals import LogSignals
-from outbox_mail.observe.logs import configure_logging
-from outbox_mail.observe.start import observe
 from outbox_mail.operations.schema_version import wait_for_schema
 from outbox_mail.outbox.database import Database
 from outbox_mail.outbox.deliver.delivery import Delivery
@@ -37,8 +27,18 @@ from outbox_mail.outbox.deliver.senders import Senders, tune_interpreter
 from outbox_mail.outbox.deliver.slots import ShareLookup
 from outbox_mail.outbox.minutes import MinuteCounts, MinuteWriter
 from outbox_mail.outbox.signals import Signals
+from outbox_mail.runtime.periodic_jobs import Upkeep
+from outbox_mail.runtime.wiring import (
+    compose_database,
+    compose_delivery,
+    compose_event_delivery,
+    compose_senders,
+    compose_stores,
+)
 from outbox_mail.settings import Settings, load_settings
-from outbox_mail.upkeep import Upkeep
+from outbox_mail.telemetry.log_signals import LogSignals
+from outbox_mail.telemetry.logs import configure_logging
+from outbox_mail.telemetry.setup import observe
 from tasks import app
 from tasks.countdowns import Countdowns
 from tasks.internals import distrust_broker, find_pool_problem, node_format, redis_client

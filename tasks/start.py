@@ -25,8 +25,8 @@ from typing import Final, NoReturn
 import click
 from celery import signals as celery_signals
 
-from outbox_mail.names import EVENT_QUEUES, QUEUES, Priority
-from outbox_mail.observe.logs import configure_logging
+from outbox_mail.constants import EVENT_QUEUES, QUEUES, Priority
+from outbox_mail.telemetry.logs import configure_logging
 from tasks import app, internals, process
 from tasks.watch import HEARD
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from outbox_mail.names import FILL_SEARCH_TASK, REAP_TASK, RETAIN_TASK, SWEEP_TASK
+from outbox_mail.constants import FILL_SEARCH_TASK, REAP_TASK, RETAIN_TASK, SWEEP_TASK
 from tasks import app, process
 
 

@@ -9,19 +9,19 @@ from typing import Final
 
 from outbox_mail.api.app import application
 from outbox_mail.api.service import Service
-from outbox_mail.compose_root import compose_database, compose_stores
 from outbox_mail.errors import ConfigurationError, OutboxMailError
 from outbox_mail.mail.from_address import sender_domains_of
 from outbox_mail.mail.secrets.keys import keys_of
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.places import open_places
 from outbox_mail.mail.templates.stored import DatabaseShelf
-from outbox_mail.observe.start import observe
+from outbox_mail.net.asgi_server import listen, serve
+from outbox_mail.net.tcp import is_loopback
 from outbox_mail.operations.callers import Caller, Callers, callers_of
 from outbox_mail.outbox.signals import Signals
-from outbox_mail.serving import listen, serve
+from outbox_mail.runtime.wiring import compose_database, compose_stores
 from outbox_mail.settings import Settings, load_settings
-from outbox_mail.tcp import is_loopback
+from outbox_mail.telemetry.setup import observe
 
 _STOP_SECONDS: Final = 30
 

@@ -21,9 +21,9 @@ from pydantic import (
 )
 
 from outbox_mail.api.problem import Problem
-from outbox_mail.misspelt import did_you_mean
-from outbox_mail.names import MAX_ATTACHMENTS, MAX_RECIPIENTS
+from outbox_mail.constants import MAX_ATTACHMENTS, MAX_RECIPIENTS
 from outbox_mail.operations.callers import TAG
+from outbox_mail.text import did_you_mean
 
 _MOST_TAGS: Final = 19
 """One of a row's twenty says who asked."""

@@ -11,7 +11,7 @@ from typing import Any, Final
 from starlette.requests import ClientDisconnect, Request
 
 from outbox_mail.api.problem import Problem
-from outbox_mail.file_text import text_of
+from outbox_mail.config.files import text_of
 
 MAX_BODY_BYTES: Final = 5_000_000
 _READ_SECONDS: Final = 30

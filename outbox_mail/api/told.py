@@ -9,9 +9,9 @@ from uuid import UUID
 
 from pydantic import AfterValidator, BaseModel, Field
 
+from outbox_mail.constants import TURN_HOLD
 from outbox_mail.mail.addresses.parse import parse_mailbox
-from outbox_mail.names import TURN_HOLD
-from outbox_mail.observe.redact import redact_text
+from outbox_mail.telemetry.redact import redact_text
 
 Words = Annotated[str, AfterValidator(redact_text)]
 """Of a provider or of a person, who may name anybody."""

@@ -114,7 +114,7 @@ def _entity(row: Any) -> str:
 
 
 def _moment(row: Any) -> str:
-    from outbox_mail.names import TURN_HOLD
+    from outbox_mail.constants import TURN_HOLD
 
     if row["hold_id"] is not None:
         return "held" if row["hold_id"] > TURN_HOLD else "in line"

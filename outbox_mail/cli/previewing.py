@@ -14,8 +14,8 @@ import typer
 from outbox_mail.cli import options
 from outbox_mail.cli.show import console, fields, print_json, safe, when
 from outbox_mail.cli.values import DATABASE_VARIABLE, database, default_locale, setting, template_places
+from outbox_mail.config.files import content_of, read_at_most, text_of
 from outbox_mail.errors import ConfigurationError, RefusedError, UsageError
-from outbox_mail.file_text import content_of, read_at_most, text_of
 
 if TYPE_CHECKING:
     from outbox_mail.mail.compose.content import RenderedContent

@@ -200,7 +200,7 @@ def _holds(headings: Sequence[str], found: Sequence[Hold], outbox: Outbox) -> Re
 
 
 def _lately(found: Sequence[Lately]) -> RenderableType:
-    from outbox_mail.names import LATELY_MINUTES
+    from outbox_mail.constants import LATELY_MINUTES
 
     def told(seconds: float | None, usually: float | None) -> str:
         return ago(seconds) + (f" (usually {ago(usually)})" if seconds is not None and usually is not None else "")

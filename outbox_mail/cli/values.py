@@ -125,7 +125,7 @@ def _at_clock(name: str, clock: str, zone: str | None, *, after: datetime) -> da
 
 
 def _zone(name: str, zone: str) -> tzinfo:
-    from outbox_mail.maintenance_windows import zone_of
+    from outbox_mail.config.maintenance_windows import zone_of
 
     try:
         return zone_of(zone)
@@ -172,9 +172,9 @@ def setting(variable: str) -> str | None:
 
     Raises ``ConfigurationError`` when the name of any is misspelt.
     """
-    from outbox_mail.secret_files import secret_of
+    from outbox_mail.config.environment import as_meant
+    from outbox_mail.config.secret_files import secret_of
     from outbox_mail.settings import ENV_PREFIX, SECRETS, check_variables
-    from outbox_mail.variables import as_meant
 
     check_variables()
     environment = {name.upper(): value for name, value in os.environ.items()}

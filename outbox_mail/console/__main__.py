@@ -7,17 +7,17 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from outbox_mail.compose_root import compose_database
 from outbox_mail.console.app import application
 from outbox_mail.console.guard import Access
 from outbox_mail.errors import ConfigurationError, OutboxMailError
 from outbox_mail.mail.providers.named import named_providers
 from outbox_mail.mail.staging import staging_of
+from outbox_mail.net.asgi_server import listen, serve
+from outbox_mail.net.tcp import is_loopback
 from outbox_mail.operations.users import read_users
 from outbox_mail.outbox.signals import Signals
-from outbox_mail.serving import listen, serve
+from outbox_mail.runtime.wiring import compose_database
 from outbox_mail.settings import Settings, load_settings
-from outbox_mail.tcp import is_loopback
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

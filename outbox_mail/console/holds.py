@@ -13,13 +13,13 @@ from psycopg import Connection
 from starlette.responses import Response
 from starlette.routing import Route
 
+from outbox_mail.config.maintenance_windows import zone_of
 from outbox_mail.console.pages import Console, Question
 from outbox_mail.console.state import without_answers
+from outbox_mail.constants import PLANNER
 from outbox_mail.errors import ConfigurationError, NotFoundError, UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.maintenance_windows import zone_of
-from outbox_mail.names import PLANNER
 from outbox_mail.operations import holds
 from outbox_mail.operations.naming import doubt
 from outbox_mail.operations.repeats import length

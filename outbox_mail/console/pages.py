@@ -29,11 +29,11 @@ from outbox_mail.errors import OutboxMailError
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.places import open_places
 from outbox_mail.mail.templates.stored import DatabaseShelf
-from outbox_mail.observe.escape import safe
 from outbox_mail.operations import words
 from outbox_mail.operations.roles import Role
 from outbox_mail.outbox.database import Database
 from outbox_mail.settings import Settings
+from outbox_mail.telemetry.escape import safe
 
 REFRESH_SECONDS: Final = 15
 _MODE_SECONDS: Final = 60.0

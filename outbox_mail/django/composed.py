@@ -15,13 +15,13 @@ from typing import Any, Final
 
 from django.core.mail import EmailMessage
 
+from outbox_mail.constants import MAX_ATTACHMENT_BYTES, MAX_MAIL_BYTES
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.attachments.reference import Attachment
 from outbox_mail.mail.headers import is_message_id
 from outbox_mail.mail.request import MessageRequest
 from outbox_mail.mail.secrets.keys import keys_of_producer
 from outbox_mail.mail.templates.names import READY_MADE
-from outbox_mail.names import MAX_ATTACHMENT_BYTES, MAX_MAIL_BYTES
 
 ROW_BYTES: Final = 900_000
 """Larger mails stand in files. A row takes 1,000,000 bytes, its addresses and headers among them."""

@@ -10,8 +10,8 @@ from alembic import command
 from alembic.config import Config
 from django.db.migrations import RunPython
 
+from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.django.database import outbox_alias
-from outbox_mail.names import VERSION_TABLE
 from outbox_mail.operations.migrate import LOCK_TIMEOUT_SECONDS
 from outbox_mail.operations.revisions import migrations_folder
 

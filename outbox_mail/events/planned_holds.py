@@ -10,9 +10,9 @@ from typing import Any, Final
 
 from psycopg import Connection
 
+from outbox_mail.config.maintenance_windows import MaintenanceWindow, read_window
+from outbox_mail.constants import PLANNER
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.maintenance_windows import MaintenanceWindow, read_window
-from outbox_mail.names import PLANNER
 
 _log = logging.getLogger(__name__)
 

@@ -7,9 +7,9 @@ from datetime import datetime
 from typing import Any, Final, Protocol, TypedDict
 from uuid import UUID
 
+from outbox_mail.constants import Priority
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.events.types import require_declared, type_name
-from outbox_mail.names import Priority
 from outbox_mail.outbox.write.json_object import json_object
 from outbox_mail.outbox.write.steering import entity_pair, given_arguments, moment, steering_row
 from outbox_mail.outbox.write.table import Row

@@ -8,10 +8,10 @@ from typing import Any, Final
 from psycopg import Connection
 from psycopg.types.json import Jsonb
 
+from outbox_mail.constants import Priority
 from outbox_mail.events.destinations.file import Described
 from outbox_mail.events.destinations.patterns import as_like
 from outbox_mail.events.routes import Subscription, list_routes, merge_routes, register_routes
-from outbox_mail.names import Priority
 from outbox_mail.outbox.conditions import in_force
 from outbox_mail.outbox.locks import AdvisoryLock
 

@@ -11,7 +11,7 @@ from secrets import token_bytes
 from typing import Final
 
 from outbox_mail.errors import ConfigurationError, SignatureError
-from outbox_mail.http.signatures import PREFIX, signed, standard_key
+from outbox_mail.net.http.signatures import PREFIX, signed, standard_key
 
 _VERSION: Final = "v1,"
 _KEY_BYTES: Final = range(24, 65)

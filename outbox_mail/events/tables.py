@@ -25,7 +25,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.dialects.postgresql import ARRAY, JSON, JSONB
 
-from outbox_mail.names import Priority
+from outbox_mail.constants import Priority
 from outbox_mail.outbox.columns import (
     STORAGE_PARAMETERS,
     archive_table,

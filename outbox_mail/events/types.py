@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from outbox_mail.config.files import text_of
 from outbox_mail.errors import ConfigurationError, InvalidRequestError
-from outbox_mail.file_text import text_of
 from outbox_mail.outbox.write.values import line_text, version_text
 
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")

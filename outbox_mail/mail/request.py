@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, Required
 
+from outbox_mail.constants import MAX_ATTACHMENTS, MAX_MAIL_BYTES, MAX_RECIPIENTS
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.addresses import parse_mailbox
 from outbox_mail.mail.addresses.canonical import Address, canonical_mailbox, canonical_mailboxes
@@ -15,7 +16,6 @@ from outbox_mail.mail.secrets.in_rows import encrypted
 from outbox_mail.mail.secrets.keys import SETTING, keys_of_producer
 from outbox_mail.mail.sender_domains import sender_domains_of_producer
 from outbox_mail.mail.templates.names import is_template_name, locale_chain
-from outbox_mail.names import MAX_ATTACHMENTS, MAX_MAIL_BYTES, MAX_RECIPIENTS
 from outbox_mail.outbox.write.json_object import json_object
 from outbox_mail.outbox.write.steering import Steering, given_arguments, steering_row
 from outbox_mail.outbox.write.table import Row

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any, Final
 
+from outbox_mail.constants import Priority
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.message import Message
-from outbox_mail.names import Priority
 
 _MAX_WEIGHT: Final = 1_000_000
 

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
+from outbox_mail.config.environment import as_meant
 from outbox_mail.errors import ComposeError
-from outbox_mail.variables import as_meant
 
 SETTING: Final = "OUTBOX_MAIL_SENDER_DOMAINS"
 

@@ -13,10 +13,10 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.pq import TransactionStatus
 
+from outbox_mail.constants import COUNTED_UP_TO
 from outbox_mail.errors import NotFoundError, OutboxMailError, RefusedError, UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.names import COUNTED_UP_TO
 from outbox_mail.operations.filters import Filter, storable
 from outbox_mail.operations.journal import of_filter
 from outbox_mail.operations.messages import TIMEOUT_SECONDS, oldest_first_sql

@@ -13,12 +13,12 @@ from hmac import compare_digest
 from pathlib import Path
 from typing import Any, Final
 
+from outbox_mail.config.files import toml_of
+from outbox_mail.config.toml_table import TomlKeys, within
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destinations.patterns import check_pattern
-from outbox_mail.file_text import toml_of
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.settings import Settings
-from outbox_mail.toml_keys import TomlKeys, within
 
 TAG: Final = "api:"
 

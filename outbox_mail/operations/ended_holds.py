@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from psycopg import Connection
 from psycopg.types.json import Jsonb
 
-from outbox_mail.names import PLANNER
+from outbox_mail.constants import PLANNER
 from outbox_mail.operations.holds import in_journal
 from outbox_mail.operations.repeats import next_time
 from outbox_mail.outbox import journal

@@ -11,9 +11,9 @@ from typing import Any, Final
 from psycopg import Connection
 from psycopg.rows import class_row
 
+from outbox_mail.constants import PLANNER
 from outbox_mail.errors import NotFoundError, OutboxMailError, RefusedError, UsageError
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.names import PLANNER
 from outbox_mail.operations.actions import who, why
 from outbox_mail.operations.filters import Moment, aware, moment_parameters, moment_sql, storable
 from outbox_mail.operations.journal import NOT_KEPT, label

@@ -10,7 +10,7 @@ from typing import Any, Final
 from psycopg import Connection
 from psycopg.rows import class_row
 
-from outbox_mail.names import LATELY_MINUTES
+from outbox_mail.constants import LATELY_MINUTES
 
 _COUNTED: Final = ("sent", "failed", "retried")
 

@@ -7,12 +7,12 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.misspelt import did_you_mean
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.holds import ERROR_CODE, seen, target
 from outbox_mail.operations.scope import Scope
 from outbox_mail.operations.words import command
 from outbox_mail.outbox.records import Outbox
+from outbox_mail.text import did_you_mean
 
 _MOST_NAMES: Final = 20
 _RECENT: Final = 10_000

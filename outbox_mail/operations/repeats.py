@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from psycopg import Connection
 
+from outbox_mail.config.maintenance_windows import Period, read_window
 from outbox_mail.errors import ConfigurationError, UsageError
-from outbox_mail.maintenance_windows import Period, read_window
 
 _LONG: Final = timedelta(hours=12)
 

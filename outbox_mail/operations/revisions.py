@@ -15,8 +15,8 @@ from alembic.util import CommandError
 from sqlalchemy import Connection
 
 import outbox_mail
+from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
-from outbox_mail.names import VERSION_TABLE
 from outbox_mail.operations.schema import Ask, chosen, identifier
 from outbox_mail.operations.schema_version import read_versions
 

@@ -8,11 +8,11 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from outbox_mail.constants import TURN_SEQUENCE, VERSION_TABLE
 from outbox_mail.errors import UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.names import TURN_SEQUENCE, VERSION_TABLE
 from outbox_mail.operations.schema import identifier
 from outbox_mail.outbox.locks import AdvisoryLock
 

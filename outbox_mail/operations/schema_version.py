@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import psycopg
 
+from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
-from outbox_mail.names import VERSION_TABLE
 from outbox_mail.operations.schema import Ask
 from outbox_mail.outbox.sessions import open_session
 from outbox_mail.outbox.signals import DatabaseUnavailable, Signals

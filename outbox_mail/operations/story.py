@@ -12,9 +12,9 @@ from uuid import UUID
 
 from psycopg import Connection, Cursor
 
+from outbox_mail.constants import TURN_HOLD
 from outbox_mail.errors import NotFoundError
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.names import TURN_HOLD
 from outbox_mail.operations.as_sent import AsSent, as_sent
 from outbox_mail.operations.journal import Entry, history
 from outbox_mail.operations.rows import FAR_FUTURE, columns, dict_cursor

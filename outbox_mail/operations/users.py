@@ -16,10 +16,10 @@ from hmac import compare_digest
 from pathlib import Path
 from typing import Any, Final
 
+from outbox_mail.config.files import toml_of
+from outbox_mail.config.toml_table import TomlKeys, within
 from outbox_mail.errors import ConfigurationError, UsageError
-from outbox_mail.file_text import toml_of
 from outbox_mail.operations.roles import Role
-from outbox_mail.toml_keys import TomlKeys, within
 
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9._@-]{0,79}")
 _FEWEST_CHARS: Final = 10

@@ -11,7 +11,7 @@ from dataclasses import asdict, is_dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import TYPE_CHECKING, Any, Final
 
-from outbox_mail.names import COUNTED_UP_TO
+from outbox_mail.constants import COUNTED_UP_TO
 
 if TYPE_CHECKING:
     from outbox_mail.outbox.census import Count, Counts

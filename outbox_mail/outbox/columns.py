@@ -29,7 +29,7 @@ from sqlalchemy import (
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 from sqlalchemy.schema import SchemaItem
 
-from outbox_mail.names import PLANNER, TURN_HOLD, Priority
+from outbox_mail.constants import PLANNER, TURN_HOLD, Priority
 from outbox_mail.outbox.status import STATUS_STAMPS, Status
 
 # Two updates a message: leave room on the page so that they are heap-only where no index is touched, and let autovacuum

@@ -17,7 +17,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.names import TURN_HOLD, Priority
+from outbox_mail.constants import TURN_HOLD, Priority
 from outbox_mail.outbox.conditions import covering_hold, is_head, out_by_route, relay_may_expire_sql
 from outbox_mail.outbox.locks import AdvisoryLock
 from outbox_mail.outbox.pace import SHARE, crowd_hold, pace_of

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.names import Priority
+from outbox_mail.constants import Priority
 from outbox_mail.outbox import journal
 from outbox_mail.outbox.conditions import ONE_HOLD, first_of_key, in_force
 from outbox_mail.outbox.policy.failures import choose_probe

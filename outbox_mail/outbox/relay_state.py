@@ -6,7 +6,7 @@ from typing import Any
 
 from psycopg import Connection
 
-from outbox_mail.names import SEEN_MARK
+from outbox_mail.constants import SEEN_MARK
 from outbox_mail.outbox.locks import AdvisoryLock
 
 

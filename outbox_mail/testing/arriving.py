@@ -8,9 +8,9 @@ from dataclasses import replace
 from operator import methodcaller
 from typing import Any, Final
 
-from outbox_mail.compose_root import compose_delivery
 from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.outbox.signals import Signals
+from outbox_mail.runtime.wiring import compose_delivery
 from outbox_mail.testing.inbox.received import Received
 from outbox_mail.testing.record import MAILS, Outcome, Record, Written
 

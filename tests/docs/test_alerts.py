@@ -12,8 +12,8 @@ import promql_parser
 import pytest
 import yaml
 
-from outbox_mail.observe.catalogue import METRICS, Kind
-from outbox_mail.observe.table import GAUGES, GAUGES_OF_EVENTS, GAUGES_OF_MAIL
+from outbox_mail.telemetry.gauges import GAUGES, GAUGES_OF_EVENTS, GAUGES_OF_MAIL
+from outbox_mail.telemetry.metric_definitions import METRICS, Kind
 
 OPERATIONS = Path(__file__).parents[2] / "docs/operations"
 RULES: list[dict[str, Any]] = [

@@ -52,7 +52,7 @@ def test_every_option_of_oauth_is_documented_and_no_other(service: str, page: st
 
 
 def test_every_error_code_is_documented_and_no_other(page: str, root: Path) -> None:
-    folders = ("outbox_mail/mail/providers", "outbox_mail/http")
+    folders = ("outbox_mail/mail/providers", "outbox_mail/net/http")
     sources = "\n".join(path.read_text() for folder in folders for path in (root / folder).rglob("*.py"))
     raised = {trouble.value for trouble in Trouble}
     for one, other in re.findall(r'(?:ProviderError|_Refusal)\(\s*"(\w+)"(?:\s+if [^"]+ else\s+"(\w+)")?', sources):

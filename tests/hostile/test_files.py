@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from outbox_mail.cli.previewing import _read as parameters_in
+from outbox_mail.config.files import toml_of, values_of_toml
+from outbox_mail.config.secret_files import secret_of
 from outbox_mail.errors import ConfigurationError, UsageError
-from outbox_mail.file_text import toml_of, values_of_toml
 from outbox_mail.mail.providers.url import Secret
 from outbox_mail.mail.templates.manifest import parse_manifest
 from outbox_mail.manifests import Manifests
-from outbox_mail.secret_files import secret_of
 
 pytestmark = pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
 

@@ -11,11 +11,11 @@ from typing import Any, Final
 
 import pytest
 
+from outbox_mail.constants import MAX_RECIPIENTS
 from outbox_mail.errors import ComposeError, ErrorClass
 from outbox_mail.mail.compose import RenderedContent, compose
 from outbox_mail.mail.compose.dkim import relaxed_body_hash
 from outbox_mail.mail.providers.base import Composed
-from outbox_mail.names import MAX_RECIPIENTS
 from outbox_mail.testing.messages import claimed_message
 
 pytestmark = pytest.mark.bounds(cpu_seconds=1, memory_mb=50)

@@ -13,7 +13,6 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.standing import standings
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.fill import fill
-from outbox_mail.observe.readings import read
 from outbox_mail.operations import holds
 from outbox_mail.operations.actions import CANCEL, REQUEUE, find
 from outbox_mail.operations.doctor import flow
@@ -27,6 +26,7 @@ from outbox_mail.outbox.bounds import bounded
 from outbox_mail.outbox.census import count, longest_in_line
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import load_settings
+from outbox_mail.telemetry.gauge_queries import read
 
 Connection = psycopg.Connection[Any]
 TABLES = (MAIL.table, EVENTS.table, "email_search")

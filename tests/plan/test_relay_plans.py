@@ -8,8 +8,8 @@ from typing import Any
 import psycopg
 import pytest
 
+from outbox_mail.constants import Priority
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.names import Priority
 from outbox_mail.outbox import due, pace, parked
 from outbox_mail.outbox.sessions import Sessions
 from outbox_mail.settings import load_settings

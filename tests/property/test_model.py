@@ -22,8 +22,8 @@ from hypothesis.stateful import (
 from psycopg.rows import dict_row
 
 from outbox_mail import enqueue
+from outbox_mail.constants import Priority
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.names import Priority
 from outbox_mail.outbox import due, transitions
 from outbox_mail.outbox.records import Acceptance, Failure
 from outbox_mail.outbox.retention import retain

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
 from outbox_mail import enqueue
+from outbox_mail.constants import Priority
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.names import Priority
 from outbox_mail.outbox import due, parked, transitions
 from outbox_mail.outbox.records import Acceptance, Failure
 from outbox_mail.outbox.status import Status

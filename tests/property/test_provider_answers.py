@@ -9,10 +9,10 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from outbox_mail.errors import ErrorClass, ProviderError
-from outbox_mail.http.answers import Answer
 from outbox_mail.mail.providers.base import Composed, SendResult, State
 from outbox_mail.mail.providers.http.provider import HttpProvider
 from outbox_mail.mail.providers.registry import provider_from_url
+from outbox_mail.net.http.response import Answer
 from outbox_mail.testing.mails import composed_mail
 
 URLS = {

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_mail.file_text import text_of
+from outbox_mail.config.files import text_of
 from outbox_mail.mail.providers.named import read_providers
 from outbox_mail.mail.providers.url import Secret
 

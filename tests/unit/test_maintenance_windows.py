@@ -7,8 +7,8 @@ from itertools import islice
 
 import pytest
 
+from outbox_mail.config.maintenance_windows import read_window
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.maintenance_windows import read_window
 
 # A Wednesday.
 NOW = datetime(2026, 12, 23, 12, 0, tzinfo=UTC)

@@ -15,11 +15,11 @@ from django.utils.functional import lazystr
 from hypothesis import given
 from hypothesis import strategies as st
 
+from outbox_mail.constants import MAX_MAIL_BYTES
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.events.request import checked_row as checked_event
 from outbox_mail.mail.attachments.reference import Attachment
 from outbox_mail.mail.request import checked_row
-from outbox_mail.names import MAX_MAIL_BYTES
 from outbox_mail.outbox.write.json_object import MAX_DEPTH, require_json
 
 GOOD: dict[str, Any] = {"to": "a@example.com", "template": "T"}

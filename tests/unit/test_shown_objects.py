@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from outbox_mail.compose_root import compose_delivery
 from outbox_mail.console.guard import Access
 from outbox_mail.events.destinations.file import destinations_of
 from outbox_mail.mail.providers.named import named_providers
 from outbox_mail.outbox.signals import Signals
+from outbox_mail.runtime.wiring import compose_delivery
 from outbox_mail.settings import load_settings
 
 SECRET = "hunter2hunter2hunter2hunter2hunt"  # 24 bytes in base64, too

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from outbox_mail.config.environment import check_names
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.settings import SECRETS, Settings, load_settings
-from outbox_mail.variables import check_names
 
 LOAD = "from outbox_mail.settings import load_settings; load_settings(); load_settings()"
 

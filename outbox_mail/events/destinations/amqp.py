@@ -10,6 +10,7 @@ import amqp
 from amqp.exceptions import AMQPError, ChannelError, ContentTooLarge, NotAllowed, PreconditionFailed
 from amqp.transport import AMQP_PROTOCOL_HEADER, TCPTransport
 
+from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
 from outbox_mail.events import cloudevents
 from outbox_mail.events.destinations.base import Capabilities
@@ -17,8 +18,7 @@ from outbox_mail.events.destinations.wire import Address, BrokerSessions, Wire, 
 from outbox_mail.events.event import Outgoing
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.outbox.deliver.unsent import guard_unsent
-from outbox_mail.server_words import printable
-from outbox_mail.toml_keys import TomlKeys
+from outbox_mail.text import printable
 
 _PERSISTENT: Final = 2
 

@@ -11,15 +11,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal
 
+from outbox_mail.config.files import toml_of
+from outbox_mail.config.maintenance_windows import MaintenanceWindow, read_window
+from outbox_mail.config.toml_table import TomlKeys, within
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destinations.base import Destination
 from outbox_mail.events.destinations.patterns import check_pattern
 from outbox_mail.events.destinations.registry import destination_of
-from outbox_mail.file_text import toml_of
-from outbox_mail.maintenance_windows import MaintenanceWindow, read_window
 from outbox_mail.outbox.deliver.limits import Limit, read_limit
 from outbox_mail.settings import Settings
-from outbox_mail.toml_keys import TomlKeys, within
 
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,39}")
 _SOURCE: Final = re.compile(r"[A-Za-z0-9._~:/?#\[\]@!$&'()*+,;=%-]{1,200}")

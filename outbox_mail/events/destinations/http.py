@@ -12,19 +12,19 @@ from types import MappingProxyType
 from typing import Any, Final, Self
 from urllib.parse import SplitResult, quote, urlsplit
 
+from outbox_mail.config.toml_table import TomlKeys, within
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError, Reach
 from outbox_mail.events.cloudevents import CONTENT_TYPE, envelope
 from outbox_mail.events.destinations.addresses import read_allowed
 from outbox_mail.events.destinations.base import Capabilities
 from outbox_mail.events.event import Outgoing
 from outbox_mail.events.signing import check_secret, sign
-from outbox_mail.http.answers import Answer, StatusRule, first_rule, wait_seconds
-from outbox_mail.http.client import HttpClient
-from outbox_mail.http.options import HttpOptions
+from outbox_mail.net.http.client import HttpClient
+from outbox_mail.net.http.options import HttpOptions
+from outbox_mail.net.http.response import Answer, StatusRule, first_rule, wait_seconds
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.outbox.deliver.unsent import guard_unsent
-from outbox_mail.server_words import printable, without
-from outbox_mail.toml_keys import TomlKeys, within
+from outbox_mail.text import printable, without
 
 STATUSES: Final = (
     StatusRule("408 425 429 502 503 504", ErrorClass.UNAVAILABLE, "too busy, or not there: its events wait"),

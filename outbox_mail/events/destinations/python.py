@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any, Final, Self
 
+from outbox_mail.config.secret_files import secret_of
+from outbox_mail.config.toml_table import TomlKeys, within
 from outbox_mail.errors import (
     ConfigurationError,
     ErrorClass,
@@ -26,9 +28,7 @@ from outbox_mail.events.event import Outgoing
 from outbox_mail.events.seen import build_removal
 from outbox_mail.events.upcast import in_newest_version
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
-from outbox_mail.secret_files import secret_of
 from outbox_mail.settings import plain_database_url
-from outbox_mail.toml_keys import TomlKeys, within
 
 _log = logging.getLogger(__name__)
 

@@ -9,12 +9,12 @@ from importlib.metadata import entry_points
 from typing import Any, Final, cast
 from urllib.parse import urlsplit
 
+from outbox_mail.config.toml_table import TomlKeys, within
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destinations.base import Destination
 from outbox_mail.events.destinations.modules import load_module
 from outbox_mail.events.destinations.newest import InNewestVersion
-from outbox_mail.misspelt import did_you_mean
-from outbox_mail.toml_keys import TomlKeys, within
+from outbox_mail.text import did_you_mean
 
 ENTRY_POINTS: Final = "outbox_mail.destinations"
 """The entry-point group in which other packages offer kinds: the URL's scheme → a class with ``from_table``."""

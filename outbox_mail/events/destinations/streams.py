@@ -8,6 +8,7 @@ from typing import Any, ClassVar, Final, Self
 import redis
 from redis._parsers import _RESP2Parser
 
+from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError, Reach
 from outbox_mail.events import cloudevents
 from outbox_mail.events.destinations.base import Capabilities
@@ -15,8 +16,7 @@ from outbox_mail.events.destinations.wire import Address, BrokerSessions, Wire, 
 from outbox_mail.events.event import Outgoing
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.outbox.deliver.unsent import guard_unsent
-from outbox_mail.server_words import printable
-from outbox_mail.toml_keys import TomlKeys
+from outbox_mail.text import printable
 
 _PASSES: Final = frozenset(
     "OOM LOADING READONLY MASTERDOWN CLUSTERDOWN TRYAGAIN MISCONF NOREPLICAS BUSY".split()  # noqa: SIM905 - as it says

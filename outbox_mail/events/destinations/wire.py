@@ -12,11 +12,11 @@ from dataclasses import dataclass, field
 from typing import Final, Generic, Protocol, TypeVar
 from urllib.parse import unquote, urlsplit
 
+from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError, Reach
+from outbox_mail.net.tcp import DialError, dial, reason_of
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.outbox.deliver.unsent import guard_unsent
-from outbox_mail.tcp import DialError, dial, reason_of
-from outbox_mail.toml_keys import TomlKeys
 
 _SECURE: Final = frozenset({"amqps", "rediss"})
 _CONNECT_SECONDS: Final = 15.0

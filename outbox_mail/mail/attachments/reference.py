@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO, Self
 
+from outbox_mail.constants import MAX_ATTACHMENT_BYTES
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.attachments import fields
 from outbox_mail.mail.attachments.owned_names import store_owned
 from outbox_mail.mail.attachments.storage_ref import StorageRef
-from outbox_mail.names import MAX_ATTACHMENT_BYTES
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from outbox_mail.constants import MAX_ATTACHMENTS
 from outbox_mail.errors import AttachmentError
 from outbox_mail.mail.attachments import fields
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.mail.message import AttachmentRef
-from outbox_mail.names import MAX_ATTACHMENTS
 
 
 def refs_from_json(value: object) -> tuple[AttachmentRef, ...]:

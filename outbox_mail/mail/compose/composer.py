@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from io import BytesIO
 from typing import Any, Final
 
+from outbox_mail.constants import MAX_RECIPIENTS
 from outbox_mail.errors import ComposeError, ErrorClass
 from outbox_mail.mail.addresses import Mailbox, MailboxError, parse_mailbox
 from outbox_mail.mail.attachments.loaded import LoadedAttachment
@@ -19,7 +20,6 @@ from outbox_mail.mail.headers import HeaderError, checked
 from outbox_mail.mail.message import Message
 from outbox_mail.mail.providers.base import Composed, State
 from outbox_mail.mail.staging import Staging
-from outbox_mail.names import MAX_RECIPIENTS
 
 _SETTLED: Final = frozenset({State.ACCEPTED.value, State.REFUSED.value})
 _MEND: Final = "Mend the row and requeue it"

@@ -6,7 +6,6 @@ from html import escape
 from typing import Any
 
 from outbox_mail.errors import ErrorClass, Reach
-from outbox_mail.http.answers import Answer
 from outbox_mail.mail.headers.encoded_words import encoded_words
 from outbox_mail.mail.providers.base import Capabilities, Composed, SendResult
 from outbox_mail.mail.providers.handing import require_carriable, unsupported
@@ -20,6 +19,7 @@ from outbox_mail.mail.providers.http.provider import (
 )
 from outbox_mail.mail.providers.http.rules import Rule
 from outbox_mail.mail.providers.parts import Contact, Parts, parts_of
+from outbox_mail.net.http.response import Answer
 
 
 class BrevoProvider(HttpProvider):

@@ -8,7 +8,7 @@ from typing import Final
 
 from outbox_mail.mail.providers.base import Composed
 from outbox_mail.mail.providers.parts import read_header_texts
-from outbox_mail.server_words import printable
+from outbox_mail.text import printable
 
 _PLACEHOLDER: Final = "*"
 _IDENTIFIER: Final = re.compile(

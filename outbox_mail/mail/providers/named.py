@@ -9,16 +9,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from outbox_mail.config.files import toml_of
+from outbox_mail.config.secret_files import secret_of
+from outbox_mail.config.toml_table import TomlKeys, within
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.file_text import toml_of
 from outbox_mail.mail.providers.base import Provider
 from outbox_mail.mail.providers.known_limits import known_limits
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.mail.routes import Routes, routes_from_toml
 from outbox_mail.outbox.deliver.limits import LIMIT_KEYS, RateLimits, read_domain_limits, read_limit
-from outbox_mail.secret_files import secret_of
 from outbox_mail.settings import Settings
-from outbox_mail.toml_keys import TomlKeys, within
 
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,49}")
 _KEYS: Final = ("providers", "routes", "recipient_domains")

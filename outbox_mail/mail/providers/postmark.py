@@ -8,8 +8,6 @@ from typing import Any, Final, Self
 from urllib.parse import urlsplit
 
 from outbox_mail.errors import ErrorClass, Reach
-from outbox_mail.http.answers import Answer
-from outbox_mail.http.options import HttpOptions
 from outbox_mail.mail.providers.base import Capabilities, Composed, RecipientOutcome, SendResult, State
 from outbox_mail.mail.providers.handing import require_carriable
 from outbox_mail.mail.providers.http.options import http_options, key_of, refuse_all_but_key
@@ -17,7 +15,9 @@ from outbox_mail.mail.providers.http.provider import HttpProvider, Refusal, Requ
 from outbox_mail.mail.providers.http.rules import Rule
 from outbox_mail.mail.providers.parts import Contact, File, Parts, parts_of
 from outbox_mail.mail.providers.url import Query
-from outbox_mail.server_words import printable
+from outbox_mail.net.http.options import HttpOptions
+from outbox_mail.net.http.response import Answer
+from outbox_mail.text import printable
 
 _INACTIVE: Final = "406"
 _ILLEGAL_RECIPIENT: Final = re.compile(r"(?:Invalid|Error parsing) '(?:To|Cc|Bcc)'", re.IGNORECASE)

@@ -11,7 +11,7 @@ from typing import Final
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.providers.base import Capabilities, Provider
 from outbox_mail.mail.providers.url import redact_url, scheme_of, split
-from outbox_mail.misspelt import did_you_mean
+from outbox_mail.text import did_you_mean
 
 ENTRY_POINTS: Final = "outbox_mail.providers"
 """The entry-point group in which other packages offer providers: scheme → callable(url) that returns a ``Provider``."""

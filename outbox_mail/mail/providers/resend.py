@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any, Final
 
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
-from outbox_mail.http.answers import Answer
 from outbox_mail.mail.attachments.fields import DEFAULT_CONTENT_TYPE, guessed_content_type
 from outbox_mail.mail.providers.base import Capabilities, Composed, SendResult
 from outbox_mail.mail.providers.handing import require_carriable
@@ -20,6 +19,7 @@ from outbox_mail.mail.providers.http.provider import (
 from outbox_mail.mail.providers.http.rules import Rule
 from outbox_mail.mail.providers.parts import File, Parts, parts_of
 from outbox_mail.mail.providers.quota import QUOTA_SECONDS
+from outbox_mail.net.http.response import Answer
 
 _OTHER_NAMES: Final = {
     "application/ics": "text/calendar",

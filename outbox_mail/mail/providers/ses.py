@@ -15,16 +15,16 @@ from botocore.credentials import Credentials
 from botocore.exceptions import ClientError
 
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError, Reach
-from outbox_mail.http.answers import Answer
-from outbox_mail.http.options import HttpOptions
 from outbox_mail.mail.providers.base import Capabilities, Composed, SendResult
 from outbox_mail.mail.providers.http.options import http_options
 from outbox_mail.mail.providers.http.provider import HttpProvider, Refusal, Request, base64_text, json_bytes
 from outbox_mail.mail.providers.http.rules import Rule
 from outbox_mail.mail.providers.quota import QUOTA_SECONDS
 from outbox_mail.mail.providers.url import Query, credentials_of, refuse_path
+from outbox_mail.net.http.options import HttpOptions
+from outbox_mail.net.http.response import Answer
 from outbox_mail.outbox.deliver.unsent import guard_unsent
-from outbox_mail.server_words import printable
+from outbox_mail.text import printable
 
 _PATH: Final = "/v2/email/outbound-emails"
 _REGION: Final = re.compile(r"[a-z]{2}(?:-[a-z]+){1,3}-\d{1,2}")

@@ -6,7 +6,6 @@ from typing import Any, Final, Self
 from urllib.parse import urlsplit
 
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
-from outbox_mail.http.answers import Answer
 from outbox_mail.mail.providers.base import Capabilities, Composed, RecipientOutcome, SendResult, State
 from outbox_mail.mail.providers.http.options import http_options, key_of, refuse_all_but_key
 from outbox_mail.mail.providers.http.provider import HttpProvider, Refusal, Request, idempotency_token, json_bytes
@@ -14,7 +13,8 @@ from outbox_mail.mail.providers.http.rules import Rule
 from outbox_mail.mail.providers.parts import parts_of
 from outbox_mail.mail.providers.quota import QUOTA_SECONDS
 from outbox_mail.mail.providers.url import Query
-from outbox_mail.server_words import printable
+from outbox_mail.net.http.response import Answer
+from outbox_mail.text import printable
 
 _APIS: Final = {"us": "https://api.sparkpost.com", "eu": "https://api.eu.sparkpost.com"}
 

@@ -16,9 +16,9 @@ from secrets import token_hex
 from typing import Final
 from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
+from outbox_mail.config.environment import as_meant
+from outbox_mail.config.files import content_of, text_of
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.file_text import content_of, text_of
-from outbox_mail.variables import as_meant
 
 _SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*):")
 _SECRET_NAME: Final = re.compile(r"key|token|secret|pass|(?<!^o)auth|sig|cred", re.IGNORECASE)

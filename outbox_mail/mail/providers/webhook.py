@@ -7,9 +7,6 @@ from typing import Any, Final, Self
 from urllib.parse import urlsplit
 
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.http.answers import Answer
-from outbox_mail.http.options import KEEP_SECONDS
-from outbox_mail.http.signatures import PREFIX, signed, standard_key
 from outbox_mail.mail.providers.base import Capabilities, Composed, RecipientOutcome, SendResult, State
 from outbox_mail.mail.providers.http.options import checked_api, http_options, key_of
 from outbox_mail.mail.providers.http.provider import (
@@ -21,7 +18,10 @@ from outbox_mail.mail.providers.http.provider import (
     json_bytes,
 )
 from outbox_mail.mail.providers.url import Query
-from outbox_mail.server_words import printable
+from outbox_mail.net.http.options import KEEP_SECONDS
+from outbox_mail.net.http.response import Answer
+from outbox_mail.net.http.signatures import PREFIX, signed, standard_key
+from outbox_mail.text import printable
 
 _SHORTEST_SECRET: Final = 16
 

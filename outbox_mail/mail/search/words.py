@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+from outbox_mail.constants import MAX_RECIPIENTS
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
-from outbox_mail.names import MAX_RECIPIENTS
 
 ADDRESS: Final = r"""btrim(coalesce(substring(t FROM '<("[^"]*"@[^<>]*|[^<"]*)>[ \t]*$'), t), E' \t')"""
 """SQL: the address of the mailbox ``t``, as it was written."""

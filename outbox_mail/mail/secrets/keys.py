@@ -13,8 +13,8 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 from uuid import UUID
 
+from outbox_mail.config.secret_files import SUFFIX, secret_of
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.secret_files import SUFFIX, secret_of
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM

@@ -6,7 +6,7 @@ import codecs
 import re
 from typing import Final
 
-from outbox_mail.file_text import text_of
+from outbox_mail.config.files import text_of
 
 _HEAD: Final = 4096
 """Characters. Browsers look through 1024 bytes, but not past a template's comments."""

@@ -26,7 +26,7 @@ from outbox_mail.mail.templates.names import (
     locale_chain,
 )
 from outbox_mail.mail.templates.places import AnyPath, TreePath, live
-from outbox_mail.misspelt import did_you_mean
+from outbox_mail.text import did_you_mean
 
 SUBJECT: Final = "subject.txt"
 TEXT: Final = "body.txt"

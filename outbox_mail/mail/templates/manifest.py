@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from datetime import date, time
 from typing import Any, Final
 
-from outbox_mail.file_text import values_of_toml
+from outbox_mail.config.files import values_of_toml
+from outbox_mail.constants import Priority
 from outbox_mail.mail.templates.parameters import Kind, Upgrade, kinds_from_toml, upgrades_from_toml
-from outbox_mail.names import Priority
 
 FILE_NAME: Final = "template.toml"
 

@@ -13,7 +13,7 @@ from io import BufferedRWPair
 from typing import Any, Final, TypeAlias
 from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
-from outbox_mail.names import BROKER_MARK_KEY, QUEUES, UPKEEP_QUEUE
+from outbox_mail.constants import BROKER_MARK_KEY, QUEUES, UPKEEP_QUEUE
 
 _MAX_LINE_BYTES: Final = 16_384
 _MAX_ITEMS: Final = 16

@@ -9,9 +9,9 @@ from typing import Any, Final
 
 from psycopg import Connection
 
+from outbox_mail.constants import DOORBELL_CHANNEL, ENDED_BY_PEOPLE, PRODUCERS_FAULT, SHARES_BROKER, WAITS_FOR_BROKER
 from outbox_mail.errors import ErrorClass
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.names import DOORBELL_CHANNEL, ENDED_BY_PEOPLE, PRODUCERS_FAULT, SHARES_BROKER, WAITS_FOR_BROKER
 from outbox_mail.operations.doctor.check import Check, duration, ok, problem, warning
 from outbox_mail.operations.holds import Hold, list_holds, unnamed
 from outbox_mail.operations.minutes import lately

@@ -6,9 +6,9 @@ from typing import Any, Final
 
 from psycopg import Connection
 
+from outbox_mail.constants import EVENT_QUEUES, QUEUES, SEEN_MARK, SHARES_BROKER, UPKEEP_QUEUE, WAITS_FOR_BROKER
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.names import EVENT_QUEUES, QUEUES, SEEN_MARK, SHARES_BROKER, UPKEEP_QUEUE, WAITS_FOR_BROKER
 from outbox_mail.operations.doctor.check import Check, problem
 from outbox_mail.operations.processes import health
 from outbox_mail.outbox.due import count_out

@@ -11,6 +11,7 @@ from typing import Any, Final
 import psycopg
 from psycopg import Connection
 
+from outbox_mail.constants import WAITS_FOR_BROKER
 from outbox_mail.errors import AttachmentError, ConfigurationError, TemplateError
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.compose.dkim_keys import GOOD_RSA_BITS
@@ -21,7 +22,6 @@ from outbox_mail.mail.staging import staging_of
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.places import NONE_NEEDED, open_places
 from outbox_mail.mail.templates.stored import DatabaseShelf
-from outbox_mail.names import WAITS_FOR_BROKER
 from outbox_mail.operations.callers import callers_of
 from outbox_mail.operations.doctor.broker import CommandRefusedError, ask_broker
 from outbox_mail.operations.doctor.check import Check, ok, problem, warning

@@ -10,11 +10,11 @@ from typing import Any, Final
 
 from psycopg import Connection
 
+from outbox_mail.constants import PLANNER
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destinations.file import Described, read_destinations
 from outbox_mail.events.destinations.patterns import fits
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.names import PLANNER
 from outbox_mail.operations.holds import list_holds
 
 RECENT_EVENTS: Final = 10_000

@@ -12,12 +12,12 @@ from uuid import UUID
 
 from psycopg import Connection
 
+from outbox_mail.constants import Priority
 from outbox_mail.errors import UsageError
 from outbox_mail.events.destinations.file import Described
 from outbox_mail.events.destinations.patterns import as_like
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routing import delivery_id, ordering_key
-from outbox_mail.names import Priority
 from outbox_mail.operations.actions import who, why
 from outbox_mail.operations.filters import Moment, aware, moment_parameters, moment_sql, storable
 from outbox_mail.operations.journal import of_filter

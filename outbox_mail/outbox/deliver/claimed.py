@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from outbox_mail.names import Priority
+from outbox_mail.constants import Priority
 
 
 class ProviderHold(NamedTuple):

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
+from outbox_mail.constants import Priority
 from outbox_mail.errors import (
     BusyError,
     DatabaseUnavailableError,
@@ -22,7 +23,6 @@ from outbox_mail.errors import (
     Reach,
     cause_of,
 )
-from outbox_mail.names import Priority
 from outbox_mail.outbox import due
 from outbox_mail.outbox.database import Database
 from outbox_mail.outbox.deliver.channel import Channel, Policy, SecretStore

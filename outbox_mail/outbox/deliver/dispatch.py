@@ -9,8 +9,8 @@ from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple, Protocol
 
+from outbox_mail.constants import Priority
 from outbox_mail.errors import BusyError, DeliveryError, ErrorClass, HeldError, ProviderError, Reach
-from outbox_mail.names import Priority
 from outbox_mail.outbox.deliver.breakers import Breakers
 from outbox_mail.outbox.deliver.claimed import ClaimedMessage, ProviderHold
 from outbox_mail.outbox.deliver.classify import classify, find_error, has_acceptance

@@ -11,7 +11,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Final
 
-from outbox_mail.names import Priority
+from outbox_mail.constants import Priority
 
 
 @dataclass(slots=True)

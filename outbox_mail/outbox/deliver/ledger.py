@@ -16,8 +16,8 @@ from uuid import UUID
 
 from psycopg import Connection
 
+from outbox_mail.constants import Priority
 from outbox_mail.errors import DatabaseUnavailableError
-from outbox_mail.names import Priority
 from outbox_mail.outbox import due, transitions
 from outbox_mail.outbox.database import Database
 from outbox_mail.outbox.deliver.claimed import ClaimedMessage

@@ -16,8 +16,8 @@ from itertools import chain, groupby
 from typing import Final, NamedTuple
 from uuid import UUID
 
+from outbox_mail.constants import Priority
 from outbox_mail.errors import DatabaseUnavailableError, cause_of
-from outbox_mail.names import Priority
 from outbox_mail.outbox.deliver.delivery import Delivery, Met
 from outbox_mail.outbox.deliver.isolation import IsolationSchedule
 

@@ -11,7 +11,7 @@ from collections.abc import Container, Iterable
 from functools import lru_cache
 from typing import Final
 
-from outbox_mail.names import DOORBELL_CHANNEL, TURN_SEQUENCE
+from outbox_mail.constants import DOORBELL_CHANNEL, TURN_SEQUENCE
 from outbox_mail.outbox.locks import AdvisoryLock
 from outbox_mail.outbox.write.repeats import identity_sql
 from outbox_mail.outbox.write.table import Row, WrittenTable

@@ -10,9 +10,9 @@ from uuid import UUID
 
 import psycopg
 
+from outbox_mail.constants import Priority
 from outbox_mail.mail.enqueue import enqueue_many
 from outbox_mail.mail.request import MessageRequest
-from outbox_mail.names import Priority
 from outbox_mail.testing.soak.configuration import ROUTES
 from outbox_mail.testing.soak.poison import POISON_TEMPLATE
 from outbox_mail.testing.soak.producer import Producer

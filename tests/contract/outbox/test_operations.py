@@ -15,8 +15,6 @@ from typer.testing import CliRunner
 
 from outbox_mail.cli.channels import group
 from outbox_mail.console.state import Reader
-from outbox_mail.observe.start import connecting
-from outbox_mail.observe.table import TableGauges
 from outbox_mail.operations import erasure
 from outbox_mail.operations.actions import CANCEL, DISCARD, REQUEUE, act, act_on_all, find
 from outbox_mail.operations.filters import Filter
@@ -27,6 +25,8 @@ from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import load_settings
+from outbox_mail.telemetry.gauges import TableGauges
+from outbox_mail.telemetry.setup import connecting
 from tests.contract.outbox.channels import CHANNELS, NOTES, insert, row
 
 Connection = psycopg.Connection[Any]

@@ -15,7 +15,6 @@ from uuid import UUID
 import psycopg
 import pytest
 
-from outbox_mail.compose_root import compose_database, compose_retry_policy, compose_senders
 from outbox_mail.outbox.deliver.breakers import Breakers
 from outbox_mail.outbox.deliver.channel import Policy
 from outbox_mail.outbox.deliver.claimed import ClaimedMessage
@@ -27,6 +26,7 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.write.rows import write_rows
 from outbox_mail.outbox.write.steering import steering_row
 from outbox_mail.outbox.write.table import WrittenTable
+from outbox_mail.runtime.wiring import compose_database, compose_retry_policy, compose_senders
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.waiting import until
 from relay.alone import OwnSenders

@@ -9,8 +9,8 @@ from uuid import UUID
 import psycopg
 import pytest
 
+from outbox_mail.constants import Priority
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.names import Priority
 from outbox_mail.outbox import due, pace, parked
 from outbox_mail.outbox import transitions as t
 from outbox_mail.outbox.processes import report_progress

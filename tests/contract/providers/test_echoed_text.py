@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from outbox_mail.errors import ErrorClass, ProviderError
-from outbox_mail.http.answers import Answer
+from outbox_mail.net.http.response import Answer
 from outbox_mail.testing.mails import composed_mail
 
 

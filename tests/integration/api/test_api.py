@@ -19,8 +19,8 @@ from pydantic import BaseModel
 from outbox_mail import EventRequest, MessageRequest
 from outbox_mail.api.__main__ import main
 from outbox_mail.api.asked import Event, Message
+from outbox_mail.constants import TURN_HOLD
 from outbox_mail.embedded import ports
-from outbox_mail.names import TURN_HOLD
 from outbox_mail.operations import holds
 from outbox_mail.operations.callers import hash_of
 from outbox_mail.operations.doctor import Check, parts

@@ -11,10 +11,10 @@ import pytest
 from starlette.testclient import TestClient
 from starlette.types import Receive, Scope, Send
 
-from outbox_mail.compose_root import compose_database
 from outbox_mail.console.app import application
 from outbox_mail.console.guard import Access
 from outbox_mail.outbox.signals import Signals
+from outbox_mail.runtime.wiring import compose_database
 from outbox_mail.settings import load_settings
 from tests.logins import url_of
 

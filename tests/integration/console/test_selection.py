@@ -12,9 +12,9 @@ from uuid import UUID
 import psycopg
 import pytest
 
+from outbox_mail.constants import PLANNER
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.names import PLANNER
 from outbox_mail.operations.actions import REQUEUE, act
 from outbox_mail.operations.holds import list_holds, pause
 from outbox_mail.operations.journal import history

@@ -14,6 +14,7 @@ import pytest
 from psycopg.rows import dict_row
 
 from outbox_mail import enqueue
+from outbox_mail.constants import Priority
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.channel import MailChannel
 from outbox_mail.mail.outbox import MAIL
@@ -22,7 +23,6 @@ from outbox_mail.mail.providers.handing import hand_over
 from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.mail.routes import Routes
 from outbox_mail.mail.templates import Templates
-from outbox_mail.names import Priority
 from outbox_mail.outbox import due, parked, provider_holds
 from outbox_mail.outbox.database import Database
 from outbox_mail.outbox.deliver.breakers import Breakers

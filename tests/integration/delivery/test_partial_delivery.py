@@ -18,8 +18,8 @@ from outbox_mail.mail.providers.base import RecipientOutcome, State
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.database import Database
 from outbox_mail.outbox.signals import Accepted, Failed
+from outbox_mail.runtime.periodic_jobs import Upkeep
 from outbox_mail.settings import load_settings
-from outbox_mail.upkeep import Upkeep
 from tests.logins import url_of
 
 Office = Any

@@ -27,8 +27,8 @@ from outbox_mail.outbox.records import Acceptance
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
 from outbox_mail.outbox.transitions import accept_all, requeue
+from outbox_mail.runtime.periodic_jobs import Upkeep
 from outbox_mail.settings import load_settings
-from outbox_mail.upkeep import Upkeep
 
 Office = Any
 CODE = "424242"

@@ -11,9 +11,9 @@ from uuid import UUID, uuid4
 import psycopg
 import pytest
 
+from outbox_mail.constants import Priority
 from outbox_mail.errors import DatabaseUnavailableError, TemplateError
 from outbox_mail.mail.providers.base import Composed, Deadline, SendResult
-from outbox_mail.names import Priority
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.deliver.delivery import After, Delivery, Met
 from outbox_mail.outbox.deliver.senders import AHEAD, Senders

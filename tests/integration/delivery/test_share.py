@@ -11,11 +11,11 @@ import pytest
 import redis
 from psycopg.types.json import Jsonb
 
-from outbox_mail.compose_root import compose_database, details_of
+from outbox_mail.constants import QUEUES
 from outbox_mail.embedded import ports
-from outbox_mail.names import QUEUES
 from outbox_mail.outbox.deliver.shares import OwnShare, compute_share
 from outbox_mail.outbox.deliver.slots import Gate, Share
+from outbox_mail.runtime.wiring import compose_database, details_of
 from outbox_mail.settings import Settings
 
 FOUND = {"worker@a:1": 1, "worker@a:2": 4, "worker@b:1": 1}

@@ -9,8 +9,8 @@ from uuid import UUID
 
 import pytest
 
+from outbox_mail.constants import Priority
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.names import Priority
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.deliver.senders import Senders
 from outbox_mail.outbox.records import Failure

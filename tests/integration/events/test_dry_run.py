@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from outbox_mail.compose_root import compose_database, compose_stores
 from outbox_mail.events import consumer
 from outbox_mail.outbox.signals import Signals
+from outbox_mail.runtime.periodic_jobs import Upkeep
+from outbox_mail.runtime.wiring import compose_database, compose_stores
 from outbox_mail.settings import Settings
 from outbox_mail.testing.command import Command
-from outbox_mail.upkeep import Upkeep
 from tests.integration.events.conftest import Flow
 
 SENT = "SELECT error_code, staging IS NOT NULL FROM outbox_event_deliveries WHERE status = 'SENT'"

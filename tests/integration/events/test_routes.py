@@ -11,6 +11,8 @@ import pytest
 from psycopg.types.json import Jsonb
 
 from outbox_mail import emit
+from outbox_mail.config.maintenance_windows import read_window
+from outbox_mail.constants import Priority
 from outbox_mail.events import routing
 from outbox_mail.events.destinations.file import Described, read_destinations
 from outbox_mail.events.outbox import EVENTS
@@ -18,8 +20,6 @@ from outbox_mail.events.retention import retain_events
 from outbox_mail.events.router import Router
 from outbox_mail.events.routes import Route, announce_routes, list_routes, register_routes
 from outbox_mail.events.routing import backfill, route
-from outbox_mail.maintenance_windows import read_window
-from outbox_mail.names import Priority
 from outbox_mail.operations.doctor import Level, events
 from outbox_mail.operations.events.forget import forget
 from outbox_mail.operations.events.retire import find_unused_routes, retire_routes

@@ -21,11 +21,11 @@ import pytest
 import trustme
 
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError
-from outbox_mail.http.answers import Answer
-from outbox_mail.http.client import MAX_ANSWER_BYTES, HttpClient
-from outbox_mail.http.options import HttpOptions
 from outbox_mail.mail.providers.base import Deadline
 from outbox_mail.mail.providers.http.options import checked_api
+from outbox_mail.net.http.client import MAX_ANSWER_BYTES, HttpClient
+from outbox_mail.net.http.options import HttpOptions
+from outbox_mail.net.http.response import Answer
 from outbox_mail.testing.apis.server import Api, ApiServer, Fault, Received, Reply
 from outbox_mail.testing.waiting import until
 
@@ -151,7 +151,7 @@ def test_an_address_that_swallows_all_does_not_keep_the_next_one_waiting(
     client: HttpClient, server: ApiServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As IPv6 does in networks that have no way out for it."""
-    monkeypatch.setattr("outbox_mail.tcp._NEXT_AFTER_SECONDS", 0.2)
+    monkeypatch.setattr("outbox_mail.net.tcp._NEXT_AFTER_SECONDS", 0.2)
     ask, port = socket.getaddrinfo, urlsplit(server.url).port
 
     def both(_host: str, *rest: Any, **named: Any) -> list[Any]:

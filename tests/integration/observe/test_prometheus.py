@@ -17,11 +17,11 @@ import yaml
 
 from outbox_mail.embedded import ports
 from outbox_mail.embedded.process import spawn
-from outbox_mail.observe.metrics import Metrics
-from outbox_mail.observe.server import serve_metrics
-from outbox_mail.observe.start import connecting
-from outbox_mail.observe.table import TableGauges
 from outbox_mail.operations.holds import pause
+from outbox_mail.telemetry.gauges import TableGauges
+from outbox_mail.telemetry.metrics import Metrics
+from outbox_mail.telemetry.metrics_server import serve_metrics
+from outbox_mail.telemetry.setup import connecting
 from outbox_mail.testing.waiting import until
 
 Connection = psycopg.Connection[Any]

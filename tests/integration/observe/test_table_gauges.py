@@ -16,13 +16,13 @@ from prometheus_client import CollectorRegistry
 from outbox_mail.embedded import ports
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.observe.start import connecting, observe
-from outbox_mail.observe.table import GAUGES, GAUGES_OF_MAIL, UP, TableGauges
 from outbox_mail.operations.holds import pause
 from outbox_mail.outbox.processes import report_progress
 from outbox_mail.outbox.records import Failure
 from outbox_mail.outbox.signals import PublishFailed, Signals
 from outbox_mail.settings import load_settings
+from outbox_mail.telemetry.gauges import GAUGES, GAUGES_OF_MAIL, UP, TableGauges
+from outbox_mail.telemetry.setup import connecting, observe
 from tests.circuits import open_circuit
 
 Connection = psycopg.Connection[Any]

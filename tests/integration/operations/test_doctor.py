@@ -15,18 +15,18 @@ from alembic import command
 from pydantic import SecretStr
 
 from outbox_mail import enqueue
-from outbox_mail.compose_root import compose_delivery
+from outbox_mail.constants import WAITS_FOR_BROKER
 from outbox_mail.embedded import ports
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates.places import NONE_NEEDED
-from outbox_mail.names import WAITS_FOR_BROKER
 from outbox_mail.operations.doctor import Check, Level, examine, parts
 from outbox_mail.operations.migrate import _config, _transaction
 from outbox_mail.operations.processes import KINDS
 from outbox_mail.outbox.processes import report_progress
 from outbox_mail.outbox.records import Failure
 from outbox_mail.outbox.signals import Signals
+from outbox_mail.runtime.wiring import compose_delivery
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.testing.apis.server import ApiServer, Reply
 from outbox_mail.testing.apis.tokens import TokenApi

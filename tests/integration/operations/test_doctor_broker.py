@@ -20,8 +20,8 @@ from celery import Celery
 from pydantic import SecretStr
 
 from outbox_mail import enqueue
+from outbox_mail.constants import BROKER_MARK_KEY, EVENT_QUEUES, UPKEEP_QUEUE
 from outbox_mail.embedded import RedisServer
-from outbox_mail.names import BROKER_MARK_KEY, EVENT_QUEUES, UPKEEP_QUEUE
 from outbox_mail.operations.doctor import Level, parts
 from outbox_mail.operations.doctor import broker as broker_module
 from outbox_mail.operations.doctor.broker import ask_broker

@@ -12,12 +12,12 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue
-from outbox_mail.compose_root import compose_database
 from outbox_mail.operations.minutes import lately, minutes
 from outbox_mail.operations.verdict import verdict
 from outbox_mail.outbox import signals
 from outbox_mail.outbox.minutes import MinuteCounts, MinuteWriter, prune
 from outbox_mail.outbox.processes import report_progress
+from outbox_mail.runtime.wiring import compose_database
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.deployment import Deployment
 

@@ -10,9 +10,9 @@ from uuid import UUID
 import psycopg
 import pytest
 
+from outbox_mail.constants import WAITS_FOR_BROKER
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.names import WAITS_FOR_BROKER
 from outbox_mail.operations.doctor import Level
 from outbox_mail.operations.holds import pause, resume
 from outbox_mail.operations.verdict import verdict

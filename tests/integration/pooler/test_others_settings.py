@@ -12,12 +12,12 @@ import pytest
 from outbox_mail import emit, enqueue_many
 from outbox_mail.console.state import Reader
 from outbox_mail.embedded import PostgresServer
-from outbox_mail.observe.start import connecting
-from outbox_mail.observe.table import TableGauges
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.outbox.database import Database
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
+from outbox_mail.telemetry.gauges import TableGauges
+from outbox_mail.telemetry.setup import connecting
 from outbox_mail.testing.command import Command
 from outbox_mail.testing.deployment import Deployment
 from relay.database import relay_sessions

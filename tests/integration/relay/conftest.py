@@ -15,8 +15,8 @@ import pytest
 import redis
 from celery import Celery
 
+from outbox_mail.constants import DELIVER_TASK, QUEUES, Priority
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.names import DELIVER_TASK, QUEUES, Priority
 from outbox_mail.outbox.signals import Signal, Signals
 from outbox_mail.settings import Settings
 from relay.broker import Feed

@@ -14,9 +14,9 @@ import psycopg
 import pytest
 import redis
 
+from outbox_mail.constants import BROKER_MARK_KEY, QUEUES, SEEN_MARK, Priority
 from outbox_mail.embedded import RedisServer
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.names import BROKER_MARK_KEY, QUEUES, SEEN_MARK, Priority
 from outbox_mail.operations.verdict import verdict
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.due import BROKER_LOST

@@ -8,8 +8,8 @@ import psycopg
 import pytest
 from sqlalchemy import create_engine
 
+from outbox_mail.constants import Priority
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.names import Priority
 from outbox_mail.testing.waiting import until
 from tests.contract.outbox.channels import NOTES, insert, metadata
 from tests.integration.relay.test_database import outages

@@ -12,8 +12,8 @@ from typing import Any, Final
 import psycopg
 from sqlalchemy import create_engine
 
+from outbox_mail.constants import DELIVER_TASK, QUEUES, Priority
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.names import DELIVER_TASK, QUEUES, Priority
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.processes import report_progress
 from outbox_mail.outbox.records import Acceptance

@@ -12,8 +12,8 @@ import pytest
 import redis
 from psycopg.types.json import Jsonb
 
+from outbox_mail.constants import DELIVER_TASK, Priority
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.names import DELIVER_TASK, Priority
 from outbox_mail.outbox import due
 from outbox_mail.outbox.signals import Failed, Published
 from outbox_mail.testing.waiting import until

@@ -12,8 +12,8 @@ from uuid import UUID
 import psycopg
 import redis
 
+from outbox_mail.constants import QUEUES, Priority
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.names import QUEUES, Priority
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.processes import report_progress
 from outbox_mail.outbox.records import Acceptance

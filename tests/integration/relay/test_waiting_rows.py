@@ -9,8 +9,8 @@ from uuid import UUID
 import psycopg
 import pytest
 
+from outbox_mail.constants import TURN_HOLD, Priority
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.names import TURN_HOLD, Priority
 from outbox_mail.outbox import due, transitions
 from outbox_mail.outbox.records import Acceptance, Failure
 from outbox_mail.testing.waiting import until

@@ -13,7 +13,7 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue
-from outbox_mail.names import DOORBELL_CHANNEL, Priority
+from outbox_mail.constants import DOORBELL_CHANNEL, Priority
 from outbox_mail.testing.waiting import until
 
 Connection = psycopg.Connection[Any]

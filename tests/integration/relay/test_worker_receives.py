@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID
 
-from outbox_mail.names import DELIVER_TASK, QUEUES, Priority
+from outbox_mail.constants import DELIVER_TASK, QUEUES, Priority
 from outbox_mail.testing.waiting import until
 
 # A process of its own: Celery keeps tasks and signals of every application that a process has imported.

@@ -9,12 +9,12 @@ import psycopg
 import pytest
 
 from outbox_mail import Attachment, emit, enqueue, enqueue_many
-from outbox_mail.compose_root import compose_database, compose_stores
 from outbox_mail.events.seen import record
 from outbox_mail.outbox.signals import Signals
+from outbox_mail.runtime.periodic_jobs import Upkeep
+from outbox_mail.runtime.wiring import compose_database, compose_stores
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.deployment import Deployment
-from outbox_mail.upkeep import Upkeep
 from tests.integration.roles.conftest import Login
 
 _DESTINATIONS = """

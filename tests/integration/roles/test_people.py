@@ -12,7 +12,6 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue
-from outbox_mail.compose_root import compose_database
 from outbox_mail.console.app import application
 from outbox_mail.console.guard import Access
 from outbox_mail.errors import RefusedError
@@ -20,6 +19,7 @@ from outbox_mail.operations import messages, templates
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.story import story
 from outbox_mail.outbox.signals import Signals
+from outbox_mail.runtime.wiring import compose_database
 from outbox_mail.settings import load_settings
 from tests.integration.console.conftest import Browser
 from tests.integration.roles.conftest import Login

@@ -8,8 +8,8 @@ import pytest
 import redis
 from celery import Celery
 
+from outbox_mail.constants import UPKEEP_QUEUE
 from outbox_mail.embedded import RedisServer
-from outbox_mail.names import UPKEEP_QUEUE
 from outbox_mail.testing.waiting import until
 
 

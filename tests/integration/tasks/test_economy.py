@@ -10,7 +10,7 @@ import psycopg
 import redis
 
 from outbox_mail import enqueue_many
-from outbox_mail.names import QUEUES, Priority
+from outbox_mail.constants import QUEUES, Priority
 from outbox_mail.testing.deployment import Deployment
 
 WINDOW = 50

@@ -16,8 +16,8 @@ import psycopg
 import pytest
 
 from outbox_mail import Priority, enqueue, enqueue_many
+from outbox_mail.constants import QUEUES, UPKEEP_QUEUE
 from outbox_mail.embedded.ports import is_free, pick
-from outbox_mail.names import QUEUES, UPKEEP_QUEUE
 from outbox_mail.testing.deployment import Deployment
 
 START_SECONDS = 90

@@ -11,8 +11,8 @@ import pytest
 import redis
 
 from outbox_mail import Attachment, MessageRequest, Priority, enqueue, enqueue_many
+from outbox_mail.constants import UPKEEP_QUEUE
 from outbox_mail.embedded.ports import pick
-from outbox_mail.names import UPKEEP_QUEUE
 from outbox_mail.testing.deployment import Deployment
 
 Connection = psycopg.Connection[Any]

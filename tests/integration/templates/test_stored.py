@@ -14,7 +14,6 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue
-from outbox_mail.compose_root import compose_delivery
 from outbox_mail.errors import ErrorClass, NotFoundError, RefusedError, TemplateError, UsageError
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.files import Timing
@@ -23,6 +22,7 @@ from outbox_mail.mail.templates.stored import DatabaseShelf
 from outbox_mail.operations.template_folder import MAX_TEXT_BYTES
 from outbox_mail.operations.templates import Pushed, activate, history, list_active, push
 from outbox_mail.outbox.signals import Signals
+from outbox_mail.runtime.wiring import compose_delivery
 from outbox_mail.settings import load_settings
 
 Connection = psycopg.Connection[Any]

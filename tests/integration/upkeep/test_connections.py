@@ -8,12 +8,12 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from outbox_mail.compose_root import compose_database, compose_stores
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
+from outbox_mail.runtime.periodic_jobs import Upkeep
+from outbox_mail.runtime.wiring import compose_database, compose_stores
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.proxy import Proxy
-from outbox_mail.upkeep import Upkeep
 from tests.integration.upkeep.conftest import Keeper
 
 

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from outbox_mail.compose_root import compose_database, compose_stores
 from outbox_mail.mail.keep_days import retain_by_template
 from outbox_mail.outbox.signals import Retained, Signals
 from outbox_mail.outbox.status import Status
+from outbox_mail.runtime.periodic_jobs import Upkeep
+from outbox_mail.runtime.wiring import compose_database, compose_stores
 from outbox_mail.settings import load_settings
-from outbox_mail.upkeep import Upkeep
 from tests.integration.upkeep.conftest import Keeper
 
 AGES = {Status.SENT: 60, Status.FAILED: 90}

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
+from outbox_mail.constants import MAX_ATTACHMENTS
 from outbox_mail.errors import AttachmentError, ErrorClass, InvalidRequestError
 from outbox_mail.mail.attachments.reference import Attachment
 from outbox_mail.mail.attachments.rows import refs_from_json
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.mail.message import AttachmentRef
-from outbox_mail.names import MAX_ATTACHMENTS
 
 PLAIN: dict[str, Any] = {"filename": "a.pdf", "content_type": "application/pdf", "storage_ref": "file:///files/a.pdf"}
 

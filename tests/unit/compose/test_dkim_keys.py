@@ -23,11 +23,11 @@ from cryptography.hazmat.primitives.serialization import (
     PublicFormat,
 )
 
-from outbox_mail.compose_root import compose_delivery
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.compose.dkim_keys import dkim_keys
 from outbox_mail.mail.from_address import dkim_of
 from outbox_mail.outbox.signals import Signals
+from outbox_mail.runtime.wiring import compose_delivery
 from outbox_mail.settings import Settings, load_settings
 
 RSA: Final = generate_private_key(65537, 2048)
@@ -167,6 +167,6 @@ def test_a_default_sender_that_would_always_be_refused_stops_the_start_up(tmp_pa
 
 
 def test_who_signs_nothing_does_not_load_the_library() -> None:
-    program = "import sys, outbox_mail.compose_root; print('cryptography' in sys.modules)"
+    program = "import sys, outbox_mail.runtime.wiring; print('cryptography' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "False"

@@ -14,11 +14,11 @@ from uuid import uuid4
 
 import pytest
 
-from outbox_mail.observe.log_signals import LEVELS, LogSignals, event_name
-from outbox_mail.observe.logs import configure_logging
-from outbox_mail.observe.redact import redact, redact_text
 from outbox_mail.outbox import signals
 from outbox_mail.outbox.signals import Signal
+from outbox_mail.telemetry.log_signals import LEVELS, LogSignals, event_name
+from outbox_mail.telemetry.logs import configure_logging
+from outbox_mail.telemetry.redact import redact, redact_text
 
 
 @pytest.fixture

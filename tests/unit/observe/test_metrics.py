@@ -15,10 +15,10 @@ from uuid import uuid4
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from outbox_mail.observe import catalogue
-from outbox_mail.observe.metrics import MAX_VALUES_PER_LABEL, Metrics
 from outbox_mail.outbox import signals
 from outbox_mail.outbox.signals import Signal, Signals
+from outbox_mail.telemetry import metric_definitions
+from outbox_mail.telemetry.metrics import MAX_VALUES_PER_LABEL, Metrics
 
 
 def value(metrics: Metrics, name: str, **labels: str) -> float:
@@ -190,17 +190,17 @@ def test_two_of_them_in_one_process_do_not_meet() -> None:
 
 
 def test_names_and_labels_follow_one_scheme() -> None:
-    for metric in catalogue.METRICS:
+    for metric in metric_definitions.METRICS:
         assert metric.name.startswith("outbox_mail_")
-        assert metric.name.endswith("_total") == (metric.kind is catalogue.Kind.COUNTER)
+        assert metric.name.endswith("_total") == (metric.kind is metric_definitions.Kind.COUNTER)
         assert not set(metric.labels) & {"id", "message_id", "recipient", "to"}
-    assert len({metric.name for metric in catalogue.METRICS}) == len(catalogue.METRICS)
+    assert len({metric.name for metric in metric_definitions.METRICS}) == len(metric_definitions.METRICS)
 
 
 def test_children_of_a_prefork_pool_are_added_up_by_their_parent(tmp_path: Path) -> None:
     code = textwrap.dedent("""
         import os
-        from outbox_mail.observe.metrics import Metrics
+        from outbox_mail.telemetry.metrics import Metrics
         from outbox_mail.outbox import signals
         metrics = Metrics()
         children = []

@@ -8,9 +8,9 @@ import urllib.request
 
 import pytest
 
-from outbox_mail.observe.metrics import Metrics
-from outbox_mail.observe.server import serve_metrics
 from outbox_mail.outbox import signals
+from outbox_mail.telemetry.metrics import Metrics
+from outbox_mail.telemetry.metrics_server import serve_metrics
 
 
 def scrape(port: int) -> str:

@@ -9,7 +9,7 @@ import pytest
 from opentelemetry import trace
 
 from outbox_mail.errors import TemplateError
-from outbox_mail.observe.traces import delivery_span
+from outbox_mail.telemetry.traces import delivery_span
 
 PARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_mail.names import Priority
+from outbox_mail.constants import Priority
 from outbox_mail.outbox.deliver.isolation import IsolationSchedule
 
 

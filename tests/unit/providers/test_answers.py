@@ -7,8 +7,8 @@ import time
 import pytest
 
 from outbox_mail.errors import ErrorClass
-from outbox_mail.http.answers import Answer, pause_seconds, wait_seconds
 from outbox_mail.mail.providers.http.statuses import class_of_status
+from outbox_mail.net.http.response import Answer, pause_seconds, wait_seconds
 
 NOW = 1_800_000_000
 

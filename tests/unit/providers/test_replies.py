@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from outbox_mail.errors import ErrorClass
 from outbox_mail.mail.providers.smtp.replies import Reply, Stage, class_of, queue_id, wait_hint_seconds
-from outbox_mail.server_words import printable
+from outbox_mail.text import printable
 
 
 @pytest.mark.parametrize(

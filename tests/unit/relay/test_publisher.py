@@ -9,9 +9,9 @@ import psycopg
 import pytest
 from celery import Celery
 
+from outbox_mail.constants import DELIVER_TASK, QUEUES, Priority
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.names import DELIVER_TASK, QUEUES, Priority
 from relay.broker import Feed, Task, redacted
 from relay.publisher import Publisher
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from celery import Celery
 
-from outbox_mail.names import DELIVER_TASK, QUEUES
+from outbox_mail.constants import DELIVER_TASK, QUEUES
 
 
 @pytest.fixture

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from outbox_mail.constants import Priority
 from outbox_mail.mail.templates.manifest import parse_manifest
 from outbox_mail.mail.templates.parameters import TYPES, read_parameters
-from outbox_mail.names import Priority
 
 ORDER = """
 [parameters]

@@ -1,1 +1,1 @@
-"""What providers with an HTTP API share: ``provider.py`` is the base of theirs, ``client.py`` talks."""
+"""What providers with an HTTP API share: ``provider.py`` is the base of theirs, ``net/http/client.py`` talks."""

@@ -1,5 +1,5 @@
 """Where providers of other packages import ``Answer`` from."""
 
-from outbox_mail.http.answers import Answer
+from outbox_mail.net.http.response import Answer
 
 __all__ = ["Answer"]

@@ -6,9 +6,9 @@ from typing import Final
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.http.options import HttpOptions
 from outbox_mail.mail.providers.url import Query
-from outbox_mail.tcp import is_loopback
+from outbox_mail.net.http.options import HttpOptions
+from outbox_mail.net.tcp import is_loopback
 
 _NO_KEY: Final = "Percent-encode special characters in it (@ is %40, / is %2F, # is %23)"
 

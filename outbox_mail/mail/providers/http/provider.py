@@ -13,10 +13,8 @@ from typing import Any, Final, Self
 from urllib.parse import urlsplit
 from uuid import UUID, uuid5
 
+from outbox_mail.config.toml_table import within
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
-from outbox_mail.http.answers import Answer, pause_seconds, wait_seconds
-from outbox_mail.http.client import HttpClient
-from outbox_mail.http.options import HttpOptions
 from outbox_mail.mail.providers.base import Capabilities, Composed, Deadline, RecipientOutcome, SendResult
 from outbox_mail.mail.providers.echoes import EchoFilter
 from outbox_mail.mail.providers.handing import send_to_others
@@ -24,9 +22,11 @@ from outbox_mail.mail.providers.http.options import http_options, key_of, refuse
 from outbox_mail.mail.providers.http.rules import Rule, first_fitting
 from outbox_mail.mail.providers.http.statuses import rule_of_status
 from outbox_mail.mail.providers.url import Query
+from outbox_mail.net.http.client import HttpClient
+from outbox_mail.net.http.options import HttpOptions
+from outbox_mail.net.http.response import Answer, pause_seconds, wait_seconds
 from outbox_mail.outbox.deliver.unsent import guard_unsent
-from outbox_mail.server_words import printable
-from outbox_mail.toml_keys import within
+from outbox_mail.text import printable
 
 _LONGEST_ID: Final = 200
 _CODE: Final = re.compile(r"[^a-z0-9]+")

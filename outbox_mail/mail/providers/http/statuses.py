@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from outbox_mail.errors import ErrorClass, Reach
-from outbox_mail.http.answers import StatusRule, first_rule
+from outbox_mail.net.http.response import StatusRule, first_rule
 
 STATUSES: Final = (
     StatusRule("502 504 520 522 524", ErrorClass.UNKNOWN, "a gateway got no answer from the server that may have it"),

@@ -15,7 +15,7 @@ from outbox_mail.mail.providers.smtp.options import BY_TOKEN, Auth, SmtpOptions,
 from outbox_mail.mail.providers.smtp.refusals import refusal
 from outbox_mail.mail.providers.smtp.replies import Reply
 from outbox_mail.mail.providers.smtp.wire import Trouble, Wire, WireError, connect
-from outbox_mail.tcp import is_loopback
+from outbox_mail.net.tcp import is_loopback
 
 _MAX_EXTENSIONS: Final = 100
 _MAX_COMMAND: Final = 510

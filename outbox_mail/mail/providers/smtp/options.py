@@ -12,7 +12,7 @@ from urllib.parse import SplitResult
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.providers.smtp.oauth import OAUTH_OPTIONS, SERVICES, oauth_from_query
 from outbox_mail.mail.providers.url import Query, credentials_of, host_and_port_of, lone_user_of, refuse_path
-from outbox_mail.server_words import without
+from outbox_mail.text import without
 
 if TYPE_CHECKING:
     from outbox_mail.mail.providers.smtp.tokens import TokenSource

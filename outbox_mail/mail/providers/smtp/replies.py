@@ -10,7 +10,7 @@ from typing import Final
 from outbox_mail.errors import ErrorClass
 from outbox_mail.mail.providers.echoes import EchoFilter
 from outbox_mail.mail.providers.smtp.faults import OF_ALL_MAIL, Fault, Stage, fault_of
-from outbox_mail.server_words import printable
+from outbox_mail.text import printable
 
 _NO_EMAIL: Final = EchoFilter()
 _LONGEST_HINT_SECONDS: Final = 24 * 3600.0

@@ -17,14 +17,14 @@ import jwt
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError, Reach
-from outbox_mail.http.answers import Answer, wait_seconds
-from outbox_mail.http.client import HttpClient
-from outbox_mail.http.options import HttpOptions
 from outbox_mail.mail.providers.base import Deadline
 from outbox_mail.mail.providers.http.statuses import class_of_status
 from outbox_mail.mail.providers.smtp.oauth import OAuthOptions
 from outbox_mail.mail.providers.url import Secret
-from outbox_mail.server_words import printable, without
+from outbox_mail.net.http.client import HttpClient
+from outbox_mail.net.http.options import HttpOptions
+from outbox_mail.net.http.response import Answer, wait_seconds
+from outbox_mail.text import printable, without
 
 _TOKEN: Final = re.compile(r"[!-~]+")
 _LIFETIME_SECONDS: Final = 3600.0

@@ -11,7 +11,7 @@ from outbox_mail.errors import ErrorClass, ProviderError, Reach
 from outbox_mail.mail.providers.base import Deadline
 from outbox_mail.mail.providers.echoes import EchoFilter
 from outbox_mail.mail.providers.smtp.replies import Reply
-from outbox_mail.tcp import DialError, TimedSocket, dial, reason_of
+from outbox_mail.net.tcp import DialError, TimedSocket, dial, reason_of
 
 _MAX_LINE_BYTES: Final = 4096
 """RFC 5321 §4.5.3.1.5 says 512; servers in the wild write more."""

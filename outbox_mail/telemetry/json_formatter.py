@@ -7,7 +7,7 @@ import logging
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from outbox_mail.observe.redact import redact, redact_text
+from outbox_mail.telemetry.redact import redact, redact_text
 
 # What every record has; the rest is what the caller passed as ``extra``.
 _STANDARD: Final = frozenset(logging.makeLogRecord({}).__dict__) | {"message", "asctime", "taskName"}

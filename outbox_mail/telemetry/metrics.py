@@ -12,10 +12,10 @@ from prometheus_client.multiprocess import MultiProcessCollector
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
-from outbox_mail.observe import catalogue
-from outbox_mail.observe.catalogue import Kind, Metric
 from outbox_mail.outbox import signals
 from outbox_mail.outbox.signals import Signal
+from outbox_mail.telemetry import metric_definitions
+from outbox_mail.telemetry.metric_definitions import Kind, Metric
 
 MULTIPROCESS_VARIABLE: Final = "PROMETHEUS_MULTIPROC_DIR"
 """A folder in which the children of a prefork pool count together; to be set before the process starts, and empty."""
@@ -96,29 +96,29 @@ class _Counts:
         self._bound = _Bound()
         described = {
             metric.name: metric.of(channel)
-            for metric in catalogue.METRICS
-            if channel == "mail" or metric not in catalogue.OF_PROCESS
+            for metric in metric_definitions.METRICS
+            if channel == "mail" or metric not in metric_definitions.OF_PROCESS
         }
         self._labels = {name: metric.labels for name, metric in described.items()}
         self._metrics = {name: _made(metric, registry) for name, metric in described.items()}
         self._children: dict[tuple[str, tuple[str, ...]], Any] = {}
         self._handlers: dict[type[Signal], Callable[[Any], None]] = {
             signals.Published: self._published,
-            signals.PublishFailed: lambda _: self._count(catalogue.PUBLISH_ERRORS),
+            signals.PublishFailed: lambda _: self._count(metric_definitions.PUBLISH_ERRORS),
             signals.BrokerLost: self._broker_lost,
-            signals.DatabaseUnavailable: lambda s: self._count(catalogue.DATABASE_ERRORS, s.process),
+            signals.DatabaseUnavailable: lambda s: self._count(metric_definitions.DATABASE_ERRORS, s.process),
             signals.Claimed: self._claimed,
             signals.Withdrawn: self._withdrawn,
             signals.Accepted: self._accepted,
-            signals.AcceptedAgain: lambda s: self._count(catalogue.ACCEPTED_AGAIN, s.kind),
+            signals.AcceptedAgain: lambda s: self._count(metric_definitions.ACCEPTED_AGAIN, s.kind),
             signals.Retried: self._retried,
             signals.Released: self._released,
-            signals.ProviderHeld: lambda s: self._count(catalogue.PROVIDER_HELD, s.provider, s.error_class),
+            signals.ProviderHeld: lambda s: self._count(metric_definitions.PROVIDER_HELD, s.provider, s.error_class),
             signals.ProviderRecovered: lambda s: self._observe(
-                catalogue.PROVIDER_HELD_SECONDS, s.held_seconds, s.provider
+                metric_definitions.PROVIDER_HELD_SECONDS, s.held_seconds, s.provider
             ),
             signals.Failed: self._failed,
-            signals.ClaimLost: lambda s: self._count(catalogue.CLAIMS_LOST, s.transition),
+            signals.ClaimLost: lambda s: self._count(metric_definitions.CLAIMS_LOST, s.transition),
             signals.Reaped: self._reaped,
             signals.Retained: self._retained,
             signals.FilesRemoved: self._files_removed,
@@ -126,7 +126,7 @@ class _Counts:
         }
         # Prometheus sees no rise in a counter that is born with its first event.
         for result in ("released", "given_up"):
-            self._labelled(catalogue.REAPED, (result,))
+            self._labelled(metric_definitions.REAPED, (result,))
 
     def __call__(self, signal: Signal) -> None:
         if handler := self._handlers.get(type(signal)):
@@ -158,69 +158,71 @@ class _Counts:
         self._observe(metric, value, *([provider or ""] if self._labels[metric.name] else []))
 
     def _published(self, signal: signals.Published) -> None:
-        self._count(catalogue.PUBLISHED, by=signal.count)
-        self._count(catalogue.REPUBLISHED, by=signal.republished)
+        self._count(metric_definitions.PUBLISHED, by=signal.count)
+        self._count(metric_definitions.REPUBLISHED, by=signal.republished)
         if signal.count:
-            self._observe(catalogue.PUBLISH_SECONDS, signal.seconds)
-            self._observe(catalogue.RELAY_LATENCY, signal.oldest_age_seconds)
+            self._observe(metric_definitions.PUBLISH_SECONDS, signal.seconds)
+            self._observe(metric_definitions.RELAY_LATENCY, signal.oldest_age_seconds)
 
     def _broker_lost(self, signal: signals.BrokerLost) -> None:
-        self._count(catalogue.BROKER_LOST)
-        self._count(catalogue.BROKER_FREED, by=signal.freed)
+        self._count(metric_definitions.BROKER_LOST)
+        self._count(metric_definitions.BROKER_FREED, by=signal.freed)
 
     def _claimed(self, signal: signals.Claimed) -> None:
-        if (catalogue.CLAIMED.name, (signal.kind,)) not in self._children:
+        if (metric_definitions.CLAIMED.name, (signal.kind,)) not in self._children:
             # As above: its first message may be the one that goes out twice.
-            self._labelled(catalogue.ACCEPTED_AGAIN, (signal.kind,))
-        self._count(catalogue.CLAIMED, signal.kind)
-        self._observe(catalogue.CLAIM_WAIT, signal.waited_seconds)
+            self._labelled(metric_definitions.ACCEPTED_AGAIN, (signal.kind,))
+        self._count(metric_definitions.CLAIMED, signal.kind)
+        self._observe(metric_definitions.CLAIM_WAIT, signal.waited_seconds)
         if signal.first_try_seconds is not None:
-            self._observe_by_provider(catalogue.FIRST_TRY, signal.first_try_seconds, signal.provider)
+            self._observe_by_provider(metric_definitions.FIRST_TRY, signal.first_try_seconds, signal.provider)
 
     def _withdrawn(self, signal: signals.Withdrawn) -> None:
-        self._count(catalogue.WITHDRAWN, signal.reason)
+        self._count(metric_definitions.WITHDRAWN, signal.reason)
         if signal.reason in _STOPPED:
-            self._count(catalogue.DUPLICATES_STOPPED)
+            self._count(metric_definitions.DUPLICATES_STOPPED)
 
     def _accepted(self, signal: signals.Accepted) -> None:
-        self._count(catalogue.ACCEPTED, signal.kind, signal.provider)
-        self._observe(catalogue.SEND_SECONDS, signal.send_seconds, signal.provider)
-        self._observe_by_provider(catalogue.ATTEMPTS, signal.attempts, signal.provider)
-        self._count(catalogue.REFUSED_RECIPIENTS, by=signal.refused_recipients)
+        self._count(metric_definitions.ACCEPTED, signal.kind, signal.provider)
+        self._observe(metric_definitions.SEND_SECONDS, signal.send_seconds, signal.provider)
+        self._observe_by_provider(metric_definitions.ATTEMPTS, signal.attempts, signal.provider)
+        self._count(metric_definitions.REFUSED_RECIPIENTS, by=signal.refused_recipients)
         if signal.remark_code:
-            self._count(catalogue.REMARKS, signal.provider, signal.remark_code)
+            self._count(metric_definitions.REMARKS, signal.provider, signal.remark_code)
 
     def _retried(self, signal: signals.Retried) -> None:
-        self._count(catalogue.RETRIES, signal.kind, signal.error_code)
+        self._count(metric_definitions.RETRIES, signal.kind, signal.error_code)
         self._not_accepted(signal)
 
     def _released(self, signal: signals.Released) -> None:
-        self._count(catalogue.RELEASED, signal.error_code, signal.error_class)
+        self._count(metric_definitions.RELEASED, signal.error_code, signal.error_class)
         if signal.error_code not in _NOT_ASKED:
             self._not_accepted(signal)
 
     def _failed(self, signal: signals.Failed) -> None:
-        self._count(catalogue.FAILED, signal.kind, signal.error_code)
+        self._count(metric_definitions.FAILED, signal.kind, signal.error_code)
         self._not_accepted(signal)
 
     def _not_accepted(self, signal: signals.Retried | signals.Released | signals.Failed) -> None:
         if signal.provider is not None:
-            self._count(catalogue.PROVIDER_ERRORS, signal.provider, signal.error_code)
+            self._count(metric_definitions.PROVIDER_ERRORS, signal.provider, signal.error_code)
 
     def _reaped(self, signal: signals.Reaped) -> None:
-        self._count(catalogue.REAPED, "released", by=signal.released)
-        self._count(catalogue.REAPED, "given_up", by=signal.given_up)
+        self._count(metric_definitions.REAPED, "released", by=signal.released)
+        self._count(metric_definitions.REAPED, "given_up", by=signal.given_up)
 
     def _retained(self, signal: signals.Retained) -> None:
-        self._count(catalogue.RETAINED, signal.status, "archived" if signal.archived else "deleted", by=signal.count)
+        self._count(
+            metric_definitions.RETAINED, signal.status, "archived" if signal.archived else "deleted", by=signal.count
+        )
 
     def _answered(self, signal: signals.Answered) -> None:
-        self._count(catalogue.API_ANSWERS, signal.caller, str(signal.status))
-        self._observe(catalogue.API_SECONDS, signal.seconds)
+        self._count(metric_definitions.API_ANSWERS, signal.caller, str(signal.status))
+        self._observe(metric_definitions.API_SECONDS, signal.seconds)
 
     def _files_removed(self, signal: signals.FilesRemoved) -> None:
-        self._count(catalogue.FILES_REMOVED, "removed", by=signal.removed)
-        self._count(catalogue.FILES_REMOVED, "failed", by=signal.failed)
+        self._count(metric_definitions.FILES_REMOVED, "removed", by=signal.removed)
+        self._count(metric_definitions.FILES_REMOVED, "failed", by=signal.failed)
 
 
 def _made(metric: Metric, registry: CollectorRegistry) -> Counter | Histogram:

@@ -14,13 +14,13 @@ from urllib.parse import unquote, urlsplit
 import httpcore
 
 from outbox_mail.errors import ErrorClass, ProviderError
-from outbox_mail.http.answers import Answer
-from outbox_mail.http.options import HttpOptions
-from outbox_mail.http.sockets import Sockets, deadline_of_send
+from outbox_mail.net.http.options import HttpOptions
+from outbox_mail.net.http.response import Answer
+from outbox_mail.net.http.sockets import Sockets, deadline_of_send
+from outbox_mail.net.tcp import Choose, any_of
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.outbox.deliver.unsent import guard_unsent, report_unsent
-from outbox_mail.server_words import printable
-from outbox_mail.tcp import Choose, any_of
+from outbox_mail.text import printable
 
 MAX_ANSWER_BYTES: Final = 262_144
 _ERRORS: Final = (httpcore.TimeoutException, httpcore.NetworkError, httpcore.ProtocolError, httpcore.ProxyError)

@@ -10,8 +10,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
+from outbox_mail.config.files import content_of, text_of
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.file_text import content_of, text_of
 
 PREFIX: Final = "OUTBOX_MAIL_"
 

@@ -7,9 +7,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from outbox_mail.config.environment import as_meant
+from outbox_mail.config.files import content_of, text_of
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.file_text import content_of, text_of
-from outbox_mail.variables import as_meant
 
 SUFFIX: Final = "_FILE"
 

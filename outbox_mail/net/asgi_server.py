@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import uvicorn
 
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.tcp import is_loopback
+from outbox_mail.net.tcp import is_loopback
 
 if TYPE_CHECKING:
     from starlette.applications import Starlette

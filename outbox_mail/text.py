@@ -1,9 +1,18 @@
-"""What servers say, fit for a row, a log and a terminal. Whatever it holds was written by a stranger."""
+"""Spelling suggestions, and sanitizing of untrusted text for rows, logs and terminals."""
 
 from __future__ import annotations
 
+import difflib
 from collections.abc import Iterable
 from typing import Final
+
+
+def did_you_mean(value: str, known: Iterable[str]) -> str:
+    """The question with the known name that ``value`` is closest to; empty when it resembles none."""
+    by_letters = {name.casefold(): name for name in known}
+    close = difflib.get_close_matches(value.casefold(), by_letters, n=1)
+    return f"Did you mean {by_letters[close[0]]}?" if close else ""
+
 
 _MAX_TEXT: Final = 300
 _TELLING: Final = 24

@@ -9,9 +9,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
+from outbox_mail.config.secret_files import secret_of
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.misspelt import did_you_mean
-from outbox_mail.secret_files import secret_of
+from outbox_mail.text import did_you_mean
 
 _VARIABLE: Final = "env:"
 

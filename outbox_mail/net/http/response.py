@@ -13,7 +13,7 @@ from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from outbox_mail.errors import ErrorClass, Reach
-from outbox_mail.server_words import printable
+from outbox_mail.text import printable
 
 _LONGEST_WAIT_SECONDS: Final = 24 * 3600.0
 _EPOCH: Final = 1_000_000_000

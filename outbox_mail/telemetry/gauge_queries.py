@@ -7,10 +7,10 @@ from typing import Any, Final
 
 from psycopg import Connection
 
+from outbox_mail.constants import ENDED_BY_PEOPLE, LATELY_MINUTES, PRODUCERS_FAULT
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.standing import State, standings, unrouted
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.names import ENDED_BY_PEOPLE, LATELY_MINUTES, PRODUCERS_FAULT
 from outbox_mail.outbox.bounds import bounded
 from outbox_mail.outbox.census import ages, count
 from outbox_mail.outbox.conditions import in_force

@@ -8,9 +8,9 @@ import sys
 from collections.abc import MutableMapping
 from typing import TYPE_CHECKING, Any, Final, Literal, TextIO
 
-from outbox_mail.observe.escape import safe
-from outbox_mail.observe.json_lines import JsonLines
-from outbox_mail.observe.redact import redact, redact_text
+from outbox_mail.telemetry.escape import safe
+from outbox_mail.telemetry.json_formatter import JsonLines
+from outbox_mail.telemetry.redact import redact, redact_text
 
 if TYPE_CHECKING:
     from structlog.typing import Processor

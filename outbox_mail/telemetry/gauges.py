@@ -18,9 +18,9 @@ from psycopg import Connection
 from outbox_mail.errors import cause_of
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.observe.catalogue import name_of
-from outbox_mail.observe.readings import Reading, read
 from outbox_mail.outbox.records import Outbox
+from outbox_mail.telemetry.gauge_queries import Reading, read
+from outbox_mail.telemetry.metric_definitions import name_of
 
 CACHE_SECONDS: Final = 5.0
 TIMEOUT_SECONDS: Final = 2.0

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, Final
 
+from outbox_mail.constants import EVENT_QUEUES, QUEUES
 from outbox_mail.events.channel import EventChannel, Routes, Takers
 from outbox_mail.events.destinations.dry_run import DryRunDestination
 from outbox_mail.events.destinations.file import destinations_of
@@ -24,8 +25,6 @@ from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.kept import Keeper
 from outbox_mail.mail.templates.places import open_places
 from outbox_mail.mail.templates.stored import DatabaseShelf
-from outbox_mail.names import EVENT_QUEUES, QUEUES
-from outbox_mail.observe.traces import delivery_span
 from outbox_mail.outbox.database import Database
 from outbox_mail.outbox.deliver.breakers import Breakers
 from outbox_mail.outbox.deliver.delivery import Delivery
@@ -42,6 +41,7 @@ from outbox_mail.outbox.provider_holds import ProbePolicy
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings
+from outbox_mail.telemetry.traces import delivery_span
 
 _PATIENCE_SECONDS: Final = 30.0
 """Behind a slow provider ids are better off with other workers after this."""

@@ -12,8 +12,8 @@ from typing import Any, Final
 import httpcore
 
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
+from outbox_mail.net.tcp import Choose, DialError, TimedSocket, dial, reason_of
 from outbox_mail.outbox.deliver.provider import Deadline
-from outbox_mail.tcp import Choose, DialError, TimedSocket, dial, reason_of
 
 _CHUNK_BYTES: Final = 262144
 

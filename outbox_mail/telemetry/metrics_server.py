@@ -12,7 +12,7 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
 from prometheus_client import make_wsgi_app
 
-from outbox_mail.observe.metrics import Metrics
+from outbox_mail.telemetry.metrics import Metrics
 
 _log = logging.getLogger(__name__)
 

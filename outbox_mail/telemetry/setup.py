@@ -11,15 +11,15 @@ from psycopg import Connection
 
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.observe.log_signals import LogSignals
-from outbox_mail.observe.logs import configure_logging
-from outbox_mail.observe.metrics import MULTIPROCESS_VARIABLE, Metrics
-from outbox_mail.observe.server import MetricsServer, serve_metrics
-from outbox_mail.observe.table import TableGauges
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.sessions import open_session
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings
+from outbox_mail.telemetry.gauges import TableGauges
+from outbox_mail.telemetry.log_signals import LogSignals
+from outbox_mail.telemetry.logs import configure_logging
+from outbox_mail.telemetry.metrics import MULTIPROCESS_VARIABLE, Metrics
+from outbox_mail.telemetry.metrics_server import MetricsServer, serve_metrics
 
 _CONNECT_SECONDS: Final = 2
 _ANSWER_SECONDS: Final = 5

@@ -1,0 +1,1 @@
+"""Readers for environment variables, secret files and TOML configuration."""

@@ -1,1 +1,0 @@
-"""HTTP for whatever carries messages: ``client.py`` posts, ``answers.py`` says what came back."""

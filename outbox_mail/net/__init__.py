@@ -1,0 +1,1 @@
+"""TCP connections, the HTTP client and the ASGI server."""

@@ -1,0 +1,1 @@
+"""Builds the service's components from settings and defines its periodic jobs."""
