@@ -26,7 +26,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.fill import fill
 from outbox_mail.mail.search.words import WORDS
 from outbox_mail.operations.filters import Filter
-from outbox_mail.operations.messages import list_messages
+from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import Acceptance

@@ -33,7 +33,7 @@ from outbox_mail.mail.providers.http.statuses import STATUSES
 from outbox_mail.mail.providers.registry import capabilities_of, own_schemes
 from outbox_mail.mail.providers.smtp.faults import WORDS, Fault
 from outbox_mail.net.http.response import StatusRule
-from outbox_mail.operations.rights import PARTS, PREFIX, roles_sql
+from outbox_mail.operations.schema.grants import PARTS, PREFIX, roles_sql
 from outbox_mail.settings import ENV_PREFIX, Settings
 from outbox_mail.telemetry.gauges import GAUGES, GAUGES_OF_EVENTS, GAUGES_OF_MAIL, Gauge
 from outbox_mail.telemetry.log_signals import LEVELS, event_name

@@ -46,6 +46,6 @@ def upgrade(version: str, *, since: str | None = None, schema: str = "") -> None
 
     Raises ``MigrationError`` for a version that this package does not have, or a database that a newer one migrated.
     """
-    from outbox_mail.operations.revisions import run_within  # noqa: PLC0415 - the filters need no Alembic
+    from outbox_mail.operations.schema.revisions import run_within  # noqa: PLC0415 - the filters need no Alembic
 
     run_within(version, since=since, schema=schema)

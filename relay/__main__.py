@@ -16,8 +16,8 @@ from typing import Final
 import psycopg
 
 from outbox_mail.errors import MigrationError, OutboxMailError
-from outbox_mail.operations.processes import list_processes
-from outbox_mail.operations.schema_version import find_schema_problem, require_schema, wait_for_schema
+from outbox_mail.operations.schema.version_check import find_schema_problem, require_schema, wait_for_schema
+from outbox_mail.operations.status.processes import list_processes
 from outbox_mail.outbox.minutes import MinuteCounts, MinuteWriter
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings, load_settings

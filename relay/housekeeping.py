@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.operations.ended_holds import look_after
+from outbox_mail.operations.holds.expiry import look_after
 from outbox_mail.outbox import due, pace, parked, provider_holds, transitions
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings

@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 
 import psycopg
 
-from outbox_mail.operations.rights import PARTS, roles_sql
+from outbox_mail.operations.schema.grants import PARTS, roles_sql
 
 
 def make_logins(database_url: str) -> None:

@@ -24,7 +24,7 @@ from examples.demo.table import waiting
 from outbox_mail.embedded import PostgresServer, RedisServer, ports
 from outbox_mail.embedded.process import lock_file, release
 from outbox_mail.operations.migrate import migrate
-from outbox_mail.operations.rights import PREFIX, roles_sql
+from outbox_mail.operations.schema.grants import PREFIX, roles_sql
 from outbox_mail.settings import ENV_PREFIX
 
 CHECKOUT: Final = Path(__file__).parents[2]

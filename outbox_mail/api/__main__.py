@@ -17,7 +17,7 @@ from outbox_mail.mail.templates.places import open_places
 from outbox_mail.mail.templates.stored import DatabaseShelf
 from outbox_mail.net.asgi_server import listen, serve
 from outbox_mail.net.tcp import is_loopback
-from outbox_mail.operations.callers import Caller, Callers, callers_of
+from outbox_mail.operations.auth.api_tokens import Caller, Callers, callers_of
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import compose_database, compose_stores
 from outbox_mail.settings import Settings, load_settings

@@ -28,7 +28,7 @@ from outbox_mail.api.problem import Problem
 from outbox_mail.api.service import Service, later
 from outbox_mail.api.told import told
 from outbox_mail.net.asgi_server import asks_this_machine
-from outbox_mail.operations.callers import Caller, Callers
+from outbox_mail.operations.auth.api_tokens import Caller, Callers
 from outbox_mail.outbox.signals import Answered, Signals
 
 T = TypeVar("T")

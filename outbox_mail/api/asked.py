@@ -22,7 +22,7 @@ from pydantic import (
 
 from outbox_mail.api.problem import Problem
 from outbox_mail.constants import MAX_ATTACHMENTS, MAX_RECIPIENTS
-from outbox_mail.operations.callers import TAG
+from outbox_mail.operations.auth.api_tokens import TAG
 from outbox_mail.text import did_you_mean
 
 _MOST_TAGS: Final = 19

@@ -8,7 +8,7 @@ from collections import defaultdict
 from typing import Final
 
 from outbox_mail.api.problem import Problem
-from outbox_mail.operations.callers import Caller
+from outbox_mail.operations.auth.api_tokens import Caller
 
 _AHEAD_SECONDS: Final = 1.0
 """So much of its rate may come at once."""

@@ -16,7 +16,7 @@ from outbox_mail.mail.attachments.reference import Attachment
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.mail.request import MessageRequest
 from outbox_mail.mail.templates.names import READY_MADE
-from outbox_mail.operations.callers import Caller
+from outbox_mail.operations.auth.api_tokens import Caller
 
 _ADDRESSES: Final = ("to", "cc", "bcc", "reply_to")
 

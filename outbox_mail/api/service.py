@@ -27,8 +27,8 @@ from outbox_mail.mail.enqueue import enqueue, enqueue_many
 from outbox_mail.mail.request import MessageRequest
 from outbox_mail.mail.templates import Templates
 from outbox_mail.manifests import complete
-from outbox_mail.operations.callers import Caller
-from outbox_mail.operations.messages import show
+from outbox_mail.operations.auth.api_tokens import Caller
+from outbox_mail.operations.messages.queries import show
 from outbox_mail.outbox.database import Database
 
 RETRY_AFTER_SECONDS: Final = 5

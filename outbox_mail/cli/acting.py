@@ -15,7 +15,7 @@ from outbox_mail.cli.progress import Progress
 from outbox_mail.cli.show import console, messages, print_json, safe, table
 from outbox_mail.cli.values import channel, database, entity, moment, recipients, setting, who
 from outbox_mail.errors import OutboxMailError, UsageError
-from outbox_mail.operations.words import counted
+from outbox_mail.operations.formatting import counted
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
     from psycopg import Connection
 
-    from outbox_mail.operations.actions import Action
     from outbox_mail.operations.filters import Filter
+    from outbox_mail.operations.messages.actions import Action
 
 Ids = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="Messages by id, instead of a filter.")]
 Most = Annotated[int, typer.Option("--limit", help="How many of those that the filter finds, at most; oldest first.")]
@@ -59,7 +59,7 @@ def requeue(
 
     A filter leaves out cancelled, discarded and skipped messages. Select those by id or with --error-code.
     """
-    from outbox_mail.operations.actions import REQUEUE
+    from outbox_mail.operations.messages.actions import REQUEUE
 
     wanted = filter_of(
         template=template,
@@ -96,7 +96,7 @@ def cancel(
     json: options.Json = False,
 ) -> None:
     """Don't send PENDING messages: they end FAILED, coded cancelled. What is being sent can't be called back."""
-    from outbox_mail.operations.actions import CANCEL
+    from outbox_mail.operations.messages.actions import CANCEL
 
     wanted = filter_of(
         template=template,
@@ -136,7 +136,7 @@ def discard(
 
     They stay FAILED, coded discarded, with what they failed of behind your reason, until retention removes them.
     """
-    from outbox_mail.operations.actions import DISCARD
+    from outbox_mail.operations.messages.actions import DISCARD
 
     wanted = filter_of(
         template=template,
@@ -183,9 +183,9 @@ def erase(
             raise UsageError("--again", "it goes with --list, and with no messages of your choice", "See --help")
         _erase_again(lists or [], by=who(by), yes=yes, json=json)
         return
-    from outbox_mail.operations import erasure
-    from outbox_mail.operations.files_left import count_left, files_not_stored
     from outbox_mail.operations.filters import message_id
+    from outbox_mail.operations.privacy import erasure
+    from outbox_mail.operations.privacy.leftover_files import count_left, files_not_stored
 
     wanted = filter_of(to=to, entity_=entity_)
     _one_choice(ids, wanted)
@@ -206,19 +206,19 @@ def erase(
 
 
 def _erase_again(lists: list[Path], *, by: str, yes: bool, json: bool) -> None:
-    from outbox_mail.operations import erase_again
-    from outbox_mail.operations.files_left import count_left, files_not_stored
+    from outbox_mail.operations.privacy import reapply_erasures
+    from outbox_mail.operations.privacy.leftover_files import count_left, files_not_stored
 
     kept = _list_of_erasures()
     lists = [*lists, *([Path(kept)] if kept and Path(kept).exists() else [])]
     if not lists:
         sys.stderr.write("outbox-mail: no --list: a restored journal lacks what was erased after the backup\n")
     with database() as connection:
-        returned = erase_again.find(connection, lists)
+        returned = reapply_erasures.find(connection, lists)
         if (count := len(returned.mail) + len(returned.deliveries) + len(returned.events)) and not yes:
             confirm(f"erase {messages(count)} again?")
         files = files_not_stored(connection, returned.mail, owned_stores())
-        erased = erase_again.erase(connection, returned, by=by, listed_in=kept)
+        erased = reapply_erasures.erase(connection, returned, by=by, listed_in=kept)
     tell_files_left(count_left(files, erased.done))
     _tell("erase", "erased again", erased.done, erased.refused, json=json)
 
@@ -234,7 +234,7 @@ def owned_stores() -> list[str]:
 
 def tell_files_left(files: int) -> None:
     """Attachment files that stay behind erased messages."""
-    from outbox_mail.operations.files_left import advice
+    from outbox_mail.operations.privacy.leftover_files import advice
 
     if files:
         sys.stderr.write(f"outbox-mail: {advice(files)}\n")
@@ -285,9 +285,9 @@ class How:
 
 def do(action: Action, ids: list[str], wanted: Filter | None, how: How, *, by: str | None, reason: str | None) -> None:
     """Do ``action`` to the messages that were named by id or found by the filter, and tell what became of them."""
-    from outbox_mail.operations.actions import act_on_all, find, refusal, sort_within_ordering_keys
     from outbox_mail.operations.filters import message_id
-    from outbox_mail.operations.trial import act_after_trial
+    from outbox_mail.operations.messages.actions import act_on_all, find, refusal, sort_within_ordering_keys
+    from outbox_mail.operations.messages.canary import act_after_trial
 
     _one_choice(ids, wanted)
     why = "" if how.dry_run else given(reason)
@@ -340,7 +340,7 @@ def do(action: Action, ids: list[str], wanted: Filter | None, how: How, *, by: s
 
 def _of_all(connection: Connection[Any], action: Action, found: Sequence[UUID], wanted: Filter, how: How) -> str:
     """How many there are, and how many match that are more than ``--limit``."""
-    from outbox_mail.operations.actions import count
+    from outbox_mail.operations.messages.actions import count
 
     if len(found) < how.limit:
         return messages(len(found))
@@ -357,7 +357,7 @@ def _rehearse(
     connection: Connection[Any], action: Action, ids: Sequence[UUID], wanted: Filter | None, how: How
 ) -> None:
     """Tell what would be done, and do nothing."""
-    from outbox_mail.operations.actions import MAX_FOUND, find, groups
+    from outbox_mail.operations.messages.actions import MAX_FOUND, find, groups
 
     outbox = channel()
     matching = find(connection, action, wanted, limit=MAX_FOUND) if wanted else ids

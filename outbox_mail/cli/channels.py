@@ -12,7 +12,7 @@ import typer
 
 from outbox_mail.cli import acting, holding, looking, status, telling
 from outbox_mail.cli.values import CHANNEL
-from outbox_mail.operations.scope import Scope
+from outbox_mail.operations.holds.scope import Scope
 
 if TYPE_CHECKING:
     from outbox_mail.outbox.records import Outbox

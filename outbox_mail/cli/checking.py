@@ -16,7 +16,7 @@ from outbox_mail.errors import ConfigurationError
 if TYPE_CHECKING:
     from rich.text import Text
 
-    from outbox_mail.operations.template_check import Finding
+    from outbox_mail.operations.templates.lint import Finding
 
 
 def check(
@@ -33,7 +33,7 @@ def check(
     """
     from outbox_mail.mail.templates import Templates
     from outbox_mail.mail.templates.folders import SUBJECT
-    from outbox_mail.operations.template_check import check_templates
+    from outbox_mail.operations.templates.lint import check_templates
 
     places = template_places()
     templates = Templates(places, default_locale=default_locale())

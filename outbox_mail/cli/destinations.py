@@ -15,7 +15,7 @@ from outbox_mail.cli.values import DATABASE_VARIABLE, database, setting
 from outbox_mail.errors import ConfigurationError, OutboxMailError
 
 if TYPE_CHECKING:
-    from outbox_mail.operations.events.check import CheckedDestination, CheckedFile
+    from outbox_mail.operations.events.check_destinations import CheckedDestination, CheckedFile
 
 
 def file_of_destinations() -> Path:
@@ -32,7 +32,7 @@ def check(json: options.Json = False) -> None:
     Sends nothing. Connects to nothing but the database, if there is one, to compare the patterns with the types of the
     newest events. Exit code 1 when a worker would refuse the file.
     """
-    from outbox_mail.operations.events.check import check as look
+    from outbox_mail.operations.events.check_destinations import check as look
 
     path = file_of_destinations()
     with database() if setting(DATABASE_VARIABLE) else nullcontext() as connection:

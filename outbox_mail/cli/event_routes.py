@@ -45,7 +45,7 @@ def retire(
     use events cancel to drop them.
     """
     from outbox_mail.events.destinations.file import read_destinations
-    from outbox_mail.operations.events.retire import find_unused_routes, retire_routes
+    from outbox_mail.operations.events.retire_routes import find_unused_routes, retire_routes
 
     reason, operator = acting.given(reason), who(by)
     path = setting("OUTBOX_MAIL_DESTINATIONS")

@@ -54,7 +54,7 @@ def skip(
     It stays FAILED, coded skipped, and can still be requeued: the destination then gets it late, out of order. Named by
     its id, an event that waits is skipped, too: it ends FAILED, coded cancelled.
     """
-    from outbox_mail.operations.actions import SKIP
+    from outbox_mail.operations.messages.actions import SKIP
 
     wanted = acting.filter_of(
         template=template,
@@ -80,7 +80,7 @@ def show(
     """
     from outbox_mail.operations.events import history
     from outbox_mail.operations.filters import message_id
-    from outbox_mail.operations.story import story
+    from outbox_mail.operations.messages.timeline import story
 
     id_of = message_id(id_)
     with database() as connection, decisions_if_gone(connection, id_of, json=json):
@@ -216,7 +216,7 @@ def forget(
     Type, number and times stay, so that the entity's order has no gap. Events that still wait for a destination are
     left, and told: skip them, or let them go, and do it again. What destinations have taken is theirs to erase.
     """
-    from outbox_mail.operations.events.forget import forget as erase
+    from outbox_mail.operations.privacy.erase_events import forget as erase
 
     named = [found for typed in entities if (found := entity(typed))]
     name = who(by)

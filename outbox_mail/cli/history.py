@@ -16,7 +16,7 @@ from outbox_mail.cli import options
 from outbox_mail.cli.show import console, messages, one_line_json, print_json, safe, table, when
 from outbox_mail.cli.values import ANSWER_SECONDS, database, moment
 from outbox_mail.errors import NotFoundError
-from outbox_mail.operations.words import in_utc, subject
+from outbox_mail.operations.formatting import in_utc, subject
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from psycopg import Connection
     from rich.table import Table
 
-    from outbox_mail.operations.journal import Entry, Page
+    from outbox_mail.operations.audit_log import Entry, Page
 
 
 _AT_ONCE: Final = 100
@@ -57,15 +57,15 @@ def history(
 
     It outlives the messages. Of a filter on an address or an entity it says only that there was one.
     """
-    from outbox_mail.operations import journal
+    from outbox_mail.operations import audit_log
     from outbox_mail.operations.filters import message_id
-    from outbox_mail.operations.naming import doubt_entries
+    from outbox_mail.operations.suggestions import doubt_entries
     from outbox_mail.outbox.journal import MAX_IDS
 
     id_ = message_id(message) if message else None
     start = moment("since", since)
     with database(answer_seconds=ANSWER_SECONDS) as connection:
-        ask = partial(journal.history, connection, since=start, action=action, by=by, message=id_)
+        ask = partial(audit_log.history, connection, since=start, action=action, by=by, message=id_)
         if export:
             _write(export, _pages(partial(ask, limit=_AT_ONCE, ids=MAX_IDS), after))
             return
@@ -86,7 +86,7 @@ def history(
 
 def decisions_on(connection: Connection[Any], ids: Sequence[UUID]) -> Sequence[Entry]:
     """The latest that were about one of these messages, without the ids of others."""
-    from outbox_mail.operations.journal import history
+    from outbox_mail.operations.audit_log import history
 
     return history(connection, message=ids, ids=0).entries
 

@@ -14,11 +14,11 @@ from outbox_mail.cli.naming import doubt_name
 from outbox_mail.cli.show import ago, console, messages, print_json, safe, when
 from outbox_mail.cli.values import CHANNEL, channel, coming, database, is_bare_clock, local_zone, who
 from outbox_mail.errors import UsageError
-from outbox_mail.operations.scope import Scope
-from outbox_mail.operations.words import command
+from outbox_mail.operations.formatting import command
+from outbox_mail.operations.holds.scope import Scope
 
 if TYPE_CHECKING:
-    from outbox_mail.operations.holds import Hold
+    from outbox_mail.operations.holds.pause_resume import Hold
 
 ScopeArgument = Annotated[
     Scope,
@@ -72,8 +72,8 @@ def pause(
     What is planned is maintenance, and so is what has a reason that begins with this word. The alerts of that provider
     or template are muted meanwhile, and no others.
     """
-    from outbox_mail.operations import holds
-    from outbox_mail.operations.repeats import length
+    from outbox_mail.operations.holds import pause_resume
+    from outbox_mail.operations.holds.recurrence import length
 
     typed, scope = scope, _of_events(scope)
     outbox = channel()
@@ -85,10 +85,10 @@ def pause(
     plan_starts_at = _require_time(begins_at) if change else None
     with database() as connection:
         if change:
-            begins_at = plan_starts_at or holds.start(connection, scope, value, outbox)
+            begins_at = plan_starts_at or pause_resume.start(connection, scope, value, outbox)
         ends_at = coming("until", until, after=begins_at)
         if change:
-            hold = holds.change(
+            hold = pause_resume.change(
                 connection,
                 scope,
                 value,
@@ -99,7 +99,7 @@ def pause(
                 outbox=outbox,
             )
         else:
-            hold = holds.pause(
+            hold = pause_resume.pause(
                 connection,
                 scope,
                 value,
@@ -115,7 +115,7 @@ def pause(
     if json:
         print_json(hold)
         return
-    what = safe(holds.target(scope, value, outbox))
+    what = safe(pause_resume.target(scope, value, outbox))
     back = f" If that is a slip: {command(outbox, 'resume')} {typed} {shlex.quote(safe(value))}" if doubted else ""
     other_day = _next_day(until, hold) or _open_now(starts, until, hold)
     doubts = f"{_zone(starts, until)}{other_day}{length(hold.repeats, hold.until)}"
@@ -181,19 +181,19 @@ def resume(
     json: options.Json = False,
 ) -> None:
     """Lift a hold and free the messages that it parked. If nothing is held, cancel what is planned."""
-    from outbox_mail.operations import holds
+    from outbox_mail.operations.holds import pause_resume
 
     scope = _of_events(scope)
     starts_at, outbox = _require_time(coming("from", starts)), channel()
     with database() as connection:
-        lifted = holds.lift(
+        lifted = pause_resume.lift(
             connection, scope, value, by=who(by), reason=reason, starts_at=starts_at, kind=kind, outbox=outbox
         )
     planned = {"cancelled": lifted.cancelled} if lifted.cancelled else {}
     if json:
         print_json({"scope": scope, "value": value, "freed": lifted.freed, **planned})
         return
-    what = safe(holds.target(scope, value, channel()))
+    what = safe(pause_resume.target(scope, value, channel()))
     if planned:
         times = ", ".join(map(when, lifted.cancelled))
         state = "is still held" if lifted.still_held else "was not held"

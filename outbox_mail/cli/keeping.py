@@ -35,7 +35,7 @@ def doctor(json: options.Json = False) -> None:
     mail that is late or fails in numbers is one, a pause is none.
     """
     from outbox_mail.operations.doctor import Level, examine
-    from outbox_mail.operations.verdict import judge
+    from outbox_mail.operations.health import judge
     from outbox_mail.settings import load_settings
 
     settings = load_settings()
@@ -84,8 +84,8 @@ def health(
     Progress is what a process wrote to the database after a round of work, idle rounds included; that it merely
     runs does not count. Whether mail gets through is for doctor to say.
     """
-    from outbox_mail.operations import processes
-    from outbox_mail.operations.schema_version import find_schema_problem
+    from outbox_mail.operations.schema.version_check import find_schema_problem
+    from outbox_mail.operations.status import processes
 
     if stale_seconds is None:
         from outbox_mail.settings import load_settings

@@ -41,7 +41,7 @@ def list_(
     FAILED the latest first. In a large table, a tag, provider or ordering key needs another condition beside it.
     """
     from outbox_mail.operations.filters import Filter
-    from outbox_mail.operations.messages import list_messages
+    from outbox_mail.operations.messages.queries import list_messages
 
     outbox = channel()
     wanted = Filter(

@@ -98,7 +98,7 @@ def _other_login(typed: list[str]) -> str:
     command = next((word for word in typed if not word.startswith("-")), "")
     if command == "migrate":
         return "Use the login of the tables' owner"
-    from outbox_mail.operations.rights import roles_for
+    from outbox_mail.operations.schema.grants import roles_for
 
     return f"Use a login of the role {roles_for(command)}"
 

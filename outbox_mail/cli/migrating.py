@@ -14,7 +14,7 @@ from outbox_mail.cli.values import database, database_url, setting
 from outbox_mail.errors import UsageError
 
 if TYPE_CHECKING:
-    from outbox_mail.operations.revisions import Revision
+    from outbox_mail.operations.schema.revisions import Revision
 
 
 def migrate(
@@ -40,8 +40,8 @@ def migrate(
     OUTBOX_MAIL_SCHEMA names a schema of the database, the tables are made in it.
     """
     from outbox_mail.operations import migrate as migrations
-    from outbox_mail.operations.revisions import to_run
-    from outbox_mail.operations.rights import roles_sql
+    from outbox_mail.operations.schema.grants import roles_sql
+    from outbox_mail.operations.schema.revisions import to_run
 
     schema = setting("OUTBOX_MAIL_SCHEMA") or ""
     if prefix is not None and not roles:
@@ -66,8 +66,8 @@ def migrate(
 
 def _run(schema: str, *, json: bool) -> None:
     from outbox_mail.operations import migrate as migrations
-    from outbox_mail.operations.revisions import call_for, is_kept_by_revisions
-    from outbox_mail.operations.schema import identifier, path_to_set
+    from outbox_mail.operations.schema.revisions import call_for, is_kept_by_revisions
+    from outbox_mail.operations.schema.search_path import identifier, path_to_set
 
     done = migrations.migrate(database_url(), schema=schema, on_wait=_tell_wait)
     if json:

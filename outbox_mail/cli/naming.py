@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_mail.cli.show import safe
 from outbox_mail.cli.values import channel, template_places
 from outbox_mail.errors import OutboxMailError
-from outbox_mail.operations.scope import Scope
+from outbox_mail.operations.holds.scope import Scope
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 def doubt_filter(connection: Connection[Any], wanted: Filter) -> None:
     """For a filter that found nothing: ``doubt_name`` for each name in it."""
-    from outbox_mail.operations.naming import names_in
+    from outbox_mail.operations.suggestions import names_in
 
     for scope, value in names_in(wanted):
         doubt_name(connection, scope, value)
@@ -28,7 +28,7 @@ def doubt_filter(connection: Connection[Any], wanted: Filter) -> None:
 
 def doubt_name(connection: Connection[Any], scope: str, value: str) -> bool:
     """Say on standard error that nothing here has this name, if so; returns whether it was said."""
-    from outbox_mail.operations.naming import doubt
+    from outbox_mail.operations.suggestions import doubt
 
     if told := doubt(connection, channel(), scope, value, _configured(scope)):
         sys.stderr.write(f"outbox-mail: {safe(told)}\n")

@@ -16,7 +16,7 @@ from outbox_mail.cli.values import database, entity, setting, who
 from outbox_mail.errors import AttachmentError, ConfigurationError, NotFoundError, UsageError
 
 if TYPE_CHECKING:
-    from outbox_mail.operations.person import Receipt
+    from outbox_mail.operations.privacy.personal_data import Receipt
     from outbox_mail.settings import Settings
 
 
@@ -42,13 +42,13 @@ def person(
     Archived mail is included. Other recipients are counted, not named. Parameters that a template calls sensitive stay
     hidden. Messages that wait or are being sent can't be erased: the receipt names them, and the exit code is 1.
     """
-    from outbox_mail.operations import person as operation
+    from outbox_mail.operations.privacy import personal_data
 
     if export and erase:
         raise UsageError("--erase", "it can't go with --export", "Export first, look at it, then erase")
     belongs, name, settings = entity(entity_), who(by), _settings()
     with database() as connection:
-        ids = operation.find(connection, address, belongs)
+        ids = personal_data.find(connection, address, belongs)
         if not ids and not belongs:
             raise NotFoundError("address: nothing is kept of it. Look whether it is spelt as the person writes it")
         if erase:
@@ -60,7 +60,7 @@ def person(
             if not yes:
                 confirm(f"erase {messages(len(ids))}?")
             listed_in = setting("OUTBOX_MAIL_ERASURE_LIST") or ""
-            receipt = operation.erase(
+            receipt = personal_data.erase(
                 connection,
                 address,
                 ids,
@@ -73,14 +73,14 @@ def person(
             tell_files_left(receipt.files_left)
             _print_receipt(receipt, json=json)
             raise typer.Exit(1 if receipt.left or receipt.events_left else 0)
-        data = operation.export(connection, address, ids, settings, entity=belongs, hidden=hidden_of)
+        data = personal_data.export(connection, address, ids, settings, entity=belongs, hidden=hidden_of)
     if export:
         _write(export, data, settings)
         typer.echo(f"{messages(len(ids))} written to {export}", err=json)
     if json:
         print_json(data)
     elif not export:
-        for line in operation.readable(data):
+        for line in personal_data.readable(data):
             typer.echo("\n".join(safe(part) for part in line.split("\n")))
 
 
@@ -122,7 +122,7 @@ def _print_figures(receipt: Receipt) -> None:
 
 
 def _write(folder: Path, data: Mapping[str, Any], settings: Settings) -> None:
-    from outbox_mail.operations.person import readable
+    from outbox_mail.operations.privacy.personal_data import readable
 
     try:
         folder.mkdir(mode=0o700, parents=True)

@@ -51,8 +51,8 @@ def read(
 
     It says so where something can't be told exactly. What the template calls sensitive is hidden.
     """
-    from outbox_mail.operations.as_sent import as_sent, eml_as_sent
     from outbox_mail.operations.filters import message_id
+    from outbox_mail.operations.messages.sent_content import as_sent, eml_as_sent
 
     _require_one(html=html, plain=plain, eml=eml, open_=open_, json=json)
     wanted = message_id(id_)
@@ -239,7 +239,7 @@ def _templates() -> Templates:
 
 
 def _with_version(name: str, version: int) -> Templates:
-    from outbox_mail.operations.templates import with_version
+    from outbox_mail.operations.templates.versions import with_version
 
     others = template_places(stored=False, missing=True)
     with database() as connection:
@@ -248,7 +248,7 @@ def _with_version(name: str, version: int) -> Templates:
 
 def _row(id_: str) -> dict[str, Any]:
     from outbox_mail.operations.filters import message_id
-    from outbox_mail.operations.messages import show
+    from outbox_mail.operations.messages.queries import show
 
     with database() as connection:
         return show(connection, message_id(id_), parameters=True)

@@ -13,7 +13,7 @@ def providers(json: options.Json = False) -> None:
     Reads the settings as the workers do. A provider that is held gets its mail back when it is resumed, or by itself
     when it fails no more.
     """
-    from outbox_mail.operations.providers import providers as look
+    from outbox_mail.operations.status.providers import providers as look
     from outbox_mail.settings import load_settings
 
     settings = load_settings()

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final, Literal
 
-from outbox_mail.operations.words import ago, one_line_json, when
+from outbox_mail.operations.formatting import ago, one_line_json, when
 from outbox_mail.telemetry.escape import safe
 
 if TYPE_CHECKING:

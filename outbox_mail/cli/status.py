@@ -13,17 +13,17 @@ from outbox_mail.cli import options
 from outbox_mail.cli.show import STYLES, ago, console, fields, print_json, table, text, when
 from outbox_mail.cli.values import ANSWER_SECONDS, channel, database
 from outbox_mail.errors import ConfigurationError, OutboxMailError
-from outbox_mail.operations.words import counted, number, pending
+from outbox_mail.operations.formatting import counted, number, pending
 from outbox_mail.outbox.status import Status
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
     from outbox_mail.events.standing import Standing
-    from outbox_mail.operations.holds import Hold
-    from outbox_mail.operations.minutes import Lately
-    from outbox_mail.operations.overview import Overview
-    from outbox_mail.operations.verdict import Verdict
+    from outbox_mail.operations.health import Verdict
+    from outbox_mail.operations.holds.pause_resume import Hold
+    from outbox_mail.operations.status.overview import Overview
+    from outbox_mail.operations.status.throughput import Lately
     from outbox_mail.outbox.records import Outbox
 
 _WATCH_SECONDS: Final = 2.0
@@ -92,9 +92,9 @@ def _page_or_problem() -> RenderableType:
 
 
 def _look() -> _Look:
-    from outbox_mail.operations.minutes import lately
-    from outbox_mail.operations.overview import overview
-    from outbox_mail.operations.verdict import verdict
+    from outbox_mail.operations.health import verdict
+    from outbox_mail.operations.status.overview import overview
+    from outbox_mail.operations.status.throughput import lately
     from outbox_mail.settings import Settings, load_settings
 
     try:

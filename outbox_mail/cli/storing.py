@@ -14,7 +14,7 @@ from outbox_mail.cli.values import database, template_places, who
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_mail.operations.templates import Pushed, Version
+    from outbox_mail.operations.templates.versions import Pushed, Version
 
 Name = Annotated[str, typer.Argument(help="A template, or a folder of layouts: ORDER_CONFIRMED, _layouts.")]
 
@@ -33,11 +33,11 @@ def push(
 
     All become active at once or none. What does not compile is refused, with its file and line.
     """
-    from outbox_mail.operations import templates
+    from outbox_mail.operations.templates import versions
 
     others = template_places(stored=False, missing=True)
     with database() as connection:
-        done = templates.push(connection, folder, name or (), by=who(by), reason=reason, others=others)
+        done = versions.push(connection, folder, name or (), by=who(by), reason=reason, others=others)
     _tell(done, json=json)
 
 
@@ -50,20 +50,20 @@ def activate(
     json: options.Json = False,
 ) -> None:
     """Send with this version of a template from now on; messages that wait, too."""
-    from outbox_mail.operations import templates
+    from outbox_mail.operations.templates import versions
 
     others = template_places(stored=False, missing=True)
     with database() as connection:
-        done = templates.activate(connection, name, version, by=who(by), reason=reason, others=others)
+        done = versions.activate(connection, name, version, by=who(by), reason=reason, others=others)
     _tell([done], json=json)
 
 
 def list_(json: options.Json = False) -> None:
     """The templates and folders of layouts in the database, each in its active version."""
-    from outbox_mail.operations import templates
+    from outbox_mail.operations.templates import versions
 
     with database() as connection:
-        found = templates.list_active(connection)
+        found = versions.list_active(connection)
     if found or json:
         _show(found, json=json)
     else:
@@ -72,10 +72,10 @@ def list_(json: options.Json = False) -> None:
 
 def history(name: Name, json: options.Json = False) -> None:
     """All versions of a template in the database, the newest first: who pushed it, when and why."""
-    from outbox_mail.operations import templates
+    from outbox_mail.operations.templates import versions
 
     with database() as connection:
-        found = templates.history(connection, name)
+        found = versions.history(connection, name)
     _show(found, json=json)
 
 

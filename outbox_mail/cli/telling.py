@@ -17,7 +17,7 @@ from outbox_mail.outbox.status import Status
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from outbox_mail.operations.story import Story
+    from outbox_mail.operations.messages.timeline import Story
 
 LAST: Final = 10
 """As many failed attempts are listed."""
@@ -35,13 +35,13 @@ def show(
     Who did what is told of a message that is gone, too, with exit code 1. Parameters that its template calls sensitive
     stay hidden. All do where the template can't be seen: set OUTBOX_MAIL_TEMPLATES.
     """
-    from outbox_mail.operations import messages
     from outbox_mail.operations.filters import message_id
-    from outbox_mail.operations.story import story
+    from outbox_mail.operations.messages import queries
+    from outbox_mail.operations.messages.timeline import story
 
     id_of, outbox = message_id(id_), channel()
     with database(answer_seconds=ANSWER_SECONDS) as connection, decisions_if_gone(connection, id_of, json=json):
-        found = messages.show(connection, id_of, parameters=parameters, hidden=hidden_of, outbox=outbox)
+        found = queries.show(connection, id_of, parameters=parameters, hidden=hidden_of, outbox=outbox)
         told = story(connection, id_of, outbox)
         decisions = decisions_on(connection, [id_of]) if json else ()
     if json:

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from outbox_mail.errors import UsageError
-from outbox_mail.operations.roles import Role
+from outbox_mail.operations.auth.console_roles import Role
 
 
 def api_token(
@@ -24,7 +24,7 @@ def api_token(
 
     The token itself is shown once, on standard error. The file has its hash alone.
     """
-    from outbox_mail.operations.callers import hash_of, new_token, table_of
+    from outbox_mail.operations.auth.api_tokens import hash_of, new_token, table_of
 
     if not template and not event:
         raise UsageError("api-token", "it may do nothing", "Say what it may: --template 'ORDER_*', --event 'order.*'")
@@ -48,7 +48,7 @@ def console_user(
 
     Asks for the password, or reads it from standard input. The file has its hash alone.
     """
-    from outbox_mail.operations.users import table_of
+    from outbox_mail.operations.auth.console_users import table_of
 
     if sys.stdin.isatty():
         password = typer.prompt("Password", hide_input=True, confirmation_prompt=True, err=True)

@@ -14,7 +14,7 @@ from outbox_mail.mail.providers.named import named_providers
 from outbox_mail.mail.staging import staging_of
 from outbox_mail.net.asgi_server import listen, serve
 from outbox_mail.net.tcp import is_loopback
-from outbox_mail.operations.users import read_users
+from outbox_mail.operations.auth.console_users import read_users
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import compose_database
 from outbox_mail.settings import Settings, load_settings

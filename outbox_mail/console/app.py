@@ -20,7 +20,7 @@ from outbox_mail.console.pages import FOLDER, Console, Question
 from outbox_mail.console.problems import problem_of
 from outbox_mail.console.state import Reader, State
 from outbox_mail.errors import OutboxMailError
-from outbox_mail.operations import words
+from outbox_mail.operations import formatting
 from outbox_mail.outbox.database import Database
 from outbox_mail.settings import Settings
 
@@ -35,7 +35,7 @@ def application(settings: Settings, database: Database, access: Access) -> Starl
     def as_json(_request: Request) -> Response:
         state, problem = _ask(read)
         told = state.as_json() if state else {"error": problem}
-        return Response(words.one_line_json(told), 503 if problem else 200, media_type="application/json")
+        return Response(formatting.one_line_json(told), 503 if problem else 200, media_type="application/json")
 
     return Starlette(
         routes=[

@@ -17,8 +17,8 @@ from starlette.routing import Route
 
 from outbox_mail.console.pages import Console, Question
 from outbox_mail.errors import NotFoundError
-from outbox_mail.operations.minutes import Minutes, minutes
-from outbox_mail.operations.words import SHOWN_IN, ago
+from outbox_mail.operations.formatting import SHOWN_IN, ago
+from outbox_mail.operations.status.throughput import Minutes, minutes
 
 _FRESH_SECONDS: Final = 30.0
 # Of the chart's own text alone; a picture runs nothing and loads nothing.

@@ -10,10 +10,10 @@ from starlette.routing import Route
 from outbox_mail.console.pages import Console, Question
 from outbox_mail.errors import UsageError
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.operations.actions import DISMISSED_CODES, REQUEUE, SKIP, act
+from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.filters import Filter, message_id
-from outbox_mail.operations.messages import list_messages
-from outbox_mail.operations.roles import Role
+from outbox_mail.operations.messages.actions import DISMISSED_CODES, REQUEUE, SKIP, act
+from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.outbox.status import Status
 
 _ACTIONS: Final = {action.name: action for action in (REQUEUE, SKIP)}

@@ -12,7 +12,8 @@ from outbox_mail.console.pages import Console, Question
 from outbox_mail.console.runs import Run, Selection
 from outbox_mail.console.searches import NO_PROVIDER, PERIODS, filter_of, in_words, read_strictly
 from outbox_mail.errors import NotFoundError, UsageError
-from outbox_mail.operations.actions import (
+from outbox_mail.operations.auth.console_roles import Role
+from outbox_mail.operations.messages.actions import (
     CANCEL,
     DISMISSED_CODES,
     MAX_AT_ONCE,
@@ -22,8 +23,7 @@ from outbox_mail.operations.actions import (
     groups,
     why,
 )
-from outbox_mail.operations.overview import DeadLetters
-from outbox_mail.operations.roles import Role
+from outbox_mail.operations.status.overview import DeadLetters
 from outbox_mail.outbox.status import Status
 
 

@@ -19,8 +19,8 @@ from starlette.responses import PlainTextResponse, Response
 
 from outbox_mail.console.guesses import PERIOD_SECONDS, Guesses
 from outbox_mail.net.asgi_server import asks_this_machine
-from outbox_mail.operations.roles import Role
-from outbox_mail.operations.users import User, Users
+from outbox_mail.operations.auth.console_roles import Role
+from outbox_mail.operations.auth.console_users import User, Users
 
 CSRF: Final = "csrf"
 """The field of every form that tells it from one of another site."""

@@ -20,12 +20,12 @@ from outbox_mail.constants import PLANNER
 from outbox_mail.errors import ConfigurationError, NotFoundError, UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations import holds
-from outbox_mail.operations.naming import doubt
-from outbox_mail.operations.repeats import length
-from outbox_mail.operations.roles import Role
-from outbox_mail.operations.scope import Scope
-from outbox_mail.operations.words import SHOWN_IN, dated
+from outbox_mail.operations.auth.console_roles import Role
+from outbox_mail.operations.formatting import SHOWN_IN, dated
+from outbox_mail.operations.holds import pause_resume
+from outbox_mail.operations.holds.recurrence import length
+from outbox_mail.operations.holds.scope import Scope
+from outbox_mail.operations.suggestions import doubt
 from outbox_mail.outbox.records import Outbox
 
 SCOPES: Final = {
@@ -52,9 +52,9 @@ def _list(question: Question) -> Response:
     console, may_name = question.console, question.asked.user.role.may(Role.SUPPORT)
     with console.database.connection() as connection:
         found = [
-            (outbox, _as_typed(outbox, hold if may_name else holds.unnamed(hold, outbox)), _identify(hold))
+            (outbox, _as_typed(outbox, hold if may_name else pause_resume.unnamed(hold, outbox)), _identify(hold))
             for outbox in (MAIL, EVENTS)
-            for hold in without_answers(holds.list_holds(connection, outbox))
+            for hold in without_answers(pause_resume.list_holds(connection, outbox))
         ]
     chosen = {name: question.query.get(name, "") for name in ("scope", "value")}
     return question.page(
@@ -67,12 +67,12 @@ def _list(question: Question) -> Response:
     )
 
 
-def _identify(hold: holds.Hold) -> str:
+def _identify(hold: pause_resume.Hold) -> str:
     """Return a form value that changes when the hold starts, ends or is replaced."""
     return f"{hold.kind}/{hold.created_at}/{hold.starts_at}/{hold.active}"
 
 
-def _as_typed(outbox: Outbox, hold: holds.Hold) -> holds.Hold:
+def _as_typed(outbox: Outbox, hold: pause_resume.Hold) -> pause_resume.Hold:
     """What ``_target`` does, backwards."""
     of_destination = outbox is EVENTS and hold.scope == Scope.PROVIDER
     return replace(hold, scope=Scope.DESTINATION) if of_destination else hold
@@ -105,7 +105,7 @@ def _pause(question: Question) -> Response:
     scope, outbox = _target(form.get("scope", ""))
     value, zone, repeat = (form.get(name, "").strip() for name in ("value", "zone", "repeat"))
     with question.console.database.connection() as connection:
-        made = holds.pause(
+        made = pause_resume.pause(
             connection,
             scope,
             value,
@@ -131,7 +131,7 @@ def _change(question: Question) -> Response:
     if form.get("repeat", "").strip():
         raise UsageError("repeat", "a schedule cannot be changed", "Cancel the plan, then create a new one")
     with question.console.database.connection() as connection:
-        made = holds.change(
+        made = pause_resume.change(
             connection,
             scope,
             form.get("value", "").strip(),
@@ -153,11 +153,11 @@ def _resume(question: Question) -> Response:
         outbox = EVENTS
     with question.console.database.connection() as connection:
         only = next(
-            (hold for hold in holds.list_holds(connection, outbox) if _identify(hold) == form.get("hold")), None
+            (hold for hold in pause_resume.list_holds(connection, outbox) if _identify(hold) == form.get("hold")), None
         )
         if "hold" in form and only is None:
             raise NotFoundError("This hold has changed since the page was loaded. Check the list and try again")
-        lifted = holds.lift(
+        lifted = pause_resume.lift(
             connection,
             scope,
             value,
@@ -177,7 +177,7 @@ def _resume(question: Question) -> Response:
 
 
 def _said(scope: str, value: str, outbox: Outbox) -> str:
-    target = holds.target(scope, value, outbox)
+    target = pause_resume.target(scope, value, outbox)
     return target[0].upper() + target[1:]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from outbox_mail.console.pages import Question
-from outbox_mail.operations.journal import history
+from outbox_mail.operations.audit_log import history
 
 
 def journal(question: Question) -> Response:

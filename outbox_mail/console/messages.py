@@ -14,12 +14,12 @@ from outbox_mail.console.searches import FIELDS, PERIODS, filter_of, in_words, k
 from outbox_mail.errors import NotFoundError, UsageError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.words import is_address
-from outbox_mail.operations.actions import CANCEL, DISCARD, DISCARDED, REQUEUE, Action, act
+from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.filters import addresses_in, message_id
-from outbox_mail.operations.messages import list_messages, show
-from outbox_mail.operations.naming import names_in
-from outbox_mail.operations.roles import Role
-from outbox_mail.operations.story import as_sent, story
+from outbox_mail.operations.messages.actions import CANCEL, DISCARD, DISCARDED, REQUEUE, Action, act
+from outbox_mail.operations.messages.queries import list_messages, show
+from outbox_mail.operations.messages.timeline import as_sent, story
+from outbox_mail.operations.suggestions import names_in
 from outbox_mail.outbox.status import Status
 
 ACTIONS: Final = {action.name: action for action in (REQUEUE, CANCEL, DISCARD)}

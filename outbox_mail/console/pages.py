@@ -29,8 +29,8 @@ from outbox_mail.errors import OutboxMailError
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.places import open_places
 from outbox_mail.mail.templates.stored import DatabaseShelf
-from outbox_mail.operations import words
-from outbox_mail.operations.roles import Role
+from outbox_mail.operations import formatting
+from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.outbox.database import Database
 from outbox_mail.settings import Settings
 from outbox_mail.telemetry.escape import safe
@@ -151,13 +151,13 @@ class Console:
             lstrip_blocks=True,
         )
         told = (
-            words.ago,
-            words.when,
-            words.dated,
-            words.number,
-            words.pending,
-            words.counted,
-            words.subject,
+            formatting.ago,
+            formatting.when,
+            formatting.dated,
+            formatting.number,
+            formatting.pending,
+            formatting.counted,
+            formatting.subject,
             listed,
             merged,
         )
@@ -185,7 +185,7 @@ class Console:
 
         def ask(request: Request) -> Response:
             question = Question(self, request)
-            words.SHOWN_IN.set(_zone(request.cookies.get("zone", "")))
+            formatting.SHOWN_IN.set(_zone(request.cookies.get("zone", "")))
             if not question.asked.user.role.may(needs):
                 problem = f"Your role is {question.asked.user.role}; this needs {needs}."
                 return question.page("problem.html", 403, problem=problem, again={})
@@ -219,7 +219,7 @@ class Console:
             may_support=user.role.may(Role.SUPPORT),
             may_operate=user.role.may(Role.OPERATOR),
             refresh_seconds=REFRESH_SECONDS,
-            zone=words.SHOWN_IN.get(),
+            zone=formatting.SHOWN_IN.get(),
             **values,
         )
         return HTMLResponse(html, question.refused.status if question.refused.problem else status)

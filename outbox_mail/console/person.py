@@ -12,10 +12,10 @@ from starlette.routing import Route
 from outbox_mail.console.pages import Console, Question
 from outbox_mail.console.searches import filter_of, kept, typed
 from outbox_mail.errors import UsageError
-from outbox_mail.operations import person
-from outbox_mail.operations.files_left import advice
-from outbox_mail.operations.roles import Role
-from outbox_mail.operations.words import one_line_json
+from outbox_mail.operations.auth.console_roles import Role
+from outbox_mail.operations.formatting import one_line_json
+from outbox_mail.operations.privacy import personal_data
+from outbox_mail.operations.privacy.leftover_files import advice
 from outbox_mail.outbox.sessions import open_session
 
 
@@ -45,7 +45,7 @@ def _person(question: Question) -> Response:
     ids = None
     if fields:
         with _session(question) as connection:
-            ids = person.find(connection, fields["to"], filter_of(fields).entity)
+            ids = personal_data.find(connection, fields["to"], filter_of(fields).entity)
     return question.page(
         "person.html",
         fields={"to": "", "entity": ""} | fields | question.refused.form,
@@ -58,11 +58,13 @@ def _data(question: Question) -> Response:
     fields = typed(question)
     entity = filter_of(fields).entity
     with _session(question) as connection:
-        ids = person.find(connection, fields["to"], entity)
-        data: Mapping[str, Any] = person.export(connection, fields["to"], ids, question.console.settings, entity=entity)
+        ids = personal_data.find(connection, fields["to"], entity)
+        data: Mapping[str, Any] = personal_data.export(
+            connection, fields["to"], ids, question.console.settings, entity=entity
+        )
     as_json = question.path["kind"] == "json"
     return Response(
-        one_line_json(data) if as_json else "\n".join(person.readable(data)) + "\n",
+        one_line_json(data) if as_json else "\n".join(personal_data.readable(data)) + "\n",
         media_type="application/json" if as_json else "text/plain",
         headers={"Content-Disposition": f"attachment; filename=person.{'json' if as_json else 'txt'}"},
     )
@@ -72,10 +74,10 @@ def _erase(question: Question) -> Response:
     fields = typed(question)
     entity = filter_of(fields).entity
     with _session(question) as connection:
-        receipt = person.erase(
+        receipt = personal_data.erase(
             connection,
             fields["to"],
-            person.find(connection, fields["to"], entity),
+            personal_data.find(connection, fields["to"], entity),
             entity=entity,
             by=question.asked.user.name,
             reason=question.form.get("reason", ""),

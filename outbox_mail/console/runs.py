@@ -13,9 +13,9 @@ import psycopg
 from outbox_mail.console.kept import Kept
 from outbox_mail.console.problems import problem_of
 from outbox_mail.errors import OutboxMailError, RefusedError
-from outbox_mail.operations.actions import Action, act_on_all
 from outbox_mail.operations.filters import Filter
-from outbox_mail.operations.trial import act_after_trial
+from outbox_mail.operations.messages.actions import Action, act_on_all
+from outbox_mail.operations.messages.canary import act_after_trial
 from outbox_mail.outbox.sessions import open_session
 
 MOST_AT_ONCE: Final = 3

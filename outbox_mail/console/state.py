@@ -15,12 +15,12 @@ from psycopg import Connection
 
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.staging import staging_of
-from outbox_mail.operations.actions import DISCARDED
-from outbox_mail.operations.holds import Hold, unnamed
-from outbox_mail.operations.overview import Overview, newest_failed, overview
-from outbox_mail.operations.processes import Process
-from outbox_mail.operations.providers import NamedProvider, Way, providers
-from outbox_mail.operations.verdict import Verdict, verdict
+from outbox_mail.operations.health import Verdict, verdict
+from outbox_mail.operations.holds.pause_resume import Hold, unnamed
+from outbox_mail.operations.messages.actions import DISCARDED
+from outbox_mail.operations.status.overview import Overview, newest_failed, overview
+from outbox_mail.operations.status.processes import Process
+from outbox_mail.operations.status.providers import NamedProvider, Way, providers
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.sessions import open_session
 from outbox_mail.settings import Settings

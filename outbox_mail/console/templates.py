@@ -15,11 +15,11 @@ from outbox_mail.errors import NotFoundError, TemplateError, UsageError
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.kept import read, used_versions
 from outbox_mail.mail.templates.places import DATABASE, AnyPath, open_places
-from outbox_mail.operations import templates
-from outbox_mail.operations.as_sent import as_kept
+from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.filters import message_id
+from outbox_mail.operations.messages.sent_content import as_kept
 from outbox_mail.operations.preview import standalone_html, wanted_sample
-from outbox_mail.operations.roles import Role
+from outbox_mail.operations.templates.versions import activate, history, list_active, with_version
 
 
 def routes(console: Console) -> list[Route]:
@@ -33,7 +33,7 @@ def routes(console: Console) -> list[Route]:
 
 def _list(question: Question) -> Response:
     with question.console.database.connection() as connection:
-        stored = {version.name: version for version in templates.list_active(connection)}
+        stored = {version.name: version for version in list_active(connection)}
     return question.page("templates.html", names=question.console.templates.names(), stored=stored)
 
 
@@ -43,7 +43,7 @@ def _template(question: Question) -> Response:
     shown = console.templates
     with console.database.connection() as connection:
         try:
-            versions = templates.history(connection, name)
+            versions = history(connection, name)
         except NotFoundError:
             versions = []
         if version:
@@ -74,7 +74,7 @@ def _template(question: Question) -> Response:
 def _in_version(question: Question, connection: Connection[Any], name: str, version: str) -> Templates:
     """By its number in the database, or by the id of what mails were made of."""
     if version.isdecimal():
-        return templates.with_version(
+        return with_version(
             connection,
             name,
             _number(version),
@@ -91,7 +91,7 @@ def _activate(question: Question) -> Response:
     name, form = question.path["name"], question.form
     version = _number(form.get("version", ""))
     with question.console.database.connection() as connection:
-        done = templates.activate(
+        done = activate(
             connection,
             name,
             version,

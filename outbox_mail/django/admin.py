@@ -13,7 +13,8 @@ from django.db import connections
 from django.utils.functional import cached_property
 
 from outbox_mail.django.models import Message
-from outbox_mail.operations.actions import (
+from outbox_mail.operations.filters import Filter
+from outbox_mail.operations.messages.actions import (
     CANCEL,
     MAX_AT_ONCE,
     REQUEUE,
@@ -22,7 +23,6 @@ from outbox_mail.operations.actions import (
     get_excluded_codes,
     sort_within_ordering_keys,
 )
-from outbox_mail.operations.filters import Filter
 from outbox_mail.outbox.status import Status
 
 _COUNTED_UP_TO: Final = 10_000

@@ -13,7 +13,7 @@ from django.db.migrations import RunPython
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.django.database import outbox_alias
 from outbox_mail.operations.migrate import LOCK_TIMEOUT_SECONDS
-from outbox_mail.operations.revisions import migrations_folder
+from outbox_mail.operations.schema.revisions import migrations_folder
 
 _OWN_TRANSACTION: Final = re.compile(r"^(?:BEGIN|COMMIT);$", re.MULTILINE)
 

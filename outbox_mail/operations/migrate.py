@@ -22,10 +22,10 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import NullPool
 
 from outbox_mail.errors import MigrationError, UsageError
-from outbox_mail.operations.revisions import Revision, after, enter, migrations_folder
-from outbox_mail.operations.schema import Ask, identifier
-from outbox_mail.operations.schema_version import read_versions
-from outbox_mail.operations.words import ago
+from outbox_mail.operations.formatting import ago
+from outbox_mail.operations.schema.revisions import Revision, after, enter, migrations_folder
+from outbox_mail.operations.schema.search_path import Ask, identifier
+from outbox_mail.operations.schema.version_check import read_versions
 from outbox_mail.outbox.locks import AdvisoryLock
 from outbox_mail.outbox.sessions import LOOK_SECONDS, BoundedConnection, open_session
 

@@ -10,7 +10,7 @@ from typing import Any
 import psycopg
 
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.ended_holds import look_after
+from outbox_mail.operations.holds.expiry import look_after
 from outbox_mail.testing.command import Command
 
 

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from outbox_mail import errors
-from outbox_mail.operations import actions
-from outbox_mail.operations.rights import roles_sql
+from outbox_mail.operations.messages import actions
+from outbox_mail.operations.schema.grants import roles_sql
 from outbox_mail.settings import Settings
 
 REFERENCE = Path(__file__).parents[2] / "docs/reference"

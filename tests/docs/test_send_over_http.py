@@ -14,7 +14,7 @@ import pytest
 from outbox_mail.api.asked import Event, Message, checked
 from outbox_mail.api.problem import Problem
 from outbox_mail.embedded import ports
-from outbox_mail.operations.callers import hash_of, read_callers
+from outbox_mail.operations.auth.api_tokens import hash_of, read_callers
 from outbox_mail.testing.command import Command
 from tests.docs.test_tutorial import Reader, follow
 

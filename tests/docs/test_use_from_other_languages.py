@@ -14,7 +14,7 @@ import psycopg
 import pytest
 
 from outbox_mail.embedded import PostgresServer
-from outbox_mail.operations.callers import hash_of
+from outbox_mail.operations.auth.api_tokens import hash_of
 from tests.integration.api.running import Api, running
 
 needs_node = pytest.mark.skipif(shutil.which("node") is None, reason="needs Node")

@@ -214,11 +214,11 @@ MUTATIONS = (
     ),
     Mutation(
         "a status is written elsewhere",
-        "outbox_mail/operations/actions.py",
+        "outbox_mail/operations/messages/actions.py",
         "from __future__ import annotations\n",
         "from __future__ import annotations\n\n_SQL = \"UPDATE email_messages SET status = 'SENT'\"\n",
         "tests/contract/outbox/test_locks.py::test_only_the_transitions_write_a_status",
-        "operations/actions.py",
+        "operations/messages/actions.py",
     ),
     Mutation(
         "the table of transitions changes without its diagram",

@@ -16,7 +16,7 @@ from outbox_mail.mail.compose import RenderedContent, compose
 from outbox_mail.mail.providers.smtp.replies import Reply, queue_id, wait_hint_seconds
 from outbox_mail.mail.request import checked_row
 from outbox_mail.mail.templates.text_from_html import read_html
-from outbox_mail.operations.callers import Caller
+from outbox_mail.operations.auth.api_tokens import Caller
 from outbox_mail.telemetry.redact import redact_text
 from outbox_mail.testing.messages import claimed_message
 

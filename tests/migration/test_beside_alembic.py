@@ -188,7 +188,7 @@ def test_an_application_needs_no_more_than_its_own_alembic() -> None:
     code = """
 import sys, outbox_mail.alembic
 assert "alembic" not in sys.modules
-import outbox_mail.operations.revisions
+import outbox_mail.operations.schema.revisions
 assert not {"psycopg", "pydantic", "typer"} & set(sys.modules)"""
 
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -13,15 +13,15 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.standing import standings
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.fill import fill
-from outbox_mail.operations import holds
-from outbox_mail.operations.actions import CANCEL, REQUEUE, find
-from outbox_mail.operations.doctor import flow
-from outbox_mail.operations.ended_holds import look_after
+from outbox_mail.operations.doctor import delivery
 from outbox_mail.operations.filters import Filter
-from outbox_mail.operations.messages import list_messages
-from outbox_mail.operations.overview import overview
-from outbox_mail.operations.turns import first_before
-from outbox_mail.operations.verdict import verdict
+from outbox_mail.operations.health import verdict
+from outbox_mail.operations.holds import pause_resume
+from outbox_mail.operations.holds.expiry import look_after
+from outbox_mail.operations.messages.actions import CANCEL, REQUEUE, find
+from outbox_mail.operations.messages.ordering import first_before
+from outbox_mail.operations.messages.queries import list_messages
+from outbox_mail.operations.status.overview import overview
 from outbox_mail.outbox.bounds import bounded
 from outbox_mail.outbox.census import count, longest_in_line
 from outbox_mail.outbox.status import Status
@@ -116,7 +116,7 @@ def test_what_is_to_be_requeued_or_cancelled_is_found_by_indexes(filled: Connect
 
 
 def test_freeing_what_a_hold_parked_reads_its_index(filled: Connection, explained: Explaining) -> None:
-    holds.free(filled, 7)
+    pause_resume.free(filled, 7)
 
     assert "email_messages_held" in {index for _, _, index in explained.scans}
 
@@ -130,7 +130,7 @@ def test_whether_all_flows_is_told_by_indexes_only(filled: Connection, explained
     sentence = verdict(filled, settings).sentence
     assert "late" in sentence
     assert "failed within an hour" in sentence
-    for check in flow.CHECKS:
+    for check in delivery.CHECKS:
         check(filled, settings)
 
 

@@ -10,8 +10,8 @@ from psycopg import Connection
 
 from examples.demo.receivers.erp import Erp
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.operations.holds import pause
-from outbox_mail.operations.scope import Scope
+from outbox_mail.operations.holds.pause_resume import pause
+from outbox_mail.operations.holds.scope import Scope
 
 _DAY_SECONDS: Final = 60
 _MAINTENANCE_IN: Final = timedelta(seconds=1)

@@ -12,10 +12,10 @@ from outbox_mail.errors import MigrationError
 from outbox_mail.events.tables import metadata as events
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.tables import metadata as mail
-from outbox_mail.operations.doctor.check import Check, duration, ok, problem, warning
+from outbox_mail.operations.doctor.finding import Check, duration, ok, problem, warning
 from outbox_mail.operations.migrate import asking, pending_on
-from outbox_mail.operations.revisions import to_run
-from outbox_mail.operations.schema import path_to_set
+from outbox_mail.operations.schema.revisions import to_run
+from outbox_mail.operations.schema.search_path import path_to_set
 from outbox_mail.outbox.columns import STORAGE_PARAMETERS
 
 OLDEST_POSTGRESQL: Final = 140_000

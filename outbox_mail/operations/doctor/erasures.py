@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.operations.doctor.check import Check, ok, warning
-from outbox_mail.operations.erasure_list import ERASE, FORGET
+from outbox_mail.operations.doctor.finding import Check, ok, warning
+from outbox_mail.operations.privacy.erasure_log import ERASE, FORGET
 from outbox_mail.settings import Settings
 
 

@@ -14,9 +14,9 @@ from outbox_mail.events.destinations.file import destinations_of
 from outbox_mail.events.personal_data import types_with_addresses
 from outbox_mail.events.routes import HEARTBEAT_KEY, compute_fingerprints, list_routes
 from outbox_mail.events.standing import Standing, State, standings, unrouted
-from outbox_mail.operations.doctor.check import Check, duration, ok, problem, warning
-from outbox_mail.operations.processes import list_processes
-from outbox_mail.operations.words import counted
+from outbox_mail.operations.doctor.finding import Check, duration, ok, problem, warning
+from outbox_mail.operations.formatting import counted
+from outbox_mail.operations.status.processes import list_processes
 from outbox_mail.outbox.processes import FRESH_SECONDS
 from outbox_mail.settings import Settings
 

@@ -15,8 +15,8 @@ from outbox_mail.mail.secrets.rewrite import sensitive_manifests
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.places import open_places
 from outbox_mail.mail.templates.stored import DatabaseShelf
-from outbox_mail.operations.doctor.check import Check, ok, problem, warning
-from outbox_mail.operations.doctor.parts import without_keys
+from outbox_mail.operations.doctor.configuration import without_keys
+from outbox_mail.operations.doctor.finding import Check, ok, problem, warning
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import Settings
 

@@ -9,8 +9,8 @@ from psycopg import Connection
 
 from outbox_mail.errors import NotFoundError, RefusedError
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.operations.messages import HIDDEN
-from outbox_mail.operations.rows import columns, dict_cursor
+from outbox_mail.operations.messages.queries import HIDDEN
+from outbox_mail.operations.row_loading import columns, dict_cursor
 
 _EVENT: Final = """
     SELECT e.id, e.type, e.version, e.entity_type, e.entity_id, e.seq, e.occurred_at, e.created_at, e.routed_at,

@@ -18,9 +18,9 @@ from outbox_mail.events.destinations.file import Described
 from outbox_mail.events.destinations.patterns import as_like
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routing import delivery_id, ordering_key
-from outbox_mail.operations.actions import who, why
+from outbox_mail.operations.audit_log import of_filter
 from outbox_mail.operations.filters import Moment, aware, moment_parameters, moment_sql, storable
-from outbox_mail.operations.journal import of_filter
+from outbox_mail.operations.messages.actions import who, why
 from outbox_mail.outbox import journal
 from outbox_mail.outbox.bounds import BY_INDEX, set_for_transaction
 from outbox_mail.outbox.sessions import patient

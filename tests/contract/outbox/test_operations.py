@@ -15,12 +15,12 @@ from typer.testing import CliRunner
 
 from outbox_mail.cli.channels import group
 from outbox_mail.console.state import Reader
-from outbox_mail.operations import erasure
-from outbox_mail.operations.actions import CANCEL, DISCARD, REQUEUE, act, act_on_all, find
 from outbox_mail.operations.filters import Filter
-from outbox_mail.operations.holds import Scope, list_holds, pause, resume
-from outbox_mail.operations.messages import list_messages, show
-from outbox_mail.operations.overview import overview
+from outbox_mail.operations.holds.pause_resume import Scope, list_holds, pause, resume
+from outbox_mail.operations.messages.actions import CANCEL, DISCARD, REQUEUE, act, act_on_all, find
+from outbox_mail.operations.messages.queries import list_messages, show
+from outbox_mail.operations.privacy import erasure
+from outbox_mail.operations.status.overview import overview
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status

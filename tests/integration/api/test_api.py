@@ -21,10 +21,10 @@ from outbox_mail.api.__main__ import main
 from outbox_mail.api.asked import Event, Message
 from outbox_mail.constants import TURN_HOLD
 from outbox_mail.embedded import ports
-from outbox_mail.operations import holds
-from outbox_mail.operations.callers import hash_of
-from outbox_mail.operations.doctor import Check, parts
-from outbox_mail.operations.scope import Scope
+from outbox_mail.operations.auth.api_tokens import hash_of
+from outbox_mail.operations.doctor import Check, configuration
+from outbox_mail.operations.holds import pause_resume
+from outbox_mail.operations.holds.scope import Scope
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.command import Command
 from outbox_mail.testing.waiting import until
@@ -305,7 +305,7 @@ def test_a_caller_is_told_how_its_own_message_stands(api: Api, written: Connecti
 
 def test_a_caller_is_told_what_its_message_waits_for(api: Api, written: Connection) -> None:
     id_ = api.mail().json["id"]
-    held = holds.pause(written, Scope.TAG, str(uuid4()), by="ayse", reason="wrong prices, ask ops@example.com")
+    held = pause_resume.pause(written, Scope.TAG, str(uuid4()), by="ayse", reason="wrong prices, ask ops@example.com")
     for hold_id, reason in (
         (held.id, "wrong prices, ask ***@example.com"),
         (TURN_HOLD, "behind an earlier message of its ordering key"),
@@ -456,9 +456,9 @@ def test_the_doctor_names_who_has_a_token(folder: Path) -> None:
     stores = (f"file://{folder}/files",)
     settings = load_settings(database_url="postgresql://u@127.0.0.1/x", attachment_stores=stores)
 
-    assert parts.api(settings) == []
+    assert configuration.api(settings) == []
     for file, level, found in (("tokens.toml", "ok", "billing, shop, slow"), ("none.toml", "problem", "is not there")):
-        check = parts.api(settings.model_copy(update={"api_tokens": str(folder / file)}))
+        check = configuration.api(settings.model_copy(update={"api_tokens": str(folder / file)}))
         assert isinstance(check, Check)
         assert check.level == level
         assert found in check.found

@@ -12,7 +12,7 @@ import pytest
 
 from outbox_mail import Attachment, emit, enqueue
 from outbox_mail.mail.search.fill import fill
-from outbox_mail.operations import person
+from outbox_mail.operations.privacy import personal_data
 from outbox_mail.settings import Settings
 from outbox_mail.testing.command import Command
 
@@ -75,7 +75,7 @@ def test_each_template_is_asked_once_what_it_hides(connection: Connection) -> No
         asked.append(template)
         return {"code"} if template == "CODE" else set()
 
-    messages = person.export(connection, ADA, ids, Settings.model_construct(), hidden=hidden)["messages"]
+    messages = personal_data.export(connection, ADA, ids, Settings.model_construct(), hidden=hidden)["messages"]
 
     assert asked == ["CODE", "ORDER"]
     assert [message["parameters"]["code"] for message in messages] == ["(hidden)", 7, "(hidden)"]

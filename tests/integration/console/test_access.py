@@ -16,8 +16,8 @@ from outbox_mail.console import guesses
 from outbox_mail.console.guard import Access
 from outbox_mail.console.guesses import MOST_WRONG, MOST_WRONG_FOR_USER
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.operations import users
-from outbox_mail.operations.users import read_users
+from outbox_mail.operations.auth import console_users
+from outbox_mail.operations.auth.console_users import read_users
 from outbox_mail.testing.command import Command
 from tests.integration.console.conftest import Browser
 
@@ -52,9 +52,9 @@ def file_of_users(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def easily_guessed(file_of_users: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The same users, for tests that guess often: a guess takes a tenth of a second otherwise."""
-    monkeypatch.setattr(users, "_COST", {"n": 2, "r": 8, "p": 1})
+    monkeypatch.setattr(console_users, "_COST", {"n": 2, "r": 8, "p": 1})
     path = tmp_path / "users.toml"
-    path.write_text(re.sub(r"scrypt\$[^\"]+", lambda _: users.hash_of(PASSWORD), file_of_users.read_text()))
+    path.write_text(re.sub(r"scrypt\$[^\"]+", lambda _: console_users.hash_of(PASSWORD), file_of_users.read_text()))
     return path
 
 

@@ -16,12 +16,12 @@ import pytest
 from outbox_mail.console.guard import Access
 from outbox_mail.mail.templates.kept import write
 from outbox_mail.mail.templates.version import version_of
-from outbox_mail.operations.holds import list_holds, pause
-from outbox_mail.operations.journal import history
-from outbox_mail.operations.roles import Role
-from outbox_mail.operations.scope import Scope
-from outbox_mail.operations.templates import push
-from outbox_mail.operations.users import Users, hash_of
+from outbox_mail.operations.audit_log import history
+from outbox_mail.operations.auth.console_roles import Role
+from outbox_mail.operations.auth.console_users import Users, hash_of
+from outbox_mail.operations.holds.pause_resume import list_holds, pause
+from outbox_mail.operations.holds.scope import Scope
+from outbox_mail.operations.templates.versions import push
 from outbox_mail.testing.waiting import until
 from tests.integration.console.conftest import Browser
 

@@ -20,8 +20,8 @@ import pytest
 from outbox_mail.console.guesses import MOST_WRONG
 from outbox_mail.embedded import ports
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations import holds
-from outbox_mail.operations.scope import Scope
+from outbox_mail.operations.holds import pause_resume
+from outbox_mail.operations.holds.scope import Scope
 from outbox_mail.outbox.processes import report_progress
 from outbox_mail.outbox.records import Failure
 from outbox_mail.testing.command import Command
@@ -98,7 +98,7 @@ def dead_letter(connection: Connection, template: str = "ORDER", code: str = "sm
 def test_the_page_tells_what_an_operator_must_know_and_nobody_s_address(connection: Connection, start: Start) -> None:
     id_ = dead_letter(connection)
     discarded = dead_letter(connection, code="discarded")
-    holds.pause(connection, Scope.TEMPLATE, "NEWSLETTER", by="ayse", reason="wrong prices")
+    pause_resume.pause(connection, Scope.TEMPLATE, "NEWSLETTER", by="ayse", reason="wrong prices")
     open_circuit(
         connection,
         MAIL,
@@ -156,7 +156,7 @@ def test_without_a_worker_the_settings_say_whether_it_is_staging(start: Start) -
 @pytest.mark.bounds(cpu_seconds=8, memory_mb=400)
 def test_rows_can_t_break_out_of_the_page(connection: Connection, start: Start) -> None:
     dead_letter(connection, HOSTILE, "<b>code")
-    holds.pause(connection, Scope.TAG, HOSTILE, by="<i>me", reason=HOSTILE.replace("\u202e", ""))
+    pause_resume.pause(connection, Scope.TAG, HOSTILE, by="<i>me", reason=HOSTILE.replace("\u202e", ""))
     report_progress(connection, "worker", HOSTILE, {"staging": HOSTILE}, started=True)
 
     answer = start().get()

@@ -20,9 +20,9 @@ from playwright.sync_api import Browser, Page, expect, sync_playwright
 from psycopg.types.json import Jsonb
 
 from outbox_mail.mail.templates import Templates
-from outbox_mail.operations.actions import CANCEL, act
+from outbox_mail.operations.messages.actions import CANCEL, act
 from outbox_mail.operations.preview import wanted_sample
-from outbox_mail.operations.templates import push
+from outbox_mail.operations.templates.versions import push
 from outbox_mail.outbox.processes import report_progress
 from tests.integration.console.test_console import running
 

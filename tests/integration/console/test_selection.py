@@ -15,9 +15,9 @@ import pytest
 from outbox_mail.constants import PLANNER
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.actions import REQUEUE, act
-from outbox_mail.operations.holds import list_holds, pause
-from outbox_mail.operations.journal import history
+from outbox_mail.operations.audit_log import history
+from outbox_mail.operations.holds.pause_resume import list_holds, pause
+from outbox_mail.operations.messages.actions import REQUEUE, act
 from outbox_mail.testing.waiting import until
 from tests.integration.console.conftest import Browser
 from tests.integration.operations.test_selection import AUDIT, insert_failed_delivery

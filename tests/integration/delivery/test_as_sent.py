@@ -12,7 +12,7 @@ import pytest
 
 from outbox_mail import Attachment
 from outbox_mail.mail.templates.kept import Keeper, forget_unused
-from outbox_mail.operations.as_sent import as_sent, eml_as_sent
+from outbox_mail.operations.messages.sent_content import as_sent, eml_as_sent
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.testing.waiting import until
 

@@ -14,7 +14,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import Capabilities, Composed, Deadline, RecipientOutcome, SendResult, State
 from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.mail.routes import Routes
-from outbox_mail.operations import holds as holds_of
+from outbox_mail.operations.holds import pause_resume
 from outbox_mail.outbox import parked, provider_holds
 from outbox_mail.outbox.deliver.breakers import Breakers
 from outbox_mail.outbox.provider_holds import ProbePolicy
@@ -307,7 +307,7 @@ def test_a_provider_that_a_person_paused_is_not_tried_when_it_failed_before(
 ) -> None:
     fail(office.provider, UNREACHABLE)
     office.deliver(office.enqueue())
-    holds_of.pause(office.connection, holds_of.Scope.PROVIDER, "first", by="ops", reason="contract ended")
+    pause_resume.pause(office.connection, pause_resume.Scope.PROVIDER, "first", by="ops", reason="contract ended")
     # Whichever of the two is read last.
     for kind in ("pause", "breaker"):
         office.connection.execute("UPDATE outbox_holds SET probe_at = now() WHERE kind = 'breaker'")

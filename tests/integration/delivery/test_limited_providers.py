@@ -14,8 +14,8 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import RecipientOutcome, SendResult, State
 from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.mail.routes import Routes, routes_from_toml
-from outbox_mail.operations import holds
-from outbox_mail.operations.scope import Scope
+from outbox_mail.operations.holds import pause_resume
+from outbox_mail.operations.holds.scope import Scope
 from outbox_mail.outbox.deliver.limiter import Limiter
 from outbox_mail.outbox.deliver.limits import Limit, RateLimits
 from outbox_mail.outbox.deliver.slots import LocalBook
@@ -141,7 +141,7 @@ def test_a_person_who_has_raised_a_spent_quota_need_not_wait_for_its_end(
     ).fetchall()
     assert told_seconds <= 60
 
-    holds.resume(office.connection, Scope.PROVIDER, "memory")
+    pause_resume.resume(office.connection, Scope.PROVIDER, "memory")
     office.due_now()
     office.deliver(other, told)
 

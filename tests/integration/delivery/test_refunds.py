@@ -3,7 +3,7 @@
 import pytest
 
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
-from outbox_mail.operations.actions import DISCARD, act
+from outbox_mail.operations.messages.actions import DISCARD, act
 from outbox_mail.outbox.deliver.ledger import Ledger
 
 

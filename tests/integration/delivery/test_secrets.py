@@ -22,7 +22,7 @@ from outbox_mail.mail.secrets.rewrite import encrypt_all, sensitive_manifests, t
 from outbox_mail.mail.templates import Templates, kept
 from outbox_mail.mail.templates.names import READY_MADE
 from outbox_mail.manifests import Manifests
-from outbox_mail.operations.messages import show
+from outbox_mail.operations.messages.queries import show
 from outbox_mail.outbox.records import Acceptance
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status

@@ -68,7 +68,7 @@ def test_workers_that_made_progress_lately_are_counted_with_their_children(
 def test_containers_that_share_the_host_s_name_and_the_process_s_number_are_told_apart(
     connection: psycopg.Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from outbox_mail.operations.processes import health
+    from outbox_mail.operations.status.processes import health
     from outbox_mail.outbox import processes as here
 
     monkeypatch.setattr(here, "_shared", set())

@@ -10,7 +10,7 @@ import psycopg
 import pytest
 
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.operations.holds import pause, resume
+from outbox_mail.operations.holds.pause_resume import pause, resume
 from tests.integration.events.conftest import Flow
 
 

@@ -20,7 +20,7 @@ from outbox_mail.events.destinations.file import Described
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routing import route
 from outbox_mail.events.signing import sign, verify
-from outbox_mail.operations.events.forget import forget_again
+from outbox_mail.operations.privacy.erase_events import forget_again
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.locks import AdvisoryLock
 from outbox_mail.outbox.records import Acceptance, Failure

@@ -8,7 +8,7 @@ from uuid import UUID, uuid4
 
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.planned_holds import plan
-from outbox_mail.operations.ended_holds import look_after
+from outbox_mail.operations.holds.expiry import look_after
 from outbox_mail.outbox import parked, transitions
 
 HOLDS = "SELECT value, starts_at, until, reason FROM outbox_event_holds WHERE kind = 'maintenance' ORDER BY starts_at"

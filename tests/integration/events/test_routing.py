@@ -13,7 +13,7 @@ from outbox_mail.events.destinations.file import Described
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routing import route
 from outbox_mail.operations.filters import Filter
-from outbox_mail.operations.messages import list_messages
+from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.outbox import due, parked
 from outbox_mail.outbox.locks import AdvisoryLock
 from outbox_mail.outbox.pace import pace_hold

@@ -17,7 +17,7 @@ import yaml
 
 from outbox_mail.embedded import ports
 from outbox_mail.embedded.process import spawn
-from outbox_mail.operations.holds import pause
+from outbox_mail.operations.holds.pause_resume import pause
 from outbox_mail.telemetry.gauges import TableGauges
 from outbox_mail.telemetry.metrics import Metrics
 from outbox_mail.telemetry.metrics_server import serve_metrics

@@ -16,7 +16,7 @@ from prometheus_client import CollectorRegistry
 from outbox_mail.embedded import ports
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.holds import pause
+from outbox_mail.operations.holds.pause_resume import pause
 from outbox_mail.outbox.processes import report_progress
 from outbox_mail.outbox.records import Failure
 from outbox_mail.outbox.signals import PublishFailed, Signals

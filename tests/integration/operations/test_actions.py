@@ -11,10 +11,10 @@ import pytest
 
 from outbox_mail.errors import NotFoundError, RefusedError, UsageError
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.actions import CANCEL, DISCARD, REQUEUE, Action, act, act_on_all, find
 from outbox_mail.operations.filters import Filter
-from outbox_mail.operations.messages import show
-from outbox_mail.operations.trial import act_after_trial
+from outbox_mail.operations.messages.actions import CANCEL, DISCARD, REQUEUE, Action, act, act_on_all, find
+from outbox_mail.operations.messages.canary import act_after_trial
+from outbox_mail.operations.messages.queries import show
 from outbox_mail.outbox.status import Status
 
 Connection = psycopg.Connection[Any]

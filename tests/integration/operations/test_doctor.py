@@ -20,9 +20,9 @@ from outbox_mail.embedded import ports
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates.places import NONE_NEEDED
-from outbox_mail.operations.doctor import Check, Level, examine, parts
+from outbox_mail.operations.doctor import Check, Level, configuration, examine
 from outbox_mail.operations.migrate import _config, _transaction
-from outbox_mail.operations.processes import KINDS
+from outbox_mail.operations.status.processes import KINDS
 from outbox_mail.outbox.processes import report_progress
 from outbox_mail.outbox.records import Failure
 from outbox_mail.outbox.signals import Signals
@@ -349,20 +349,20 @@ def test_a_bad_setting_is_found_and_no_secret_shown(
 
 
 def test_a_provider_that_nobody_chose_is_a_problem(database_url: str) -> None:
-    check = parts.provider(load_settings(database_url=database_url))[0]
+    check = configuration.provider(load_settings(database_url=database_url))[0]
 
     assert check.level is Level.PROBLEM
     assert "none is set" in check.found
-    assert parts.provider(load_settings(database_url=database_url, dry_run=True))[0].level is Level.WARNING
+    assert configuration.provider(load_settings(database_url=database_url, dry_run=True))[0].level is Level.WARNING
 
 
 def test_a_provider_that_workers_alone_know_is_enough(connection: Connection, database_url: str) -> None:
     report_progress(connection, "worker", "idle", {"providers": ["smtp"]})
     for destinations in ("", "destinations.toml"):
-        [check] = parts.provider(load_settings(database_url=database_url, destinations=destinations))
+        [check] = configuration.provider(load_settings(database_url=database_url, destinations=destinations))
         assert (check.level, check.found) == (Level.OK, "none is set here; workers send by smtp")
     told = findings(load_settings(database_url=database_url))
-    assert told["dkim"].found == told["secrets"].found == parts.NOT_A_WORKERS
+    assert told["dkim"].found == told["secrets"].found == configuration.NOT_A_WORKERS
 
 
 @pytest.mark.parametrize(
@@ -431,9 +431,11 @@ def test_dkim_keys_are_read_and_judged_without_asking_the_dns(
         key = generate_private_key(65537, bits)
         file.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
         file.chmod(mode)
-        return parts.dkim(settings.model_copy(update={"dkim_keys": SecretStr(f"example.com:s1:{file}"), **changes}))
+        return configuration.dkim(
+            settings.model_copy(update={"dkim_keys": SecretStr(f"example.com:s1:{file}"), **changes})
+        )
 
-    assert parts.dkim(settings).level is Level.OK
+    assert configuration.dkim(settings).level is Level.OK
     assert judged(2048, 0o640).found == "s1._domainkey.example.com (rsa-sha256)"
     assert "fewer than 2048 bits" in judged(1024, 0o640).found
     assert judged(2048, 0o644).advice == "chmod o-r the file"
@@ -441,7 +443,7 @@ def test_dkim_keys_are_read_and_judged_without_asking_the_dns(
     assert "breaks these signatures" in judged(2048, 0o640, provider_url=SecretStr("ses://eu-west-1")).found
     assert judged(2048, 0o640, provider_url=SecretStr("mailgun://key@mg.example.com")).level is Level.OK
     file.unlink()
-    missing = parts.dkim(settings.model_copy(update={"dkim_keys": SecretStr(f"example.com:s1:{file}")}))
+    missing = configuration.dkim(settings.model_copy(update={"dkim_keys": SecretStr(f"example.com:s1:{file}")}))
     assert missing.level is Level.PROBLEM
     assert str(file) in missing.found
 

@@ -22,10 +22,10 @@ from pydantic import SecretStr
 from outbox_mail import enqueue
 from outbox_mail.constants import BROKER_MARK_KEY, EVENT_QUEUES, UPKEEP_QUEUE
 from outbox_mail.embedded import RedisServer
-from outbox_mail.operations.doctor import Level, parts
+from outbox_mail.operations.doctor import Level, configuration
 from outbox_mail.operations.doctor import broker as broker_module
 from outbox_mail.operations.doctor.broker import ask_broker
-from outbox_mail.operations.doctor.handover import queues
+from outbox_mail.operations.doctor.queues import queues
 from outbox_mail.outbox.processes import PROVIDERS, QUEUES_TAKEN, report_progress
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.testing.waiting import until
@@ -55,7 +55,7 @@ def test_a_broker_that_answers_but_takes_no_tasks_is_a_problem(settings: Setting
         there = settings.model_copy(update={"broker_url": SecretStr(server.url)})
 
         def told(advice: str) -> str:
-            check = parts.broker(there)
+            check = configuration.broker(there)
             assert check.level is Level.PROBLEM
             assert advice in check.advice
             return check.found
@@ -72,14 +72,14 @@ def test_a_broker_that_answers_but_takes_no_tasks_is_a_problem(settings: Setting
         assert "NOREPLICAS" in told("min-replicas-to-write")
         server.command("CONFIG", "SET", "min-replicas-to-write", "0")
 
-        assert parts.broker(there).level is Level.OK
+        assert configuration.broker(there).level is Level.OK
 
 
 def test_a_foreign_entry_in_a_queue_s_place_is_a_problem(settings: Settings, redis_url: str) -> None:
     with redis.Redis.from_url(redis_url) as client:
         client.set("mail.normal", "x")
 
-    check = parts.broker(settings)
+    check = configuration.broker(settings)
 
     assert (check.level, "mail.normal" in check.found, "DEL" in check.advice) == (Level.PROBLEM, True, True)
 
@@ -90,13 +90,13 @@ def test_a_broker_that_can_save_no_snapshot_is_a_problem(settings: Settings, tmp
         (tmp_path / "redis/data/dump.rdb/full").mkdir(parents=True)
         server.command("BGSAVE")
         there = settings.model_copy(update={"broker_url": SecretStr(server.url)})
-        check = until(lambda: (found := parts.broker(there)).level is not Level.OK and found)
+        check = until(lambda: (found := configuration.broker(there)).level is not Level.OK and found)
         assert "MISCONF" in check.found
         assert "CONFIG SET save" in check.advice
 
         server.command("CONFIG", "SET", "save", "")
 
-        assert parts.broker(there).level is Level.OK
+        assert configuration.broker(there).level is Level.OK
 
 
 def test_a_user_of_the_broker_who_may_not_publish_and_a_database_that_is_not_there_are_problems(
@@ -109,7 +109,7 @@ def test_a_user_of_the_broker_who_may_not_publish_and_a_database_that_is_not_the
         redis_server.command("ACL", "SETUSER", "doctor", *rights)
         assert ask_broker(user, 5) is None
         redis_server.command("ACL", "SETUSER", "doctor", "resetkeys", "~mail.high")
-        check = parts.broker(settings.model_copy(update={"broker_url": SecretStr(user)}))
+        check = configuration.broker(settings.model_copy(update={"broker_url": SecretStr(user)}))
         assert "NOPERM" in check.found
         assert "rights" in check.advice
     finally:

@@ -11,8 +11,8 @@ import pytest
 from pydantic import SecretStr
 
 from outbox_mail.embedded import PostgresServer
-from outbox_mail.operations.doctor import Check, Level, examine, session
-from outbox_mail.operations.verdict import verdict
+from outbox_mail.operations.doctor import Check, Level, examine, postgres_settings
+from outbox_mail.operations.health import verdict
 from outbox_mail.settings import Settings, load_settings
 
 
@@ -95,7 +95,7 @@ def test_statements_that_are_compiled_for_longer_than_they_run(
     if connection.execute("SELECT pg_jit_available()").fetchall() != [(True,)]:
         pytest.skip("needs a PostgreSQL with JIT: Debian's")
     # How long compiling takes is the machine's affair.
-    monkeypatch.setattr(session, "_SLOW_MILLISECONDS", 0.0)
+    monkeypatch.setattr(postgres_settings, "_SLOW_MILLISECONDS", 0.0)
     costs = dict.fromkeys(("jit_above_cost", "jit_inline_above_cost", "jit_optimize_above_cost"), "0")
 
     behind_a_pooler = found(database_url, pooler=True, jit="on", **costs)["JIT"]

@@ -19,12 +19,12 @@ from outbox_mail.errors import UsageError
 from outbox_mail.mail.attachments.owned_files import remove_files
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations import erase_again, erasure, erasure_list
-from outbox_mail.operations.doctor.check import Check, Level, ok
+from outbox_mail.operations.audit_log import history
 from outbox_mail.operations.doctor.erasures import erasures
+from outbox_mail.operations.doctor.finding import Check, Level, ok
 from outbox_mail.operations.filters import Filter
-from outbox_mail.operations.journal import history
-from outbox_mail.operations.words import one_line_json
+from outbox_mail.operations.formatting import one_line_json
+from outbox_mail.operations.privacy import erasure, erasure_log, reapply_erasures
 from outbox_mail.outbox import journal
 from outbox_mail.outbox.retention import retain
 from outbox_mail.outbox.signals import Signals
@@ -226,17 +226,17 @@ def test_an_owned_file_goes_with_the_last_message_that_names_it(
 def test_a_list_of_erasures_outlives_a_full_disk(tmp_path: Path) -> None:
     path = tmp_path / "erased.jsonl"
     first = uuid4()
-    erasure_list.add(str(path), "mail", erasure_list.ERASE, [first])
+    erasure_log.add(str(path), "mail", erasure_log.ERASE, [first])
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     told = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     resource.setrlimit(resource.RLIMIT_FSIZE, (2000, before[1]))
     try:
         with pytest.raises(UsageError, match="Nothing is erased"):
-            erasure_list.add(str(path), "mail", erasure_list.ERASE, [uuid4() for _ in range(100)])
+            erasure_log.add(str(path), "mail", erasure_log.ERASE, [uuid4() for _ in range(100)])
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
         signal.signal(signal.SIGXFSZ, told)
-    assert [list(listed.ids) for listed in erasure_list.read(path)] == [[first]]
+    assert [list(listed.ids) for listed in erasure_log.read(path)] == [[first]]
 
 
 def test_the_doctor_says_whether_erasures_outlive_a_restore(connection: Connection, make: Make, tmp_path: Path) -> None:
@@ -273,14 +273,14 @@ def test_what_an_interrupted_erasure_did_not_reach_is_not_cancelled_later(
 ) -> None:
     waiting, sent = make("PENDING"), make("SENT")
     # What stays of an erasure whose process was killed.
-    journal.note(connection, MAIL, erasure_list.ERASE, by="ayse", reason="", message_ids=[waiting, sent])
+    journal.note(connection, MAIL, erasure_log.ERASE, by="ayse", reason="", message_ids=[waiting, sent])
     lists = []
     if exported:
         lists = [tmp_path / "history.jsonl"]
         lists[0].write_text("".join(f"{one_line_json(entry)}\n" for entry in history(connection).entries))
         connection.execute("DELETE FROM outbox_journal")
 
-    again = erase_again.erase(connection, erase_again.find(connection, lists))
+    again = reapply_erasures.erase(connection, reapply_erasures.find(connection, lists))
 
     assert again.done == [sent]
     assert "cancel it first" in again.refused[waiting]

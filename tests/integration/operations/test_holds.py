@@ -15,9 +15,10 @@ from outbox_mail.errors import NotFoundError, OutboxMailError, RefusedError, Usa
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.planned_holds import plan
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations import holds, words
-from outbox_mail.operations.holds import Scope, change, list_holds, pause, resume
-from outbox_mail.operations.overview import overview
+from outbox_mail.operations import formatting
+from outbox_mail.operations.holds import pause_resume
+from outbox_mail.operations.holds.pause_resume import Scope, change, list_holds, pause, resume
+from outbox_mail.operations.status.overview import overview
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import Failure
 from tests.circuits import open_circuit, pass_probe
@@ -39,7 +40,7 @@ def test_a_hold_until_a_time_that_python_does_not_know_is_shown(connection: Conn
 
     [hold] = overview(connection).holds
     assert hold.active
-    assert words.when(hold.until).startswith("9999-12-31")
+    assert formatting.when(hold.until).startswith("9999-12-31")
 
 
 def test_a_hold_with_an_end_lifts_itself(connection: Connection, make: Make) -> None:
@@ -175,7 +176,7 @@ def test_a_target_that_can_not_be_is_refused(connection: Connection, scope: Scop
 
 
 def test_rows_are_freed_in_batches(connection: Connection, make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(holds, "FREE_BATCH", 2)
+    monkeypatch.setattr(pause_resume, "FREE_BATCH", 2)
     hold = pause(connection, Scope.ALL, by="ayse", reason="r")
     for _ in range(5):
         make()
@@ -187,7 +188,7 @@ def test_rows_are_freed_in_batches(connection: Connection, make: Make, monkeypat
 def test_a_row_that_somebody_keeps_locked_keeps_the_hold_s_record_and_resume_goes_on_later(
     connection: Connection, database_url: str, make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(holds, "_LOCKED_ROWS_SECONDS", 0.2)
+    monkeypatch.setattr(pause_resume, "_LOCKED_ROWS_SECONDS", 0.2)
     hold = pause(connection, Scope.ALL, by="ayse", reason="r")
     locked, free = make(), make()
     connection.execute("UPDATE email_messages SET hold_id = %s", [hold.id])

@@ -13,11 +13,11 @@ import pytest
 
 from outbox_mail.errors import RefusedError, UsageError
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations import erasure
-from outbox_mail.operations.actions import CANCEL, REQUEUE, act, act_on_all, count, find, groups
+from outbox_mail.operations.audit_log import NOT_KEPT, history, of_filter
 from outbox_mail.operations.filters import Filter
-from outbox_mail.operations.holds import Scope, change, in_journal, pause, resume
-from outbox_mail.operations.journal import NOT_KEPT, history, of_filter
+from outbox_mail.operations.holds.pause_resume import Scope, change, in_journal, pause, resume
+from outbox_mail.operations.messages.actions import CANCEL, REQUEUE, act, act_on_all, count, find, groups
+from outbox_mail.operations.privacy import erasure
 from outbox_mail.outbox.records import Failure
 from tests.circuits import open_circuit, pass_probe
 

@@ -13,9 +13,9 @@ import pytest
 from outbox_mail.errors import RefusedError, UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.ended_holds import look_after
-from outbox_mail.operations.holds import list_holds, pause, resume
-from outbox_mail.operations.journal import history
+from outbox_mail.operations.audit_log import history
+from outbox_mail.operations.holds.expiry import look_after
+from outbox_mail.operations.holds.pause_resume import list_holds, pause, resume
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.census import ages
 from outbox_mail.outbox.journal import END

@@ -15,10 +15,10 @@ import pytest
 from outbox_mail.errors import NotFoundError, OutboxMailError, UsageError
 from outbox_mail.mail.search.fill import fill
 from outbox_mail.mail.tables import email_messages
-from outbox_mail.operations import messages
 from outbox_mail.operations.filters import Filter, message_id
-from outbox_mail.operations.messages import HIDDEN, list_messages, show
-from outbox_mail.operations.story import story
+from outbox_mail.operations.messages import queries
+from outbox_mail.operations.messages.queries import HIDDEN, list_messages, show
+from outbox_mail.operations.messages.timeline import story
 from outbox_mail.outbox.database import Database
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
@@ -137,7 +137,7 @@ def test_pending_come_together_wherever_they_wait(connection: Connection, make: 
 def test_who_waits_behind_many_others_is_on_the_page_where_it_belongs(
     connection: Connection, make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("outbox_mail.operations.search._LOOKED_THROUGH", 3)
+    monkeypatch.setattr("outbox_mail.operations.messages.search._LOOKED_THROUGH", 3)
     for _ in range(4):
         make(template="NEWS", priority=1)
     ours = [make(template="ORDER", priority=priority) for priority in (1, 2, 2, 2)]
@@ -291,8 +291,8 @@ def test_a_question_that_takes_too_long_is_given_up_with_advice(
     connection: Connection, make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make()
-    monkeypatch.setattr(messages, "page_sql", lambda *_: "SELECT pg_sleep(5)")
-    monkeypatch.setattr(messages, "TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr(queries, "page_sql", lambda *_: "SELECT pg_sleep(5)")
+    monkeypatch.setattr(queries, "TIMEOUT_SECONDS", 0.1)
 
     with pytest.raises(OutboxMailError, match=r"no answer within 0\.1 s"):
         list_messages(connection)

@@ -12,8 +12,8 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue
-from outbox_mail.operations.minutes import lately, minutes
-from outbox_mail.operations.verdict import verdict
+from outbox_mail.operations.health import verdict
+from outbox_mail.operations.status.throughput import lately, minutes
 from outbox_mail.outbox import signals
 from outbox_mail.outbox.minutes import MinuteCounts, MinuteWriter, prune
 from outbox_mail.outbox.processes import report_progress

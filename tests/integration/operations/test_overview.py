@@ -10,8 +10,8 @@ import psycopg
 import pytest
 
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.overview import overview
-from outbox_mail.operations.processes import health
+from outbox_mail.operations.status.overview import overview
+from outbox_mail.operations.status.processes import health
 from outbox_mail.outbox import census
 from outbox_mail.outbox.pace import pace_hold
 from outbox_mail.outbox.processes import report_progress

@@ -13,11 +13,11 @@ import pytest
 from outbox_mail.errors import RefusedError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.actions import CANCEL, DISCARD, REQUEUE, SKIP, Action, act, act_on_all, find
 from outbox_mail.operations.filters import Filter
-from outbox_mail.operations.holds import list_holds, pause
-from outbox_mail.operations.messages import show
-from outbox_mail.operations.trial import act_after_trial
+from outbox_mail.operations.holds.pause_resume import list_holds, pause
+from outbox_mail.operations.messages.actions import CANCEL, DISCARD, REQUEUE, SKIP, Action, act, act_on_all, find
+from outbox_mail.operations.messages.canary import act_after_trial
+from outbox_mail.operations.messages.queries import show
 from outbox_mail.outbox import transitions
 from outbox_mail.testing.command import Command
 

@@ -14,8 +14,8 @@ from outbox_mail import emit
 from outbox_mail.errors import NotFoundError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations import holds
-from outbox_mail.operations.story import story
+from outbox_mail.operations.holds import pause_resume
+from outbox_mail.operations.messages.timeline import story
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.journal import note
 from outbox_mail.outbox.parked import free_held
@@ -73,7 +73,7 @@ def test_equal_failures_in_a_row_are_told_in_one_line(connection: Connection, ma
 
 def test_a_hold_and_the_person_who_cancelled_it(connection: Connection, make: Make) -> None:
     id_ = make(template="NEWS")
-    hold = holds.pause(connection, "template", "NEWS", by="ayse", reason="a wrong price")
+    hold = pause_resume.pause(connection, "template", "NEWS", by="ayse", reason="a wrong price")
     connection.execute("UPDATE email_messages SET hold_id = %s WHERE id = %s", [hold.id, id_])
 
     [_, (what, details)] = told(connection, id_)
@@ -90,8 +90,8 @@ def test_a_hold_and_the_person_who_cancelled_it(connection: Connection, make: Ma
 def test_a_mail_that_waited_tells_who_held_its_kind_meanwhile(connection: Connection, make: Make) -> None:
     id_, other = make("SENT", template="NEWS"), make("SENT", template="ORDER")
     for value in ("NEWS", "OTHER"):
-        holds.pause(connection, "template", value, by="ayse", reason="a wrong price")
-        holds.resume(connection, "template", value, by="fatma")
+        pause_resume.pause(connection, "template", value, by="ayse", reason="a wrong price")
+        pause_resume.resume(connection, "template", value, by="fatma")
     connection.execute(
         "UPDATE email_messages SET created_at = now() - interval '1 hour', sent_at = now() WHERE id = %s", [id_]
     )

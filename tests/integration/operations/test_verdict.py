@@ -14,8 +14,8 @@ from outbox_mail.constants import WAITS_FOR_BROKER
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.doctor import Level
-from outbox_mail.operations.holds import pause, resume
-from outbox_mail.operations.verdict import verdict
+from outbox_mail.operations.health import verdict
+from outbox_mail.operations.holds.pause_resume import pause, resume
 from outbox_mail.outbox.processes import report_progress
 from outbox_mail.outbox.records import Failure
 from outbox_mail.settings import Settings, load_settings
@@ -55,7 +55,7 @@ def test_everything_flows_though_some_address_is_wrong(connection: Connection, s
 def test_more_failures_than_are_counted_are_told_as_such(
     connection: Connection, settings: Settings, make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("outbox_mail.operations.doctor.flow._MOST_FAILURES", 12)
+    monkeypatch.setattr("outbox_mail.operations.doctor.delivery._MOST_FAILURES", 12)
     for _ in range(13):
         make("FAILED")
     # What somebody put aside is none of them, however much it is.

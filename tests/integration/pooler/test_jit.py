@@ -11,9 +11,9 @@ import pytest
 
 from outbox_mail import enqueue_many
 from outbox_mail.embedded import PostgresServer, ports
-from outbox_mail.operations.holds import pause
+from outbox_mail.operations.holds.pause_resume import pause
+from outbox_mail.operations.holds.scope import Scope
 from outbox_mail.operations.migrate import migrate
-from outbox_mail.operations.scope import Scope
 from outbox_mail.testing.command import Command
 from outbox_mail.testing.deployment import Deployment
 from tests.logins import make_logins

@@ -17,7 +17,7 @@ import redis
 from outbox_mail.constants import BROKER_MARK_KEY, QUEUES, SEEN_MARK, Priority
 from outbox_mail.embedded import RedisServer
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.verdict import verdict
+from outbox_mail.operations.health import verdict
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.due import BROKER_LOST
 from outbox_mail.outbox.pace import pace_hold

@@ -15,9 +15,10 @@ from outbox_mail import enqueue
 from outbox_mail.console.app import application
 from outbox_mail.console.guard import Access
 from outbox_mail.errors import RefusedError
-from outbox_mail.operations import messages, templates
 from outbox_mail.operations.filters import Filter
-from outbox_mail.operations.story import story
+from outbox_mail.operations.messages import queries
+from outbox_mail.operations.messages.timeline import story
+from outbox_mail.operations.templates import versions
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import compose_database
 from outbox_mail.settings import load_settings
@@ -52,29 +53,29 @@ def console(login: Login, root: Path) -> Iterator[Browser]:
 def test_support_finds_a_message_and_reads_no_parameter(login: Login, failed: UUID) -> None:
     with psycopg.connect(login("support"), autocommit=True) as support:
         for wanted in (Filter(recipient="ada"), Filter(kind="ORDER_SHIPPED"), Filter(failed_since=timedelta(1))):
-            assert [row["id"] for row in messages.list_messages(support, wanted).messages] == [failed]
+            assert [row["id"] for row in queries.list_messages(support, wanted).messages] == [failed]
         assert story(support, failed).events[-1].what == "given up"
-        found = messages.show(support, failed)
+        found = queries.show(support, failed)
         with pytest.raises(RefusedError, match="may not read them"):
-            messages.show(support, failed, parameters=True)
+            queries.show(support, failed, parameters=True)
 
-    assert (found["to"], found["parameters"]) == (["ada@example.com"], messages.HIDDEN)
+    assert (found["to"], found["parameters"]) == (["ada@example.com"], queries.HIDDEN)
 
 
 def test_an_author_stores_templates_and_chooses_which_are_sent(login: Login, hello: Path) -> None:
     with psycopg.connect(login("author"), autocommit=True) as author:
-        templates.push(author, hello, by="ada", reason="new")
+        versions.push(author, hello, by="ada", reason="new")
         (hello / "HELLO/body.txt").write_text("Good morning {{ name }}")
-        templates.push(author, hello, by="ada", reason="kinder")
-        assert templates.activate(author, "HELLO", 1, by="ada", reason="too kind").changed
+        versions.push(author, hello, by="ada", reason="kinder")
+        assert versions.activate(author, "HELLO", 1, by="ada", reason="too kind").changed
 
 
 def test_the_console_shows_everything_and_acts(
     connection: Connection, failed: UUID, hello: Path, console: Browser
 ) -> None:
-    templates.push(connection, hello, by="ada", reason="new")
+    versions.push(connection, hello, by="ada", reason="new")
     (hello / "HELLO/body.txt").write_text("Good morning {{ name }}")
-    templates.push(connection, hello, by="ada", reason="kinder")
+    versions.push(connection, hello, by="ada", reason="kinder")
     connection.execute(
         """INSERT INTO outbox_event_deliveries (event_id, destination, type, status, failed_at, error_code,
                 ordering_key, ordering_seq)

@@ -14,7 +14,7 @@ from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.events.tables import metadata as events
 from outbox_mail.mail.tables import metadata as mail
 from outbox_mail.operations.migrate import migrate
-from outbox_mail.operations.rights import PARTS, roles_sql
+from outbox_mail.operations.schema.grants import PARTS, roles_sql
 from tests.integration.roles.conftest import Login
 
 _PARAMETERS = "SELECT parameters FROM email_messages"
@@ -62,7 +62,7 @@ def test_each_table_is_somebody_s() -> None:
     granted = {table for part in PARTS.values() for right in part.rights for table in right.tables}
 
     # Of outbox_turns the sequence alone is used.
-    assert tables - granted == {"outbox_turns"}, "Say in outbox_mail/operations/rights.py who may use it"
+    assert tables - granted == {"outbox_turns"}, "Say in outbox_mail/operations/schema/grants.py who may use it"
 
 
 def test_a_right_too_many_is_taken_back(connection: psycopg.Connection[Any], login: Login) -> None:

@@ -10,8 +10,8 @@ from typing import Any
 import psycopg
 
 from outbox_mail import Priority, enqueue, enqueue_many
-from outbox_mail.operations.doctor import Level, parts
-from outbox_mail.operations.processes import health, list_processes
+from outbox_mail.operations.doctor import Level, configuration
+from outbox_mail.operations.status.processes import health, list_processes
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.proxy import Proxy
@@ -42,11 +42,11 @@ def test_it_sends_retries_keeps_order_and_does_the_upkeep(deployment: Deployment
     assert {later.hex, stuck.hex} < set(accepted)
 
     settings = load_settings(database_url=deployment.database_url, broker_url=NO_BROKER["OUTBOX_MAIL_BROKER_URL"])
-    assert parts.broker(settings).level is Level.OK
+    assert configuration.broker(settings).level is Level.OK
     alone.send_signal(signal.SIGTERM)
     assert alone.wait(60) == 0
     assert list_processes(connection) == []
-    assert parts.broker(settings).level is Level.PROBLEM
+    assert configuration.broker(settings).level is Level.PROBLEM
 
 
 def test_told_to_leave_it_finishes_what_is_under_way_and_leaves_the_rest(

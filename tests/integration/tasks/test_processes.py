@@ -18,8 +18,8 @@ from celery import Celery
 
 from outbox_mail import MessageRequest, Priority, emit, enqueue, enqueue_many
 from outbox_mail.embedded import RedisServer
-from outbox_mail.operations.processes import health, list_processes
-from outbox_mail.operations.verdict import verdict
+from outbox_mail.operations.health import verdict
+from outbox_mail.operations.status.processes import health, list_processes
 from outbox_mail.outbox.due import BROKER_LOST
 from outbox_mail.outbox.processes import providers
 from outbox_mail.settings import load_settings

@@ -11,10 +11,10 @@ from alembic import command
 
 from outbox_mail import enqueue_many
 from outbox_mail.operations.migrate import _config, _transaction, migrate
-from outbox_mail.operations.processes import list_processes
-from outbox_mail.operations.revisions import after
-from outbox_mail.operations.rights import roles_sql
-from outbox_mail.operations.schema_version import REQUIRED_VERSION, find_schema_problem
+from outbox_mail.operations.schema.grants import roles_sql
+from outbox_mail.operations.schema.revisions import after
+from outbox_mail.operations.schema.version_check import REQUIRED_VERSION, find_schema_problem
+from outbox_mail.operations.status.processes import list_processes
 from outbox_mail.outbox.processes import report_progress
 from outbox_mail.testing.command import Command
 from outbox_mail.testing.deployment import Deployment

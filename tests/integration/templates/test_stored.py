@@ -19,8 +19,8 @@ from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.files import Timing
 from outbox_mail.mail.templates.places import TreePath, open_places
 from outbox_mail.mail.templates.stored import DatabaseShelf
-from outbox_mail.operations.template_folder import MAX_TEXT_BYTES
-from outbox_mail.operations.templates import Pushed, activate, history, list_active, push
+from outbox_mail.operations.templates.read_folder import MAX_TEXT_BYTES
+from outbox_mail.operations.templates.versions import Pushed, activate, history, list_active, push
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import compose_delivery
 from outbox_mail.settings import load_settings

@@ -21,8 +21,8 @@ from outbox_mail.mail.attachments import owned_files
 from outbox_mail.mail.attachments.owned_files import RECORD_WITH_ROWS, remove_files
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.doctor.check import Level
-from outbox_mail.operations.doctor.files import left_files
+from outbox_mail.operations.doctor.attachments import left_files
+from outbox_mail.operations.doctor.finding import Level
 from outbox_mail.outbox.retention import retain
 from outbox_mail.outbox.signals import FilesRemoved
 from outbox_mail.outbox.status import Status

@@ -10,7 +10,7 @@ import pytest
 
 from outbox_mail.mail.search.fill import fill
 from outbox_mail.operations.filters import Filter
-from outbox_mail.operations.messages import list_messages
+from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.outbox.status import Status
 
 Connection = psycopg.Connection[Any]
@@ -20,8 +20,8 @@ ADA = Filter(recipient="ada@example.com")
 @pytest.fixture(autouse=True)
 def _only_what_is_indexed(monkeypatch: pytest.MonkeyPatch) -> None:
     """As in a table with millions of newer mails."""
-    monkeypatch.setattr("outbox_mail.operations.search._LOOKED_THROUGH", 0)
-    monkeypatch.setattr("outbox_mail.operations.search.NEWEST", 0)
+    monkeypatch.setattr("outbox_mail.operations.messages.search._LOOKED_THROUGH", 0)
+    monkeypatch.setattr("outbox_mail.operations.messages.search.NEWEST", 0)
 
 
 def insert(connection: Connection, age: str = "1 minute", table: str = "email_messages") -> UUID:

@@ -8,7 +8,7 @@ from tempfile import TemporaryDirectory
 
 from outbox_mail import Attachment
 from outbox_mail.operations.doctor import Level
-from outbox_mail.operations.doctor.parts import attachment_stores
+from outbox_mail.operations.doctor.configuration import attachment_stores
 from outbox_mail.settings import load_settings
 
 NOBODY = 65534

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_mail.operations.html_check import MOST_HTML_BYTES, html_flaws
+from outbox_mail.operations.templates.lint_html import MOST_HTML_BYTES, html_flaws
 
 
 def codes(html: str) -> list[str]:

@@ -7,7 +7,7 @@ import sys
 
 
 def test_what_flows_is_told_without_what_the_doctor_needs() -> None:
-    code = "import sys, outbox_mail.operations.verdict; print({'alembic', 'jinja2', 'sqlalchemy'} & sys.modules.keys())"
+    code = "import sys, outbox_mail.operations.health; print({'alembic', 'jinja2', 'sqlalchemy'} & sys.modules.keys())"
 
     out = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout
 
@@ -15,7 +15,7 @@ def test_what_flows_is_told_without_what_the_doctor_needs() -> None:
 
 
 def test_the_doctor_is_called_by_its_package_or_its_module() -> None:
-    from outbox_mail.operations.doctor.examine import examine  # isort: skip - a module's import changes its package
+    from outbox_mail.operations.doctor.lazy_runner import examine  # isort: skip - a module's import changes its package
     from outbox_mail.operations import doctor
 
     assert doctor.examine is examine

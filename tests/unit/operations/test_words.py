@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta, timezone
 
-from outbox_mail.operations.words import ago, one_line_json
+from outbox_mail.operations.formatting import ago, one_line_json
 
 
 def test_no_duration_is_below_zero() -> None:

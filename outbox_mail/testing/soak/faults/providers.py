@@ -9,8 +9,8 @@ from typing import Final
 import psycopg
 
 from outbox_mail.errors import NotFoundError
-from outbox_mail.operations.holds import resume
-from outbox_mail.operations.scope import Scope
+from outbox_mail.operations.holds.pause_resume import resume
+from outbox_mail.operations.holds.scope import Scope
 from outbox_mail.testing.apis.postmark import error
 from outbox_mail.testing.apis.server import Reply
 from outbox_mail.testing.sink import Fault as SinkFault

@@ -9,8 +9,8 @@ from typing import Final
 import psycopg
 
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.operations.actions import REQUEUE, act_on_all, find
 from outbox_mail.operations.filters import Filter
+from outbox_mail.operations.messages.actions import REQUEUE, act_on_all, find
 from outbox_mail.testing.apis.server import Fault as HttpFault
 from outbox_mail.testing.apis.server import Reply
 from outbox_mail.testing.soak.cluster import Cluster

@@ -1,0 +1,1 @@
+"""API tokens, console users and their roles."""

@@ -1,0 +1,58 @@
+"""Retire the routes that are no longer in any destinations file."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from psycopg import Connection
+
+from outbox_mail.errors import UsageError
+from outbox_mail.events.destinations.file import Described
+from outbox_mail.events.outbox import EVENTS
+from outbox_mail.events.routes import Route, compute_fingerprints, list_routes, processes_using_sql
+from outbox_mail.operations.messages.actions import who, why
+from outbox_mail.outbox import journal
+
+
+def find_unused_routes(
+    connection: Connection[Any], destination: str, configured: Mapping[str, Described]
+) -> list[Route]:
+    """Return the destination's routes that neither a running process nor the file ``configured`` contains.
+
+    Raises ``UsageError`` if there are none.
+    """
+    routes = [route for route in list_routes(connection) if route.destination == destination]
+    if not routes:
+        raise UsageError("destination", f"{destination[:80]!r} has no active route", "See outbox-mail events routes")
+    local = compute_fingerprints(configured).get(destination)
+    unused = [route for route in routes if not route.processes and route.fingerprint != local]
+    if not unused:
+        users = ", ".join(name for route in routes for name in route.processes) or "the local destinations file"
+        raise UsageError(
+            "destination",
+            f"{destination} is still configured in {users}",
+            "Remove the destination from the file and restart relays and workers first",
+        )
+    return unused
+
+
+def retire_routes(connection: Connection[Any], routes: Sequence[Route], *, by: str, reason: str) -> list[Route]:
+    """Retire ``routes``, except those that a process has started using, and return the retired ones.
+
+    Existing deliveries are not changed.
+    """
+    by, reason = who(by), why(reason)
+    retired = []
+    with connection.transaction():
+        for route in routes:
+            if connection.execute(
+                f"""UPDATE outbox_event_routes r SET retired_at = now()
+                    WHERE r.destination = %s AND r.fingerprint = %s AND r.retired_at IS NULL
+                        AND NOT EXISTS ({processes_using_sql("r")})""",
+                [route.destination, route.fingerprint],
+            ).rowcount:
+                about = {"destination": route.destination, "type": ", ".join(route.events)}
+                journal.note(connection, EVENTS, "retire", by=by, reason=reason, about=about)
+                retired.append(route)
+    return retired

@@ -1,0 +1,1 @@
+"""Pause and resume delivery, and schedule maintenance windows."""

@@ -1,0 +1,1 @@
+"""Find, inspect, requeue and cancel messages."""

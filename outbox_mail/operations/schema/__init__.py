@@ -1,0 +1,1 @@
+"""Schema revisions, version checks and database privileges."""

@@ -1,0 +1,102 @@
+"""The schema check that every process passes before it starts work. Does not import Alembic or SQLAlchemy."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+import psycopg
+
+from outbox_mail.constants import VERSION_TABLE
+from outbox_mail.errors import MigrationError
+from outbox_mail.operations.schema.search_path import Ask
+from outbox_mail.outbox.sessions import open_session
+from outbox_mail.outbox.signals import DatabaseUnavailable, Signals
+
+if TYPE_CHECKING:
+    from outbox_mail.settings import Settings
+
+_MARKERS: Final = {
+    "0003": ("outbox_turns", "ctid"),
+    "0004": ("outbox_event_deliveries", "ctid"),
+    "0005": ("outbox_journal", "ctid"),
+    "0006": ("email_template_retention", "ctid"),
+    "0007": ("email_search", "sent_at"),
+    "0008": ("outbox_event_routes", "ctid"),
+}
+"""A table and column that each revision adds. Every table has ``ctid``."""
+
+REQUIRED_VERSION: Final = max(_MARKERS)
+
+_POLL_SECONDS: Final = 1.0
+_LOG_INTERVAL_SECONDS: Final = 30.0
+
+_log = logging.getLogger(__name__)
+
+
+def read_versions(ask: Ask) -> list[str]:
+    """Return the database's current revision in a list, which is empty if no migration has run.
+
+    The revision is inferred from the system catalog if the role cannot read the version table, or if there is none
+    because the application created the tables from their metadata.
+    """
+    if any(ask(f"SELECT has_table_privilege(to_regclass('{VERSION_TABLE}'), 'SELECT')")):
+        return list(ask(f"SELECT version_num FROM {VERSION_TABLE}"))
+    markers = ", ".join(f"('{version}', '{table}', '{column}')" for version, (table, column) in _MARKERS.items())
+    found = ask(
+        f"""SELECT m.version FROM (VALUES {markers}) AS m (version, table_name, column_name)
+            JOIN pg_attribute ON attrelid = to_regclass(m.table_name) AND attname = m.column_name"""
+    )
+    return [max(found)] if min(_MARKERS) in found else []
+
+
+def find_schema_problem(connection: psycopg.Connection[Any]) -> str | None:
+    """Explain why this release cannot use the schema, or return None if it can.
+
+    A newer schema is accepted, so that processes of this release can restart during a rolling upgrade.
+    """
+    version = max(read_versions(lambda query: [row[0] for row in connection.execute(query.encode())]), default="")
+    if version >= REQUIRED_VERSION:
+        return None
+    found = f"the schema is at revision {version}" if version else "the outbox tables are missing"
+    return (
+        f"database: {found}, and this release requires revision {REQUIRED_VERSION}. "
+        "Run outbox-mail migrate, or your Django or Alembic migrations if they manage these tables"
+    )
+
+
+def require_schema(settings: Settings, *, process: str) -> None:
+    """Raise ``MigrationError`` if the schema is outdated, or ``psycopg.Error`` if its version cannot be read."""
+    timeout_seconds = settings.database_timeout_seconds
+    with open_session(
+        settings.database_url.get_secret_value(),
+        part=f"{process} startup",
+        connect_seconds=max(2, round(timeout_seconds)),
+        answer_seconds=timeout_seconds,
+    ) as connection:
+        if problem := find_schema_problem(connection):
+            raise MigrationError(problem)
+
+
+def wait_for_schema(settings: Settings, signals: Signals, *, process: str, wait: Callable[[float], bool]) -> bool:
+    """Block until the database is reachable and migrated. Return False if the process is stopped first.
+
+    ``wait`` sleeps for the given number of seconds, and returns True on shutdown.
+    """
+    log_at = 0.0
+    while True:
+        try:
+            require_schema(settings, process=process)
+        except MigrationError as error:
+            if time.monotonic() >= log_at:
+                _log.error("schema_outdated", extra={"required": REQUIRED_VERSION, "advice": str(error)})
+                log_at = time.monotonic() + _LOG_INTERVAL_SECONDS
+        except psycopg.Error as error:
+            first_line = str(error).partition("\n")[0]
+            signals.emit(DatabaseUnavailable(process, f"{type(error).__name__}: {first_line[:200]}", _POLL_SECONDS))
+        else:
+            return True
+        if wait(_POLL_SECONDS):
+            return False

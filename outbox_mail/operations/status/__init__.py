@@ -1,0 +1,1 @@
+"""Status reports on queues, processes and providers."""

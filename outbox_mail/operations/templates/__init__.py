@@ -1,0 +1,1 @@
+"""Lint templates and manage their versions in the database."""
