@@ -6,20 +6,20 @@ from typing import Annotated
 
 import typer
 
-from outbox_mail.cli import (
-    encrypting,
+from outbox_mail.cli.commands import (
+    credentials,
+    doctor,
+    encrypt,
     events,
     history,
-    keeping,
-    migrating,
+    migrate,
     person,
-    previewing,
-    routing,
-    running,
+    preview,
+    providers,
+    services,
     templates,
-    tokens,
 )
-from outbox_mail.cli.channels import COMMANDS
+from outbox_mail.cli.commands.per_channel import COMMANDS
 
 app = typer.Typer(
     name="outbox-mail",
@@ -39,7 +39,7 @@ app = typer.Typer(
 
 def _print_version(value: bool) -> None:
     if value:
-        keeping.version()
+        doctor.version()
         raise typer.Exit
 
 
@@ -56,21 +56,21 @@ for name, command in COMMANDS.items():
     app.command(name)(command)
 app.command()(history.history)
 app.command()(person.person)
-app.command()(routing.providers)
-app.command()(keeping.doctor)
-app.command()(keeping.health)
-app.command()(encrypting.encrypt)
-app.command()(migrating.migrate)
-app.command()(running.run)
-for program in (running.relay, running.worker, running.beat, running.flower):
-    app.command(context_settings=running.PASSED_ON)(program)
-app.command()(running.console)
-app.command()(running.api)
-app.command("api-token")(tokens.api_token)
-app.command("console-user")(tokens.console_user)
-app.command()(previewing.read)
-app.command()(previewing.preview)
-app.command("send-test")(previewing.send_test)
+app.command()(providers.providers)
+app.command()(doctor.doctor)
+app.command()(doctor.health)
+app.command()(encrypt.encrypt)
+app.command()(migrate.migrate)
+app.command()(services.run)
+for program in (services.relay, services.worker, services.beat, services.flower):
+    app.command(context_settings=services.PASSED_ON)(program)
+app.command()(services.console)
+app.command()(services.api)
+app.command("api-token")(credentials.api_token)
+app.command("console-user")(credentials.console_user)
+app.command()(preview.read)
+app.command()(preview.preview)
+app.command("send-test")(preview.send_test)
 app.add_typer(events.app)
 app.add_typer(templates.app)
-app.command()(keeping.version)
+app.command()(doctor.version)

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from copy import copy
 from typing import Any, Final
 
-from outbox_mail.cli import streams
-from outbox_mail.cli.show import safe
+from outbox_mail.cli import stdio
+from outbox_mail.cli.output import safe
 from outbox_mail.errors import (
     RUN_MIGRATE,
     ConfigurationError,
@@ -31,12 +31,12 @@ def run() -> None:
     """The command ``outbox-mail``. Exits with 0 when all is well, 1 when something is not as it should be, 2 when the
     arguments or settings can't be used.
     """
-    refusal = streams.output_refuses()
-    streams.open_closed()
-    streams.escape_foreign_letters()
+    refusal = stdio.output_refuses()
+    stdio.open_closed()
+    stdio.escape_foreign_letters()
     try:
         from outbox_mail.cli.app import app
-        from outbox_mail.cli.running import PROGRAMS
+        from outbox_mail.cli.commands.services import PROGRAMS
     except ModuleNotFoundError as error:
         sys.exit(_said(f"{error.name} is not installed. Install outbox-mail[service]", USAGE))
     # Told before anything is changed of which the outcome could not be shown. Services have nothing to show.
@@ -48,7 +48,7 @@ def run() -> None:
         finally:
             sys.stdout.flush()
     except BrokenPipeError:
-        streams.drop_output()
+        stdio.drop_output()
         sys.exit(NOT_AS_IT_SHOULD_BE)
     except Exception as error:
         if os.environ.get(TRACEBACK_VARIABLE):
@@ -86,7 +86,7 @@ def _explain(error: Exception) -> int:
     if isinstance(error, ModuleNotFoundError):
         return _said(f"{error.name} is not installed. Install outbox-mail[service]", USAGE)
     if isinstance(error, OSError) and error.errno in _FULL:
-        streams.drop_output()
+        stdio.drop_output()
         return _said(f"can't write: {error.strerror}", NOT_AS_IT_SHOULD_BE)
     return _said(
         f"unexpected {type(error).__name__}: {first}. Set {TRACEBACK_VARIABLE}=1 to see where, and report it",

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from outbox_mail.cli.previewing import _read as parameters_in
+from outbox_mail.cli.commands.preview import _read as parameters_in
 from outbox_mail.config.files import toml_of, values_of_toml
 from outbox_mail.config.secret_files import secret_of
 from outbox_mail.errors import ConfigurationError, UsageError

@@ -7,7 +7,7 @@ from io import StringIO
 import pytest
 from rich.console import Console
 
-from outbox_mail.cli.show import table
+from outbox_mail.cli.output import table
 
 ID = "0190f5c2-8c1f-7000-8000-000000000042"
 

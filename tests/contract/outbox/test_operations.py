@@ -13,7 +13,7 @@ import typer
 from prometheus_client import CollectorRegistry
 from typer.testing import CliRunner
 
-from outbox_mail.cli.channels import group
+from outbox_mail.cli.commands.per_channel import group
 from outbox_mail.console.state import Reader
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.holds.pause_resume import Scope, list_holds, pause, resume

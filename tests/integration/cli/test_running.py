@@ -78,8 +78,9 @@ def test_a_program_has_its_standard_streams_though_they_were_closed(tmp_path: Pa
     """Else a pipe between workers took the number of standard error, and a line of the log ended them all."""
     (tmp_path / "probe.py").write_text("import os\nfor n in range(3): print(os.readlink(f'/proc/self/fd/{n}'))")
     become = (
-        "from outbox_mail.cli import app, main, running\n"
-        "app.app.command('probe')(lambda: running._become('probe'))\n"
+        "from outbox_mail.cli import app, main\n"
+        "from outbox_mail.cli.commands import services\n"
+        "app.app.command('probe')(lambda: services._become('probe'))\n"
         "main.run()"
     )
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from outbox_mail.cli import options
-from outbox_mail.cli.show import console, print_json, table, text
-from outbox_mail.cli.values import database
+from outbox_mail.cli.output import console, print_json, table, text
+from outbox_mail.cli.parsing import database
 
 
 def providers(json: options.Json = False) -> None:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, cast
 
 import typer
 
-from outbox_mail.cli import acting, holding, looking, status, telling
-from outbox_mail.cli.values import CHANNEL
+from outbox_mail.cli.commands import actions, list_messages, pause, show, status
+from outbox_mail.cli.parsing import CHANNEL
 from outbox_mail.operations.holds.scope import Scope
 
 if TYPE_CHECKING:
@@ -19,14 +19,14 @@ if TYPE_CHECKING:
 
 COMMANDS: Final[dict[str, Callable[..., None]]] = {
     "status": status.status,
-    "list": looking.list_,
-    "show": telling.show,
-    "requeue": acting.requeue,
-    "cancel": acting.cancel,
-    "discard": acting.discard,
-    "erase": acting.erase,
-    "pause": holding.pause,
-    "resume": holding.resume,
+    "list": list_messages.list_,
+    "show": show.show,
+    "requeue": actions.requeue,
+    "cancel": actions.cancel,
+    "discard": actions.discard,
+    "erase": actions.erase,
+    "pause": pause.pause,
+    "resume": pause.resume,
 }
 
 

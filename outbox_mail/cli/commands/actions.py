@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from outbox_mail.cli import options
-from outbox_mail.cli.naming import doubt_filter
+from outbox_mail.cli.output import console, messages, print_json, safe, table
+from outbox_mail.cli.parsing import channel, database, entity, moment, recipients, setting, who
 from outbox_mail.cli.progress import Progress
-from outbox_mail.cli.show import console, messages, print_json, safe, table
-from outbox_mail.cli.values import channel, database, entity, moment, recipients, setting, who
+from outbox_mail.cli.suggestions import doubt_filter
 from outbox_mail.errors import OutboxMailError, UsageError
 from outbox_mail.operations.formatting import counted
 

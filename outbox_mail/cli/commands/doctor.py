@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from outbox_mail.cli import options
-from outbox_mail.cli.show import STYLES, ago, console, print_json, safe, table, text
-from outbox_mail.cli.values import database
+from outbox_mail.cli.output import STYLES, ago, console, print_json, safe, table, text
+from outbox_mail.cli.parsing import database
 
 if TYPE_CHECKING:
     from outbox_mail.operations.doctor import Check

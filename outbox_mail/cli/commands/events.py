@@ -1,28 +1,85 @@
-"""The group of commands ``outbox-mail events``."""
+"""The ``outbox-mail events`` commands."""
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Iterator
+from contextlib import nullcontext
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from outbox_mail.cli import acting, options
-from outbox_mail.cli.channels import group, in_words_of
-from outbox_mail.cli.destinations import check, file_of_destinations
-from outbox_mail.cli.event_routes import retire, show_routes
-from outbox_mail.cli.history import decisions_if_gone, decisions_on
-from outbox_mail.cli.naming import doubt_name
-from outbox_mail.cli.show import STYLES, console, fields, print_json, safe, table, text, when
-from outbox_mail.cli.telling import LAST, columns, earlier, steps
-from outbox_mail.cli.values import database, entity, moment, setting, who
+from outbox_mail.cli import options
+from outbox_mail.cli.commands import actions
+from outbox_mail.cli.commands.event_routes import retire, show_routes
+from outbox_mail.cli.commands.history import decisions_if_gone, decisions_on
+from outbox_mail.cli.commands.per_channel import group, in_words_of
+from outbox_mail.cli.commands.show import LAST, columns, earlier, steps
+from outbox_mail.cli.output import STYLES, console, fields, print_json, safe, table, text, when
+from outbox_mail.cli.parsing import DATABASE_VARIABLE, database, entity, moment, setting, who
+from outbox_mail.cli.suggestions import doubt_name
+from outbox_mail.errors import ConfigurationError, OutboxMailError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from outbox_mail.events.destinations.file import Described
+    from outbox_mail.operations.events.check_destinations import CheckedDestination, CheckedFile
     from outbox_mail.outbox.records import Outbox
+
+
+def file_of_destinations() -> Path:
+    """From the environment alone, as all that is typed here. Raises ``ConfigurationError`` where it names none."""
+    path = setting("OUTBOX_MAIL_DESTINATIONS")
+    if not path:
+        raise ConfigurationError("OUTBOX_MAIL_DESTINATIONS: is not set. Name the file that relays and workers read")
+    return Path(path)
+
+
+def check(json: options.Json = False) -> None:
+    """Read the file of destinations as workers do: what each gets, when its next maintenance is, and what is wrong.
+
+    Sends nothing. Connects to nothing but the database, if there is one, to compare the patterns with the types of the
+    newest events. Exit code 1 when a worker would refuse the file.
+    """
+    from outbox_mail.operations.events.check_destinations import check as look
+
+    path = file_of_destinations()
+    with database() if setting(DATABASE_VARIABLE) else nullcontext() as connection:
+        try:
+            found = look(path, os.environ, connection)
+        except ConfigurationError as error:
+            raise OutboxMailError(str(error)) from None
+    if json:
+        print_json(found)
+    else:
+        _print(found)
+    if any(one.error for one in found.destinations):
+        raise typer.Exit(1)
+
+
+def _print(found: CheckedFile) -> None:
+    out = console()
+    if not found.destinations:
+        out.print(text("It names no destination. Write [destinations.NAME] with url and events below it", "yellow"))
+        return
+    rows = [(one.name, ", ".join(one.events), ", ".join(one.types), _maintenance(one)) for one in found.destinations]
+    out.print(table(("destination", "events", "types seen of late", "next maintenance"), rows))
+    for one in found.destinations:
+        if one.error:
+            out.print(text(one.error, "red"), soft_wrap=True)
+        if one.unused:
+            out.print(text(f"{one.name}: no event of late fits {', '.join(one.unused)}", "yellow"), soft_wrap=True)
+    if found.unwanted:
+        out.print(text(f"No destination gets {', '.join(found.unwanted)}", "yellow"), soft_wrap=True)
+
+
+def _maintenance(one: CheckedDestination) -> str:
+    if one.maintenance is None:
+        return "–"
+    return f"{when(one.maintenance.starts_at)} to {when(one.maintenance.until)} UTC ({one.maintenance.reason})"
 
 
 def _load() -> Outbox:
@@ -32,7 +89,7 @@ def _load() -> Outbox:
 
 
 def skip(
-    ids: acting.Ids = None,
+    ids: actions.Ids = None,
     *,
     reason: options.ReasonToAct = None,
     by: options.By = None,
@@ -43,7 +100,7 @@ def skip(
     since: options.Since = None,
     until: options.Until = None,
     failed_since: options.FailedSince = None,
-    limit: acting.Most = 100,
+    limit: actions.Most = 100,
     rate: options.Rate = None,
     dry_run: options.DryRun = False,
     yes: options.Yes = False,
@@ -56,7 +113,7 @@ def skip(
     """
     from outbox_mail.operations.messages.actions import SKIP
 
-    wanted = acting.filter_of(
+    wanted = actions.filter_of(
         template=template,
         provider=provider,
         error_code=error_code,
@@ -65,8 +122,8 @@ def skip(
         until=until,
         failed_since=failed_since,
     )
-    how = acting.How(limit, rate, dry_run=dry_run, yes=yes, json=json)
-    acting.do(SKIP, ids or [], wanted, how, by=by, reason=reason)
+    how = actions.How(limit, rate, dry_run=dry_run, yes=yes, json=json)
+    actions.do(SKIP, ids or [], wanted, how, by=by, reason=reason)
 
 
 def show(
@@ -164,7 +221,7 @@ def replay(
     from outbox_mail.operations.events.replay import Wanted, chosen, find
     from outbox_mail.operations.events.replay import replay as send
 
-    why = "" if dry_run else acting.given(reason)
+    why = "" if dry_run else actions.given(reason)
     described = chosen(_described(), destination)
     wanted = Wanted(type=type_, entity=entity(entity_), since=moment("since", since), until=moment("until", until))
     name = who(by)
@@ -184,7 +241,7 @@ def replay(
         if found.ids and not (yes or dry_run):
             minutes = f" in {max(1, round(len(found.ids) / rate / 60)):,} min" if rate else ""
             events = f"{len(found.ids):,} events to {safe(destination)}"
-            acting.confirm(f"send {events}{minutes}, ahead of pending events of the same entities?")
+            actions.confirm(f"send {events}{minutes}, ahead of pending events of the same entities?")
         done = 0 if dry_run else send(connection, described, found.ids, by=name, reason=why, wanted=wanted, rate=rate)
     if json:
         print_json(
@@ -221,7 +278,7 @@ def forget(
     named = [found for typed in entities if (found := entity(typed))]
     name = who(by)
     if not yes:
-        acting.confirm(f"erase what all events of {safe(', '.join(entities))} say?")
+        actions.confirm(f"erase what all events of {safe(', '.join(entities))} say?")
     listed_in = setting("OUTBOX_MAIL_ERASURE_LIST") or ""
     with database() as connection:
         done = [erase(connection, one, by=name, reason=reason, listed_in=listed_in) for one in named]

@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING, Any
 
-from outbox_mail.cli.show import safe
-from outbox_mail.cli.values import channel, template_places
+from outbox_mail.cli.output import safe
+from outbox_mail.cli.parsing import channel, template_places
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.operations.holds.scope import Scope
 

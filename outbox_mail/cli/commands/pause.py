@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from outbox_mail.cli import options
-from outbox_mail.cli.naming import doubt_name
-from outbox_mail.cli.show import ago, console, messages, print_json, safe, when
-from outbox_mail.cli.values import CHANNEL, channel, coming, database, is_bare_clock, local_zone, who
+from outbox_mail.cli.output import ago, console, messages, print_json, safe, when
+from outbox_mail.cli.parsing import CHANNEL, channel, coming, database, is_bare_clock, local_zone, who
+from outbox_mail.cli.suggestions import doubt_name
 from outbox_mail.errors import UsageError
 from outbox_mail.operations.formatting import command
 from outbox_mail.operations.holds.scope import Scope

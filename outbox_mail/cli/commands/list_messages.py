@@ -7,9 +7,9 @@ from typing import Annotated, Any, Final
 import typer
 
 from outbox_mail.cli import options
-from outbox_mail.cli.naming import doubt_filter
-from outbox_mail.cli.show import STYLES, console, print_json, table, text, when
-from outbox_mail.cli.values import ANSWER_SECONDS, channel, database, entity, moment, recipients
+from outbox_mail.cli.output import STYLES, console, print_json, table, text, when
+from outbox_mail.cli.parsing import ANSWER_SECONDS, channel, database, entity, moment, recipients
+from outbox_mail.cli.suggestions import doubt_filter
 from outbox_mail.outbox.status import Status
 
 _INCOMPLETE: Final = "Some messages may be missing: upkeep is still making mail searchable. Ask again in some minutes."

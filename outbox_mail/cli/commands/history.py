@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from outbox_mail.cli import options
-from outbox_mail.cli.show import console, messages, one_line_json, print_json, safe, table, when
-from outbox_mail.cli.values import ANSWER_SECONDS, database, moment
+from outbox_mail.cli.output import console, messages, one_line_json, print_json, safe, table, when
+from outbox_mail.cli.parsing import ANSWER_SECONDS, database, moment
 from outbox_mail.errors import NotFoundError
 from outbox_mail.operations.formatting import in_utc, subject
 

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from outbox_mail.cli import options
-from outbox_mail.cli.show import console, print_json, safe
-from outbox_mail.cli.values import database, database_url, setting
+from outbox_mail.cli.output import console, print_json, safe
+from outbox_mail.cli.parsing import database, database_url, setting
 from outbox_mail.errors import UsageError
 
 if TYPE_CHECKING:

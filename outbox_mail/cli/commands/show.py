@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from outbox_mail.cli import options
-from outbox_mail.cli.history import decisions_if_gone, decisions_on
-from outbox_mail.cli.show import STYLES, console, fields, print_json, safe, table, text, when
-from outbox_mail.cli.values import ANSWER_SECONDS, channel, database, template_places
+from outbox_mail.cli.commands.history import decisions_if_gone, decisions_on
+from outbox_mail.cli.output import STYLES, console, fields, print_json, safe, table, text, when
+from outbox_mail.cli.parsing import ANSWER_SECONDS, channel, database, template_places
 from outbox_mail.errors import ConfigurationError, TemplateError
 from outbox_mail.outbox.status import Status
 
@@ -131,7 +131,7 @@ def _structure(value: Any) -> RenderableType:
 
     from rich.text import Text
 
-    from outbox_mail.cli.show import one_line_json
+    from outbox_mail.cli.output import one_line_json
 
     pretty = json.dumps(json.loads(one_line_json(value)), indent=2, ensure_ascii=False)
     return Text("\n".join(safe(line) for line in pretty.split("\n")))

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from outbox_mail.cli import options
-from outbox_mail.cli.show import STYLES, ago, console, fields, print_json, table, text, when
-from outbox_mail.cli.values import ANSWER_SECONDS, channel, database
+from outbox_mail.cli.output import STYLES, ago, console, fields, print_json, table, text, when
+from outbox_mail.cli.parsing import ANSWER_SECONDS, channel, database
 from outbox_mail.errors import ConfigurationError, OutboxMailError
 from outbox_mail.operations.formatting import counted, number, pending
 from outbox_mail.outbox.status import Status

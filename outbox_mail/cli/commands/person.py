@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from outbox_mail.cli import options
-from outbox_mail.cli.acting import confirm, owned_stores, tell_files_left
-from outbox_mail.cli.show import console, fields, messages, one_line_json, print_json, safe
-from outbox_mail.cli.telling import hidden_of
-from outbox_mail.cli.values import database, entity, setting, who
+from outbox_mail.cli.commands.actions import confirm, owned_stores, tell_files_left
+from outbox_mail.cli.commands.show import hidden_of
+from outbox_mail.cli.output import console, fields, messages, one_line_json, print_json, safe
+from outbox_mail.cli.parsing import database, entity, setting, who
 from outbox_mail.errors import AttachmentError, ConfigurationError, NotFoundError, UsageError
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from outbox_mail.cli import options
-from outbox_mail.cli.show import console, fields, print_json, safe, when
-from outbox_mail.cli.values import DATABASE_VARIABLE, database, default_locale, setting, template_places
+from outbox_mail.cli.output import console, fields, print_json, safe, when
+from outbox_mail.cli.parsing import DATABASE_VARIABLE, database, default_locale, setting, template_places
 from outbox_mail.config.files import content_of, read_at_most, text_of
 from outbox_mail.errors import ConfigurationError, RefusedError, UsageError
 

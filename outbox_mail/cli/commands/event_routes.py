@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from outbox_mail.cli import acting, options
-from outbox_mail.cli.show import console, print_json, safe, table, when
-from outbox_mail.cli.values import database, setting, who
+from outbox_mail.cli import options
+from outbox_mail.cli.commands import actions
+from outbox_mail.cli.output import console, print_json, safe, table, when
+from outbox_mail.cli.parsing import database, setting, who
 
 if TYPE_CHECKING:
     from outbox_mail.events.routes import Route
@@ -47,7 +48,7 @@ def retire(
     from outbox_mail.events.destinations.file import read_destinations
     from outbox_mail.operations.events.retire_routes import find_unused_routes, retire_routes
 
-    reason, operator = acting.given(reason), who(by)
+    reason, operator = actions.given(reason), who(by)
     path = setting("OUTBOX_MAIL_DESTINATIONS")
     configured = read_destinations(Path(path), os.environ).described if path else {}
     with database() as connection:
@@ -55,7 +56,7 @@ def retire(
         if not json:
             _print_routes(unused)
         if not yes:
-            acting.confirm(f"retire the unused routes of {safe(destination)}?")
+            actions.confirm(f"retire the unused routes of {safe(destination)}?")
         retired = retire_routes(connection, unused, by=operator, reason=reason)
     if json:
         print_json({"retired": retired})

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from outbox_mail.cli import options
-from outbox_mail.cli.show import console, messages, print_json
-from outbox_mail.cli.values import database, setting, template_places
+from outbox_mail.cli.output import console, messages, print_json
+from outbox_mail.cli.parsing import database, setting, template_places
 
 
 def encrypt(json: options.Json = False) -> None:
