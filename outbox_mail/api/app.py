@@ -21,12 +21,12 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, JSONResponse, Response
 from starlette.routing import Route
 
-from outbox_mail.api.body import pass_over, read_body, values_of
-from outbox_mail.api.document import document, page
-from outbox_mail.api.pace import Pace
-from outbox_mail.api.problem import Problem
+from outbox_mail.api.json_body import pass_over, read_body, values_of
+from outbox_mail.api.openapi import document, page
+from outbox_mail.api.problem_details import Problem
+from outbox_mail.api.rate_limit import Pace
+from outbox_mail.api.response_models import told
 from outbox_mail.api.service import Service, later
-from outbox_mail.api.told import told
 from outbox_mail.net.asgi_server import asks_this_machine
 from outbox_mail.operations.auth.api_tokens import Caller, Callers
 from outbox_mail.outbox.signals import Answered, Signals

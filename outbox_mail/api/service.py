@@ -10,8 +10,8 @@ from uuid import UUID
 
 import psycopg
 
-from outbox_mail.api.problem import Problem
-from outbox_mail.api.requests import event_request, message_request, placed
+from outbox_mail.api.convert import event_request, message_request, placed
+from outbox_mail.api.problem_details import Problem
 from outbox_mail.errors import (
     AttachmentError,
     DatabaseUnavailableError,

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from outbox_mail.console.app import application
-from outbox_mail.console.guard import Access
+from outbox_mail.console.auth import Access
 from outbox_mail.errors import ConfigurationError, OutboxMailError
 from outbox_mail.mail.providers.named import named_providers
 from outbox_mail.mail.staging import staging_of

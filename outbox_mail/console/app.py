@@ -13,12 +13,12 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from outbox_mail.console import charts, destinations, failures, holds, messages, person, templates
-from outbox_mail.console.guard import Access, Guard
-from outbox_mail.console.journal import journal
+from outbox_mail.console import charts, destinations, failures, holds, messages, personal_data, templates
+from outbox_mail.console.audit_log import journal
+from outbox_mail.console.auth import Access, Guard
+from outbox_mail.console.errors import problem_of
+from outbox_mail.console.overview import Reader, State
 from outbox_mail.console.pages import FOLDER, Console, Question
-from outbox_mail.console.problems import problem_of
-from outbox_mail.console.state import Reader, State
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.operations import formatting
 from outbox_mail.outbox.database import Database
@@ -41,7 +41,7 @@ def application(settings: Settings, database: Database, access: Access) -> Starl
         routes=[
             console.route("/", _overview),
             *messages.routes(console),
-            *person.routes(console),
+            *personal_data.routes(console),
             *failures.routes(console),
             *holds.routes(console),
             *destinations.routes(console),

@@ -7,10 +7,10 @@ from datetime import UTC, datetime
 from starlette.responses import Response
 from starlette.routing import Route
 
+from outbox_mail.console.bulk_jobs import Run, Selection
 from outbox_mail.console.messages import ACTIONS, action_of
 from outbox_mail.console.pages import Console, Question
-from outbox_mail.console.runs import Run, Selection
-from outbox_mail.console.searches import NO_PROVIDER, PERIODS, filter_of, in_words, read_strictly
+from outbox_mail.console.search_filters import NO_PROVIDER, PERIODS, filter_of, in_words, read_strictly
 from outbox_mail.errors import NotFoundError, UsageError
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.messages.actions import (

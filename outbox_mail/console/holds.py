@@ -14,8 +14,8 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from outbox_mail.config.maintenance_windows import zone_of
+from outbox_mail.console.overview import without_answers
 from outbox_mail.console.pages import Console, Question
-from outbox_mail.console.state import without_answers
 from outbox_mail.constants import PLANNER
 from outbox_mail.errors import ConfigurationError, NotFoundError, UsageError
 from outbox_mail.events.outbox import EVENTS

@@ -10,7 +10,7 @@ from starlette.routing import Route
 
 from outbox_mail.console.holds import doubts
 from outbox_mail.console.pages import Console, Question
-from outbox_mail.console.searches import FIELDS, PERIODS, filter_of, in_words, kept, typed
+from outbox_mail.console.search_filters import FIELDS, PERIODS, filter_of, in_words, kept, typed
 from outbox_mail.errors import NotFoundError, UsageError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.words import is_address

@@ -20,11 +20,11 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Route
 
-from outbox_mail.console.guard import Asked
-from outbox_mail.console.kept import Kept
-from outbox_mail.console.problems import problem_of, status_of
-from outbox_mail.console.runs import Runs, Selection
-from outbox_mail.console.state import Mode, Reader
+from outbox_mail.console.auth import Asked
+from outbox_mail.console.bulk_jobs import Runs, Selection
+from outbox_mail.console.errors import problem_of, status_of
+from outbox_mail.console.overview import Mode, Reader
+from outbox_mail.console.token_store import Kept
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.places import open_places

@@ -11,7 +11,7 @@ from django.core.mail import EmailMessage
 from django.core.mail.backends.base import BaseEmailBackend
 from django.db import DatabaseError, connections, transaction
 
-from outbox_mail.django.composed import request_of
+from outbox_mail.django.convert import request_of
 from outbox_mail.django.database import outbox_alias
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from outbox_mail.api.asked import Event, Message, checked
-from outbox_mail.api.problem import Problem
+from outbox_mail.api.problem_details import Problem
+from outbox_mail.api.request_models import Event, Message, checked
 from outbox_mail.embedded import ports
 from outbox_mail.operations.auth.api_tokens import hash_of, read_callers
 from outbox_mail.testing.command import Command

@@ -10,8 +10,8 @@ from uuid import uuid4
 
 import pytest
 
-from outbox_mail.api.body import values_of
-from outbox_mail.api.requests import message_request
+from outbox_mail.api.convert import message_request
+from outbox_mail.api.json_body import values_of
 from outbox_mail.mail.compose import RenderedContent, compose
 from outbox_mail.mail.providers.smtp.replies import Reply, queue_id, wait_hint_seconds
 from outbox_mail.mail.request import checked_row

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from outbox_mail.api.body import MAX_BODY_BYTES, values_of
-from outbox_mail.api.problem import Problem
-from outbox_mail.api.requests import message_request
+from outbox_mail.api.convert import message_request
+from outbox_mail.api.json_body import MAX_BODY_BYTES, values_of
+from outbox_mail.api.problem_details import Problem
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.events.request import MAX_DATA_BYTES
 from outbox_mail.events.request import checked_row as checked_event

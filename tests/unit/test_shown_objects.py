@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_mail.console.guard import Access
+from outbox_mail.console.auth import Access
 from outbox_mail.events.destinations.file import destinations_of
 from outbox_mail.mail.providers.named import named_providers
 from outbox_mail.outbox.signals import Signals

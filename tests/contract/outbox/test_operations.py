@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 from typer.testing import CliRunner
 
 from outbox_mail.cli.commands.per_channel import group
-from outbox_mail.console.state import Reader
+from outbox_mail.console.overview import Reader
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.holds.pause_resume import Scope, list_holds, pause, resume
 from outbox_mail.operations.messages.actions import CANCEL, DISCARD, REQUEUE, act, act_on_all, find

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 import jsonschema_rs
 
-from outbox_mail.api.document import document
+from outbox_mail.api.openapi import document
 from outbox_mail.testing.command import Command
 from outbox_mail.testing.forked import python
 

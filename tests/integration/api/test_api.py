@@ -18,7 +18,7 @@ from pydantic import BaseModel
 
 from outbox_mail import EventRequest, MessageRequest
 from outbox_mail.api.__main__ import main
-from outbox_mail.api.asked import Event, Message
+from outbox_mail.api.request_models import Event, Message
 from outbox_mail.constants import TURN_HOLD
 from outbox_mail.embedded import ports
 from outbox_mail.operations.auth.api_tokens import hash_of

@@ -12,7 +12,7 @@ from starlette.testclient import TestClient
 from starlette.types import Receive, Scope, Send
 
 from outbox_mail.console.app import application
-from outbox_mail.console.guard import Access
+from outbox_mail.console.auth import Access
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import compose_database
 from outbox_mail.settings import load_settings

@@ -12,9 +12,9 @@ from urllib.parse import urljoin
 
 import pytest
 
-from outbox_mail.console import guesses
-from outbox_mail.console.guard import Access
-from outbox_mail.console.guesses import MOST_WRONG, MOST_WRONG_FOR_USER
+from outbox_mail.console import login_throttle
+from outbox_mail.console.auth import Access
+from outbox_mail.console.login_throttle import MOST_WRONG, MOST_WRONG_FOR_USER
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.operations.auth import console_users
 from outbox_mail.operations.auth.console_users import read_users
@@ -36,7 +36,7 @@ Browse = Callable[..., Browser]
 @pytest.fixture(autouse=True)
 def _no_minute_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     """In the middle of a test, however slow the machine is."""
-    monkeypatch.setattr(guesses, "PERIOD_SECONDS", 1e6)
+    monkeypatch.setattr(login_throttle, "PERIOD_SECONDS", 1e6)
 
 
 @pytest.fixture(scope="module")

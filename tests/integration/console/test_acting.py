@@ -13,7 +13,7 @@ from uuid import uuid4
 import psycopg
 import pytest
 
-from outbox_mail.console.guard import Access
+from outbox_mail.console.auth import Access
 from outbox_mail.mail.templates.kept import write
 from outbox_mail.mail.templates.version import version_of
 from outbox_mail.operations.audit_log import history

@@ -17,7 +17,7 @@ from uuid import uuid4
 import psycopg
 import pytest
 
-from outbox_mail.console.guesses import MOST_WRONG
+from outbox_mail.console.login_throttle import MOST_WRONG
 from outbox_mail.embedded import ports
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds import pause_resume

@@ -16,7 +16,7 @@ import pytest
 from django.core.mail import EmailMessage, EmailMultiAlternatives
 from django.db import connections
 
-from outbox_mail.django import EmailBackend, composed
+from outbox_mail.django import EmailBackend, convert
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.channel import MailChannel
@@ -126,7 +126,7 @@ def test_a_mail_too_large_for_a_row_goes_by_the_store(
     large = PICTURE * 3000
     message.attach("large.bin", large, "application/octet-stream")
     # A worker's limit for one file: a larger mail comes in pieces.
-    monkeypatch.setattr(composed, "MAX_ATTACHMENT_BYTES", 500_000)
+    monkeypatch.setattr(convert, "MAX_ATTACHMENT_BYTES", 500_000)
 
     with pytest.raises(InvalidRequestError, match="OUTBOX_MAIL_ATTACHMENT_STORE"):
         send(message)
@@ -134,7 +134,7 @@ def test_a_mail_too_large_for_a_row_goes_by_the_store(
 
     (attached,) = read(mail).iter_attachments()
     assert attached.get_content() == large
-    monkeypatch.setattr(composed, "MAX_MAIL_BYTES", 1_000_000)
+    monkeypatch.setattr(convert, "MAX_MAIL_BYTES", 1_000_000)
     with pytest.raises(InvalidRequestError, match="send links"):
         send(message, attachment_store=f"file://{tmp_path}/files")
 

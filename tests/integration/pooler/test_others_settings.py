@@ -10,7 +10,7 @@ import psycopg
 import pytest
 
 from outbox_mail import emit, enqueue_many
-from outbox_mail.console.state import Reader
+from outbox_mail.console.overview import Reader
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.outbox.database import Database

@@ -13,7 +13,7 @@ import pytest
 
 from outbox_mail import enqueue
 from outbox_mail.console.app import application
-from outbox_mail.console.guard import Access
+from outbox_mail.console.auth import Access
 from outbox_mail.errors import RefusedError
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.messages import queries

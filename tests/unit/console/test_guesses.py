@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from outbox_mail.console.guesses import MOST_WRONG, PERIOD_SECONDS, Guesses
+from outbox_mail.console.login_throttle import MOST_WRONG, PERIOD_SECONDS, Guesses
 
 
 def test_who_guesses_waits_for_the_next_minute_and_others_do_not(monkeypatch: pytest.MonkeyPatch) -> None:

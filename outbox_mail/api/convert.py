@@ -7,8 +7,8 @@ import binascii
 from collections.abc import Iterator
 from typing import Any, Final, cast
 
-from outbox_mail.api.asked import Event, File, Mailbox, Message, checked
-from outbox_mail.api.problem import Problem
+from outbox_mail.api.problem_details import Problem
+from outbox_mail.api.request_models import Event, File, Mailbox, Message, checked
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.events.destinations.patterns import fits
 from outbox_mail.events.request import EventRequest

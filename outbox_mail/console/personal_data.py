@@ -10,7 +10,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from outbox_mail.console.pages import Console, Question
-from outbox_mail.console.searches import filter_of, kept, typed
+from outbox_mail.console.search_filters import filter_of, kept, typed
 from outbox_mail.errors import UsageError
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.formatting import one_line_json

@@ -10,8 +10,8 @@ from uuid import UUID
 
 import psycopg
 
-from outbox_mail.console.kept import Kept
-from outbox_mail.console.problems import problem_of
+from outbox_mail.console.errors import problem_of
+from outbox_mail.console.token_store import Kept
 from outbox_mail.errors import OutboxMailError, RefusedError
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.messages.actions import Action, act_on_all

@@ -20,7 +20,7 @@ from pydantic import (
     WithJsonSchema,
 )
 
-from outbox_mail.api.problem import Problem
+from outbox_mail.api.problem_details import Problem
 from outbox_mail.constants import MAX_ATTACHMENTS, MAX_RECIPIENTS
 from outbox_mail.operations.auth.api_tokens import TAG
 from outbox_mail.text import did_you_mean

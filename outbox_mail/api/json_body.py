@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from starlette.requests import ClientDisconnect, Request
 
-from outbox_mail.api.problem import Problem
+from outbox_mail.api.problem_details import Problem
 from outbox_mail.config.files import text_of
 
 MAX_BODY_BYTES: Final = 5_000_000

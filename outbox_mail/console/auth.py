@@ -17,7 +17,7 @@ from starlette.middleware.base import RequestResponseEndpoint
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
-from outbox_mail.console.guesses import PERIOD_SECONDS, Guesses
+from outbox_mail.console.login_throttle import PERIOD_SECONDS, Guesses
 from outbox_mail.net.asgi_server import asks_this_machine
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.auth.console_users import User, Users

@@ -13,9 +13,9 @@ from markupsafe import Markup, escape
 from pydantic import BaseModel, Field
 from pydantic.json_schema import models_json_schema
 
-from outbox_mail.api.asked import Event, Message
-from outbox_mail.api.body import MAX_BODY_BYTES
-from outbox_mail.api.told import Status
+from outbox_mail.api.json_body import MAX_BODY_BYTES
+from outbox_mail.api.request_models import Event, Message
+from outbox_mail.api.response_models import Status
 
 
 class Accepted(BaseModel):

@@ -7,7 +7,7 @@ import time
 from collections import defaultdict
 from typing import Final
 
-from outbox_mail.api.problem import Problem
+from outbox_mail.api.problem_details import Problem
 from outbox_mail.operations.auth.api_tokens import Caller
 
 _AHEAD_SECONDS: Final = 1.0
