@@ -25,8 +25,8 @@ from benchmarks.stage import Stage, stage
 from outbox_mail import Priority, enqueue_many
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.migrate import migrate
-from outbox_mail.outbox import due, transitions
-from outbox_mail.outbox.database import Database
+from outbox_mail.outbox import relay_queries, transitions
+from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.records import Acceptance
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
@@ -93,9 +93,9 @@ class Side:
         """Fetch a batch as the relay does, claim and accept its rows as a worker does; each step without its COMMIT."""
         with self.relay.transaction():
             began = time.perf_counter()
-            out = due.count_out(self.relay, MAIL, bound=2000)
+            out = relay_queries.count_out(self.relay, MAIL, bound=2000)
             room = {priority: 2000 - out.counts.get(priority, 0) for priority in Priority}
-            taken = due.take(self.relay, MAIL, room, limit=_BATCH, provider="smtp")
+            taken = relay_queries.take(self.relay, MAIL, room, limit=_BATCH, provider="smtp")
             fetched = time.perf_counter() - began
         ids = [UUID(row.id) for row in taken.rows]
         if len(ids) != _BATCH:

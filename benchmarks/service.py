@@ -17,7 +17,7 @@ import psycopg
 from benchmarks.stage import ROOT, Stage, end
 from outbox_mail import MessageRequest, Priority
 from outbox_mail.embedded.process import spawn
-from outbox_mail.outbox.processes import workers
+from outbox_mail.outbox.process_registry import workers
 from outbox_mail.testing.waiting import until
 
 MAIL: Final = Path(__file__).parent / "mail"

@@ -18,8 +18,8 @@ import psycopg
 from outbox_mail.errors import MigrationError, OutboxMailError
 from outbox_mail.operations.schema.version_check import find_schema_problem, require_schema, wait_for_schema
 from outbox_mail.operations.status.processes import list_processes
-from outbox_mail.outbox.minutes import MinuteCounts, MinuteWriter
 from outbox_mail.outbox.signals import Signals
+from outbox_mail.outbox.stats.per_minute import MinuteCounts, MinuteWriter
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.telemetry.setup import connecting, observe
 from relay.broker import BrokerError, redacted

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from outbox_mail.outbox.sessions import Sessions
+from outbox_mail.outbox.db.connections import Sessions
 from outbox_mail.settings import Settings
 
 # Nor may a plan sort the whole backlog: the partial indexes give every row in order.

@@ -9,7 +9,8 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.operations.holds.expiry import look_after
-from outbox_mail.outbox import due, pace, parked, provider_holds, transitions
+from outbox_mail.outbox import relay_queries, transitions
+from outbox_mail.outbox.holds import circuit_breaker, parking, throttle
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings
 from relay.broker import Broker, Feed
@@ -46,7 +47,7 @@ class Housekeeping:
         # The times in a queue are whole seconds, and each is from before its message was pushed.
         fronts = {priority: at - timedelta(seconds=5) for priority, at in broker.fronts(self._feed).items()}
         return sum(
-            due.free_lost(
+            relay_queries.free_lost(
                 connection, self._outbox, priority, before=before, seconds=self._republish_seconds, limit=self._batch
             )
             for priority, before in fronts.items()
@@ -65,17 +66,17 @@ class Housekeeping:
 
     def _free_held(self, connection: Connection[Any]) -> float:
         limit = min(self._batch, round(self._flow))
-        freed = parked.free_held(connection, self._outbox, limit=limit)
+        freed = parking.free_held(connection, self._outbox, limit=limit)
         self._flow = min(limit * FLOW_GROWTH, self._batch) if freed == limit else FIRST_FLOW
-        if freed + provider_holds.let_probes_go(connection, self._outbox):
+        if freed + circuit_breaker.let_probes_go(connection, self._outbox):
             self._publish()
         return IDLE_SECONDS
 
     def _free_limited(self, connection: Connection[Any]) -> float:
-        return self._soon(pace.free_paced(connection, self._outbox, limit=self._batch))
+        return self._soon(throttle.free_paced(connection, self._outbox, limit=self._batch))
 
     def _free_turns(self, connection: Connection[Any]) -> float:
-        freed, self._key = parked.free_turns(connection, self._outbox, keys=KEYS_AT_ONCE, after=self._key)
+        freed, self._key = parking.free_turns(connection, self._outbox, keys=KEYS_AT_ONCE, after=self._key)
         return self._soon(freed)
 
     def _soon(self, freed: int) -> float:

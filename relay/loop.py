@@ -14,7 +14,7 @@ import psycopg
 from psycopg import Connection
 
 from outbox_mail.constants import SHARES_BROKER, WAITS_FOR_BROKER
-from outbox_mail.outbox import due, processes, relay_state
+from outbox_mail.outbox import process_registry, relay_queries, relay_state
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.signals import BrokerLost, DatabaseUnavailable, Published, PublishFailed, Signals
 from outbox_mail.settings import Settings
@@ -233,7 +233,7 @@ class Relay:
         published = 0
         provider = self._workers_provider if feed.workers_know_provider else feed.provider
         with connection.transaction():
-            taken = due.take(connection, feed.outbox, window.room, limit=limit, provider=provider)
+            taken = relay_queries.take(connection, feed.outbox, window.room, limit=limit, provider=provider)
             if taken.at:
                 tasks = pack(feed, taken.rows, self._settings.relay_ids_per_task, window.out)
                 published = self._broker.publish(tasks, taken.at)
@@ -245,7 +245,7 @@ class Relay:
         window.count(connection)
         return more or taken.total >= limit
 
-    def _report(self, feed: Feed, count: int, seconds: float, taken: due.Taken) -> None:
+    def _report(self, feed: Feed, count: int, seconds: float, taken: relay_queries.Taken) -> None:
         republished = min(self._lost, count)
         self._lost -= republished
         self._published += count
@@ -277,7 +277,7 @@ class Relay:
 
     def _report_progress(self, connection: Connection[Any]) -> float:
         details = {key: value for each in self._channels for key, value in each.feed.details.items()}
-        self._name = processes.report_progress(
+        self._name = process_registry.report_progress(
             connection,
             "relay",
             self._doing,
@@ -285,7 +285,7 @@ class Relay:
             started=self._name is None,
         )
         if any(each.feed.workers_know_provider for each in self._channels):
-            names = processes.providers(connection)
+            names = process_registry.providers(connection)
             self._workers_provider = names[0] if len(names) == 1 else None
         return min(PROGRESS_SECONDS, self._settings.health_stale_seconds / 3)
 
@@ -325,7 +325,7 @@ class Relay:
     def _leave(self) -> None:
         if self._connection is not None and not self._connection.closed:
             try:
-                processes.forget(self._connection, processes.process_name("relay"))
+                process_registry.forget(self._connection, process_registry.process_name("relay"))
                 # Else producers would notify nobody.
                 relay_state.set_asleep(self._connection, asleep=False)
             except psycopg.Error as error:

@@ -13,7 +13,7 @@ from typing import Any, Final
 import psycopg
 from psycopg import Connection
 
-from outbox_mail.outbox import due, relay_state
+from outbox_mail.outbox import relay_queries, relay_state
 from outbox_mail.outbox.records import Outbox
 from relay.broker import Broker
 
@@ -53,6 +53,6 @@ def repair(
 def unpublish_all(connection: Connection[Any], outbox: Outbox) -> int:
     """Mark every published, unclaimed row as unpublished, and return their number."""
     freed = 0
-    while batch := due.free_out(connection, outbox, limit=_BATCH):
+    while batch := relay_queries.free_out(connection, outbox, limit=_BATCH):
         freed += batch
     return freed

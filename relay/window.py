@@ -11,8 +11,8 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.constants import Priority
-from outbox_mail.outbox import due
-from outbox_mail.outbox.due import DueRow
+from outbox_mail.outbox import relay_queries
+from outbox_mail.outbox.relay_queries import DueRow
 from outbox_mail.settings import Settings
 from relay.broker import Broker, Feed, Task
 
@@ -58,7 +58,7 @@ class Window:
         """
         started = time.monotonic()
         if self._broker.room(self._feed) is None and (self._relays > 1 or started >= self._count_at):
-            self.out, self._relays = due.count_out(connection, self._feed.outbox, bound=self._size)
+            self.out, self._relays = relay_queries.count_out(connection, self._feed.outbox, bound=self._size)
             ended = time.monotonic()
             self._count_at = ended + min(COUNTING * (ended - started), UNCOUNTED_SECONDS)
 

@@ -12,7 +12,7 @@ from celery.schedules import schedule
 from kombu.exceptions import KombuError
 
 from outbox_mail.constants import UPKEEP_QUEUE, WAITS_FOR_BROKER
-from outbox_mail.outbox.progress import REPORT_SECONDS, Progress
+from outbox_mail.outbox.heartbeat import REPORT_SECONDS, Progress
 from outbox_mail.settings import load_settings
 from tasks.broker_mark import SeenMark
 

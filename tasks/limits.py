@@ -13,7 +13,7 @@ import redis
 from kombu.exceptions import KombuError
 
 from outbox_mail.constants import MAX_RECIPIENTS
-from outbox_mail.outbox.deliver.slots import BURST_SECONDS, Admission, Gate, LocalBook, ShareLookup
+from outbox_mail.outbox.deliver.rate_limit_store import BURST_SECONDS, Admission, Gate, LocalBook, ShareLookup
 
 ANSWER_SECONDS: Final = 0.5
 """A Redis that takes longer is away: mail must not wait for what only slows it down."""

@@ -20,13 +20,13 @@ from outbox_mail.constants import DELIVER_EVENTS_TASK, DELIVER_TASK, EVENT_QUEUE
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.mail.providers.chosen import require_choice, say_what_is_left
 from outbox_mail.operations.schema.version_check import wait_for_schema
-from outbox_mail.outbox.database import Database
+from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.delivery import Delivery
 from outbox_mail.outbox.deliver.lock_monitor import start_lock_monitors
-from outbox_mail.outbox.deliver.senders import Senders, tune_interpreter
-from outbox_mail.outbox.deliver.slots import ShareLookup
-from outbox_mail.outbox.minutes import MinuteCounts, MinuteWriter
+from outbox_mail.outbox.deliver.rate_limit_store import ShareLookup
+from outbox_mail.outbox.deliver.thread_pool import Senders, tune_interpreter
 from outbox_mail.outbox.signals import Signals
+from outbox_mail.outbox.stats.per_minute import MinuteCounts, MinuteWriter
 from outbox_mail.runtime.periodic_jobs import Upkeep
 from outbox_mail.runtime.wiring import (
     compose_database,

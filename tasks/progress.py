@@ -12,9 +12,9 @@ from celery import bootsteps
 from outbox_mail.constants import WAITS_FOR_BROKER
 from outbox_mail.events.destinations.file import destinations_of
 from outbox_mail.events.routes import announce_routes
-from outbox_mail.outbox.due import BROKER_LOST
-from outbox_mail.outbox.processes import QUEUES_TAKEN
-from outbox_mail.outbox.progress import REPORT_SECONDS, Progress, Reporter
+from outbox_mail.outbox.heartbeat import REPORT_SECONDS, Progress, Reporter
+from outbox_mail.outbox.process_registry import QUEUES_TAKEN
+from outbox_mail.outbox.relay_queries import BROKER_LOST
 from outbox_mail.runtime.wiring import details_of
 from tasks import app, process
 from tasks.broker_mark import SeenMark

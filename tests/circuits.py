@@ -7,10 +7,10 @@ from uuid import uuid4
 
 from psycopg.types.json import Jsonb
 
-from outbox_mail.outbox import provider_holds
-from outbox_mail.outbox.database import Database
-from outbox_mail.outbox.deliver.breakers import Breakers
+from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.deliver.circuit_breakers import Breakers
 from outbox_mail.outbox.deliver.retry import RetryPolicy
+from outbox_mail.outbox.holds import circuit_breaker
 from outbox_mail.outbox.policy.model import Attempt, Circuit, ProbePolicy
 from outbox_mail.outbox.signals import Signals
 
@@ -18,7 +18,7 @@ from outbox_mail.outbox.signals import Signals
 def open_circuit(connection, outbox, provider, failure):
     """Open a confirmed circuit whose first probe is due in 10 s. Return the id of the hold."""
     now = time.time()
-    return provider_holds.open_circuit(connection, outbox, provider, Circuit(now, 10, now + 10), failure)
+    return circuit_breaker.open_circuit(connection, outbox, provider, Circuit(now, 10, now + 10), failure)
 
 
 def make_attempt(message_id=None, **changes):

@@ -29,7 +29,7 @@ from outbox_mail.mail.templates import Templates
 from outbox_mail.manifests import complete
 from outbox_mail.operations.auth.api_tokens import Caller
 from outbox_mail.operations.messages.queries import show
-from outbox_mail.outbox.database import Database
+from outbox_mail.outbox.db.pool import Database
 
 RETRY_AFTER_SECONDS: Final = 5
 

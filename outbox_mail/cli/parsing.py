@@ -235,7 +235,7 @@ def database(*, answer_seconds: float | None = None) -> Iterator[Connection[Any]
 
     A server that falls silent is told after ``answer_seconds``, by default a minute.
     """
-    from outbox_mail.outbox.sessions import open_session
+    from outbox_mail.outbox.db.connections import open_session
 
     with open_session(
         database_url(), part="", connect_seconds=_CONNECT_SECONDS, answer_seconds=answer_seconds

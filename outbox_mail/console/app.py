@@ -21,7 +21,7 @@ from outbox_mail.console.overview import Reader, State
 from outbox_mail.console.pages import FOLDER, Console, Question
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.operations import formatting
-from outbox_mail.outbox.database import Database
+from outbox_mail.outbox.db.pool import Database
 from outbox_mail.settings import Settings
 
 _FILES: Final = {"/style.css": "text/css", "/page.js": "text/javascript", "/icon.svg": "image/svg+xml"}

@@ -16,7 +16,7 @@ from outbox_mail.errors import OutboxMailError, RefusedError
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.messages.actions import Action, act_on_all
 from outbox_mail.operations.messages.canary import act_after_trial
-from outbox_mail.outbox.sessions import open_session
+from outbox_mail.outbox.db.connections import open_session
 
 MOST_AT_ONCE: Final = 3
 _CONNECT_SECONDS: Final = 5

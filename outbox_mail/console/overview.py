@@ -21,8 +21,8 @@ from outbox_mail.operations.messages.actions import DISCARDED
 from outbox_mail.operations.status.overview import Overview, newest_failed, overview
 from outbox_mail.operations.status.processes import Process
 from outbox_mail.operations.status.providers import NamedProvider, Way, providers
+from outbox_mail.outbox.db.connections import open_session
 from outbox_mail.outbox.records import Outbox
-from outbox_mail.outbox.sessions import open_session
 from outbox_mail.settings import Settings
 
 DEAD_LETTERS: Final = 20

@@ -31,7 +31,7 @@ from outbox_mail.mail.templates.places import open_places
 from outbox_mail.mail.templates.stored import DatabaseShelf
 from outbox_mail.operations import formatting
 from outbox_mail.operations.auth.console_roles import Role
-from outbox_mail.outbox.database import Database
+from outbox_mail.outbox.db.pool import Database
 from outbox_mail.settings import Settings
 from outbox_mail.telemetry.escape import safe
 

@@ -16,7 +16,7 @@ from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.formatting import one_line_json
 from outbox_mail.operations.privacy import personal_data
 from outbox_mail.operations.privacy.leftover_files import advice
-from outbox_mail.outbox.sessions import open_session
+from outbox_mail.outbox.db.connections import open_session
 
 
 def routes(console: Console) -> list[Route]:

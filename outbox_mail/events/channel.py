@@ -16,7 +16,7 @@ from outbox_mail.events.event import Outgoing
 from outbox_mail.events.missing_destinations import ERROR_CODE
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.outbox.deliver.channel import Policy
-from outbox_mail.outbox.deliver.claimed import ClaimedMessage
+from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.provider import Deadline, Provider, SendResult
 from outbox_mail.outbox.records import Outbox
 

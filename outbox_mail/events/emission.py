@@ -8,10 +8,10 @@ from uuid import UUID
 
 from outbox_mail.events.insert import write_events
 from outbox_mail.events.request import Data, Details, Entity, EventRequest, checked_row
-from outbox_mail.outbox.write.handles import can_copy
+from outbox_mail.outbox.write.drivers import can_copy
+from outbox_mail.outbox.write.options import rows_of
 from outbox_mail.outbox.write.rows import COPY_ROWS
 from outbox_mail.outbox.write.statements import Statements, run_statements, run_statements_async
-from outbox_mail.outbox.write.steering import rows_of
 
 
 def emit(

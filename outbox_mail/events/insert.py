@@ -13,13 +13,13 @@ from functools import lru_cache
 from typing import Final
 from uuid import UUID
 
-from outbox_mail.outbox.write.copy import copy_data, copy_sql
-from outbox_mail.outbox.write.handles import Copy, Rows, Statement
+from outbox_mail.outbox.write.bulk_copy import copy_data, copy_sql
+from outbox_mail.outbox.write.drivers import Copy, Rows, Statement
+from outbox_mail.outbox.write.idempotency import require_distinct_keys, require_same
 from outbox_mail.outbox.write.insert import RING, RING_SQL, earlier_sql, rows_json
-from outbox_mail.outbox.write.repeats import require_distinct_keys, require_same
 from outbox_mail.outbox.write.statements import Statements
-from outbox_mail.outbox.write.table import Identity, Row, WrittenTable
-from outbox_mail.outbox.write.values import json_text
+from outbox_mail.outbox.write.table_spec import Identity, Row, WrittenTable
+from outbox_mail.outbox.write.text_encoding import json_text
 
 _EVENTS: Final = WrittenTable(
     "outbox_events",

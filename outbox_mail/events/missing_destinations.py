@@ -8,8 +8,8 @@ from psycopg import Connection
 
 from outbox_mail.errors import ErrorClass
 from outbox_mail.events.routes import HEARTBEAT_KEY, IS_RUNNING_SQL
-from outbox_mail.outbox.conditions import ONE_HOLD
-from outbox_mail.outbox.journal import SYSTEM
+from outbox_mail.outbox.audit_log import SYSTEM
+from outbox_mail.outbox.claim_conditions import ONE_HOLD
 from outbox_mail.outbox.status import Status
 
 ERROR_CODE: Final = "destination_missing"

@@ -10,7 +10,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.outbox.json_values import from_json
+from outbox_mail.outbox.db.json import from_json
 
 _LATEST: Final = 1000
 _ADDRESS: Final = r"[\w.+-]@(?!\dx\.)[\w.-]+\.[A-Za-z]{2,}"

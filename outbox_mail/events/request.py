@@ -11,9 +11,9 @@ from outbox_mail.constants import Priority
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.events.types import require_declared, type_name
 from outbox_mail.outbox.write.json_object import json_object
-from outbox_mail.outbox.write.steering import entity_pair, given_arguments, moment, steering_row
-from outbox_mail.outbox.write.table import Row
-from outbox_mail.outbox.write.values import version_text
+from outbox_mail.outbox.write.options import entity_pair, given_arguments, moment, steering_row
+from outbox_mail.outbox.write.table_spec import Row
+from outbox_mail.outbox.write.text_encoding import version_text
 
 MAX_DATA_BYTES: Final = 64 * 1024
 """Whatever stands between sender and receiver must forward so much, and need not forward more."""

@@ -17,7 +17,7 @@ from psycopg import Connection
 from psycopg.rows import class_row
 
 from outbox_mail.events.destinations.file import Described
-from outbox_mail.outbox.processes import FRESH_SECONDS
+from outbox_mail.outbox.process_registry import FRESH_SECONDS
 from outbox_mail.outbox.status import Status
 
 HEARTBEAT_KEY: Final = "routes"

@@ -12,8 +12,8 @@ from outbox_mail.constants import Priority
 from outbox_mail.events.destinations.file import Described
 from outbox_mail.events.destinations.patterns import as_like
 from outbox_mail.events.routes import Subscription, list_routes, merge_routes, register_routes
-from outbox_mail.outbox.conditions import in_force
-from outbox_mail.outbox.locks import AdvisoryLock
+from outbox_mail.outbox.claim_conditions import in_force
+from outbox_mail.outbox.db.locks import AdvisoryLock
 
 BATCH: Final = 500
 """Events at once: the relay, which does it, keeps mail waiting for no longer than that takes."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from outbox_mail.errors import InvalidRequestError, UsageError, is_not_migrated
-from outbox_mail.outbox.write.handles import Rows, Statement, for_writing, run_async, runner
+from outbox_mail.outbox.write.drivers import Rows, Statement, for_writing, run_async, runner
 
 CREATE_IT: Final = "The table outbox_inbox is not there: run the SQL that `outbox-mail events inbox` prints"
 

@@ -8,9 +8,9 @@ from contextlib import ExitStack, contextmanager
 from typing import Final
 
 from outbox_mail.errors import BusyError
-from outbox_mail.outbox.deliver.limiter import Limiter
-from outbox_mail.outbox.deliver.limits import RateLimits
-from outbox_mail.outbox.deliver.slots import LocalBook, ShareLookup
+from outbox_mail.outbox.deliver.rate_limit_store import LocalBook, ShareLookup
+from outbox_mail.outbox.deliver.rate_limiter import Limiter
+from outbox_mail.outbox.deliver.rate_limits import RateLimits
 
 _PATIENCE_SECONDS: Final = 0.1
 

@@ -12,8 +12,8 @@ from psycopg import Connection
 
 from outbox_mail.constants import COUNTED_UP_TO, TURN_HOLD
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.outbox.conditions import in_force
-from outbox_mail.outbox.journal import END, RESUME
+from outbox_mail.outbox.audit_log import END, RESUME
+from outbox_mail.outbox.claim_conditions import in_force
 from outbox_mail.outbox.status import Status
 
 

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from outbox_mail.config.files import text_of
 from outbox_mail.errors import ConfigurationError, InvalidRequestError
-from outbox_mail.outbox.write.values import line_text, version_text
+from outbox_mail.outbox.write.text_encoding import line_text, version_text
 
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
 _LONGEST: Final = 150

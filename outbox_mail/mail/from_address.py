@@ -22,7 +22,7 @@ def sender_domains_of(settings: Settings) -> SenderDomains | None:
     if not settings.sender_domains:
         return None
     # With it comes pydantic, a compiled package, which composing a mail does not need.
-    from outbox_mail.outbox.deliver.limits import is_domain  # noqa: PLC0415
+    from outbox_mail.outbox.deliver.rate_limits import is_domain  # noqa: PLC0415
 
     named = frozenset(domain.lower() for domain in settings.sender_domains)
     if wrong := sorted(domain for domain in named if not is_domain(domain)):

@@ -7,7 +7,7 @@ from dataclasses import dataclass, fields
 from datetime import datetime
 from typing import Any, Final
 
-from outbox_mail.outbox.deliver.claimed import ClaimedMessage
+from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 
 
 @dataclass(frozen=True, slots=True)

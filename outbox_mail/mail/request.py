@@ -17,9 +17,9 @@ from outbox_mail.mail.secrets.keys import SETTING, keys_of_producer
 from outbox_mail.mail.sender_domains import sender_domains_of_producer
 from outbox_mail.mail.templates.names import is_template_name, locale_chain
 from outbox_mail.outbox.write.json_object import json_object
-from outbox_mail.outbox.write.steering import Steering, given_arguments, steering_row
-from outbox_mail.outbox.write.table import Row
-from outbox_mail.outbox.write.values import array_text, json_text, line_text, require_room, version_text
+from outbox_mail.outbox.write.options import Steering, given_arguments, steering_row
+from outbox_mail.outbox.write.table_spec import Row
+from outbox_mail.outbox.write.text_encoding import array_text, json_text, line_text, require_room, version_text
 
 
 class MessageRequest(Steering, total=False):

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from outbox_mail.mail.addresses.mailbox import MailboxError
 from outbox_mail.mail.addresses.parse import parse_mailbox
-from outbox_mail.outbox.write.table import Identity
+from outbox_mail.outbox.write.table_spec import Identity
 
 _SHOWN: Final = 3
 

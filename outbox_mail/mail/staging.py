@@ -111,7 +111,7 @@ def staging_of(settings: Settings) -> Staging | None:
     if not (settings.redirect_to or settings.allowed_domains or settings.subject_prefix or settings.dry_run):
         return None
     # With it comes pydantic, a compiled package, which composing a mail does not need.
-    from outbox_mail.outbox.deliver.limits import is_domain  # noqa: PLC0415
+    from outbox_mail.outbox.deliver.rate_limits import is_domain  # noqa: PLC0415
 
     if settings.dry_run and (settings.redirect_to or settings.allowed_domains):
         raise ConfigurationError(

@@ -15,7 +15,7 @@ from psycopg.rows import class_row
 from outbox_mail.errors import UsageError
 from outbox_mail.operations.filters import Moment, aware, moment_parameters, moment_sql, storable
 from outbox_mail.operations.row_loading import any_cursor
-from outbox_mail.outbox.bounds import bounded
+from outbox_mail.outbox.db.timeouts import bounded
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final
 from outbox_mail.constants import COUNTED_UP_TO
 
 if TYPE_CHECKING:
-    from outbox_mail.outbox.census import Count, Counts
     from outbox_mail.outbox.records import Outbox
+    from outbox_mail.outbox.stats.queue_counts import Count, Counts
 
 
 SHOWN_IN: Final[ContextVar[tzinfo]] = ContextVar("shown_in", default=UTC)

@@ -11,7 +11,7 @@ from psycopg import Connection
 from outbox_mail.operations.doctor import delivery, events, postgres_settings, queues
 from outbox_mail.operations.doctor.finding import Check, Level
 from outbox_mail.operations.status.processes import KINDS
-from outbox_mail.outbox.bounds import bounded
+from outbox_mail.outbox.db.timeouts import bounded
 from outbox_mail.settings import Settings
 
 _TIMEOUT_SECONDS: Final = 10.0

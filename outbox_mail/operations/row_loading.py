@@ -11,7 +11,7 @@ from psycopg.rows import RowFactory, dict_row
 from psycopg.types.datetime import TimestamptzLoader
 from psycopg.types.json import set_json_loads
 
-from outbox_mail.outbox.json_values import from_json
+from outbox_mail.outbox.db.json import from_json
 
 FAR_FUTURE: Final = datetime.max.replace(tzinfo=UTC)
 FAR_PAST: Final = datetime.min.replace(tzinfo=UTC)

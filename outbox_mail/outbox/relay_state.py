@@ -7,7 +7,7 @@ from typing import Any
 from psycopg import Connection
 
 from outbox_mail.constants import SEEN_MARK
-from outbox_mail.outbox.locks import AdvisoryLock
+from outbox_mail.outbox.db.locks import AdvisoryLock
 
 
 def set_asleep(connection: Connection[Any], *, asleep: bool) -> bool:

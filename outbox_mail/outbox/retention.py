@@ -12,8 +12,8 @@ import psycopg
 from psycopg import Connection
 
 from outbox_mail.errors import OutboxMailError, UsageError
+from outbox_mail.outbox.db.connections import patient
 from outbox_mail.outbox.records import Outbox
-from outbox_mail.outbox.sessions import patient
 from outbox_mail.outbox.signals import Retained, Signals
 from outbox_mail.outbox.status import RETAINED, STATUS_STAMPS, Status
 

@@ -17,7 +17,7 @@ from psycopg.rows import dict_row
 from psycopg.types.json import Jsonb
 
 from outbox_mail.outbox import status
-from outbox_mail.outbox.conditions import (
+from outbox_mail.outbox.claim_conditions import (
     IS_SUSPECT,
     covering_hold,
     hold_matches,

@@ -26,12 +26,12 @@ from outbox_mail.mail.secrets.rewrite import remove_sent_secrets, sensitive_mani
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.places import NONE_NEEDED, open_places
 from outbox_mail.mail.templates.stored import DatabaseShelf
-from outbox_mail.outbox import minutes
-from outbox_mail.outbox.database import Database
-from outbox_mail.outbox.processes import FORGOTTEN_AFTER_SECONDS, providers
+from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.process_registry import FORGOTTEN_AFTER_SECONDS, providers
 from outbox_mail.outbox.reaper import run_expiry, run_reaper
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.signals import Signals
+from outbox_mail.outbox.stats import per_minute
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import Settings
 
@@ -139,7 +139,7 @@ class Upkeep:
                 archive=archives,
                 wait=self.wait,
             )
-        minutes.prune(connection)
+        per_minute.prune(connection)
 
     def _templates(self, connection: Connection[Any]) -> Templates | None:
         """None when they can't be read: what they say of their own messages is done by a later run."""

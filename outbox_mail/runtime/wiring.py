@@ -25,19 +25,19 @@ from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.kept import Keeper
 from outbox_mail.mail.templates.places import open_places
 from outbox_mail.mail.templates.stored import DatabaseShelf
-from outbox_mail.outbox.database import Database
-from outbox_mail.outbox.deliver.breakers import Breakers
+from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.deliver.circuit_breakers import Breakers
 from outbox_mail.outbox.deliver.delivery import Delivery
 from outbox_mail.outbox.deliver.dispatch import Dispatch
-from outbox_mail.outbox.deliver.ledger import Countdowns
-from outbox_mail.outbox.deliver.limiter import Limiter
-from outbox_mail.outbox.deliver.limits import Limit, RateLimits
+from outbox_mail.outbox.deliver.rate_limit_shares import OwnShare
+from outbox_mail.outbox.deliver.rate_limit_store import LocalBook, ShareLookup, make_domain_key
+from outbox_mail.outbox.deliver.rate_limiter import Limiter
+from outbox_mail.outbox.deliver.rate_limits import Limit, RateLimits
+from outbox_mail.outbox.deliver.recorder import Countdowns
 from outbox_mail.outbox.deliver.retry import RetryPolicy
-from outbox_mail.outbox.deliver.senders import Senders
-from outbox_mail.outbox.deliver.shares import OwnShare
-from outbox_mail.outbox.deliver.slots import LocalBook, ShareLookup, make_domain_key
-from outbox_mail.outbox.processes import LIMIT_KEYS, PROVIDERS
-from outbox_mail.outbox.provider_holds import ProbePolicy
+from outbox_mail.outbox.deliver.thread_pool import Senders
+from outbox_mail.outbox.holds.circuit_breaker import ProbePolicy
+from outbox_mail.outbox.process_registry import LIMIT_KEYS, PROVIDERS
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings

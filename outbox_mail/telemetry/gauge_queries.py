@@ -11,10 +11,10 @@ from outbox_mail.constants import ENDED_BY_PEOPLE, LATELY_MINUTES, PRODUCERS_FAU
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.standing import State, standings, unrouted
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox.bounds import bounded
-from outbox_mail.outbox.census import ages, count
-from outbox_mail.outbox.conditions import in_force
+from outbox_mail.outbox.claim_conditions import in_force
+from outbox_mail.outbox.db.timeouts import bounded
 from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.stats.queue_counts import ages, count
 from outbox_mail.outbox.status import Status
 
 Reading = Mapping[str, Mapping[tuple[str, ...], float]]

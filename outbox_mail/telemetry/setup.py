@@ -11,8 +11,8 @@ from psycopg import Connection
 
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.outbox.db.connections import open_session
 from outbox_mail.outbox.records import Outbox
-from outbox_mail.outbox.sessions import open_session
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings
 from outbox_mail.telemetry.gauges import TableGauges

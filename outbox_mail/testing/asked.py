@@ -14,7 +14,7 @@ from outbox_mail.mail.compose.ready_made import ready_made_content
 from outbox_mail.mail.message import Message
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.names import READY_MADE
-from outbox_mail.outbox.write.handles import Statement, runner
+from outbox_mail.outbox.write.drivers import Statement, runner
 from outbox_mail.testing.inbox.received import Received
 
 # As text, because Django's connections read JSON and arrays otherwise than a driver alone.

@@ -64,7 +64,7 @@ _LOADED: Final = (
     "outbox_mail.operations.templates.lint",
     "outbox_mail.operations.messages.canary",
     "outbox_mail.operations.health",
-    "outbox_mail.outbox.progress",
+    "outbox_mail.outbox.heartbeat",
     "outbox_mail.runtime.periodic_jobs",
     "prometheus_client.multiprocess",
     "relay.__main__",

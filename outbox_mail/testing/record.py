@@ -19,7 +19,7 @@ from uuid_utils import uuid7
 
 from outbox_mail.events import emission
 from outbox_mail.outbox.write import rows
-from outbox_mail.outbox.write.handles import Rows, Statement, run_async, runner
+from outbox_mail.outbox.write.drivers import Rows, Statement, run_async, runner
 from outbox_mail.outbox.write.statements import Statements, run_statements, run_statements_async
 from outbox_mail.settings import Settings, load_settings
 

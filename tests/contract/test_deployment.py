@@ -23,7 +23,7 @@ from redis.retry import Retry
 
 from outbox_mail.embedded import ports
 from outbox_mail.embedded.binaries import find_postgres, find_redis
-from outbox_mail.outbox.processes import report_progress
+from outbox_mail.outbox.process_registry import report_progress
 from outbox_mail.settings import ENV_PREFIX, Settings
 from outbox_mail.testing.command import COMMAND
 from outbox_mail.testing.forked import python

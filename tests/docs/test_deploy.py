@@ -14,7 +14,7 @@ import yaml
 from outbox_mail.cli.app import app
 from outbox_mail.mail.from_address import sender_of
 from outbox_mail.mail.providers.named import named_providers
-from outbox_mail.outbox.deliver import ledger
+from outbox_mail.outbox.deliver import recorder
 from outbox_mail.settings import Settings, load_settings
 
 
@@ -56,4 +56,4 @@ def test_a_probe_outlasts_the_time_in_which_a_worker_records_what_it_sent(root: 
 
     assert {container["command"][1], probe["exec"]["command"][1]} <= commands
     assert pod["terminationGracePeriodSeconds"] > Settings.model_fields["send_deadline_seconds"].default
-    assert probe["periodSeconds"] * probe["failureThreshold"] > ledger._RECORD_PATIENCE_SECONDS
+    assert probe["periodSeconds"] * probe["failureThreshold"] > recorder._RECORD_PATIENCE_SECONDS

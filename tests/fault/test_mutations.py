@@ -94,7 +94,7 @@ MUTATIONS = (
     ),
     Mutation(
         "0 rows are taken for a move that happened",
-        "outbox_mail/outbox/deliver/ledger.py",
+        "outbox_mail/outbox/deliver/recorder.py",
         "        if not moved and tries == 1:\n",
         "        moved = True\n        if not moved and tries == 1:\n",
         f"{DELIVERY}::test_a_holder_that_was_robbed_says_so_and_changes_nothing",
@@ -102,7 +102,7 @@ MUTATIONS = (
     ),
     Mutation(
         "0 rows are taken for an acceptance that was recorded",
-        "outbox_mail/outbox/deliver/ledger.py",
+        "outbox_mail/outbox/deliver/recorder.py",
         "        if recorded:\n",
         "        if True:\n",
         f"{DELIVERY}::test_a_duplicate_is_counted_and_a_late_acceptance_still_counts",
@@ -118,7 +118,7 @@ MUTATIONS = (
     ),
     Mutation(
         "two senders are given the same message",
-        "outbox_mail/outbox/deliver/ledger.py",
+        "outbox_mail/outbox/deliver/recorder.py",
         "rows.pop(claim.id, None)",
         "rows.get(claim.id)",
         "tests/integration/delivery/test_senders.py::test_a_message_that_two_senders_want_is_sent_by_one_of_them",
@@ -142,7 +142,7 @@ MUTATIONS = (
     ),
     Mutation(
         "what merely waits in the broker is published again",
-        "outbox_mail/outbox/due.py",
+        "outbox_mail/outbox/relay_queries.py",
         "least(%(before)s, (SELECT at FROM lost))",
         "(SELECT at FROM lost)",
         f"{BROKER}::test_a_backlog_that_merely_waits_in_the_broker_is_not_published_again",
@@ -150,7 +150,7 @@ MUTATIONS = (
     ),
     Mutation(
         "the order within a key is not asked for",
-        "outbox_mail/outbox/conditions.py",
+        "outbox_mail/outbox/claim_conditions.py",
         'AND e.ordering_key IS NOT NULL AND {unfinished(outbox, "e")}))',
         "AND false))",
         f"{WAITING}::test_only_the_head_of_an_ordering_key_is_published",

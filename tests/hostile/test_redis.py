@@ -8,9 +8,9 @@ from uuid import UUID, uuid4
 import pytest
 import redis
 
-from outbox_mail.outbox.deliver.limiter import Limiter
-from outbox_mail.outbox.deliver.limits import Limit, RateLimits
-from outbox_mail.outbox.deliver.slots import ALL, Gate, LocalBook
+from outbox_mail.outbox.deliver.rate_limit_store import ALL, Gate, LocalBook
+from outbox_mail.outbox.deliver.rate_limiter import Limiter
+from outbox_mail.outbox.deliver.rate_limits import Limit, RateLimits
 
 pytestmark = pytest.mark.bounds(cpu_seconds=2, memory_mb=150)
 

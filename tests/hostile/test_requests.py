@@ -18,7 +18,7 @@ from outbox_mail.mail.addresses import MailboxError, parse_mailbox
 from outbox_mail.mail.headers.fields import MAX_VALUE, checked_headers
 from outbox_mail.mail.request import checked_row
 from outbox_mail.operations.auth.api_tokens import Caller
-from outbox_mail.outbox.write.values import MAX_ROW_BYTES
+from outbox_mail.outbox.write.text_encoding import MAX_ROW_BYTES
 
 pytestmark = pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
 

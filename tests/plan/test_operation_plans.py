@@ -22,8 +22,8 @@ from outbox_mail.operations.messages.actions import CANCEL, REQUEUE, find
 from outbox_mail.operations.messages.ordering import first_before
 from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.operations.status.overview import overview
-from outbox_mail.outbox.bounds import bounded
-from outbox_mail.outbox.census import count, longest_in_line
+from outbox_mail.outbox.db.timeouts import bounded
+from outbox_mail.outbox.stats.queue_counts import count, longest_in_line
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import load_settings
 from outbox_mail.telemetry.gauge_queries import read
@@ -179,7 +179,7 @@ def test_the_standing_of_destinations_reads_what_waits_and_not_what_is_done(
 def test_what_the_statistics_know_to_be_many_is_not_counted(
     filled: Connection, explained: Explaining, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("outbox_mail.outbox.census.COUNTED_UP_TO", 100)
+    monkeypatch.setattr("outbox_mail.outbox.stats.queue_counts.COUNTED_UP_TO", 100)
     sent = f"{MAIL.table}_sent"
     [(known,)] = filled.execute("SELECT reltuples > 200 FROM pg_class WHERE relname = %s", [sent]).fetchall()
 

@@ -13,7 +13,7 @@ from outbox_mail.mail.attachments.owned_files import RECORD_WITH_ROWS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.tables import email_messages
 from outbox_mail.outbox import retention, transitions
-from outbox_mail.outbox.database import Database
+from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
 

@@ -10,8 +10,9 @@ import pytest
 
 from outbox_mail.constants import Priority
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox import due, pace, parked
-from outbox_mail.outbox.sessions import Sessions
+from outbox_mail.outbox import relay_queries
+from outbox_mail.outbox.db.connections import Sessions
+from outbox_mail.outbox.holds import parking, throttle
 from outbox_mail.settings import load_settings
 from relay.broker import EMPTY
 from relay.database import relay_sessions
@@ -71,7 +72,7 @@ def take(limit: int = 20, places: int = 20) -> dict[str, Any]:
 
 
 def test_taking_reads_as_many_due_rows_as_it_takes_and_in_order(session: Connection) -> None:
-    plan = plan_of(session, due._take_sql(MAIL), take())
+    plan = plan_of(session, relay_queries._take_sql(MAIL), take())
 
     assert indexes(plan) <= {"email_messages_due", "email_messages_turn", "email_messages_pkey"}
     assert rows_read(plan, "email_messages_due") <= 20 + len(PRIORITIES)
@@ -79,21 +80,23 @@ def test_taking_reads_as_many_due_rows_as_it_takes_and_in_order(session: Connect
 
 
 def test_counting_what_is_out_reads_its_index_alone_and_stops_at_the_bound(session: Connection) -> None:
-    plan = plan_of(session, due._count_out_sql(MAIL), {"bound": 100, "priorities": PRIORITIES, "fresh_seconds": 60})
+    plan = plan_of(
+        session, relay_queries._count_out_sql(MAIL), {"bound": 100, "priorities": PRIORITIES, "fresh_seconds": 60}
+    )
 
     assert indexes(plan) == {"email_messages_out"}
     assert rows_read(plan, "email_messages_out") <= 100
 
 
 def test_freeing_held_rows_looks_once_at_each_hold(session: Connection) -> None:
-    plan = plan_of(session, parked._free_held_sql(MAIL), {"limit": 10})
+    plan = plan_of(session, parking._free_held_sql(MAIL), {"limit": 10})
 
     assert indexes(plan) <= {"email_messages_held", "email_messages_pkey"}
     assert rows_read(plan, "email_messages_held") <= 10 + 6
 
 
 def test_a_limit_for_which_nothing_waits_reads_nothing_of_what_waits_for_something_else(session: Connection) -> None:
-    pace.pace_hold(session, MAIL, "provider", "smtp", 10)
+    throttle.pace_hold(session, MAIL, "provider", "smtp", 10)
     session.execute("TRUNCATE email_messages CASCADE")
     session.execute(
         """INSERT INTO email_messages ("to", template, hold_id)
@@ -101,13 +104,13 @@ def test_a_limit_for_which_nothing_waits_reads_nothing_of_what_waits_for_somethi
     )
     session.execute("ANALYZE email_messages")
 
-    plan = plan_of(session, pace._free_paced_sql(MAIL), {"limit": 10})
+    plan = plan_of(session, throttle._free_paced_sql(MAIL), {"limit": 10})
 
     assert rows_read(plan, "email_messages_held") == 0
 
 
 def test_freeing_turns_looks_once_at_each_key(session: Connection) -> None:
-    plan = plan_of(session, parked._free_turns_sql(MAIL), {"keys": 10, "after": ""})
+    plan = plan_of(session, parking._free_turns_sql(MAIL), {"keys": 10, "after": ""})
 
     assert indexes(plan) <= {"email_messages_waiting_turn", "email_messages_turn", "email_messages_pkey"}
     assert rows_read(plan, "email_messages_waiting_turn") <= 10
@@ -129,7 +132,7 @@ def test_what_was_lost_is_found_by_the_index_of_what_is_out(session: Connection,
         "free_lost": {"priority": Priority.NORMAL, "before": EMPTY, "seconds": 300, "limit": 10},
         "free_out": {"limit": 10},
     }
-    getattr(due, call)(Recorder(), MAIL, **arguments[call])
+    getattr(relay_queries, call)(Recorder(), MAIL, **arguments[call])
     plan = plan_of(session, *asked[0])
 
     assert indexes(plan) <= {"email_messages_out", "email_messages_pkey"}

@@ -11,7 +11,8 @@ import pytest
 
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox import provider_holds, provider_records, transitions
+from outbox_mail.outbox import transitions
+from outbox_mail.outbox.holds import circuit_breaker, provider_records
 from outbox_mail.outbox.policy.model import Candidate, RecentFailure
 from outbox_mail.outbox.records import Failure
 
@@ -128,8 +129,8 @@ def test_recent_failures_are_updated_by_primary_key(filled: Connection, operatio
 @pytest.mark.parametrize("untried", [False, True])
 def test_probes_are_chosen_from_the_index_of_parked_rows(filled: Connection, untried: bool) -> None:
     recorder = IndexRecorder(filled)
-    recorder.execute(provider_holds._due_probes_sql(MAIL))
-    recorder.execute(provider_holds._candidates_sql(MAIL, untried=untried), {"hold_id": 1, "provider": "memory"})
+    recorder.execute(circuit_breaker._due_probes_sql(MAIL))
+    recorder.execute(circuit_breaker._candidates_sql(MAIL, untried=untried), {"hold_id": 1, "provider": "memory"})
 
     indexes = {name for name in recorder.indexes if name.startswith(MAIL.table)}
     assert indexes == {"email_messages_held", "email_messages_pkey", "email_messages_turn"}
@@ -139,8 +140,8 @@ def test_probes_are_released_by_primary_key(filled: Connection) -> None:
     recorder, id_ = IndexRecorder(filled), str(UUID(int=1))
     with filled.transaction(force_rollback=True):
         recorder.execute(
-            provider_holds._assign_probe_sql(MAIL), {"hold_id": 1, "provider": "x", "new": id_, "old": None}
+            circuit_breaker._assign_probe_sql(MAIL), {"hold_id": 1, "provider": "x", "new": id_, "old": None}
         )
-        provider_holds._release(recorder, MAIL, 1, Candidate(id_, 1, "T", 0, None))
+        circuit_breaker._release(recorder, MAIL, 1, Candidate(id_, 1, "T", 0, None))
 
     assert {name for name in recorder.indexes if name.startswith(MAIL.table)} == {"email_messages_pkey"}

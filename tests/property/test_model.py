@@ -24,7 +24,7 @@ from psycopg.rows import dict_row
 from outbox_mail import enqueue
 from outbox_mail.constants import Priority
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox import due, transitions
+from outbox_mail.outbox import relay_queries, transitions
 from outbox_mail.outbox.records import Acceptance, Failure
 from outbox_mail.outbox.retention import retain
 from outbox_mail.outbox.signals import Signals
@@ -104,7 +104,9 @@ class Life(RuleBasedStateMachine):
     def publish(self, commits: bool) -> None:
         """A round of the relay, which may die before its commit."""
         with self.connection.transaction(force_rollback=not commits):
-            taken = due.take(self.connection, MAIL, dict.fromkeys(Priority, 100), limit=100, provider="memory")
+            taken = relay_queries.take(
+                self.connection, MAIL, dict.fromkeys(Priority, 100), limit=100, provider="memory"
+            )
         waiting = {id_ for id_, known in self.model.items() if known.status is Status.PENDING and not known.out}
         assert {UUID(row.id) for row in taken.rows} == waiting
         for id_ in waiting:
@@ -113,7 +115,7 @@ class Life(RuleBasedStateMachine):
     @rule()
     def lose_the_broker(self) -> None:
         out = [known for known in self.model.values() if known.status is Status.PENDING and known.out]
-        assert due.free_out(self.connection, MAIL, limit=100) == len(out)
+        assert relay_queries.free_out(self.connection, MAIL, limit=100) == len(out)
         for known in out:
             known.out = False
 

@@ -14,7 +14,8 @@ from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, preco
 from outbox_mail import enqueue
 from outbox_mail.constants import Priority
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox import due, parked, transitions
+from outbox_mail.outbox import relay_queries, transitions
+from outbox_mail.outbox.holds import parking
 from outbox_mail.outbox.records import Acceptance, Failure
 from outbox_mail.outbox.status import Status
 
@@ -55,7 +56,7 @@ class Order(RuleBasedStateMachine):
 
     def publish_due(self) -> set[UUID]:
         with self.connection.transaction():
-            taken = due.take(self.connection, MAIL, ROOM, limit=100, provider="memory")
+            taken = relay_queries.take(self.connection, MAIL, ROOM, limit=100, provider="memory")
         return {UUID(row.id) for row in taken.rows}
 
     def forward(self) -> None:
@@ -77,7 +78,7 @@ class Order(RuleBasedStateMachine):
 
     @rule()
     def free_turns(self) -> None:
-        parked.free_turns(self.connection, MAIL, keys=10)
+        parking.free_turns(self.connection, MAIL, keys=10)
 
     @rule(id_=messages)
     def claim(self, id_: UUID) -> None:
@@ -152,7 +153,7 @@ class Order(RuleBasedStateMachine):
 
     @rule()
     def the_broker_loses_everything(self) -> None:
-        due.free_out(self.connection, MAIL, limit=100)
+        relay_queries.free_out(self.connection, MAIL, limit=100)
 
     def teardown(self) -> None:
         """Whatever happened: relay and workers that go on from here finish all, key by key in order."""
@@ -162,10 +163,10 @@ class Order(RuleBasedStateMachine):
             if known.status is Status.SENDING:
                 assert transitions.accept_all(self.connection, MAIL, [Acceptance(id_, "memory")])
                 known.status = Status.SENT
-        due.free_out(self.connection, MAIL, limit=100)
+        relay_queries.free_out(self.connection, MAIL, limit=100)
         for _ in range(2 * MOST + 2):
             self.forward()
-            parked.free_turns(self.connection, MAIL, keys=10)
+            parking.free_turns(self.connection, MAIL, keys=10)
             for id_ in self.publish_due():
                 assert self.in_turn(id_)
                 assert transitions.claim(self.connection, MAIL, id_, provider="memory") is not None

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from outbox_mail.constants import DELIVER_TASK, QUEUES, Priority
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox.due import DueRow
+from outbox_mail.outbox.relay_queries import DueRow
 from outbox_mail.settings import load_settings
 from relay.backoff import wait_seconds
 from relay.broker import Feed

@@ -12,9 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from outbox_mail.errors import BusyError, ConfigurationError
-from outbox_mail.outbox.deliver.limiter import Limiter
-from outbox_mail.outbox.deliver.limits import Limit, RateLimits, read_domain_limits, read_limit
-from outbox_mail.outbox.deliver.slots import ALL, LocalBook, Share, next_slot
+from outbox_mail.outbox.deliver.rate_limit_store import ALL, LocalBook, Share, next_slot
+from outbox_mail.outbox.deliver.rate_limiter import Limiter
+from outbox_mail.outbox.deliver.rate_limits import Limit, RateLimits, read_domain_limits, read_limit
 
 RARELY = 0.001
 

@@ -17,7 +17,7 @@ def encrypt(json: options.Json = False) -> None:
     from outbox_mail.mail.secrets.keys import SETTING, keys_of
     from outbox_mail.mail.secrets.rewrite import encrypt_all, sensitive_manifests
     from outbox_mail.mail.templates import Templates
-    from outbox_mail.outbox.sessions import patient
+    from outbox_mail.outbox.db.connections import patient
 
     keys = keys_of(setting(SETTING) or "")
     templates = Templates(template_places())

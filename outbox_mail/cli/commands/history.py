@@ -60,7 +60,7 @@ def history(
     from outbox_mail.operations import audit_log
     from outbox_mail.operations.filters import message_id
     from outbox_mail.operations.suggestions import doubt_entries
-    from outbox_mail.outbox.journal import MAX_IDS
+    from outbox_mail.outbox.audit_log import MAX_IDS
 
     id_ = message_id(message) if message else None
     start = moment("since", since)

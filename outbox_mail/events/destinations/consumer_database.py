@@ -14,7 +14,7 @@ from outbox_mail.events.destinations.transactions import Transactions
 from outbox_mail.events.event import Event
 from outbox_mail.events.seen import CREATE_IT, IS_RECORDED_SQL, bind_key
 from outbox_mail.outbox.deliver.provider import Deadline
-from outbox_mail.outbox.write.handles import Rows, Statement
+from outbox_mail.outbox.write.drivers import Rows, Statement
 
 _SET_TIMEOUT: Final = "SELECT set_config('statement_timeout', %(milliseconds)s, true)"
 _BEGIN: Final = f"{_SET_TIMEOUT}, CAST(pg_current_xact_id() AS text)"

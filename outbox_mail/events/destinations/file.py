@@ -18,7 +18,7 @@ from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destinations.base import Destination
 from outbox_mail.events.destinations.patterns import check_pattern
 from outbox_mail.events.destinations.registry import destination_of
-from outbox_mail.outbox.deliver.limits import Limit, read_limit
+from outbox_mail.outbox.deliver.rate_limits import Limit, read_limit
 from outbox_mail.settings import Settings
 
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,39}")

@@ -22,8 +22,8 @@ from outbox_mail.events.signing import check_secret, sign
 from outbox_mail.net.http.client import HttpClient
 from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.net.http.response import Answer, StatusRule, first_rule, wait_seconds
+from outbox_mail.outbox.deliver.pre_send_errors import guard_unsent
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
-from outbox_mail.outbox.deliver.unsent import guard_unsent
 from outbox_mail.text import printable, without
 
 STATUSES: Final = (

@@ -9,7 +9,7 @@ from outbox_mail.events.destinations.base import Destination
 from outbox_mail.events.event import Outgoing
 from outbox_mail.events.upcast import in_newest_version, newest_version
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
-from outbox_mail.outbox.write.values import json_text
+from outbox_mail.outbox.write.text_encoding import json_text
 
 
 class InNewestVersion:

@@ -14,8 +14,8 @@ from outbox_mail.events import cloudevents
 from outbox_mail.events.destinations.base import Capabilities
 from outbox_mail.events.destinations.wire import Address, BrokerSessions, Wire, unreachable
 from outbox_mail.events.event import Outgoing
+from outbox_mail.outbox.deliver.pre_send_errors import guard_unsent
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
-from outbox_mail.outbox.deliver.unsent import guard_unsent
 from outbox_mail.text import printable
 
 _PASSES: Final = frozenset(

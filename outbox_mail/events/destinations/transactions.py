@@ -17,8 +17,8 @@ from psycopg.rows import tuple_row
 from psycopg.types.json import set_json_loads
 
 from outbox_mail.events.destinations.consumer_modes import CANCEL_GRACE_SECONDS, make_not_run_error
+from outbox_mail.outbox.db.connections import ENCODING, KEEPALIVES, BoundedConnection, is_alive
 from outbox_mail.outbox.deliver.provider import Deadline
-from outbox_mail.outbox.sessions import ENCODING, KEEPALIVES, BoundedConnection, is_alive
 
 _UNUSED_SECONDS: Final = 60.0
 _GRACE_SECONDS: Final = 1.0

@@ -15,8 +15,8 @@ from urllib.parse import unquote, urlsplit
 from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError, Reach
 from outbox_mail.net.tcp import DialError, dial, reason_of
+from outbox_mail.outbox.deliver.pre_send_errors import guard_unsent
 from outbox_mail.outbox.deliver.provider import Deadline
-from outbox_mail.outbox.deliver.unsent import guard_unsent
 
 _SECURE: Final = frozenset({"amqps", "rediss"})
 _CONNECT_SECONDS: Final = 15.0

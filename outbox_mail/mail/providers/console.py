@@ -11,7 +11,7 @@ from typing import Final, TextIO
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Capabilities, Composed, Deadline, SendResult
 from outbox_mail.mail.providers.url import Query, refuse_host, refuse_path, split
-from outbox_mail.outbox.deliver.unsent import guard_unsent
+from outbox_mail.outbox.deliver.pre_send_errors import guard_unsent
 
 NOT_CHOSEN: Final = (
     "OUTBOX_MAIL_PROVIDER_URL: is not set, and no mail would reach anybody. Set it to what carries mail away, "

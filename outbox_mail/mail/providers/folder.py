@@ -12,7 +12,7 @@ from urllib.parse import unquote
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Capabilities, Composed, Deadline, SendResult
 from outbox_mail.mail.providers.url import Query, refuse_user, split
-from outbox_mail.outbox.deliver.unsent import guard_unsent
+from outbox_mail.outbox.deliver.pre_send_errors import guard_unsent
 
 _FOR_NOW = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EAGAIN, errno.EINTR, errno.EMFILE, errno.ENFILE})
 

@@ -17,7 +17,7 @@ from outbox_mail.mail.providers.base import Provider
 from outbox_mail.mail.providers.known_limits import known_limits
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.mail.routes import Routes, routes_from_toml
-from outbox_mail.outbox.deliver.limits import LIMIT_KEYS, RateLimits, read_domain_limits, read_limit
+from outbox_mail.outbox.deliver.rate_limits import LIMIT_KEYS, RateLimits, read_domain_limits, read_limit
 from outbox_mail.settings import Settings
 
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,49}")

@@ -23,7 +23,7 @@ from outbox_mail.mail.providers.quota import QUOTA_SECONDS
 from outbox_mail.mail.providers.url import Query, credentials_of, refuse_path
 from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.net.http.response import Answer
-from outbox_mail.outbox.deliver.unsent import guard_unsent
+from outbox_mail.outbox.deliver.pre_send_errors import guard_unsent
 from outbox_mail.text import printable
 
 _PATH: Final = "/v2/email/outbound-emails"

@@ -12,7 +12,7 @@ from psycopg import Connection
 
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.words import WORDS
-from outbox_mail.outbox.bounds import BY_INDEX, set_for_transaction
+from outbox_mail.outbox.db.timeouts import BY_INDEX, set_for_transaction
 from outbox_mail.outbox.retention import sleep
 
 NEWEST: Final = 20_000

@@ -13,7 +13,7 @@ from uuid import UUID
 
 from outbox_mail.errors import DeliveryError, ErrorClass
 from outbox_mail.mail.secrets.keys import NO_KEYS, SETTING, Keys, UnknownKeyError
-from outbox_mail.outbox.write.values import json_text
+from outbox_mail.outbox.write.text_encoding import json_text
 
 SECRETS: Final = "$secrets"
 """No template can use a parameter of this name."""

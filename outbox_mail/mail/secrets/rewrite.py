@@ -22,7 +22,7 @@ from outbox_mail.mail.templates.kept import last_manifests
 from outbox_mail.mail.templates.manifest import OF_READY_MADE, Manifest
 from outbox_mail.mail.templates.names import READY_MADE
 from outbox_mail.mail.templates.stand_ins import sensitive_names, stand_in, stand_ins
-from outbox_mail.outbox.json_values import from_json
+from outbox_mail.outbox.db.json import from_json
 from outbox_mail.outbox.retention import DAY_SECONDS, PAUSE_SECONDS, sleep
 from outbox_mail.outbox.status import STATUS_STAMPS, Status
 

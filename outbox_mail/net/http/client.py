@@ -18,8 +18,8 @@ from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.net.http.response import Answer
 from outbox_mail.net.http.sockets import Sockets, deadline_of_send
 from outbox_mail.net.tcp import Choose, any_of
+from outbox_mail.outbox.deliver.pre_send_errors import guard_unsent, report_unsent
 from outbox_mail.outbox.deliver.provider import Deadline
-from outbox_mail.outbox.deliver.unsent import guard_unsent, report_unsent
 from outbox_mail.text import printable
 
 MAX_ANSWER_BYTES: Final = 262_144

@@ -28,8 +28,8 @@ from outbox_mail.operations.doctor.broker import CommandRefusedError, ask_broker
 from outbox_mail.operations.doctor.finding import Check, ok, problem, warning
 from outbox_mail.operations.doctor.oauth import token_of
 from outbox_mail.operations.status.processes import health
-from outbox_mail.outbox.processes import FORGOTTEN_AFTER_SECONDS, providers
-from outbox_mail.outbox.sessions import open_session
+from outbox_mail.outbox.db.connections import open_session
+from outbox_mail.outbox.process_registry import FORGOTTEN_AFTER_SECONDS, providers
 from outbox_mail.settings import Settings
 
 _SHOWN: Final = 5

@@ -19,9 +19,9 @@ from outbox_mail.operations.holds.scope import Scope
 from outbox_mail.operations.messages.ordering import first_before
 from outbox_mail.operations.status.processes import KINDS, health
 from outbox_mail.operations.status.throughput import lately
-from outbox_mail.outbox.census import ages, late, longest_in_line, parked
-from outbox_mail.outbox.conditions import in_force
+from outbox_mail.outbox.claim_conditions import in_force
 from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.stats.queue_counts import ages, late, longest_in_line, parked
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import Settings
 

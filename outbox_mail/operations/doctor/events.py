@@ -17,7 +17,7 @@ from outbox_mail.events.standing import Standing, State, standings, unrouted
 from outbox_mail.operations.doctor.finding import Check, duration, ok, problem, warning
 from outbox_mail.operations.formatting import counted
 from outbox_mail.operations.status.processes import list_processes
-from outbox_mail.outbox.processes import FRESH_SECONDS
+from outbox_mail.outbox.process_registry import FRESH_SECONDS
 from outbox_mail.settings import Settings
 
 _SETTING: Final = "OUTBOX_MAIL_DESTINATIONS"

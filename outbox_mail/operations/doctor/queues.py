@@ -11,8 +11,8 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.doctor.finding import Check, problem
 from outbox_mail.operations.status.processes import health
-from outbox_mail.outbox.due import count_out
-from outbox_mail.outbox.processes import PROVIDERS, QUEUES_TAKEN, uses_broker
+from outbox_mail.outbox.process_registry import PROVIDERS, QUEUES_TAKEN, uses_broker
+from outbox_mail.outbox.relay_queries import count_out
 from outbox_mail.outbox.relay_state import broker_mark
 from outbox_mail.settings import Settings
 

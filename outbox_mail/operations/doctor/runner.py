@@ -20,7 +20,7 @@ from outbox_mail.operations.doctor import (
     secrets,
 )
 from outbox_mail.operations.doctor.finding import Check, Level, ok, problem, warning
-from outbox_mail.outbox.sessions import Sessions, has_options
+from outbox_mail.outbox.db.connections import Sessions, has_options
 from outbox_mail.settings import Settings
 
 Findings = Check | list[Check]

@@ -21,9 +21,9 @@ from outbox_mail.events.routing import delivery_id, ordering_key
 from outbox_mail.operations.audit_log import of_filter
 from outbox_mail.operations.filters import Moment, aware, moment_parameters, moment_sql, storable
 from outbox_mail.operations.messages.actions import who, why
-from outbox_mail.outbox import journal
-from outbox_mail.outbox.bounds import BY_INDEX, set_for_transaction
-from outbox_mail.outbox.sessions import patient
+from outbox_mail.outbox import audit_log
+from outbox_mail.outbox.db.connections import patient
+from outbox_mail.outbox.db.timeouts import BY_INDEX, set_for_transaction
 from outbox_mail.outbox.status import Status
 
 TAG: Final = "replay"
@@ -165,7 +165,7 @@ def replay(
         return 0
     by, reason = who(by), why(reason)
     about = {"destination": destination.name, **of_filter(wanted)}
-    with journal.noting(connection, EVENTS, "replay", by=by, reason=reason, about=about, message_ids=ids) as done:
+    with audit_log.noting(connection, EVENTS, "replay", by=by, reason=reason, about=about, message_ids=ids) as done:
         for start in range(0, len(ids), _BATCH):
             parameters = {
                 "ids": list(ids[start : start + _BATCH]),

@@ -12,7 +12,7 @@ from outbox_mail.events.destinations.file import Described
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import Route, compute_fingerprints, list_routes, processes_using_sql
 from outbox_mail.operations.messages.actions import who, why
-from outbox_mail.outbox import journal
+from outbox_mail.outbox import audit_log
 
 
 def find_unused_routes(
@@ -53,6 +53,6 @@ def retire_routes(connection: Connection[Any], routes: Sequence[Route], *, by: s
                 [route.destination, route.fingerprint],
             ).rowcount:
                 about = {"destination": route.destination, "type": ", ".join(route.events)}
-                journal.note(connection, EVENTS, "retire", by=by, reason=reason, about=about)
+                audit_log.note(connection, EVENTS, "retire", by=by, reason=reason, about=about)
                 retired.append(route)
     return retired

@@ -14,9 +14,9 @@ from psycopg.types.json import Jsonb
 from outbox_mail.constants import PLANNER
 from outbox_mail.operations.holds.pause_resume import in_journal
 from outbox_mail.operations.holds.recurrence import next_time
-from outbox_mail.outbox import journal
-from outbox_mail.outbox.census import parked
+from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.stats.queue_counts import parked
 
 
 class _Hold(NamedTuple):
@@ -75,11 +75,11 @@ def _settle(connection: Connection[Any], outbox: Outbox, hold: _Hold) -> None:
 
 def _note(connection: Connection[Any], outbox: Outbox, hold: _Hold, waiting: int) -> int:
     times = {"starts_at": hold.starts_at, "until": hold.until}
-    entry = journal.note(
+    entry = audit_log.note(
         connection,
         outbox,
-        journal.END,
-        by=journal.SYSTEM,
+        audit_log.END,
+        by=audit_log.SYSTEM,
         reason=hold.reason,
         about=in_journal(outbox, hold.scope, hold.value)
         | {name: at.isoformat(timespec="seconds") for name, at in times.items()},

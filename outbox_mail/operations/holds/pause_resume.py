@@ -21,9 +21,9 @@ from outbox_mail.operations.holds.recurrence import first_time
 from outbox_mail.operations.holds.scope import Scope
 from outbox_mail.operations.messages.actions import who, why
 from outbox_mail.operations.row_loading import any_cursor
-from outbox_mail.outbox import journal
-from outbox_mail.outbox.conditions import ONE_HOLD, in_force
-from outbox_mail.outbox.provider_holds import look_again
+from outbox_mail.outbox import audit_log
+from outbox_mail.outbox.claim_conditions import ONE_HOLD, in_force
+from outbox_mail.outbox.holds.circuit_breaker import look_again
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
@@ -295,10 +295,10 @@ def lift(
         if not ended:
             raise _no_hold(connection, scope, value, outbox)
         times = [at.astimezone(UTC).isoformat(timespec="seconds") for at in cancelled]
-        entry = journal.note(
+        entry = audit_log.note(
             connection,
             outbox,
-            journal.RESUME,
+            audit_log.RESUME,
             by=who(by),
             reason=why(reason),
             about=in_journal(outbox, scope, value) | ({"cancelled": times} if times else {}),
@@ -316,7 +316,7 @@ def lift(
     if scope == Scope.PROVIDER:
         look_again(connection, outbox)
     if not cancelled:
-        journal.settle(connection, entry, freed)
+        audit_log.settle(connection, entry, freed)
     held = {(hold.scope, hold.value) for hold in list_holds(connection, outbox) if hold.active}
     return Lifted(freed, cancelled, still_held=(scope, value) in held)
 
@@ -390,7 +390,7 @@ def target(scope: str, value: str, outbox: Outbox = MAIL) -> str:
 def _note(connection: Connection[Any], outbox: Outbox, action: str, hold: Hold) -> None:
     times = {"starts_at": hold.starts_at, "until": hold.until}
     repeats = {"repeats": hold.repeats} if hold.repeats else {}
-    journal.note(
+    audit_log.note(
         connection,
         outbox,
         action,

@@ -21,8 +21,8 @@ from outbox_mail.operations.audit_log import of_filter
 from outbox_mail.operations.filters import Filter, storable
 from outbox_mail.operations.formatting import command
 from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS, oldest_first_sql
-from outbox_mail.outbox import journal, transitions
-from outbox_mail.outbox.bounds import bounded
+from outbox_mail.outbox import audit_log, transitions
+from outbox_mail.outbox.db.timeouts import bounded
 from outbox_mail.outbox.records import MAX_ERROR_MESSAGE_CHARS, Outbox
 from outbox_mail.outbox.status import Status
 
@@ -133,7 +133,9 @@ def act(
             connection, outbox, id_, reason=note
         )
         if done:
-            journal.note(connection, outbox, action.name, by=who(by), reason=why(reason), messages=1, message_ids=[id_])
+            audit_log.note(
+                connection, outbox, action.name, by=who(by), reason=why(reason), messages=1, message_ids=[id_]
+            )
     if not done:
         raise refusal(connection, action, id_, outbox)
 
@@ -292,7 +294,7 @@ def act_on_all(
         return on_progress is None or on_progress(number, len(ids)) is not False
 
     about = of_filter(wanted)
-    with journal.noting(
+    with audit_log.noting(
         connection, outbox, action.name, by=who(by), reason=why(reason), about=about, message_ids=ids
     ) as done:
         next_at = 0.0
@@ -330,7 +332,7 @@ def _note(action: Action, by: str, reason: str) -> str:
 
 def who(by: str | None) -> str:
     """The name of the person who acts; None: a program that names nobody. Raises ``UsageError``."""
-    return journal.UNNAMED if by is None else storable("by", by.strip(), most=100)
+    return audit_log.UNNAMED if by is None else storable("by", by.strip(), most=100)
 
 
 def why(reason: str | None) -> str:

@@ -11,7 +11,7 @@ from psycopg.rows import args_row
 
 from outbox_mail.operations.formatting import dated
 from outbox_mail.operations.row_loading import any_cursor
-from outbox_mail.outbox.conditions import first_of_key
+from outbox_mail.outbox.claim_conditions import first_of_key
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 

@@ -27,7 +27,7 @@ from outbox_mail.operations.messages.pagination import (
 )
 from outbox_mail.operations.messages.search import find_page
 from outbox_mail.operations.row_loading import columns, dict_cursor
-from outbox_mail.outbox.bounds import bounded
+from outbox_mail.outbox.db.timeouts import bounded
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 

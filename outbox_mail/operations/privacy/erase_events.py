@@ -13,10 +13,10 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.filters import storable
 from outbox_mail.operations.messages.actions import who, why
 from outbox_mail.operations.privacy import erasure_log
-from outbox_mail.outbox import journal
-from outbox_mail.outbox.bounds import BY_INDEX, set_for_transaction
-from outbox_mail.outbox.locks import AdvisoryLock
-from outbox_mail.outbox.sessions import patient
+from outbox_mail.outbox import audit_log
+from outbox_mail.outbox.db.connections import patient
+from outbox_mail.outbox.db.locks import AdvisoryLock
+from outbox_mail.outbox.db.timeouts import BY_INDEX, set_for_transaction
 from outbox_mail.outbox.status import Status
 
 _OF_ENTITY: Final = "{0}.entity_type = %(type)s AND {0}.entity_id = %(id)s"
@@ -131,7 +131,7 @@ def _forget(
         connection.execute("SELECT pg_advisory_xact_lock(%s)", [AdvisoryLock.ROUTING])
         found = connection.execute(_FORGET.format(which=which.format("e")), parameters)
         ids = [id_ for (id_,) in found]
-        journal.note(
+        audit_log.note(
             connection,
             EVENTS,
             erasure_log.FORGET,

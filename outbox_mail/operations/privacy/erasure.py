@@ -18,10 +18,10 @@ from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.messages.actions import who, why
 from outbox_mail.operations.messages.search import to_look_through
 from outbox_mail.operations.privacy import erasure_log
-from outbox_mail.outbox import journal, retention
-from outbox_mail.outbox.bounds import BY_INDEX, set_for_transaction
+from outbox_mail.outbox import audit_log, retention
+from outbox_mail.outbox.db.connections import patient
+from outbox_mail.outbox.db.timeouts import BY_INDEX, set_for_transaction
 from outbox_mail.outbox.records import Outbox
-from outbox_mail.outbox.sessions import patient
 from outbox_mail.outbox.status import Status
 
 _BATCH: Final = 1000
@@ -94,8 +94,8 @@ def erase(
     refused: dict[UUID, str] = {}
     missing: list[UUID] = []
     about = of_filter(wanted)
-    for named in batches(sorted(set(ids)), journal.MAX_IDS):
-        with journal.noting(
+    for named in batches(sorted(set(ids)), audit_log.MAX_IDS):
+        with audit_log.noting(
             connection, outbox, erasure_log.ERASE, by=by, reason=reason, about=about, message_ids=named
         ) as noted:
             for some in batches(named):

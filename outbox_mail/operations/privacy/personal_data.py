@@ -23,7 +23,7 @@ from outbox_mail.operations.privacy import erasure
 from outbox_mail.operations.privacy.erase_events import forget
 from outbox_mail.operations.privacy.leftover_files import count_left, files_not_stored
 from outbox_mail.operations.row_loading import dict_cursor
-from outbox_mail.outbox import journal
+from outbox_mail.outbox import audit_log
 from outbox_mail.settings import Settings
 
 _RECIPIENTS: Final = ("to", "cc", "bcc")
@@ -165,7 +165,7 @@ def erase(
         )
     else:
         erased = erasure.Erased([], {}, [])
-        journal.note(connection, MAIL, "erase", by=who(by), reason=noted, messages=0)
+        audit_log.note(connection, MAIL, "erase", by=who(by), reason=noted, messages=0)
     forgotten = forget(connection, entity, by=by, reason=noted, listed_in=listed_in) if entity else None
     return Receipt(
         number,

@@ -15,9 +15,9 @@ from outbox_mail.operations.messages.actions import CANCEL, act_on_all, who
 from outbox_mail.operations.privacy import erasure, erasure_log
 from outbox_mail.operations.privacy.erase_events import forget_again, say_something
 from outbox_mail.operations.privacy.erasure_log import ERASE, FORGET, Listed
-from outbox_mail.outbox.bounds import BY_INDEX, set_for_transaction
+from outbox_mail.outbox.db.connections import patient
+from outbox_mail.outbox.db.timeouts import BY_INDEX, set_for_transaction
 from outbox_mail.outbox.records import Outbox
-from outbox_mail.outbox.sessions import patient
 from outbox_mail.outbox.status import Status
 
 _REASON: Final = "erased before a backup was restored"

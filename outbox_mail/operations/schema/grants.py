@@ -14,7 +14,7 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.schema.search_path import identifier
-from outbox_mail.outbox.locks import AdvisoryLock
+from outbox_mail.outbox.db.locks import AdvisoryLock
 
 PREFIX: Final = "outbox_"
 _LONGEST_PREFIX: Final = 40

@@ -12,7 +12,7 @@ import psycopg
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
 from outbox_mail.operations.schema.search_path import Ask
-from outbox_mail.outbox.sessions import open_session
+from outbox_mail.outbox.db.connections import open_session
 from outbox_mail.outbox.signals import DatabaseUnavailable, Signals
 
 if TYPE_CHECKING:

@@ -17,9 +17,9 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds.pause_resume import Hold, list_holds
 from outbox_mail.operations.row_loading import any_cursor
 from outbox_mail.operations.status.processes import Process, list_processes
-from outbox_mail.outbox.bounds import bounded
-from outbox_mail.outbox.census import Counts, ages, count
+from outbox_mail.outbox.db.timeouts import bounded
 from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.stats.queue_counts import Counts, ages, count
 from outbox_mail.outbox.status import Status
 
 RECENT_FAILURES: Final = 10_000

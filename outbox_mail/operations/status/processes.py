@@ -10,7 +10,7 @@ from typing import Any, Final
 from psycopg import Connection
 from psycopg.rows import class_row
 
-from outbox_mail.outbox.processes import INSTANCE
+from outbox_mail.outbox.process_registry import INSTANCE
 
 KINDS: Final = ("relay", "worker", "beat")
 _RUN: Final = "outbox-mail run"

@@ -13,8 +13,8 @@ from outbox_mail.mail.providers.url import redact_url
 from outbox_mail.operations.formatting import when
 from outbox_mail.operations.holds.pause_resume import Hold, list_holds
 from outbox_mail.operations.holds.scope import Scope
-from outbox_mail.outbox import processes
-from outbox_mail.outbox.deliver.limits import Limit
+from outbox_mail.outbox import process_registry
+from outbox_mail.outbox.deliver.rate_limits import Limit
 from outbox_mail.settings import Settings
 
 
@@ -61,7 +61,7 @@ def providers(connection: Connection[Any], settings: Settings) -> tuple[list[Nam
     """
     in_force = [hold for hold in list_holds(connection) if hold.active and hold.scope == Scope.PROVIDER]
     if settings.provider_is_missing:
-        of_workers = processes.providers(connection, fresh_seconds=processes.FORGOTTEN_AFTER_SECONDS)
+        of_workers = process_registry.providers(connection, fresh_seconds=process_registry.FORGOTTEN_AFTER_SECONDS)
         names = sorted({*of_workers, *(hold.value for hold in in_force)})
         return [NamedProvider(name, "", None, None, _of(name, in_force)) for name in names], []
     named = named_providers(settings)

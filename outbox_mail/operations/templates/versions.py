@@ -20,8 +20,8 @@ from outbox_mail.mail.templates.stored import Unit, active_units, tree_files
 from outbox_mail.operations.filters import storable
 from outbox_mail.operations.messages.actions import who, why
 from outbox_mail.operations.templates.read_folder import read_folder
-from outbox_mail.outbox import journal
-from outbox_mail.outbox.locks import AdvisoryLock
+from outbox_mail.outbox import audit_log
+from outbox_mail.outbox.db.locks import AdvisoryLock
 
 # A lock on the table would need the right to change what is in it.
 _LOCK = f"SELECT pg_advisory_xact_lock({AdvisoryLock.TEMPLATES})"
@@ -93,7 +93,7 @@ def push(
         for name, version in versions.items():
             _activate(connection, name, version, by, reason)
         if versions:
-            journal.note(connection, MAIL, "push", by=by, reason=reason, about={"templates": versions})
+            audit_log.note(connection, MAIL, "push", by=by, reason=reason, about={"templates": versions})
     return [
         Pushed(name, versions[name] if name in versions else before[name][0], name in versions)
         for name in sorted(units)
@@ -117,7 +117,7 @@ def activate(
             return Pushed(name, version, changed=False)
         _require_sound(active, {name: _files(connection, name, version)}, others)
         _activate(connection, name, version, by, reason)
-        journal.note(connection, MAIL, "activate", by=by, reason=reason, about={"templates": {name: version}})
+        audit_log.note(connection, MAIL, "activate", by=by, reason=reason, about={"templates": {name: version}})
     return Pushed(name, version, changed=True)
 
 

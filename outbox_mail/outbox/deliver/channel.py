@@ -10,7 +10,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.errors import BusyError
-from outbox_mail.outbox.deliver.claimed import ClaimedMessage
+from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.provider import Prepared
 from outbox_mail.outbox.records import Outbox
 

@@ -23,21 +23,21 @@ from outbox_mail.errors import (
     Reach,
     cause_of,
 )
-from outbox_mail.outbox import due
-from outbox_mail.outbox.database import Database
+from outbox_mail.outbox import relay_queries
+from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.channel import Channel, Policy, SecretStore
-from outbox_mail.outbox.deliver.claimed import ClaimedMessage
+from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.classify import classify, fingerprint
 from outbox_mail.outbox.deliver.dispatch import Dispatch, DispatchResult
-from outbox_mail.outbox.deliver.ledger import Countdowns, Ledger
 from outbox_mail.outbox.deliver.outcomes import as_json, failure_of, refusal_of, states_of, words_of
 from outbox_mail.outbox.deliver.provider import Deadline, Prepared, SendResult, State
+from outbox_mail.outbox.deliver.recorder import Countdowns, Ledger
 from outbox_mail.outbox.deliver.retry import RetryPolicy
-from outbox_mail.outbox.pace import pace_hold
-from outbox_mail.outbox.parked import park
+from outbox_mail.outbox.holds.parking import park
+from outbox_mail.outbox.holds.provider_records import read_history
+from outbox_mail.outbox.holds.throttle import pace_hold
 from outbox_mail.outbox.policy.failures import decide_alone
 from outbox_mail.outbox.policy.model import Action, Attempt, Decision
-from outbox_mail.outbox.provider_records import read_history
 from outbox_mail.outbox.records import Acceptance, Failure
 from outbox_mail.outbox.signals import Signals
 
@@ -260,7 +260,7 @@ class Delivery:
         """
         try:
             self.database.persist(
-                lambda connection: due.unpublish(connection, self.channel.outbox, ids),
+                lambda connection: relay_queries.unpublish(connection, self.channel.outbox, ids),
                 patience_seconds=_GIVE_BACK_PATIENCE_SECONDS,
             )
         except DatabaseUnavailableError as error:

@@ -11,12 +11,12 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import BusyError, DeliveryError, ErrorClass, HeldError, ProviderError, Reach
-from outbox_mail.outbox.deliver.breakers import Breakers
-from outbox_mail.outbox.deliver.claimed import ClaimedMessage, ProviderHold
+from outbox_mail.outbox.deliver.circuit_breakers import Breakers
+from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage, ProviderHold
 from outbox_mail.outbox.deliver.classify import classify, find_error, has_acceptance
-from outbox_mail.outbox.deliver.limiter import Limiter
 from outbox_mail.outbox.deliver.outcomes import states_of
 from outbox_mail.outbox.deliver.provider import Deadline, Prepared, Provider, SendResult, State
+from outbox_mail.outbox.deliver.rate_limiter import Limiter
 from outbox_mail.outbox.policy.failures import (
     LONG_PAUSE_SECONDS,
     UNSUPPORTED_CODES,

@@ -12,7 +12,7 @@ import psycopg
 
 from outbox_mail.errors import DatabaseUnavailableError
 from outbox_mail.outbox.deliver.delivery import Delivery
-from outbox_mail.outbox.deliver.senders import Senders
+from outbox_mail.outbox.deliver.thread_pool import Senders
 
 _POLL_SECONDS: Final = 0.5
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from outbox_mail.errors import DeliveryError, ErrorClass
-from outbox_mail.outbox.deliver.claimed import ClaimedMessage
+from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.provider import RecipientOutcome, State
 from outbox_mail.outbox.records import Failure
 

@@ -12,10 +12,10 @@ from functools import lru_cache
 from typing import Final
 
 from outbox_mail.constants import DOORBELL_CHANNEL, TURN_SEQUENCE
-from outbox_mail.outbox.locks import AdvisoryLock
-from outbox_mail.outbox.write.repeats import identity_sql
-from outbox_mail.outbox.write.table import Row, WrittenTable
-from outbox_mail.outbox.write.values import json_text
+from outbox_mail.outbox.db.locks import AdvisoryLock
+from outbox_mail.outbox.write.idempotency import identity_sql
+from outbox_mail.outbox.write.table_spec import Row, WrittenTable
+from outbox_mail.outbox.write.text_encoding import json_text
 
 RING: Final = f"(SELECT count(pg_notify('{DOORBELL_CHANNEL}', '')) FROM outbox_relay_state WHERE asleep AND {{due}})"
 

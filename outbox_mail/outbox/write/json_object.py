@@ -12,7 +12,7 @@ import rapidjson
 
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.outbox.write.json_scalars import json_scalar
-from outbox_mail.outbox.write.values import MAX_ROW_BYTES, json_encoder, too_large
+from outbox_mail.outbox.write.text_encoding import MAX_ROW_BYTES, json_encoder, too_large
 
 MAX_DEPTH: Final = 50
 

@@ -10,13 +10,13 @@ from typing import Any, Final
 from uuid import UUID
 
 from outbox_mail.errors import OutboxMailError
-from outbox_mail.outbox.write.copy import copy_data, copy_sql
-from outbox_mail.outbox.write.handles import Copy, Statement, can_copy
+from outbox_mail.outbox.write.bulk_copy import copy_data, copy_sql
+from outbox_mail.outbox.write.drivers import Copy, Statement, can_copy
+from outbox_mail.outbox.write.idempotency import require_distinct_keys, require_same
 from outbox_mail.outbox.write.insert import RING_SQL, earlier_sql, insert_sql, one_sql, rows_json
-from outbox_mail.outbox.write.repeats import require_distinct_keys, require_same
 from outbox_mail.outbox.write.statements import Statements, run_statements, run_statements_async
-from outbox_mail.outbox.write.table import Row, WrittenTable
-from outbox_mail.outbox.write.values import json_text
+from outbox_mail.outbox.write.table_spec import Row, WrittenTable
+from outbox_mail.outbox.write.text_encoding import json_text
 
 COPY_ROWS: Final = 200
 """From so many rows on, COPY is quicker than an INSERT."""

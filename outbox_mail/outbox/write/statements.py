@@ -10,8 +10,8 @@ from typing import Any
 from uuid import UUID
 
 from outbox_mail.errors import RUN_MIGRATE, is_not_migrated
-from outbox_mail.outbox.write.handles import Copy, Rows, Statement, run_async, runner
-from outbox_mail.outbox.write.hidden_values import hide_values
+from outbox_mail.outbox.write.drivers import Copy, Rows, Statement, run_async, runner
+from outbox_mail.outbox.write.redact import hide_values
 
 Statements = Generator[Statement | Copy, Rows, list[UUID]]
 """Yields a statement, is sent its rows, and returns the ids: the same for every kind of handle."""

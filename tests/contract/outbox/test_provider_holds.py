@@ -13,12 +13,13 @@ import pytest
 
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.outbox import parked, transitions
-from outbox_mail.outbox.deliver.breakers import Breakers
+from outbox_mail.outbox import transitions
+from outbox_mail.outbox.deliver.circuit_breakers import Breakers
 from outbox_mail.outbox.deliver.classify import classify
+from outbox_mail.outbox.holds import parking
+from outbox_mail.outbox.holds.circuit_breaker import let_probes_go
+from outbox_mail.outbox.holds.provider_records import count_unknown_outcomes, lock_record
 from outbox_mail.outbox.policy.model import Action, Decision, History
-from outbox_mail.outbox.provider_holds import let_probes_go
-from outbox_mail.outbox.provider_records import count_unknown_outcomes, lock_record
 from outbox_mail.outbox.records import Failure, Outbox
 from outbox_mail.outbox.signals import ProviderHeld, Signal, Signals
 from outbox_mail.outbox.status import Status
@@ -181,7 +182,7 @@ def test_a_message_parked_under_a_hold_that_was_lifted_meanwhile_comes_back(
 
     transitions.release(connection, outbox, id_, row["claims"], FAILURE, delay_seconds=None, hold_id=hold_id)
 
-    assert parked.free_held(connection, outbox, limit=10) == 1
+    assert parking.free_held(connection, outbox, limit=10) == 1
 
 
 def test_what_a_provider_took_of_late_speaks_for_it(connection: Connection, outbox: Outbox) -> None:

@@ -15,17 +15,17 @@ from uuid import UUID
 import psycopg
 import pytest
 
-from outbox_mail.outbox.deliver.breakers import Breakers
 from outbox_mail.outbox.deliver.channel import Policy
-from outbox_mail.outbox.deliver.claimed import ClaimedMessage
+from outbox_mail.outbox.deliver.circuit_breakers import Breakers
+from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.delivery import Delivery
 from outbox_mail.outbox.deliver.dispatch import Dispatch
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
-from outbox_mail.outbox.provider_holds import ProbePolicy
+from outbox_mail.outbox.holds.circuit_breaker import ProbePolicy
 from outbox_mail.outbox.signals import Signals
+from outbox_mail.outbox.write.options import steering_row
 from outbox_mail.outbox.write.rows import write_rows
-from outbox_mail.outbox.write.steering import steering_row
-from outbox_mail.outbox.write.table import WrittenTable
+from outbox_mail.outbox.write.table_spec import WrittenTable
 from outbox_mail.runtime.wiring import compose_database, compose_retry_policy, compose_senders
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.waiting import until

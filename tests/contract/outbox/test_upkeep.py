@@ -7,11 +7,11 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox_mail.outbox import census
 from outbox_mail.outbox.reaper import run_reaper
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.retention import erase, retain
 from outbox_mail.outbox.signals import Failed, Reaped, Retained, Signal, Signals
+from outbox_mail.outbox.stats import queue_counts
 from outbox_mail.outbox.status import Status
 from tests.contract.outbox.channels import hold, insert
 
@@ -91,11 +91,11 @@ def test_each_row_is_counted_where_it_stands(connection: Connection, outbox: Out
     for status in (Status.SENDING, Status.SENT, Status.FAILED):
         insert(connection, outbox, status)
 
-    counts = census.count(connection, outbox)
+    counts = queue_counts.count(connection, outbox)
 
     assert {name: count.rows for name, count in counts.pending().items()} == dict.fromkeys(rows, 1)
     assert {status: count.rows for status, count in counts.by_status().items()} == {
         **dict.fromkeys(Status, 1),
         Status.PENDING: len(rows),
     }
-    assert (census.ages(connection, outbox).oldest_sending_seconds or 0) >= 3600
+    assert (queue_counts.ages(connection, outbox).oldest_sending_seconds or 0) >= 3600

@@ -11,9 +11,10 @@ import pytest
 
 from outbox_mail.constants import Priority
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.outbox import due, pace, parked
+from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox import transitions as t
-from outbox_mail.outbox.processes import report_progress
+from outbox_mail.outbox.holds import parking, throttle
+from outbox_mail.outbox.process_registry import report_progress
 from outbox_mail.outbox.records import Acceptance, Failure, Outbox
 from outbox_mail.outbox.status import Status
 from tests.circuits import open_circuit
@@ -25,7 +26,7 @@ Connection = psycopg.Connection[Any]
 def published(connection: Connection, outbox: Outbox) -> set[UUID]:
     """What a relay publishes now; it parks what must wait."""
     with connection.transaction():
-        taken = due.take(connection, outbox, dict.fromkeys(Priority, 100), limit=100, provider="smtp")
+        taken = relay_queries.take(connection, outbox, dict.fromkeys(Priority, 100), limit=100, provider="smtp")
     return {UUID(due_row.id) for due_row in taken.rows}
 
 
@@ -42,11 +43,11 @@ def test_a_hold_keeps_what_it_covers_from_relay_and_workers_until_it_ends(
     assert t.claim(connection, outbox, covered, provider="smtp") is None
     assert published(connection, outbox) == (set() if covers_both else {free})
     assert row(connection, outbox, covered)["hold_id"] == hold_id
-    assert parked.free_held(connection, outbox, limit=10) == 0
+    assert parking.free_held(connection, outbox, limit=10) == 0
     assert (t.claim(connection, outbox, free, provider="smtp") is None) is covers_both
 
     connection.execute(f"UPDATE {outbox.holds} SET until = now()")
-    assert parked.free_held(connection, outbox, limit=10) == (2 if covers_both else 1)
+    assert parking.free_held(connection, outbox, limit=10) == (2 if covers_both else 1)
     assert covered in published(connection, outbox)
 
 
@@ -54,7 +55,7 @@ def test_a_hold_is_of_one_channel_alone(connection: Connection, outbox: Outbox) 
     other = next(each for each in CHANNELS if each is not outbox)
     hold(connection, other, "all")
     open_circuit(connection, other, "smtp", Failure("transient", "x", "y"))
-    pace.pace_hold(connection, other, "provider", "smtp", 1)
+    throttle.pace_hold(connection, other, "provider", "smtp", 1)
     id_ = insert(connection, outbox)
 
     assert published(connection, outbox) == {id_}
@@ -66,12 +67,12 @@ def test_a_hold_is_of_one_channel_alone(connection: Connection, outbox: Outbox) 
 
 def test_rows_that_wait_for_a_limit_come_back_at_its_pace(connection: Connection, outbox: Outbox) -> None:
     ids = [insert(connection, outbox) for _ in range(5)]
-    hold_id = pace.pace_hold(connection, outbox, "provider", "smtp", 1)
-    assert set(parked.park(connection, outbox, ids, hold_id)) == set(ids)
+    hold_id = throttle.pace_hold(connection, outbox, "provider", "smtp", 1)
+    assert set(parking.park(connection, outbox, ids, hold_id)) == set(ids)
     assert published(connection, outbox) == set()
 
     connection.execute(f"UPDATE {outbox.holds} SET freed_at = now() - interval '1 second'")
-    assert pace.free_paced(connection, outbox, limit=10) == 1
+    assert throttle.free_paced(connection, outbox, limit=10) == 1
 
     assert len(published(connection, outbox)) == 2
 
@@ -81,37 +82,37 @@ def test_others_find_few_rows_of_a_slow_provider_before_them_though_no_worker_co
 ) -> None:
     # Of a channel whose rows name their provider.
     ids = [insert(connection, EVENTS) for _ in range(100)]
-    parked.park(connection, EVENTS, ids, pace.pace_hold(connection, EVENTS, "provider", "smtp", 5))
+    parking.park(connection, EVENTS, ids, throttle.pace_hold(connection, EVENTS, "provider", "smtp", 5))
 
     for _ in range(20):
         connection.execute(f"UPDATE {EVENTS.holds} SET freed_at = now() - interval '1 second'")
-        pace.free_paced(connection, EVENTS, limit=100)
+        throttle.free_paced(connection, EVENTS, limit=100)
         published(connection, EVENTS)
 
-    assert 5 <= due.count_out(connection, EVENTS, bound=100)[0][Priority.NORMAL] <= 10
+    assert 5 <= relay_queries.count_out(connection, EVENTS, bound=100)[0][Priority.NORMAL] <= 10
 
 
 def test_messages_of_one_ordering_key_go_one_after_the_other(connection: Connection, outbox: Outbox) -> None:
     first, second, third = (insert(connection, outbox, ordering_key="k", ordering_seq=n) for n in (1, 2, 3))
     assert published(connection, outbox) == {first}
-    assert parked.free_turns(connection, outbox, keys=10)[0] == 0
+    assert parking.free_turns(connection, outbox, keys=10)[0] == 0
 
     for id_, following in ((first, second), (second, third)):
         t.accept_all(connection, outbox, [Acceptance(id_, "smtp")])
-        assert parked.free_turns(connection, outbox, keys=10)[0] == 1
+        assert parking.free_turns(connection, outbox, keys=10)[0] == 1
         assert published(connection, outbox) == {following}
 
 
 def test_what_is_out_too_long_is_published_again(connection: Connection, outbox: Outbox) -> None:
     hour_ago = "now() - interval '1 hour'"
     id_ = insert(connection, outbox, due_at=hour_ago, published_at=hour_ago)
-    assert due.count_out(connection, outbox, bound=10)[0][Priority.NORMAL] == 1
+    assert relay_queries.count_out(connection, outbox, bound=10)[0][Priority.NORMAL] == 1
 
-    freed = due.free_lost(connection, outbox, Priority.NORMAL, before=datetime.now(UTC), seconds=60, limit=10)
+    freed = relay_queries.free_lost(connection, outbox, Priority.NORMAL, before=datetime.now(UTC), seconds=60, limit=10)
 
     assert freed == 1
     assert published(connection, outbox) == {id_}
-    assert due.free_out(connection, outbox, limit=10) == 1
+    assert relay_queries.free_out(connection, outbox, limit=10) == 1
     assert row(connection, outbox, id_)["status"] == Status.PENDING
 
 
@@ -127,7 +128,9 @@ def test_what_a_worker_had_that_was_killed_is_out_no_longer_once_its_successor_s
         insert(connection, outbox, due_at=at, published_at=at)
 
     def free() -> int:
-        return due.free_lost(connection, outbox, Priority.NORMAL, before=datetime.now(UTC), seconds=300, limit=10)
+        return relay_queries.free_lost(
+            connection, outbox, Priority.NORMAL, before=datetime.now(UTC), seconds=300, limit=10
+        )
 
     assert free() == 0
     report_progress(connection, "worker", "sending", started=True)

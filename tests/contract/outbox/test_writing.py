@@ -9,9 +9,9 @@ from uuid import UUID
 import psycopg
 import pytest
 
+from outbox_mail.outbox.write.options import steering_row
 from outbox_mail.outbox.write.rows import COPY_ROWS, write_rows, write_rows_async
-from outbox_mail.outbox.write.steering import steering_row
-from outbox_mail.outbox.write.table import Row, WrittenTable
+from outbox_mail.outbox.write.table_spec import Row, WrittenTable
 from tests.contract.outbox.channels import NOTES
 from tests.handles import ASYNC_HANDLES, HANDLES, Handle
 

@@ -19,8 +19,8 @@ import psycopg
 import pytest
 
 from outbox_mail.cli.app import app
-from outbox_mail.outbox import sessions
-from outbox_mail.outbox.sessions import BoundedConnection
+from outbox_mail.outbox.db import connections
+from outbox_mail.outbox.db.connections import BoundedConnection
 from outbox_mail.testing.command import COMMAND, Command
 from outbox_mail.testing.waiting import until
 
@@ -286,7 +286,7 @@ def test_a_command_ends_when_the_database_falls_silent(
 ) -> None:
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", database_url)
     monkeypatch.setattr(BoundedConnection, "answer_seconds", 0.3)
-    monkeypatch.setattr(sessions, "_HOUR_SECONDS", 0.3)
+    monkeypatch.setattr(connections, "_HOUR_SECONDS", 0.3)
     with connection.transaction():
         # To whoever asks, a server that waits is as silent as one that hangs.
         connection.execute("LOCK email_messages, outbox_holds")

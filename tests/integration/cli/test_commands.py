@@ -15,7 +15,7 @@ import pytest
 from outbox_mail import enqueue
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates.names import READY_MADE
-from outbox_mail.outbox.processes import report_progress
+from outbox_mail.outbox.process_registry import report_progress
 from outbox_mail.outbox.records import Failure
 from outbox_mail.testing.command import Command
 from tests.circuits import open_circuit

@@ -12,7 +12,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox_mail.outbox.processes import report_progress
+from outbox_mail.outbox.process_registry import report_progress
 from outbox_mail.testing.command import COMMAND, Command
 from outbox_mail.testing.waiting import until
 

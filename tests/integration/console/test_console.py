@@ -22,7 +22,7 @@ from outbox_mail.embedded import ports
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import Scope
-from outbox_mail.outbox.processes import report_progress
+from outbox_mail.outbox.process_registry import report_progress
 from outbox_mail.outbox.records import Failure
 from outbox_mail.testing.command import Command
 from outbox_mail.testing.forked import python

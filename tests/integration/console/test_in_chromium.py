@@ -23,7 +23,7 @@ from outbox_mail.mail.templates import Templates
 from outbox_mail.operations.messages.actions import CANCEL, act
 from outbox_mail.operations.preview import wanted_sample
 from outbox_mail.operations.templates.versions import push
-from outbox_mail.outbox.processes import report_progress
+from outbox_mail.outbox.process_registry import report_progress
 from tests.integration.console.test_console import running
 
 CHROMIUM = shutil.which("chromium")

@@ -23,13 +23,14 @@ from outbox_mail.mail.providers.handing import hand_over
 from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.mail.routes import Routes
 from outbox_mail.mail.templates import Templates
-from outbox_mail.outbox import due, parked, provider_holds
-from outbox_mail.outbox.database import Database
-from outbox_mail.outbox.deliver.breakers import Breakers
+from outbox_mail.outbox import relay_queries
+from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.deliver.circuit_breakers import Breakers
 from outbox_mail.outbox.deliver.delivery import Delivery
 from outbox_mail.outbox.deliver.dispatch import Dispatch
 from outbox_mail.outbox.deliver.retry import RetryPolicy
-from outbox_mail.outbox.provider_holds import ProbePolicy
+from outbox_mail.outbox.holds import circuit_breaker, parking
+from outbox_mail.outbox.holds.circuit_breaker import ProbePolicy
 from outbox_mail.outbox.signals import Signal, Signals
 from tests.circuits import age_failures
 
@@ -90,10 +91,10 @@ class Office:
 
     def work(self, room: int = 100) -> int:
         """One round of the relay, and what a worker makes of it; returns how many were due."""
-        provider_holds.let_probes_go(self.connection, MAIL)
-        parked.free_held(self.connection, MAIL, limit=10_000)
+        circuit_breaker.let_probes_go(self.connection, MAIL)
+        parking.free_held(self.connection, MAIL, limit=10_000)
         with self.connection.transaction():
-            taken = due.take(
+            taken = relay_queries.take(
                 self.connection, MAIL, {Priority.NORMAL: room}, limit=room, provider=self.delivery.dispatch.only
             )
         self.deliver(*(UUID(row.id) for row in taken.rows))

@@ -19,7 +19,7 @@ from outbox_mail.mail.providers.base import Composed, Deadline, SendResult
 from outbox_mail.mail.sender_domains import SenderDomains
 from outbox_mail.mail.templates import Templates
 from outbox_mail.outbox import signals, transitions
-from outbox_mail.outbox.database import Database
+from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.signals import Claimed, DatabaseUnavailable, Signal
 from outbox_mail.testing.waiting import until
 

@@ -15,9 +15,9 @@ from outbox_mail.mail.providers.base import Capabilities, Composed, Deadline, Re
 from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.mail.routes import Routes
 from outbox_mail.operations.holds import pause_resume
-from outbox_mail.outbox import parked, provider_holds
-from outbox_mail.outbox.deliver.breakers import Breakers
-from outbox_mail.outbox.provider_holds import ProbePolicy
+from outbox_mail.outbox.deliver.circuit_breakers import Breakers
+from outbox_mail.outbox.holds import circuit_breaker, parking
+from outbox_mail.outbox.holds.circuit_breaker import ProbePolicy
 from outbox_mail.outbox.signals import Signals
 
 Office = Any
@@ -51,8 +51,8 @@ def probe_is_due(office: Office) -> None:
 
 def relay_looks(office: Office) -> int:
     """What the relay does of the holds; how many messages may go."""
-    freed: int = provider_holds.let_probes_go(office.connection, MAIL)
-    return freed + parked.free_held(office.connection, MAIL, limit=100)
+    freed: int = circuit_breaker.let_probes_go(office.connection, MAIL)
+    return freed + parking.free_held(office.connection, MAIL, limit=100)
 
 
 def test_a_provider_that_can_not_be_reached_is_held_at_once_and_no_attempt_is_counted(office: Office) -> None:

@@ -16,9 +16,9 @@ from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.mail.routes import Routes, routes_from_toml
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import Scope
-from outbox_mail.outbox.deliver.limiter import Limiter
-from outbox_mail.outbox.deliver.limits import Limit, RateLimits
-from outbox_mail.outbox.deliver.slots import LocalBook
+from outbox_mail.outbox.deliver.rate_limit_store import LocalBook
+from outbox_mail.outbox.deliver.rate_limiter import Limiter
+from outbox_mail.outbox.deliver.rate_limits import Limit, RateLimits
 from tests.circuits import age_failures
 
 Office = Any

@@ -13,7 +13,7 @@ import pytest
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.mail.routes import Routes
-from outbox_mail.outbox import parked, provider_holds
+from outbox_mail.outbox.holds import circuit_breaker, parking
 from outbox_mail.testing.apis import postmark, resend
 from outbox_mail.testing.apis.server import Api, ApiServer, Fault, Reply
 
@@ -40,8 +40,8 @@ def until_settled(office: Office, id_: UUID) -> int:
             return turn
         office.connection.execute("UPDATE outbox_holds SET probe_at = now()")
         office.due_now()
-        provider_holds.let_probes_go(office.connection, MAIL)
-        parked.free_held(office.connection, MAIL, limit=100)
+        circuit_breaker.let_probes_go(office.connection, MAIL)
+        parking.free_held(office.connection, MAIL, limit=100)
         office.deliver(id_)
     raise AssertionError(office.row(id_))
 

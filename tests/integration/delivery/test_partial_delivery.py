@@ -16,7 +16,7 @@ from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import RecipientOutcome, State
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.database import Database
+from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.signals import Accepted, Failed
 from outbox_mail.runtime.periodic_jobs import Upkeep
 from outbox_mail.settings import load_settings

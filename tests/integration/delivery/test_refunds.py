@@ -4,7 +4,7 @@ import pytest
 
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
 from outbox_mail.operations.messages.actions import DISCARD, act
-from outbox_mail.outbox.deliver.ledger import Ledger
+from outbox_mail.outbox.deliver.recorder import Ledger
 
 
 def reject(office, id_, error_class=ErrorClass.PERMANENT):

@@ -11,7 +11,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import RecipientOutcome, SendResult, State
 from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.mail.routes import Routes
-from outbox_mail.outbox import parked, provider_holds
+from outbox_mail.outbox.holds import circuit_breaker, parking
 
 
 class Account:
@@ -49,8 +49,8 @@ def statuses(office, ids):
 def relay_looks(office):
     office.connection.execute("UPDATE outbox_holds SET probe_at = now() WHERE until IS NULL")
     office.due_now()
-    provider_holds.let_probes_go(office.connection, MAIL)
-    parked.free_held(office.connection, MAIL, limit=1000)
+    circuit_breaker.let_probes_go(office.connection, MAIL)
+    parking.free_held(office.connection, MAIL, limit=1000)
 
 
 def allow_early_probe(office):

@@ -16,7 +16,7 @@ from outbox_mail.errors import DatabaseUnavailableError, TemplateError
 from outbox_mail.mail.providers.base import Composed, Deadline, SendResult
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.deliver.delivery import After, Delivery, Met
-from outbox_mail.outbox.deliver.senders import AHEAD, Senders
+from outbox_mail.outbox.deliver.thread_pool import AHEAD, Senders
 from outbox_mail.testing.waiting import until
 
 Office = Any

@@ -8,7 +8,7 @@ import socket
 import psycopg
 import pytest
 
-from outbox_mail.outbox.sessions import open_session
+from outbox_mail.outbox.db.connections import open_session
 from outbox_mail.testing.proxy import Proxy
 
 

@@ -13,8 +13,8 @@ from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import QUEUES
 from outbox_mail.embedded import ports
-from outbox_mail.outbox.deliver.shares import OwnShare, compute_share
-from outbox_mail.outbox.deliver.slots import Gate, Share
+from outbox_mail.outbox.deliver.rate_limit_shares import OwnShare, compute_share
+from outbox_mail.outbox.deliver.rate_limit_store import Gate, Share
 from outbox_mail.runtime.wiring import compose_database, details_of
 from outbox_mail.settings import Settings
 
@@ -47,7 +47,7 @@ def test_who_is_alone_has_all() -> None:
 def test_workers_that_made_progress_lately_are_counted_with_their_children(
     connection: psycopg.Connection[Any],
 ) -> None:
-    from outbox_mail.outbox.processes import process_name, workers
+    from outbox_mail.outbox.process_registry import process_name, workers
 
     for name, kind, silent_seconds, details in (
         ("worker@a:1", "worker", 0, "{}"),
@@ -69,32 +69,32 @@ def test_containers_that_share_the_host_s_name_and_the_process_s_number_are_told
     connection: psycopg.Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from outbox_mail.operations.status.processes import health
-    from outbox_mail.outbox import processes as here
+    from outbox_mail.outbox import process_registry
 
-    monkeypatch.setattr(here, "_shared", set())
+    monkeypatch.setattr(process_registry, "_shared", set())
     # What another process has: the same code, and a state of its own.
-    spec = find_spec(here.__name__)
+    spec = find_spec(process_registry.__name__)
     assert spec
     assert spec.loader
     there = module_from_spec(spec)
     spec.loader.exec_module(there)
     there.report_progress(connection, "relay", "idle", started=True)
-    here.report_progress(connection, "worker", "idle", started=True)
+    process_registry.report_progress(connection, "worker", "idle", started=True)
     # Else they would be taken for outbox-mail run.
-    assert here.uses_broker(connection)
+    assert process_registry.uses_broker(connection)
     assert not health(connection, stale_seconds=60).without_broker
 
     there.report_progress(connection, "worker", "idle", started=True)
-    for each in (here, there, here):
+    for each in (process_registry, there, process_registry):
         each.report_progress(connection, "worker", "idle")
 
-    renamed, kept = (each.process_name("worker") for each in (here, there))
+    renamed, kept = (each.process_name("worker") for each in (process_registry, there))
     assert renamed.startswith(f"{kept}.")
-    assert set(here.workers(connection)) == {renamed, kept}
+    assert set(process_registry.workers(connection)) == {renamed, kept}
 
 
 def test_a_process_that_can_ask_nobody_sends_next_to_nothing() -> None:
-    from outbox_mail.outbox.database import Database
+    from outbox_mail.outbox.db.pool import Database
     from outbox_mail.outbox.signals import Signals
 
     database = Database("postgresql://x@127.0.0.1:1/x", Signals(), process="test", pool_size=1, timeout_seconds=1)

@@ -12,7 +12,7 @@ import pytest
 from outbox_mail.constants import Priority
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.deliver.senders import Senders
+from outbox_mail.outbox.deliver.thread_pool import Senders
 from outbox_mail.outbox.records import Failure
 from outbox_mail.outbox.signals import Withdrawn
 from outbox_mail.testing.waiting import until

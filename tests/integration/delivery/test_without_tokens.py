@@ -12,7 +12,7 @@ import pytest
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.mail.routes import Routes
-from outbox_mail.outbox import parked, provider_holds
+from outbox_mail.outbox.holds import circuit_breaker, parking
 from outbox_mail.testing.apis.server import ApiServer, Fault, Reply
 from outbox_mail.testing.apis.tokens import TokenApi
 from outbox_mail.testing.sink import Behaviour, Sink
@@ -46,8 +46,8 @@ def deliver_all(office: Office) -> list[tuple[str, int]]:
     """What relay and worker do when the time has come to try again."""
     office.connection.execute("UPDATE outbox_holds SET probe_at = now()")
     office.due_now()
-    provider_holds.let_probes_go(office.connection, MAIL)
-    parked.free_held(office.connection, MAIL, limit=100)
+    circuit_breaker.let_probes_go(office.connection, MAIL)
+    parking.free_held(office.connection, MAIL, limit=100)
     ids = [id_ for (id_,) in office.connection.execute("SELECT id FROM email_messages WHERE hold_id IS NULL")]
     for id_ in ids:
         office.deliver(id_)

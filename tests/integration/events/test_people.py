@@ -22,9 +22,9 @@ from outbox_mail.events.routing import route
 from outbox_mail.events.signing import sign, verify
 from outbox_mail.operations.privacy.erase_events import forget_again
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.locks import AdvisoryLock
+from outbox_mail.outbox.db.connections import open_session
+from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.records import Acceptance, Failure
-from outbox_mail.outbox.sessions import open_session
 from outbox_mail.testing.command import Command
 
 Connection = psycopg.Connection[Any]

@@ -9,7 +9,8 @@ from uuid import UUID, uuid4
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.planned_holds import plan
 from outbox_mail.operations.holds.expiry import look_after
-from outbox_mail.outbox import parked, transitions
+from outbox_mail.outbox import transitions
+from outbox_mail.outbox.holds import parking
 
 HOLDS = "SELECT value, starts_at, until, reason FROM outbox_event_holds WHERE kind = 'maintenance' ORDER BY starts_at"
 
@@ -78,7 +79,7 @@ def test_a_claim_is_refused_within_the_window_though_nobody_looks_at_the_clock(c
     assert list(rows) == [other]
     assert rows[other]["held_in_seconds"] is None
     assert transitions.withdraw(connection, EVENTS, second, provider=None) == "held"
-    assert parked.free_held(connection, EVENTS, limit=10) == 0
+    assert parking.free_held(connection, EVENTS, limit=10) == 0
     connection.execute("UPDATE outbox_event_holds SET until = now()")
-    assert parked.free_held(connection, EVENTS, limit=10) == 1
+    assert parking.free_held(connection, EVENTS, limit=10) == 1
     assert claimed(connection, [second, third]) == {second, third}

@@ -23,7 +23,7 @@ from outbox_mail.events.routing import backfill, route
 from outbox_mail.operations.doctor import Level, events
 from outbox_mail.operations.events.retire_routes import find_unused_routes, retire_routes
 from outbox_mail.operations.privacy.erase_events import forget
-from outbox_mail.outbox.provider_holds import lock_circuit
+from outbox_mail.outbox.holds.circuit_breaker import lock_circuit
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.command import Command

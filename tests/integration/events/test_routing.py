@@ -14,9 +14,10 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routing import route
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.messages.queries import list_messages
-from outbox_mail.outbox import due, parked
-from outbox_mail.outbox.locks import AdvisoryLock
-from outbox_mail.outbox.pace import pace_hold
+from outbox_mail.outbox import relay_queries
+from outbox_mail.outbox.db.locks import AdvisoryLock
+from outbox_mail.outbox.holds import parking
+from outbox_mail.outbox.holds.throttle import pace_hold
 
 Connection = psycopg.Connection[Any]
 
@@ -58,15 +59,15 @@ def test_the_backlog_of_one_that_is_back_goes_at_its_pace_behind_nobody(connecti
     emit(connection, "stock.moved", {}, entity=("stock", 1))
     route(connection, described("*", name="bus"))
 
-    assert parked.free_held(connection, EVENTS, limit=100) == 50
+    assert parking.free_held(connection, EVENTS, limit=100) == 50
     with connection.transaction():
-        taken = due.take(connection, EVENTS, dict.fromkeys(Priority, 1000), limit=1000, provider=None)
+        taken = relay_queries.take(connection, EVENTS, dict.fromkeys(Priority, 1000), limit=1000, provider=None)
 
     # Those that come by themselves are no more than its limit lets pass in a second either.
     assert taken.total == 1
     connection.execute("UPDATE outbox_event_deliveries SET hold_id = NULL")
     with connection.transaction():
-        taken = due.take(connection, EVENTS, dict.fromkeys(Priority, 1000), limit=1000, provider=None)
+        taken = relay_queries.take(connection, EVENTS, dict.fromkeys(Priority, 1000), limit=1000, provider=None)
     assert (taken.total, len(taken.rows)) == (50, 7)
 
 

@@ -23,7 +23,7 @@ from outbox_mail.mail.templates.places import NONE_NEEDED
 from outbox_mail.operations.doctor import Check, Level, configuration, examine
 from outbox_mail.operations.migrate import _config, _transaction
 from outbox_mail.operations.status.processes import KINDS
-from outbox_mail.outbox.processes import report_progress
+from outbox_mail.outbox.process_registry import report_progress
 from outbox_mail.outbox.records import Failure
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import compose_delivery

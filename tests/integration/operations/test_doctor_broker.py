@@ -26,7 +26,7 @@ from outbox_mail.operations.doctor import Level, configuration
 from outbox_mail.operations.doctor import broker as broker_module
 from outbox_mail.operations.doctor.broker import ask_broker
 from outbox_mail.operations.doctor.queues import queues
-from outbox_mail.outbox.processes import PROVIDERS, QUEUES_TAKEN, report_progress
+from outbox_mail.outbox.process_registry import PROVIDERS, QUEUES_TAKEN, report_progress
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.testing.waiting import until
 from relay.broker import BrokerError

@@ -25,7 +25,7 @@ from outbox_mail.operations.doctor.finding import Check, Level, ok
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.formatting import one_line_json
 from outbox_mail.operations.privacy import erasure, erasure_log, reapply_erasures
-from outbox_mail.outbox import journal
+from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.retention import retain
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
@@ -257,7 +257,7 @@ def test_the_journal_names_everything_that_was_erased(
     connection: Connection, make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """However much it is: after a restore nobody else knows it."""
-    monkeypatch.setattr(journal, "MAX_IDS", 2)
+    monkeypatch.setattr(audit_log, "MAX_IDS", 2)
     hers = {make("SENT") for _ in range(3)}
 
     erasure.erase(connection, [*hers])
@@ -273,7 +273,7 @@ def test_what_an_interrupted_erasure_did_not_reach_is_not_cancelled_later(
 ) -> None:
     waiting, sent = make("PENDING"), make("SENT")
     # What stays of an erasure whose process was killed.
-    journal.note(connection, MAIL, erasure_log.ERASE, by="ayse", reason="", message_ids=[waiting, sent])
+    audit_log.note(connection, MAIL, erasure_log.ERASE, by="ayse", reason="", message_ids=[waiting, sent])
     lists = []
     if exported:
         lists = [tmp_path / "history.jsonl"]

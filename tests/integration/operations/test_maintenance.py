@@ -17,9 +17,9 @@ from outbox_mail.operations.audit_log import history
 from outbox_mail.operations.holds.expiry import look_after
 from outbox_mail.operations.holds.pause_resume import list_holds, pause, resume
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.census import ages
-from outbox_mail.outbox.journal import END
-from outbox_mail.outbox.parked import free_held
+from outbox_mail.outbox.audit_log import END
+from outbox_mail.outbox.holds.parking import free_held
+from outbox_mail.outbox.stats.queue_counts import ages
 
 Connection = psycopg.Connection[Any]
 Make = Callable[..., UUID]

@@ -19,7 +19,7 @@ from outbox_mail.operations.filters import Filter, message_id
 from outbox_mail.operations.messages import queries
 from outbox_mail.operations.messages.queries import HIDDEN, list_messages, show
 from outbox_mail.operations.messages.timeline import story
-from outbox_mail.outbox.database import Database
+from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
 

@@ -14,8 +14,8 @@ from outbox_mail.embedded import PostgresServer
 from outbox_mail.errors import MigrationError, UsageError
 from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.operations.migrate import _config, _transaction, migrate, migration_sql, pending, pending_on
-from outbox_mail.outbox import sessions
-from outbox_mail.outbox.locks import AdvisoryLock
+from outbox_mail.outbox.db import connections
+from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.testing.proxy import Proxy
 from outbox_mail.testing.waiting import until
 from tests.handles import driver_url
@@ -166,7 +166,7 @@ def test_who_keeps_an_index_waiting_is_told_and_not_waited_for_without_end(
     migrate(empty_url)
     with _transaction(empty_url) as old:
         command.downgrade(_config(old), "0002")
-    monkeypatch.setattr(sessions, "LOOK_SECONDS", 0.2)
+    monkeypatch.setattr(connections, "LOOK_SECONDS", 0.2)
     told: list[str] = []
     with psycopg.connect(empty_url, application_name="pg_dump") as dump:
         dump.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
@@ -188,7 +188,7 @@ def test_a_server_that_falls_silent_ends_a_migration(empty_url: str, monkeypatch
     migrate(empty_url)
     with _transaction(empty_url) as old:
         command.downgrade(_config(old), "0002")
-    monkeypatch.setattr(sessions, "LOOK_SECONDS", 0.2)
+    monkeypatch.setattr(connections, "LOOK_SECONDS", 0.2)
     monkeypatch.setattr("outbox_mail.operations.migrate._CONNECT_SECONDS", 4)
     with Proxy(empty_url) as proxy, psycopg.connect(empty_url) as producer:
         producer.execute("LOCK email_messages IN ROW EXCLUSIVE MODE")

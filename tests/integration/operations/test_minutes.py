@@ -15,8 +15,8 @@ from outbox_mail import enqueue
 from outbox_mail.operations.health import verdict
 from outbox_mail.operations.status.throughput import lately, minutes
 from outbox_mail.outbox import signals
-from outbox_mail.outbox.minutes import MinuteCounts, MinuteWriter, prune
-from outbox_mail.outbox.processes import report_progress
+from outbox_mail.outbox.process_registry import report_progress
+from outbox_mail.outbox.stats.per_minute import MinuteCounts, MinuteWriter, prune
 from outbox_mail.runtime.wiring import compose_database
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.deployment import Deployment

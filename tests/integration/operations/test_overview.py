@@ -12,9 +12,9 @@ import pytest
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.status.overview import overview
 from outbox_mail.operations.status.processes import health
-from outbox_mail.outbox import census
-from outbox_mail.outbox.pace import pace_hold
-from outbox_mail.outbox.processes import report_progress
+from outbox_mail.outbox.holds.throttle import pace_hold
+from outbox_mail.outbox.process_registry import report_progress
+from outbox_mail.outbox.stats import queue_counts
 
 Connection = psycopg.Connection[Any]
 Make = Callable[..., UUID]
@@ -69,7 +69,7 @@ def test_a_due_time_of_minus_infinity_is_survived(connection: Connection, make: 
 def test_large_numbers_are_estimated_from_the_index(
     connection: Connection, make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(census, "COUNTED_UP_TO", 10)
+    monkeypatch.setattr(queue_counts, "COUNTED_UP_TO", 10)
     for _ in range(30):
         make("SENT")
     make("FAILED")
@@ -87,7 +87,7 @@ def test_large_numbers_are_estimated_from_the_index(
 def test_an_estimate_without_statistics_is_at_least_what_was_counted(
     connection: Connection, make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(census, "COUNTED_UP_TO", 10)
+    monkeypatch.setattr(queue_counts, "COUNTED_UP_TO", 10)
     for _ in range(30):
         make("SENT")
 

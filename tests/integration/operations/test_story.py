@@ -17,8 +17,8 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.messages.timeline import story
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.journal import note
-from outbox_mail.outbox.parked import free_held
+from outbox_mail.outbox.audit_log import note
+from outbox_mail.outbox.holds.parking import free_held
 from outbox_mail.outbox.records import Acceptance, Failure
 from outbox_mail.outbox.retention import retain
 from outbox_mail.outbox.signals import Signals

@@ -16,7 +16,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.doctor import Level
 from outbox_mail.operations.health import verdict
 from outbox_mail.operations.holds.pause_resume import pause, resume
-from outbox_mail.outbox.processes import report_progress
+from outbox_mail.outbox.process_registry import report_progress
 from outbox_mail.outbox.records import Failure
 from outbox_mail.settings import Settings, load_settings
 from tests.circuits import open_circuit

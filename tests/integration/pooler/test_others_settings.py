@@ -13,7 +13,7 @@ from outbox_mail import emit, enqueue_many
 from outbox_mail.console.overview import Reader
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.operations.migrate import migrate
-from outbox_mail.outbox.database import Database
+from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
 from outbox_mail.telemetry.gauges import TableGauges

@@ -9,8 +9,8 @@ import threading
 import psycopg
 import pytest
 
-from outbox_mail.outbox.database import Database
-from outbox_mail.outbox.sessions import BoundedConnection
+from outbox_mail.outbox.db.connections import BoundedConnection
+from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.signals import Signals
 
 

@@ -19,10 +19,10 @@ from outbox_mail.embedded import RedisServer
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.health import verdict
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.due import BROKER_LOST
-from outbox_mail.outbox.pace import pace_hold
-from outbox_mail.outbox.parked import park
-from outbox_mail.outbox.processes import report_progress
+from outbox_mail.outbox.holds.parking import park
+from outbox_mail.outbox.holds.throttle import pace_hold
+from outbox_mail.outbox.process_registry import report_progress
+from outbox_mail.outbox.relay_queries import BROKER_LOST
 from outbox_mail.outbox.signals import BrokerLost, Published, PublishFailed
 from outbox_mail.testing.waiting import until
 from relay.loop import BROKER_SECONDS

@@ -15,7 +15,7 @@ from sqlalchemy import create_engine
 from outbox_mail.constants import DELIVER_TASK, QUEUES, Priority
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.processes import report_progress
+from outbox_mail.outbox.process_registry import report_progress
 from outbox_mail.outbox.records import Acceptance
 from outbox_mail.outbox.signals import BrokerLost, Signals
 from outbox_mail.testing.waiting import until

@@ -13,8 +13,8 @@ import pytest
 
 from outbox_mail import Priority, enqueue_many
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox.pace import GROWTH, LONGEST_SECONDS, SURPLUS, free_paced, pace_hold
-from outbox_mail.outbox.parked import park
+from outbox_mail.outbox.holds.parking import park
+from outbox_mail.outbox.holds.throttle import GROWTH, LONGEST_SECONDS, SURPLUS, free_paced, pace_hold
 from outbox_mail.testing.waiting import until
 
 Connection = psycopg.Connection[Any]

@@ -14,7 +14,7 @@ from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import DELIVER_TASK, Priority
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox import due
+from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.signals import Failed, Published
 from outbox_mail.testing.waiting import until
 from relay.window import SPREAD
@@ -39,7 +39,7 @@ def test_workers_need_not_wait_until_the_mark_is_on_disk(rows: Any, connection: 
         return bool(row[0] == "on")
 
     with connection.transaction():
-        assert due.take(connection, MAIL, {Priority.NORMAL: 1}, limit=1, provider=None).rows
+        assert relay_queries.take(connection, MAIL, {Priority.NORMAL: 1}, limit=1, provider=None).rows
         assert not waits_for_the_disk()
     assert waits_for_the_disk()
 

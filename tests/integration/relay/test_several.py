@@ -15,7 +15,7 @@ import redis
 from outbox_mail.constants import QUEUES, Priority
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.processes import report_progress
+from outbox_mail.outbox.process_registry import report_progress
 from outbox_mail.outbox.records import Acceptance
 from outbox_mail.outbox.signals import Published
 from outbox_mail.testing.waiting import until

@@ -11,7 +11,7 @@ import pytest
 
 from outbox_mail.constants import TURN_HOLD, Priority
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox import due, transitions
+from outbox_mail.outbox import relay_queries, transitions
 from outbox_mail.outbox.records import Acceptance, Failure
 from outbox_mail.testing.waiting import until
 
@@ -44,7 +44,7 @@ def fail(connection: Connection, id_: UUID) -> None:
 def looked_at(connection: Connection) -> int:
     """How many rows a round would look at."""
     with connection.transaction(force_rollback=True):
-        return due.take(connection, MAIL, dict.fromkeys(Priority, 100), limit=100, provider=None).total
+        return relay_queries.take(connection, MAIL, dict.fromkeys(Priority, 100), limit=100, provider=None).total
 
 
 def test_only_the_head_of_an_ordering_key_is_published(relays: Any, broker: Any, rows: Any) -> None:

@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 
 from outbox_mail.embedded import RedisServer
 from outbox_mail.errors import BusyError
-from outbox_mail.outbox.deliver.limiter import Limiter
-from outbox_mail.outbox.deliver.limits import Limit, RateLimits
-from outbox_mail.outbox.deliver.slots import ALL, BURST_SECONDS, Gate, LocalBook, Share
+from outbox_mail.outbox.deliver.rate_limit_store import ALL, BURST_SECONDS, Gate, LocalBook, Share
+from outbox_mail.outbox.deliver.rate_limiter import Limiter
+from outbox_mail.outbox.deliver.rate_limits import Limit, RateLimits
 from outbox_mail.testing.waiting import until
 
 RARELY = 0.001

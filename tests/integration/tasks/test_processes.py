@@ -20,8 +20,8 @@ from outbox_mail import MessageRequest, Priority, emit, enqueue, enqueue_many
 from outbox_mail.embedded import RedisServer
 from outbox_mail.operations.health import verdict
 from outbox_mail.operations.status.processes import health, list_processes
-from outbox_mail.outbox.due import BROKER_LOST
-from outbox_mail.outbox.processes import providers
+from outbox_mail.outbox.process_registry import providers
+from outbox_mail.outbox.relay_queries import BROKER_LOST
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.deployment import Deployment
 

@@ -15,7 +15,7 @@ from outbox_mail.operations.schema.grants import roles_sql
 from outbox_mail.operations.schema.revisions import after
 from outbox_mail.operations.schema.version_check import REQUIRED_VERSION, find_schema_problem
 from outbox_mail.operations.status.processes import list_processes
-from outbox_mail.outbox.processes import report_progress
+from outbox_mail.outbox.process_registry import report_progress
 from outbox_mail.testing.command import Command
 from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.proxy import Proxy

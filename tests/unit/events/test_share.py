@@ -6,9 +6,9 @@ import pytest
 
 from outbox_mail.errors import BusyError
 from outbox_mail.events.share import SharedSenders
-from outbox_mail.outbox.deliver.limiter import Limiter
-from outbox_mail.outbox.deliver.limits import Limit, RateLimits
-from outbox_mail.outbox.deliver.slots import LocalBook, Share
+from outbox_mail.outbox.deliver.rate_limit_store import LocalBook, Share
+from outbox_mail.outbox.deliver.rate_limiter import Limiter
+from outbox_mail.outbox.deliver.rate_limits import Limit, RateLimits
 
 
 def test_who_finds_no_sender_free_takes_no_slot_from_all_workers() -> None:

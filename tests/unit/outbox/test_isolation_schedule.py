@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from outbox_mail.constants import Priority
-from outbox_mail.outbox.deliver.isolation import IsolationSchedule
+from outbox_mail.outbox.deliver.poison_isolation import IsolationSchedule
 
 
 @pytest.fixture

@@ -24,8 +24,8 @@ def scheduler(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Any]:
             self.sent.append(entry.name)
 
     monkeypatch.setattr("tasks.broker_mark.SeenMark.details", lambda _: {})
-    monkeypatch.setattr("outbox_mail.outbox.progress.Progress.report", lambda *_: None)
-    monkeypatch.setattr("outbox_mail.outbox.progress.Progress.forget", lambda *_: None)
+    monkeypatch.setattr("outbox_mail.outbox.heartbeat.Progress.report", lambda *_: None)
+    monkeypatch.setattr("outbox_mail.outbox.heartbeat.Progress.forget", lambda *_: None)
     app = Celery(broker="memory://", set_as_current=False)
     app.conf.beat_schedule = {
         "reap": {"task": "reap", "schedule": 15},

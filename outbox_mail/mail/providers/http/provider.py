@@ -25,7 +25,7 @@ from outbox_mail.mail.providers.url import Query
 from outbox_mail.net.http.client import HttpClient
 from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.net.http.response import Answer, pause_seconds, wait_seconds
-from outbox_mail.outbox.deliver.unsent import guard_unsent
+from outbox_mail.outbox.deliver.pre_send_errors import guard_unsent
 from outbox_mail.text import printable
 
 _LONGEST_ID: Final = 200

@@ -18,7 +18,7 @@ from outbox_mail.mail.providers.smtp.refusals import refusal
 from outbox_mail.mail.providers.smtp.replies import Reply
 from outbox_mail.mail.providers.smtp.session import Session
 from outbox_mail.mail.providers.smtp.wire import Trouble, WireError
-from outbox_mail.outbox.deliver.unsent import guard_unsent, report_unsent
+from outbox_mail.outbox.deliver.pre_send_errors import guard_unsent, report_unsent
 from outbox_mail.outbox.policy.connections import ConnectionAction, decide_connection_action
 
 _FOR_THE_LAST: Final = 0.25

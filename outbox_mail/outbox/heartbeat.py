@@ -11,8 +11,8 @@ from typing import Any, Final
 import psycopg
 
 from outbox_mail.errors import RUN_MIGRATE, is_not_migrated
-from outbox_mail.outbox.processes import forget, process_name, report_progress
-from outbox_mail.outbox.sessions import open_session
+from outbox_mail.outbox.db.connections import open_session
+from outbox_mail.outbox.process_registry import forget, process_name, report_progress
 
 REPORT_SECONDS: Final = 5.0
 """How often a process reports."""

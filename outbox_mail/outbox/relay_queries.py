@@ -18,11 +18,11 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.constants import TURN_HOLD, Priority
-from outbox_mail.outbox.conditions import covering_hold, is_head, out_by_route, relay_may_expire_sql
-from outbox_mail.outbox.locks import AdvisoryLock
-from outbox_mail.outbox.pace import SHARE, crowd_hold, pace_of
-from outbox_mail.outbox.parked import park
-from outbox_mail.outbox.processes import FRESH_SECONDS, KILLED_AT
+from outbox_mail.outbox.claim_conditions import covering_hold, is_head, out_by_route, relay_may_expire_sql
+from outbox_mail.outbox.db.locks import AdvisoryLock
+from outbox_mail.outbox.holds.parking import park
+from outbox_mail.outbox.holds.throttle import SHARE, crowd_hold, pace_of
+from outbox_mail.outbox.process_registry import FRESH_SECONDS, KILLED_AT
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 

@@ -19,7 +19,7 @@ from uuid import UUID
 from outbox_mail.constants import Priority
 from outbox_mail.errors import DatabaseUnavailableError, cause_of
 from outbox_mail.outbox.deliver.delivery import Delivery, Met
-from outbox_mail.outbox.deliver.isolation import IsolationSchedule
+from outbox_mail.outbox.deliver.poison_isolation import IsolationSchedule
 
 _log = logging.getLogger(__name__)
 

@@ -18,9 +18,9 @@ from uuid_utils import uuid7
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import InvalidRequestError
-from outbox_mail.outbox.write.repeats import HAS_NONE
-from outbox_mail.outbox.write.table import Row
-from outbox_mail.outbox.write.values import array_text, json_text, line_text
+from outbox_mail.outbox.write.idempotency import HAS_NONE
+from outbox_mail.outbox.write.table_spec import Row
+from outbox_mail.outbox.write.text_encoding import array_text, json_text, line_text
 
 Request = TypeVar("Request")
 

@@ -15,8 +15,8 @@ from psycopg.abc import RV, PQGen
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.types.json import set_json_loads
 
-from outbox_mail.outbox.bounds import BY_INDEX, set_for_transaction
-from outbox_mail.outbox.json_values import from_json
+from outbox_mail.outbox.db.json import from_json
+from outbox_mail.outbox.db.timeouts import BY_INDEX, set_for_transaction
 
 ENCODING: Final = "utf8"
 """What every session is opened with as ``client_encoding``. Poolers pass it on."""

@@ -12,7 +12,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.constants import COUNTED_UP_TO, TURN_HOLD, Priority
-from outbox_mail.outbox.journal import END, RESUME
+from outbox_mail.outbox.audit_log import END, RESUME
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 

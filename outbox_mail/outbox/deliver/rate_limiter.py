@@ -9,8 +9,8 @@ from typing import Final
 from uuid import uuid4
 
 from outbox_mail.errors import BusyError
-from outbox_mail.outbox.deliver.limits import RateLimits
-from outbox_mail.outbox.deliver.slots import Admission, Gate, LocalBook, gates_of
+from outbox_mail.outbox.deliver.rate_limit_store import Admission, Gate, LocalBook, gates_of
+from outbox_mail.outbox.deliver.rate_limits import RateLimits
 
 _LOOK_AGAIN_SECONDS: Final = 0.02
 """How often who waits for others to end their sends asks again."""

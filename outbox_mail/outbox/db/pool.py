@@ -15,7 +15,7 @@ from psycopg import Connection
 from psycopg_pool import ConnectionPool, PoolTimeout
 
 from outbox_mail.errors import DatabaseUnavailableError
-from outbox_mail.outbox.sessions import BoundedConnection, Sessions, is_alive
+from outbox_mail.outbox.db.connections import BoundedConnection, Sessions, is_alive
 from outbox_mail.outbox.signals import DatabaseUnavailable, Signals
 
 T = TypeVar("T")

@@ -9,9 +9,9 @@ from contextlib import suppress
 from typing import Any, Final
 
 from outbox_mail.errors import DatabaseUnavailableError
-from outbox_mail.outbox.database import Database
-from outbox_mail.outbox.deliver.slots import Share
-from outbox_mail.outbox.processes import LIMIT_KEYS, QUEUES_TAKEN, process_name, read_worker_details
+from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.deliver.rate_limit_store import Share
+from outbox_mail.outbox.process_registry import LIMIT_KEYS, QUEUES_TAKEN, process_name, read_worker_details
 
 _REFRESH_SECONDS: Final = 5.0
 _NOTHING: Final = Share(10_000, 10_001)

@@ -9,7 +9,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from outbox_mail.errors import IdempotencyKeyError
-from outbox_mail.outbox.write.table import Identity, Row, WrittenTable
+from outbox_mail.outbox.write.table_spec import Identity, Row, WrittenTable
 
 HAS_NONE: Final = re.compile("None(?![a-z])")
 """What an f-string makes of an id that the database has not given yet."""

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from typing import Final, NamedTuple
 
-from outbox_mail.outbox.deliver.limits import Limit, RateLimits
+from outbox_mail.outbox.deliver.rate_limits import Limit, RateLimits
 
 BURST_SECONDS: Final = 0.01
 """Slots that nobody took are kept for so long: a moment in which no mail was ready costs nothing."""

@@ -13,7 +13,7 @@ from psycopg import Connection
 
 from outbox_mail.errors import DatabaseUnavailableError, cause_of
 from outbox_mail.outbox import signals
-from outbox_mail.outbox.progress import REPORT_SECONDS
+from outbox_mail.outbox.heartbeat import REPORT_SECONDS
 from outbox_mail.outbox.signals import Signal
 
 KEPT_DAYS: Final = 14

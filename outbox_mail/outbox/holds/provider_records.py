@@ -10,8 +10,9 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.types.json import Jsonb
 
-from outbox_mail.outbox import provider_holds, transitions
-from outbox_mail.outbox.conditions import last_accepted_sql
+from outbox_mail.outbox import transitions
+from outbox_mail.outbox.claim_conditions import last_accepted_sql
+from outbox_mail.outbox.holds import circuit_breaker
 from outbox_mail.outbox.policy.model import History, ProviderRecord, RecentFailure
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
@@ -37,7 +38,7 @@ def lock_record(connection: Connection[Any], outbox: Outbox, provider: str) -> t
     state["tried_traits"] = {name: tuple(values) for name, values in state.get("tried_traits", {}).items()}
     # Workers do not report successes while nothing fails.
     state["active_at"] = max(state.get("active_at", 0.0), sent_at)
-    return ProviderRecord(circuit=provider_holds.lock_circuit(connection, outbox, provider), **state), now
+    return ProviderRecord(circuit=circuit_breaker.lock_circuit(connection, outbox, provider), **state), now
 
 
 def save_record(connection: Connection[Any], outbox: Outbox, provider: str, record: ProviderRecord) -> None:

@@ -13,7 +13,7 @@ from typing import Final
 
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.outbox.write.json_scalars import json_scalar
-from outbox_mail.outbox.write.table import Row
+from outbox_mail.outbox.write.table_spec import Row
 
 MAX_ROW_BYTES: Final = 1_000_000
 

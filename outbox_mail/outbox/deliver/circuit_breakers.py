@@ -12,9 +12,10 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.errors import DeliveryError, ErrorClass
-from outbox_mail.outbox import provider_holds, provider_records, transitions
-from outbox_mail.outbox.database import Database
-from outbox_mail.outbox.deliver.claimed import ClaimedMessage
+from outbox_mail.outbox import transitions
+from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
+from outbox_mail.outbox.holds import circuit_breaker, provider_records
 from outbox_mail.outbox.policy.failures import FailurePolicy, record_success
 from outbox_mail.outbox.policy.model import Attempt, Decision, ProbePolicy, ProviderRecord, Response, Update
 from outbox_mail.outbox.records import Failure, Outbox
@@ -46,7 +47,7 @@ class Breakers:
             admitted = self._policy.admit(attempt, record, now)
             if admitted and admitted.circuit and admitted != record:
                 provider_records.save_record(connection, self._outbox, provider, admitted)
-                provider_holds.save_circuit(connection, self._outbox, provider, admitted.circuit)
+                circuit_breaker.save_circuit(connection, self._outbox, provider, admitted.circuit)
             return admitted is not None
 
         return self._run_locked(provider, apply)
@@ -69,9 +70,9 @@ class Breakers:
             if (circuit := update.record.circuit) is None:
                 return decision, None, None
             if record.circuit:
-                return decision, provider_holds.save_circuit(connection, outbox, provider, circuit, cause), None
+                return decision, circuit_breaker.save_circuit(connection, outbox, provider, circuit, cause), None
             opened = ProviderHeld(provider, cause.code, cause.error_class, round(circuit.probe_at - now, 3))
-            return decision, provider_holds.open_circuit(connection, outbox, provider, circuit, cause), opened
+            return decision, circuit_breaker.open_circuit(connection, outbox, provider, circuit, cause), opened
 
         decision, hold_id, signal = self._run_locked(provider, apply)
         if signal:
@@ -94,7 +95,7 @@ class Breakers:
             self._save(connection, provider, update)
             if record.circuit is None or update.record.circuit:
                 return None
-            provider_holds.close_circuit(connection, self._outbox, provider, now - record.circuit.opened_at)
+            circuit_breaker.close_circuit(connection, self._outbox, provider, now - record.circuit.opened_at)
             return now - record.circuit.opened_at
 
         if (open_seconds := self._run_locked(provider, apply)) is not None:
@@ -104,7 +105,7 @@ class Breakers:
     def reroute_parked(self) -> None:
         """Let messages that are parked for one provider try their other providers again."""
         if self._outbox.route is None:
-            self._run(lambda connection: provider_holds.look_again(connection, self._outbox))
+            self._run(lambda connection: circuit_breaker.look_again(connection, self._outbox))
 
     def collect_refund(self, provider: str, message_id: UUID) -> None:
         """Apply a refund that another worker granted before this message's failure was stored."""

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.outbox.conditions import ONE_HOLD, out_by_route
+from outbox_mail.outbox.claim_conditions import ONE_HOLD, out_by_route
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 

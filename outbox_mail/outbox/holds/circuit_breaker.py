@@ -7,8 +7,8 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.constants import Priority
-from outbox_mail.outbox import journal
-from outbox_mail.outbox.conditions import ONE_HOLD, first_of_key, in_force
+from outbox_mail.outbox import audit_log
+from outbox_mail.outbox.claim_conditions import ONE_HOLD, first_of_key, in_force
 from outbox_mail.outbox.policy.failures import choose_probe
 from outbox_mail.outbox.policy.model import Candidate, Circuit, ProbePolicy
 from outbox_mail.outbox.records import Failure, Outbox
@@ -81,7 +81,7 @@ def _audit(
 ) -> None:
     # The response text is left out because it may contain an address.
     target = {"scope": outbox.route or "provider", "value": provider}
-    journal.note(connection, outbox, action, by=journal.SYSTEM, reason=reason, about={**target, **about})
+    audit_log.note(connection, outbox, action, by=audit_log.SYSTEM, reason=reason, about={**target, **about})
 
 
 def look_again(connection: Connection[Any], outbox: Outbox) -> None:

@@ -10,7 +10,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.constants import TURN_HOLD, Priority
-from outbox_mail.outbox.conditions import first_of_key, in_force, is_head
+from outbox_mail.outbox.claim_conditions import first_of_key, in_force, is_head
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 

@@ -18,11 +18,11 @@ from psycopg import Connection
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import DatabaseUnavailableError
-from outbox_mail.outbox import due, transitions
-from outbox_mail.outbox.database import Database
-from outbox_mail.outbox.deliver.claimed import ClaimedMessage
+from outbox_mail.outbox import relay_queries, transitions
+from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.group_commit import GroupCommit
-from outbox_mail.outbox.parked import next_in_turn
+from outbox_mail.outbox.holds.parking import next_in_turn
 from outbox_mail.outbox.partial_delivery import (
     SecretRemover,
     begin_settlement,
@@ -193,7 +193,7 @@ class Ledger:
             )
         )
         if countdowns and not countdowns.send(message.id, Priority(message.priority), delay_seconds):
-            self.write(lambda connection: due.unpublish(connection, self._outbox, [message.id]))
+            self.write(lambda connection: relay_queries.unpublish(connection, self._outbox, [message.id]))
 
     def fail(self, message: ClaimedMessage, failure: Failure) -> None:
         """End the message: FAILED, or SENT if one of its recipients was accepted."""

@@ -1,0 +1,1 @@
+"""Circuit breakers, throttling and the messages parked under them."""

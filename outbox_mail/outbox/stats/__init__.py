@@ -1,0 +1,1 @@
+"""Queue counts and per-minute delivery statistics."""
