@@ -23,8 +23,8 @@ from benchmarks.processes import cpu_seconds
 from benchmarks.stage import Stage, stage
 from outbox_mail import enqueue
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.search.fill import fill
-from outbox_mail.mail.search.words import WORDS
+from outbox_mail.mail.search.indexer import fill
+from outbox_mail.mail.search.terms import WORDS
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.operations.migrate import migrate

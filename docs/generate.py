@@ -27,11 +27,11 @@ from outbox_mail.cli.app import app
 from outbox_mail.errors import ErrorClass, OutboxMailError
 from outbox_mail.events.destinations import http
 from outbox_mail.mail.providers.base import Capabilities
+from outbox_mail.mail.providers.http.error_rules import Rule
 from outbox_mail.mail.providers.http.provider import HttpProvider
-from outbox_mail.mail.providers.http.rules import Rule
 from outbox_mail.mail.providers.http.statuses import STATUSES
 from outbox_mail.mail.providers.registry import capabilities_of, own_schemes
-from outbox_mail.mail.providers.smtp.faults import WORDS, Fault
+from outbox_mail.mail.providers.smtp.classify import WORDS, Fault
 from outbox_mail.net.http.response import StatusRule
 from outbox_mail.operations.schema.grants import PARTS, PREFIX, roles_sql
 from outbox_mail.settings import ENV_PREFIX, Settings

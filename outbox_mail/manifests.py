@@ -21,7 +21,7 @@ from outbox_mail.mail.sender_domains import SETTING, sender_domains_of_producer
 from outbox_mail.mail.templates.manifest import FILE_NAME, Manifest, parse_manifest
 from outbox_mail.mail.templates.names import is_template_name
 from outbox_mail.mail.templates.parameters import as_declared, read_parameters
-from outbox_mail.mail.templates.stand_ins import sensitive_names
+from outbox_mail.mail.templates.placeholders import sensitive_names
 from outbox_mail.text import did_you_mean
 
 _MARKS: Final = ("subject.txt", "body.html", "body.txt", FILE_NAME)

@@ -21,9 +21,9 @@ from psycopg import Connection
 
 from outbox_mail.constants import FILL_SEARCH_SECONDS, Priority
 from outbox_mail.errors import DatabaseUnavailableError, OutboxMailError
-from outbox_mail.events.destinations.file import destinations_of
+from outbox_mail.events.destinations.config import destinations_of
 from outbox_mail.events.routes import announce_routes
-from outbox_mail.mail.providers.chosen import require_choice, say_what_is_left
+from outbox_mail.mail.providers.startup_check import require_choice, say_what_is_left
 from outbox_mail.operations.schema.version_check import wait_for_schema
 from outbox_mail.outbox.deliver.delivery import Delivery
 from outbox_mail.outbox.deliver.lock_monitor import start_lock_monitors

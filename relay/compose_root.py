@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from outbox_mail.constants import DELIVER_EVENTS_TASK, DELIVER_TASK, EVENT_QUEUES, QUEUES
-from outbox_mail.events.destinations.file import destinations_of
+from outbox_mail.events.destinations.config import destinations_of
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.router import Router
 from outbox_mail.events.routes import HEARTBEAT_KEY, compute_fingerprints, has_routes
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.providers.named import named_providers
+from outbox_mail.mail.providers.config import named_providers
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings
 from relay.broker import Broker, Feed

@@ -18,7 +18,7 @@ from celery.exceptions import WorkerShutdown
 
 from outbox_mail.constants import DELIVER_EVENTS_TASK, DELIVER_TASK, EVENT_QUEUES, QUEUES, Priority
 from outbox_mail.errors import OutboxMailError
-from outbox_mail.mail.providers.chosen import require_choice, say_what_is_left
+from outbox_mail.mail.providers.startup_check import require_choice, say_what_is_left
 from outbox_mail.operations.schema.version_check import wait_for_schema
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.delivery import Delivery

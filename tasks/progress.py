@@ -10,7 +10,7 @@ from typing import Any, Final
 from celery import bootsteps
 
 from outbox_mail.constants import WAITS_FOR_BROKER
-from outbox_mail.events.destinations.file import destinations_of
+from outbox_mail.events.destinations.config import destinations_of
 from outbox_mail.events.routes import announce_routes
 from outbox_mail.outbox.heartbeat import REPORT_SECONDS, Progress, Reporter
 from outbox_mail.outbox.process_registry import QUEUES_TAKEN

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from psycopg import Connection
 
 from examples.demo.receivers import books
-from outbox_mail.events.standing import standings
+from outbox_mail.events.destination_status import standings
 
 WANTED: Final = {"erp": "order.", "invoicing": "order.", "marketplace": "stock."}
 """By receiver, how the types of its events begin; ``receivers/destinations.toml`` says the same."""

@@ -13,8 +13,8 @@ from outbox_mail.errors import ConfigurationError, OutboxMailError
 from outbox_mail.mail.from_address import sender_domains_of
 from outbox_mail.mail.secrets.keys import keys_of
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.places import open_places
-from outbox_mail.mail.templates.stored import DatabaseShelf
+from outbox_mail.mail.templates.database_source import DatabaseShelf
+from outbox_mail.mail.templates.sources import open_places
 from outbox_mail.net.asgi_server import listen, serve
 from outbox_mail.net.tcp import is_loopback
 from outbox_mail.operations.auth.api_tokens import Caller, Callers, callers_of

@@ -18,7 +18,7 @@ from outbox_mail.errors import ConfigurationError, UsageError
 if TYPE_CHECKING:
     from psycopg import Connection
 
-    from outbox_mail.mail.templates.places import AnyPath
+    from outbox_mail.mail.templates.sources import AnyPath
     from outbox_mail.outbox.records import Outbox
 
 CHANNEL: Final[ContextVar[Outbox]] = ContextVar("channel")
@@ -202,8 +202,8 @@ def template_places(*, stored: bool = True, missing: bool = False) -> list[AnyPa
     Raises ``ConfigurationError`` for none, or one that is not there; with ``missing`` folders that are not there are
     left out, and there may be none.
     """
-    from outbox_mail.mail.templates.places import DATABASE, open_places
-    from outbox_mail.mail.templates.stored import DatabaseShelf
+    from outbox_mail.mail.templates.database_source import DatabaseShelf
+    from outbox_mail.mail.templates.sources import DATABASE, open_places
 
     places = _places()
     if missing:

@@ -37,8 +37,8 @@ def doubt_name(connection: Connection[Any], scope: str, value: str) -> bool:
 
 def _configured(scope: str) -> Collection[str]:
     """The names that the settings here lead to; none where they are not those of a worker."""
-    from outbox_mail.events.destinations.file import destinations_of
-    from outbox_mail.mail.providers.named import named_providers
+    from outbox_mail.events.destinations.config import destinations_of
+    from outbox_mail.mail.providers.config import named_providers
     from outbox_mail.mail.templates import Templates
     from outbox_mail.settings import load_settings
 

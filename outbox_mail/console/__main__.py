@@ -10,8 +10,8 @@ from pathlib import Path
 from outbox_mail.console.app import application
 from outbox_mail.console.auth import Access
 from outbox_mail.errors import ConfigurationError, OutboxMailError
-from outbox_mail.mail.providers.named import named_providers
-from outbox_mail.mail.staging import staging_of
+from outbox_mail.mail.providers.config import named_providers
+from outbox_mail.mail.staging_safeguards import staging_of
 from outbox_mail.net.asgi_server import listen, serve
 from outbox_mail.net.tcp import is_loopback
 from outbox_mail.operations.auth.console_users import read_users

@@ -13,7 +13,7 @@ from outbox_mail.console.pages import Console, Question
 from outbox_mail.console.search_filters import FIELDS, PERIODS, filter_of, in_words, kept, typed
 from outbox_mail.errors import NotFoundError, UsageError
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.search.words import is_address
+from outbox_mail.mail.search.terms import is_address
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.filters import addresses_in, message_id
 from outbox_mail.operations.messages.actions import CANCEL, DISCARD, DISCARDED, REQUEUE, Action, act

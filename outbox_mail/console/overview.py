@@ -14,7 +14,7 @@ import psycopg
 from psycopg import Connection
 
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.staging import staging_of
+from outbox_mail.mail.staging_safeguards import staging_of
 from outbox_mail.operations.health import Verdict, verdict
 from outbox_mail.operations.holds.pause_resume import Hold, unnamed
 from outbox_mail.operations.messages.actions import DISCARDED

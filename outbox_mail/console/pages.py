@@ -27,8 +27,8 @@ from outbox_mail.console.overview import Mode, Reader
 from outbox_mail.console.token_store import Kept
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.places import open_places
-from outbox_mail.mail.templates.stored import DatabaseShelf
+from outbox_mail.mail.templates.database_source import DatabaseShelf
+from outbox_mail.mail.templates.sources import open_places
 from outbox_mail.operations import formatting
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.outbox.db.pool import Database

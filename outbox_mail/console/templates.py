@@ -13,8 +13,8 @@ from outbox_mail.console.messages import body_of
 from outbox_mail.console.pages import Console, Question
 from outbox_mail.errors import NotFoundError, TemplateError, UsageError
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.kept import read, used_versions
-from outbox_mail.mail.templates.places import DATABASE, AnyPath, open_places
+from outbox_mail.mail.templates.snapshots import read, used_versions
+from outbox_mail.mail.templates.sources import DATABASE, AnyPath, open_places
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.filters import message_id
 from outbox_mail.operations.messages.sent_content import as_kept

@@ -9,7 +9,7 @@ from typing import Any
 from outbox_mail.errors import ConfigurationError, InvalidRequestError, TransactionAbortedError
 from outbox_mail.events.cloudevents import read
 from outbox_mail.events.event import Event
-from outbox_mail.events.seen import IS_RECORDED_SQL, bind_key, record, record_async, remove_old
+from outbox_mail.events.inbox_store import IS_RECORDED_SQL, bind_key, record, record_async, remove_old
 from outbox_mail.events.signing import check_secret, verify
 from outbox_mail.events.upcast import BY_STEPS, in_newest_version
 from outbox_mail.outbox.write.drivers import Statement, run_async, runner

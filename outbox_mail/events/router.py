@@ -8,11 +8,11 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.events.destinations.file import Described
+from outbox_mail.events.destinations.config import Described
+from outbox_mail.events.fan_out import BATCH, backfill, route
+from outbox_mail.events.maintenance_holds import Planner
 from outbox_mail.events.missing_destinations import hold_missing_destinations
-from outbox_mail.events.planned_holds import Planner
 from outbox_mail.events.routes import list_routes, merge_routes, register_routes, retire_superseded_routes
-from outbox_mail.events.routing import BATCH, backfill, route
 
 _REFRESH_SECONDS: Final = 1.0
 

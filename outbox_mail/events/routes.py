@@ -16,7 +16,7 @@ from typing import Any, Final
 from psycopg import Connection
 from psycopg.rows import class_row
 
-from outbox_mail.events.destinations.file import Described
+from outbox_mail.events.destinations.config import Described
 from outbox_mail.outbox.process_registry import FRESH_SECONDS
 from outbox_mail.outbox.status import Status
 

@@ -11,25 +11,25 @@ from psycopg import Connection
 from psycopg.rows import class_row
 
 from outbox_mail.errors import BusyError, DatabaseUnavailableError, TemplateError
-from outbox_mail.mail.attachments.loaded import LoadedAttachment
-from outbox_mail.mail.attachments.rows import refs_from_json
+from outbox_mail.mail.attachments.content import LoadedAttachment
+from outbox_mail.mail.attachments.deserialize import refs_from_json
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.compose import compose
 from outbox_mail.mail.compose.content import Version
 from outbox_mail.mail.compose.dkim import Dkim
-from outbox_mail.mail.compose.ready_made import ready_made_content
+from outbox_mail.mail.compose.prerendered import ready_made_content
 from outbox_mail.mail.message import Message, message_from_row
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import Composed
-from outbox_mail.mail.secrets.in_rows import decrypted, names_in, without_secrets
+from outbox_mail.mail.secrets.bulk_update import remove_sent_secrets
 from outbox_mail.mail.secrets.keys import Keys
-from outbox_mail.mail.secrets.rewrite import remove_sent_secrets
+from outbox_mail.mail.secrets.stored_parameters import decrypted, names_in, without_secrets
 from outbox_mail.mail.sender_domains import SenderDomains
-from outbox_mail.mail.staging import Staging
+from outbox_mail.mail.staging_safeguards import Staging
 from outbox_mail.mail.templates import TemplatePolicy, Templates
 from outbox_mail.mail.templates.manifest import OF_READY_MADE
 from outbox_mail.mail.templates.names import READY_MADE
-from outbox_mail.mail.templates.stand_ins import stand_in, stand_ins
+from outbox_mail.mail.templates.placeholders import stand_in, stand_ins
 from outbox_mail.outbox.records import Outbox
 
 _NO_POLICY: Final = TemplatePolicy()

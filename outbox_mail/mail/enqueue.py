@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from typing import Any, Final, Protocol, Unpack
 from uuid import UUID
 
+from outbox_mail.mail.idempotency import MAIL_IDENTITY
 from outbox_mail.mail.request import MessageRequest, checked_row
-from outbox_mail.mail.same_request import MAIL_IDENTITY
 from outbox_mail.outbox.write.options import rows_of
 from outbox_mail.outbox.write.rows import write_rows, write_rows_async
 from outbox_mail.outbox.write.table_spec import Row, WrittenTable

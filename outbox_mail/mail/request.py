@@ -12,8 +12,8 @@ from outbox_mail.mail.addresses import parse_mailbox
 from outbox_mail.mail.addresses.canonical import Address, canonical_mailbox, canonical_mailboxes
 from outbox_mail.mail.attachments.reference import Attachment
 from outbox_mail.mail.headers.fields import checked_headers
-from outbox_mail.mail.secrets.in_rows import encrypted
 from outbox_mail.mail.secrets.keys import SETTING, keys_of_producer
+from outbox_mail.mail.secrets.stored_parameters import encrypted
 from outbox_mail.mail.sender_domains import sender_domains_of_producer
 from outbox_mail.mail.templates.names import is_template_name, locale_chain
 from outbox_mail.outbox.write.json_object import json_object

@@ -12,7 +12,7 @@ from uuid import UUID
 from outbox_mail.errors import UsageError
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.search.words import ADDRESS, is_address, spellings
+from outbox_mail.mail.search.terms import ADDRESS, is_address, spellings
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 

@@ -14,17 +14,17 @@ from uuid_utils import uuid7
 
 from outbox_mail.errors import TemplateError, UsageError
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
-from outbox_mail.mail.attachments.loaded import LoadedAttachment
+from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose import compose
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.compose.dkim import Dkim
 from outbox_mail.mail.message import Message, message_from_row
 from outbox_mail.mail.providers.base import Composed
-from outbox_mail.mail.secrets.in_rows import SECRETS, names_in
+from outbox_mail.mail.secrets.stored_parameters import SECRETS, names_in
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.manifest import FILE_NAME, Manifest
 from outbox_mail.mail.templates.names import READY_MADE
-from outbox_mail.mail.templates.stand_ins import sensitive_names, stand_in
+from outbox_mail.mail.templates.placeholders import sensitive_names, stand_in
 
 MAX_PARAMETERS_BYTES = 5_000_000
 TEST_HEADER: Final[Mapping[str, str]] = {"X-Outbox-Mail-Test": "yes"}

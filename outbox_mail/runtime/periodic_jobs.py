@@ -12,20 +12,19 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.errors import ConfigurationError, DatabaseUnavailableError, TemplateError, cause_of
-from outbox_mail.events.destinations.file import destinations_of
+from outbox_mail.events.destinations.config import destinations_of
 from outbox_mail.events.destinations.python import retain_inboxes
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.retention import retain_events
-from outbox_mail.mail.attachments.owned_files import sweep_orphans
+from outbox_mail.mail.attachments.cleanup import sweep_orphans
 from outbox_mail.mail.attachments.stores import Stores
-from outbox_mail.mail.keep_days import keep_days_of, retain_by_template
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.retention import retain_mail
-from outbox_mail.mail.search.fill import fill
-from outbox_mail.mail.secrets.rewrite import remove_sent_secrets, sensitive_manifests, take_out
+from outbox_mail.mail.retention import keep_days_of, retain_by_template, retain_mail
+from outbox_mail.mail.search.indexer import fill
+from outbox_mail.mail.secrets.bulk_update import remove_sent_secrets, sensitive_manifests, take_out
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.places import NONE_NEEDED, open_places
-from outbox_mail.mail.templates.stored import DatabaseShelf
+from outbox_mail.mail.templates.database_source import DatabaseShelf
+from outbox_mail.mail.templates.sources import NONE_NEEDED, open_places
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.process_registry import FORGOTTEN_AFTER_SECONDS, providers
 from outbox_mail.outbox.reaper import run_expiry, run_reaper

@@ -8,23 +8,23 @@ from typing import Any, Final
 
 from outbox_mail.constants import EVENT_QUEUES, QUEUES
 from outbox_mail.events.channel import EventChannel, Routes, Takers
+from outbox_mail.events.concurrency import SharedSenders
+from outbox_mail.events.destinations.config import destinations_of
 from outbox_mail.events.destinations.dry_run import DryRunDestination
-from outbox_mail.events.destinations.file import destinations_of
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.share import SharedSenders
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.channel import MailChannel
 from outbox_mail.mail.from_address import dkim_of, sender_domains_of, sender_of
 from outbox_mail.mail.message import Message
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.providers.handing import hand_over, reaches_all_recipients
-from outbox_mail.mail.providers.named import named_providers
+from outbox_mail.mail.providers.capability_check import hand_over, reaches_all_recipients
+from outbox_mail.mail.providers.config import named_providers
 from outbox_mail.mail.secrets.keys import keys_of
-from outbox_mail.mail.staging import Guarded, staging_of
+from outbox_mail.mail.staging_safeguards import Guarded, staging_of
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.kept import Keeper
-from outbox_mail.mail.templates.places import open_places
-from outbox_mail.mail.templates.stored import DatabaseShelf
+from outbox_mail.mail.templates.database_source import DatabaseShelf
+from outbox_mail.mail.templates.snapshots import Keeper
+from outbox_mail.mail.templates.sources import open_places
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.circuit_breakers import Breakers
 from outbox_mail.outbox.deliver.delivery import Delivery

@@ -8,8 +8,8 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.constants import ENDED_BY_PEOPLE, LATELY_MINUTES, PRODUCERS_FAULT
+from outbox_mail.events.destination_status import State, standings, unrouted
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.standing import State, standings, unrouted
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.claim_conditions import in_force
 from outbox_mail.outbox.db.timeouts import bounded

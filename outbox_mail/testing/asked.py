@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from outbox_mail.mail.compose.content import RenderedContent
-from outbox_mail.mail.compose.ready_made import ready_made_content
+from outbox_mail.mail.compose.prerendered import ready_made_content
 from outbox_mail.mail.message import Message
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.names import READY_MADE

@@ -24,11 +24,11 @@ from uuid import uuid4
 import pytest
 
 from outbox_mail.errors import ErrorClass, ProviderError
-from outbox_mail.mail.attachments.loaded import LoadedAttachment
+from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose import compose
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.providers.base import Composed, Deadline, Provider, SendResult, State
-from outbox_mail.mail.providers.handing import hand_over
+from outbox_mail.mail.providers.capability_check import hand_over
 from outbox_mail.testing.apis.server import Arrived, Fault
 from outbox_mail.testing.mails import composed_mail
 from outbox_mail.testing.messages import claimed_message

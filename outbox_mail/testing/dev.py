@@ -22,7 +22,7 @@ try:
     from outbox_mail.embedded.binaries import find_postgres
     from outbox_mail.embedded.process import spawn
     from outbox_mail.errors import OutboxMailError
-    from outbox_mail.mail.templates.places import NONE_NEEDED
+    from outbox_mail.mail.templates.sources import NONE_NEEDED
     from outbox_mail.operations.migrate import KEEP_OUT, alembic_to_warn, migrate
     from outbox_mail.testing.inbox.page import Inbox
     from outbox_mail.testing.inbox.received import received_by

@@ -50,7 +50,7 @@ _LOADED: Final = (
     "outbox_mail.cli.app",
     "outbox_mail.cli.main",
     "outbox_mail.runtime.wiring",
-    "outbox_mail.mail.providers.chosen",
+    "outbox_mail.mail.providers.startup_check",
     "outbox_mail.mail.providers.console",
     "outbox_mail.telemetry.setup",
     "outbox_mail.operations.messages.sent_content",

@@ -16,12 +16,12 @@ import psycopg
 from outbox_mail.mail.addresses import parse_mailbox
 from outbox_mail.mail.addresses.canonical import Address, canonical_mailboxes
 from outbox_mail.mail.compose.content import RenderedContent
-from outbox_mail.mail.secrets.in_rows import decrypted, names_in
 from outbox_mail.mail.secrets.keys import keys_of_producer
+from outbox_mail.mail.secrets.stored_parameters import decrypted, names_in
 from outbox_mail.mail.templates import Templates
+from outbox_mail.mail.templates.database_source import DatabaseShelf
 from outbox_mail.mail.templates.names import READY_MADE
-from outbox_mail.mail.templates.places import open_places
-from outbox_mail.mail.templates.stored import DatabaseShelf
+from outbox_mail.mail.templates.sources import open_places
 from outbox_mail.outbox.write.json_object import json_object
 from outbox_mail.testing.asked import of_ready_made
 from outbox_mail.testing.record import EVENTS, MAILS, Look, Outcome, Record, Written

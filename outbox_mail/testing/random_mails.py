@@ -20,8 +20,8 @@ from uuid import UUID
 
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.addresses import canonical_mailbox, parse_mailbox
-from outbox_mail.mail.attachments import fields
-from outbox_mail.mail.attachments.loaded import LoadedAttachment
+from outbox_mail.mail.attachments import validation
+from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.headers import checked_headers
 from outbox_mail.mail.message import Message as Row
@@ -157,7 +157,7 @@ def _file(chance: random.Random) -> LoadedAttachment:
     while True:
         name = _pieces(chance, 5).replace("/", "")[:200] + chance.choice((".pdf", ".çsv", ""))
         try:
-            fields.filename(name)
+            validation.filename(name)
         except ValueError:
             continue
         return LoadedAttachment(name, chance.choice(_TYPES), chance.randbytes(chance.choice(_SIZES)))

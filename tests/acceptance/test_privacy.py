@@ -20,7 +20,7 @@ from outbox_mail import enqueue
 from outbox_mail.embedded import ports
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.retention import retain_mail
-from outbox_mail.mail.search.fill import fill
+from outbox_mail.mail.search.indexer import fill
 from outbox_mail.mail.secrets.keys import SETTING
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import compose_delivery

@@ -11,11 +11,11 @@ from typing import Any, Final
 import pytest
 
 from outbox_mail.errors import AttachmentError, ComposeError, DeliveryError, ErrorClass, TemplateError
-from outbox_mail.mail.attachments.rows import refs_from_json
+from outbox_mail.mail.attachments.deserialize import refs_from_json
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.compose import LoadedAttachment, RenderedContent, compose
 from outbox_mail.mail.compose.dkim import Dkim
-from outbox_mail.mail.compose.ready_made import ready_made_content
+from outbox_mail.mail.compose.prerendered import ready_made_content
 from outbox_mail.mail.sender_domains import SenderDomains
 from outbox_mail.mail.templates import Templates
 from outbox_mail.testing.messages import claimed_message

@@ -10,7 +10,7 @@ import pytest
 
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Deadline
-from outbox_mail.mail.providers.handing import hand_over
+from outbox_mail.mail.providers.capability_check import hand_over
 from outbox_mail.testing.apis.server import Api, ApiServer, Received, Reply
 from outbox_mail.testing.conformance import a_mail
 

@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import create_engine
 from sqlalchemy.orm import Session
 
-from outbox_mail.mail.attachments.rows import refs_from_json
+from outbox_mail.mail.attachments.deserialize import refs_from_json
 from outbox_mail.mail.attachments.stores import Stores
 
 

@@ -13,7 +13,7 @@ import yaml
 
 from outbox_mail.cli.app import app
 from outbox_mail.mail.from_address import sender_of
-from outbox_mail.mail.providers.named import named_providers
+from outbox_mail.mail.providers.config import named_providers
 from outbox_mail.outbox.deliver import recorder
 from outbox_mail.settings import Settings, load_settings
 

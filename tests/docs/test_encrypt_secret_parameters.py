@@ -12,8 +12,8 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue
-from outbox_mail.mail.secrets.in_rows import SECRETS, decrypted
 from outbox_mail.mail.secrets.keys import SETTING, keys_of_producer
+from outbox_mail.mail.secrets.stored_parameters import SECRETS, decrypted
 from outbox_mail.manifests import Manifests
 
 

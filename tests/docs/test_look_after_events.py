@@ -11,10 +11,10 @@ import psycopg
 import pytest
 
 from outbox_mail import emit
-from outbox_mail.events.destinations.file import Described
+from outbox_mail.events.destinations.config import Described
+from outbox_mail.events.fan_out import route
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import register_routes
-from outbox_mail.events.routing import route
 from outbox_mail.testing.command import Command
 
 EVENT = "01902a5e-8c1f-7000-8000-000000000042"

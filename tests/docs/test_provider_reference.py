@@ -11,7 +11,7 @@ from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.providers.http.options import http_options
 from outbox_mail.mail.providers.registry import own_schemes, provider_from_url, schemes
 from outbox_mail.mail.providers.smtp.oauth import SERVICES
-from outbox_mail.mail.providers.smtp.wire import Trouble
+from outbox_mail.mail.providers.smtp.transport import Trouble
 from outbox_mail.mail.providers.url import Query, split
 
 HOSTS = {"mailgun": "mg.example.com", "ses": "eu-west-1", "webhook": "example.com"}

@@ -14,7 +14,7 @@ import pytest
 from outbox_mail.config.maintenance_windows import read_window
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events import consumer
-from outbox_mail.events.destinations.file import Destinations, read_destinations
+from outbox_mail.events.destinations.config import Destinations, read_destinations
 from outbox_mail.testing.command import Command
 
 SECRET = f"whsec_{b64encode(b's' * 32).decode()}"

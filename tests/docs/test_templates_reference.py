@@ -12,10 +12,10 @@ import pytest
 
 from outbox_mail import InvalidRequestError
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.budget import Limits
 from outbox_mail.mail.templates.locale_filters import LocaleFilters, known_locale
 from outbox_mail.mail.templates.manifest import _KEYS, parse_manifest
 from outbox_mail.mail.templates.parameters import _KIND_KEYS, TYPES
+from outbox_mail.mail.templates.render_limits import Limits
 from outbox_mail.operations.templates.lint import check_templates
 
 _FILE = re.compile(r"`templates/(\S+)`\n\n *```(?:jinja|toml)\n(.*?)```", re.DOTALL)

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.budget import LimitError
 from outbox_mail.mail.templates.images import Images
 from outbox_mail.mail.templates.inline_css import DEEPEST, inline_css, why_not_inlined
+from outbox_mail.mail.templates.render_limits import LimitError
 from outbox_mail.mail.templates.text_from_html import read_html
 
 pytestmark = pytest.mark.bounds(cpu_seconds=2, memory_mb=200)

@@ -12,7 +12,7 @@ import pytest
 
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Deadline, Provider, State
-from outbox_mail.mail.providers.handing import hand_over
+from outbox_mail.mail.providers.capability_check import hand_over
 from outbox_mail.mail.providers.registry import own_schemes, provider_from_url
 from outbox_mail.testing.conformance import a_mail
 

@@ -9,10 +9,10 @@ import psycopg
 import pytest
 from psycopg import Cursor
 
+from outbox_mail.events.destination_status import standings
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.standing import standings
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.search.fill import fill
+from outbox_mail.mail.search.indexer import fill
 from outbox_mail.operations.doctor import delivery
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.health import verdict

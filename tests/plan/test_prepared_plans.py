@@ -9,7 +9,7 @@ from uuid import UUID
 import psycopg
 import pytest
 
-from outbox_mail.mail.attachments.owned_files import RECORD_WITH_ROWS
+from outbox_mail.mail.attachments.cleanup import RECORD_WITH_ROWS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.tables import email_messages
 from outbox_mail.outbox import retention, transitions

@@ -8,10 +8,10 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox_mail.mail import keep_days
-from outbox_mail.mail.attachments import owned_files
+from outbox_mail.mail.attachments import cleanup
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.secrets import rewrite
+from outbox_mail.mail.retention import _REMOVE
+from outbox_mail.mail.secrets import bulk_update
 from outbox_mail.outbox import retention
 from outbox_mail.outbox.status import RETAINED, STATUS_STAMPS, Status
 
@@ -52,7 +52,7 @@ def with_files(filled: Connection) -> Connection:
 def test_a_batch_reads_as_many_rows_as_it_removes(with_files: Connection, status: Status, archive: bool) -> None:
     parameters = {"after": "-infinity", "older_than_seconds": 60, "limit": BATCH}
     archived = retention._columns_to_archive(with_files, MAIL) if archive else None
-    sql = retention._remove_sql(MAIL, status, archived, owned_files.RECORD_WITH_ROWS)
+    sql = retention._remove_sql(MAIL, status, archived, cleanup.RECORD_WITH_ROWS)
 
     found = ran(with_files, sql, parameters)
 
@@ -71,7 +71,7 @@ def test_a_template_s_own_age_reads_as_many_rows_as_a_batch_has(with_files: Conn
     template = with_files.execute("SELECT max(template) FROM email_messages").fetchone()
     parameters = {"after": "-infinity", "older_than_seconds": 60, "limit": BATCH, "templates": list(template or ())}
 
-    found = ran(with_files, keep_days._REMOVE[status], parameters)
+    found = ran(with_files, _REMOVE[status], parameters)
 
     scans = [node for node in found if node.get("Relation Name") == MAIL.table and "Scan" in node["Node Type"]]
     assert {node["Index Name"] for node in scans if "Index Name" in node} <= {
@@ -88,7 +88,7 @@ def test_secrets_are_looked_for_in_pages(with_files: Connection, worthless: bool
     with_files.execute("SET enable_seqscan = off")
     parameters = {"after": "-infinity", "older_than_seconds": 60, "templates": ["T"], "worth_seconds": [None]}
 
-    found = ran(with_files, rewrite._over_sql(Status.FAILED, worthless=worthless), parameters)
+    found = ran(with_files, bulk_update._over_sql(Status.FAILED, worthless=worthless), parameters)
 
     assert {node["Index Name"] for node in found if "Index Name" in node} == {f"{MAIL.table}_failed"}
 
@@ -97,7 +97,7 @@ def test_who_else_names_a_file_is_asked_of_its_index(with_files: Connection) -> 
     # As in every session of the service.
     with_files.execute("SET enable_seqscan = off")
     for ref in ("file:///s/logo", "file:///s/gone"):
-        found = ran(with_files, f"SELECT {owned_files._NAMED % '%(ref)s::text'}", {"ref": ref})
+        found = ran(with_files, f"SELECT {cleanup._NAMED % '%(ref)s::text'}", {"ref": ref})
 
         assert {node["Index Name"] for node in found if "Index Name" in node} == {f"{MAIL.table}_attachments"}
 
@@ -105,7 +105,7 @@ def test_who_else_names_a_file_is_asked_of_its_index(with_files: Connection) -> 
 def test_the_sweep_asks_of_each_file_by_the_index(with_files: Connection) -> None:
     refs = [f"file:///s/gone/{number}" for number in range(500)]
 
-    found = ran(with_files, owned_files.RECORD_ORPHANS_SQL, {"refs": refs, "limit": 1000})
+    found = ran(with_files, cleanup.RECORD_ORPHANS_SQL, {"refs": refs, "limit": 1000})
 
     scans = [node for node in found if "Scan" in node["Node Type"] and node.get("Index Name")]
     assert {node["Index Name"] for node in scans} == {f"{MAIL.table}_attachments"}

@@ -8,7 +8,7 @@ from css_inline import CSSInliner
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from outbox_mail.mail.templates.markup import pieces
+from outbox_mail.mail.templates.html_tokenizer import pieces
 
 SHOWN = ["<img src='a'>", '<img alt="x > y" src=b>', "<IMG\nSRC = c />", "<img/src='d'/>", "<img src=e"]
 AROUND = (

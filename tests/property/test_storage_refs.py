@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from outbox_mail.errors import AttachmentError
-from outbox_mail.mail.attachments.rows import refs_from_json
+from outbox_mail.mail.attachments.deserialize import refs_from_json
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.mail.message import AttachmentRef
 

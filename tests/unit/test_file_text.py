@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from outbox_mail.config.files import text_of
-from outbox_mail.mail.providers.named import read_providers
+from outbox_mail.mail.providers.config import read_providers
 from outbox_mail.mail.providers.url import Secret
 
 SAVED = ("utf-8", "utf-8-sig", "utf-16", "utf-16-be with mark")

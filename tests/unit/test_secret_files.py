@@ -10,7 +10,7 @@ import pytest
 
 from outbox_mail.cli.parsing import database_url
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.mail.providers.named import named_providers
+from outbox_mail.mail.providers.config import named_providers
 from outbox_mail.settings import SECRETS, load_settings
 
 URL = "postgresql://u:hunter2@127.0.0.1/x"

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from outbox_mail.console.auth import Access
-from outbox_mail.events.destinations.file import destinations_of
-from outbox_mail.mail.providers.named import named_providers
+from outbox_mail.events.destinations.config import destinations_of
+from outbox_mail.mail.providers.config import named_providers
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import compose_delivery
 from outbox_mail.settings import load_settings

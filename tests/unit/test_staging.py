@@ -11,9 +11,9 @@ import pytest
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.compose import RenderedContent, compose
 from outbox_mail.mail.providers.base import Composed, Deadline, State
-from outbox_mail.mail.providers.handing import hand_over
+from outbox_mail.mail.providers.capability_check import hand_over
 from outbox_mail.mail.providers.memory import MemoryProvider
-from outbox_mail.mail.staging import Guarded, Staging, staging_of
+from outbox_mail.mail.staging_safeguards import Guarded, Staging, staging_of
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.messages import claimed_message
 

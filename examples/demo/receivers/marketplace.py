@@ -10,7 +10,7 @@ import redis
 
 from examples.demo.receivers.books import book
 from outbox_mail.events.cloudevents import read
-from outbox_mail.events.seen import record
+from outbox_mail.events.inbox_store import record
 
 STREAM = "stock"
 _WAIT_MILLISECONDS = 200

@@ -15,7 +15,7 @@ from examples.demo.receivers.day import Day
 from examples.demo.receivers.erp import Erp
 from examples.demo.receivers.marketplace import Marketplace
 from outbox_mail.embedded import PostgresServer, RedisServer
-from outbox_mail.events.seen import table_sql
+from outbox_mail.events.inbox_store import table_sql
 from outbox_mail.events.signing import new_secret
 from outbox_mail.settings import ENV_PREFIX
 

@@ -14,8 +14,8 @@ def encrypt(json: options.Json = False) -> None:
     for the first time, when a template calls something else sensitive, and before an old key goes. Leaves alone what is
     being sent. Needs the worker's login, where parts have roles.
     """
+    from outbox_mail.mail.secrets.bulk_update import encrypt_all, sensitive_manifests
     from outbox_mail.mail.secrets.keys import SETTING, keys_of
-    from outbox_mail.mail.secrets.rewrite import encrypt_all, sensitive_manifests
     from outbox_mail.mail.templates import Templates
     from outbox_mail.outbox.db.connections import patient
 

@@ -45,7 +45,7 @@ def retire(
     Routes in the local destinations file, or in that of a running process, stay active. Pending deliveries are kept;
     use events cancel to drop them.
     """
-    from outbox_mail.events.destinations.file import read_destinations
+    from outbox_mail.events.destinations.config import read_destinations
     from outbox_mail.operations.events.retire_routes import find_unused_routes, retire_routes
 
     reason, operator = actions.given(reason), who(by)

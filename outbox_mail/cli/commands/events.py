@@ -25,7 +25,7 @@ from outbox_mail.errors import ConfigurationError, OutboxMailError
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from outbox_mail.events.destinations.file import Described
+    from outbox_mail.events.destinations.config import Described
     from outbox_mail.operations.events.check_destinations import CheckedDestination, CheckedFile
     from outbox_mail.outbox.records import Outbox
 
@@ -256,7 +256,7 @@ def _described() -> Mapping[str, Described]:
     """From the environment alone, as all that is typed here."""
     import os
 
-    from outbox_mail.events.destinations.file import read_destinations
+    from outbox_mail.events.destinations.config import read_destinations
 
     return read_destinations(file_of_destinations(), os.environ).described
 
@@ -301,7 +301,7 @@ def inbox() -> None:
 
     It changes nothing where the table is there already: outbox-mail events inbox | psql "$FINANCE_DATABASE_URL"
     """
-    from outbox_mail.events.seen import table_sql
+    from outbox_mail.events.inbox_store import table_sql
 
     sys.stdout.write(table_sql())
 

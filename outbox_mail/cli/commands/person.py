@@ -136,7 +136,7 @@ def _write(folder: Path, data: Mapping[str, Any], settings: Settings) -> None:
 
 def _write_attachments(folder: Path, attachments: Sequence[Mapping[str, Any]], settings: Settings) -> None:
     """Those that the outbox owns. Others are the application's, which knows whose they are."""
-    from outbox_mail.mail.attachments.rows import refs_from_json
+    from outbox_mail.mail.attachments.deserialize import refs_from_json
     from outbox_mail.runtime.wiring import compose_stores
 
     for number, attachment in enumerate(attachments, 1):

@@ -174,11 +174,11 @@ def send_test(
 def _sent(settings: Settings, mail: Composed, name: str | None) -> dict[str, Any]:
     from outbox_mail.errors import ProviderError
     from outbox_mail.mail.providers.base import Deadline, State
+    from outbox_mail.mail.providers.capability_check import hand_over
+    from outbox_mail.mail.providers.config import named_providers
     from outbox_mail.mail.providers.console import NOT_CHOSEN
-    from outbox_mail.mail.providers.handing import hand_over
-    from outbox_mail.mail.providers.named import named_providers
     from outbox_mail.mail.providers.registry import provider_from_url
-    from outbox_mail.mail.staging import Guarded, staging_of
+    from outbox_mail.mail.staging_safeguards import Guarded, staging_of
 
     if settings.provider_is_missing:
         raise ConfigurationError(NOT_CHOSEN)

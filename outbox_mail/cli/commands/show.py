@@ -89,7 +89,7 @@ def steps(told: Story) -> RenderableType:
 
 def hidden_of(template: str) -> Collection[str] | None:
     """The parameters that a template calls sensitive; None: all may be, since its manifest can't be seen from here."""
-    from outbox_mail.mail.secrets.in_rows import SECRETS
+    from outbox_mail.mail.secrets.stored_parameters import SECRETS
     from outbox_mail.mail.templates import Templates
     from outbox_mail.mail.templates.manifest import OF_READY_MADE
     from outbox_mail.mail.templates.names import READY_MADE

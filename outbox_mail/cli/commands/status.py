@@ -19,7 +19,7 @@ from outbox_mail.outbox.status import Status
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from outbox_mail.events.standing import Standing
+    from outbox_mail.events.destination_status import Standing
     from outbox_mail.operations.health import Verdict
     from outbox_mail.operations.holds.pause_resume import Hold
     from outbox_mail.operations.status.overview import Overview

@@ -36,7 +36,7 @@ def check(
     that are too long. Needs no database or network and sends nothing. Exit code 1 when there is an error.
     """
     from outbox_mail.mail.templates import Templates
-    from outbox_mail.mail.templates.folders import SUBJECT
+    from outbox_mail.mail.templates.lookup import SUBJECT
     from outbox_mail.operations.templates.lint import check_templates
 
     places = template_places()

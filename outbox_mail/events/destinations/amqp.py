@@ -14,7 +14,7 @@ from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
 from outbox_mail.events import cloudevents
 from outbox_mail.events.destinations.base import Capabilities
-from outbox_mail.events.destinations.wire import Address, BrokerSessions, Wire, unreachable
+from outbox_mail.events.destinations.connections import Address, BrokerSessions, Wire, unreachable
 from outbox_mail.events.event import Outgoing
 from outbox_mail.outbox.deliver.pre_send_errors import guard_unsent
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult

@@ -12,7 +12,7 @@ from outbox_mail.events.consumers import Consumer
 from outbox_mail.events.destinations.consumer_modes import Mode, select_mode
 from outbox_mail.events.destinations.transactions import Transactions
 from outbox_mail.events.event import Event
-from outbox_mail.events.seen import CREATE_IT, IS_RECORDED_SQL, bind_key
+from outbox_mail.events.inbox_store import CREATE_IT, IS_RECORDED_SQL, bind_key
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.outbox.write.drivers import Rows, Statement
 

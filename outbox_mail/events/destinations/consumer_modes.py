@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.events.destinations.event_loop import run_on_shared_loop, run_without_loop
-from outbox_mail.events.seen import record, record_async
+from outbox_mail.events.inbox_store import record, record_async
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.outbox.write.drivers import Rows, Statement, run_async, runner
 

@@ -15,8 +15,8 @@ from urllib.parse import SplitResult, quote, urlsplit
 from outbox_mail.config.toml_table import TomlKeys, within
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError, Reach
 from outbox_mail.events.cloudevents import CONTENT_TYPE, envelope
-from outbox_mail.events.destinations.addresses import read_allowed
 from outbox_mail.events.destinations.base import Capabilities
+from outbox_mail.events.destinations.ssrf import read_allowed
 from outbox_mail.events.event import Outgoing
 from outbox_mail.events.signing import check_secret, sign
 from outbox_mail.net.http.client import HttpClient

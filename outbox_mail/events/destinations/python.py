@@ -23,9 +23,9 @@ from outbox_mail.errors import (
 from outbox_mail.events.consumers import Consumer
 from outbox_mail.events.destinations.base import Capabilities, Destination
 from outbox_mail.events.destinations.consumer_database import ConsumerCall, ConsumerDatabase
-from outbox_mail.events.destinations.modules import load_module
+from outbox_mail.events.destinations.module_loader import load_module
 from outbox_mail.events.event import Outgoing
-from outbox_mail.events.seen import build_removal
+from outbox_mail.events.inbox_store import build_removal
 from outbox_mail.events.upcast import in_newest_version
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.settings import plain_database_url

@@ -12,8 +12,8 @@ from urllib.parse import urlsplit
 from outbox_mail.config.toml_table import TomlKeys, within
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destinations.base import Destination
-from outbox_mail.events.destinations.modules import load_module
-from outbox_mail.events.destinations.newest import InNewestVersion
+from outbox_mail.events.destinations.module_loader import load_module
+from outbox_mail.events.destinations.upcasting import InNewestVersion
 from outbox_mail.text import did_you_mean
 
 ENTRY_POINTS: Final = "outbox_mail.destinations"
@@ -26,8 +26,8 @@ _OWN: Final = {
     "http": "outbox_mail.events.destinations.http:HttpDestination",
     "amqp": "outbox_mail.events.destinations.amqp:RabbitDestination",
     "amqps": "outbox_mail.events.destinations.amqp:RabbitDestination",
-    "redis": "outbox_mail.events.destinations.streams:StreamDestination",
-    "rediss": "outbox_mail.events.destinations.streams:StreamDestination",
+    "redis": "outbox_mail.events.destinations.redis_streams:StreamDestination",
+    "rediss": "outbox_mail.events.destinations.redis_streams:StreamDestination",
     _PYTHON: "outbox_mail.events.destinations.python:PythonDestination",
 }
 

@@ -9,8 +9,8 @@ from typing import Any, BinaryIO, Self
 
 from outbox_mail.constants import MAX_ATTACHMENT_BYTES
 from outbox_mail.errors import InvalidRequestError
-from outbox_mail.mail.attachments import fields
-from outbox_mail.mail.attachments.owned_names import store_owned
+from outbox_mail.mail.attachments import validation
+from outbox_mail.mail.attachments.managed_names import store_owned
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 
 
@@ -37,10 +37,12 @@ class Attachment:
     together; where the service's ``max_mail_bytes`` is higher, None leaves the judgement to it."""
 
     def __post_init__(self) -> None:
-        filename = _checked("filename", fields.filename, self.filename, "Pass a plain file name, such as 'invoice.pdf'")
+        filename = _checked(
+            "filename", validation.filename, self.filename, "Pass a plain file name, such as 'invoice.pdf'"
+        )
         object.__setattr__(self, "filename", filename)
         content_type = _checked(
-            "content_type", fields.content_type, self.content_type, "Pass one, such as 'application/pdf'"
+            "content_type", validation.content_type, self.content_type, "Pass one, such as 'application/pdf'"
         )
         object.__setattr__(self, "content_type", content_type)
         _checked("storage_ref", StorageRef.parse, self.storage_ref, "Pass such as 'file:///folder/a.pdf' or 's3://…'")
@@ -51,7 +53,7 @@ class Attachment:
                 "size_bytes", f"{type(self.size_bytes).__name__} is not an int", "Pass int or None"
             )
         if self.content_id is not None:
-            _checked("content_id", fields.content_id, self.content_id, "Pass such as 'logo' and write cid:logo")
+            _checked("content_id", validation.content_id, self.content_id, "Pass such as 'logo' and write cid:logo")
 
     @classmethod
     def ref(
@@ -69,7 +71,7 @@ class Attachment:
         last row that refers to it is, if the service's ``owned_stores`` name its folder.
         """
         if content_type is None and isinstance(filename, str):
-            content_type = fields.guessed_content_type(filename)
+            content_type = validation.guessed_content_type(filename)
         return cls(
             filename=filename,
             content_type=content_type,

@@ -44,7 +44,7 @@ class RemoteFolder:
         self._ref = ref
         self._options: dict[str, Any] = {}
         if ref.scheme in _WEB:
-            from outbox_mail.mail.attachments.web import client_that_stays  # noqa: PLC0415 - needs aiohttp
+            from outbox_mail.mail.attachments.http_client import client_that_stays  # noqa: PLC0415 - needs aiohttp
 
             self._options["get_client"] = client_that_stays
 

@@ -9,9 +9,9 @@ from typing import Final
 
 from outbox_mail.constants import MAX_ATTACHMENT_BYTES, MAX_MAIL_BYTES
 from outbox_mail.errors import AttachmentError, ConfigurationError, ErrorClass
+from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.attachments.folder import Folder, TooLargeError, raise_unavailable
-from outbox_mail.mail.attachments.loaded import LoadedAttachment
-from outbox_mail.mail.attachments.owned_names import is_owned, owned_before
+from outbox_mail.mail.attachments.managed_names import is_owned, owned_before
 from outbox_mail.mail.attachments.schemes import open_folder
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.mail.message import AttachmentRef

@@ -1,6 +1,6 @@
 """From a row and its rendered template to the bytes that go out."""
 
-from outbox_mail.mail.attachments.loaded import LoadedAttachment
+from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.composer import compose
 from outbox_mail.mail.compose.content import RenderedContent
 

@@ -9,17 +9,17 @@ from typing import Any, Final
 from outbox_mail.constants import MAX_RECIPIENTS
 from outbox_mail.errors import ComposeError, ErrorClass
 from outbox_mail.mail.addresses import Mailbox, MailboxError, parse_mailbox
-from outbox_mail.mail.attachments.loaded import LoadedAttachment
+from outbox_mail.mail.attachments.content import LoadedAttachment
+from outbox_mail.mail.compose.attachment_parts import split_files
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.compose.dkim import Dkim, Signing
-from outbox_mail.mail.compose.entity import Entity, Multipart
-from outbox_mail.mail.compose.files import split_files
-from outbox_mail.mail.compose.head import head_of
-from outbox_mail.mail.compose.text import text_leaf
+from outbox_mail.mail.compose.header_block import head_of
+from outbox_mail.mail.compose.mime_tree import Entity, Multipart
+from outbox_mail.mail.compose.text_parts import text_leaf
 from outbox_mail.mail.headers import HeaderError, checked
 from outbox_mail.mail.message import Message
 from outbox_mail.mail.providers.base import Composed, State
-from outbox_mail.mail.staging import Staging
+from outbox_mail.mail.staging_safeguards import Staging
 
 _SETTLED: Final = frozenset({State.ACCEPTED.value, State.REFUSED.value})
 _MEND: Final = "Mend the row and requeue it"

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from outbox_mail.mail.attachments.loaded import LoadedAttachment
-from outbox_mail.mail.compose.entity import Entity
+from outbox_mail.mail.attachments.content import LoadedAttachment
+from outbox_mail.mail.compose.mime_tree import Entity
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,8 @@ from typing import Any
 from outbox_mail.errors import ErrorClass, Reach
 from outbox_mail.mail.headers.encoded_words import encoded_words
 from outbox_mail.mail.providers.base import Capabilities, Composed, SendResult
-from outbox_mail.mail.providers.handing import require_carriable, unsupported
+from outbox_mail.mail.providers.capability_check import require_carriable, unsupported
+from outbox_mail.mail.providers.http.error_rules import Rule
 from outbox_mail.mail.providers.http.provider import (
     HttpProvider,
     Refusal,
@@ -17,7 +18,6 @@ from outbox_mail.mail.providers.http.provider import (
     idempotency_token,
     json_bytes,
 )
-from outbox_mail.mail.providers.http.rules import Rule
 from outbox_mail.mail.providers.parts import Contact, Parts, parts_of
 from outbox_mail.net.http.response import Answer
 

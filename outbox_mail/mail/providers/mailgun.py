@@ -10,9 +10,9 @@ from urllib.parse import urlsplit
 
 from outbox_mail.errors import ConfigurationError, ErrorClass, Reach
 from outbox_mail.mail.providers.base import Capabilities, Composed, SendResult
+from outbox_mail.mail.providers.http.error_rules import Rule
 from outbox_mail.mail.providers.http.options import http_options, key_of
 from outbox_mail.mail.providers.http.provider import HttpProvider, Refusal, Request, base64_text
-from outbox_mail.mail.providers.http.rules import Rule
 from outbox_mail.mail.providers.quota import QUOTA_SECONDS
 from outbox_mail.mail.providers.url import Query, refuse_path
 from outbox_mail.net.http.options import HttpOptions

@@ -9,10 +9,10 @@ from urllib.parse import urlsplit
 
 from outbox_mail.errors import ErrorClass, Reach
 from outbox_mail.mail.providers.base import Capabilities, Composed, RecipientOutcome, SendResult, State
-from outbox_mail.mail.providers.handing import require_carriable
+from outbox_mail.mail.providers.capability_check import require_carriable
+from outbox_mail.mail.providers.http.error_rules import Rule
 from outbox_mail.mail.providers.http.options import http_options, key_of, refuse_all_but_key
 from outbox_mail.mail.providers.http.provider import HttpProvider, Refusal, Request, base64_text, json_bytes
-from outbox_mail.mail.providers.http.rules import Rule
 from outbox_mail.mail.providers.parts import Contact, File, Parts, parts_of
 from outbox_mail.mail.providers.url import Query
 from outbox_mail.net.http.options import HttpOptions

@@ -20,7 +20,7 @@ _OWN: Final = {
     "smtp": "outbox_mail.mail.providers.smtp.provider:SmtpProvider.from_url",
     "smtps": "outbox_mail.mail.providers.smtp.provider:SmtpProvider.from_url",
     "console": "outbox_mail.mail.providers.console:ConsoleProvider.from_url",
-    "folder": "outbox_mail.mail.providers.folder:FolderProvider.from_url",
+    "folder": "outbox_mail.mail.providers.maildir:FolderProvider.from_url",
     "ses": "outbox_mail.mail.providers.ses:SesProvider.from_url",
     "sendgrid": "outbox_mail.mail.providers.sendgrid:SendGridProvider.from_url",
     "postmark": "outbox_mail.mail.providers.postmark:PostmarkProvider.from_url",

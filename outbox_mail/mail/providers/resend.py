@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import Any, Final
 
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
-from outbox_mail.mail.attachments.fields import DEFAULT_CONTENT_TYPE, guessed_content_type
+from outbox_mail.mail.attachments.validation import DEFAULT_CONTENT_TYPE, guessed_content_type
 from outbox_mail.mail.providers.base import Capabilities, Composed, SendResult
-from outbox_mail.mail.providers.handing import require_carriable
+from outbox_mail.mail.providers.capability_check import require_carriable
+from outbox_mail.mail.providers.http.error_rules import Rule
 from outbox_mail.mail.providers.http.provider import (
     HttpProvider,
     Refusal,
@@ -16,7 +17,6 @@ from outbox_mail.mail.providers.http.provider import (
     idempotency_token,
     json_bytes,
 )
-from outbox_mail.mail.providers.http.rules import Rule
 from outbox_mail.mail.providers.parts import File, Parts, parts_of
 from outbox_mail.mail.providers.quota import QUOTA_SECONDS
 from outbox_mail.net.http.response import Answer

@@ -16,9 +16,9 @@ from botocore.exceptions import ClientError
 
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError, Reach
 from outbox_mail.mail.providers.base import Capabilities, Composed, SendResult
+from outbox_mail.mail.providers.http.error_rules import Rule
 from outbox_mail.mail.providers.http.options import http_options
 from outbox_mail.mail.providers.http.provider import HttpProvider, Refusal, Request, base64_text, json_bytes
-from outbox_mail.mail.providers.http.rules import Rule
 from outbox_mail.mail.providers.quota import QUOTA_SECONDS
 from outbox_mail.mail.providers.url import Query, credentials_of, refuse_path
 from outbox_mail.net.http.options import HttpOptions

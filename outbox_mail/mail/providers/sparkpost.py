@@ -7,9 +7,9 @@ from urllib.parse import urlsplit
 
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
 from outbox_mail.mail.providers.base import Capabilities, Composed, RecipientOutcome, SendResult, State
+from outbox_mail.mail.providers.http.error_rules import Rule
 from outbox_mail.mail.providers.http.options import http_options, key_of, refuse_all_but_key
 from outbox_mail.mail.providers.http.provider import HttpProvider, Refusal, Request, idempotency_token, json_bytes
-from outbox_mail.mail.providers.http.rules import Rule
 from outbox_mail.mail.providers.parts import parts_of
 from outbox_mail.mail.providers.quota import QUOTA_SECONDS
 from outbox_mail.mail.providers.url import Query

@@ -1,4 +1,4 @@
 """Finds mail among millions: by addresses, parts of them, domains and templates.
 
-``words.py`` says what a message is found by, ``fill.py`` adds it to ``email_search``.
+``terms.py`` says what a message is found by, ``indexer.py`` adds it to ``email_search``.
 """

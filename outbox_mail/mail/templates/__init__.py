@@ -8,15 +8,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from outbox_mail.mail.templates.budget import Limits
     from outbox_mail.mail.templates.library import TemplatePolicy, Templates
+    from outbox_mail.mail.templates.render_limits import Limits
 
 __all__ = ["Limits", "TemplatePolicy", "Templates"]
 
 
 def __getattr__(name: str) -> Any:
     if name == "Limits":
-        from outbox_mail.mail.templates.budget import Limits  # noqa: PLC0415 - see above
+        from outbox_mail.mail.templates.render_limits import Limits  # noqa: PLC0415 - see above
 
         return Limits
     if name in __all__:

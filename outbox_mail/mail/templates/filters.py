@@ -14,9 +14,9 @@ from typing import Any, Final
 from jinja2.filters import FILTERS
 from jinja2.tests import TESTS
 
-from outbox_mail.mail.templates.budget import LimitError
+from outbox_mail.mail.templates.allowlist import DATA
+from outbox_mail.mail.templates.render_limits import LimitError
 from outbox_mail.mail.templates.sandbox import BoundedEnvironment
-from outbox_mail.mail.templates.values import DATA
 
 _LEFT_OUT: Final = frozenset({"pprint", "random"})
 _CONTEXTS: Final = frozenset({"context", "environment", "eval_ctx"})

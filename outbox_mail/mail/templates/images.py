@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
-from outbox_mail.mail.attachments.loaded import LoadedAttachment
-from outbox_mail.mail.templates.budget import LimitError
-from outbox_mail.mail.templates.files import signature_of
-from outbox_mail.mail.templates.markup import attributes, pieces
+from outbox_mail.mail.attachments.content import LoadedAttachment
+from outbox_mail.mail.templates.file_cache import signature_of
+from outbox_mail.mail.templates.html_tokenizer import attributes, pieces
 from outbox_mail.mail.templates.names import is_picture_name
-from outbox_mail.mail.templates.places import AnyPath
+from outbox_mail.mail.templates.render_limits import LimitError
+from outbox_mail.mail.templates.sources import AnyPath
 
 MOST_IMAGES: Final = 20
 MOST_IMAGE_BYTES: Final = 1_000_000

@@ -8,7 +8,7 @@ from typing import Final
 
 from css_inline import CSSInliner, InlineError
 
-from outbox_mail.mail.templates.markup import pieces
+from outbox_mail.mail.templates.html_tokenizer import pieces
 
 MOST_TAGS: Final = 5_000
 """No mark-up nests deeper than it has tags, however it is parsed, and the parser calls itself for each level: some ten

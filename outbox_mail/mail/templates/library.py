@@ -14,14 +14,15 @@ from typing import Any, Final, TypeVar
 from jinja2 import Template
 
 from outbox_mail.errors import ConfigurationError, TemplateError
-from outbox_mail.mail.attachments.loaded import LoadedAttachment
+from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.content import RenderedContent, Version
-from outbox_mail.mail.templates.budget import LimitError, Limits
-from outbox_mail.mail.templates.examine import Examined, examine
-from outbox_mail.mail.templates.explain import explain, mend
-from outbox_mail.mail.templates.files import Following, Timing, Watch
+from outbox_mail.mail.templates.analysis import Examined, examine
+from outbox_mail.mail.templates.file_cache import Following, Timing, Watch
 from outbox_mail.mail.templates.filters import add_filters, install
-from outbox_mail.mail.templates.folders import (
+from outbox_mail.mail.templates.images import SHOWING, ImageError, Images
+from outbox_mail.mail.templates.inline_css import inline_css
+from outbox_mail.mail.templates.locale_filters import DEFAULT_LOCALE, LocaleFilters, is_known, known_locale
+from outbox_mail.mail.templates.lookup import (
     HTML,
     SUBJECT,
     TEXT,
@@ -31,15 +32,14 @@ from outbox_mail.mail.templates.folders import (
     locales_below,
     mails_below,
 )
-from outbox_mail.mail.templates.images import SHOWING, ImageError, Images
-from outbox_mail.mail.templates.inline_css import inline_css
-from outbox_mail.mail.templates.locale_filters import DEFAULT_LOCALE, LocaleFilters, is_known, known_locale
 from outbox_mail.mail.templates.manifest import FILE_NAME, OF_READY_MADE, Manifest, parse_manifest
 from outbox_mail.mail.templates.names import READY_MADE, is_html, is_template_name, locale_chain
 from outbox_mail.mail.templates.parameters import read_parameters
-from outbox_mail.mail.templates.places import AnyPath, TreePath, open_places
+from outbox_mail.mail.templates.placeholders import stand_ins
+from outbox_mail.mail.templates.render_errors import explain, mend
+from outbox_mail.mail.templates.render_limits import LimitError, Limits
 from outbox_mail.mail.templates.sandbox import BoundedEnvironment
-from outbox_mail.mail.templates.stand_ins import stand_ins
+from outbox_mail.mail.templates.sources import AnyPath, TreePath, open_places
 from outbox_mail.mail.templates.text_from_html import is_blank, read_html, shows_nothing
 from outbox_mail.mail.templates.version import version_of
 from outbox_mail.outbox.deliver.channel import Policy

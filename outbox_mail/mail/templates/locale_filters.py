@@ -18,8 +18,8 @@ from babel import Locale, UnknownLocaleError, dates, numbers, units
 from jinja2 import Undefined
 from jinja2.exceptions import TemplateRuntimeError
 
+from outbox_mail.mail.templates.allowlist import UnfitError
 from outbox_mail.mail.templates.names import locale_chain
-from outbox_mail.mail.templates.values import UnfitError
 
 DEFAULT_LOCALE: Final = "en"
 """What a message is written in that names no locale, if the service does not say otherwise."""

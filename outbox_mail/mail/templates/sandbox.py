@@ -16,10 +16,10 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment, SandboxedEscapeFormatt
 from jinja2.utils import Cycler, Joiner
 from markupsafe import Markup, escape
 
-from outbox_mail.mail.templates.budget import LimitError, Limits, Meter
+from outbox_mail.mail.templates.allowlist import DATA, CheckedMethod, Missing, OpaqueNamespace, may_reach
 from outbox_mail.mail.templates.codegen import MeteredCodeGenerator
 from outbox_mail.mail.templates.names import included_name
-from outbox_mail.mail.templates.values import DATA, CheckedMethod, Missing, OpaqueNamespace, may_reach
+from outbox_mail.mail.templates.render_limits import LimitError, Limits, Meter
 
 _PLAIN: Final = frozenset({int, float, bool, type(None)})
 _LAZY: Final = (Iterator, ItemsView, KeysView, ValuesView)

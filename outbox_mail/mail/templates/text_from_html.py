@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from lxml import etree
 
-from outbox_mail.mail.templates.budget import LimitError
+from outbox_mail.mail.templates.render_limits import LimitError
 
 _SPACE: Final = re.compile(r"[ \t\r\n\f\u00a0]+")
 _UNSEEN: Final = "".join(

@@ -12,7 +12,7 @@ from typing import Final
 from uuid import UUID
 
 from outbox_mail.mail.compose.content import Version
-from outbox_mail.mail.templates.places import content_hash
+from outbox_mail.mail.templates.sources import content_hash
 
 _PROGRAMS: Final = ("outbox-mail", "Jinja2", "Babel", "lxml", "css-inline")
 """Another version of one of them may write another mail."""

@@ -16,12 +16,12 @@ from outbox_mail.errors import AttachmentError, ConfigurationError, TemplateErro
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.compose.dkim_keys import GOOD_RSA_BITS
 from outbox_mail.mail.from_address import dkim_of, sender_domains_of, sender_of
-from outbox_mail.mail.providers.named import named_providers
+from outbox_mail.mail.providers.config import named_providers
 from outbox_mail.mail.providers.registry import redact_url
-from outbox_mail.mail.staging import staging_of
+from outbox_mail.mail.staging_safeguards import staging_of
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.places import NONE_NEEDED, open_places
-from outbox_mail.mail.templates.stored import DatabaseShelf
+from outbox_mail.mail.templates.database_source import DatabaseShelf
+from outbox_mail.mail.templates.sources import NONE_NEEDED, open_places
 from outbox_mail.operations.auth.api_tokens import callers_of
 from outbox_mail.operations.auth.console_users import read_users
 from outbox_mail.operations.doctor.broker import CommandRefusedError, ask_broker

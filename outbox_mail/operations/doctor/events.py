@@ -10,10 +10,10 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.events.destinations.file import destinations_of
+from outbox_mail.events.destination_status import Standing, State, standings, unrouted
+from outbox_mail.events.destinations.config import destinations_of
 from outbox_mail.events.personal_data import types_with_addresses
 from outbox_mail.events.routes import HEARTBEAT_KEY, compute_fingerprints, list_routes
-from outbox_mail.events.standing import Standing, State, standings, unrouted
 from outbox_mail.operations.doctor.finding import Check, duration, ok, problem, warning
 from outbox_mail.operations.formatting import counted
 from outbox_mail.operations.status.processes import list_processes

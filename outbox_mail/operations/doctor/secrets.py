@@ -9,12 +9,12 @@ from psycopg import Connection
 
 from outbox_mail.errors import ConfigurationError, TemplateError
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.secrets.in_rows import SECRETS
+from outbox_mail.mail.secrets.bulk_update import sensitive_manifests
 from outbox_mail.mail.secrets.keys import SETTING, keys_of
-from outbox_mail.mail.secrets.rewrite import sensitive_manifests
+from outbox_mail.mail.secrets.stored_parameters import SECRETS
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.places import open_places
-from outbox_mail.mail.templates.stored import DatabaseShelf
+from outbox_mail.mail.templates.database_source import DatabaseShelf
+from outbox_mail.mail.templates.sources import open_places
 from outbox_mail.operations.doctor.configuration import without_keys
 from outbox_mail.operations.doctor.finding import Check, ok, problem, warning
 from outbox_mail.outbox.status import Status

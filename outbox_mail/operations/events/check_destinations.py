@@ -12,7 +12,7 @@ from psycopg import Connection
 
 from outbox_mail.constants import PLANNER
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.events.destinations.file import Described, read_destinations
+from outbox_mail.events.destinations.config import Described, read_destinations
 from outbox_mail.events.destinations.patterns import fits
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.holds.pause_resume import list_holds

@@ -14,10 +14,10 @@ from psycopg import Connection
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import UsageError
-from outbox_mail.events.destinations.file import Described
+from outbox_mail.events.destinations.config import Described
 from outbox_mail.events.destinations.patterns import as_like
+from outbox_mail.events.fan_out import delivery_id, ordering_key
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.routing import delivery_id, ordering_key
 from outbox_mail.operations.audit_log import of_filter
 from outbox_mail.operations.filters import Moment, aware, moment_parameters, moment_sql, storable
 from outbox_mail.operations.messages.actions import who, why

@@ -8,7 +8,7 @@ from typing import Any
 from psycopg import Connection
 
 from outbox_mail.errors import UsageError
-from outbox_mail.events.destinations.file import Described
+from outbox_mail.events.destinations.config import Described
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import Route, compute_fingerprints, list_routes, processes_using_sql
 from outbox_mail.operations.messages.actions import who, why

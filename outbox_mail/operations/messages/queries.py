@@ -12,7 +12,7 @@ from psycopg import Connection, Cursor
 
 from outbox_mail.errors import NotFoundError, RefusedError, UsageError
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.templates import stand_ins
+from outbox_mail.mail.templates import placeholders
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.messages.pagination import (
     BY_AGE,
@@ -33,7 +33,7 @@ from outbox_mail.outbox.status import Status
 
 MAX_PAGE: Final = 1000
 TIMEOUT_SECONDS: Final = 15.0
-HIDDEN: Final = stand_ins.HIDDEN
+HIDDEN: Final = placeholders.HIDDEN
 _NAMES: Final = f"""(SELECT coalesce(jsonb_object_agg(name, '{HIDDEN}'), '{{}}') FROM jsonb_object_keys(
     CASE jsonb_typeof(m.parameters) WHEN 'object' THEN m.parameters ELSE '{{}}' END) name) AS parameters"""
 

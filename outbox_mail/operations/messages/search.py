@@ -9,8 +9,8 @@ from typing import Any, Final
 from psycopg import Cursor
 
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.search.fill import LATE_SECONDS, NEWEST
-from outbox_mail.mail.search.words import WORDS, query
+from outbox_mail.mail.search.indexer import LATE_SECONDS, NEWEST
+from outbox_mail.mail.search.terms import WORDS, query
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.messages.pagination import BY_AGE, Order, columns_sql, searched_sql
 

@@ -19,7 +19,7 @@ from outbox_mail.operations.messages import queries
 from outbox_mail.outbox.status import Status
 
 if TYPE_CHECKING:
-    from outbox_mail.mail.attachments.loaded import LoadedAttachment
+    from outbox_mail.mail.attachments.content import LoadedAttachment
     from outbox_mail.mail.compose.content import RenderedContent, Version
     from outbox_mail.mail.message import AttachmentRef
     from outbox_mail.mail.templates import Templates
@@ -166,16 +166,16 @@ def _doubts(row: Mapping[str, Any], version: Version | None) -> Iterator[str]:
 
 
 def _kept(connection: Connection[Any], version: UUID) -> tuple[Version, Templates] | None:
-    from outbox_mail.mail.templates import kept  # noqa: PLC0415 - as above
+    from outbox_mail.mail.templates import snapshots  # noqa: PLC0415 - as above
 
-    found = kept.read(connection, version)
+    found = snapshots.read(connection, version)
     return (found, as_kept(found)) if found else None
 
 
 def as_kept(version: Version) -> Templates:
     """A template as mail was sent with it, with its layouts of that time."""
     from outbox_mail.mail.templates import Templates  # noqa: PLC0415 - as above
-    from outbox_mail.mail.templates.places import FixedShelf, Tree, TreePath  # noqa: PLC0415
+    from outbox_mail.mail.templates.sources import FixedShelf, Tree, TreePath  # noqa: PLC0415
 
     shelf = FixedShelf("as it was sent: ", Tree(version.files))
     return Templates([TreePath(shelf)], default_locale=version.default_locale)
@@ -183,15 +183,15 @@ def as_kept(version: Version) -> Templates:
 
 def _of_today(connection: Connection[Any], settings: Settings) -> Templates:
     from outbox_mail.mail.templates import Templates  # noqa: PLC0415 - as above
-    from outbox_mail.mail.templates.places import open_places  # noqa: PLC0415
-    from outbox_mail.mail.templates.stored import DatabaseShelf  # noqa: PLC0415
+    from outbox_mail.mail.templates.database_source import DatabaseShelf  # noqa: PLC0415
+    from outbox_mail.mail.templates.sources import open_places  # noqa: PLC0415
 
     shelf = DatabaseShelf(lambda: nullcontext(connection))
     return Templates(open_places(settings.templates, shelf), default_locale=settings.default_locale)
 
 
 def _refs(row: Mapping[str, Any]) -> Sequence[AttachmentRef]:
-    from outbox_mail.mail.attachments.rows import refs_from_json  # noqa: PLC0415 - as above
+    from outbox_mail.mail.attachments.deserialize import refs_from_json  # noqa: PLC0415 - as above
 
     with suppress(AttachmentError):
         return refs_from_json(row["attachments"])

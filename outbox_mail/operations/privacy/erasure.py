@@ -9,10 +9,10 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.errors import UsageError
-from outbox_mail.mail.attachments.owned_files import RECORD_WITH_ROWS
+from outbox_mail.mail.attachments.cleanup import RECORD_WITH_ROWS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.search.fill import forget
-from outbox_mail.mail.search.words import query
+from outbox_mail.mail.search.indexer import forget
+from outbox_mail.mail.search.terms import query
 from outbox_mail.operations.audit_log import of_filter
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.messages.actions import who, why

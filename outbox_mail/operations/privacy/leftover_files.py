@@ -8,7 +8,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.mail.attachments.owned_names import is_owned
+from outbox_mail.mail.attachments.managed_names import is_owned
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.privacy.erasure import batches

@@ -13,7 +13,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.search.words import spellings
+from outbox_mail.mail.search.terms import spellings
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.formatting import dated, one_line_json
 from outbox_mail.operations.messages import queries

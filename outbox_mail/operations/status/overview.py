@@ -12,7 +12,7 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.rows import args_row, class_row
 
-from outbox_mail.events.standing import Standing, standings, unrouted
+from outbox_mail.events.destination_status import Standing, standings, unrouted
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds.pause_resume import Hold, list_holds
 from outbox_mail.operations.row_loading import any_cursor

@@ -8,7 +8,7 @@ from typing import Any
 
 from psycopg import Connection
 
-from outbox_mail.mail.providers.named import named_providers
+from outbox_mail.mail.providers.config import named_providers
 from outbox_mail.mail.providers.url import redact_url
 from outbox_mail.operations.formatting import when
 from outbox_mail.operations.holds.pause_resume import Hold, list_holds

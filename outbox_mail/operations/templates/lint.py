@@ -10,7 +10,7 @@ from typing import Any, Final
 from outbox_mail.errors import ComposeError, NotFoundError, TemplateError
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.examine import Examined, Used
+from outbox_mail.mail.templates.analysis import Examined, Used
 from outbox_mail.mail.templates.expressions import ITEM
 from outbox_mail.mail.templates.manifest import FILE_NAME, Manifest
 from outbox_mail.mail.templates.parameters import Kind

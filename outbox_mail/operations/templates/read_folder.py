@@ -10,7 +10,7 @@ from typing import Final
 
 from outbox_mail.errors import NotFoundError, UsageError
 from outbox_mail.mail.templates.encoding import source_text
-from outbox_mail.mail.templates.folders import SUBJECT, Folders
+from outbox_mail.mail.templates.lookup import SUBJECT, Folders
 from outbox_mail.mail.templates.manifest import FILE_NAME
 from outbox_mail.mail.templates.names import is_file_name, is_included_type, is_picture_name
 

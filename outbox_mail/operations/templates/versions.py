@@ -14,9 +14,9 @@ from psycopg.rows import class_row
 from outbox_mail.errors import NotFoundError, RefusedError, TemplateError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates import Templates
+from outbox_mail.mail.templates.database_source import Unit, active_units, tree_files
 from outbox_mail.mail.templates.names import is_template_name
-from outbox_mail.mail.templates.places import AnyPath, FixedShelf, Tree, TreePath, content_hash
-from outbox_mail.mail.templates.stored import Unit, active_units, tree_files
+from outbox_mail.mail.templates.sources import AnyPath, FixedShelf, Tree, TreePath, content_hash
 from outbox_mail.operations.filters import storable
 from outbox_mail.operations.messages.actions import who, why
 from outbox_mail.operations.templates.read_folder import read_folder

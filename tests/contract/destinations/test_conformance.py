@@ -19,7 +19,7 @@ from outbox_mail.events import cloudevents
 from outbox_mail.events.consumers import consumer
 from outbox_mail.events.destinations.registry import destination_of
 from outbox_mail.events.event import Event
-from outbox_mail.events.seen import table_sql
+from outbox_mail.events.inbox_store import table_sql
 from outbox_mail.testing.apis.server import Api, ApiServer, Fault, Received, Reply
 from outbox_mail.testing.destinations import Arrived, Case, DestinationConformance
 from outbox_mail.testing.proxy import Proxy

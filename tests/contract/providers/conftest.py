@@ -10,7 +10,7 @@ import pytest
 
 from outbox_mail.errors import ProviderError
 from outbox_mail.mail.providers.base import Composed, Deadline, Provider, SendResult
-from outbox_mail.mail.providers.handing import hand_over
+from outbox_mail.mail.providers.capability_check import hand_over
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.testing.apis import brevo, mailgun, postmark, resend, sendgrid, ses, sparkpost, webhook
 from outbox_mail.testing.apis.server import Api, ApiServer

@@ -12,7 +12,7 @@ import pytest
 from standardwebhooks import Webhook, WebhookVerificationError
 
 from outbox_mail.mail.providers.base import Deadline
-from outbox_mail.mail.providers.handing import hand_over
+from outbox_mail.mail.providers.capability_check import hand_over
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.mail.providers.webhook import signature, signatures
 from outbox_mail.testing.apis.server import Api, ApiServer, Received, Reply

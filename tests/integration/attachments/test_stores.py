@@ -19,8 +19,8 @@ from fsspec.spec import AbstractFileSystem
 
 from outbox_mail.constants import MAX_ATTACHMENT_BYTES
 from outbox_mail.errors import AttachmentError, ConfigurationError, ErrorClass, InvalidRequestError
+from outbox_mail.mail.attachments.deserialize import refs_from_json
 from outbox_mail.mail.attachments.reference import Attachment
-from outbox_mail.mail.attachments.rows import refs_from_json
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.message import AttachmentRef
 

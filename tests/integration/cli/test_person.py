@@ -11,7 +11,7 @@ import psycopg
 import pytest
 
 from outbox_mail import Attachment, emit, enqueue
-from outbox_mail.mail.search.fill import fill
+from outbox_mail.mail.search.indexer import fill
 from outbox_mail.operations.privacy import personal_data
 from outbox_mail.settings import Settings
 from outbox_mail.testing.command import Command

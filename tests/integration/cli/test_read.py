@@ -14,7 +14,7 @@ import pytest
 
 from outbox_mail import enqueue
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.templates import Templates, kept
+from outbox_mail.mail.templates import Templates, snapshots
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import Acceptance
 from outbox_mail.testing.command import Command, Ran
@@ -36,7 +36,7 @@ def sent(connection: psycopg.Connection[Any], body: Path) -> UUID:
     id_ = enqueue(connection, to="Ada <ada@example.com>", template="HELLO", parameters=parameters)
     made_of = Templates([body.parent.parent]).render("HELLO", parameters).made_of
     assert made_of is not None
-    kept.write(connection, made_of)
+    snapshots.write(connection, made_of)
     transitions.claim(connection, MAIL, id_, provider="smtp")
     transitions.accept_all(connection, MAIL, [Acceptance(id_, "smtp", "<7@mx>", made_of=made_of.id)])
     body.write_text("<p>Another</p>")

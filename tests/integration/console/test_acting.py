@@ -14,7 +14,7 @@ import psycopg
 import pytest
 
 from outbox_mail.console.auth import Access
-from outbox_mail.mail.templates.kept import write
+from outbox_mail.mail.templates.snapshots import write
 from outbox_mail.mail.templates.version import version_of
 from outbox_mail.operations.audit_log import history
 from outbox_mail.operations.auth.console_roles import Role

@@ -19,7 +19,7 @@ from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.channel import MailChannel
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import Provider
-from outbox_mail.mail.providers.handing import hand_over
+from outbox_mail.mail.providers.capability_check import hand_over
 from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.mail.routes import Routes
 from outbox_mail.mail.templates import Templates

@@ -11,7 +11,7 @@ import psycopg
 import pytest
 
 from outbox_mail import Attachment
-from outbox_mail.mail.templates.kept import Keeper, forget_unused
+from outbox_mail.mail.templates.snapshots import Keeper, forget_unused
 from outbox_mail.operations.messages.sent_content import as_sent, eml_as_sent
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.testing.waiting import until

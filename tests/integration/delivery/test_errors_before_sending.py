@@ -10,7 +10,7 @@ import pytest
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.events.destinations.registry import destination_of
 from outbox_mail.mail.providers.base import Deadline
-from outbox_mail.mail.providers.handing import hand_over
+from outbox_mail.mail.providers.capability_check import hand_over
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.testing.apis.server import ApiServer, Reply
 from outbox_mail.testing.apis.ses import SesApi
@@ -102,9 +102,9 @@ def test_at_most_once_email_waits_for_aws_credentials(office, api, sts, tmp_path
         ("ses", "mail.providers.ses.json_bytes", BUG, ErrorClass.TRANSIENT),
         ("ses", "mail.providers.ses.SigV4Auth", BUG, ErrorClass.OPERATOR),
         ("ses", "http.sockets.dial", NO_DESCRIPTORS, ErrorClass.UNAVAILABLE),
-        ("smtp", "mail.providers.smtp.wire.dial", NO_DESCRIPTORS, ErrorClass.UNAVAILABLE),
+        ("smtp", "mail.providers.smtp.transport.dial", NO_DESCRIPTORS, ErrorClass.UNAVAILABLE),
         ("smtp", "mail.providers.smtp.session.body_of", BUG, ErrorClass.TRANSIENT),
-        ("oauth", "mail.providers.smtp.tokens.urlencode", BUG, ErrorClass.OPERATOR),
+        ("oauth", "mail.providers.smtp.oauth_tokens.urlencode", BUG, ErrorClass.OPERATOR),
         ("console", "mail.providers.console.readable", BUG, ErrorClass.TRANSIENT),
     ],
 )
@@ -142,9 +142,9 @@ def test_a_provider_that_can_carry_no_recipient_raises_a_capability_error(urls, 
         ("http", "events.destinations.http.sign", ErrorClass.TRANSIENT),
         ("http", "http.sockets.dial", ErrorClass.OPERATOR),
         ("amqp", "events.cloudevents.envelope", ErrorClass.TRANSIENT),
-        ("amqp", "events.destinations.wire.dial", ErrorClass.OPERATOR),
+        ("amqp", "events.destinations.connections.dial", ErrorClass.OPERATOR),
         ("redis", "events.cloudevents.envelope", ErrorClass.TRANSIENT),
-        ("redis", "events.destinations.wire.dial", ErrorClass.OPERATOR),
+        ("redis", "events.destinations.connections.dial", ErrorClass.OPERATOR),
     ],
 )
 def test_a_destination_classifies_an_early_exception(api, monkeypatch, scheme, target, error_class):

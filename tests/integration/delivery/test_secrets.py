@@ -16,10 +16,10 @@ from outbox_mail import InvalidRequestError
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.secrets.in_rows import SECRETS
+from outbox_mail.mail.secrets.bulk_update import encrypt_all, sensitive_manifests, take_out
 from outbox_mail.mail.secrets.keys import SETTING, Keys, keys_of
-from outbox_mail.mail.secrets.rewrite import encrypt_all, sensitive_manifests, take_out
-from outbox_mail.mail.templates import Templates, kept
+from outbox_mail.mail.secrets.stored_parameters import SECRETS
+from outbox_mail.mail.templates import Templates, snapshots
 from outbox_mail.mail.templates.names import READY_MADE
 from outbox_mail.manifests import Manifests
 from outbox_mail.operations.messages.queries import show
@@ -266,7 +266,7 @@ def test_the_archive_gets_no_secrets_of_templates_that_are_gone_or_broken(
 ) -> None:
     made_of = Templates([office.folder]).render("CODE", {"name": "Ada", "code": CODE}).made_of
     assert made_of
-    kept.write(office.connection, made_of)
+    snapshots.write(office.connection, made_of)
     id_ = old_code(office)
     if gone:
         shutil.rmtree(office.folder / "CODE")

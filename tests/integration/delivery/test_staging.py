@@ -7,7 +7,7 @@ from typing import Any
 
 from outbox_mail.errors import ProviderError
 from outbox_mail.mail.addresses import parse_mailbox
-from outbox_mail.mail.staging import Guarded, Staging
+from outbox_mail.mail.staging_safeguards import Guarded, Staging
 
 Office = Any
 

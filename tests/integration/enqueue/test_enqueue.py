@@ -26,7 +26,7 @@ from outbox_mail import (
     enqueue,
     enqueue_many,
 )
-from outbox_mail.events.seen import record
+from outbox_mail.events.inbox_store import record
 from tests.handles import HANDLES, Handle, driver_url
 
 Connection = psycopg.Connection[Any]

@@ -16,9 +16,9 @@ import pytest
 from outbox_mail import emit
 from outbox_mail.errors import DeliveryError
 from outbox_mail.events.channel import EventChannel
-from outbox_mail.events.destinations.file import Described
+from outbox_mail.events.destinations.config import Described
+from outbox_mail.events.fan_out import route
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.routing import route
 from outbox_mail.events.signing import sign, verify
 from outbox_mail.operations.privacy.erase_events import forget_again
 from outbox_mail.outbox import transitions

@@ -6,8 +6,8 @@ from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from uuid import UUID, uuid4
 
+from outbox_mail.events.maintenance_holds import plan
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.planned_holds import plan
 from outbox_mail.operations.holds.expiry import look_after
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.holds import parking

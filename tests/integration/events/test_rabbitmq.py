@@ -17,10 +17,10 @@ from outbox_mail.embedded import ports
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.events import cloudevents
 from outbox_mail.events.destinations.base import Destination
-from outbox_mail.events.destinations.file import read_destinations
+from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.destinations.registry import destination_of
 from outbox_mail.events.event import Outgoing
-from outbox_mail.events.seen import table_sql
+from outbox_mail.events.inbox_store import table_sql
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.testing.destinations import Arrived, Case, DestinationConformance, an_event
 from outbox_mail.testing.proxy import Proxy

@@ -8,9 +8,9 @@ import psycopg
 import pytest
 
 from outbox_mail import emit
-from outbox_mail.events.destinations.file import Described
+from outbox_mail.events.destinations.config import Described
+from outbox_mail.events.fan_out import route
 from outbox_mail.events.retention import retain_events
-from outbox_mail.events.routing import route
 from outbox_mail.outbox.signals import Signals
 
 _END: dict[str, str] = {

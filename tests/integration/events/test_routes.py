@@ -13,13 +13,13 @@ from psycopg.types.json import Jsonb
 from outbox_mail import emit
 from outbox_mail.config.maintenance_windows import read_window
 from outbox_mail.constants import Priority
-from outbox_mail.events import routing
-from outbox_mail.events.destinations.file import Described, read_destinations
+from outbox_mail.events import fan_out
+from outbox_mail.events.destinations.config import Described, read_destinations
+from outbox_mail.events.fan_out import backfill, route
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.retention import retain_events
 from outbox_mail.events.router import Router
 from outbox_mail.events.routes import Route, announce_routes, list_routes, register_routes
-from outbox_mail.events.routing import backfill, route
 from outbox_mail.operations.doctor import Level, events
 from outbox_mail.operations.events.retire_routes import find_unused_routes, retire_routes
 from outbox_mail.operations.privacy.erase_events import forget
@@ -103,14 +103,14 @@ def test_a_route_registered_during_a_round_misses_nothing(
 ) -> None:
     def list_then_register(connection: Connection) -> list[Route]:
         routes = list_routes(connection)
-        monkeypatch.setattr(routing, "list_routes", list_routes)
+        monkeypatch.setattr(fan_out, "list_routes", list_routes)
         with psycopg.connect(database_url, autocommit=True) as other:
             register_routes(other, configure("crm", "stock.*"))
             emit(other, "stock.moved", {}, entity=("stock", 1))
         return routes
 
     emit(connection, "order.placed", {}, entity=("order", 1))
-    monkeypatch.setattr(routing, "list_routes", list_then_register)
+    monkeypatch.setattr(fan_out, "list_routes", list_then_register)
 
     assert route(connection, ERP) + route(connection, ERP) == 2
     assert connection.execute("SELECT FROM outbox_event_deliveries WHERE destination = 'crm'").rowcount == 1

@@ -9,9 +9,9 @@ import psycopg
 
 from outbox_mail import emit, emit_many
 from outbox_mail.constants import Priority
-from outbox_mail.events.destinations.file import Described
+from outbox_mail.events.destinations.config import Described
+from outbox_mail.events.fan_out import route
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.routing import route
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.outbox import relay_queries

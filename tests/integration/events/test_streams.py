@@ -14,7 +14,7 @@ from outbox_mail.embedded import RedisServer, ports
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.events import cloudevents
 from outbox_mail.events.destinations.base import Destination
-from outbox_mail.events.destinations.file import read_destinations
+from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.destinations.registry import destination_of
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.testing.destinations import an_event

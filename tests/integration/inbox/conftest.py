@@ -13,7 +13,7 @@ from uuid_utils.compat import uuid7
 
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.events.event import Outgoing
-from outbox_mail.events.seen import table_sql
+from outbox_mail.events.inbox_store import table_sql
 
 _numbers = itertools.count(1)
 

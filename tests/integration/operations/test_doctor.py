@@ -19,7 +19,7 @@ from outbox_mail.constants import WAITS_FOR_BROKER
 from outbox_mail.embedded import ports
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.templates.places import NONE_NEEDED
+from outbox_mail.mail.templates.sources import NONE_NEEDED
 from outbox_mail.operations.doctor import Check, Level, configuration, examine
 from outbox_mail.operations.migrate import _config, _transaction
 from outbox_mail.operations.status.processes import KINDS

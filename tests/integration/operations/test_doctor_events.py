@@ -10,9 +10,9 @@ import pytest
 from pydantic import SecretStr
 
 from outbox_mail import emit
-from outbox_mail.events.destinations.file import destinations_of
+from outbox_mail.events.destinations.config import destinations_of
+from outbox_mail.events.fan_out import route
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.routing import route
 from outbox_mail.operations.doctor import Check, Level, events, examine
 from outbox_mail.settings import Settings, load_settings
 

@@ -16,7 +16,7 @@ from psycopg.types.json import Jsonb
 
 from outbox_mail import Attachment
 from outbox_mail.errors import UsageError
-from outbox_mail.mail.attachments.owned_files import remove_files
+from outbox_mail.mail.attachments.cleanup import remove_files
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.audit_log import history

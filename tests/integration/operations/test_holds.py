@@ -12,8 +12,8 @@ import psycopg
 import pytest
 
 from outbox_mail.errors import NotFoundError, OutboxMailError, RefusedError, UsageError
+from outbox_mail.events.maintenance_holds import plan
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.planned_holds import plan
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations import formatting
 from outbox_mail.operations.holds import pause_resume

@@ -13,7 +13,7 @@ import psycopg
 import pytest
 
 from outbox_mail.errors import NotFoundError, OutboxMailError, UsageError
-from outbox_mail.mail.search.fill import fill
+from outbox_mail.mail.search.indexer import fill
 from outbox_mail.mail.tables import email_messages
 from outbox_mail.operations.filters import Filter, message_id
 from outbox_mail.operations.messages import queries

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from outbox_mail import Attachment, emit, enqueue, enqueue_many
-from outbox_mail.events.seen import record
+from outbox_mail.events.inbox_store import record
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.periodic_jobs import Upkeep
 from outbox_mail.runtime.wiring import compose_database, compose_stores

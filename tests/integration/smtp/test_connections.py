@@ -14,7 +14,7 @@ import pytest
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Deadline, Provider
 from outbox_mail.mail.providers.smtp import connections
-from outbox_mail.mail.providers.smtp.refusals import TooManyConnectionsError
+from outbox_mail.mail.providers.smtp.errors import TooManyConnectionsError
 from outbox_mail.mail.providers.smtp.session import Session
 from outbox_mail.testing.mails import composed_mail
 from outbox_mail.testing.sink import Behaviour, Fault, Sink, Step, Way

@@ -180,12 +180,12 @@ def test_a_service_account_signs_for_the_mailbox(
 def test_a_token_is_renewed_before_it_ends_and_lives_on_if_that_fails(
     api: TokenApi, endpoint: ApiServer, sink: Sink, url: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from outbox_mail.mail.providers.smtp import tokens
+    from outbox_mail.mail.providers.smtp import oauth_tokens
 
     provider = connect(url)
     send(provider)
-    later = tokens.time.monotonic() + 3400
-    monkeypatch.setattr(tokens.time, "monotonic", lambda: later)
+    later = oauth_tokens.time.monotonic() + 3400
+    monkeypatch.setattr(oauth_tokens.time, "monotonic", lambda: later)
     endpoint.next(Reply(503))
     until = Deadline(later + 10)
     provider.send(composed_mail(), until)

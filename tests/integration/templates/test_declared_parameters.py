@@ -53,7 +53,7 @@ def test_what_does_not_fit_is_permanent_and_names_template_and_parameter(
 
 
 def test_a_manifest_that_is_mended_heals_the_rows_that_wait(write: Write) -> None:
-    from outbox_mail.mail.templates.files import Timing
+    from outbox_mail.mail.templates.file_cache import Timing
 
     templates = write(FILES)
     with pytest.raises(TemplateError):

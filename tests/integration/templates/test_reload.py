@@ -15,7 +15,7 @@ import pytest
 
 from outbox_mail.errors import ErrorClass, TemplateError
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.files import Following, Timing, Watch
+from outbox_mail.mail.templates.file_cache import Following, Timing, Watch
 from outbox_mail.testing.waiting import until
 
 QUICK = Timing(check_seconds=0.02, settle_seconds=0, grace_seconds=0.3)

@@ -16,9 +16,9 @@ import pytest
 from outbox_mail import enqueue
 from outbox_mail.errors import ErrorClass, NotFoundError, RefusedError, TemplateError, UsageError
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.files import Timing
-from outbox_mail.mail.templates.places import TreePath, open_places
-from outbox_mail.mail.templates.stored import DatabaseShelf
+from outbox_mail.mail.templates.database_source import DatabaseShelf
+from outbox_mail.mail.templates.file_cache import Timing
+from outbox_mail.mail.templates.sources import TreePath, open_places
 from outbox_mail.operations.templates.read_folder import MAX_TEXT_BYTES
 from outbox_mail.operations.templates.versions import Pushed, activate, history, list_active, push
 from outbox_mail.outbox.signals import Signals

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from outbox_mail.mail.keep_days import retain_by_template
+from outbox_mail.mail.retention import retain_by_template
 from outbox_mail.outbox.signals import Retained, Signals
 from outbox_mail.outbox.status import Status
 from outbox_mail.runtime.periodic_jobs import Upkeep

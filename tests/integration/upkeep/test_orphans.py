@@ -11,7 +11,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox_mail.mail.attachments.owned_files import sweep_orphans
+from outbox_mail.mail.attachments.cleanup import sweep_orphans
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.outbox.signals import FilesRemoved
 from outbox_mail.outbox.status import Status

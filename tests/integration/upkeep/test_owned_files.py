@@ -17,8 +17,8 @@ import pytest
 
 from outbox_mail import Attachment
 from outbox_mail.errors import AttachmentError, ErrorClass
-from outbox_mail.mail.attachments import owned_files
-from outbox_mail.mail.attachments.owned_files import RECORD_WITH_ROWS, remove_files
+from outbox_mail.mail.attachments import cleanup
+from outbox_mail.mail.attachments.cleanup import RECORD_WITH_ROWS, remove_files
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.doctor.attachments import left_files
@@ -334,7 +334,7 @@ def test_a_name_that_no_store_can_have_is_forgotten(keeper: Keeper, ref: str) ->
 
 
 def test_many_files_are_removed_in_one_run(keeper: Keeper, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(owned_files, "_TAKE_SQL", owned_files._TAKE_SQL.replace("LIMIT 500", "LIMIT 7"))
+    monkeypatch.setattr(cleanup, "_TAKE_SQL", cleanup._TAKE_SQL.replace("LIMIT 500", "LIMIT 7"))
     for _ in range(30):
         keeper.insert(Status.SENT, 100, keeper.owned())
     shared = keeper.owned()

@@ -8,7 +8,7 @@ from uuid import UUID
 import psycopg
 import pytest
 
-from outbox_mail.mail.search.fill import fill
+from outbox_mail.mail.search.indexer import fill
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.outbox.status import Status

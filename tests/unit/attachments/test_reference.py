@@ -11,8 +11,8 @@ import pytest
 
 from outbox_mail.constants import MAX_ATTACHMENTS
 from outbox_mail.errors import AttachmentError, ErrorClass, InvalidRequestError
+from outbox_mail.mail.attachments.deserialize import refs_from_json
 from outbox_mail.mail.attachments.reference import Attachment
-from outbox_mail.mail.attachments.rows import refs_from_json
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.mail.message import AttachmentRef
 

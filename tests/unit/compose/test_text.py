@@ -12,8 +12,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from outbox_mail.mail.compose.base64 import base64_size, write_base64
-from outbox_mail.mail.compose.entity import Leaf
-from outbox_mail.mail.compose.text import text_leaf
+from outbox_mail.mail.compose.mime_tree import Leaf
+from outbox_mail.mail.compose.text_parts import text_leaf
 
 STEM: Final = b"=_0198f0a12b3c7d4e8f5061728394a5b6"
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import pytest
 
-from outbox_mail.mail.attachments.rows import refs_from_json
+from outbox_mail.mail.attachments.deserialize import refs_from_json
 from outbox_mail.mail.compose import LoadedAttachment, RenderedContent, compose
 from outbox_mail.mail.providers.parts import parts_of
 from outbox_mail.testing.messages import claimed_message

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from outbox_mail.errors import ProviderError
-from outbox_mail.events.destinations.addresses import read_allowed
+from outbox_mail.events.destinations.ssrf import read_allowed
 
 INTERNAL = [
     "0.0.0.0",

@@ -10,7 +10,7 @@ import pytest
 from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destinations import registry
-from outbox_mail.events.destinations.file import Destinations, destinations_of, read_destinations
+from outbox_mail.events.destinations.config import Destinations, destinations_of, read_destinations
 from outbox_mail.outbox.deliver.rate_limits import Limit
 from outbox_mail.settings import Settings
 

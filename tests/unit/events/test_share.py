@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from outbox_mail.errors import BusyError
-from outbox_mail.events.share import SharedSenders
+from outbox_mail.events.concurrency import SharedSenders
 from outbox_mail.outbox.deliver.rate_limit_store import LocalBook, Share
 from outbox_mail.outbox.deliver.rate_limiter import Limiter
 from outbox_mail.outbox.deliver.rate_limits import Limit, RateLimits

@@ -3,9 +3,9 @@
 import pytest
 
 from outbox_mail.errors import ErrorClass, Reach
-from outbox_mail.mail.providers.smtp.faults import OF_ALL_MAIL, WORDS, Fault, Stage, fault_of
+from outbox_mail.mail.providers.smtp.classify import OF_ALL_MAIL, WORDS, Fault, Stage, fault_of
+from outbox_mail.mail.providers.smtp.errors import refusal
 from outbox_mail.mail.providers.smtp.options import SmtpOptions
-from outbox_mail.mail.providers.smtp.refusals import refusal
 from outbox_mail.mail.providers.smtp.replies import Reply
 
 EXAMPLES = [(words.fault, example) for words in WORDS for example in words.examples]

@@ -12,7 +12,7 @@ import pytest
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Deadline, RecipientOutcome, State
 from outbox_mail.mail.providers.console import ConsoleProvider
-from outbox_mail.mail.providers.folder import FolderProvider
+from outbox_mail.mail.providers.maildir import FolderProvider
 from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.testing.mails import composed_mail
 

@@ -12,7 +12,7 @@ import pytest
 
 from outbox_mail.errors import ProviderError
 from outbox_mail.mail.addresses import parse_mailbox
-from outbox_mail.mail.attachments.loaded import LoadedAttachment
+from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose import compose
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.providers.base import Composed

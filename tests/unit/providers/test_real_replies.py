@@ -3,7 +3,7 @@
 import pytest
 
 from outbox_mail.errors import ErrorClass
-from outbox_mail.mail.providers.smtp.faults import Stage, fault_of
+from outbox_mail.mail.providers.smtp.classify import Stage, fault_of
 from outbox_mail.mail.providers.smtp.replies import Reply, class_of
 
 REPLIES = """

@@ -12,7 +12,7 @@ from pydantic import SecretStr
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.mail.providers.named import named_providers, read_providers
+from outbox_mail.mail.providers.config import named_providers, read_providers
 from outbox_mail.mail.routes import Routes, routes_from_toml
 from outbox_mail.outbox.deliver.rate_limits import Limit, RateLimits
 from outbox_mail.settings import Settings, load_settings

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from outbox_mail.mail.templates.budget import LimitError
+from outbox_mail.mail.templates.render_limits import LimitError
 from outbox_mail.mail.templates.text_from_html import read_html
 
 

@@ -10,7 +10,7 @@ from django.core.management.base import BaseCommand
 
 from outbox_mail.cli.main import run
 from outbox_mail.django.database import outbox_url
-from outbox_mail.mail.templates.places import NONE_NEEDED
+from outbox_mail.mail.templates.sources import NONE_NEEDED
 
 
 class Command(BaseCommand):

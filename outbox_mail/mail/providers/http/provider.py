@@ -16,11 +16,11 @@ from uuid import UUID, uuid5
 from outbox_mail.config.toml_table import within
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
 from outbox_mail.mail.providers.base import Capabilities, Composed, Deadline, RecipientOutcome, SendResult
-from outbox_mail.mail.providers.echoes import EchoFilter
-from outbox_mail.mail.providers.handing import send_to_others
+from outbox_mail.mail.providers.capability_check import send_to_others
+from outbox_mail.mail.providers.http.error_rules import Rule, first_fitting
 from outbox_mail.mail.providers.http.options import http_options, key_of, refuse_all_but_key
-from outbox_mail.mail.providers.http.rules import Rule, first_fitting
 from outbox_mail.mail.providers.http.statuses import rule_of_status
+from outbox_mail.mail.providers.response_redaction import EchoFilter
 from outbox_mail.mail.providers.url import Query
 from outbox_mail.net.http.client import HttpClient
 from outbox_mail.net.http.options import HttpOptions

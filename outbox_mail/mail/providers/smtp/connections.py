@@ -12,7 +12,7 @@ from typing import Final
 
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Deadline
-from outbox_mail.mail.providers.smtp.evidence import describe_handshake_failure
+from outbox_mail.mail.providers.smtp.connection_failures import describe_handshake_failure
 from outbox_mail.mail.providers.smtp.session import Session
 from outbox_mail.outbox.policy.connections import ConnectionAction, decide_connection_action
 

@@ -10,11 +10,11 @@ from typing import Final
 
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
 from outbox_mail.mail.providers.base import Deadline
-from outbox_mail.mail.providers.smtp.faults import Stage
+from outbox_mail.mail.providers.smtp.classify import Stage
+from outbox_mail.mail.providers.smtp.errors import refusal
 from outbox_mail.mail.providers.smtp.options import BY_TOKEN, Auth, SmtpOptions, Tls
-from outbox_mail.mail.providers.smtp.refusals import refusal
 from outbox_mail.mail.providers.smtp.replies import Reply
-from outbox_mail.mail.providers.smtp.wire import Trouble, Wire, WireError, connect
+from outbox_mail.mail.providers.smtp.transport import Trouble, Wire, WireError, connect
 from outbox_mail.net.tcp import is_loopback
 
 _MAX_EXTENSIONS: Final = 100

@@ -15,7 +15,7 @@ from outbox_mail.mail.providers.url import Query, credentials_of, host_and_port_
 from outbox_mail.text import without
 
 if TYPE_CHECKING:
-    from outbox_mail.mail.providers.smtp.tokens import TokenSource
+    from outbox_mail.mail.providers.smtp.oauth_tokens import TokenSource
 
 _PORTS: Final = {"smtp": 587, "smtps": 465}
 
@@ -159,6 +159,6 @@ def _with_login(options: SmtpOptions, url: SplitResult, query: Query) -> SmtpOpt
     mailbox = lone_user_of(url)
     oauth = oauth_from_query(query, service, mailbox, options.ca_file)
     # It needs an extra, which nobody else does.
-    from outbox_mail.mail.providers.smtp.tokens import TokenSource  # noqa: PLC0415
+    from outbox_mail.mail.providers.smtp.oauth_tokens import TokenSource  # noqa: PLC0415
 
     return replace(options, username=mailbox, auth=auth, tokens=TokenSource(oauth))

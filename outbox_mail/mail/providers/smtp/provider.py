@@ -9,15 +9,15 @@ from urllib.parse import urlsplit
 
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Capabilities, Composed, Deadline, SendResult
+from outbox_mail.mail.providers.smtp.classify import Stage
+from outbox_mail.mail.providers.smtp.connection_failures import RejectionHistory
 from outbox_mail.mail.providers.smtp.connections import Connections
-from outbox_mail.mail.providers.smtp.evidence import RejectionHistory
-from outbox_mail.mail.providers.smtp.faults import Stage
+from outbox_mail.mail.providers.smtp.errors import refusal
 from outbox_mail.mail.providers.smtp.options import SmtpOptions, Tls, options_from_url
 from outbox_mail.mail.providers.smtp.recipients import Recipients, Transaction
-from outbox_mail.mail.providers.smtp.refusals import refusal
 from outbox_mail.mail.providers.smtp.replies import Reply
 from outbox_mail.mail.providers.smtp.session import Session
-from outbox_mail.mail.providers.smtp.wire import Trouble, WireError
+from outbox_mail.mail.providers.smtp.transport import Trouble, WireError
 from outbox_mail.outbox.deliver.pre_send_errors import guard_unsent, report_unsent
 from outbox_mail.outbox.policy.connections import ConnectionAction, decide_connection_action
 

@@ -10,11 +10,11 @@ from typing import Final
 
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
 from outbox_mail.mail.providers.base import RecipientOutcome, SendResult, State
-from outbox_mail.mail.providers.smtp.faults import Stage, fault_of
+from outbox_mail.mail.providers.smtp.classify import Stage, fault_of
+from outbox_mail.mail.providers.smtp.errors import reach_of, refusal
 from outbox_mail.mail.providers.smtp.options import SmtpOptions
-from outbox_mail.mail.providers.smtp.refusals import reach_of, refusal
 from outbox_mail.mail.providers.smtp.replies import Reply, class_of, queue_id, wait_hint_seconds
-from outbox_mail.mail.providers.smtp.wire import Trouble, WireError
+from outbox_mail.mail.providers.smtp.transport import Trouble, WireError
 
 _ACCEPTED: Final = RecipientOutcome(State.ACCEPTED)
 _IN_VAIN: Final = 4

@@ -8,8 +8,8 @@ from functools import cached_property
 from typing import Final
 
 from outbox_mail.errors import ErrorClass
-from outbox_mail.mail.providers.echoes import EchoFilter
-from outbox_mail.mail.providers.smtp.faults import OF_ALL_MAIL, Fault, Stage, fault_of
+from outbox_mail.mail.providers.response_redaction import EchoFilter
+from outbox_mail.mail.providers.smtp.classify import OF_ALL_MAIL, Fault, Stage, fault_of
 from outbox_mail.text import printable
 
 _NO_EMAIL: Final = EchoFilter()

@@ -9,15 +9,15 @@ from typing import Final
 
 from outbox_mail.errors import ProviderError
 from outbox_mail.mail.providers.base import Composed, Deadline
-from outbox_mail.mail.providers.echoes import EchoFilter
+from outbox_mail.mail.providers.response_redaction import EchoFilter
+from outbox_mail.mail.providers.smtp.classify import Stage
 from outbox_mail.mail.providers.smtp.envelope import body_of, mail_command, rcpt_command, unsendable
-from outbox_mail.mail.providers.smtp.faults import Stage
+from outbox_mail.mail.providers.smtp.errors import refusal
 from outbox_mail.mail.providers.smtp.handshake import open_connection, within
 from outbox_mail.mail.providers.smtp.options import SmtpOptions
 from outbox_mail.mail.providers.smtp.recipients import Transaction
-from outbox_mail.mail.providers.smtp.refusals import refusal
 from outbox_mail.mail.providers.smtp.replies import Reply
-from outbox_mail.mail.providers.smtp.wire import Trouble, WireError
+from outbox_mail.mail.providers.smtp.transport import Trouble, WireError
 
 _RCPTS_AT_ONCE: Final = 20
 """Commands and replies in flight must fit into both sides' buffers, or both wait for ever (RFC 2920 §3.1). This is far

@@ -12,9 +12,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from outbox_mail.errors import ComposeError
-from outbox_mail.mail.attachments.loaded import LoadedAttachment
+from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.content import RenderedContent
-from outbox_mail.mail.compose.entity import Leaf
+from outbox_mail.mail.compose.mime_tree import Leaf
 from outbox_mail.mail.headers import is_message_id
 
 _FIELDS: Final = re.compile(rb"(?:Content-[A-Z-]+:[^\n]*\n(?:[ \t][^\n]*\n)*)+", re.IGNORECASE)

@@ -15,9 +15,9 @@ from jinja2.exceptions import (
 )
 
 from outbox_mail.errors import ErrorClass, TemplateError
-from outbox_mail.mail.templates.budget import LimitError
-from outbox_mail.mail.templates.folders import OtherFileError, TooComplexError, UnreadableFileError
-from outbox_mail.mail.templates.values import MissingError, UnfitError
+from outbox_mail.mail.templates.allowlist import MissingError, UnfitError
+from outbox_mail.mail.templates.lookup import OtherFileError, TooComplexError, UnreadableFileError
+from outbox_mail.mail.templates.render_limits import LimitError
 
 _QUOTED: Final = re.compile(r"'([^']*)'")
 _CURLY_QUOTE: Final = re.compile(r"unexpected char '[\u2018-\u201f\u00ab\u00bb]'")

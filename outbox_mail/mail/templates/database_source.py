@@ -18,8 +18,8 @@ import psycopg
 from psycopg import Connection
 
 from outbox_mail.errors import DatabaseUnavailableError, ErrorClass, TemplateError, cause_of
-from outbox_mail.mail.templates.files import PATIENCE_SECONDS
-from outbox_mail.mail.templates.places import DATABASE, Tree
+from outbox_mail.mail.templates.file_cache import PATIENCE_SECONDS
+from outbox_mail.mail.templates.sources import DATABASE, Tree
 
 logger = logging.getLogger(__name__)
 

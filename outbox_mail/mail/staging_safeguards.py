@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.addresses import Mailbox, MailboxError, parse_mailbox
 from outbox_mail.mail.providers.base import Composed, Deadline, Provider, RecipientOutcome, SendResult, State
-from outbox_mail.mail.providers.handing import send_to_others
+from outbox_mail.mail.providers.capability_check import send_to_others
 
 if TYPE_CHECKING:
     from outbox_mail.settings import Settings

@@ -7,7 +7,7 @@ from typing import Any
 
 from outbox_mail.constants import MAX_ATTACHMENTS
 from outbox_mail.errors import AttachmentError
-from outbox_mail.mail.attachments import fields
+from outbox_mail.mail.attachments import validation
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.mail.message import AttachmentRef
 
@@ -30,17 +30,17 @@ def refs_from_json(value: object) -> tuple[AttachmentRef, ...]:
 def _ref(place: str, item: object) -> AttachmentRef:
     if not isinstance(item, dict):
         raise _invalid(place, f"a JSON {type(item).__name__} is not an object")
-    filename: str = _checked(place, item, "filename", fields.filename)
+    filename: str = _checked(place, item, "filename", validation.filename)
     if item.get("content_type") is None:
-        content_type = fields.guessed_content_type(filename)
+        content_type = validation.guessed_content_type(filename)
     else:
-        content_type = _checked(place, item, "content_type", fields.content_type)
+        content_type = _checked(place, item, "content_type", validation.content_type)
     owned = item.get("owned", False)
     if not isinstance(owned, bool):
         raise _invalid(f"{place}.owned", f"a JSON {type(owned).__name__} is not true or false")
     content_id = item.get("content_id")
     if content_id is not None:
-        content_id = _checked(place, item, "content_id", fields.content_id)
+        content_id = _checked(place, item, "content_id", validation.content_id)
     storage_ref = str(_checked(place, item, "storage_ref", StorageRef.parse))
     return AttachmentRef(filename, content_type, storage_ref, owned, content_id)
 

@@ -7,7 +7,7 @@ from binascii import b2a_qp
 from typing import Final
 
 from outbox_mail.mail.compose.base64 import base64_size, write_base64
-from outbox_mail.mail.compose.entity import Leaf
+from outbox_mail.mail.compose.mime_tree import Leaf
 
 _LONGEST_LINE: Final = 998
 # NUL and the other control characters but tab and line ends: clients cut the text there, or show what nobody meant.

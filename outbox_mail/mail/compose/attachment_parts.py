@@ -9,11 +9,11 @@ from typing import Final
 from urllib.parse import quote
 
 from outbox_mail.errors import ComposeError
-from outbox_mail.mail.attachments import fields
-from outbox_mail.mail.attachments.loaded import LoadedAttachment
+from outbox_mail.mail.attachments import validation
+from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.base64 import write_base64
-from outbox_mail.mail.compose.entity import Write
-from outbox_mail.mail.compose.text_files import asks, described_type
+from outbox_mail.mail.compose.mime_tree import Write
+from outbox_mail.mail.compose.text_attachments import asks, described_type
 from outbox_mail.mail.headers.encoded_words import LINE, encoded_words, folded
 
 _PLAIN_NAME: Final = re.compile(r"[ !#-\[\]-~]*")
@@ -74,9 +74,9 @@ def split_files(attachments: Sequence[LoadedAttachment], html: str | None) -> Fi
 
 def _require_valid(index: int, attachment: LoadedAttachment) -> None:
     for name, check, value in (
-        ("filename", fields.filename, attachment.filename),
-        ("content_type", fields.content_type, attachment.content_type),
-        ("content_id", fields.content_id, attachment.content_id),
+        ("filename", validation.filename, attachment.filename),
+        ("content_type", validation.content_type, attachment.content_type),
+        ("content_id", validation.content_id, attachment.content_id),
     ):
         if value is None and name == "content_id":
             continue

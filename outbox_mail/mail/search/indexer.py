@@ -11,7 +11,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.search.words import WORDS
+from outbox_mail.mail.search.terms import WORDS
 from outbox_mail.outbox.db.timeouts import BY_INDEX, set_for_transaction
 from outbox_mail.outbox.retention import sleep
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
 from outbox_mail.mail.providers.base import Deadline
-from outbox_mail.mail.providers.echoes import EchoFilter
+from outbox_mail.mail.providers.response_redaction import EchoFilter
 from outbox_mail.mail.providers.smtp.replies import Reply
 from outbox_mail.net.tcp import DialError, TimedSocket, dial, reason_of
 

@@ -8,8 +8,8 @@ from collections import deque
 from typing import Final
 
 from outbox_mail.errors import ErrorClass, ProviderError
-from outbox_mail.mail.providers.smtp.faults import Fault, Stage, fault_of
-from outbox_mail.mail.providers.smtp.refusals import TooManyConnectionsError
+from outbox_mail.mail.providers.smtp.classify import Fault, Stage, fault_of
+from outbox_mail.mail.providers.smtp.errors import TooManyConnectionsError
 from outbox_mail.mail.providers.smtp.replies import Reply, enhanced_code, wait_hint_seconds
 from outbox_mail.outbox.policy.connections import ConnectionState, Rejection
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from jinja2 import Environment
 
-from outbox_mail.mail.templates.markup import attributes, pieces
+from outbox_mail.mail.templates.html_tokenizer import attributes, pieces
 
 # Stand-ins from Unicode's private use area: for a value that is put in, and for a statement, which writes nothing.
 _VALUE: Final = "\ue000"

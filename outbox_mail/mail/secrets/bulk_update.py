@@ -15,13 +15,13 @@ from psycopg.types.json import Jsonb, set_json_loads
 
 from outbox_mail.errors import DeliveryError, TemplateError
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.secrets.in_rows import SECRETS, decrypted, encrypted, names_in, without_secrets
 from outbox_mail.mail.secrets.keys import Keys
+from outbox_mail.mail.secrets.stored_parameters import SECRETS, decrypted, encrypted, names_in, without_secrets
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.kept import last_manifests
 from outbox_mail.mail.templates.manifest import OF_READY_MADE, Manifest
 from outbox_mail.mail.templates.names import READY_MADE
-from outbox_mail.mail.templates.stand_ins import sensitive_names, stand_in, stand_ins
+from outbox_mail.mail.templates.placeholders import sensitive_names, stand_in, stand_ins
+from outbox_mail.mail.templates.snapshots import last_manifests
 from outbox_mail.outbox.db.json import from_json
 from outbox_mail.outbox.retention import DAY_SECONDS, PAUSE_SECONDS, sleep
 from outbox_mail.outbox.status import STATUS_STAMPS, Status

@@ -14,8 +14,7 @@ from jinja2 import BaseLoader, Environment, Template, TemplateNotFound
 from jinja2.exceptions import TemplateRuntimeError
 
 from outbox_mail.errors import ErrorClass, TemplateError
-from outbox_mail.mail.templates.budget import LimitError
-from outbox_mail.mail.templates.files import Signature, Watch
+from outbox_mail.mail.templates.file_cache import Signature, Watch
 from outbox_mail.mail.templates.manifest import FILE_NAME
 from outbox_mail.mail.templates.names import (
     IN_HTML,
@@ -25,7 +24,8 @@ from outbox_mail.mail.templates.names import (
     is_template_name,
     locale_chain,
 )
-from outbox_mail.mail.templates.places import AnyPath, TreePath, live
+from outbox_mail.mail.templates.render_limits import LimitError
+from outbox_mail.mail.templates.sources import AnyPath, TreePath, live
 from outbox_mail.text import did_you_mean
 
 SUBJECT: Final = "subject.txt"

@@ -9,7 +9,7 @@ from psycopg import Connection
 from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import Priority
-from outbox_mail.events.destinations.file import Described
+from outbox_mail.events.destinations.config import Described
 from outbox_mail.events.destinations.patterns import as_like
 from outbox_mail.events.routes import Subscription, list_routes, merge_routes, register_routes
 from outbox_mail.outbox.claim_conditions import in_force

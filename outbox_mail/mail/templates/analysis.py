@@ -10,9 +10,9 @@ from jinja2 import Environment, TemplateNotFound, nodes
 from jinja2.meta import find_undeclared_variables
 
 from outbox_mail.mail.templates.expressions import Names, own_names, path_of
-from outbox_mail.mail.templates.folders import LocaleLoader, OtherFileError
+from outbox_mail.mail.templates.lookup import LocaleLoader, OtherFileError
 from outbox_mail.mail.templates.names import is_html
-from outbox_mail.mail.templates.unsafe import Link, Unsafe, unsafe_attributes
+from outbox_mail.mail.templates.unsafe_html import Link, Unsafe, unsafe_attributes
 
 _MOST_FILES: Final = 500
 _REFERENCES: Final = (nodes.Extends, nodes.Include, nodes.Import, nodes.FromImport)

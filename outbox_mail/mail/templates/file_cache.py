@@ -14,7 +14,7 @@ from typing import Final, Generic, TypeVar
 
 from outbox_mail.errors import ErrorClass, TemplateError
 from outbox_mail.mail.templates.encoding import source_text
-from outbox_mail.mail.templates.places import AnyPath, TreePath, live
+from outbox_mail.mail.templates.sources import AnyPath, TreePath, live
 
 logger = logging.getLogger(__name__)
 
