@@ -58,7 +58,7 @@ task_store_errors_even_if_ignored = False
 task_publish_retry = False
 
 worker_pool = "threads"
-worker_consumer = "tasks.internals:Consumer"
+worker_consumer = "tasks.celery_compat:Consumer"
 worker_concurrency = _settings.worker_concurrency
 worker_prefetch_multiplier = 1
 worker_enable_prefetch_count_reduction = False

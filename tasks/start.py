@@ -4,9 +4,9 @@ loaded before they parted.
 Beside several one has nothing but urgent mail: in a worker whose threads send a backlog it would want the interpreter
 as all of them do. Here the system decides, and the others let it go first.
 
-The process that forks them becomes ``watch``, which passes on what it is told. One that is killed is replaced; one that
-leaves by itself, as with settings that can't work, ends all. When their parent is killed they leave. One alone is this
-process itself.
+The process that forks them becomes ``supervisor``, which passes on what it is told. One that is killed is replaced; one
+that leaves by itself, as with settings that can't work, ends all. When their parent is killed they leave. One alone is
+this process itself.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from celery import signals as celery_signals
 
 from outbox_mail.constants import EVENT_QUEUES, QUEUES, Priority
 from outbox_mail.telemetry.logs import configure_logging
-from tasks import app, internals, process
-from tasks.watch import HEARD
+from tasks import app, celery_compat, process
+from tasks.supervisor import HEARD
 
 _log = logging.getLogger(__name__)
 
-_WATCH: Final = Path(__file__).with_name("watch.py")
+_WATCH: Final = Path(__file__).with_name("supervisor.py")
 _ALONE: Final = {
     "detach": "--detach is for one worker alone: set OUTBOX_MAIL_WORKER_PROCESSES=1, or leave it out",
     "beat": "--beat is for one worker alone: start 'outbox-mail beat' beside these",
@@ -42,10 +42,10 @@ _NICENESS: Final = 10
 
 
 def main() -> None:
-    """Start them; the arguments are Celery's, but for what ``watch`` adds when it has one replaced."""
+    """Start them; the arguments are Celery's, but for what ``supervisor`` adds when it has one replaced."""
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--replace", type=int, nargs=3)
-    # Apart, since a ``watch`` that runs since before an upgrade does not say it.
+    # Apart, since a ``supervisor`` that runs since before an upgrade does not say it.
     parser.add_argument("--killed-by", type=int)
     own, options = parser.parse_known_args()
     context = _parsed(options)
@@ -90,13 +90,13 @@ def main() -> None:
 
 def _parsed(options: Sequence[str]) -> click.Context:
     """``celery worker`` with these options and those in ``CELERY_WORKER_…``, checked."""
-    context = internals.read_options(app, options)
-    if problem := internals.find_pool_problem(context.params["pool"], context.params):
+    context = celery_compat.read_options(app, options)
+    if problem := celery_compat.find_pool_problem(context.params["pool"], context.params):
         raise click.UsageError(problem, context)
     for name, advice in _ALONE.items():
         if context.params[name] and process.settings().worker_processes > 1:
             raise click.UsageError(advice, context)
-    if context.params["detach"] and internals.read_options(app, _attached(options)).params["detach"]:
+    if context.params["detach"] and celery_compat.read_options(app, _attached(options)).params["detach"]:
         # The detached one would detach again, without end.
         raise click.UsageError("Write --detach by itself, and not in CELERY_WORKER_DETACH", context)
     for name in ("queues", "exclude_queues"):
@@ -110,7 +110,7 @@ def _detach(context: click.Context, options: Sequence[str]) -> NoReturn:
     """As Celery does, but with this program in the background: Celery's own could not start anew at a SIGHUP."""
     names = ("logfile", "pidfile", "uid", "gid", "umask", "executable", "hostname")
     sys.exit(
-        internals.detach(
+        celery_compat.detach(
             sys.executable,
             ["-P", "-m", "tasks.start", *_attached(options)],
             app=app,
@@ -127,7 +127,7 @@ def _attached(options: Sequence[str]) -> list[str]:
 def _load() -> None:
     app.loader.import_default_modules()
     process.check()
-    internals.load()
+    celery_compat.load()
     # What the collector does not touch stays shared.
     gc.collect()
     gc.freeze()
@@ -151,7 +151,7 @@ def _part_from_parent(watched: int, theirs: int) -> None:
 
 def _work(context: click.Context) -> NoReturn:
     with context:
-        internals.worker.invoke(context)
+        celery_compat.worker.invoke(context)
     sys.exit()
 
 

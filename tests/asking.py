@@ -43,7 +43,7 @@ class AskedOften(Deployment):
     """A deployment whose table is asked so, and whose processes may do no more there than their work."""
 
     def start(self, *arguments: str, **environment: str) -> subprocess.Popen[bytes]:
-        login = self._login("run") if arguments[0] == "relay.alone" else {}
+        login = self._login("run") if arguments[0] == "relay.standalone" else {}
         return super().start(*arguments, **login | environment)
 
     def relay(self, **environment: str) -> subprocess.Popen[bytes]:

@@ -188,7 +188,7 @@ class Stage:
         smtp = Program("smtp", self.mail_server.command, environment, ready=lambda _: self.mail_server.listens())
         if not self._broker:
             ready = partial(self._reports, "worker")
-            return [smtp, Program(ALONE, [python, "-m", "relay.alone"], environment, ready=ready)]
+            return [smtp, Program(ALONE, [python, "-m", "relay.standalone"], environment, ready=ready)]
         relay, worker, beat = (
             environment
             | {f"{ENV_PREFIX}DATABASE_URL": self.database_url.replace("//outbox", f"//{PREFIX}{part}", 1)}

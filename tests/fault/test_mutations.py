@@ -27,7 +27,7 @@ _TEMPLATE = "migrated"
 _RUN = """
 import json, os, sys
 import celery.app.base, hypothesis, pytest, pytest_timeout
-import outbox_mail.operations.migrate, relay.compose_root
+import outbox_mail.operations.migrate, relay.wiring
 copy = os.path.dirname(__file__)
 assert outbox_mail.__file__.startswith(copy) and relay.__file__.startswith(copy)
 for name in [name for name in sys.modules if name.partition(".")[0] in ("outbox_mail", "relay")]:
@@ -134,7 +134,7 @@ MUTATIONS = (
     ),
     Mutation(
         "the broker's loss is not repaired",
-        "relay/repair.py",
+        "relay/recovery.py",
         "    if broker.is_whole(relay_state.broker_mark(connection)):\n",
         "    if True:\n",
         f"{BROKER}::test_a_mark_that_somebody_overwrote_with_a_list_is_left_anew",

@@ -32,7 +32,7 @@ events = ["order.placed"]
 STATUSES = "SELECT status FROM email_messages UNION ALL SELECT status FROM outbox_event_deliveries"
 
 
-@pytest.mark.parametrize("module", ["tasks.start", "relay.alone"])
+@pytest.mark.parametrize("module", ["tasks.start", "relay.standalone"])
 def test_only_the_culprits_end_as_poison(
     deployment: Deployment, connection: psycopg.Connection[Any], tmp_path: Path, module: str
 ) -> None:

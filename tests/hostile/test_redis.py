@@ -24,7 +24,7 @@ def _environment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def book_at(url: str, client: type[redis.Redis] = redis.Redis) -> LocalBook:
-    from tasks.limits import RedisBook
+    from tasks.rate_limit_store import RedisBook
 
     return RedisBook(lambda: client.from_url(url, socket_timeout=5), lambda _: ALL, lease_seconds=60)
 

@@ -10,8 +10,8 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.relay_queries import DueRow
 from outbox_mail.settings import load_settings
 from relay.backoff import wait_seconds
+from relay.backpressure import SPREAD, ids_per_task, pack, rooms
 from relay.broker import Feed
-from relay.window import SPREAD, ids_per_task, pack, rooms
 
 FEED = Feed(MAIL, DELIVER_TASK, QUEUES)
 PRIORITIES = st.sampled_from(list(Priority))

@@ -25,7 +25,7 @@ Options = Annotated[list[str] | None, typer.Argument(metavar="[ARGUMENT]...", he
 
 def run() -> None:
     """Run everything that sends in one process, without Redis and Celery; several may run."""
-    _become("relay.alone")
+    _become("relay.standalone")
 
 
 def relay(options: Options = None) -> None:

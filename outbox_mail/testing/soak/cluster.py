@@ -146,7 +146,7 @@ class Cluster:
             "relay": ["relay"],
             "worker": ["tasks.start", "-n", f"worker{len(deployment.children)}@%h"],
             "beat": ["celery", "-A", "tasks", "beat"],
-            "run": ["relay.alone"],
+            "run": ["relay.standalone"],
         }[kind]
         if crash_options:
             return deployment.start("outbox_mail.testing.crash", *crash_options, *arguments)

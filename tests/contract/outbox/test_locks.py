@@ -107,9 +107,7 @@ def test_importing_the_library_loads_no_broker_no_template_engine_and_no_provide
     }
 
 
-@pytest.mark.parametrize(
-    "code", ["import tasks; tasks.app.loader.import_default_modules()", "import relay.compose_root"]
-)
+@pytest.mark.parametrize("code", ["import tasks; tasks.app.loader.import_default_modules()", "import relay.wiring"])
 def test_workers_and_relays_load_no_sqlalchemy(code: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """It would make a worker's start half as long again, and take 14 MB."""
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", "postgresql://x@127.0.0.1/x")

@@ -29,9 +29,9 @@ from outbox_mail.outbox.write.table_spec import WrittenTable
 from outbox_mail.runtime.wiring import compose_database, compose_retry_policy, compose_senders
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.waiting import until
-from relay.alone import OwnSenders
 from relay.broker import Feed
 from relay.loop import Relay
+from relay.standalone import OwnSenders
 from tests.contract.outbox.channels import NOTES
 
 WRITTEN: Final = WrittenTable("notes", {"topic": "text", "body": "text"}, defaults={})

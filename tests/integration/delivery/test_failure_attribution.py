@@ -26,7 +26,7 @@ class Service:
         environment |= {"OUTBOX_MAIL_PROVIDERS": str(path)} | {f"{name.upper()}_URL": url for name, url in urls.items()}
 
     def start(self, **environment):
-        self.deployment.start("relay.alone", **environment)
+        self.deployment.start("relay.standalone", **environment)
         self.send("first@example.com")
 
     def enqueue(self, *addresses, **options):

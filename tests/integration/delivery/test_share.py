@@ -109,7 +109,7 @@ def test_a_limit_is_shared_only_with_the_workers_that_use_it(
     connection: psycopg.Connection[Any], database_url: str, tmp_path: Path
 ) -> None:
     from outbox_mail.outbox.signals import Signals
-    from tasks.limits import RedisBook
+    from tasks.rate_limit_store import RedisBook
 
     def add_worker(name: str, details: dict[str, Any]) -> None:
         connection.execute(

@@ -33,7 +33,7 @@ def test_no_event_leaves_in_a_dry_run(flow: Flow, with_broker: bool) -> None:
         deployment.relay()
         deployment.start("celery", "-A", "tasks", "worker")
     else:
-        deployment.start("relay.alone")
+        deployment.start("relay.standalone")
 
     deployment.until(lambda: len(deployment.query(SENT)) == 4)
 
@@ -46,7 +46,7 @@ def test_no_event_leaves_in_a_dry_run(flow: Flow, with_broker: bool) -> None:
 def test_redirecting_email_does_not_stop_or_mark_events(flow: Flow) -> None:
     flow.destinations(erp={})
     flow.emit()
-    flow.deployment.start("relay.alone", OUTBOX_MAIL_REDIRECT_TO="qa@example.com")
+    flow.deployment.start("relay.standalone", OUTBOX_MAIL_REDIRECT_TO="qa@example.com")
 
     flow.deployment.until(lambda: flow.all_accepted("erp"))
 

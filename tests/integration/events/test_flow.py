@@ -24,7 +24,7 @@ def test_each_destination_gets_what_it_wants(flow: Flow) -> None:
 
 def test_without_a_broker_it_is_the_same(flow: Flow) -> None:
     flow.destinations(erp={}, finance={"events": ["order.cancelled"]})
-    flow.deployment.start("relay.alone")
+    flow.deployment.start("relay.standalone")
 
     flow.emit("order.placed", entities=50, each=4)
     flow.emit("order.cancelled", entities=50)

@@ -14,9 +14,9 @@ def test_an_email_process_and_an_events_process_each_have_their_whole_limit(flow
     providers.write_text(f'[providers.main]\nurl = "{deployment.sink.url}"\nconcurrency = 1')
     del deployment.environment["OUTBOX_MAIL_PROVIDER_URL"]
     flow.destinations(main={"concurrency": 1})
-    deployment.start("relay.alone")
+    deployment.start("relay.standalone")
     del deployment.environment["OUTBOX_MAIL_DESTINATIONS"]
-    deployment.start("relay.alone", OUTBOX_MAIL_PROVIDERS=str(providers))
+    deployment.start("relay.standalone", OUTBOX_MAIL_PROVIDERS=str(providers))
     deployment.until(lambda: len(deployment.query("SELECT 1 FROM outbox_processes WHERE kind = 'worker'")) == 2)
 
     with flow.connected() as connection:

@@ -53,7 +53,7 @@ def test_a_lock_during_a_backlog_does_not_stop_the_other_channel(
     produce(locked, BACKLOG)
     if has_broker:
         deployment.relay()
-    worker = deployment.worker() if has_broker else deployment.start("relay.alone")
+    worker = deployment.worker() if has_broker else deployment.start("relay.standalone")
     with psycopg.connect(deployment.database_url) as locker:
         deployment.until(lambda: deployment.query(f"SELECT 1 FROM {MESSAGES[locked]} WHERE claims > 0 LIMIT 1"))
         locker.execute(f"LOCK TABLE {table}".encode())
@@ -79,7 +79,7 @@ def test_events_are_reaped_while_the_email_table_is_locked(flow: Flow, connectio
     )
     with connection.transaction():
         connection.execute("LOCK TABLE email_messages")
-        flow.deployment.start("relay.alone", OUTBOX_MAIL_DATABASE_TIMEOUT_SECONDS="2")
+        flow.deployment.start("relay.standalone", OUTBOX_MAIL_DATABASE_TIMEOUT_SECONDS="2")
 
         until(lambda: flow.all_accepted("erp"))
 
@@ -89,7 +89,7 @@ def test_a_process_starts_and_reports_while_the_routes_are_locked(flow: Flow, co
     enqueue_many(connection, [REQUEST] * 3)
     with connection.transaction():
         connection.execute("LOCK TABLE outbox_event_routes, outbox_events")
-        flow.deployment.start("relay.alone")
+        flow.deployment.start("relay.standalone")
 
         until(flow.deployment.all_sent(3))
         until(lambda: flow.deployment.query("SELECT 1 FROM outbox_processes WHERE kind = 'worker'"))

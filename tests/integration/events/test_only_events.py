@@ -14,7 +14,7 @@ OF_MAIL = ("OUTBOX_MAIL_PROVIDER_URL", "OUTBOX_MAIL_TEMPLATES")
 def test_without_a_provider_events_go_and_mail_is_left_to_others(flow: Flow, alone: bool) -> None:
     flow.destinations(erp={})
     mail = {name: flow.deployment.environment.pop(name) for name in OF_MAIL}
-    command = ["relay.alone"] if alone else ["celery", "-A", "tasks", "worker"]
+    command = ["relay.standalone"] if alone else ["celery", "-A", "tasks", "worker"]
     if not alone:
         flow.deployment.relay()
     only_events = flow.deployment.start(*command)

@@ -66,7 +66,7 @@ def test_a_destination_that_only_workers_know_receives_its_events(flow: Flow, re
 
 def test_a_backfill_precedes_the_live_events_of_each_entity(flow: Flow) -> None:
     flow.destinations(erp={})
-    process = flow.deployment.start("relay.alone")
+    process = flow.deployment.start("relay.standalone")
     flow.emit("order.placed", entities=10)
     flow.deployment.until(lambda: flow.all_accepted("erp"))
     process.terminate()
@@ -76,7 +76,7 @@ def test_a_backfill_precedes_the_live_events_of_each_entity(flow: Flow) -> None:
     flow.destinations(erp={}, crm={})
     with (flow.folder / "destinations.toml").open("a") as file:
         file.write("\nbackfill = true\n")
-    flow.deployment.start("relay.alone")
+    flow.deployment.start("relay.standalone")
 
     flow.deployment.until(lambda: flow.all_accepted("erp", "crm"))
     for name in ("erp", "crm"):

@@ -86,10 +86,10 @@ def test_a_consumer_does_its_work_once_whatever_dies_and_is_replayed(
     finance.execute("INSERT INTO outbox_inbox VALUES ('finance', '/shop', 'long ago', now() - interval '1 year')")
     is_forgotten = "SELECT count(*) FROM outbox_inbox WHERE event_id = 'long ago'"
 
-    first = deployment.start("relay.alone")
+    first = deployment.start("relay.standalone")
     first.wait(60)
     assert refunds() != day
-    deployment.start("relay.alone")
+    deployment.start("relay.standalone")
     deployment.until(lambda: deployment.query(_IS_DONE) == [(0,)])
     deployment.until(lambda: finance.execute(is_forgotten).fetchone() == (0,))
 
@@ -127,7 +127,7 @@ def test_a_service_that_only_receives_does_its_work_once(
         "FINANCE_SECRET": SECRET,
     }
 
-    deployment.start("relay.alone")
+    deployment.start("relay.standalone")
     receiver.process.wait(60)
     receiver.start()
     deployment.until(lambda: deployment.query(_IS_DONE) == [(0,)])
@@ -161,7 +161,7 @@ def test_an_event_that_is_too_new_waits_for_its_consumer_though_others_pass(
         "PYTHONPATH": str(tmp_path),
     }
     emit(connection, "order.cancelled", {}, entity=("order", 1), version=2)
-    deployment.start("relay.alone")
+    deployment.start("relay.standalone")
 
     def came_again() -> bool:
         emit(connection, "order.cancelled", {}, entity=("order", 2))
@@ -208,7 +208,7 @@ def test_slow_and_uncommitted_calls_count_an_attempt_and_back_off_while_others_a
     )
     del deployment.environment["OUTBOX_MAIL_WORKER_CONCURRENCY"]
     deployment.start(
-        "relay.alone",
+        "relay.standalone",
         OUTBOX_MAIL_DESTINATIONS=str(tmp_path / "destinations.toml"),
         OUTBOX_MAIL_SEND_DEADLINE_SECONDS="2",
         OUTBOX_MAIL_RETRY_SCHEDULE_SECONDS="600",

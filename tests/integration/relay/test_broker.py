@@ -26,7 +26,7 @@ from outbox_mail.outbox.relay_queries import BROKER_LOST
 from outbox_mail.outbox.signals import BrokerLost, Published, PublishFailed
 from outbox_mail.testing.waiting import until
 from relay.loop import BROKER_SECONDS
-from relay.repair import repair
+from relay.recovery import repair
 
 Connection = psycopg.Connection[Any]
 

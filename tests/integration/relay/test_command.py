@@ -150,7 +150,7 @@ KILLED_BETWEEN = """
 import os, signal
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
-from relay.compose_root import compose
+from relay.wiring import compose
 from relay.publisher import Publisher
 
 publish = Publisher.publish

@@ -20,8 +20,8 @@ from outbox_mail.outbox.records import Acceptance
 from outbox_mail.outbox.signals import BrokerLost, Signals
 from outbox_mail.testing.waiting import until
 from relay.broker import Broker, Feed, Task
-from relay.compose_root import compose_relay
 from relay.loop import Relay
+from relay.wiring import compose_relay
 from tests.contract.outbox.channels import NOTES, insert, metadata
 from tests.integration.relay.conftest import ids_of
 

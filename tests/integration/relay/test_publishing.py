@@ -17,7 +17,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.signals import Failed, Published
 from outbox_mail.testing.waiting import until
-from relay.window import SPREAD
+from relay.backpressure import SPREAD
 
 
 def test_a_due_row_is_published_and_marked(relays: Any, broker: Any, rows: Any) -> None:

@@ -132,7 +132,7 @@ def test_urgent_mail_that_becomes_due_without_a_ring_passes_a_full_window(
 def test_nobody_rings_for_long_when_mail_comes_thick_and_the_window_is_full(
     relays: Any, rows: Any, connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("relay.rest.RINGS_WHEN_BUSY", 3)
+    monkeypatch.setattr("relay.wakeup.RINGS_WHEN_BUSY", 3)
     rows.add(300)
     relays.start(relay_window=100)
     until(lambda: rows.out() == 100 and asleep(rows))

@@ -16,6 +16,6 @@ class BrokenPool(TaskPool):
         raise AttributeError("grow")
 
 
-app = Celery("shop", include=["tasks.deliver", "tasks.upkeep"])
+app = Celery("shop", include=["tasks.deliver", "tasks.periodic"])
 app.config_from_object("celeryconfig")
 app.conf.worker_pool = os.environ.get("OWN_POOL", "threads")

@@ -15,7 +15,7 @@ from outbox_mail.operations.status.processes import health, list_processes
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.proxy import Proxy
-from relay.alone import repeat
+from relay.standalone import repeat
 
 Connection = psycopg.Connection[Any]
 NO_BROKER = {"OUTBOX_MAIL_BROKER_URL": "redis://127.0.0.1:1/0"}
@@ -23,7 +23,7 @@ REQUEST: Any = {"to": "a@example.com", "template": "HELLO", "parameters": {"name
 
 
 def test_it_sends_retries_keeps_order_and_does_the_upkeep(deployment: Deployment, connection: Connection) -> None:
-    alone = deployment.start("relay.alone", **NO_BROKER, OUTBOX_MAIL_REAP_INTERVAL_SECONDS="1")
+    alone = deployment.start("relay.standalone", **NO_BROKER, OUTBOX_MAIL_REAP_INTERVAL_SECONDS="1")
     deployment.until(lambda: health(connection, stale_seconds=60).healthy())
     later = enqueue(connection, **REQUEST, send_at=datetime.now(UTC) + timedelta(seconds=1))
     keyed = [enqueue(connection, **REQUEST, ordering_key="k") for _ in range(20)]
@@ -54,7 +54,7 @@ def test_told_to_leave_it_finishes_what_is_under_way_and_leaves_the_rest(
 ) -> None:
     deployment.sink.behaviour.latency_seconds = 0.3
     enqueue_many(connection, [REQUEST] * 60)
-    alone = deployment.start("relay.alone", **NO_BROKER)
+    alone = deployment.start("relay.standalone", **NO_BROKER)
     deployment.until(lambda: len(deployment.sink.accepted) > 5)
 
     alone.send_signal(signal.SIGTERM)
@@ -65,7 +65,7 @@ def test_told_to_leave_it_finishes_what_is_under_way_and_leaves_the_rest(
         "SELECT count(*) FROM email_messages WHERE status = 'PENDING' AND published_at > '-infinity'"
     ) == [(0,)]
     deployment.sink.behaviour.latency_seconds = 0
-    deployment.start("relay.alone", **NO_BROKER)
+    deployment.start("relay.standalone", **NO_BROKER)
     deployment.until(deployment.all_sent(60))
     assert len(deployment.sink.accepted) == 60
 
@@ -77,7 +77,7 @@ def test_it_outlives_outages_of_the_database_and_leaves_in_one_without_a_second_
     enqueue_many(connection, [REQUEST] * 60)
     with Proxy(deployment.database_url) as database:
         quick = {"OUTBOX_MAIL_DATABASE_URL": database.url, "OUTBOX_MAIL_DATABASE_TIMEOUT_SECONDS": "1"}
-        alone = deployment.start("relay.alone", **NO_BROKER, **quick)
+        alone = deployment.start("relay.standalone", **NO_BROKER, **quick)
         deployment.until(lambda: deployment.sink.accepted)
         database.refuse()
         deployment.until(lambda: "database_unavailable" in deployment.log(alone))
@@ -104,7 +104,7 @@ def test_several_of_them_and_celery_workers_share_one_table(deployment: Deployme
     deployment.relay()
     deployment.worker()
     for _ in range(2):
-        deployment.start("relay.alone", **NO_BROKER)
+        deployment.start("relay.standalone", **NO_BROKER)
     deployment.until(lambda: len(list_processes(connection)) == 8)
     assert [each.staging for each in list_processes(connection) if each.kind == "worker"] == [
         "subject marked [TEST]"
@@ -119,7 +119,7 @@ def test_several_of_them_and_celery_workers_share_one_table(deployment: Deployme
 def test_without_a_provider_it_says_what_to_set(deployment: Deployment) -> None:
     del deployment.environment["OUTBOX_MAIL_PROVIDER_URL"]
 
-    alone = deployment.start("relay.alone", **NO_BROKER)
+    alone = deployment.start("relay.standalone", **NO_BROKER)
 
     assert alone.wait(60) == 2
     assert "OUTBOX_MAIL_PROVIDER_URL" in deployment.log(alone)

@@ -33,7 +33,7 @@ def _environment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def book_at(url: str, *, lease_seconds: float = 60, share: Share = ALL) -> LocalBook:
     """One process's way to the common slots."""
-    from tasks.limits import RedisBook
+    from tasks.rate_limit_store import RedisBook
 
     return RedisBook(lambda: redis.Redis.from_url(url, socket_timeout=5), lambda _: share, lease_seconds=lease_seconds)
 
@@ -118,7 +118,7 @@ def test_a_place_is_free_for_others_after_the_send(redis_url: str) -> None:
 
 
 def test_places_are_given_back_together_when_redis_is_slower_than_the_senders(redis_url: str) -> None:
-    from tasks.limits import RedisBook
+    from tasks.rate_limit_store import RedisBook
 
     asked, go_on, given_back = threading.Event(), threading.Event(), []
 

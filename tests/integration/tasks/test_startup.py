@@ -47,7 +47,7 @@ def test_no_entry_point_works_until_the_database_is_migrated(deployment: Deploym
     assert deployment.start("relay", "--once").wait(60) == 0
     downgrade(deployment.database_url)
     reporting = [deployment.worker(), deployment.relay(), deployment.beat()]
-    reporting += [deployment.start("relay.alone"), deployment.start(*CELERY)]
+    reporting += [deployment.start("relay.standalone"), deployment.start(*CELERY)]
 
     wait_for_log(deployment, [*reporting, deployment.start(*OWN_APP)], "schema_outdated")
     for option in ("--once", "--health"):
@@ -70,7 +70,7 @@ def test_an_outage_does_not_skip_the_check_and_sigterm_ends_it(deployment: Deplo
     with Proxy(deployment.database_url) as database:
         database.refuse()
         deployment.environment["OUTBOX_MAIL_DATABASE_URL"] = database.url
-        children = [deployment.worker(), deployment.relay(), deployment.beat(), deployment.start("relay.alone")]
+        children = [deployment.worker(), deployment.relay(), deployment.beat(), deployment.start("relay.standalone")]
         children.append(deployment.worker("--pool=prefork", "--concurrency=1"))
         wait_for_log(deployment, children, "database_unavailable")
 

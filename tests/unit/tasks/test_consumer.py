@@ -14,7 +14,7 @@ from celery.bootsteps import CLOSE
 def consumer(monkeypatch: pytest.MonkeyPatch) -> Any:
     """The class; importing it reads the settings."""
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", "postgresql://x@127.0.0.1:1/x")
-    from tasks.internals import Consumer
+    from tasks.celery_compat import Consumer
 
     return Consumer
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 TASKS = Path(__file__).parents[3] / "tasks"
-PARTS = re.findall(r"``([\w.]+:[\w.]+)``", ast.get_docstring(ast.parse((TASKS / "internals.py").read_text())) or "")
+PARTS = re.findall(r"``([\w.]+:[\w.]+)``", ast.get_docstring(ast.parse((TASKS / "celery_compat.py").read_text())) or "")
 DOCUMENTED = {"celery.exceptions", "celery", "celery.beat", "celery.schedules", "kombu.exceptions"}
 
 
@@ -26,7 +26,7 @@ def test_no_other_module_knows_celerys_insides() -> None:
     found = {
         f"{path.name}: {node.module}"
         for path in TASKS.glob("*.py")
-        if path.name != "internals.py"
+        if path.name != "celery_compat.py"
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.ImportFrom) and re.match(r"celery|kombu|billiard", node.module or "")
         if node.module not in DOCUMENTED

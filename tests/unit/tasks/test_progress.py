@@ -14,7 +14,7 @@ def step(monkeypatch: pytest.MonkeyPatch) -> Any:
     """A step of a worker that is connected and turned just now, and whose senders are idle."""
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", "postgresql://x@127.0.0.1:1/x")
     from tasks import process
-    from tasks.progress import ProgressStep
+    from tasks.heartbeat import ProgressStep
 
     idle = SimpleNamespace(senders=SimpleNamespace(doing=lambda: "idle"))
     monkeypatch.setattr(process, "parts", lambda: idle)

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-WATCH = Path(__file__).parents[3] / "tasks" / "watch.py"
+WATCH = Path(__file__).parents[3] / "tasks" / "supervisor.py"
 AS_PARENT = """
 import os, signal, sys, time
 

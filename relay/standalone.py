@@ -45,7 +45,7 @@ from outbox_mail.runtime.wiring import (
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.telemetry.setup import observe
 from relay.broker import Broker, Feed, Task
-from relay.compose_root import compose_relay
+from relay.wiring import compose_relay
 
 _log = logging.getLogger(__name__)
 

@@ -1,7 +1,7 @@
 """Waits for workers that ``start`` forked, and has one that was killed replaced.
 
-``watch.py PID,… END END OPTION…``: the workers from the first on, their pipe, and their options. A program of its own:
-one that kept what ``start`` has loaded would take 22 MB more beside three workers of 45 MB each.
+``supervisor.py PID,… END END OPTION…``: the workers from the first on, their pipe, and their options. A program of its
+own: one that kept what ``start`` has loaded would take 22 MB more beside three workers of 45 MB each.
 """
 
 import os

@@ -17,8 +17,8 @@ from outbox_mail.outbox.process_registry import QUEUES_TAKEN
 from outbox_mail.outbox.relay_queries import BROKER_LOST
 from outbox_mail.runtime.wiring import details_of
 from tasks import app, process
-from tasks.broker_mark import SeenMark
-from tasks.internals import sizes_of, taken_queues
+from tasks.broker_identity import SeenMark
+from tasks.celery_compat import sizes_of, taken_queues
 
 _LOOP_LIMIT_SECONDS: Final = 3 * REPORT_SECONDS
 
