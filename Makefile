@@ -54,7 +54,7 @@ test: .venv/.installed-dev
 	@$(TESTS) --numprocesses=6 $(ARGS)
 
 soak: .venv/.installed-dev
-	@exec $(RUN) -m outbox_mail.testing.soak $(ARGS)
+	@exec $(RUN) -m tests.support.soak $(ARGS)
 
 bench: .venv/.installed-dev
 	@exec $(RUN) -m benchmarks $(ARGS)

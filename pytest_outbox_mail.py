@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 if TYPE_CHECKING:
-    from outbox_mail.testing.arriving import Arriving
+    from outbox_mail.testing.deliver_inline import Arriving
     from outbox_mail.testing.outbox import AskedOutbox
-    from outbox_mail.testing.record import Record
+    from outbox_mail.testing.recorder import Record
 
 
 @pytest.fixture(scope="session")
@@ -35,7 +35,7 @@ def outbox_database_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[st
 @pytest.fixture
 def _outbox_record() -> Iterator[Record]:
     # Under a name of its own: a project may have a fixture "outbox" that is something else.
-    from outbox_mail.testing.record import Record
+    from outbox_mail.testing.recorder import Record
 
     record = Record()
     with record.recording():
@@ -54,6 +54,6 @@ def outbox(_outbox_record: Record, outbox_settings: Mapping[str, Any]) -> AskedO
 @pytest.fixture
 def outbox_delivers(_outbox_record: Record, outbox_settings: Mapping[str, Any]) -> Arriving:
     """Call it: it sends the mails that this test's code committed, and returns those that arrived."""
-    from outbox_mail.testing.arriving import Arriving
+    from outbox_mail.testing.deliver_inline import Arriving
 
     return Arriving(_outbox_record, outbox_settings)

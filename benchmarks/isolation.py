@@ -30,8 +30,8 @@ from benchmarks.race import guard
 from benchmarks.service import Journal
 from benchmarks.stage import ROOT, stage
 from outbox_mail import emit, emit_many, enqueue
-from outbox_mail.testing.proxy import Proxy
 from outbox_mail.testing.waiting import until
+from tests.support.proxy import Proxy
 
 TARGETS: Final[Mapping[str, Target]] = {
     "others_p99_ratio": AtMost(1.2),

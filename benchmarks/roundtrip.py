@@ -13,8 +13,8 @@ from itertools import islice
 from outbox_mail.mail.compose import compose
 from outbox_mail.mail.providers.base import Deadline
 from outbox_mail.mail.providers.registry import provider_from_url
-from outbox_mail.testing.random_mails import differences, random_mails
 from outbox_mail.testing.sink import Sink
+from tests.support.random_mails import differences, random_mails
 
 _BATCH = 100
 _SHOWN = 5

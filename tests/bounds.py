@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import pytest
 
-from outbox_mail.testing.cpu import slowness
+from tests.support.cpu import slowness
 
 _TICKS: Final = os.sysconf("SC_CLK_TCK")
 

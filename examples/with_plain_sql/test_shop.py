@@ -3,7 +3,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from outbox_mail.testing.asked import asked_for, rendered
+from outbox_mail.testing.enqueued import asked_for, rendered
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from tempfile import TemporaryFile
 from typing import Any, Final
 
 from outbox_mail.settings import ENV_PREFIX
-from outbox_mail.testing.forked import python
+from outbox_mail.testing.fork_server import python
 
 COMMAND: Final = Path(sys.executable).parent / "outbox-mail"
 _MOST_SECONDS: Final = 60

@@ -30,8 +30,8 @@ from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.providers.base import Composed, Deadline, Provider, SendResult, State
 from outbox_mail.mail.providers.capability_check import hand_over
 from outbox_mail.testing.apis.server import Arrived, Fault
-from outbox_mail.testing.mails import composed_mail
-from outbox_mail.testing.messages import claimed_message
+from outbox_mail.testing.sample_emails import composed_mail
+from outbox_mail.testing.sample_rows import claimed_message
 
 __all__ = ["Arrived", "Case", "Fault", "ProviderConformance"]
 

@@ -16,7 +16,7 @@ from typing import Any
 import psycopg
 
 from outbox_mail.embedded.process import spawn
-from outbox_mail.testing.forked import can_fork, python
+from outbox_mail.testing.fork_server import can_fork, python
 from outbox_mail.testing.sink import Sink
 
 _LEAVE_SECONDS = 60

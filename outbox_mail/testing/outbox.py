@@ -23,8 +23,8 @@ from outbox_mail.mail.templates.database_source import DatabaseShelf
 from outbox_mail.mail.templates.names import READY_MADE
 from outbox_mail.mail.templates.sources import open_places
 from outbox_mail.outbox.write.json_object import json_object
-from outbox_mail.testing.asked import of_ready_made
-from outbox_mail.testing.record import EVENTS, MAILS, Look, Outcome, Record, Written
+from outbox_mail.testing.enqueued import of_ready_made
+from outbox_mail.testing.recorder import EVENTS, MAILS, Look, Outcome, Record, Written
 
 # pytest shows the test's own line, and what the error says.
 __tracebackhide__ = methodcaller("errisinstance", AssertionError)

@@ -18,8 +18,8 @@ import pytest
 from outbox_mail import enqueue_many
 from outbox_mail.embedded.process import spawn
 from outbox_mail.testing.deployment import Deployment
-from outbox_mail.testing.proxy import Proxy
 from outbox_mail.testing.waiting import until
+from tests.support.proxy import Proxy
 
 START_SECONDS = 90
 MAILS = 300

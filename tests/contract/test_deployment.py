@@ -26,7 +26,7 @@ from outbox_mail.embedded.binaries import find_postgres, find_redis
 from outbox_mail.outbox.process_registry import report_progress
 from outbox_mail.settings import ENV_PREFIX, Settings
 from outbox_mail.testing.command import COMMAND
-from outbox_mail.testing.forked import python
+from outbox_mail.testing.fork_server import python
 
 ROOT = Path(__file__).parents[2]
 COMPOSE: dict[str, Any] = yaml.safe_load((ROOT / "docker-compose.yml").read_text())

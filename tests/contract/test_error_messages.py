@@ -18,7 +18,7 @@ from outbox_mail.mail.compose.dkim import Dkim
 from outbox_mail.mail.compose.prerendered import ready_made_content
 from outbox_mail.mail.sender_domains import SenderDomains
 from outbox_mail.mail.templates import Templates
-from outbox_mail.testing.messages import claimed_message
+from outbox_mail.testing.sample_rows import claimed_message
 
 CONTENT: Final = RenderedContent("S", "t", None)
 CLASSES: Final = {

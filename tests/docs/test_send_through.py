@@ -15,9 +15,9 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from outbox_mail.cli.app import app
 from outbox_mail.mail.providers.base import Deadline
 from outbox_mail.mail.providers.registry import provider_from_url
+from outbox_mail.testing.apis.oauth import TokenApi
 from outbox_mail.testing.apis.server import ApiServer
-from outbox_mail.testing.apis.tokens import TokenApi
-from outbox_mail.testing.mails import composed_mail
+from outbox_mail.testing.sample_emails import composed_mail
 from outbox_mail.testing.sink import Behaviour, Sink
 
 PAGES = ("send-through-microsoft-365", "send-through-google-workspace")

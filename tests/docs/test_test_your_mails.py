@@ -16,7 +16,7 @@ from outbox_mail import enqueue
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.errors import TemplateError
 from outbox_mail.settings import ENV_PREFIX
-from outbox_mail.testing.asked import asked_for, rendered
+from outbox_mail.testing.enqueued import asked_for, rendered
 
 FILES: Final = {
     "shop/mails/ORDER_CONFIRMED/subject.txt": "Thank you",

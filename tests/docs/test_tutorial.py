@@ -20,7 +20,7 @@ import pytest
 from outbox_mail.embedded import ports
 from outbox_mail.settings import ENV_PREFIX
 from outbox_mail.testing.command import COMMAND
-from outbox_mail.testing.forked import python
+from outbox_mail.testing.fork_server import python
 from outbox_mail.testing.waiting import until
 
 _STEP: Final = re.compile(

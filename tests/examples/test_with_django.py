@@ -7,7 +7,7 @@ from pathlib import Path
 
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.testing.dev import libpq_variables
-from outbox_mail.testing.forked import python
+from outbox_mail.testing.fork_server import python
 from tests.examples.own import example_of
 
 

@@ -9,7 +9,7 @@ import redis
 from celery import Celery
 
 from outbox_mail.testing.deployment import Deployment
-from outbox_mail.testing.forked import python
+from outbox_mail.testing.fork_server import python
 from tests.examples.own import example_of, own_tests
 
 EXAMPLE = example_of(__file__)

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from outbox_mail.testing.soak.cluster import Cluster
-from outbox_mail.testing.soak.configuration import RECOVERY_LIMIT_SECONDS
-from outbox_mail.testing.soak.faults.base import Fault
-from outbox_mail.testing.soak.faults.catalog import EARLY_FAULTS, FAULTS
-from outbox_mail.testing.soak.faults.processes import BACKLOG
-from outbox_mail.testing.soak.faults.providers import PROVIDER_FAULTS
-from outbox_mail.testing.soak.faults.receivers import RECEIVER_FAULTS
-from outbox_mail.testing.soak.runner import inject, reconcile
+from tests.support.soak.cluster import Cluster
+from tests.support.soak.configuration import RECOVERY_LIMIT_SECONDS
+from tests.support.soak.faults.base import Fault
+from tests.support.soak.faults.catalog import EARLY_FAULTS, FAULTS
+from tests.support.soak.faults.processes import BACKLOG
+from tests.support.soak.faults.providers import PROVIDER_FAULTS
+from tests.support.soak.faults.receivers import RECEIVER_FAULTS
+from tests.support.soak.runner import inject, reconcile
 
 SEED = 20_261_201
 # Crash faults run concurrently here to save time. The soak test runs each alone.

@@ -69,7 +69,7 @@ def test_a_message_that_kills_its_worker_each_time_ends_failed_and_the_rest_is_s
     done = {"SENT": 29, "FAILED": 1}
     workers: list[subprocess.Popen[bytes]] = []
     while deployment.statuses() != done:
-        workers.append(deployment.start("outbox_mail.testing.crash", "--poison", poison, "tasks.start"))
+        workers.append(deployment.start("tests.support.crash", "--poison", poison, "tasks.start"))
         deployment.until(lambda: workers[-1].poll() is not None or deployment.statuses() == done, TIMEOUT_SECONDS)
 
     assert [worker.poll() for worker in workers] == [-signal.SIGKILL, -signal.SIGKILL, None]

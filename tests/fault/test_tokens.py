@@ -7,8 +7,8 @@ from pathlib import Path
 import psycopg
 
 from outbox_mail import enqueue_many
+from outbox_mail.testing.apis.oauth import TokenApi
 from outbox_mail.testing.apis.server import ApiServer
-from outbox_mail.testing.apis.tokens import TokenApi
 from outbox_mail.testing.deployment import Deployment
 
 MAILS = 20

@@ -18,7 +18,7 @@ from typing import Any
 
 from outbox_mail.errors import TemplateError
 from outbox_mail.mail.templates import Limits, Templates
-from outbox_mail.testing.cpu import slowness
+from tests.support.cpu import slowness
 
 LIMITS = Limits(output_chars=100_000, work=500_000, cpu_seconds=0.1, source_bytes=200_000)
 MEMORY_BYTES = 1_500_000_000

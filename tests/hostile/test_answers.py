@@ -13,7 +13,7 @@ from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.mail.providers.smtp.replies import Reply, Stage, class_of, queue_id, wait_hint_seconds
 from outbox_mail.net.http.response import Answer
 from outbox_mail.telemetry.redact import MAX_CHARS, redact_text
-from outbox_mail.testing.mails import composed_mail
+from outbox_mail.testing.sample_emails import composed_mail
 
 pytestmark = pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
 

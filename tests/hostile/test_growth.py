@@ -18,7 +18,7 @@ from outbox_mail.mail.request import checked_row
 from outbox_mail.mail.templates.text_from_html import read_html
 from outbox_mail.operations.auth.api_tokens import Caller
 from outbox_mail.telemetry.redact import redact_text
-from outbox_mail.testing.messages import claimed_message
+from outbox_mail.testing.sample_rows import claimed_message
 
 pytestmark = pytest.mark.bounds(cpu_seconds=3, memory_mb=100)
 

@@ -16,7 +16,7 @@ from outbox_mail.errors import ComposeError, ErrorClass
 from outbox_mail.mail.compose import RenderedContent, compose
 from outbox_mail.mail.compose.dkim import relaxed_body_hash
 from outbox_mail.mail.providers.base import Composed
-from outbox_mail.testing.messages import claimed_message
+from outbox_mail.testing.sample_rows import claimed_message
 
 pytestmark = pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
 

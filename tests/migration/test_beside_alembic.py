@@ -22,7 +22,7 @@ from outbox_mail.alembic import TABLES, include_name, include_object, joined
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.operations.migrate import _config, _transaction
 from outbox_mail.testing.command import Command
-from outbox_mail.testing.forked import python
+from outbox_mail.testing.fork_server import python
 from tests.handles import driver_url
 
 MODELS = """

@@ -13,7 +13,7 @@ from outbox_mail.mail.providers.base import Composed, SendResult, State
 from outbox_mail.mail.providers.http.provider import HttpProvider
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.net.http.response import Answer
-from outbox_mail.testing.mails import composed_mail
+from outbox_mail.testing.sample_emails import composed_mail
 
 URLS = {
     "postmark": "postmark://key@",

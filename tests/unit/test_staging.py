@@ -15,7 +15,7 @@ from outbox_mail.mail.providers.capability_check import hand_over
 from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.mail.staging_safeguards import Guarded, Staging, staging_of
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.messages import claimed_message
+from outbox_mail.testing.sample_rows import claimed_message
 
 
 def staging(**settings: Any) -> Staging:

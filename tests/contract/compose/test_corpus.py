@@ -15,9 +15,9 @@ from outbox_mail.mail.compose.dkim import Dkim
 from outbox_mail.mail.compose.dkim_keys import dkim_keys
 from outbox_mail.mail.providers.base import Deadline, Provider
 from outbox_mail.mail.providers.registry import provider_from_url
-from outbox_mail.testing.messages import claimed_message
-from outbox_mail.testing.random_mails import RandomMail, differences
+from outbox_mail.testing.sample_rows import claimed_message
 from outbox_mail.testing.sink import Sink
+from tests.support.random_mails import RandomMail, differences
 
 FILES: Final = sorted((Path(__file__).parent / "corpus").glob("*.toml"))
 SIGNER: Final = Dkim(

@@ -23,7 +23,7 @@ package.__path__ = [os.path.join(root, "outbox_mail")]
 sys.modules["outbox_mail"] = package
 socket.gethostname = socket.getfqdn = lambda *_: host
 from outbox_mail.mail.compose import compose
-from outbox_mail.testing.random_mails import random_mails
+from tests.support.random_mails import random_mails
 dkim = None
 if signed == "signed":
     from outbox_mail.mail.compose.dkim import Dkim

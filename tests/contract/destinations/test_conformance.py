@@ -22,7 +22,7 @@ from outbox_mail.events.event import Event
 from outbox_mail.events.inbox_store import table_sql
 from outbox_mail.testing.apis.server import Api, ApiServer, Fault, Received, Reply
 from outbox_mail.testing.destinations import Arrived, Case, DestinationConformance
-from outbox_mail.testing.proxy import Proxy
+from tests.support.proxy import Proxy
 
 _numbers = itertools.count(1)
 

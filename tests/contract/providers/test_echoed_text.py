@@ -7,7 +7,7 @@ import pytest
 
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.net.http.response import Answer
-from outbox_mail.testing.mails import composed_mail
+from outbox_mail.testing.sample_emails import composed_mail
 
 
 @pytest.mark.parametrize(

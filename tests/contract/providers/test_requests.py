@@ -10,7 +10,7 @@ from outbox_mail.mail.providers.base import State
 from outbox_mail.mail.providers.http.provider import idempotency_token
 from outbox_mail.testing.apis.server import Reply
 from outbox_mail.testing.conformance import a_mail
-from outbox_mail.testing.messages import claimed_message
+from outbox_mail.testing.sample_rows import claimed_message
 
 
 def test_the_same_mail_is_the_same_request(each, connect):

@@ -16,7 +16,7 @@ import jsonschema_rs
 
 from outbox_mail.api.openapi import document
 from outbox_mail.testing.command import Command
-from outbox_mail.testing.forked import python
+from outbox_mail.testing.fork_server import python
 
 
 class Answer(NamedTuple):

@@ -14,7 +14,7 @@ import psycopg
 import pytest
 
 from outbox_mail.testing.command import COMMAND, Command
-from outbox_mail.testing.forked import python
+from outbox_mail.testing.fork_server import python
 
 Connection = psycopg.Connection[Any]
 

@@ -15,7 +15,7 @@ from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.compose import LoadedAttachment, RenderedContent, compose
 from outbox_mail.mail.providers.base import Composed, Deadline, Provider, State
 from outbox_mail.mail.providers.registry import provider_from_url
-from outbox_mail.testing.messages import claimed_message
+from outbox_mail.testing.sample_rows import claimed_message
 from outbox_mail.testing.sink import Behaviour, Sink
 
 CONTENTS: Final = [

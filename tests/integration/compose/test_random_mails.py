@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from benchmarks.roundtrip import harmed
 from outbox_mail.mail.compose import compose
-from outbox_mail.testing.random_mails import differences, random_mails
+from tests.support.random_mails import differences, random_mails
 
 
 def test_random_mails_arrive_as_they_went_in() -> None:

@@ -25,7 +25,7 @@ from outbox_mail.operations.holds.scope import Scope
 from outbox_mail.outbox.process_registry import report_progress
 from outbox_mail.outbox.records import Failure
 from outbox_mail.testing.command import Command
-from outbox_mail.testing.forked import python
+from outbox_mail.testing.fork_server import python
 from tests.circuits import open_circuit
 from tests.logins import url_of
 

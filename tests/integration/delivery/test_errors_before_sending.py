@@ -15,7 +15,7 @@ from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.testing.apis.server import ApiServer, Reply
 from outbox_mail.testing.apis.ses import SesApi
 from outbox_mail.testing.destinations import an_event
-from outbox_mail.testing.mails import composed_mail
+from outbox_mail.testing.sample_emails import composed_mail
 from outbox_mail.testing.sink import Behaviour, Sink
 
 BUG = KeyError("confidential")

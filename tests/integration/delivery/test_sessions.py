@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from outbox_mail.outbox.db.connections import open_session
-from outbox_mail.testing.proxy import Proxy
+from tests.support.proxy import Proxy
 
 
 def test_a_server_that_is_gone_without_a_word_is_missed_within_half_a_minute(database_url: str) -> None:

@@ -13,8 +13,8 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.mail.routes import Routes
 from outbox_mail.outbox.holds import circuit_breaker, parking
+from outbox_mail.testing.apis.oauth import TokenApi
 from outbox_mail.testing.apis.server import ApiServer, Fault, Reply
-from outbox_mail.testing.apis.tokens import TokenApi
 from outbox_mail.testing.sink import Behaviour, Sink
 
 Office = Any

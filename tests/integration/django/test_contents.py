@@ -23,7 +23,7 @@ from outbox_mail.mail.channel import MailChannel
 from outbox_mail.mail.providers.base import Composed
 from outbox_mail.mail.providers.parts import parts_of
 from outbox_mail.mail.templates import Templates
-from outbox_mail.testing.asked import asked_for
+from outbox_mail.testing.enqueued import asked_for
 from tests.handles import django_connection
 
 PICTURE = b"\x89PNG" + bytes(range(256))

@@ -17,7 +17,7 @@ import psycopg
 import pytest
 
 from outbox_mail.embedded import PostgresServer
-from outbox_mail.testing.forked import python
+from outbox_mail.testing.fork_server import python
 from outbox_mail.testing.sink import Sink
 
 PROJECT = Path(__file__).parent / "project"

@@ -23,10 +23,10 @@ from outbox_mail.events.event import Outgoing
 from outbox_mail.events.inbox_store import table_sql
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.testing.destinations import Arrived, Case, DestinationConformance, an_event
-from outbox_mail.testing.proxy import Proxy
 from outbox_mail.testing.rabbitmq import RabbitServer
 from outbox_mail.testing.waiting import until
 from tests.integration.events.conftest import Flow
+from tests.support.proxy import Proxy
 
 pytestmark = pytest.mark.skipif(not RabbitServer.is_installed(), reason="RabbitMQ is not installed: see .ci/rabbitmq")
 

@@ -26,10 +26,10 @@ from outbox_mail.events.destinations.event_loop import run_on_shared_loop
 from outbox_mail.events.destinations.python import PythonDestination
 from outbox_mail.events.event import Event
 from outbox_mail.outbox.write.drivers import Statement, run_async, runner
-from outbox_mail.testing.proxy import Proxy
 from tests.handles import ASYNC_HANDLES, HANDLES, Handle, django_connection, driver_url, psycopg_connection
 from tests.integration.inbox.test_inbox import SECRET, signed
 from tests.integration.inbox.test_python_destination import refusal, send
+from tests.support.proxy import Proxy
 
 NOT_COMMITTED = ("consumer_not_committed", ErrorClass.TRANSIENT)
 NOT_RUN = ("consumer_not_run", ErrorClass.TRANSIENT)

@@ -16,7 +16,7 @@ from outbox_mail.events.consumers import consumer
 from outbox_mail.events.destinations.registry import destination_of
 from outbox_mail.events.event import Event
 from outbox_mail.testing.destinations import Arrived, Case, DestinationConformance
-from outbox_mail.testing.proxy import Proxy
+from tests.support.proxy import Proxy
 
 
 class TestConsumer(DestinationConformance):

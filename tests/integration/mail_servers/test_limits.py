@@ -10,7 +10,7 @@ import pytest
 
 from outbox_mail.mail.providers.base import Composed, Deadline, SendResult, State
 from outbox_mail.mail.providers.registry import provider_from_url
-from outbox_mail.testing.mails import composed_mail
+from outbox_mail.testing.sample_emails import composed_mail
 
 MailServer = Any
 Serve = Callable[..., MailServer]

@@ -7,7 +7,7 @@ import pytest
 from outbox_mail.errors import ProviderError, Reach
 from outbox_mail.mail.providers.base import Deadline
 from outbox_mail.mail.providers.registry import provider_from_url
-from outbox_mail.testing.mails import composed_mail
+from outbox_mail.testing.sample_emails import composed_mail
 
 
 def told(provider):

@@ -28,8 +28,8 @@ from outbox_mail.outbox.records import Failure
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import compose_delivery
 from outbox_mail.settings import Settings, load_settings
+from outbox_mail.testing.apis.oauth import TokenApi
 from outbox_mail.testing.apis.server import ApiServer, Reply
-from outbox_mail.testing.apis.tokens import TokenApi
 from tests.circuits import open_circuit
 
 Connection = psycopg.Connection[Any]

@@ -16,9 +16,9 @@ from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.operations.migrate import _config, _transaction, migrate, migration_sql, pending, pending_on
 from outbox_mail.outbox.db import connections
 from outbox_mail.outbox.db.locks import AdvisoryLock
-from outbox_mail.testing.proxy import Proxy
 from outbox_mail.testing.waiting import until
 from tests.handles import driver_url
+from tests.support.proxy import Proxy
 
 NAME = "operations_migrate"
 

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 from outbox_mail import Priority, aemit, aenqueue, emit, enqueue, enqueue_many
 from outbox_mail.errors import TemplateError
 from outbox_mail.mail.templates.names import READY_MADE
-from outbox_mail.testing.arriving import Arriving
+from outbox_mail.testing.deliver_inline import Arriving
 from outbox_mail.testing.outbox import AskedOutbox
 from tests.handles import ASYNC_HANDLES, HANDLES, Handle, driver_url
 

@@ -15,7 +15,7 @@ import psycopg
 import pytest
 
 from outbox_mail.embedded import RedisServer
-from outbox_mail.testing.forked import python
+from outbox_mail.testing.fork_server import python
 from outbox_mail.testing.waiting import until
 
 Connection = psycopg.Connection[Any]

@@ -16,7 +16,7 @@ from outbox_mail.mail.providers.base import Deadline, Provider
 from outbox_mail.mail.providers.smtp import connections
 from outbox_mail.mail.providers.smtp.errors import TooManyConnectionsError
 from outbox_mail.mail.providers.smtp.session import Session
-from outbox_mail.testing.mails import composed_mail
+from outbox_mail.testing.sample_emails import composed_mail
 from outbox_mail.testing.sink import Behaviour, Fault, Sink, Step, Way
 from outbox_mail.testing.waiting import until
 

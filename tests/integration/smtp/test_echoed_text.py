@@ -6,7 +6,7 @@ import pytest
 
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
 from outbox_mail.mail.providers.base import Deadline, State
-from outbox_mail.testing.mails import composed_mail
+from outbox_mail.testing.sample_emails import composed_mail
 from outbox_mail.testing.sink import Fault, Step, Way
 
 

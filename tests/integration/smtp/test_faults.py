@@ -15,7 +15,7 @@ import pytest
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Deadline, Provider, State
 from outbox_mail.mail.providers.smtp.provider import SmtpProvider
-from outbox_mail.testing.mails import composed_mail
+from outbox_mail.testing.sample_emails import composed_mail
 from outbox_mail.testing.sink import Fault, Sink, Step, Way
 
 Connect = Callable[[str], Provider]

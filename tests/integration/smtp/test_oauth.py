@@ -17,9 +17,9 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Deadline, Provider
+from outbox_mail.testing.apis.oauth import JWT_BEARER, TokenApi
 from outbox_mail.testing.apis.server import ApiServer, Fault, Reply
-from outbox_mail.testing.apis.tokens import JWT_BEARER, TokenApi
-from outbox_mail.testing.mails import composed_mail
+from outbox_mail.testing.sample_emails import composed_mail
 from outbox_mail.testing.sink import Behaviour, Sink, Step, Way
 from outbox_mail.testing.sink import Fault as SinkFault
 

@@ -7,7 +7,7 @@ import pytest
 
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Deadline, State
-from outbox_mail.testing.mails import composed_mail
+from outbox_mail.testing.sample_emails import composed_mail
 from outbox_mail.testing.sink import Fault, Step, Way
 
 BUSY = b"421 4.7.0 not you\r\n"

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Deadline, Provider, State
-from outbox_mail.testing.mails import composed_mail
+from outbox_mail.testing.sample_emails import composed_mail
 from outbox_mail.testing.sink import Behaviour, Fault, Sink, Step, Way
 
 

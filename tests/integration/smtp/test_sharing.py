@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from outbox_mail.errors import ProviderError
 from outbox_mail.mail.providers.base import Deadline, Provider
-from outbox_mail.testing.mails import composed_mail
+from outbox_mail.testing.sample_emails import composed_mail
 from outbox_mail.testing.sink import Sink
 
 

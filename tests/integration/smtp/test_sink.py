@@ -15,7 +15,7 @@ import pytest
 
 from outbox_mail.errors import ProviderError
 from outbox_mail.mail.providers.base import Deadline, Provider
-from outbox_mail.testing.mails import composed_mail
+from outbox_mail.testing.sample_emails import composed_mail
 
 Connect = Callable[[str], Provider]
 Start = Callable[..., tuple["subprocess.Popen[str]", int]]

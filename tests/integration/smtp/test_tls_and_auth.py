@@ -12,7 +12,7 @@ import trustme
 
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Deadline, Provider
-from outbox_mail.testing.mails import composed_mail
+from outbox_mail.testing.sample_emails import composed_mail
 from outbox_mail.testing.sink import Behaviour, Fault, Sink, Step, Way
 
 Connect = Callable[[str], Provider]

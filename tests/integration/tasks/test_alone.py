@@ -14,8 +14,8 @@ from outbox_mail.operations.doctor import Level, configuration
 from outbox_mail.operations.status.processes import health, list_processes
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.deployment import Deployment
-from outbox_mail.testing.proxy import Proxy
 from relay.standalone import repeat
+from tests.support.proxy import Proxy
 
 Connection = psycopg.Connection[Any]
 NO_BROKER = {"OUTBOX_MAIL_BROKER_URL": "redis://127.0.0.1:1/0"}

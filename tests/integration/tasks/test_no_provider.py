@@ -19,7 +19,7 @@ import pytest
 
 from outbox_mail import enqueue
 from outbox_mail.testing.deployment import Deployment
-from outbox_mail.testing.forked import python
+from outbox_mail.testing.fork_server import python
 from outbox_mail.testing.waiting import until
 
 Connection = psycopg.Connection[Any]

@@ -18,8 +18,8 @@ from outbox_mail.operations.status.processes import list_processes
 from outbox_mail.outbox.process_registry import report_progress
 from outbox_mail.testing.command import Command
 from outbox_mail.testing.deployment import Deployment
-from outbox_mail.testing.proxy import Proxy
 from tests.logins import url_of
+from tests.support.proxy import Proxy
 
 Connection = psycopg.Connection[Any]
 Child = subprocess.Popen[bytes]

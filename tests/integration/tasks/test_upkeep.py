@@ -107,7 +107,7 @@ def test_what_beat_asks_for_is_done_by_workers_whose_clocks_are_ahead_of_its_own
         "UPDATE email_messages SET status = 'SENDING', claims = 1, locked_at = now() - interval '1 hour' WHERE id = %s",
         [stuck],
     )
-    deployment.start("outbox_mail.testing.crash", "--clock-seconds", "600", "tasks.start")
+    deployment.start("tests.support.crash", "--clock-seconds", "600", "tasks.start")
     deployment.beat(OUTBOX_MAIL_REAP_INTERVAL_SECONDS="1")
 
     deployment.until(lambda: deployment.statuses() == {"PENDING": 1})

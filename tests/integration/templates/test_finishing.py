@@ -10,7 +10,7 @@ import pytest
 from outbox_mail.errors import ComposeError, ErrorClass, TemplateError
 from outbox_mail.mail.compose import LoadedAttachment, RenderedContent, compose
 from outbox_mail.mail.templates import Templates
-from outbox_mail.testing.messages import claimed_message
+from outbox_mail.testing.sample_rows import claimed_message
 
 Write = Callable[[Mapping[str, str]], Templates]
 

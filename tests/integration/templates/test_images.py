@@ -15,7 +15,7 @@ from outbox_mail.errors import ErrorClass, TemplateError
 from outbox_mail.mail.compose import compose
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.images import MOST_IMAGES
-from outbox_mail.testing.messages import claimed_message
+from outbox_mail.testing.sample_rows import claimed_message
 
 Write = Callable[[Mapping[str, str]], Templates]
 PNG = base64.b64decode(

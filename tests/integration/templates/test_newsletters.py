@@ -15,7 +15,7 @@ import pytest
 
 from outbox_mail.mail.compose import RenderedContent, compose
 from outbox_mail.mail.templates import Templates
-from outbox_mail.testing.messages import claimed_message
+from outbox_mail.testing.sample_rows import claimed_message
 
 SAMPLES = Path(__file__).with_name("newsletters")
 EDITORS = ["mailchimp", "mjml", "stripo", "word"]

@@ -13,8 +13,8 @@ from outbox_mail.outbox.status import Status
 from outbox_mail.runtime.periodic_jobs import Upkeep
 from outbox_mail.runtime.wiring import compose_database, compose_stores
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.proxy import Proxy
 from tests.integration.upkeep.conftest import Keeper
+from tests.support.proxy import Proxy
 
 
 @contextmanager

@@ -21,7 +21,7 @@ from outbox_mail.mail.addresses import canonical_mailbox, parse_mailbox
 from outbox_mail.mail.compose import LoadedAttachment, RenderedContent, compose
 from outbox_mail.mail.headers import checked_headers
 from outbox_mail.mail.headers.encoded_words import encoded_words
-from outbox_mail.testing.messages import claimed_message
+from outbox_mail.testing.sample_rows import claimed_message
 
 _CHARACTERS = st.characters(exclude_categories=["Cs"])
 _AWKWARD = st.sampled_from(

@@ -18,7 +18,7 @@ import pytest
 from outbox_mail.errors import ComposeError, ErrorClass
 from outbox_mail.mail.compose import LoadedAttachment, RenderedContent, compose
 from outbox_mail.mail.providers.base import Composed
-from outbox_mail.testing.messages import claimed_message
+from outbox_mail.testing.sample_rows import claimed_message
 
 CONTENT: Final = RenderedContent("Order 42", "Hello\n", None)
 SUBJECT: Final = "Siparişiniz yola çıktı"
@@ -83,7 +83,7 @@ def test_a_small_mail_byte_by_byte() -> None:
 _PROGRAM: Final = """
 import hashlib
 from outbox_mail.mail.compose import LoadedAttachment, RenderedContent, compose
-from outbox_mail.testing.messages import claimed_message
+from outbox_mail.testing.sample_rows import claimed_message
 mail = compose(
     claimed_message(headers=dict([("X-B", "b"), ("X-A", "a ş")]), to=["Ayşe <a@örnek.example>"], cc=["b@x.test"]),
     RenderedContent("Sipariş", "metin ş", "<img src='cid:logo'>ş"),

@@ -29,7 +29,7 @@ from outbox_mail.mail.compose import LoadedAttachment, RenderedContent, compose
 from outbox_mail.mail.compose.dkim import Dkim, relaxed_body_hash
 from outbox_mail.mail.compose.dkim_keys import dkim_keys
 from outbox_mail.mail.providers.base import Composed
-from outbox_mail.testing.messages import claimed_message
+from outbox_mail.testing.sample_rows import claimed_message
 
 RSA: Final = generate_private_key(65537, 2048)
 ED25519: Final = Ed25519PrivateKey.generate()

@@ -12,7 +12,7 @@ import pytest
 
 from outbox_mail.errors import ComposeError, ErrorClass
 from outbox_mail.mail.compose import LoadedAttachment, RenderedContent, compose
-from outbox_mail.testing.messages import claimed_message
+from outbox_mail.testing.sample_rows import claimed_message
 
 CONTENT: Final = RenderedContent("Subject", "Text\n", '<p>Hello</p><img src="cid:logo">')
 

@@ -12,7 +12,7 @@ import pytest
 from outbox_mail.mail.attachments.deserialize import refs_from_json
 from outbox_mail.mail.compose import LoadedAttachment, RenderedContent, compose
 from outbox_mail.mail.providers.parts import parts_of
-from outbox_mail.testing.messages import claimed_message
+from outbox_mail.testing.sample_rows import claimed_message
 
 TERMS: Final = "İade koşulları: 14 gün\r\n"
 CALENDAR: Final = (

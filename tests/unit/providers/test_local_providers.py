@@ -14,7 +14,7 @@ from outbox_mail.mail.providers.base import Deadline, RecipientOutcome, State
 from outbox_mail.mail.providers.console import ConsoleProvider
 from outbox_mail.mail.providers.maildir import FolderProvider
 from outbox_mail.mail.providers.memory import MemoryProvider
-from outbox_mail.testing.mails import composed_mail
+from outbox_mail.testing.sample_emails import composed_mail
 
 
 def soon() -> Deadline:

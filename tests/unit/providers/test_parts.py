@@ -17,9 +17,9 @@ from outbox_mail.mail.compose import compose
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.providers.base import Composed
 from outbox_mail.mail.providers.parts import Contact, parts_of
-from outbox_mail.testing.mails import composed_mail
-from outbox_mail.testing.messages import claimed_message
-from outbox_mail.testing.random_mails import RandomMail, canonical, random_mails
+from outbox_mail.testing.sample_emails import composed_mail
+from outbox_mail.testing.sample_rows import claimed_message
+from tests.support.random_mails import RandomMail, canonical, random_mails
 
 _MAILS = 150
 _BLANKS = re.compile(r"[\x00-\x20\x7f-\x9f\u2028\u2029]+")

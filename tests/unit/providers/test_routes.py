@@ -16,7 +16,7 @@ from outbox_mail.mail.providers.config import named_providers, read_providers
 from outbox_mail.mail.routes import Routes, routes_from_toml
 from outbox_mail.outbox.deliver.rate_limits import Limit, RateLimits
 from outbox_mail.settings import Settings, load_settings
-from outbox_mail.testing.messages import claimed_message
+from outbox_mail.testing.sample_rows import claimed_message
 
 PROVIDERS = ("ses", "postmark", "relay")
 

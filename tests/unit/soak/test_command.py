@@ -8,10 +8,10 @@ from itertools import islice
 
 import pytest
 
-from outbox_mail.testing.soak import __main__ as command
-from outbox_mail.testing.soak.email_checks import EmailSummary
-from outbox_mail.testing.soak.faults.catalog import EARLY_FAULTS, FAULTS, schedule_faults
-from outbox_mail.testing.soak.report import Report
+from tests.support.soak import __main__
+from tests.support.soak.email_checks import EmailSummary
+from tests.support.soak.faults.catalog import EARLY_FAULTS, FAULTS, schedule_faults
+from tests.support.soak.report import Report
 
 
 @pytest.mark.parametrize(("violations", "code"), [([], 0), (["lost: 1"], 1)])
@@ -19,9 +19,9 @@ def test_violations_set_the_exit_code_and_appear_in_the_json(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], violations: list[str], code: int
 ) -> None:
     report = Report(7, 60.0, [], EmailSummary(lost=len(violations), committed=5), violations)
-    monkeypatch.setattr(command, "_run", lambda *_: report)
+    monkeypatch.setattr(__main__, "_run", lambda *_: report)
 
-    assert command.main(["--seconds", "60", "--seed", "7", "--json"]) == code
+    assert __main__.main(["--seconds", "60", "--seed", "7", "--json"]) == code
 
     printed = json.loads(capsys.readouterr().out.splitlines()[-1])
     assert (printed["ok"], printed["seed"], printed["lost"], printed["committed"]) == (
@@ -36,7 +36,7 @@ def test_violations_set_the_exit_code_and_appear_in_the_json(
 @pytest.mark.parametrize("arguments", [["--fault", "meteor"], ["--fault", "failover", "--single-provider"]])
 def test_selecting_no_fault_is_a_usage_error(arguments: list[str]) -> None:
     with pytest.raises(SystemExit) as raised:
-        command.main(arguments)
+        __main__.main(arguments)
 
     assert raised.value.code == 2
 

@@ -7,9 +7,9 @@ from uuid import UUID
 import pytest
 
 from outbox_mail.testing.sink import Accepted
-from outbox_mail.testing.soak.email_checks import MAX_REJECTIONS, EmailRow, check_emails
-from outbox_mail.testing.soak.email_producer import EnqueuedEmails
-from outbox_mail.testing.soak.report import Injection, Report
+from tests.support.soak.email_checks import MAX_REJECTIONS, EmailRow, check_emails
+from tests.support.soak.email_producer import EnqueuedEmails
+from tests.support.soak.report import Injection, Report
 
 ONE, TWO = UUID(int=1), UUID(int=2)
 SENT, PENDING = EmailRow("SENT", None), EmailRow("PENDING", None)

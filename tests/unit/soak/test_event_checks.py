@@ -7,9 +7,9 @@ from uuid import UUID
 
 import pytest
 
-from outbox_mail.testing.soak.event_checks import DeliveryRow, DestinationLog, check_events
-from outbox_mail.testing.soak.event_producer import EmittedEvents
-from outbox_mail.testing.soak.receiver import EventRecord
+from tests.support.soak.event_checks import DeliveryRow, DestinationLog, check_events
+from tests.support.soak.event_producer import EmittedEvents
+from tests.support.soak.receiver import EventRecord
 
 FIRST, SECOND, OTHER = (
     EventRecord(UUID(int=number), order, sequence) for number, order, sequence in ((1, 7, 1), (2, 7, 2), (3, 8, 1))

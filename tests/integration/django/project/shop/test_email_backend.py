@@ -5,7 +5,7 @@ from django.core import mail
 from django.db import connection, transaction
 from django.test import TestCase, TransactionTestCase, override_settings
 
-from outbox_mail.testing.asked import asked_for
+from outbox_mail.testing.enqueued import asked_for
 
 # Django's test runner puts a backend of its own in the place of the setting.
 through_the_outbox = override_settings(EMAIL_BACKEND="outbox_mail.django.EmailBackend")

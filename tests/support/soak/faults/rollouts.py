@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from outbox_mail.testing.soak.cluster import Cluster
-from outbox_mail.testing.soak.faults.base import define_fault
+from tests.support.soak.cluster import Cluster
+from tests.support.soak.faults.base import define_fault
 
 
 @contextmanager

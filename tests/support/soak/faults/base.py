@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
 
-from outbox_mail.testing.soak.cluster import Cluster
+from tests.support.soak.cluster import Cluster
 
 IsFinished = Callable[[], bool]
 """Returns True once the fault can have no further effect."""

@@ -10,8 +10,8 @@ from typing import Any, Final
 from uuid import UUID
 
 from outbox_mail.testing.sink import Accepted
-from outbox_mail.testing.soak.email_producer import EnqueuedEmails
-from outbox_mail.testing.soak.recipients import REJECTIONS
+from tests.support.soak.email_producer import EnqueuedEmails
+from tests.support.soak.recipients import REJECTIONS
 
 MAX_REJECTIONS: Final = 10
 """Maximum number of times the service may try a bad recipient."""

@@ -10,10 +10,10 @@ import psycopg
 
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.embedded.ports import LOOPBACK
-from outbox_mail.testing.proxy import Proxy
-from outbox_mail.testing.soak import consumer
-from outbox_mail.testing.soak.event_checks import DestinationLog
-from outbox_mail.testing.soak.receiver import EventRecord, Receiver
+from tests.support.proxy import Proxy
+from tests.support.soak import consumer
+from tests.support.soak.event_checks import DestinationLog
+from tests.support.soak.receiver import EventRecord, Receiver
 
 _INITIAL_RECEIVERS: Final = ("erp", "marketplace", "logistics")
 

@@ -10,9 +10,9 @@ from typing import Final, Literal
 import psycopg
 
 from outbox_mail.embedded import PostgresServer, RedisServer
-from outbox_mail.testing.soak.cluster import Cluster
-from outbox_mail.testing.soak.configuration import MAX_IN_FLIGHT
-from outbox_mail.testing.soak.faults.base import define_fault
+from tests.support.soak.cluster import Cluster
+from tests.support.soak.configuration import MAX_IN_FLIGHT
+from tests.support.soak.faults.base import define_fault
 
 _EXHAUST_SECONDS: Final = 1.0
 _SLOW_SECONDS: Final = 0.1

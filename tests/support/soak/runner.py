@@ -13,14 +13,14 @@ import psycopg
 
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.testing.soak.cluster import Cluster
-from outbox_mail.testing.soak.configuration import RECOVERY_LIMIT_SECONDS
-from outbox_mail.testing.soak.email_checks import EmailRow, EmailSummary, check_emails
-from outbox_mail.testing.soak.event_checks import DeliveryRow, EventSummary, check_events
-from outbox_mail.testing.soak.faults.base import Fault
-from outbox_mail.testing.soak.faults.catalog import schedule_faults
-from outbox_mail.testing.soak.receiver import EventRecord
-from outbox_mail.testing.soak.report import Injection, Report
+from tests.support.soak.cluster import Cluster
+from tests.support.soak.configuration import RECOVERY_LIMIT_SECONDS
+from tests.support.soak.email_checks import EmailRow, EmailSummary, check_emails
+from tests.support.soak.event_checks import DeliveryRow, EventSummary, check_events
+from tests.support.soak.faults.base import Fault
+from tests.support.soak.faults.catalog import schedule_faults
+from tests.support.soak.receiver import EventRecord
+from tests.support.soak.report import Injection, Report
 
 _MAX_FAULT_SECONDS: Final = 3.0
 """Upper limit of a fault's random duration. ``Fault.min_seconds`` overrides it."""
@@ -106,7 +106,7 @@ def run_soak(
     cluster: Cluster, faults: Sequence[Fault], *, seed: int, seconds: float, log: Callable[[str], None]
 ) -> Report:
     """Inject ``faults`` in seeded order for at least ``seconds``. Stop early if the service does not recover."""
-    rng = random.Random(seed)  # noqa: S311 - must be reproducible
+    rng = random.Random(seed)
     started_at = time.monotonic()
     injections: list[Injection] = []
     violations: list[str] = []

@@ -12,7 +12,7 @@ from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import compose_delivery
 from outbox_mail.testing.inbox.received import Received
-from outbox_mail.testing.record import MAILS, Outcome, Record, Written
+from outbox_mail.testing.recorder import MAILS, Outcome, Record, Written
 
 # pytest shows the test's own line, and what the error says.
 __tracebackhide__ = methodcaller("errisinstance", AssertionError)

@@ -7,7 +7,7 @@ from typing import Any, Final
 from outbox_mail.events.consumers import consumer
 from outbox_mail.events.event import Event
 from outbox_mail.events.inbox_store import table_sql
-from outbox_mail.testing.soak.poison import POISON_EVENT_TYPE, kill_process
+from tests.support.soak.poison import POISON_EVENT_TYPE, kill_process
 
 NAME: Final = "bookings"
 DATABASE_VARIABLE: Final = "FINANCE_DATABASE_URL"

@@ -13,12 +13,12 @@ import psycopg
 
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import transitions
-from outbox_mail.testing.crash import Point
 from outbox_mail.testing.sink import Fault as SinkFault
 from outbox_mail.testing.sink import Step, Way
-from outbox_mail.testing.soak.cluster import Cluster
-from outbox_mail.testing.soak.configuration import CONCURRENCY, LEASE_SECONDS
-from outbox_mail.testing.soak.faults.base import Fault, IsFinished, define_fault
+from tests.support.crash import Point
+from tests.support.soak.cluster import Cluster
+from tests.support.soak.configuration import CONCURRENCY, LEASE_SECONDS
+from tests.support.soak.faults.base import Fault, IsFinished, define_fault
 
 BACKLOG: Final = 200
 """More emails than all delivery threads together can send concurrently."""

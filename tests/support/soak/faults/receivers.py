@@ -13,9 +13,9 @@ from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.messages.actions import REQUEUE, act_on_all, find
 from outbox_mail.testing.apis.server import Fault as HttpFault
 from outbox_mail.testing.apis.server import Reply
-from outbox_mail.testing.soak.cluster import Cluster
-from outbox_mail.testing.soak.faults.base import define_fault
-from outbox_mail.testing.soak.faults.servers import disrupt_network
+from tests.support.soak.cluster import Cluster
+from tests.support.soak.faults.base import define_fault
+from tests.support.soak.faults.servers import disrupt_network
 
 _REQUEUE_LIMIT: Final = 10_000
 _RECORD_SECONDS: Final = 60.0

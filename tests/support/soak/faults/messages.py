@@ -11,11 +11,11 @@ from uuid import UUID
 import psycopg
 
 from outbox_mail.events.emission import emit_many
-from outbox_mail.testing.soak.cluster import Cluster
-from outbox_mail.testing.soak.configuration import CONCURRENCY, MAX_REAPS, RECOVERY_LIMIT_SECONDS, SENDING_KINDS
-from outbox_mail.testing.soak.faults.base import IsFinished, define_fault
-from outbox_mail.testing.soak.poison import POISON_EVENT_TYPE
-from outbox_mail.testing.soak.recipients import REJECTIONS
+from tests.support.soak.cluster import Cluster
+from tests.support.soak.configuration import CONCURRENCY, MAX_REAPS, RECOVERY_LIMIT_SECONDS, SENDING_KINDS
+from tests.support.soak.faults.base import IsFinished, define_fault
+from tests.support.soak.poison import POISON_EVENT_TYPE
+from tests.support.soak.recipients import REJECTIONS
 
 _HEALTHY: Final = ("plain",) * 5
 _RUN_LENGTH: Final = 12

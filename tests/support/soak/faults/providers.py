@@ -15,10 +15,10 @@ from outbox_mail.testing.apis.postmark import error
 from outbox_mail.testing.apis.server import Reply
 from outbox_mail.testing.sink import Fault as SinkFault
 from outbox_mail.testing.sink import Step, Way
-from outbox_mail.testing.soak.cluster import Cluster
-from outbox_mail.testing.soak.configuration import MAX_IN_FLIGHT
-from outbox_mail.testing.soak.faults.base import define_fault
-from outbox_mail.testing.soak.faults.smtp import stop_smtp_server
+from tests.support.soak.cluster import Cluster
+from tests.support.soak.configuration import MAX_IN_FLIGHT
+from tests.support.soak.faults.base import define_fault
+from tests.support.soak.faults.smtp import stop_smtp_server
 
 _TIMEOUT_SECONDS: Final = 60.0
 

@@ -7,15 +7,15 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
-from outbox_mail.testing.soak.cluster import Cluster
-from outbox_mail.testing.soak.faults.base import Fault, define_fault
-from outbox_mail.testing.soak.faults.messages import POISON_FAULT, RECIPIENT_FAULTS
-from outbox_mail.testing.soak.faults.processes import BACKLOG, PROCESS_FAULTS
-from outbox_mail.testing.soak.faults.providers import FAILOVER_FAULTS, PROVIDER_FAULTS
-from outbox_mail.testing.soak.faults.receivers import RECEIVER_FAULTS
-from outbox_mail.testing.soak.faults.rollouts import ROLLOUT_FAULTS
-from outbox_mail.testing.soak.faults.servers import SERVER_FAULTS
-from outbox_mail.testing.soak.faults.smtp import SMTP_FAULTS
+from tests.support.soak.cluster import Cluster
+from tests.support.soak.faults.base import Fault, define_fault
+from tests.support.soak.faults.messages import POISON_FAULT, RECIPIENT_FAULTS
+from tests.support.soak.faults.processes import BACKLOG, PROCESS_FAULTS
+from tests.support.soak.faults.providers import FAILOVER_FAULTS, PROVIDER_FAULTS
+from tests.support.soak.faults.receivers import RECEIVER_FAULTS
+from tests.support.soak.faults.rollouts import ROLLOUT_FAULTS
+from tests.support.soak.faults.servers import SERVER_FAULTS
+from tests.support.soak.faults.smtp import SMTP_FAULTS
 
 
 @contextmanager

@@ -21,16 +21,16 @@ from outbox_mail.operations.migrate import migrate
 from outbox_mail.testing.apis.postmark import PostmarkApi
 from outbox_mail.testing.apis.server import ApiServer
 from outbox_mail.testing.deployment import Deployment, environment_for
-from outbox_mail.testing.proxy import Proxy
 from outbox_mail.testing.sink import Accepted, Sink
-from outbox_mail.testing.soak import consumer, poison
-from outbox_mail.testing.soak.configuration import PROCESSES, ROUTES, SENDING_KINDS, SETTINGS, format_providers_file
-from outbox_mail.testing.soak.destinations import Destinations
-from outbox_mail.testing.soak.email_checks import count_deliveries
-from outbox_mail.testing.soak.email_producer import EmailProducer, write_templates
-from outbox_mail.testing.soak.event_producer import EmittedEvents, EventProducer
-from outbox_mail.testing.soak.recipients import RejectingBehaviour
 from outbox_mail.testing.waiting import until
+from tests.support.proxy import Proxy
+from tests.support.soak import consumer, poison
+from tests.support.soak.configuration import PROCESSES, ROUTES, SENDING_KINDS, SETTINGS, format_providers_file
+from tests.support.soak.destinations import Destinations
+from tests.support.soak.email_checks import count_deliveries
+from tests.support.soak.email_producer import EmailProducer, write_templates
+from tests.support.soak.event_producer import EmittedEvents, EventProducer
+from tests.support.soak.recipients import RejectingBehaviour
 
 _CREDENTIALS: Final = ("shop", "secret")
 _NOOP_SECONDS: Final = 0.3
@@ -140,7 +140,7 @@ class Cluster:
             (self._folder / f"{kind}.toml").write_text(format_providers_file(urls, self.routes), "utf-8")
 
     def launch(self, kind: str, *crash_options: str) -> _Child:
-        """Start a process. With options for ``outbox_mail.testing.crash``, it is not added to ``running``."""
+        """Start a process. With options for ``tests.support.crash``, it is not added to ``running``."""
         deployment = self.deployments[kind]
         arguments = {
             "relay": ["relay"],
@@ -149,7 +149,7 @@ class Cluster:
             "run": ["relay.standalone"],
         }[kind]
         if crash_options:
-            return deployment.start("outbox_mail.testing.crash", *crash_options, *arguments)
+            return deployment.start("tests.support.crash", *crash_options, *arguments)
         if kind in SENDING_KINDS:
             arguments.insert(0, poison.__name__)
         child = deployment.start(*arguments)

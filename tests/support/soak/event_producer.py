@@ -10,7 +10,7 @@ import psycopg
 
 from outbox_mail.events.emission import emit_many
 from outbox_mail.events.request import EventRequest
-from outbox_mail.testing.soak.producer import Producer
+from tests.support.soak.producer import Producer
 
 _ACTIVE_ORDERS: Final = 20
 """Size of the sliding window of orders that receive events."""

@@ -18,7 +18,7 @@ class Producer(ABC):
 
     def __init__(self, url: str, seed: int, *, rate: float) -> None:
         self._url = url
-        self._random = random.Random(seed)  # noqa: S311 - must be reproducible
+        self._random = random.Random(seed)
         self._rate = rate
         self._stopping = threading.Event()
         self._running = threading.Event()

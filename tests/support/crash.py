@@ -1,6 +1,6 @@
 """A process of the service that kills itself at a chosen point, or whose clock is wrong.
 
-``python -m outbox_mail.testing.crash --at accepted --after 3 tasks.start`` is the worker itself, but for one
+``python -m tests.support.crash --at accepted --after 3 tasks.start`` is the worker itself, but for one
 function that is followed by SIGKILL when it has done its work for the third time.
 """
 
@@ -152,7 +152,7 @@ def _die() -> NoReturn:
 
 def main() -> None:
     """Arm this process, then become the module that is named."""
-    parser = argparse.ArgumentParser(prog="python -m outbox_mail.testing.crash", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.support.crash", description=__doc__)
     parser.add_argument("--at", type=Point, help=f"one of: {', '.join(Point)}")
     parser.add_argument("--after", type=int, default=1, help="at the how manieth time (default: the first)")
     parser.add_argument("--poison", type=UUID, metavar="ID", help="die whenever this message was claimed")
@@ -163,7 +163,7 @@ def main() -> None:
     if given.clock_seconds:
         # Before anything else is loaded that may keep a clock of its own. The monotonic clock stays right, as it does
         # on a host whose date is wrong.
-        import time_machine  # noqa: PLC0415
+        import time_machine
 
         time_machine.travel(timedelta(seconds=given.clock_seconds), tick=True).start()
     if given.at:

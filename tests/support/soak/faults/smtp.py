@@ -8,11 +8,11 @@ from typing import Any, Final
 
 from outbox_mail.testing.sink import Fault as SinkFault
 from outbox_mail.testing.sink import Step, Way
-from outbox_mail.testing.soak.cluster import Cluster
-from outbox_mail.testing.soak.configuration import MAX_IN_FLIGHT
-from outbox_mail.testing.soak.faults.base import IsFinished, define_fault
-from outbox_mail.testing.soak.faults.processes import shut_down
-from outbox_mail.testing.soak.faults.servers import disrupt_network
+from tests.support.soak.cluster import Cluster
+from tests.support.soak.configuration import MAX_IN_FLIGHT
+from tests.support.soak.faults.base import IsFinished, define_fault
+from tests.support.soak.faults.processes import shut_down
+from tests.support.soak.faults.servers import disrupt_network
 
 _REPEATS: Final = 4
 """Default number of times the server misbehaves during one fault."""

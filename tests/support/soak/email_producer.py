@@ -13,10 +13,10 @@ import psycopg
 from outbox_mail.constants import Priority
 from outbox_mail.mail.enqueue import enqueue_many
 from outbox_mail.mail.request import MessageRequest
-from outbox_mail.testing.soak.configuration import ROUTES
-from outbox_mail.testing.soak.poison import POISON_TEMPLATE
-from outbox_mail.testing.soak.producer import Producer
-from outbox_mail.testing.soak.recipients import build_address
+from tests.support.soak.configuration import ROUTES
+from tests.support.soak.poison import POISON_TEMPLATE
+from tests.support.soak.producer import Producer
+from tests.support.soak.recipients import build_address
 
 _ORDERING_KEYS: Final = ("orders-1", "orders-2", "orders-3", "orders-4")
 

@@ -1,4 +1,4 @@
-"""Poison messages. ``python -m outbox_mail.testing.soak.poison MODULE`` runs a process that poison emails kill."""
+"""Poison messages. ``python -m tests.support.soak.poison MODULE`` runs a process that poison emails kill."""
 
 from __future__ import annotations
 

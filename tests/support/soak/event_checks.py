@@ -8,8 +8,8 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from outbox_mail.testing.soak.event_producer import EmittedEvents
-from outbox_mail.testing.soak.receiver import EventRecord
+from tests.support.soak.event_producer import EmittedEvents
+from tests.support.soak.receiver import EventRecord
 
 _MAX_DETAILS: Final = 20
 """Maximum number of violations that are described individually."""

@@ -10,11 +10,11 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from outbox_mail.testing.soak.cluster import Cluster
-from outbox_mail.testing.soak.faults.base import Fault
-from outbox_mail.testing.soak.faults.catalog import FAULTS
-from outbox_mail.testing.soak.report import Report
-from outbox_mail.testing.soak.runner import run_soak
+from tests.support.soak.cluster import Cluster
+from tests.support.soak.faults.base import Fault
+from tests.support.soak.faults.catalog import FAULTS
+from tests.support.soak.report import Report
+from tests.support.soak.runner import run_soak
 
 
 def main(arguments: list[str] | None = None) -> int:

@@ -25,7 +25,7 @@ from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.headers import checked_headers
 from outbox_mail.mail.message import Message as Row
-from outbox_mail.testing.messages import claimed_message
+from outbox_mail.testing.sample_rows import claimed_message
 
 _WORDS: Final = (
     *("Order", "Sipariş", "İstanbul", "漢字", "שלום", "مرحبا", "Ünïcödé", "e\u0301", "👨‍👩‍👧", "🌷", "naïve", "Straße"),
@@ -82,7 +82,7 @@ class RandomMail:
 def random_mails(seed: int, count: int) -> Iterator[RandomMail]:
     """``count`` mails, the same for the same ``seed``."""
     # Nobody's secret: the same seed must give the same mails.
-    chance = random.Random(seed)  # noqa: S311
+    chance = random.Random(seed)
     for _ in range(count):
         yield _mail(chance)
 

@@ -6,9 +6,9 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Any
 
-from outbox_mail.testing.soak.configuration import RECOVERY_LIMIT_SECONDS
-from outbox_mail.testing.soak.email_checks import EmailSummary
-from outbox_mail.testing.soak.event_checks import EventSummary
+from tests.support.soak.configuration import RECOVERY_LIMIT_SECONDS
+from tests.support.soak.email_checks import EmailSummary
+from tests.support.soak.event_checks import EventSummary
 
 
 @dataclass(frozen=True, slots=True)
