@@ -21,6 +21,7 @@ NAMES = (
     "send",
     "servers",
 )
+_MODULES = {"people": "operator_queries", "servers": "postgres_builds"}
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -32,7 +33,7 @@ def main(arguments: list[str] | None = None) -> int:
     if not given or given[0] not in NAMES:
         print(f"Name a measurement: {', '.join(NAMES)}", file=sys.stderr)
         return 2
-    module = import_module(f"benchmarks.{given[0]}")
+    module = import_module(f"benchmarks.{_MODULES.get(given[0], given[0])}")
     return int(module.main(given[1:]))
 
 

@@ -18,10 +18,10 @@ from uuid import UUID
 
 import psycopg
 
-from benchmarks import rows, service
-from benchmarks.face import AtLeast, AtMost, Target, pairwise, parser, report
+from benchmarks import seed_data, service
+from benchmarks.harness import AtLeast, AtMost, Target, pairwise, parser, report
+from benchmarks.infrastructure import Stage, stage
 from benchmarks.service import Journal
-from benchmarks.stage import Stage, stage
 from outbox_mail import Priority, enqueue_many
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.migrate import migrate
@@ -65,15 +65,15 @@ def enlarge(url: str, millions: float) -> None:
         ).fetchone()
     assert row is not None
     sent = round(millions * 1e6)
-    rows.fill(
+    seed_data.fill(
         url,
-        rows.Rows(sent, f"now() - ({sent} - n + 600) * interval '1 second'", rows.SENT),
-        rows.Rows(
+        seed_data.Rows(sent, f"now() - ({sent} - n + 600) * interval '1 second'", seed_data.SENT),
+        seed_data.Rows(
             sent // 5,
             "now() - interval '1 hour'",
             dict.fromkeys(("send_at", "due_at"), "now() + n * interval '1 minute'"),
         ),
-        rows.Rows(
+        seed_data.Rows(
             sent // 50,
             "now() - n * interval '1 second'",
             {"template": "'PAUSED'", "due_at": "at", "hold_id": str(row[0])},

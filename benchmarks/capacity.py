@@ -16,9 +16,9 @@ import psycopg
 import redis
 
 from benchmarks import contenders, service
-from benchmarks.face import parser, report
-from benchmarks.processes import cpu_seconds, pss_bytes
-from benchmarks.stage import Stage, stage
+from benchmarks.harness import parser, report
+from benchmarks.infrastructure import Stage, stage
+from benchmarks.process_stats import cpu_seconds, pss_bytes
 from outbox_mail.testing.waiting import until
 
 MAILS: Final = 5000

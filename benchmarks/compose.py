@@ -21,7 +21,7 @@ from email.utils import format_datetime
 from typing import Final
 from uuid import UUID
 
-from benchmarks.face import AtLeast, parser, report
+from benchmarks.harness import AtLeast, parser, report
 from outbox_mail.mail.compose import LoadedAttachment, RenderedContent, compose
 from outbox_mail.mail.message import Message
 

@@ -12,9 +12,9 @@ from typing import Any, Final
 import psycopg
 
 from benchmarks import service as service_stage
-from benchmarks.peers.event import ENTITIES, EVENT, SECRET
+from benchmarks.infrastructure import ROOT, Stage, peers_python
+from benchmarks.peers.sample_event import ENTITIES, EVENT, SECRET
 from benchmarks.service import PARAMETERS, TEMPLATE
-from benchmarks.stage import ROOT, Stage, peers_python
 from outbox_mail import EventRequest, MessageRequest, emit_many, enqueue_many
 
 Environment = Mapping[str, str]
@@ -33,7 +33,7 @@ class Contender:
     environment: Mapping[str, str] = field(default_factory=dict)
     all_sent: Callable[[psycopg.Connection[Any], int], bool] = lambda _connection, _mails: True
     """Whether its own books say so, too."""
-    sink: str = "benchmarks.sink"
+    sink: str = "benchmarks.smtp_sink"
     """The program that takes what it sends."""
 
 
@@ -57,7 +57,7 @@ def plain_celery(pool: str, concurrency: int) -> Contender:
 
 def celery_with_our_parts(pool: str, concurrency: int) -> Contender:
     """Celery without a database, composing and sending with the service's own parts."""
-    program = [sys.executable, "-m", "benchmarks.peers.celery_own_parts"]
+    program = [sys.executable, "-m", "benchmarks.peers.celery_shared_components"]
     return Contender(
         f"Celery with our composer, {pool} {concurrency}",
         _by(program),

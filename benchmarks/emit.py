@@ -16,8 +16,8 @@ import psycopg
 from sqlalchemy import Connection
 
 from benchmarks.enqueue import PARAMETERS, added, by_enqueue, medians, messages
-from benchmarks.face import AtLeast, AtMost, Target, pairwise, parser, report
-from benchmarks.stage import Stage, stage
+from benchmarks.harness import AtLeast, AtMost, Target, pairwise, parser, report
+from benchmarks.infrastructure import Stage, stage
 from outbox_mail import EventRequest, emit, emit_many, enqueue, enqueue_many
 
 TARGETS: Final[Mapping[str, Target]] = {

@@ -32,8 +32,8 @@ from sqlalchemy import (
 )
 from uuid_utils import uuid7
 
-from benchmarks.face import AtLeast, AtMost, Target, pairwise, parser, report
-from benchmarks.stage import Stage, stage
+from benchmarks.harness import AtLeast, AtMost, Target, pairwise, parser, report
+from benchmarks.infrastructure import Stage, stage
 from outbox_mail import MessageRequest, Priority, enqueue, enqueue_many
 from outbox_mail.mail.request import checked_row
 from outbox_mail.mail.tables import email_messages

@@ -10,8 +10,8 @@ from contextlib import ExitStack
 from typing import Final
 
 from benchmarks import contenders
-from benchmarks.face import AtLeast, Target, parser, report
-from benchmarks.race import Runner, race, runner
+from benchmarks.harness import AtLeast, Target, parser, report
+from benchmarks.interleaved_runner import Runner, race, runner
 
 TARGETS: Final[dict[str, Target]] = {"vs_celery_with_requests": AtLeast(2)}
 POOLS: Final = (("prefork", 2), ("prefork", 4), ("threads", 8))

@@ -9,20 +9,20 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from benchmarks import sink
+from benchmarks import smtp_sink
 
 _LENGTH: Final = re.compile(rb"\r\ncontent-length: *([0-9]+)", re.IGNORECASE)
 _SUBJECT: Final = re.compile(rb'"subject":"([^"]+)"')
 _SEQUENCE: Final = re.compile(rb'"subjectsequence":"([0-9]+)"')
 
 
-class HttpSink(sink.Sink):
+class HttpSink(smtp_sink.Sink):
     """It reads requests that have a length, and keeps all connections."""
 
     welcome = b""
     accepted = b"HTTP/1.1 204 No Content\r\n\r\n"
 
-    def read(self, client: sink.Client) -> None:
+    def read(self, client: smtp_sink.Client) -> None:
         """Answer each request that is whole."""
         while (end := client.received.find(b"\r\n\r\n") + 4) > 3:
             length = _LENGTH.search(client.received, 0, end)
@@ -38,4 +38,4 @@ class HttpSink(sink.Sink):
 
 
 if __name__ == "__main__":
-    sink.main(HttpSink)
+    smtp_sink.main(HttpSink)

@@ -22,13 +22,13 @@ import psycopg
 
 from benchmarks import service
 from benchmarks.contenders import HTTP_SINK
-from benchmarks.face import AtMost, Target, parser, report
+from benchmarks.harness import AtMost, Target, parser, report
+from benchmarks.infrastructure import ROOT, stage
+from benchmarks.interleaved_runner import guard
 from benchmarks.latency import described, fill_the_log, percentile
-from benchmarks.peers.event import ENTITIES, EVENT, SECRET
-from benchmarks.processes import cpu_seconds, hold, kill, proceed
-from benchmarks.race import guard
+from benchmarks.peers.sample_event import ENTITIES, EVENT, SECRET
+from benchmarks.process_stats import cpu_seconds, hold, kill, proceed
 from benchmarks.service import Journal
-from benchmarks.stage import ROOT, stage
 from outbox_mail import emit, emit_many, enqueue
 from outbox_mail.testing.waiting import until
 from tests.support.proxy import Proxy

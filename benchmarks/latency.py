@@ -22,10 +22,10 @@ import psycopg
 import redis
 
 from benchmarks import service
-from benchmarks.face import AtMost, Target, parser, report
-from benchmarks.processes import stolen_seconds
+from benchmarks.harness import AtMost, Target, parser, report
+from benchmarks.infrastructure import ROOT, Stage, end, peers_python, stage
+from benchmarks.process_stats import stolen_seconds
 from benchmarks.service import Journal
-from benchmarks.stage import ROOT, Stage, end, peers_python, stage
 from outbox_mail import Priority, enqueue, enqueue_many
 from outbox_mail.constants import QUEUES
 from outbox_mail.mail.outbox import MAIL

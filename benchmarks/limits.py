@@ -17,9 +17,9 @@ from typing import Any, Final
 import psycopg
 
 from benchmarks import service
-from benchmarks.face import AtLeast, AtMost, Target, parser, report
+from benchmarks.harness import AtLeast, AtMost, Target, parser, report
+from benchmarks.infrastructure import Stage, stage
 from benchmarks.service import Journal
-from benchmarks.stage import Stage, stage
 from outbox_mail import MessageRequest, enqueue, enqueue_many
 
 RATE: Final = 50

@@ -20,8 +20,8 @@ from typing import Any, Final
 import psycopg
 import redis
 
-from benchmarks.face import AtLeast, pairwise, parser, report
-from benchmarks.stage import PEERS, Stage, peers_python, stage
+from benchmarks.harness import AtLeast, pairwise, parser, report
+from benchmarks.infrastructure import PEERS, Stage, peers_python, stage
 from outbox_mail import enqueue_many
 from outbox_mail.constants import QUEUES, Priority
 from outbox_mail.testing.waiting import until

@@ -18,9 +18,9 @@ from uuid import UUID
 
 import psycopg
 
-from benchmarks import rows, service
-from benchmarks.face import AtLeast, AtMost, Target, pairwise, parser, report
-from benchmarks.stage import Stage, stage
+from benchmarks import seed_data, service
+from benchmarks.harness import AtLeast, AtMost, Target, pairwise, parser, report
+from benchmarks.infrastructure import Stage, stage
 from outbox_mail import enqueue_many
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.outbox import MAIL
@@ -50,10 +50,12 @@ def older_than_days(number: int) -> int:
 
 def add_slices(url: str, count: int, size: int) -> None:
     """Old SENT rows, a slice a day, ten days between two."""
-    rows.fill(
+    seed_data.fill(
         url,
         *(
-            rows.Rows(size, f"now() - interval '{_FIRST_DAYS - 10 * number} days' + n * interval '0.5 s'", rows.SENT)
+            seed_data.Rows(
+                size, f"now() - interval '{_FIRST_DAYS - 10 * number} days' + n * interval '0.5 s'", seed_data.SENT
+            )
             for number in range(count)
         ),
     )

@@ -13,8 +13,8 @@ from typing import Final
 
 from benchmarks import contenders
 from benchmarks.contenders import Contender
-from benchmarks.face import AtLeast, AtMost, Target, parser, report
-from benchmarks.race import Runner, race, runner
+from benchmarks.harness import AtLeast, AtMost, Target, parser, report
+from benchmarks.interleaved_runner import Runner, race, runner
 
 TARGETS: Final[dict[str, Target]] = {
     "vs_plain_celery": AtLeast(3.5),

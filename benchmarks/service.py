@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import psycopg
 
-from benchmarks.stage import ROOT, Stage, end
+from benchmarks.infrastructure import ROOT, Stage, end
 from outbox_mail import MessageRequest, Priority
 from outbox_mail.embedded.process import spawn
 from outbox_mail.outbox.process_registry import workers
@@ -76,7 +76,7 @@ class Sink(NamedTuple):
 
 
 @contextmanager
-def sink(stage: Stage, program: str = "benchmarks.sink", *, latency_ms: int = 0) -> Iterator[Sink]:
+def sink(stage: Stage, program: str = "benchmarks.smtp_sink", *, latency_ms: int = 0) -> Iterator[Sink]:
     """The sink, which waits ``latency_ms`` before it accepts a message."""
     with tempfile.NamedTemporaryFile(dir=stage.folder, suffix=".jsonl", delete=False) as journal:
         path = Path(journal.name)

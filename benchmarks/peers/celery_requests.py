@@ -21,7 +21,7 @@ from uuid import uuid4
 import requests
 from celery import Celery
 
-from benchmarks.peers.event import ENTITIES, EVENT
+from benchmarks.peers.sample_event import ENTITIES, EVENT
 
 app = Celery("requests", broker=os.environ["BROKER_URL"])
 app.conf.update(

@@ -13,10 +13,10 @@ import psycopg
 from rich.console import Console
 
 from examples.demo.options import Options, parse
-from examples.demo.programs import NotReadyError
 from examples.demo.run import Run
-from examples.demo.stage import AlreadyRunningError, Stage
-from examples.demo.view import print_outcome
+from examples.demo.services import AlreadyRunningError, Stage
+from examples.demo.supervisor import NotReadyError
+from examples.demo.terminal_view import print_outcome
 from outbox_mail.errors import EmbeddedError
 
 

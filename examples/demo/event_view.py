@@ -8,7 +8,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from examples.demo.arrivals import Arrivals, Standing
+from examples.demo.event_checks import Arrivals, Standing
 
 
 def standing_lines(destinations: Sequence[Standing]) -> Table:

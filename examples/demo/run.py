@@ -12,12 +12,12 @@ from uuid import UUID
 
 from sqlalchemy import create_engine
 
+from examples.demo.email_checks import Outcome, Row, judge, unfinished
 from examples.demo.options import Options
-from examples.demo.outcome import Outcome, Row, judge, unfinished
-from examples.demo.stage import Stage
-from examples.demo.story import Story
-from examples.demo.table import glance, rows_by_id
-from examples.demo.view import Lines, Scene, Screen, View
+from examples.demo.queries import glance, rows_by_id
+from examples.demo.scenario import Story
+from examples.demo.services import Stage
+from examples.demo.terminal_view import Lines, Scene, Screen, View
 from outbox_mail.testing.inbox.page import Inbox
 
 _TICK_SECONDS = 0.25

@@ -9,7 +9,7 @@ from typing import Any
 
 import psycopg
 
-from examples.demo.receivers.books import book
+from examples.demo.receivers.effect_log import book
 from outbox_mail.errors import SignatureError
 from outbox_mail.events import Inbox
 

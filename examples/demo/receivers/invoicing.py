@@ -6,7 +6,7 @@ from typing import Any
 
 from psycopg import Connection
 
-from examples.demo.receivers.books import book
+from examples.demo.receivers.effect_log import book
 from outbox_mail.events import Event, consumer
 
 

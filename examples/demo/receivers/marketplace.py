@@ -8,7 +8,7 @@ from typing import Any
 import psycopg
 import redis
 
-from examples.demo.receivers.books import book
+from examples.demo.receivers.effect_log import book
 from outbox_mail.events.cloudevents import read
 from outbox_mail.events.inbox_store import record
 

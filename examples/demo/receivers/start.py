@@ -10,9 +10,9 @@ from urllib.parse import urlsplit
 
 import psycopg
 
-from examples.demo.receivers.books import open_books
-from examples.demo.receivers.day import Day
+from examples.demo.receivers.effect_log import open_books
 from examples.demo.receivers.erp import Erp
+from examples.demo.receivers.erp_schedule import Day
 from examples.demo.receivers.marketplace import Marketplace
 from outbox_mail.embedded import PostgresServer, RedisServer
 from outbox_mail.events.inbox_store import table_sql

@@ -9,14 +9,14 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from benchmarks.stage import ROOT
+from benchmarks.infrastructure import ROOT
 from outbox_mail.testing.waiting import until
 
 HOLDS = """
 import json, signal
 from benchmarks import contenders
-from benchmarks.processes import family
-from benchmarks.race import race, runner
+from benchmarks.process_stats import family
+from benchmarks.interleaved_runner import race, runner
 
 # On a busy machine the first is held for longer, while the second starts, than it waits for an answer by default.
 patient = {"database_timeout_seconds": "60"}

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.programs import NotReadyError, Program, Supervisor
+from examples.demo.supervisor import NotReadyError, Program, Supervisor
 from outbox_mail.testing.waiting import until
 
 
@@ -89,7 +89,7 @@ def test_stopping_kills_what_does_not_listen_with_its_children(tmp_path: Path) -
 def test_children_die_with_a_parent_that_is_killed(tmp_path: Path) -> None:
     code = """
 import pathlib, sys, time
-from examples.demo.programs import NotReadyError, Program, Supervisor
+from examples.demo.supervisor import NotReadyError, Program, Supervisor
 folder = pathlib.Path(sys.argv[1])
 child = "import os, time; print(os.getpid(), flush=True); time.sleep(600)"
 Supervisor(folder).start(Program("child", [sys.executable, "-c", child], {}))

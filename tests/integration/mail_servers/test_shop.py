@@ -11,9 +11,9 @@ import psycopg
 import pytest
 from sqlalchemy import create_engine
 
-from examples.demo.promise import End
-from examples.demo.stage import service_environment
-from examples.demo.story import Story
+from examples.demo.expectations import End
+from examples.demo.scenario import Story
+from examples.demo.services import service_environment
 from outbox_mail import enqueue
 from outbox_mail.testing.deployment import Deployment
 

@@ -10,7 +10,7 @@ import pytest
 import redis
 from celery import Celery
 
-from examples.demo.stage import redis_users
+from examples.demo.services import redis_users
 from outbox_mail import enqueue
 from outbox_mail.embedded import RedisServer, ports
 from outbox_mail.operations.doctor.broker import ask_broker

@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks import __main__ as command
 from benchmarks.enqueue import added_ratios
-from benchmarks.face import AtLeast, AtMost, pairwise, report
+from benchmarks.harness import AtLeast, AtMost, pairwise, report
 from benchmarks.isolation import most_in_a_second
 
 

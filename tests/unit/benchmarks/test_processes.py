@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.processes import cpu_seconds, family, hold, proceed
+from benchmarks.process_stats import cpu_seconds, family, hold, proceed
 from outbox_mail.testing.waiting import until
 
 BUSY = "while True: pass"

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.processes import hold, proceed
+from benchmarks.process_stats import hold, proceed
 from outbox_mail.events.cloudevents import envelope
 from outbox_mail.testing.destinations import an_event
 from outbox_mail.testing.waiting import until
@@ -30,7 +30,7 @@ def journal(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def sink(journal: Path, request: Any) -> Iterator[subprocess.Popen[bytes]]:
-    program, latency_ms = ("http_sink", 0) if request.param == "http" else ("sink", request.param)
+    program, latency_ms = ("http_sink", 0) if request.param == "http" else ("smtp_sink", request.param)
     command = [sys.executable, "-m", f"benchmarks.{program}", "--journal", str(journal)]
     command += ["--latency-ms", str(latency_ms)]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:

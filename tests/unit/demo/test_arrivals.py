@@ -8,8 +8,8 @@ from uuid import uuid4
 
 import pytest
 
-from examples.demo.arrivals import WANTED, Emitted, judge
-from examples.demo.receivers.books import Booking
+from examples.demo.event_checks import WANTED, Emitted, judge
+from examples.demo.receivers.effect_log import Booking
 
 
 def verdict(statuses: str, booked: list[int], *, stranger: bool = False) -> list[str]:

@@ -7,8 +7,8 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from examples.demo.outcome import Row, judge, unfinished
-from examples.demo.promise import End, Promise
+from examples.demo.email_checks import Row, judge, unfinished
+from examples.demo.expectations import End, Promise
 
 SENT = Row("SENT", 0, None, None)
 REFUSED = Row("FAILED", 1, "smtp_550", "5.1.1 no such user")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.stage import service_environment
+from examples.demo.services import service_environment
 from outbox_mail.settings import ENV_PREFIX, Settings, load_settings
 
 

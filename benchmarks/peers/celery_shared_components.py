@@ -1,8 +1,8 @@
 """Plain Celery without a database that composes and sends with the service's own parts; runs in the project's
 environment.
 
-``celery_own_parts.py enqueue COUNT`` and ``work POOL CONCURRENCY`` are those of ``plain_celery.py``, and so is what
-renders.
+``celery_shared_components.py enqueue COUNT`` and ``work POOL CONCURRENCY`` are those of ``plain_celery.py``, and so is
+what renders.
 """
 
 from __future__ import annotations

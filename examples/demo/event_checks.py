@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from psycopg import Connection
 
-from examples.demo.receivers import books
+from examples.demo.receivers import effect_log
 from outbox_mail.events.destination_status import standings
 
 WANTED: Final = {"erp": "order.", "invoicing": "order.", "marketplace": "stock."}
@@ -64,8 +64,8 @@ class Ledger:
         self._left_over = {row[0] for row in shop.execute(_UNFINISHED, [0]).fetchall()}
         last = shop.execute("SELECT coalesce(max(position), 0) FROM outbox_events").fetchone()
         self._position = last[0] if last else 0
-        self._place = books.last_place(receivers)
-        self._copies = books.copies(receivers)
+        self._place = effect_log.last_place(receivers)
+        self._copies = effect_log.copies(receivers)
 
     def unfinished(self) -> int:
         """How many deliveries are not final."""
@@ -73,7 +73,7 @@ class Ledger:
 
     def standings(self) -> Sequence[Standing]:
         """How each destination stands."""
-        taken = books.counts(self._receivers, self._place)
+        taken = effect_log.counts(self._receivers, self._place)
         return [
             Standing(each.destination, each.in_words, each.waiting, taken.get(each.destination, 0))
             for each in standings(self._shop)
@@ -81,13 +81,13 @@ class Ledger:
 
     def arrivals(self) -> list[Arrivals]:
         """The verdict on each destination."""
-        copies = books.copies(self._receivers)
+        copies = effect_log.copies(self._receivers)
         found = []
         for name, beginning in WANTED.items():
             rows = self._shop.execute(_EVENTS, [name, self._position, beginning]).fetchall()
             booked = [
                 booking
-                for booking in books.bookings(self._receivers, name, self._place)
+                for booking in effect_log.bookings(self._receivers, name, self._place)
                 if booking.event_id not in self._left_over
             ]
             repeated = copies.get(name, 0) - self._copies.get(name, 0)
@@ -95,7 +95,7 @@ class Ledger:
         return found
 
 
-def judge(name: str, emitted: Sequence[Emitted], booked: Sequence[books.Booking], repeated: int) -> Arrivals:
+def judge(name: str, emitted: Sequence[Emitted], booked: Sequence[effect_log.Booking], repeated: int) -> Arrivals:
     """Each entity's events must have taken effect once, in the order in which they were committed."""
     must, did = _by_entity(emitted), _by_entity(booked)
     accepted = _by_entity(event for event in emitted if event.status == "SENT")
@@ -108,7 +108,7 @@ def judge(name: str, emitted: Sequence[Emitted], booked: Sequence[books.Booking]
     return Arrivals(name, len(emitted), len(booked), repeated, [f"{name}, {problem}" for problem in problems])
 
 
-def _by_entity(events: Iterable[Emitted | books.Booking]) -> defaultdict[str, list[int]]:
+def _by_entity(events: Iterable[Emitted | effect_log.Booking]) -> defaultdict[str, list[int]]:
     found = defaultdict(list)
     for event in events:
         found[event.entity].append(event.sequence)

@@ -1,6 +1,6 @@
 """An SMTP server that takes everything, as cheaply as one can in Python: it must not be what is measured.
 
-``python -m benchmarks.sink --journal FILE [--latency-ms N]`` prints its port. Of each mail it writes the first
+``python -m benchmarks.smtp_sink --journal FILE [--latency-ms N]`` prints its port. Of each mail it writes the first
 recipient, when it was accepted, and how many were under way. ``outbox_mail.testing.sink`` is strict beside, and takes
 three times as long.
 """

@@ -9,7 +9,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from examples.demo.outcome import Row
+from examples.demo.email_checks import Row
 
 _GLANCE = """
     SELECT status, count(*), count(*) FILTER (WHERE published_at IS NOT NULL AND due_at <= now()),

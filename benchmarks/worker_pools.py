@@ -1,8 +1,9 @@
 """Threads against prefork: how fast the real worker drains a backlog, and what a mail costs in CPU.
 
-``python -m benchmarks.pool [--mails N] [--json]``. Real parts on one machine: PostgreSQL with fsync, Redis, the relay,
-one worker process (or two), and the SMTP sink as a process of its own, at 0 and 50 ms of provider latency. The relay's
-start counts. Figures are ratios to the first row of the same run; the machine's speed drifts, so run it more than once.
+``python -m benchmarks.worker_pools [--mails N] [--json]``. Real parts on one machine: PostgreSQL with fsync, Redis, the
+relay, one worker process (or two), and the SMTP sink as a process of its own, at 0 and 50 ms of provider latency. The
+relay's start counts. Figures are ratios to the first row of the same run; the machine's speed drifts, so run it more
+than once.
 """
 
 from __future__ import annotations

@@ -20,9 +20,9 @@ import psycopg
 
 from benchmarks import service
 from benchmarks.backlog import Load
-from benchmarks.face import pairwise
-from benchmarks.processes import cpu_seconds
-from benchmarks.stage import Stage
+from benchmarks.harness import pairwise
+from benchmarks.infrastructure import Stage
+from benchmarks.process_stats import cpu_seconds
 from outbox_mail.embedded import ports
 from outbox_mail.testing.waiting import until
 

@@ -16,11 +16,11 @@ from typing import Any, Final
 
 import psycopg
 
-from benchmarks import rows, service, visitors
+from benchmarks import console_load, seed_data, service
 from benchmarks.capacity import drained
-from benchmarks.face import AtLeast, AtMost, Target, pairwise, parser, report
-from benchmarks.processes import cpu_seconds
-from benchmarks.stage import Stage, stage
+from benchmarks.harness import AtLeast, AtMost, Target, pairwise, parser, report
+from benchmarks.infrastructure import Stage, stage
+from benchmarks.process_stats import cpu_seconds
 from outbox_mail import enqueue
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.indexer import fill
@@ -94,10 +94,10 @@ def fill_table(made: Stage, count: int) -> None:
     """That many mails, one in fifty FAILED, all of them searchable, and two weeks of minutes for the charts."""
     failed = count // 50
     at = f"now() - interval '59 days' + n * interval '59 days' / {count}"
-    rows.fill(
+    seed_data.fill(
         made.postgres.url,
-        rows.Rows(count - failed, at, rows.SENT | _COLUMNS),
-        rows.Rows(failed, at, _FAILED | _COLUMNS, first=count - failed + 1),
+        seed_data.Rows(count - failed, at, seed_data.SENT | _COLUMNS),
+        seed_data.Rows(failed, at, _FAILED | _COLUMNS, first=count - failed + 1),
     )
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(lambda half: _make_searchable(made.postgres.url, half), ("<", ">=")))
@@ -188,7 +188,7 @@ def sending_ms(made: Stage) -> float:
 def upkeep_ms(made: Stage) -> float:
     """Processor time by which a new mail becomes searchable beside all others."""
     with psycopg.connect(made.postgres.url, autocommit=True) as connection:
-        rows.add(connection, rows.Rows(_NEW, "now()", rows.SENT | _COLUMNS))
+        seed_data.add(connection, seed_data.Rows(_NEW, "now()", seed_data.SENT | _COLUMNS))
         before = cpu_seconds([made.postgres.pid])
         fill(connection, wait=lambda _: False)
         return 1000 * (cpu_seconds([made.postgres.pid]) - before) / _NEW
@@ -211,10 +211,10 @@ def main(arguments: list[str] | None = None) -> int:
         print(f"filled in {time.perf_counter() - began:.0f} s", flush=True)
         with psycopg.connect(made.postgres.url, autocommit=True) as connection:
             search = slowest_search(made, connection)
-        page = visitors.slowest_page(made, ADDRESS)
+        page = console_load.slowest_page(made, ADDRESS)
         upkeep = upkeep_ms(made)
         print(f"processor time a mail: {upkeep:.3f} ms of upkeep, {sending:.3f} ms to send it", flush=True)
-        beside = visitors.sending_beside_people(made, ADDRESS, chosen.pairs)
+        beside = console_load.sending_beside_people(made, ADDRESS, chosen.pairs)
         ratios = {
             "slowest_search_vs_bound": search / _SEARCH_SECONDS,
             "slowest_page_vs_bound": page / _PAGE_SECONDS,

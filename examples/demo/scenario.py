@@ -13,7 +13,7 @@ from uuid import uuid4
 from sqlalchemy import Engine, select
 from sqlalchemy.orm import Session
 
-from examples.demo.promise import End, Promise
+from examples.demo.expectations import End, Promise
 from examples.shop.accounts import request_password_reset
 from examples.shop.checkout import CartLine, PaymentDeclinedError, cancel, checkout, ship
 from examples.shop.models import Base, Customer

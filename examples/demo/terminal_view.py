@@ -15,10 +15,10 @@ from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
-from examples.demo.arrivals import Standing
+from examples.demo.email_checks import Outcome
+from examples.demo.event_checks import Standing
 from examples.demo.event_view import print_arrivals, standing_lines, waiting_in_words
-from examples.demo.outcome import Outcome
-from examples.demo.table import Glance
+from examples.demo.queries import Glance
 
 _STATUS_STYLES = {"PENDING": "yellow", "SENDING": "cyan", "SENT": "green", "FAILED": "red"}
 _PROGRESS_SECONDS = 2.0

@@ -16,8 +16,8 @@ import psycopg
 
 from benchmarks import service
 from benchmarks.contenders import Contender
-from benchmarks.processes import cpu_seconds, family, hold, kill, proceed, pss_bytes
-from benchmarks.stage import stage
+from benchmarks.infrastructure import stage
+from benchmarks.process_stats import cpu_seconds, family, hold, kill, proceed, pss_bytes
 from outbox_mail.testing.waiting import until
 
 TURN_SECONDS: Final = 0.5

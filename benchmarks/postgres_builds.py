@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from benchmarks.face import AtMost, Target, pairwise, parser, report
-from benchmarks.stage import ROOT
+from benchmarks.harness import AtMost, Target, pairwise, parser, report
+from benchmarks.infrastructure import ROOT
 from outbox_mail.embedded.binaries import POSTGRES_OVERRIDE, find_postgres
 
 TARGETS: Final[Mapping[str, Target]] = {"demo_vs_embedded": AtMost(1.5)}

@@ -15,12 +15,12 @@ from uuid import UUID
 
 import psycopg
 
-from examples.demo.arrivals import Ledger
+from examples.demo.event_checks import Ledger
 from examples.demo.mailserver import MailServer, listens
 from examples.demo.options import ALONE
-from examples.demo.programs import Program, Supervisor
+from examples.demo.queries import waiting
 from examples.demo.receivers.start import Receivers
-from examples.demo.table import waiting
+from examples.demo.supervisor import Program, Supervisor
 from outbox_mail.embedded import PostgresServer, RedisServer, ports
 from outbox_mail.embedded.process import lock_file, release
 from outbox_mail.operations.migrate import migrate

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from examples.demo.arrivals import Arrivals
-from examples.demo.promise import End, Promise
+from examples.demo.event_checks import Arrivals
+from examples.demo.expectations import End, Promise
 
 
 class Row(NamedTuple):
