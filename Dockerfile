@@ -21,9 +21,9 @@ FROM python:3.13.18-slim-trixie
 RUN groupadd --system --gid 10001 outbox && useradd --system --uid 10001 --gid outbox --no-create-home outbox
 COPY --from=build /opt/outbox-mail /opt/outbox-mail
 WORKDIR /app
-COPY relay relay
-COPY tasks tasks
-COPY celeryconfig.py LICENSE ./
+COPY LICENSE ./
+# Last on the import path, so `celery -A tasks` and `python -m relay` work without shadowing an application's modules.
+RUN cd /opt/outbox-mail/lib/python3.*/site-packages && echo outbox_mail/service > outbox_mail_service.pth
 ENV PATH=/opt/outbox-mail/bin:$PATH \
     PYTHONUNBUFFERED=1 \
     PYTHONDONTWRITEBYTECODE=1 \
@@ -32,5 +32,5 @@ ENV PATH=/opt/outbox-mail/bin:$PATH \
 RUN install --directory --owner=outbox --group=outbox /stored /erasures
 USER outbox
 # By progress: a relay that hangs is unhealthy though its process is there. docker-compose.yml has one for each role.
-HEALTHCHECK --interval=30s --timeout=15s --start-period=60s --retries=3 CMD ["python", "-m", "relay", "--health"]
-CMD ["python", "-m", "relay"]
+HEALTHCHECK --interval=30s --timeout=15s --start-period=60s --retries=3 CMD ["python", "-m", "outbox_mail.service.relay", "--health"]
+CMD ["python", "-m", "outbox_mail.service.relay"]

@@ -13,6 +13,8 @@ from outbox_mail import constants
 from outbox_mail.settings import load_settings
 
 _settings = load_settings()
+# A sibling of this module, whether that is ``celeryconfig`` or ``outbox_mail.service.celeryconfig``.
+_TASKS = __name__.removesuffix("celeryconfig") + "tasks"
 # A job that was missed is not made up for, the next one catches up. Celery compares this by the clocks of beat's host
 # and the worker's, which may differ by minutes: a job that expired with its interval would then never run.
 _UPKEEP = {"expires": 3600}
@@ -58,7 +60,7 @@ task_store_errors_even_if_ignored = False
 task_publish_retry = False
 
 worker_pool = "threads"
-worker_consumer = "tasks.celery_compat:Consumer"
+worker_consumer = f"{_TASKS}.celery_compat:Consumer"
 worker_concurrency = _settings.worker_concurrency
 worker_prefetch_multiplier = 1
 worker_enable_prefetch_count_reduction = False
@@ -68,7 +70,7 @@ worker_enable_remote_control = _settings.remote_control != "off"
 
 enable_utc = True
 timezone = "UTC"
-beat_scheduler = "tasks.beat:Scheduler"
+beat_scheduler = f"{_TASKS}.beat:Scheduler"
 beat_schedule = {
     "reap": {
         "task": constants.REAP_TASK,

@@ -166,7 +166,7 @@ services:
 
   relay:
     <<: *service
-    command: [python, -m, relay]
+    command: [python, -m, outbox_mail.service.relay]
     deploy: {replicas: 2}
     environment:
       <<: *environment
@@ -175,7 +175,7 @@ services:
       OUTBOX_MAIL_RELAY_METRICS_PORT: "9101"
     expose: ["9101"]
     stop_grace_period: 30s
-    healthcheck: {<<: *health, test: [CMD, python, -m, relay, --health]}
+    healthcheck: {<<: *health, test: [CMD, python, -m, outbox_mail.service.relay, --health]}
     depends_on: *after-migration
 
   worker:
@@ -210,7 +210,7 @@ services:
 
   beat:
     <<: *service
-    command: [celery, -A, tasks, beat, --loglevel=INFO]
+    command: [celery, -A, outbox_mail.service.tasks, beat, --loglevel=INFO]
     environment:
       <<: *environment
       OUTBOX_MAIL_BROKER_URL: redis://${BEAT_REDIS_PASSWORD:+beat}:${BEAT_REDIS_PASSWORD:-${REDIS_PASSWORD}}@redis:6379/0
@@ -219,7 +219,7 @@ services:
 
   flower:
     <<: *service
-    command: [celery, -A, tasks, flower]
+    command: [celery, -A, outbox_mail.service.tasks, flower]
     environment:
       <<: *environment
       OUTBOX_MAIL_BROKER_URL: redis://${FLOWER_REDIS_PASSWORD:+flower}:${FLOWER_REDIS_PASSWORD:-${REDIS_PASSWORD}}@redis:6379/0

@@ -22,10 +22,11 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.stats.per_minute import MinuteCounts, MinuteWriter
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.telemetry.setup import connecting, observe
-from relay.broker import BrokerError, redacted
-from relay.database import relay_sessions
-from relay.loop import Relay
-from relay.wiring import compose
+
+from .broker import BrokerError, redacted
+from .database import relay_sessions
+from .loop import Relay
+from .wiring import compose
 
 LEAVE_SECONDS: Final = 8
 """How long a relay that was told to stop may take to finish its round, whatever hangs."""

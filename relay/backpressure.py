@@ -14,7 +14,8 @@ from outbox_mail.constants import Priority
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.relay_queries import DueRow
 from outbox_mail.settings import Settings
-from relay.broker import Broker, Feed, Task
+
+from .broker import Broker, Feed, Task
 
 COUNTING: Final = 50
 """A count is followed by this many times its own duration of not counting: it reads every row that is out."""

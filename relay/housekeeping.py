@@ -13,7 +13,8 @@ from outbox_mail.outbox import relay_queries, transitions
 from outbox_mail.outbox.holds import circuit_breaker, parking, throttle
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings
-from relay.broker import Broker, Feed
+
+from .broker import Broker, Feed
 
 EXPIRE_SECONDS: Final = 5.0
 IDLE_SECONDS: Final = 1.0

@@ -18,13 +18,14 @@ from outbox_mail.outbox import process_registry, relay_queries, relay_state
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.signals import BrokerLost, DatabaseUnavailable, Published, PublishFailed, Signals
 from outbox_mail.settings import Settings
-from relay.backoff import BACKOFF_SECONDS, ChannelBackoff, wait_seconds
-from relay.backpressure import Window, pack
-from relay.broker import Broker, BrokerError, Feed, SharedBrokerError, redacted
-from relay.database import relay_sessions
-from relay.housekeeping import Housekeeping
-from relay.recovery import repair, unpublish_all
-from relay.wakeup import Rest
+
+from .backoff import BACKOFF_SECONDS, ChannelBackoff, wait_seconds
+from .backpressure import Window, pack
+from .broker import Broker, BrokerError, Feed, SharedBrokerError, redacted
+from .database import relay_sessions
+from .housekeeping import Housekeeping
+from .recovery import repair, unpublish_all
+from .wakeup import Rest
 
 BROKER_SECONDS: Final = 1.0
 PROGRESS_SECONDS: Final = 3.0

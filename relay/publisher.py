@@ -21,7 +21,8 @@ from kombu.exceptions import KombuError
 
 from outbox_mail.constants import BROKER_MARK_KEY, Priority
 from outbox_mail.errors import ConfigurationError
-from relay.broker import EMPTY, Broker, BrokerError, Feed, SharedBrokerError, Task, redacted
+
+from .broker import EMPTY, Broker, BrokerError, Feed, SharedBrokerError, Task, redacted
 
 _LOOKED_AT: Final = 50
 """How many of the oldest messages of a queue are looked at for the time of the oldest."""

@@ -15,7 +15,8 @@ from psycopg import Connection
 
 from outbox_mail.outbox import relay_queries, relay_state
 from outbox_mail.outbox.records import Outbox
-from relay.broker import Broker
+
+from .broker import Broker
 
 _BATCH: Final = 5000
 

@@ -44,8 +44,9 @@ from outbox_mail.runtime.wiring import (
 )
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.telemetry.setup import observe
-from relay.broker import Broker, Feed, Task
-from relay.wiring import compose_relay
+
+from .broker import Broker, Feed, Task
+from .wiring import compose_relay
 
 _log = logging.getLogger(__name__)
 

@@ -11,8 +11,9 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.config import named_providers
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings
-from relay.broker import Broker, Feed
-from relay.loop import Relay
+
+from .broker import Broker, Feed
+from .loop import Relay
 
 
 def compose(settings: Settings, signals: Signals) -> Relay:
@@ -22,10 +23,11 @@ def compose(settings: Settings, signals: Signals) -> Relay:
     """
     from celery import Celery  # noqa: PLC0415 - a relay without a broker needs neither
 
-    from relay.publisher import Publisher  # noqa: PLC0415
+    from .publisher import Publisher  # noqa: PLC0415
 
     app = Celery("relay", set_as_current=False)
-    app.config_from_object("celeryconfig")
+    # A sibling of this package, whether that is ``relay`` or ``outbox_mail.service.relay``.
+    app.config_from_object(__name__.removesuffix("relay.wiring") + "celeryconfig")
     publisher = Publisher(app, timeout_seconds=settings.broker_timeout_seconds)
     return compose_relay(settings, signals, publisher, remote_workers=True)
 

@@ -1,22 +1,29 @@
-"""The Celery application: ``celery -A tasks worker|beat|flower``. Thin wrappers around ``outbox_mail``."""
+"""The Celery application: ``celery -A outbox_mail.service.tasks``, or ``celery -A tasks`` in a checkout."""
 
 from __future__ import annotations
+
+from importlib import import_module
 
 from celery import Celery, signals
 
 from outbox_mail.errors import ConfigurationError
-from tasks.flower import keep_flower_here
+
+from .flower import keep_flower_here
 
 try:
-    import celeryconfig
+    # A sibling of this package, whether that is ``tasks`` or ``outbox_mail.service.tasks``.
+    celeryconfig = import_module(__name__.removesuffix("tasks") + "celeryconfig")
 except ConfigurationError as error:
     # Celery would print a traceback around it.
     raise SystemExit(f"tasks: {error}") from None
 
-app = Celery("outbox_mail", include=["tasks.deliver", "tasks.periodic", "tasks.process", "tasks.heartbeat"])
+app = Celery(
+    "outbox_mail",
+    include=[f"{__name__}.deliver", f"{__name__}.periodic", f"{__name__}.process", f"{__name__}.heartbeat"],
+)
 app.config_from_object(celeryconfig)
 app.conf.broker_transport_options = {
     **celeryconfig.broker_transport_options,
-    "queue_order_strategy": "tasks.celery_compat:ByTurns",
+    "queue_order_strategy": f"{__name__}.celery_compat:ByTurns",
 }
 signals.import_modules.connect(keep_flower_here, weak=False)

@@ -14,7 +14,8 @@ from kombu.exceptions import KombuError
 from outbox_mail.constants import UPKEEP_QUEUE, WAITS_FOR_BROKER
 from outbox_mail.outbox.heartbeat import REPORT_SECONDS, Progress
 from outbox_mail.settings import load_settings
-from tasks.broker_identity import SeenMark
+
+from .broker_identity import SeenMark
 
 _log = logging.getLogger(__name__)
 

@@ -9,7 +9,8 @@ from celery import Celery
 from kombu.exceptions import KombuError
 
 from outbox_mail.constants import BROKER_MARK_KEY, SEEN_MARK
-from tasks.celery_compat import redis_client
+
+from .celery_compat import redis_client
 
 _ANSWER_SECONDS: Final = 0.5
 _MOST_CHARS: Final = 200

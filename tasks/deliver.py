@@ -7,7 +7,8 @@ from typing import Any, Final
 from uuid import UUID
 
 from outbox_mail.constants import DELIVER_EVENTS_TASK, DELIVER_TASK, EVENT_QUEUES, QUEUES, Priority
-from tasks import app, process
+
+from . import app, process
 
 _log = logging.getLogger(__name__)
 

@@ -16,9 +16,10 @@ from outbox_mail.outbox.heartbeat import REPORT_SECONDS, Progress, Reporter
 from outbox_mail.outbox.process_registry import QUEUES_TAKEN
 from outbox_mail.outbox.relay_queries import BROKER_LOST
 from outbox_mail.runtime.wiring import details_of
-from tasks import app, process
-from tasks.broker_identity import SeenMark
-from tasks.celery_compat import sizes_of, taken_queues
+
+from . import app, process
+from .broker_identity import SeenMark
+from .celery_compat import sizes_of, taken_queues
 
 _LOOP_LIMIT_SECONDS: Final = 3 * REPORT_SECONDS
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from outbox_mail.constants import FILL_SEARCH_TASK, REAP_TASK, RETAIN_TASK, SWEEP_TASK
-from tasks import app, process
+
+from . import app, process
 
 
 @app.task(name=REAP_TASK)

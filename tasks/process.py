@@ -39,10 +39,11 @@ from outbox_mail.settings import Settings, load_settings
 from outbox_mail.telemetry.log_signals import LogSignals
 from outbox_mail.telemetry.logs import configure_logging
 from outbox_mail.telemetry.setup import observe
-from tasks import app
-from tasks.celery_compat import distrust_broker, find_pool_problem, node_format, redis_client
-from tasks.countdowns import Countdowns
-from tasks.rate_limit_store import ANSWER_SECONDS, RedisBook
+
+from . import app
+from .celery_compat import distrust_broker, find_pool_problem, node_format, redis_client
+from .countdowns import Countdowns
+from .rate_limit_store import ANSWER_SECONDS, RedisBook
 
 signals: Final = Signals()
 _minutes: Final = MinuteCounts()

@@ -27,8 +27,9 @@ from celery import signals as celery_signals
 
 from outbox_mail.constants import EVENT_QUEUES, QUEUES, Priority
 from outbox_mail.telemetry.logs import configure_logging
-from tasks import app, celery_compat, process
-from tasks.supervisor import HEARD
+
+from . import app, celery_compat, process
+from .supervisor import HEARD
 
 _log = logging.getLogger(__name__)
 
@@ -56,7 +57,7 @@ def main() -> None:
             process.check(detached=True)
             _detach(context, options)
         # By these Celery starts a worker anew at a SIGHUP.
-        sys.argv = ["-P", "-m", "tasks.start", *options]
+        sys.argv = ["-P", "-m", "outbox_mail.service.tasks.start", *options]
         _work(context)
     signal.pthread_sigmask(signal.SIG_BLOCK, HEARD)
     configure_logging(settings.log_level, settings.log_format)
@@ -112,7 +113,7 @@ def _detach(context: click.Context, options: Sequence[str]) -> NoReturn:
     sys.exit(
         celery_compat.detach(
             sys.executable,
-            ["-P", "-m", "tasks.start", *_attached(options)],
+            ["-P", "-m", "outbox_mail.service.tasks.start", *_attached(options)],
             app=app,
             **{name: context.params[name] for name in names},
         )

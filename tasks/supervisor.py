@@ -43,7 +43,16 @@ def main() -> None:
         if os.WIFSIGNALED(status):
             time.sleep(_PAUSE_SECONDS)
             killed_by = f"--killed-by={os.WTERMSIG(status)}"
-            again = [sys.executable, "-P", "-m", "tasks.start", killed_by, "--replace", ended, *rest]
+            again = [
+                sys.executable,
+                "-P",
+                "-m",
+                "outbox_mail.service.tasks.start",
+                killed_by,
+                "--replace",
+                ended,
+                *rest,
+            ]
             running[os.posix_spawn(sys.executable, again, os.environ)] = ended
         else:
             code, leaving = os.waitstatus_to_exitcode(status), True

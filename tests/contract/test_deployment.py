@@ -343,7 +343,7 @@ def test_the_image_holds_every_module_that_its_commands_import() -> None:
 
 
 def test_the_image_starts_as_a_relay() -> None:
-    assert re.search(r'^CMD \["python", "-m", "relay"\]$', DOCKERFILE, re.MULTILINE)
+    assert re.search(r'^CMD \["python", "-m", "outbox_mail\.service\.relay"\]$', DOCKERFILE, re.MULTILINE)
 
 
 def test_the_demo_installs_what_its_destinations_need() -> None:

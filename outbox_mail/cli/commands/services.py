@@ -14,7 +14,6 @@ from typing import Annotated, Final
 
 import typer
 
-import outbox_mail
 from outbox_mail.errors import ConfigurationError
 
 PASSED_ON: Final = {"ignore_unknown_options": True, "help_option_names": []}
@@ -25,12 +24,12 @@ Options = Annotated[list[str] | None, typer.Argument(metavar="[ARGUMENT]...", he
 
 def run() -> None:
     """Run everything that sends in one process, without Redis and Celery; several may run."""
-    _become("relay.standalone")
+    _become("outbox_mail.service.relay.standalone")
 
 
 def relay(options: Options = None) -> None:
     """Run a relay: it publishes the ids of due messages to the broker."""
-    _become("relay", *(options or ()))
+    _become("outbox_mail.service.relay", *(options or ()))
 
 
 def worker(options: Options = None) -> None:
@@ -40,12 +39,12 @@ def worker(options: Options = None) -> None:
     # What is wrong with them is told as every command tells it. Of what is only odd the program itself will warn.
     logging.disable()
     load_settings()
-    _become("tasks.start", *(options or ()))
+    _become("outbox_mail.service.tasks.start", *(options or ()))
 
 
 def beat(options: Options = None) -> None:
     """Run Celery beat, which asks for upkeep: the reaper, retention. One is enough."""
-    _become("celery", "-A", "tasks", "beat", *(options or ()))
+    _become("celery", "-A", "outbox_mail.service.tasks", "beat", *(options or ()))
 
 
 def flower(options: Options = None) -> None:
@@ -55,7 +54,7 @@ def flower(options: Options = None) -> None:
     """
     if find_spec("flower") is None:
         raise ConfigurationError("flower is not installed. Install outbox-mail[service,flower]")
-    _become("celery", "-A", "tasks", "flower", *(options or ()))
+    _become("celery", "-A", "outbox_mail.service.tasks", "flower", *(options or ()))
 
 
 def console(
@@ -104,9 +103,8 @@ PROGRAMS: Final = frozenset(program.__name__ for program in (run, relay, worker,
 
 
 def _become(module: str, *arguments: str) -> None:
-    # An application's own tasks.py or celeryconfig.py must not be taken for ours: ours come first, and -P keeps Python
-    # from putting the current folder before them. It stays on the path for packages of templates.
-    path = [str(_programs()), *os.environ.get("PYTHONPATH", "").split(os.pathsep), str(Path.cwd())]
+    # The current folder holds the application's consumers and template packages. -P keeps it behind PYTHONPATH.
+    path = [*os.environ.get("PYTHONPATH", "").split(os.pathsep), str(Path.cwd())]
     environment = os.environ | {
         "PYTHONPATH": os.pathsep.join(folder for folder in path if folder),
         # As -P, for what these programs start themselves, a detached worker for one.
@@ -114,14 +112,3 @@ def _become(module: str, *arguments: str) -> None:
     }
     sys.stdout.flush()
     os.execve(sys.executable, [sys.executable, "-P", "-m", module, *arguments], environment)  # noqa: S606 - no shell is wanted
-
-
-def _programs() -> Path:
-    """Where relay, tasks and celeryconfig are: inside the installed package, or beside it in a checkout."""
-    package = Path(outbox_mail.__file__).parent
-    for folder in (package / "service", package.parent):
-        if (folder / "relay" / "__main__.py").is_file():
-            return folder
-    raise ConfigurationError(
-        f"relay and tasks are not in {package}. Install the package again; its files are not complete"
-    )

@@ -7,6 +7,7 @@ import sys
 from importlib import import_module
 from types import ModuleType
 
+from outbox_mail import service
 from outbox_mail.errors import ConfigurationError
 
 
@@ -14,7 +15,9 @@ def load_module(name: str) -> ModuleType:
     """Import it; also from the folder in which the process was started. Raises ``ConfigurationError`` if it fails."""
     # Celery looks there by itself, and the other programs are to find the same.
     if not {"", here := os.getcwd()} & set(sys.path):  # noqa: PTH109 - as sys.path has it
-        sys.path.append(here)
+        # A checkout on the path has top-level ``tasks`` and ``relay``; the application's own modules take precedence.
+        checkout = str(service.FOLDER)
+        sys.path.insert(sys.path.index(checkout) if checkout in sys.path else len(sys.path), here)
     try:
         return import_module(name)
     except ConfigurationError:

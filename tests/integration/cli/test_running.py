@@ -9,9 +9,12 @@ import sys
 import tomllib
 from pathlib import Path
 
+import psycopg
 import pytest
 
+from outbox_mail import emit
 from outbox_mail.testing.command import Command
+from outbox_mail.testing.deployment import Deployment
 
 
 @pytest.fixture(scope="module")
@@ -97,3 +100,57 @@ def test_a_program_has_its_standard_streams_though_they_were_closed(tmp_path: Pa
     standard_input, standard_output, standard_error = done.stdout.splitlines()
     assert (standard_input, standard_error) == (os.devnull, os.devnull)
     assert standard_output.startswith("pipe:")
+
+
+CONSUMER = """
+import celeryconfig, relay, tasks
+from outbox_mail.events import consumer
+
+assert celeryconfig.OWNER == relay.OWNER == tasks.OWNER == "shop"
+
+@consumer("shop", database="SHOP_DATABASE_URL")
+def handle(event, connection): ...
+"""
+
+
+@pytest.mark.parametrize("origin", ["checkout", "wheel"])
+@pytest.mark.parametrize(
+    "commands",
+    [["cli run"], ["cli relay", "cli worker"], ["cli relay", "celery -A outbox_mail.service.tasks worker"]],
+    ids=["run", "worker", "celery"],
+)
+def test_consumer_imports_the_applications_own_modules(
+    installed: Path, deployment: Deployment, database_url: str, tmp_path: Path, *, origin: str, commands: list[str]
+) -> None:
+    for name in ("tasks", "relay", "celeryconfig"):
+        (tmp_path / f"{name}.py").write_text("OWNER = 'shop'")
+    (tmp_path / "shop.py").write_text(CONSUMER)
+    (tmp_path / "cli.py").write_text("from outbox_mail.cli.main import run; run()")
+    (tmp_path / "destinations.toml").write_text('[destinations.shop]\npython = "shop:handle"\nevents = ["*"]')
+    deployment.root = tmp_path
+    deployment.environment |= {
+        "OUTBOX_MAIL_DESTINATIONS": str(tmp_path / "destinations.toml"),
+        "SHOP_DATABASE_URL": database_url,
+        "PYTHONPATH": str(installed) if origin == "wheel" else "",
+    }
+    with psycopg.connect(database_url) as connection:
+        emit(connection, "order.placed", {}, entity=("order", 1))
+
+    for command in commands:
+        deployment.start(*command.split())
+
+    deployment.until(lambda: deployment.query("SELECT status FROM outbox_event_deliveries") == [("SENT",)])
+
+
+def test_events_check_imports_the_applications_own_modules(tmp_path: Path, run: Command, database_url: str) -> None:
+    for name in ("tasks", "relay", "celeryconfig"):
+        (tmp_path / f"{name}.py").write_text("OWNER = 'shop'")
+    (tmp_path / "shop.py").write_text(CONSUMER)
+    (tmp_path / "destinations.toml").write_text('[destinations.shop]\npython = "shop:handle"\nevents = ["*"]')
+
+    subprocess.run(
+        [sys.executable, "-P", "-c", "from outbox_mail.cli.main import run; run()", "events", "check"],
+        cwd=tmp_path,
+        env={**run.environment(), "OUTBOX_MAIL_DESTINATIONS": "destinations.toml", "SHOP_DATABASE_URL": database_url},
+        check=True,
+    )

@@ -1,0 +1,14 @@
+"""The service's ``relay``, ``tasks`` and ``celeryconfig``, under names that cannot shadow an application's modules.
+
+The wheel installs them in this package. In a checkout they are at the top of the repository, which is added to this
+package's search path. They use relative imports, so they also work under their top-level names.
+"""
+
+from pathlib import Path
+from typing import Final
+
+_PACKAGE: Final = Path(__file__).parent
+FOLDER: Final = _PACKAGE if (_PACKAGE / "celeryconfig.py").is_file() else _PACKAGE.parents[1]
+"""The folder that contains the three modules."""
+
+__path__ = [str(FOLDER)]
