@@ -1,5 +1,6 @@
 """A row in your transaction becomes an e-mail in an inbox, or an event that other systems get. Neither is lost."""
 
+from outbox_mail.compat import install_aliases
 from outbox_mail.constants import Priority
 from outbox_mail.errors import IdempotencyKeyError, InvalidRequestError, OutboxMailError
 from outbox_mail.events.emission import aemit, aemit_many, emit, emit_many
@@ -36,3 +37,6 @@ def __getattr__(name: str) -> str:
     from importlib.metadata import version  # noqa: PLC0415
 
     return version("outbox-mail")
+
+
+install_aliases(__name__)

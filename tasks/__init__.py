@@ -6,6 +6,7 @@ from importlib import import_module
 
 from celery import Celery, signals
 
+from outbox_mail.compat import install_aliases
 from outbox_mail.errors import ConfigurationError
 
 from .flower import keep_flower_here
@@ -27,3 +28,5 @@ app.conf.broker_transport_options = {
     "queue_order_strategy": f"{__name__}.celery_compat:ByTurns",
 }
 signals.import_modules.connect(keep_flower_here, weak=False)
+
+install_aliases(__name__)

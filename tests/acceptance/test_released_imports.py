@@ -1,0 +1,156 @@
+"""The modules and top-level names of the previous release still resolve, through ``outbox_mail.compat``."""
+
+from __future__ import annotations
+
+import ast
+import json
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+from outbox_mail.compat import read_aliases
+from outbox_mail.testing.deployment import Deployment
+
+# Internal test machinery, which is in tests/support and not in the wheel.
+REMOVED_MODULES = tuple(f"outbox_mail.testing.{name}" for name in ("cpu", "crash", "proxy", "random_mails", "soak"))
+# Internals without a successor, by their released module.
+REMOVED_NAMES = {
+    "outbox_mail.operations.revisions": "versions",
+    "outbox_mail.outbox.conditions": "last_accepted",
+    "outbox_mail.outbox.deliver.breakers": "P",
+    "outbox_mail.outbox.deliver.dispatch": "Sent",
+    "outbox_mail.outbox.deliver.slots": "share_of",
+    "outbox_mail.outbox.provider_holds": (
+        "Held attempts_in_doubt open_hold probe_failed probe_succeeded took_others win_probe"
+    ),
+    "outbox_mail.outbox.transitions": "take_back",
+}
+PRINT_UNRESOLVED = """
+import json, sys
+import django
+from django.conf import settings
+apps = ["django.contrib.admin", "django.contrib.auth", "django.contrib.contenttypes", "outbox_mail.django"]
+settings.configure(INSTALLED_APPS=apps)
+django.setup()
+from importlib import import_module
+for path in json.load(sys.stdin):
+    module, _, name = path.partition(":")
+    if not hasattr(import_module(module), name or "__name__"):
+        print(path)
+"""
+
+
+def run_python(*arguments: str, stdin: str = "", folder: Path | None = None) -> str:
+    result = subprocess.run(
+        [sys.executable, *arguments],
+        input=stdin,
+        cwd=folder,
+        env=os.environ | {"OUTBOX_MAIL_DATABASE_URL": "postgresql://unused@127.0.0.1/unused"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert result.returncode == 0, result.stderr
+    return result.stdout
+
+
+def find_defined_names(file: Path) -> Iterator[str]:
+    for node in ast.parse(file.read_text()).body:
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+            yield node.name
+        elif isinstance(node, ast.Assign | ast.AnnAssign):
+            for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
+                yield from (name.id for name in ast.walk(target) if isinstance(name, ast.Name))
+
+
+def test_every_released_module_and_name_resolves(format_5_release: Path) -> None:
+    paths = []
+    for package in ("outbox_mail", "relay", "tasks"):
+        for file in sorted((format_5_release / package).rglob("*.py")):
+            module = ".".join(file.relative_to(format_5_release).with_suffix("").parts).removesuffix(".__init__")
+            if not module.startswith(REMOVED_MODULES):
+                paths += [module, *(f"{module}:{name}" for name in find_defined_names(file) if name[0] != "_")]
+
+    unresolved = run_python("-c", PRINT_UNRESOLVED, stdin=json.dumps([*paths, *read_aliases()])).split()
+
+    assert len(paths) > 1000
+    assert set(unresolved) == {f"{module}:{name}" for module, names in REMOVED_NAMES.items() for name in names.split()}
+
+
+def test_public_aliases_do_not_warn() -> None:
+    paths = [alias.old for alias in read_aliases().values() if alias.is_public]
+
+    assert "outbox_mail.http.answers" in paths
+    assert run_python("-W", "error::DeprecationWarning:__main__", "-c", PRINT_UNRESOLVED, stdin=json.dumps(paths)) == ""
+
+
+@pytest.fixture(scope="module")
+def extended_copy(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A copy of the package whose table has a renamed name for each kind of module."""
+    folder = tmp_path_factory.mktemp("aliases")
+    shutil.copytree(root / "outbox_mail", folder / "outbox_mail")
+    with (folder / "outbox_mail/compat.txt").open("a") as table:
+        table.write("outbox_mail.errors Internal=OutboxMailError Public=OutboxMailError!\n")
+        table.write("outbox_mail.manifests Internal=Manifests\n")
+    return folder
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "warning_count"),
+    [
+        ("import outbox_mail.misspelt", "outbox_mail.text", 1),
+        ("from outbox_mail import misspelt", "outbox_mail.text", 1),
+        ("from outbox_mail.http import answers", "outbox_mail.net.http.response", 0),
+        ("from outbox_mail.operations.holds import pause", "outbox_mail.operations.holds.pause_resume:pause", 0),
+        (
+            "from outbox_mail.operations.messages import list_messages",
+            "outbox_mail.operations.messages.queries:list_messages",
+            1,
+        ),
+        ("from outbox_mail.errors import Internal", "outbox_mail:OutboxMailError", 1),
+        ("from outbox_mail.errors import Public", "outbox_mail:OutboxMailError", 0),
+        ("from outbox_mail.manifests import Internal", "outbox_mail.manifests:Manifests", 1),
+    ],
+)
+def test_old_import_returns_the_current_object(extended_copy: Path, old: str, new: str, warning_count: int) -> None:
+    program = f"""
+import pkgutil, warnings
+with warnings.catch_warnings(record=True) as caught:
+    {old} as old
+assert old is pkgutil.resolve_name({new!r})
+print(*(warning.category.__name__ for warning in caught))
+"""
+    # The default filters show the warning only if it is attributed to the importing line in __main__.
+    assert run_python("-c", program, folder=extended_copy).split() == ["DeprecationWarning"] * warning_count
+
+
+def test_current_imports_do_not_read_the_table() -> None:
+    program = "from outbox_mail import compat, manifests; print(compat.read_aliases.cache_info().currsize)"
+
+    assert run_python("-c", program) == "0\n"
+
+
+def test_aliases_do_not_apply_to_an_applications_package(tmp_path: Path) -> None:
+    (tmp_path / "tasks").mkdir()
+    for name in ("__init__", "periodic"):
+        (tmp_path / f"tasks/{name}.py").touch()
+    program = "import importlib.util, outbox_mail; print(importlib.util.find_spec('tasks.upkeep'))"
+
+    assert run_python("-c", program, folder=tmp_path) == "None\n"
+
+
+def test_released_path_runs_with_python_m(deployment: Deployment) -> None:
+    deployment.start("relay.alone")
+
+    deployment.until(lambda: deployment.query("SELECT 1 FROM outbox_processes"))
+
+
+def test_deprecated_import_is_an_error_in_this_suite() -> None:
+    with pytest.raises(DeprecationWarning):
+        import_module("outbox_mail.misspelt")
