@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from graphlib import TopologicalSorter
 
 import grimp
@@ -55,3 +57,10 @@ def test_no_module_imports_itself_in_a_circle() -> None:
 
     # Raises an error that names the circle. A package's own __init__ counts, which `make lint` passes over.
     TopologicalSorter({module: graph.find_modules_directly_imported_by(module) for module in graph.modules}).prepare()
+
+
+@pytest.mark.parametrize("module", ["outbox_mail.providers", "outbox_mail.destinations"])
+def test_plugin_api_imports_without_the_http_extra_and_has_all_its_names(module: str) -> None:
+    program = f"import sys, {module}; assert 'httpcore' not in sys.modules; from {module} import *"
+
+    subprocess.run([sys.executable, "-c", program], check=True)

@@ -1,0 +1,62 @@
+"""The public API for writing an email provider plug-in."""
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError
+from outbox_mail.mail.providers.base import (
+    Capabilities,
+    Composed,
+    Deadline,
+    Provider,
+    RecipientOutcome,
+    SendResult,
+    State,
+)
+from outbox_mail.mail.providers.capability_check import require_carriable
+from outbox_mail.mail.providers.http.error_rules import Rule
+from outbox_mail.mail.providers.parts import Contact, File, Parts, parts_of
+from outbox_mail.net.http.response import Answer
+
+if TYPE_CHECKING:
+    from outbox_mail.mail.providers.http.provider import (
+        HttpProvider,
+        Refusal,
+        Request,
+        base64_text,
+        idempotency_token,
+        json_bytes,
+    )
+
+__all__ = [
+    "Answer",
+    "Capabilities",
+    "Composed",
+    "ConfigurationError",
+    "Contact",
+    "Deadline",
+    "ErrorClass",
+    "File",
+    "HttpProvider",
+    "Parts",
+    "Provider",
+    "ProviderError",
+    "RecipientOutcome",
+    "Refusal",
+    "Request",
+    "Rule",
+    "SendResult",
+    "State",
+    "base64_text",
+    "idempotency_token",
+    "json_bytes",
+    "parts_of",
+    "require_carriable",
+]
+
+
+def __getattr__(name: str) -> object:
+    """Import the HTTP base class and its companions on first use, because they require the ``http`` extra."""
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module("outbox_mail.mail.providers.http.provider"), name)
