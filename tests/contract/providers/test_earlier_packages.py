@@ -11,14 +11,14 @@ from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import Capabilities, Composed, Deadline, RecipientOutcome, SendResult, State
 from outbox_mail.mail.routes import Routes
-from outbox_mail.outbox.database import Database
-from outbox_mail.outbox.deliver.breakers import Breakers
+from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.deliver.circuit_breakers import Breakers
 from outbox_mail.outbox.deliver.dispatch import Dispatch, DispatchResult
+from outbox_mail.outbox.holds.circuit_breaker import ProbePolicy
 from outbox_mail.outbox.policy.model import Action
-from outbox_mail.outbox.provider_holds import ProbePolicy
 from outbox_mail.outbox.signals import Signals
-from outbox_mail.testing.mails import composed_mail
-from outbox_mail.testing.messages import claimed_message
+from outbox_mail.testing.sample_emails import composed_mail
+from outbox_mail.testing.sample_rows import claimed_message
 from tests.circuits import make_attempt
 
 
