@@ -101,7 +101,7 @@ def test_at_most_once_email_waits_for_aws_credentials(office, api, sts, tmp_path
     [
         ("ses", "mail.providers.ses.json_bytes", BUG, ErrorClass.TRANSIENT),
         ("ses", "mail.providers.ses.SigV4Auth", BUG, ErrorClass.OPERATOR),
-        ("ses", "http.sockets.dial", NO_DESCRIPTORS, ErrorClass.UNAVAILABLE),
+        ("ses", "net.http.sockets.dial", NO_DESCRIPTORS, ErrorClass.UNAVAILABLE),
         ("smtp", "mail.providers.smtp.transport.dial", NO_DESCRIPTORS, ErrorClass.UNAVAILABLE),
         ("smtp", "mail.providers.smtp.session.body_of", BUG, ErrorClass.TRANSIENT),
         ("oauth", "mail.providers.smtp.oauth_tokens.urlencode", BUG, ErrorClass.OPERATOR),
@@ -119,7 +119,7 @@ def test_a_provider_classifies_an_early_exception(urls, monkeypatch, name, targe
 
 
 @pytest.mark.parametrize(
-    ("name", "target"), [("ses", "http.client.Answer"), ("smtp", "mail.providers.smtp.recipients.queue_id")]
+    ("name", "target"), [("ses", "net.http.client.Answer"), ("smtp", "mail.providers.smtp.recipients.queue_id")]
 )
 def test_an_exception_after_sending_is_not_reported_as_unsent(urls, monkeypatch, name, target):
     monkeypatch.setattr(f"outbox_mail.{target}", Mock(side_effect=BUG))
@@ -140,7 +140,7 @@ def test_a_provider_that_can_carry_no_recipient_raises_a_capability_error(urls, 
     ("scheme", "target", "error_class"),
     [
         ("http", "events.destinations.http.sign", ErrorClass.TRANSIENT),
-        ("http", "http.sockets.dial", ErrorClass.OPERATOR),
+        ("http", "net.http.sockets.dial", ErrorClass.OPERATOR),
         ("amqp", "events.cloudevents.envelope", ErrorClass.TRANSIENT),
         ("amqp", "events.destinations.connections.dial", ErrorClass.OPERATOR),
         ("redis", "events.cloudevents.envelope", ErrorClass.TRANSIENT),

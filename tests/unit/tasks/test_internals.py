@@ -29,7 +29,7 @@ def test_no_other_module_knows_celerys_insides() -> None:
         if path.name != "celery_compat.py"
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.ImportFrom) and re.match(r"celery|kombu|billiard", node.module or "")
-        if node.module not in DOCUMENTED
+        if not node.level and node.module not in DOCUMENTED
     }
 
     assert found == set()
