@@ -1,4 +1,4 @@
-"""Makes the pictures of docs/how-to/preview-and-check-templates.md: ``python -m examples.shop.screenshots``.
+"""Makes the pictures of docs/how-to/write-a-template.md: ``python -m examples.shop.screenshots``.
 
 Writes an HTML file for each and lets a headless Chromium take the picture; without one, ``--html FOLDER`` writes only
 the files.
@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from outbox_mail.mail.templates import Templates
-from outbox_mail.operations.preview import wanted_sample
+from outbox_mail.operations.preview import build_sample_preview
 
 TEMPLATES: Final = Path(__file__).parent / "templates"
 PICTURES: Final = Path(__file__).parents[2] / "docs/images/templates"
@@ -62,7 +62,7 @@ def pages() -> Iterator[tuple[Picture, str]]:
     """Each picture with the HTML that it is taken of: a frame of its width, as Chromium's window has a least one."""
     templates = Templates([TEMPLATES])
     for picture in PICTURES_MADE:
-        wanted = wanted_sample(templates, picture.template, picture.sample, locale=picture.locale)
+        wanted = build_sample_preview(templates, picture.template, picture.sample, locale=picture.locale)
         yield picture, wanted.rendered(templates).html or ""
 
 

@@ -1,4 +1,4 @@
-"""The destination in the how-to passes the suite, with the test that stands there."""
+"""The plug-in guide's destination passes the conformance suite."""
 
 from __future__ import annotations
 
@@ -7,8 +7,12 @@ import sys
 from pathlib import Path
 from types import ModuleType
 
-_PAGE = Path(__file__).parents[2] / "docs/how-to/add-a-destination.md"
-_DESTINATION, _TESTS = re.findall(r"```python\n(.*?)```", _PAGE.read_text(), re.DOTALL)
+from tests.docs.guides import read_section
+
+_PAGE = Path(__file__).parents[2] / "docs/how-to/add-a-provider.md"
+_DESTINATION, _TESTS = re.findall(
+    r"```python\n(.*?)```", read_section("add-a-provider", "Add a destination"), re.DOTALL
+)
 
 module = sys.modules["shop_lines"] = ModuleType("shop_lines")
 exec(compile(_DESTINATION, str(_PAGE), "exec"), module.__dict__)

@@ -1,4 +1,4 @@
-"""The provider in the how-to works as it stands there."""
+"""The plug-in guide's provider sends email and classifies errors."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from outbox_mail.testing.conformance import a_mail
 
 
 class PigeonApi(Api):
-    """What the how-to's provider is for."""
+    """Fake API for the guide's provider."""
 
     def answer(self, received: Received) -> Reply:
         assert received.path == "/v1/mails"
@@ -30,7 +30,7 @@ def pigeon(root: Path) -> dict[str, Any]:
     blocks = re.findall(r"```python\n(.*?)```", (root / "docs/how-to/add-a-provider.md").read_text(), re.DOTALL)
     names: dict[str, Any] = {}
     exec(compile(blocks[0], "add-a-provider.md", "exec"), names)
-    # Its tests need the API that they name; that they are Python is what can be seen here.
+    # The conformance example needs a complete fake API, so only check its syntax.
     compile(blocks[1], "add-a-provider.md", "exec")
     return names
 

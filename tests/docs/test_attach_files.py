@@ -1,4 +1,4 @@
-"""The how-to's attachments are stored, referred to, and read by a worker as they were."""
+"""A worker can load each attachment that the guide creates."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from outbox_mail.mail.attachments.deserialize import refs_from_json
 from outbox_mail.mail.attachments.stores import Stores
 
 
-def test_every_example_of_the_guide_ends_as_an_attachment(
+def test_each_example_creates_an_attachment(
     database_url: str, root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     page = (root / "docs/how-to/attach-files.md").read_text()

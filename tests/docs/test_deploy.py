@@ -1,4 +1,4 @@
-"""The snippets for systemd and Kubernetes start what there is, and leave a worker the time that it needs."""
+"""The systemd and Kubernetes examples use valid commands and allow a graceful shutdown."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def commands() -> set[str]:
     return set(typer.main.get_command(app).commands)  # type: ignore[attr-defined]
 
 
-def test_the_settings_that_a_new_service_begins_with_are_accepted(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_example_settings_are_valid(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for line in shlex.split(snippet(root, "sh", "reference/settings")):
         name, _, value = line.partition("=")
         monkeypatch.setenv(name, value)
@@ -40,7 +40,7 @@ def test_the_settings_that_a_new_service_begins_with_are_accepted(root: Path, mo
     assert sender_of(settings)
 
 
-def test_the_unit_starts_each_program_and_waits_for_it(root: Path, commands: set[str]) -> None:
+def test_systemd_unit_allows_graceful_shutdown(root: Path, commands: set[str]) -> None:
     unit = configparser.ConfigParser(interpolation=None)
     unit.read_string(snippet(root, "ini"))
 
@@ -49,11 +49,11 @@ def test_the_unit_starts_each_program_and_waits_for_it(root: Path, commands: set
     assert int(unit["Service"]["TimeoutStopSec"]) > Settings.model_fields["send_deadline_seconds"].default
 
 
-def test_a_probe_outlasts_the_time_in_which_a_worker_records_what_it_sent(root: Path, commands: set[str]) -> None:
+def test_liveness_probe_outlasts_the_recording_timeout(root: Path, commands: set[str]) -> None:
     pod = yaml.safe_load(snippet(root, "yaml"))
     (container,) = pod["containers"]
     probe = container["livenessProbe"]
 
     assert {container["command"][1], probe["exec"]["command"][1]} <= commands
     assert pod["terminationGracePeriodSeconds"] > Settings.model_fields["send_deadline_seconds"].default
-    assert probe["periodSeconds"] * probe["failureThreshold"] > recorder._RECORD_PATIENCE_SECONDS
+    assert probe["periodSeconds"] * probe["failureThreshold"] > recorder._RECORD_TIMEOUT_SECONDS

@@ -1,4 +1,4 @@
-"""The examples for producers of events run, one after the other, in one application."""
+"""Run the examples in the guide to emitting events."""
 
 from __future__ import annotations
 

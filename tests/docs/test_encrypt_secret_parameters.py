@@ -1,4 +1,4 @@
-"""The guide's key is one, and what its examples ask for can't be read in the table."""
+"""The encryption guide's examples generate a key and encrypt parameters with it."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ from outbox_mail import enqueue
 from outbox_mail.mail.secrets.keys import SETTING, keys_of_producer
 from outbox_mail.mail.secrets.stored_parameters import SECRETS, decrypted
 from outbox_mail.manifests import Manifests
+from tests.docs.guides import read_section
 
 
 def test_the_examples_encrypt_the_code(
-    root: Path, tmp_path: Path, connection: psycopg.Connection[Any], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, connection: psycopg.Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    page = (root / "docs/how-to/encrypt-secret-parameters.md").read_text()
+    page = read_section("erase-a-person", "Encrypt secret parameters")
     blocks = dict(re.findall(r" ```(toml|sh|python)\n(.*?)```", page.replace("outbox-mail encrypt", ""), re.DOTALL)[:3])
     (tmp_path / "LOGIN_CODE").mkdir()
     (tmp_path / "LOGIN_CODE/template.toml").write_text(blocks["toml"])

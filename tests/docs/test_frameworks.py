@@ -1,4 +1,4 @@
-"""The pages for each framework show the files of its example, whose tests pass."""
+"""The framework guides quote the tested applications in ``examples/``."""
 
 from __future__ import annotations
 
@@ -7,30 +7,27 @@ from pathlib import Path
 
 import pytest
 
-
-@pytest.mark.parametrize("framework", ["fastapi", "flask"])
-def test_the_page_shows_the_example_as_it_is(root: Path, framework: str) -> None:
-    page = (root / f"docs/how-to/use-with-{framework}.md").read_text()
-    shown = dict(re.findall(r"^`([\w./]+)`\n\n```\w+\n(.*?)^```$", page, re.DOTALL | re.MULTILINE))
-
-    assert len(shown) == 4
-    assert shown == {file: (root / f"examples/with_{framework}" / file).read_text() for file in shown}
+from tests.docs.guides import read_section
 
 
 @pytest.mark.parametrize(
-    ("page", "example"),
+    ("page", "heading", "examples"),
     [
-        ("use-your-own-celery", "with_own_celery/tasks.py"),
-        ("use-with-django", "with_django/shop/settings.py"),
-        ("use-with-django", "with_django/shop/urls.py"),
-        ("enqueue-from-sql", "with_plain_sql/shop.sql"),
+        ("use-with-fastapi", "FastAPI", ["with_fastapi/shop.py", "with_fastapi/test_shop.py"]),
+        ("use-with-fastapi", "Flask", ["with_flask/shop.py"]),
+        ("use-your-own-alembic", "Celery", ["with_own_celery/tasks.py"]),
+        ("use-with-django", "Try it locally", ["with_django/shop/settings.py"]),
+        ("use-with-django", "Use outbox-mail templates", ["with_django/shop/urls.py"]),
     ],
 )
-def test_the_page_shows_a_part_of_the_example(root: Path, page: str, example: str) -> None:
-    shown = re.findall(r"```(?:python|sql)\n(.*?)```", (root / f"docs/how-to/{page}.md").read_text(), re.DOTALL)
+def test_each_snippet_is_an_excerpt_of_its_example(root: Path, page: str, heading: str, examples: list[str]) -> None:
+    snippets = re.findall(r"```python\n(.*?)```", read_section(page, heading), re.DOTALL)
+    for snippet, example in zip(snippets, examples, strict=True):
+        source = normalize((root / "examples" / example).read_text())
+        for paragraph in snippet.split("\n\n"):
+            assert normalize(paragraph) in source
 
-    assert any(lines(part) <= lines((root / "examples" / example).read_text()) for part in shown)
 
-
-def lines(text: str) -> set[str]:
-    return {line.strip() for line in text.splitlines()}
+def normalize(code: str) -> str:
+    """Remove indentation and trailing comments."""
+    return "\n".join(line.partition("  # ")[0].strip() for line in code.splitlines())

@@ -1,4 +1,4 @@
-"""What the page tells people to type does what it says."""
+"""Run the documented commands for managing event deliveries."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from outbox_mail.events.fan_out import route
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import register_routes
 from outbox_mail.testing.command import Command
+from tests.docs.guides import read_section
 
 EVENT = "01902a5e-8c1f-7000-8000-000000000042"
 PRINTED = {
@@ -27,10 +28,8 @@ PRINTED = {
 }
 
 
-def test_each_command_of_the_page(
-    root: Path, tmp_path: Path, database_url: str, connection: psycopg.Connection[Any]
-) -> None:
-    page = (root / "docs/how-to/look-after-events.md").read_text()
+def test_each_command_of_the_page(tmp_path: Path, database_url: str, connection: psycopg.Connection[Any]) -> None:
+    page = read_section("send-events", "Manage deliveries")
     snippets = "".join(re.findall(r"```sh\n(.*?)```", page, re.DOTALL))
     file = tmp_path / "destinations.toml"
     file.write_text('[destinations.erp]\nurl = "https://erp.example/"\nevents = ["*"]\n')
@@ -53,10 +52,10 @@ def test_each_command_of_the_page(
         )
         if command[1] == "cancel":
             connection.execute(f"UPDATE {EVENTS.table} SET destination = 'crm', status = 'PENDING', failed_at = NULL")
-        asks = command[1] not in {"status", "list", "show", "routes"}
-        answer = run(*command, *(["--yes"] if asks else []))
-        assert answer.code == 0, answer
-        assert PRINTED.get(command[1], "1") in answer.out
+        prompts = command[1] not in {"status", "list", "show", "routes"}
+        result = run(*command, *(["--yes"] if prompts else []))
+        assert result.code == 0, result
+        assert PRINTED.get(command[1], "1") in result.out
         done.append(command[1])
 
     assert done == [

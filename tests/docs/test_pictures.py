@@ -1,4 +1,4 @@
-"""The pictures of the example templates: all that the page shows are there, small, and can be made again."""
+"""The template guide's screenshots exist, are small and can be regenerated."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from examples.shop import screenshots
 from outbox_mail.testing.command import Command
 
 
-def test_the_page_shows_every_picture_that_is_made_and_each_is_small(root: Path) -> None:
-    page = root / "docs/how-to/preview-and-check-templates.md"
+def test_guide_shows_every_screenshot(root: Path) -> None:
+    page = root / "docs/how-to/write-a-template.md"
     shown = {(page.parent / path).resolve() for path in re.findall(r"\]\((\S+\.png)\)", page.read_text())}
 
     assert shown == {screenshots.PICTURES / f"{picture.name}.png" for picture in screenshots.PICTURES_MADE}
     assert all(path.read_bytes().startswith(b"\x89PNG") and path.stat().st_size < 150_000 for path in shown)
 
 
-def test_the_pictures_are_taken_of_the_mails_as_they_are_sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_screenshots_use_the_rendered_emails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["screenshots", "--html", str(tmp_path)])
 
     assert screenshots.main() == 0
@@ -28,7 +28,7 @@ def test_the_pictures_are_taken_of_the_mails_as_they_are_sent(tmp_path: Path, mo
     assert 'src="order-confirmed-tr.mail.html" width="760"' in (tmp_path / "order-confirmed-tr.html").read_text()
 
 
-def test_without_a_browser_it_says_so(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_browser_is_reported(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr(sys, "argv", ["screenshots"])
     monkeypatch.setattr(screenshots, "BROWSERS", ("no-such-browser",))
 
@@ -36,7 +36,7 @@ def test_without_a_browser_it_says_so(monkeypatch: pytest.MonkeyPatch, capsys: p
     assert "no-such-browser" in capsys.readouterr().err
 
 
-def test_the_shop_s_templates_pass_their_check(root: Path) -> None:
+def test_example_templates_pass_the_strict_check(root: Path) -> None:
     ran = Command(OUTBOX_MAIL_TEMPLATES=str(root / "examples/shop/templates"))("templates", "check", "--strict")
 
     assert ran.code == 0, ran.out

@@ -1,29 +1,29 @@
-"""What the page tells people to type does what it says."""
+"""Run the documented commands for scheduling maintenance."""
 
 from __future__ import annotations
 
 import re
 import shlex
-from pathlib import Path
 from typing import Any
 
 import psycopg
 
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.holds.expiry import look_after
+from outbox_mail.operations.holds.expiry import process_expired_holds
 from outbox_mail.testing.command import Command
+from tests.docs.guides import read_section
 
 
-def test_each_command_of_the_page(root: Path, database_url: str, connection: psycopg.Connection[Any]) -> None:
-    page = (root / "docs/how-to/plan-maintenance.md").read_text()
+def test_each_command_of_the_page(database_url: str, connection: psycopg.Connection[Any]) -> None:
+    page = read_section("monitor", "Schedule maintenance")
     snippets = "".join(re.findall(r"```sh\n(.*?)```", page, re.DOTALL)).splitlines()
     once, again, afterwards, change, resume = (shlex.split(line, comments=True)[1:] for line in snippets if line)
     run = Command(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
 
     assert re.search(r"provider 'smtp' is paused from \S+ 22:00:00 UTC until \S+ 23:00:00 UTC", run(*once).out)
     connection.execute("UPDATE outbox_holds SET starts_at = now() - interval '1 h', until = now() - interval '9 s'")
-    look_after(connection, MAIL)
-    assert "the provider moves" in run(*afterwards).out
+    process_expired_holds(connection, MAIL)
+    assert "server migration" in run(*afterwards).out
     assert "and again each Sun 22:00-23:00 Europe/Istanbul" in run(*again).out
     assert "23:30:00 UTC" in run(*change).out
     assert run(*resume).code == 0

@@ -19,7 +19,7 @@ ALERTS = [
     for group in yaml.safe_load((ROOT / "docs/operations/alerts.yml").read_text())["groups"]
     for rule in group["rules"]
 ]
-PAGES = PAGE + (ROOT / "docs/how-to/see-who-did-what.md").read_text()
+PAGES = PAGE + (ROOT / "docs/how-to/did-it-go-out.md").read_text()
 IN_BLOCKS = "".join(re.findall(r"```sh\n(.*?)```", PAGES, re.DOTALL)).replace("\\\n", " ")
 TYPED = sorted({*re.findall(r"`(outbox-mail [^`]*)`", PAGES), *re.findall(r"outbox-mail .*", IN_BLOCKS)})
 

@@ -1,4 +1,4 @@
-"""What the pages on destinations show can be read, and every key that there is stands on them."""
+"""The destination examples are valid, and the reference lists every key."""
 
 from __future__ import annotations
 
@@ -16,14 +16,15 @@ from outbox_mail.errors import ConfigurationError
 from outbox_mail.events import consumer
 from outbox_mail.events.destinations.config import Destinations, read_destinations
 from outbox_mail.testing.command import Command
+from tests.docs.guides import read_section
 
 SECRET = f"whsec_{b64encode(b's' * 32).decode()}"
 ENVIRONMENT = dict.fromkeys(("ERP_SECRET", "ERP_SECRET_OLD", "STATISTICS_SECRET", "ERP_TOKEN"), SECRET)
 
 
 @pytest.fixture(scope="module")
-def guide(root: Path) -> str:
-    return (root / "docs/how-to/send-events.md").read_text()
+def guide() -> str:
+    return read_section("send-events", "Configure destinations")
 
 
 @pytest.fixture(scope="module")
@@ -51,7 +52,7 @@ def read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     return read
 
 
-def test_the_files_in_the_guide_can_be_read(guide: str, read) -> None:
+def test_example_files_are_valid(guide: str, read) -> None:
     first, second = re.findall(r"```toml\n(.*?)```", guide, re.DOTALL)
     assert set(read(first).described) == {"erp", "finance"}
     assert read(second).described["statistics"].after_failure == "skip"
@@ -59,7 +60,7 @@ def test_the_files_in_the_guide_can_be_read(guide: str, read) -> None:
     read(re.sub("secrets = .*", rotated, first, count=1))
 
 
-def test_the_commands_in_the_guide_do_what_it_says(guide: str, database_url: str) -> None:
+def test_guide_commands_pause_and_resume_a_destination(guide: str, database_url: str) -> None:
     run = Command(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
     [planned] = re.findall(r"```sh\noutbox-mail (.*?)\n```", guide, re.DOTALL)
     assert run(*shlex.split(planned.replace("2026-", "2199-"))).code == 0

@@ -1,4 +1,4 @@
-"""The page on the HTTP service, followed word by word, and what it says of tokens."""
+"""Run the examples in the HTTP API guide."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from outbox_mail.api.problem_details import Problem
 from outbox_mail.api.request_models import Event, Message, checked
 from outbox_mail.embedded import ports
-from outbox_mail.operations.auth.api_tokens import hash_of, read_callers
+from outbox_mail.operations.auth.api_tokens import hash_token, read_callers
 from outbox_mail.testing.command import Command
 from tests.docs.test_tutorial import Reader, follow
 
@@ -31,11 +31,11 @@ def reader(tmp_path: Path, database_url: str) -> Iterator[Reader]:
     reader.write("servers.env", f"export OUTBOX_MAIL_DATABASE_URL={database_url}\n")
     reader.write("settings.env", ". ./servers.env\n")
     yield reader
-    reader.go()
+    reader.stop()
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
-def test_whoever_follows_the_page_gets_what_it_shows(page: str, reader: Reader) -> None:
+def test_walkthrough_output_matches(page: str, reader: Reader) -> None:
     port = ports.pick()
     page = page.replace("run: 0001 Create the outbox\n…", "All migrations were run already.")
     page = page.replace("```shell\npython -m outbox_mail.embedded", "```sh\n")
@@ -46,11 +46,11 @@ def test_whoever_follows_the_page_gets_what_it_shows(page: str, reader: Reader) 
     assert len(reader.ids) == 1
 
 
-def test_the_lines_for_a_token_can_be_read(page: str, tmp_path: Path) -> None:
+def test_token_example_is_valid(page: str, tmp_path: Path) -> None:
     [made] = re.findall(r"```sh\noutbox-mail (api-token .*) >> tokens.toml", page)
     assert Command()(*shlex.split(made)).code == 0
     [lines] = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
-    (tmp_path / "tokens.toml").write_text(lines.replace("0f4c…", hash_of("x")))
+    (tmp_path / "tokens.toml").write_text(lines.replace("0f4c…", hash_token("x")))
 
     caller = read_callers(tmp_path / "tokens.toml", {}, ["file:///srv/mail-files"]).find("x")
 
@@ -58,7 +58,7 @@ def test_the_lines_for_a_token_can_be_read(page: str, tmp_path: Path) -> None:
     assert (caller.templates, caller.rate_per_second) == (("ORDER_*",), 20)
 
 
-def test_the_event_on_the_page_is_one_and_the_answer_is_what_the_service_says(page: str) -> None:
+def test_event_and_error_examples_match_the_api(page: str) -> None:
     [event] = re.findall(r'`(\{"type": .*?\})`', page)
     assert checked(Event, json.loads(event)).entity == ["order", 42]
 

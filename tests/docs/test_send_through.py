@@ -1,4 +1,4 @@
-"""The settings on the pages of Microsoft 365 and Google Workspace send a mail, here to servers of the tests."""
+"""The documented Microsoft 365 and Google Workspace settings work against fake servers."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ from outbox_mail.testing.apis.server import ApiServer
 from outbox_mail.testing.sample_emails import composed_mail
 from outbox_mail.testing.sink import Behaviour, Sink
 
-PAGES = ("send-through-microsoft-365", "send-through-google-workspace")
+PAGE = "docs/how-to/send-through-microsoft-365.md"
 
 
-def lines(root: Path, page: str) -> list[str]:
-    """Those of its snippets for a shell."""
-    text = (root / f"docs/how-to/{page}.md").read_text()
+def read_shell_lines(root: Path) -> list[str]:
+    """Return the lines of the guide's shell snippets."""
+    text = (root / PAGE).read_text()
     return [line for snippet in re.findall(r"```sh\n(.*?)```", text, re.DOTALL) for line in snippet.splitlines()]
 
 
 def urls(root: Path) -> list[str]:
-    assigned = [shlex.split(line)[0].partition("=") for page in PAGES for line in lines(root, page)]
+    assigned = [shlex.split(line)[0].partition("=") for line in read_shell_lines(root)]
     return [value for name, _, value in assigned if name == "OUTBOX_MAIL_PROVIDER_URL"]
 
 
 @pytest.fixture
 def secrets(tmp_path: Path) -> Path:
-    """What the pages have the reader put into /run/secrets."""
+    """Create the files that the guide expects in /run/secrets."""
     key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
     form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     account = {"client_email": "mail@project.example", "private_key": key.private_bytes(*form).decode()}
@@ -45,7 +45,7 @@ def secrets(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_each_url_sends_a_mail(root: Path, secrets: Path) -> None:
+def test_each_url_sends_an_email(root: Path, secrets: Path) -> None:
     api = TokenApi()
     api.client_id = "CLIENT-ID"
     account = json.loads((secrets / "google.json").read_text())
@@ -67,9 +67,8 @@ def test_each_url_sends_a_mail(root: Path, secrets: Path) -> None:
             assert (len(sink.accepted), sink.violations) == (1, [])
 
 
-@pytest.mark.parametrize("page", PAGES)
-def test_each_command_is_there(root: Path, page: str) -> None:
+def test_each_command_exists(root: Path) -> None:
     commands = typer.main.get_command(app).commands  # type: ignore[attr-defined]
-    called = {line.split()[1] for line in lines(root, page) if line.startswith("outbox-mail ")}
+    called = {line.split()[1] for line in read_shell_lines(root) if line.startswith("outbox-mail ")}
     assert called == {"doctor", "send-test"}
     assert called <= set(commands)

@@ -12,12 +12,12 @@ from alembic import command
 
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.migrate import _config, _transaction
+from outbox_mail.operations.migrate import _build_config, _open_transaction
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.write.insert import insert_sql
 
 
-def example(root: Path, name: str, page: str = "enqueue-from-sql") -> str:
+def example(root: Path, name: str, page: str = "use-from-other-languages") -> str:
     text = (root / f"docs/how-to/{page}.md").read_text()
     found = re.search(rf"<!-- tested: {name} -->\n *```sql\n(.*?)\n *```", text, re.DOTALL)
     assert found is not None
@@ -34,11 +34,11 @@ def test_a_row_written_by_sql_alone_can_be_claimed(connection: psycopg.Connectio
     assert transitions.claim(connection, MAIL, row[0], provider="memory") is not None
 
 
-def test_the_doorbell_by_sql_rings_while_the_relay_sleeps(connection: psycopg.Connection[Any], root: Path) -> None:
+def test_notify_wakes_an_idle_relay(connection: psycopg.Connection[Any], root: Path) -> None:
     connection.execute("INSERT INTO outbox_relay_state (asleep) VALUES (true)")
     connection.execute("LISTEN outbox_mail_doorbell")
 
-    connection.execute(example(root, "doorbell").encode())
+    connection.execute(example(root, "notify").encode())
 
     assert len(list(connection.notifies(timeout=60, stop_after=1))) == 1
 
@@ -68,14 +68,14 @@ def test_mail_about_a_person_is_found(connection: psycopg.Connection[Any], root:
 
 
 def test_indexes_that_are_built_before_an_upgrade_are_taken_over(database_url: str, root: Path) -> None:
-    with _transaction(database_url) as before:
-        command.downgrade(_config(before), "0004")
+    with _open_transaction(database_url) as before:
+        command.downgrade(_build_config(before), "0004")
     with psycopg.connect(database_url, autocommit=True) as connection:
         for statement in example(root, "ahead", "upgrade").split(";")[:-1]:
             connection.execute(statement.encode())
 
-    with _transaction(database_url) as upgraded:
-        command.upgrade(_config(upgraded), "head")
-        command.check(_config(upgraded))
+    with _open_transaction(database_url) as upgraded:
+        command.upgrade(_build_config(upgraded), "head")
+        command.check(_build_config(upgraded))
         ahead = "SELECT count(*) FROM pg_class WHERE relname LIKE 'email_messages_%%_ahead'"
         assert upgraded.exec_driver_sql(ahead).scalar() == 0

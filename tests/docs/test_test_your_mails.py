@@ -1,4 +1,4 @@
-"""The examples for applications' own tests pass in a small project, whose pytest finds the plugin by itself."""
+"""Run the testing guide's examples in a project that discovers the pytest plugin automatically."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tutorials, followed word by word: each file is written, each command typed, each output compared."""
+"""Follow the tutorials step by step and compare each command's output."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ _STEP: Final = re.compile(
 )
 _ID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _TIME: Final = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d")
-_PATIENCE_SECONDS: Final = 180
+_TIMEOUT_SECONDS: Final = 180
 # Kills the shell and all that it started when the other end of its standard input closes: at the latest when this
 # process is gone, however it went.
-_UNTIL_WE_GO: Final = "exec 3<&0 </dev/null; (trap '' INT; read _ <&3; kill -KILL 0) & exec 3<&-; "
+_KILL_ON_EXIT: Final = "exec 3<&0 </dev/null; (trap '' INT; read _ <&3; kill -KILL 0) & exec 3<&-; "
 
 
 class Reader:
-    """Somebody in an empty folder who does what the page says."""
+    """Follows a tutorial's steps in an empty folder."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.ids: dict[str, str] = {}
-        """What stands on the page → what it is here."""
+        """Maps IDs on the page to IDs in this run."""
         self._programs: list[subprocess.Popen[bytes]] = []
         kept = {name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)}
         self._environment = kept | {"PATH": f"{Path(sys.executable).parent}:{kept['PATH']}", "PYTHONUNBUFFERED": "1"}
@@ -54,7 +54,7 @@ class Reader:
         with (self.folder / f"{len(self._programs)}.log").open("wb") as log:
             self._programs.append(
                 subprocess.Popen(
-                    ["/bin/sh", "-c", _UNTIL_WE_GO + self._after_settings(line)],
+                    ["/bin/sh", "-c", _KILL_ON_EXIT + self._after_settings(line)],
                     cwd=self.folder,
                     env=self._environment,
                     stdin=subprocess.PIPE,
@@ -64,38 +64,38 @@ class Reader:
                 )
             )
         if "| tee servers.env" in line:
-            # Whoever reads along goes on when the servers are there.
+            # The next steps need the servers.
             servers = self.folder / "servers.env"
-            until(lambda: servers.exists() and servers.read_text(), _PATIENCE_SECONDS, "the servers")
+            until(lambda: servers.exists() and servers.read_text(), _TIMEOUT_SECONDS, "the servers")
 
     def type(self, command: str, shown: str) -> None:
-        """Commands that only look are typed again until they show what the page shows."""
+        """Run a command and check its output, retrying outbox-mail commands until it matches."""
         for theirs, ours in self.ids.items():
             command = command.replace(theirs, ours)
-        said = ""
+        output = ""
 
         def as_shown() -> bool:
-            nonlocal said
-            code, out, said = self._run(command)
-            return code == 0 and _alike(shown, out)
+            nonlocal output
+            code, out, output = self._run(command)
+            return code == 0 and _matches(shown, out)
 
         try:
-            until(as_shown, _PATIENCE_SECONDS if command.startswith((". ", "outbox-mail ")) else 0, every_seconds=1)
+            until(as_shown, _TIMEOUT_SECONDS if command.startswith((". ", "outbox-mail ")) else 0, every_seconds=1)
         except TimeoutError:
             logs = "".join(path.read_text(errors="replace")[-2000:] for path in sorted(self.folder.glob("*.log")))
-            pytest.fail(f"$ {command}\n{said}\ninstead of\n{shown}\n{logs}")
-        self.ids |= dict(zip(_ID.findall(shown), _ID.findall(said), strict=False))
+            pytest.fail(f"$ {command}\n{output}\ninstead of\n{shown}\n{logs}")
+        self.ids |= dict(zip(_ID.findall(shown), _ID.findall(output), strict=False))
 
-    def go(self) -> None:
-        """Ctrl-C in each shell, the last first."""
+    def stop(self) -> None:
+        """Interrupt the background processes in reverse order."""
         for program in reversed(self._programs):
             os.killpg(program.pid, signal.SIGINT)
             with suppress(subprocess.TimeoutExpired):
                 program.wait(60)
-            program.communicate()  # closes its input, which kills whoever is left
+            program.communicate()  # closes its input, which kills any remaining children
 
     def _run(self, command: str) -> tuple[int, str, str]:
-        """The exit code, standard output, and all that was said."""
+        """Return the exit code, stdout, and stdout combined with stderr."""
         words = shlex.split(command)
         programs = {"outbox-mail": [str(COMMAND)], "python": []}
         with Path(os.devnull).open("rb") as nothing, TemporaryFile() as out, TemporaryFile() as err:
@@ -109,28 +109,30 @@ class Reader:
                     shell, cwd=self.folder, env=self._environment, stdin=nothing, stdout=out, stderr=err
                 )
             try:
-                code = process.wait(_PATIENCE_SECONDS)
+                code = process.wait(_TIMEOUT_SECONDS)
             finally:
                 process.kill()
             out.seek(0)
             err.seek(0)
-            said = out.read().decode()
-            return code, said, said + err.read().decode()
+            output = out.read().decode()
+            return code, output, output + err.read().decode()
 
     @cached_property
     def _settings(self) -> dict[str, str]:
-        """The environment of a shell that has read them."""
+        """The environment after sourcing settings.env."""
         shell = ["/bin/sh", "-c", f"{self._after_settings('env')} -0"]
-        said = subprocess.run(shell, cwd=self.folder, env=self._environment, capture_output=True, text=True, check=True)
-        return dict(line.split("=", 1) for line in said.stdout.rstrip("\0").split("\0"))
+        output = subprocess.run(
+            shell, cwd=self.folder, env=self._environment, capture_output=True, text=True, check=True
+        )
+        return dict(line.split("=", 1) for line in output.stdout.rstrip("\0").split("\0"))
 
     def _after_settings(self, command: str) -> str:
         known = (self.folder / "settings.env").exists()
         return f". ./settings.env; {command}" if known and command != ". ./settings.env" else command
 
 
-def _alike(shown: str, said: str) -> bool:
-    """Whether it is the same but for ids, times, blanks, and what ``…`` stands for."""
+def _matches(shown: str, output: str) -> bool:
+    """Compare output, ignoring IDs, times, whitespace and text elided with ``…``."""
 
     def plain(text: str) -> str:
         text = _TIME.sub("TIME", _ID.sub("ID", text))
@@ -138,14 +140,14 @@ def _alike(shown: str, said: str) -> bool:
         return "".join(f"{line}\n" for line in lines if line)
 
     wanted = re.escape(plain(shown)).replace("…\\\n", "(?:.*\\n)*")
-    return re.fullmatch(wanted, plain(said)) is not None
+    return re.fullmatch(wanted, plain(output)) is not None
 
 
 @pytest.fixture
 def reader(tmp_path: Path) -> Iterator[Reader]:
     reader = Reader(tmp_path)
     yield reader
-    reader.go()
+    reader.stop()
 
 
 def follow(page: str, reader: Reader) -> None:
@@ -162,7 +164,7 @@ def follow(page: str, reader: Reader) -> None:
 
 # Some twenty programs start one after the other, which takes its time on a machine that is busy.
 @pytest.mark.timeout(600)
-def test_whoever_follows_the_tutorial_gets_what_it_shows(root: Path, reader: Reader) -> None:
+def test_email_tutorial(root: Path, reader: Reader) -> None:
     page = (root / "docs/tutorial/first-outbox.md").read_text()
     # Its fixed ports may be taken here.
     smtp, web = ports.pick(), ports.pick()
@@ -174,7 +176,7 @@ def test_whoever_follows_the_tutorial_gets_what_it_shows(root: Path, reader: Rea
 
 
 @pytest.mark.timeout(600)
-def test_whoever_follows_the_tutorial_on_events_gets_what_it_shows(root: Path, reader: Reader) -> None:
+def test_event_tutorial(root: Path, reader: Reader) -> None:
     page = (root / "docs/tutorial/first-event.md").read_text()
     follow(page.replace("8000", str(ports.pick())), reader)
     assert len(reader.ids) == 3

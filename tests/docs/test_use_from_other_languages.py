@@ -1,4 +1,4 @@
-"""The programs on the page run where their toolchains are. What Go sends to PostgreSQL runs everywhere."""
+"""Run the Node and Go examples if their toolchains are installed, and the Go example's SQL regardless."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import psycopg
 import pytest
 
 from outbox_mail.embedded import PostgresServer
-from outbox_mail.operations.auth.api_tokens import hash_of
+from outbox_mail.operations.auth.api_tokens import hash_token
 from tests.integration.api.running import Api, running
 
 needs_node = pytest.mark.skipif(shutil.which("node") is None, reason="needs Node")
@@ -49,12 +49,12 @@ def api(database: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Api
     template.mkdir(parents=True)
     (template / "subject.txt").write_text("Order {{ order }}")
     (template / "body.txt").write_text("Order {{ order }}")
-    (folder / "tokens.toml").write_text(f'[tokens.shop]\nhashes = ["{hash_of("t")}"]\ntemplates = ["*"]\n')
+    (folder / "tokens.toml").write_text(f'[tokens.shop]\nhashes = ["{hash_token("t")}"]\ntemplates = ["*"]\n')
     with running(database, folder, OUTBOX_MAIL_API_TOKENS=str(folder / "tokens.toml")) as api:
         yield api
 
 
-def ran(page: str, file: str, folder: Path, *command: str, **environment: str) -> str:
+def run_example(page: str, file: str, folder: Path, *command: str, **environment: str) -> str:
     """Run a program of the page, and return what it prints."""
     [program] = re.findall(rf"`{file}`\n\n```\w+\n(.*?)```", page, re.DOTALL)
     (folder / file).write_text(program)
@@ -66,21 +66,21 @@ def ran(page: str, file: str, folder: Path, *command: str, **environment: str) -
 
 
 @pytest.mark.skipif(shutil.which("npm") is None, reason="needs npm")
-def test_node_writes_an_order_and_its_mail(page: str, database: str, written: Any, tmp_path: Path) -> None:
+def test_node_inserts_an_order_and_its_email(page: str, database: str, written: Any, tmp_path: Path) -> None:
     installed = subprocess.run(
         ["npm", "install", "--no-audit", "--no-fund", "pg"], cwd=tmp_path, capture_output=True, timeout=60, check=False
     )
     if installed.returncode:
         pytest.skip("npm can't install pg")
 
-    ran(page, "order.mjs", tmp_path, "node", DATABASE_URL=database)
+    run_example(page, "order.mjs", tmp_path, "node", DATABASE_URL=database)
 
     found = written.execute("""SELECT o.id, m.parameters FROM orders o JOIN email_messages m
         ON m.entity_id = o.id::text AND m."to" = ARRAY[o.email]""").fetchall()
     assert found == [(1, {"order": 1})]
 
 
-def test_what_go_writes_is_a_mail(page: str, database: str) -> None:
+def test_go_sql_enqueues_an_email(page: str, database: str) -> None:
     [order, mail] = re.findall(r"`(INSERT [^`]*)`", page.partition("```go")[2].partition("```")[0])
     with psycopg.connect(database) as connection, psycopg.RawCursor(connection) as cursor:
         cursor.execute(order.encode(), ["b@example.com"])
@@ -90,14 +90,15 @@ def test_what_go_writes_is_a_mail(page: str, database: str) -> None:
 
 
 @needs_node
-def test_node_asks_over_http(page: str, api: Api, written: Any, tmp_path: Path) -> None:
-    require_asked(written, ran(page, "ask.mjs", tmp_path, "node", OUTBOX_URL=url(api), OUTBOX_TOKEN="t"))
+def test_node_enqueues_over_http(page: str, api: Api, written: Any, tmp_path: Path) -> None:
+    assert_enqueued(written, run_example(page, "enqueue.mjs", tmp_path, "node", OUTBOX_URL=url(api), OUTBOX_TOKEN="t"))
 
 
 @needs_go
-def test_go_asks_over_http(page: str, api: Api, written: Any, tmp_path: Path) -> None:
-    require_asked(
-        written, ran(page, "ask.go", tmp_path, "go", "run", OUTBOX_URL=url(api), OUTBOX_TOKEN="t", CGO_ENABLED="0")
+def test_go_enqueues_over_http(page: str, api: Api, written: Any, tmp_path: Path) -> None:
+    assert_enqueued(
+        written,
+        run_example(page, "enqueue.go", tmp_path, "go", "run", OUTBOX_URL=url(api), OUTBOX_TOKEN="t", CGO_ENABLED="0"),
     )
 
 
@@ -105,6 +106,6 @@ def url(api: Api) -> str:
     return api.address.geturl().rstrip("/")
 
 
-def require_asked(written: Any, id_: str) -> None:
+def assert_enqueued(written: Any, id_: str) -> None:
     found = written.execute('SELECT "to", idempotency_key FROM email_messages WHERE id = %s', [id_]).fetchone()
     assert found == (["Ayşe Yılmaz <ayse@example.com>"], "api:shop:order-42-confirmed")

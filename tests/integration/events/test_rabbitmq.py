@@ -25,6 +25,7 @@ from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.testing.destinations import Arrived, Case, DestinationConformance, an_event
 from outbox_mail.testing.rabbitmq import RabbitServer
 from outbox_mail.testing.waiting import until
+from tests.docs.guides import read_section
 from tests.integration.events.conftest import Flow
 from tests.support.proxy import Proxy
 
@@ -268,8 +269,8 @@ def test_while_the_broker_is_away_events_wait_and_keep_their_order(flow: Flow, c
     assert flow.deployment.query("SELECT count(*) FROM outbox_event_deliveries WHERE status = 'FAILED'") == [(0,)]
 
 
-def test_the_page_shows_a_consumer(server: RabbitServer, database_url: str, root: Path, tmp_path: Path) -> None:
-    page = (root / "docs/how-to/events-to-a-broker.md").read_text()
+def test_the_page_shows_a_consumer(server: RabbitServer, database_url: str, tmp_path: Path) -> None:
+    page = read_section("send-events", "Publish to a broker")
     file = tmp_path / "destinations.toml"
     file.write_text(
         re.findall(r"```toml\n(.*?)```", page, re.DOTALL)[0].replace("@rabbit/", f"@127.0.0.1:{server.port}/")

@@ -18,6 +18,7 @@ from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.destinations.registry import destination_of
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.testing.destinations import an_event
+from tests.docs.guides import read_section
 from tests.integration.events.conftest import Flow
 
 
@@ -119,9 +120,9 @@ def test_the_service_fills_a_stream_in_the_order_of_each_entity(flow: Flow, redi
 
 
 def test_the_page_shows_a_consumer(
-    redis_server: RedisServer, redis_url: str, root: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    redis_server: RedisServer, redis_url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    page = (root / "docs/how-to/events-to-a-broker.md").read_text()
+    page = read_section("send-events", "Publish to a broker")
     file = tmp_path / "destinations.toml"
     address = f"@127.0.0.1:{redis_server.port}"
     file.write_text(re.findall(r"```toml\n(.*?)```", page, re.DOTALL)[1].replace("redis/0", f"{address[1:]}/0"))

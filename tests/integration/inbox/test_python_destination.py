@@ -302,7 +302,7 @@ def test_the_guides_functions_work(
     refunds: Any,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    page = (root / "docs/how-to/call-a-function-with-events.md").read_text()
+    page = (root / "docs/how-to/receive-events.md").read_text()
     snippet = re.search(rf"<!-- tested: {name} -->\n```python\n(.*?)```", page, re.DOTALL)
     assert snippet
     module = f"finance_{name}"
