@@ -1,7 +1,7 @@
-"""Plain Celery values, from the settings in the environment; no logic.
+"""Celery configuration, derived from the settings in the environment.
 
-The table is the truth and the broker only a hint, so Celery runs in its fastest mode: early acknowledgement, no
-results, nothing that is meant to make tasks reliable.
+The outbox table is the source of truth and tasks are only hints, so Celery runs in its fastest mode: early
+acknowledgement, no results and no reliability features.
 """
 
 from __future__ import annotations
@@ -15,21 +15,21 @@ from outbox_mail.settings import load_settings
 _settings = load_settings()
 # A sibling of this module, whether that is ``celeryconfig`` or ``outbox_mail.service.celeryconfig``.
 _TASKS = __name__.removesuffix("celeryconfig") + "tasks"
-# A job that was missed is not made up for, the next one catches up. Celery compares this by the clocks of beat's host
-# and the worker's, which may differ by minutes: a job that expired with its interval would then never run.
-_UPKEEP = {"expires": 3600}
+# A missed job can expire, because the next run catches up. The clocks of beat and a worker may differ by minutes, so a
+# job that expired after just its interval might never run.
+_PERIODIC_OPTIONS = {"expires": 3600}
 
 broker_url = _settings.broker_url.get_secret_value()
 if "broker_url" in _settings.model_fields_set:
-    # Else Celery would rather take CELERY_BROKER_URL, by which a team's own Celery finds its tasks.
+    # Otherwise Celery would prefer CELERY_BROKER_URL, which may point to the application's own broker.
     broker_read_url = broker_write_url = broker_url
 broker_connection_retry_on_startup = True
 broker_connection_max_retries = None
-# A broker that refuses a command (its memory is full) is waited for like one that is away; else the worker would leave.
+# Retry instead of exiting when the broker rejects a command, for example because it is out of memory.
 broker_channel_error_retry = True
 broker_transport_options = {
     "visibility_timeout": _settings.visibility_timeout_seconds,
-    # kombu's default is None: a broker that is gone would be waited for without end.
+    # kombu has no timeout by default, so it would wait forever for a dead broker.
     "socket_timeout": _settings.broker_timeout_seconds,
     "socket_connect_timeout": _settings.broker_timeout_seconds,
     "socket_keepalive": True,
@@ -56,7 +56,7 @@ task_serializer = "json"
 task_acks_late = False
 task_ignore_result = True
 task_store_errors_even_if_ignored = False
-# A countdown that can't be sent is the table's to carry; nobody waits for the broker.
+# Do not block on the broker. If a countdown task cannot be published, the relay publishes the retry.
 task_publish_retry = False
 
 worker_pool = "threads"
@@ -75,22 +75,22 @@ beat_schedule = {
     "reap": {
         "task": constants.REAP_TASK,
         "schedule": _settings.reap_interval_seconds,
-        "options": _UPKEEP,
+        "options": _PERIODIC_OPTIONS,
     },
     "retain": {
         "task": constants.RETAIN_TASK,
         "schedule": _settings.retention_interval_seconds,
-        "options": _UPKEEP,
+        "options": _PERIODIC_OPTIONS,
     },
     "sweep": {
         "task": constants.SWEEP_TASK,
-        # By the clock: an interval of a day would begin anew with each deployment.
+        # Use a time of day, because a 24-hour interval would reset on every deployment.
         "schedule": crontab(hour=3, minute=17),
-        "options": _UPKEEP,
+        "options": _PERIODIC_OPTIONS,
     },
     "fill_search": {
         "task": constants.FILL_SEARCH_TASK,
         "schedule": constants.FILL_SEARCH_SECONDS,
-        "options": _UPKEEP,
+        "options": _PERIODIC_OPTIONS,
     },
 }

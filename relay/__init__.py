@@ -1,4 +1,4 @@
-"""The relay: a process that reads due rows and hands their ids to the broker. Start with ``loop.py``."""
+"""The relay process, which polls for due rows and publishes their ids to the broker. Start with ``loop.py``."""
 
 from outbox_mail.compat import install_aliases
 

@@ -11,9 +11,9 @@ _PAUSE_FACTOR: Final = 4
 """Limits the failing jobs of a channel to a fifth of the relay's time."""
 
 
-def wait_seconds(earlier: int, first_seconds: float, longest_seconds: float) -> float:
+def compute_backoff_seconds(earlier: int, first_seconds: float, max_seconds: float) -> float:
     """Return the exponential delay after ``earlier`` consecutive waits, less up to half as jitter."""
-    seconds: float = min(longest_seconds, first_seconds * 2 ** min(earlier, 30))
+    seconds: float = min(max_seconds, first_seconds * 2 ** min(earlier, 30))
     return seconds * random.uniform(0.5, 1)  # noqa: S311 - jitter, not a secret
 
 
@@ -48,5 +48,5 @@ class ChannelBackoff:
         self._failures[job] = earlier + 1
         self._resume_at = now + min(self._max_seconds, _PAUSE_FACTOR * (now - started_at))
         # Counted from the end of the pause, so that the channel's other jobs run first.
-        self._retry_at[job] = self._resume_at + wait_seconds(earlier, BACKOFF_SECONDS, self._max_seconds)
+        self._retry_at[job] = self._resume_at + compute_backoff_seconds(earlier, BACKOFF_SECONDS, self._max_seconds)
         return self._retry_at[job] - now

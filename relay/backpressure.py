@@ -1,4 +1,4 @@
-"""How much may go out, and in what pieces."""
+"""Limits the number of published, unclaimed ids and groups them into tasks."""
 
 from __future__ import annotations
 
@@ -15,81 +15,90 @@ from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.relay_queries import DueRow
 from outbox_mail.settings import Settings
 
-from .broker import Broker, Feed, Task
+from .broker import Broker, ChannelConfig, Task
 
-COUNTING: Final = 50
-"""A count is followed by this many times its own duration of not counting: it reads every row that is out."""
-UNCOUNTED_SECONDS: Final = 2.0
-"""But by no more than this: until the next count a full window stays full, and one may take long because the database
-hung."""
-SPREAD: Final = 32
-"""What waits is packed into at least so many tasks, so that all workers get a share of it. For Celery, receiving a task
-costs as much as sending two mails."""
+RECOUNT_DELAY_FACTOR: Final = 50
+"""Counting reads every published row, so the next count is delayed by this multiple of its duration."""
+MAX_RECOUNT_DELAY_SECONDS: Final = 2.0
+"""Caps that delay: a full window stays full until the next count, and a database stall can make one count slow."""
+MIN_TASKS: Final = 32
+"""A backlog is split into at least this many tasks, so that all workers get a share. Receiving a Celery task costs as
+much as sending two emails.
+"""
 
 
-class Window:
-    """How many ids of each priority may go out: all relays together have no more than ``relay_window`` out.
+class PublishWindow:
+    """Keeps the published, unclaimed ids of each priority within ``relay_window``, across all relays.
 
-    What is out is counted in the table now and then. In between it is reckoned, which errs on the safe side: that
-    workers took some is seen by the next count. A broker that says itself how many ids it takes is believed.
+    Published rows are counted periodically. Between counts the estimate only grows, which errs on the safe side. If the
+    broker reports its own capacity, that is used instead.
     """
 
-    def __init__(self, feed: Feed, broker: Broker, settings: Settings) -> None:
-        self._feed, self._broker = feed, broker
+    def __init__(self, config: ChannelConfig, broker: Broker, settings: Settings) -> None:
+        self._config, self._broker = config, broker
         self._size, self._batch = settings.relay_window, settings.relay_batch_size
         self._relays = 1
         self._count_at = 0.0
-        self.out: Mapping[Priority, int] = {}
-        """How many ids of each priority are out, at most."""
+        self.outstanding: Mapping[Priority, int] = {}
+        """An upper bound on the number of published, unclaimed ids per priority."""
 
     @property
-    def room(self) -> Mapping[Priority, int]:
-        """How many more ids of each priority may go out."""
-        theirs = self._broker.room(self._feed)
-        return rooms(self._size, self.out, batch=self._batch, relays=self._relays) if theirs is None else theirs
+    def capacity(self) -> Mapping[Priority, int]:
+        """The number of additional ids that may be published at each priority."""
+        reported = self._broker.get_capacity(self._config)
+        return (
+            compute_capacity(self._size, self.outstanding, batch=self._batch, relays=self._relays)
+            if reported is None
+            else reported
+        )
 
-    def published(self, rows: Iterable[DueRow]) -> None:
-        """These went out."""
-        self.out = Counter(self.out) + Counter(row.priority for row in rows)
+    def record_published(self, rows: Iterable[DueRow]) -> None:
+        """Add newly published rows to the estimate."""
+        self.outstanding = Counter(self.outstanding) + Counter(row.priority for row in rows)
 
     def count(self, connection: Connection[Any]) -> None:
-        """Count what is out, if it is time.
+        """Recount the published rows if a count is due.
 
-        Beside other relays it is time after each round: nobody sees what they publish meanwhile.
+        With several relays, this happens after every batch, because the estimate omits what the others publish.
         """
         started = time.monotonic()
-        if self._broker.room(self._feed) is None and (self._relays > 1 or started >= self._count_at):
-            self.out, self._relays = relay_queries.count_out(connection, self._feed.outbox, bound=self._size)
+        if self._broker.get_capacity(self._config) is None and (self._relays > 1 or started >= self._count_at):
+            self.outstanding, self._relays = relay_queries.count_published(
+                connection, self._config.outbox, bound=self._size
+            )
             ended = time.monotonic()
-            self._count_at = ended + min(COUNTING * (ended - started), UNCOUNTED_SECONDS)
+            self._count_at = ended + min(RECOUNT_DELAY_FACTOR * (ended - started), MAX_RECOUNT_DELAY_SECONDS)
 
 
-def rooms(window: int, out: Mapping[Priority, int], *, batch: int, relays: int) -> dict[Priority, int]:
-    """How many ids of each priority may still go out, so that all relays together stay within ``window``.
+def compute_capacity(
+    window: int, outstanding: Mapping[Priority, int], *, batch: int, relays: int
+) -> dict[Priority, int]:
+    """Return the number of ids per priority that this relay may publish without exceeding the shared ``window``.
 
-    What other relays are just publishing can't be seen, at most ``batch`` each: their places are kept free.
+    Uncommitted batches are invisible, so ``batch`` slots are reserved for each other relay.
     """
-    own = max(window - (relays - 1) * batch, window // relays, 1)
-    return {priority: max(0, own - out.get(priority, 0)) for priority in Priority}
+    share = max(window - (relays - 1) * batch, window // relays, 1)
+    return {priority: max(0, share - outstanding.get(priority, 0)) for priority in Priority}
 
 
-def ids_per_task(waiting: int, most: int) -> int:
-    """How many ids share a task when so many of a priority wait for workers: one when few, ``most`` in a backlog."""
-    return max(1, min(most, waiting // SPREAD))
+def compute_ids_per_task(waiting: int, max_ids: int) -> int:
+    """Return the task size for ``waiting`` ids: 1 under light load, and up to ``max_ids`` for a backlog."""
+    return max(1, min(max_ids, waiting // MIN_TASKS))
 
 
-def pack(feed: Feed, rows: Sequence[DueRow], most: int, out: Mapping[Priority, int]) -> list[Task]:
-    """Pack rows into tasks: the urgent first, the oldest first, never two priorities in one.
+def pack_into_tasks(
+    config: ChannelConfig, rows: Sequence[DueRow], max_ids: int, outstanding: Mapping[Priority, int]
+) -> list[Task]:
+    """Group rows into single-priority tasks, ordered by priority and then by age.
 
-    ``out``: how many of each priority are with the workers already. While these have plenty to do, nobody stands idle
-    because others share a task.
+    ``outstanding`` counts the ids already published. While it is high, larger tasks leave no worker idle.
     """
     tasks = []
     for priority in Priority:
         same = sorted((row for row in rows if row.priority is priority), key=attrgetter("age_seconds"), reverse=True)
-        size = ids_per_task(len(same) + out.get(priority, 0), most)
+        size = compute_ids_per_task(len(same) + outstanding.get(priority, 0), max_ids)
         for start in range(0, len(same), size):
             chunk = same[start : start + size]
             trace_context = chunk[0].trace_context if len(chunk) == 1 else None
-            tasks.append(Task(feed, priority, tuple(row.id for row in chunk), trace_context))
+            tasks.append(Task(config, priority, tuple(row.id for row in chunk), trace_context))
     return tasks

@@ -1,4 +1,4 @@
-"""What the relay's loop and a broker say to each other. Needs neither Celery nor Redis."""
+"""The interface between the relay and a broker. It imports neither Celery nor Redis."""
 
 from __future__ import annotations
 
@@ -19,82 +19,82 @@ _CREDENTIALS: Final = re.compile(r"://[^/@\s]*@")
 
 
 class BrokerError(OutboxMailError):
-    """The broker could not be reached, refused, or did not answer in time. The text holds no secret.
+    """The broker was unreachable, rejected a command or timed out. The message contains no secrets.
 
-    It means "uncertain": what was published may have arrived or not, so the rows are published again.
+    The tasks may or may not have arrived, so their rows are published again.
     """
 
 
 class SharedBrokerError(Exception):
-    """Another installation has replaced the mark that this relay had just left: both use one Redis database."""
+    """Another installation overwrote this relay's recent marker, so both use the same Redis database."""
 
 
 @dataclass(frozen=True, slots=True)
-class Feed:
-    """An outbox that the relay serves, and where the ids of its messages go."""
+class ChannelConfig:
+    """An outbox that the relay polls, with the task and queues to which it publishes the ids."""
 
     outbox: Outbox
     task: str
-    """The Celery task that takes the ids."""
+    """The name of the Celery task that receives the ids."""
     queues: Mapping[Priority, str]
     provider: str | None = None
-    """The provider that all its messages go by: the relay parks them while it is held. None: there are several."""
+    """The only provider, or None if there are several. The relay parks all messages while this provider is held."""
     workers_know_provider: bool = False
-    """The relay was not told ``provider``, and takes the one that the workers report."""
+    """Whether to read the provider's name from worker heartbeats instead of ``provider``."""
     fill: Callable[[Connection[Any]], bool] | None = None
-    """Makes the rows before each look at them, a bounded number. True: there are more to make."""
+    """Creates a bounded batch of rows before each poll. Returns True if more remain."""
     details: Mapping[str, Any] = field(default_factory=dict)
     """Added to the relay's heartbeat."""
     is_needed: Callable[[Connection[Any]], bool] | None = None
-    """If given, the relay polls this and does nothing else for the feed until it returns True."""
+    """If given, the relay polls this and does nothing else for the channel until it returns True."""
 
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """Ids that travel together: of one priority, in the order in which they became due."""
+    """A batch of message ids with the same priority, ordered by due time."""
 
-    feed: Feed
+    config: ChannelConfig
     priority: Priority
     ids: tuple[str, ...]
     trace_context: Mapping[str, Any] | None
-    """The producer's, when the task has one id; a worker finds those of several on their rows."""
+    """The producer's trace context if the task has one id. Otherwise workers read it from each row."""
 
 
 class Broker(Protocol):
-    """Carries ids from the relay to whoever sends. One thread calls it, and any call may raise ``BrokerError``.
+    """Carries ids from the relay to workers. It is used by one thread, and any method may raise ``BrokerError``.
 
-    A subclass that hands ids to threads of its own process needs ``publish`` and ``room``. The rest of what it inherits
-    is right for it: nothing can be lost before the process ends.
+    An in-process broker only needs ``publish`` and ``get_capacity``. The other defaults assume that no data is lost
+    while the process runs.
     """
 
     def publish(self, tasks: Sequence[Task], published_at: datetime) -> int:
-        """Take all tasks; returns how many ids they have. The relay commits afterwards that these are out."""
+        """Publish all tasks and return the number of ids. The relay then commits the rows as published."""
 
-    def room(self, feed: Feed) -> Mapping[Priority, int] | None:  # noqa: ARG002 - for subclasses
-        """How many more ids of each priority it takes now.
+    def get_capacity(self, config: ChannelConfig) -> Mapping[Priority, int] | None:  # noqa: ARG002 - for subclasses
+        """Return the number of additional ids that the broker accepts at each priority.
 
-        None: any number. The relay then counts in the table what is out, and keeps to ``relay_window``.
+        None means unlimited. The relay then counts published rows itself and enforces ``relay_window``.
         """
         return None
 
-    def is_whole(self, mark: str | None) -> bool:  # noqa: ARG002 - for subclasses
-        """Whether the broker still holds what was published since ``mark`` was left in it; None: none ever was."""
+    def is_intact(self, mark: str | None) -> bool:  # noqa: ARG002 - for subclasses
+        """Return whether the broker has kept its data since ``mark`` was written. ``mark`` is None on first start."""
         return True
 
-    def leave_mark(self) -> str:
-        """Leave a new mark, which is gone when the contents are lost. May raise ``SharedBrokerError``."""
+    def write_marker(self) -> str:
+        """Write and return a marker that disappears if the broker loses its data. May raise ``SharedBrokerError``."""
         return ""
 
-    def fronts(self, feed: Feed) -> Mapping[Priority, datetime]:
-        """Whatever was published before this time is not in its queue any more. An empty queue has ``EMPTY``."""
-        return dict.fromkeys(feed.queues, EMPTY)
+    def get_oldest_publish_times(self, config: ChannelConfig) -> Mapping[Priority, datetime]:
+        """Return the publish time of the oldest task in each queue, or ``EMPTY`` for an empty queue."""
+        return dict.fromkeys(config.queues, EMPTY)
 
     def close(self) -> None:
-        """Let connections go; the next call makes new ones."""
+        """Close all connections. The next call reconnects."""
 
 
-def redacted(error: BaseException) -> str:
-    """The error's kind and first line, without user and password of a URL in it, and what to do where that is known."""
+def format_redacted_error(error: BaseException) -> str:
+    """Return an error's type and first line with URL credentials masked, plus migration advice if relevant."""
     first = next(iter(str(error).splitlines()), "")
     shown = _CREDENTIALS.sub("://***@", first)[:200]
     advice = f". {RUN_MIGRATE}" if is_not_migrated(error) else ""

@@ -1,29 +1,33 @@
-"""The relay's sessions."""
+"""The relay's database connection settings."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from outbox_mail.outbox.db.connections import Sessions
+from outbox_mail.outbox.db.connections import SessionFactory
 from outbox_mail.settings import Settings
 
-# Nor may a plan sort the whole backlog: the partial indexes give every row in order.
-_PLANS: Final = {"enable_bitmapscan": "off", "enable_sort": "off"}
-# Connecting, logging in, and the answer each have the broker's timeout; a session that is silent for longer than all
-# of them in the middle of a round belongs to a relay that was stopped, and its rows are given to another.
+# The partial indexes return rows in order, so no plan should sort the whole backlog.
+_PLANNER_SETTINGS: Final = {"enable_bitmapscan": "off", "enable_sort": "off"}
+# The broker timeout applies separately to connecting, authenticating and each response. A transaction idle for longer
+# than all of them belongs to a frozen relay, and is aborted so that another relay can take its rows.
 _BROKER_STEPS: Final = 5
 # One thread serves all channels, so it cannot afford to wait for the tables of one.
 _LOCK_TIMEOUT: Final = {"lock_timeout": "250ms"}
 
 
-def relay_sessions(settings: Settings) -> Sessions:
-    """Opens them; nothing is connected yet."""
+def build_session_factory(settings: Settings) -> SessionFactory:
+    """Build the factory for the relay's database connections, without connecting."""
     seconds = settings.relay_database_timeout_seconds
     idle_seconds = _BROKER_STEPS * settings.broker_timeout_seconds + seconds
-    return Sessions(
+    return SessionFactory(
         settings.database_url.get_secret_value(),
         part="relay",
         timeout_seconds=seconds,
-        parameters={"idle_in_transaction_session_timeout": f"{idle_seconds * 1000:.0f}", **_PLANS, **_LOCK_TIMEOUT},
+        parameters={
+            "idle_in_transaction_session_timeout": f"{idle_seconds * 1000:.0f}",
+            **_PLANNER_SETTINGS,
+            **_LOCK_TIMEOUT,
+        },
         pooler=settings.transaction_pooler,
     )

@@ -1,7 +1,7 @@
-"""The broker that is Celery on Redis.
+"""Publishes Celery tasks to Redis.
 
-The relay's only module that knows either. Of their undocumented parts it uses the channel's ``pool``, for questions of
-its own on kombu's connections, and ``app.amqp.as_task_v2``, which makes a task's message.
+This module isolates the relay's use of both. It relies on two undocumented APIs: the kombu channel's ``pool``, for
+direct Redis commands, and ``app.amqp.as_task_v2``, which builds a task message.
 """
 
 from __future__ import annotations
@@ -22,28 +22,28 @@ from kombu.exceptions import KombuError
 from outbox_mail.constants import BROKER_MARK_KEY, Priority
 from outbox_mail.errors import ConfigurationError
 
-from .broker import EMPTY, Broker, BrokerError, Feed, SharedBrokerError, Task, redacted
+from .broker import EMPTY, Broker, BrokerError, ChannelConfig, SharedBrokerError, Task, format_redacted_error
 
-_LOOKED_AT: Final = 50
-"""How many of the oldest messages of a queue are looked at for the time of the oldest."""
+_PEEK_COUNT: Final = 50
+"""The number of messages inspected at the front of a queue to find the oldest timestamp."""
 _SHARED_SECONDS: Final = 300.0
 _UNKNOWN: Final = datetime.fromtimestamp(0, UTC)
-_CLOCKS_DIFFER_SECONDS: Final = 86_400
-"""By no more than this: a message from later than that is not the relay's."""
-_RUN: Final = re.compile(r"[\w.-]{1,64}", re.ASCII)
-# https://www.w3.org/TR/trace-context/ ; baggage stays behind: it may hold anything.
+_MAX_CLOCK_SKEW_SECONDS: Final = 86_400
+"""A message dated further in the future than this did not come from a relay."""
+_RUN_ID: Final = re.compile(r"[\w.-]{1,64}", re.ASCII)
+# See https://www.w3.org/TR/trace-context/. Baggage is omitted because it may contain arbitrary data.
 _TRACE_HEADERS: Final = ("traceparent", "tracestate")
 _MAX_TRACE_CHARS: Final = 512
 
 
 class Publisher(Broker):
-    """A connection to the broker, made when first needed and made anew after an error. For one thread."""
+    """A Celery broker client that connects lazily and reconnects after errors. Not thread-safe."""
 
     def __init__(self, app: Celery, *, timeout_seconds: float) -> None:
         if app.conf.broker_transport_options.get("global_keyprefix"):
             raise ConfigurationError(
                 "celeryconfig: broker_transport_options: global_keyprefix is not supported. "
-                "Give each installation a Redis database of its own."
+                "Give each installation its own Redis database."
             )
         self._app = app
         self._timeout = timeout_seconds
@@ -54,50 +54,54 @@ class Publisher(Broker):
     def publish(self, tasks: Sequence[Task], published_at: datetime) -> int:
         """Publish all tasks in one pipeline.
 
-        The time travels as AMQP's ``timestamp``: so the relay can tell how long the oldest message has waited.
+        ``published_at`` is sent as the AMQP ``timestamp``, so that the relay can find the age of the oldest task.
         """
-        with self._errors():
-            producer = self._opened()
-            # Never filled, so that kombu does not flush in the middle.
+        with self._translate_errors():
+            producer = self._get_producer()
+            # The batch never fills up, so kombu does not flush it early.
             with producer.batch(max_size=len(tasks) + 1):
                 for task in tasks:
                     arguments = (list(task.ids),)
                     headers, properties, body, _ = self._app.amqp.as_task_v2(
                         str(uuid4()),
-                        task.feed.task,
+                        task.config.task,
                         args=arguments,
-                        # What Celery would make of it by a slow way that guards against objects of unknown size.
+                        # The same result as Celery's size-limited repr, but faster.
                         argsrepr=repr(arguments),
                         ignore_result=True,
                     )
                     producer.publish(
                         body,
                         exchange="",
-                        routing_key=task.feed.queues[task.priority],
+                        routing_key=task.config.queues[task.priority],
                         serializer="json",
-                        headers=headers | trace_headers(task.trace_context),
+                        headers=headers | build_trace_headers(task.trace_context),
                         timestamp=int(published_at.timestamp()),
                         **properties,
                     )
         return sum(len(task.ids) for task in tasks)
 
-    def is_whole(self, mark: str | None) -> bool:
-        """Whether the mark is there, and the server has not been restarted or replaced since."""
-        with self._errors():
-            client = self._client()
-            return mark is not None and _mark(client) == mark.encode() and mark.endswith(_run(client))
+    def is_intact(self, mark: str | None) -> bool:
+        """Return whether the marker exists and Redis has not been restarted or replaced since it was written."""
+        with self._translate_errors():
+            client = self._get_client()
+            return (
+                mark is not None
+                and _read_marker(client) == mark.encode()
+                and mark.endswith(_read_run_id_suffix(client))
+            )
 
-    def leave_mark(self) -> str:
-        """Leave a random mark that names the run of the server.
+    def write_marker(self) -> str:
+        """Write and return a random marker that includes the Redis run id.
 
-        Raises ``SharedBrokerError`` where another one stands in the place of one that was left lately. Two relays that
-        go on replacing each other's would publish all that is out each time.
+        Raises ``SharedBrokerError`` if this relay's recent marker was overwritten. Two installations that kept
+        replacing each other's marker would republish all unclaimed messages each time.
         """
-        with self._errors():
-            client = self._client()
-            run = _run(client)
-            found = _mark(client)
-            # Its own is there when the transaction broke off in which it was left.
+        with self._translate_errors():
+            client = self._get_client()
+            run = _read_run_id_suffix(client)
+            found = _read_marker(client)
+            # This relay's own marker is still present if the transaction that wrote it was rolled back.
             replaced = found not in {None, self._mark.encode()} and found.endswith(run.encode())
             if replaced and time.monotonic() - self._marked_at < _SHARED_SECONDS:
                 raise SharedBrokerError
@@ -105,23 +109,26 @@ class Publisher(Broker):
             client.set(BROKER_MARK_KEY, self._mark)
             return self._mark
 
-    def fronts(self, feed: Feed) -> dict[Priority, datetime]:
-        """Look at the oldest messages of each queue."""
-        with self._errors():
-            client = self._client()
-            return {priority: _front(client.lrange(queue, -_LOOKED_AT, -1)) for priority, queue in feed.queues.items()}
+    def get_oldest_publish_times(self, config: ChannelConfig) -> dict[Priority, datetime]:
+        """Return the publish time of the oldest task in each queue."""
+        with self._translate_errors():
+            client = self._get_client()
+            return {
+                priority: _find_oldest_publish_time(client.lrange(queue, -_PEEK_COUNT, -1))
+                for priority, queue in config.queues.items()
+            }
 
     def close(self) -> None:
-        """Let the connection go; the next call makes a new one."""
+        """Close the connection. The next call reconnects."""
         connection, self._connection, self._producer = self._connection, None, None
         if connection is not None:
             with suppress(redis.RedisError, KombuError, OSError):
                 connection.release()
 
-    def _opened(self) -> Any:
+    def _get_producer(self) -> Any:
         if self._producer is None:
-            # Both default to None in kombu: a broker that is gone would be waited for without end. Retrying inside
-            # the client would publish twice, and would switch pipelining off without a word.
+            # kombu has no socket timeouts by default, so it would wait forever for a dead broker. Client-side retries
+            # would publish duplicates and silently disable pipelining.
             self._connection = self._app.connection_for_write(
                 connect_timeout=self._timeout,
                 transport_options={
@@ -132,31 +139,31 @@ class Publisher(Broker):
                     "retry_on_error": None,
                 },
             )
-            # Else it would be tried again after 2 s, and the relay would do nothing meanwhile.
+            # The default retry delay would block the relay for 2 s.
             self._connection.ensure_connection(max_retries=1, interval_start=0, interval_step=0)
             producer = self._connection.Producer()
             if not producer.supports_batch_publish:
                 raise ConfigurationError(
-                    "celeryconfig: this broker can't publish in one pipeline. Use a redis:// broker_url, "
+                    "celeryconfig: this broker does not support pipelined publishing. Use a redis:// broker_url, "
                     "without retry options in broker_transport_options."
                 )
             self._producer = producer
         return self._producer
 
-    def _client(self) -> redis.Redis:
-        return redis.Redis(connection_pool=self._opened().channel.pool)
+    def _get_client(self) -> redis.Redis:
+        return redis.Redis(connection_pool=self._get_producer().channel.pool)
 
     @contextmanager
-    def _errors(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except (redis.RedisError, KombuError, OSError) as error:
             self.close()
-            raise BrokerError(redacted(error)) from None
+            raise BrokerError(format_redacted_error(error)) from None
 
 
-def trace_headers(trace_context: Mapping[str, Any] | None) -> dict[str, str]:
-    """What of a producer's trace context may travel; anything else that a row may hold there is dropped."""
+def build_trace_headers(trace_context: Mapping[str, Any] | None) -> dict[str, str]:
+    """Return the valid W3C headers from a row's trace context, and drop everything else."""
     return {
         name: value
         for name in _TRACE_HEADERS
@@ -167,8 +174,8 @@ def trace_headers(trace_context: Mapping[str, Any] | None) -> dict[str, str]:
     }
 
 
-def _mark(client: redis.Redis) -> Any:
-    """What stands in the mark's place. None: nothing, or something that is no text and that a new mark will replace."""
+def _read_marker(client: redis.Redis) -> Any:
+    """Return the marker in Redis, or None if the key is missing or has the wrong type."""
     try:
         return client.get(BROKER_MARK_KEY)
     except redis.ResponseError as error:
@@ -177,25 +184,28 @@ def _mark(client: redis.Redis) -> Any:
         raise
 
 
-def _run(client: redis.Redis) -> str:
-    """Which run of the server this is, as a mark ends. Empty where an ACL forbids INFO: only a lost mark is noticed."""
+def _read_run_id_suffix(client: redis.Redis) -> str:
+    """Return the Redis run id as a marker suffix.
+
+    The suffix is empty if an ACL forbids INFO. Only a missing marker is detected in that case.
+    """
     try:
         run = str(client.info("server").get("run_id", ""))
     except redis.ResponseError:
         return ""
-    return f"@{run if _RUN.fullmatch(run) else ''}"
+    return f"@{run if _RUN_ID.fullmatch(run) else ''}"
 
 
-def _front(messages: Sequence[Any]) -> datetime:
-    """When the oldest was published. Where none of them tells, any may be as old as can be."""
-    return min(filter(None, map(_published_at, messages)), default=_UNKNOWN) if messages else EMPTY
+def _find_oldest_publish_time(messages: Sequence[Any]) -> datetime:
+    """Return the earliest publish time of ``messages``, or the epoch if none has a valid timestamp."""
+    return min(filter(None, map(_parse_publish_time, messages)), default=_UNKNOWN) if messages else EMPTY
 
 
-def _published_at(message: Any) -> datetime | None:
-    """When a message was published; None for those of others, and for anything that is not a message."""
+def _parse_publish_time(message: Any) -> datetime | None:
+    """Return a message's publish time, or None if it is malformed or did not come from a relay."""
     try:
         seconds = json.loads(message)["properties"]["timestamp"]
-        is_ours = 0 < seconds < time.time() + _CLOCKS_DIFFER_SECONDS
+        is_ours = 0 < seconds < time.time() + _MAX_CLOCK_SKEW_SECONDS
         return datetime.fromtimestamp(seconds, UTC) if is_ours else None
     except (ValueError, TypeError, KeyError, IndexError, OverflowError, OSError, RecursionError):
         return None

@@ -1,8 +1,8 @@
-"""Noticing that the broker lost its contents, and publishing again what was in it.
+"""Detects that the broker lost its data, and has the affected messages republished.
 
-A random mark stands in the broker and in the table, and names the run of the server in which it was left. A flush takes
-the mark away. A restart or a fail-over changes the run, also where a snapshot or a replica brings the mark back.
-``docs/architecture/relay.md`` tells why nothing is overlooked.
+A random marker that includes the Redis run id is stored in both the broker and the database. A flush removes the
+marker. A restart or failover changes the run id, even if a snapshot or replica restores the marker. See
+``docs/architecture/relay.md`` for why no loss is missed.
 """
 
 from __future__ import annotations
@@ -21,25 +21,25 @@ from .broker import Broker
 _BATCH: Final = 5000
 
 
-def repair(
+def recover_from_broker_loss(
     connection: Connection[Any], outboxes: Iterable[Outbox], broker: Broker, defer: Callable[[Outbox], None]
 ) -> int | None:
-    """If the broker lost its contents, free everything that was out, and leave a new mark.
+    """Unpublish all unclaimed rows and write a new marker if the broker has lost its data.
 
-    Returns how many rows were freed; None: nothing was lost, or this is the first start ever. It is one transaction,
-    alone with ``AdvisoryLock.REPAIR``: no round is under way meanwhile, and of several relays one does it. Raises
-    ``BrokerError``, ``SharedBrokerError`` and ``psycopg.Error``; then nothing is changed but perhaps the broker's mark.
+    Returns the number of rows, or None if nothing was lost or this is the first start. One transaction holds
+    ``AdvisoryLock.REPAIR`` exclusively, so only one relay recovers and none publishes meanwhile. After a
+    ``BrokerError``, ``SharedBrokerError`` or ``psycopg.Error``, at most the broker's marker has changed.
 
     An outbox whose table cannot be updated is passed to ``defer``, and the caller runs ``unpublish_all`` on it later.
     """
-    if broker.is_whole(relay_state.broker_mark(connection)):
+    if broker.is_intact(relay_state.read_broker_marker(connection)):
         return None
     with connection.transaction():
-        relay_state.lock_for_repair(connection)
-        mark = relay_state.broker_mark(connection)
-        if broker.is_whole(mark):
+        relay_state.lock_for_recovery(connection)
+        mark = relay_state.read_broker_marker(connection)
+        if broker.is_intact(mark):
             return None
-        new_mark = broker.leave_mark()
+        new_mark = broker.write_marker()
         freed = 0
         for outbox in outboxes:
             try:
@@ -47,13 +47,13 @@ def repair(
                     freed += unpublish_all(connection, outbox)
             except psycopg.Error:
                 defer(outbox)
-        relay_state.remember_mark(connection, new_mark)
+        relay_state.save_broker_marker(connection, new_mark)
     return None if mark is None else freed
 
 
 def unpublish_all(connection: Connection[Any], outbox: Outbox) -> int:
     """Mark every published, unclaimed row as unpublished, and return their number."""
     freed = 0
-    while batch := relay_queries.free_out(connection, outbox, limit=_BATCH):
+    while batch := relay_queries.unpublish_batch(connection, outbox, limit=_BATCH):
         freed += batch
     return freed

@@ -1,6 +1,6 @@
-"""``outbox-mail run``: relay, senders and upkeep in one process, without a broker.
+"""``outbox-mail run``: the relay, worker threads and periodic jobs in one process, without a broker.
 
-Several may run, and beside Celery workers, too: the table decides who gets a message.
+Several instances can run together, and alongside Celery workers, because messages are claimed in the database.
 """
 
 from __future__ import annotations
@@ -27,113 +27,121 @@ from outbox_mail.mail.providers.startup_check import require_choice, say_what_is
 from outbox_mail.operations.schema.version_check import wait_for_schema
 from outbox_mail.outbox.deliver.delivery import Delivery
 from outbox_mail.outbox.deliver.lock_monitor import start_lock_monitors
-from outbox_mail.outbox.deliver.rate_limit_store import LocalBook
-from outbox_mail.outbox.deliver.thread_pool import Senders, tune_interpreter
-from outbox_mail.outbox.heartbeat import Progress, Reporter
+from outbox_mail.outbox.deliver.rate_limit_store import LocalRateLimitStore
+from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool, tune_interpreter
+from outbox_mail.outbox.heartbeat import Heartbeat, HeartbeatThread
 from outbox_mail.outbox.process_registry import uses_broker
 from outbox_mail.outbox.signals import Signals
-from outbox_mail.outbox.stats.per_minute import MinuteCounts, MinuteWriter
-from outbox_mail.runtime.periodic_jobs import Upkeep
+from outbox_mail.outbox.stats.per_minute import MinuteStats, MinuteStatsWriter
+from outbox_mail.runtime.periodic_jobs import PeriodicJobs
 from outbox_mail.runtime.wiring import (
-    compose_database,
-    compose_delivery,
-    compose_event_delivery,
-    compose_senders,
-    compose_stores,
-    details_of,
+    build_attachment_stores,
+    build_database,
+    build_email_delivery,
+    build_event_delivery,
+    build_heartbeat_details,
+    build_thread_pool,
 )
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.telemetry.setup import observe
 
-from .broker import Broker, Feed, Task
-from .wiring import compose_relay
+from .broker import Broker, ChannelConfig, Task
+from .wiring import build_relay
 
 _log = logging.getLogger(__name__)
 
 _SWEEP_AT: Final = time(3, 17)
-"""As beat has it: by the clock, since an interval of a day would begin anew with each start."""
+"""The same time of day as in Celery beat. A 24-hour interval would reset on every restart."""
 
 
-class OwnSenders(Broker):
-    """Takes the relay's ids for the senders of this process."""
+class InProcessBroker(Broker):
+    """Passes ids from the relay directly to this process's thread pool."""
 
     def __init__(
         self,
-        senders: Senders,
+        thread_pool: DeliveryThreadPool,
         deliveries: Mapping[str, Delivery],
         connect: Callable[[], AbstractContextManager[Connection[Any]]],
     ) -> None:
-        """``deliveries``: by the name of their channel."""
-        self._senders, self._deliveries, self._connect = senders, deliveries, connect
+        """Create the broker. ``deliveries`` is keyed by channel name."""
+        self._thread_pool, self._deliveries, self._connect = thread_pool, deliveries, connect
 
-    def publish(self, tasks: Sequence[Task], published_at: datetime) -> int:  # noqa: ARG002 - nothing keeps it
-        """Queue the ids; a sender that is faster than the relay's commit waits for it."""
+    def publish(self, tasks: Sequence[Task], published_at: datetime) -> int:  # noqa: ARG002 - not stored
+        """Queue the ids. A worker thread that starts before the relay commits waits for the row lock."""
         for task in tasks:
-            self._senders.take(self._deliveries[task.feed.outbox.name], task.priority, list(map(UUID, task.ids)))
+            self._thread_pool.submit_nowait(
+                self._deliveries[task.config.outbox.name], task.priority, list(map(UUID, task.ids))
+            )
         return sum(len(task.ids) for task in tasks)
 
-    def room(self, feed: Feed) -> Mapping[Priority, int]:
-        """Return the free places in the delivery queue. A suspended channel has none."""
-        if self._senders.is_suspended(self._deliveries[feed.outbox.name]):
+    def get_capacity(self, config: ChannelConfig) -> Mapping[Priority, int]:
+        """Return the free capacity of the delivery queue. A suspended channel has none."""
+        if self._thread_pool.is_suspended(self._deliveries[config.outbox.name]):
             return dict.fromkeys(Priority, 0)
-        return self._senders.room()
+        return self._thread_pool.get_capacity()
 
-    def fronts(self, feed: Feed) -> Mapping[Priority, datetime]:
-        """Beside a relay that has a broker it knows best what is lost, and what merely waits there."""
+    def get_oldest_publish_times(self, config: ChannelConfig) -> Mapping[Priority, datetime]:
+        """Report empty queues, or none if another relay uses a broker: only that relay can tell which ids are lost."""
         with suppress(DatabaseUnavailableError), self._connect() as connection:
             if not uses_broker(connection):
-                return super().fronts(feed)
+                return super().get_oldest_publish_times(config)
         return {}
 
     def close(self) -> None:
-        """The senders leave after the relay."""
+        """Do nothing. The thread pool is shut down after the relay."""
 
 
 def main() -> int:
-    """Run until SIGTERM or SIGINT; 2 when settings can't work."""
-    signals, leaving = Signals(), threading.Event()
+    """Run until SIGTERM or SIGINT. Return 2 if the configuration is invalid."""
+    signals, stopping = Signals(), threading.Event()
     try:
         settings = load_settings()
         require_choice(settings)
-        mail = None if settings.only_events else compose_delivery(settings, signals, process="run", book=LocalBook)
-        database = mail.database if mail else compose_database(settings, signals, process="run")
-        events = compose_event_delivery(settings, signals, database, book=LocalBook)
+        mail = (
+            None
+            if settings.only_events
+            else build_email_delivery(settings, signals, process="run", limit_store=LocalRateLimitStore)
+        )
+        database = mail.database if mail else build_database(settings, signals, process="run")
+        events = build_event_delivery(settings, signals, database, limit_store=LocalRateLimitStore)
         deliveries = {each.channel.outbox.name: each for each in (mail, events) if each}
-        senders = compose_senders(settings, settings.worker_concurrency)
-        broker = OwnSenders(senders, deliveries, database.shared_connection)
-        relay = compose_relay(settings, signals, broker, mail=mail is not None)
+        thread_pool = build_thread_pool(settings, settings.worker_concurrency)
+        broker = InProcessBroker(thread_pool, deliveries, database.shared_connection)
+        relay = build_relay(settings, signals, broker, mail=mail is not None)
         observe(settings, signals, port=settings.worker_metrics_port or settings.relay_metrics_port, table=True)
         say_what_is_left(settings)
         tune_interpreter()
     except OutboxMailError as error:
-        print(f"run: {error}", file=sys.stderr)  # noqa: T201 - the command's answer
+        print(f"run: {error}", file=sys.stderr)  # noqa: T201 - the command's output
         return 2
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: relay.stop())
     if not wait_for_schema(settings, signals, process="run", wait=relay.wait):
         return 0
-    start_lock_monitors(senders, list(deliveries.values()), leaving.wait)
-    upkeep = Upkeep(settings, database, compose_stores(settings), signals, leaving.wait)
+    start_lock_monitors(thread_pool, list(deliveries.values()), stopping.wait)
+    jobs = PeriodicJobs(settings, database, build_attachment_stores(settings), signals, stopping.wait)
     for job, first_seconds, pause_seconds in (
-        (upkeep.reap, 0.0, lambda: settings.reap_interval_seconds),
-        (upkeep.retain, 0.0, lambda: settings.retention_interval_seconds),
-        (upkeep.sweep, _seconds_to_sweep(), _seconds_to_sweep),
-        (upkeep.fill_search, 0.0, lambda: FILL_SEARCH_SECONDS),
+        (jobs.reap, 0.0, lambda: settings.reap_interval_seconds),
+        (jobs.retain, 0.0, lambda: settings.retention_interval_seconds),
+        (jobs.sweep, _get_seconds_until_sweep(), _get_seconds_until_sweep),
+        (jobs.fill_search, 0.0, lambda: FILL_SEARCH_SECONDS),
     ):
-        threading.Thread(target=repeat, args=(job, first_seconds, pause_seconds, leaving), daemon=True).start()
-    reporters = _reporters(settings, senders)
-    signals.subscribe(counts := MinuteCounts())
-    minutes = MinuteWriter(counts, database.shared_connection)
-    minutes.start()
+        threading.Thread(
+            target=run_periodically, args=(job, first_seconds, pause_seconds, stopping), daemon=True
+        ).start()
+    heartbeats = _start_heartbeats(settings, thread_pool)
+    signals.subscribe(counts := MinuteStats())
+    stats_writer = MinuteStatsWriter(counts, database.shared_connection)
+    stats_writer.start()
     _log.info("run_started", extra={"pid": os.getpid()})
     relay.run()
-    leaving.set()
+    stopping.set()
     database.stop()
-    senders.leave()
-    senders.join()
-    minutes.leave()
-    for reporter in reporters:
-        reporter.leave()
+    thread_pool.shutdown()
+    thread_pool.join()
+    stats_writer.shutdown()
+    for heartbeat in heartbeats:
+        heartbeat.shutdown()
     for delivery in deliveries.values():
         delivery.dispatch.close()
     database.close()
@@ -141,36 +149,36 @@ def main() -> int:
     return 0
 
 
-def repeat(
-    job: Callable[[], None], first_seconds: float, pause_seconds: Callable[[], float], leaving: threading.Event
+def run_periodically(
+    job: Callable[[], None], first_seconds: float, pause_seconds: Callable[[], float], stopping: threading.Event
 ) -> None:
-    """Do a job again and again until the process leaves. One run that fails is not the last."""
+    """Run a job repeatedly until shutdown. Errors are logged and do not stop later runs."""
     seconds = first_seconds
-    while not leaving.wait(seconds):
+    while not stopping.wait(seconds):
         try:
             job()
-        except Exception as error:  # noqa: BLE001 - else nothing would free stuck messages any more
-            _log.error("upkeep_failed", extra={"exception": type(error).__name__})
+        except Exception as error:  # noqa: BLE001 - otherwise stuck messages would never be reaped
+            _log.error("periodic_job_failed", extra={"exception": type(error).__name__})
         seconds = pause_seconds()
 
 
-def _seconds_to_sweep() -> float:
+def _get_seconds_until_sweep() -> float:
     now = datetime.now(UTC)
     today = now.replace(hour=_SWEEP_AT.hour, minute=_SWEEP_AT.minute, second=0)
     return ((today if today > now else today + timedelta(days=1)) - now).total_seconds()
 
 
-def _reporters(settings: Settings, senders: Senders) -> list[Reporter]:
-    """To health and ``doctor`` this process is what it does; the relay reports by itself."""
-    url, details = settings.database_url.get_secret_value(), details_of(settings)
+def _start_heartbeats(settings: Settings, thread_pool: DeliveryThreadPool) -> list[HeartbeatThread]:
+    """Start the worker and beat heartbeats, since this process fills both roles. The relay writes its own."""
+    url, details = settings.database_url.get_secret_value(), build_heartbeat_details(settings)
     announce = partial(announce_routes, destinations_of(settings).described)
-    reporters = [
-        Reporter(Progress("worker", url, announce), senders.doing, lambda: details),
-        Reporter(Progress("beat", url), lambda: "scheduling", dict),
+    heartbeats = [
+        HeartbeatThread(Heartbeat("worker", url, announce), thread_pool.describe_activity, lambda: details),
+        HeartbeatThread(Heartbeat("beat", url), lambda: "scheduling", dict),
     ]
-    for reporter in reporters:
-        reporter.start()
-    return reporters
+    for heartbeat in heartbeats:
+        heartbeat.start()
+    return heartbeats
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Building a relay from settings: the one place that knows all its parts."""
+"""Builds a relay from settings."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from outbox_mail.mail.providers.config import named_providers
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings
 
-from .broker import Broker, Feed
+from .broker import Broker, ChannelConfig
 from .loop import Relay
 
 
-def compose(settings: Settings, signals: Signals) -> Relay:
-    """A relay to the broker of ``celeryconfig.py``, ready to run; nothing is connected yet.
+def build_celery_relay(settings: Settings, signals: Signals) -> Relay:
+    """Build a relay for the broker in ``celeryconfig.py``, without connecting.
 
-    Raises ``ConfigurationError`` when its settings, or the providers, can't be used.
+    Raises ``ConfigurationError`` if the broker or provider settings are invalid.
     """
     from celery import Celery  # noqa: PLC0415 - a relay without a broker needs neither
 
@@ -29,33 +29,37 @@ def compose(settings: Settings, signals: Signals) -> Relay:
     # A sibling of this package, whether that is ``relay`` or ``outbox_mail.service.relay``.
     app.config_from_object(__name__.removesuffix("relay.wiring") + "celeryconfig")
     publisher = Publisher(app, timeout_seconds=settings.broker_timeout_seconds)
-    return compose_relay(settings, signals, publisher, remote_workers=True)
+    return build_relay(settings, signals, publisher, remote_workers=True)
 
 
-def compose_relay(
+def build_relay(
     settings: Settings, signals: Signals, broker: Broker, *, mail: bool = True, remote_workers: bool = False
 ) -> Relay:
     """Build a relay that publishes to ``broker``.
 
     With ``remote_workers``, it needs no destinations file: it serves events once a worker has registered a route.
     """
-    feeds = [_mail(settings)] if mail else []
-    described = destinations_of(settings).described
-    if described or remote_workers:
-        events = Feed(
+    channels = [_build_email_channel(settings)] if mail else []
+    destinations = destinations_of(settings).described
+    if destinations or remote_workers:
+        events = ChannelConfig(
             EVENTS,
             DELIVER_EVENTS_TASK,
             EVENT_QUEUES,
-            fill=Router(described).create_deliveries,
-            details={HEARTBEAT_KEY: compute_fingerprints(described)} if described else {},
-            is_needed=None if described else has_routes,
+            fill=Router(destinations).create_deliveries,
+            details={HEARTBEAT_KEY: compute_fingerprints(destinations)} if destinations else {},
+            is_needed=None if destinations else has_routes,
         )
-        feeds.append(events)
-    return Relay(settings, feeds, broker, signals)
+        channels.append(events)
+    return Relay(settings, channels, broker, signals)
 
 
-def _mail(settings: Settings) -> Feed:
-    """A provider's URL holds a secret, so the relay may have none. It needs the provider's name to park mail for it."""
+def _build_email_channel(settings: Settings) -> ChannelConfig:
+    """Build the relay's email channel.
+
+    The relay needs the provider's name to park messages. Provider URLs contain secrets and may be withheld from the
+    relay, in which case it reads the name from worker heartbeats.
+    """
     if settings.names_provider:
-        return Feed(MAIL, DELIVER_TASK, QUEUES, named_providers(settings).only)
-    return Feed(MAIL, DELIVER_TASK, QUEUES, workers_know_provider=True)
+        return ChannelConfig(MAIL, DELIVER_TASK, QUEUES, named_providers(settings).only)
+    return ChannelConfig(MAIL, DELIVER_TASK, QUEUES, workers_know_provider=True)

@@ -9,13 +9,13 @@ from celery import Celery, signals
 from outbox_mail.compat import install_aliases
 from outbox_mail.errors import ConfigurationError
 
-from .flower import keep_flower_here
+from .flower import restrict_flower_address
 
 try:
     # A sibling of this package, whether that is ``tasks`` or ``outbox_mail.service.tasks``.
     celeryconfig = import_module(__name__.removesuffix("tasks") + "celeryconfig")
 except ConfigurationError as error:
-    # Celery would print a traceback around it.
+    # Exit without the traceback that Celery would print.
     raise SystemExit(f"tasks: {error}") from None
 
 app = Celery(
@@ -25,8 +25,8 @@ app = Celery(
 app.config_from_object(celeryconfig)
 app.conf.broker_transport_options = {
     **celeryconfig.broker_transport_options,
-    "queue_order_strategy": f"{__name__}.celery_compat:ByTurns",
+    "queue_order_strategy": f"{__name__}.celery_compat:PriorityRoundRobin",
 }
-signals.import_modules.connect(keep_flower_here, weak=False)
+signals.import_modules.connect(restrict_flower_address, weak=False)
 
 install_aliases(__name__)

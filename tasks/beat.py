@@ -1,4 +1,4 @@
-"""Celery's own scheduler, which also writes down that it turns."""
+"""A Celery beat scheduler that writes heartbeats."""
 
 from __future__ import annotations
 
@@ -12,81 +12,84 @@ from celery.schedules import schedule
 from kombu.exceptions import KombuError
 
 from outbox_mail.constants import UPKEEP_QUEUE, WAITS_FOR_BROKER
-from outbox_mail.outbox.heartbeat import REPORT_SECONDS, Progress
+from outbox_mail.outbox.heartbeat import HEARTBEAT_SECONDS, Heartbeat
 from outbox_mail.settings import load_settings
 
-from .broker_identity import SeenMark
+from .broker_identity import BrokerMarkerReader
 
 _log = logging.getLogger(__name__)
 
 
 class Scheduler(CeleryScheduler):
-    """Reports progress from its own loop: when the loop hangs it falls silent. Never sleeps longer than a report.
+    """Writes a heartbeat on every tick, so that a hung loop is detected. Ticks at least once per heartbeat interval.
 
-    It remembers nothing beyond its process. Celery's default keeps a file of pickles, by which whoever can write there
-    runs code as beat's user.
+    The schedule is kept in memory. Celery's default scheduler uses a pickle file, which lets anyone with write access
+    run code as the beat user.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        self._progress = Progress("beat", load_settings().database_url.get_secret_value())
+        self._heartbeat = Heartbeat("beat", load_settings().database_url.get_secret_value())
         super().__init__(*args, **kwargs)
-        self._mark = SeenMark(self.app)
-        self._reached = False
+        self._marker_reader = BrokerMarkerReader(self.app)
+        self._is_connected = False
 
     def setup_schedule(self) -> None:
-        """Jobs with an interval are due at once: beat may be started anew more often than they run."""
+        """Make interval jobs due immediately, because beat may restart more often than they run."""
         super().setup_schedule()
         for entry in self.schedule.values():
             if isinstance(entry.schedule, schedule):
                 entry.last_run_at -= entry.schedule.run_every
 
     def tick(self, *args: Any, **kwargs: Any) -> float:
-        """Send what is due; returns the seconds until the next look."""
-        self._mind_the_clock()
-        if not self._reaches_broker():
-            self._progress.report(WAITS_FOR_BROKER)
-            return REPORT_SECONDS
+        """Publish the due jobs and return the seconds until the next tick."""
+        self._handle_clock_rollback()
+        if not self._ensure_connected():
+            self._heartbeat.report(WAITS_FOR_BROKER)
+            return HEARTBEAT_SECONDS
         seconds = super().tick(*args, **kwargs)
-        self._progress.report("scheduling", self._mark.details())
-        return min(float(seconds), REPORT_SECONDS)
+        self._heartbeat.report("scheduling", self._marker_reader.details())
+        return min(float(seconds), HEARTBEAT_SECONDS)
 
-    def _reaches_broker(self) -> bool:
-        """Whether it did of late. Celery would wait for that within a tick, and beat would seem to be missing."""
-        if not self._reached:
+    def _ensure_connected(self) -> bool:
+        """Connect to the broker if necessary, and return whether it is connected.
+
+        Celery would block inside a tick until the broker is back, which would stop the heartbeat.
+        """
+        if not self._is_connected:
             try:
                 self.connection.ensure_connection(max_retries=1, interval_start=0, interval_step=0)
             except (KombuError, OSError) as error:
-                _log.warning("broker_unavailable", extra={"reason": str(error), "retry_in_seconds": REPORT_SECONDS})
+                _log.warning("broker_unavailable", extra={"reason": str(error), "retry_in_seconds": HEARTBEAT_SECONDS})
                 return False
-            self._reached = True
+            self._is_connected = True
         return True
 
     def apply_entry(self, entry: Any, producer: Any = None) -> None:
-        """Ask for a job, unless as many wait as there are: no worker takes them, and one run of each will do."""
+        """Publish a job, unless the queue already holds as many tasks as there are jobs. One run of each is enough."""
         with suppress(Exception):
-            # A broker that is away is Celery's to report.
+            # Celery reports an unavailable broker itself.
             queue = self.app.amqp.queues[UPKEEP_QUEUE](producer.channel)
             if queue.queue_declare().message_count >= len(self.schedule):
                 return
         super().apply_entry(entry, producer=producer)
 
     def apply_async(self, *args: Any, **kwargs: Any) -> Any:
-        """Ask for a job. After a failure the next one connects anew, and Celery writes no 10 kB of tracebacks.
+        """Publish a job. On failure, log one line instead of Celery's long traceback and reset the connection.
 
-        When Redis has failed over, the old connection is healthy, but leads to a server that takes no writes any more.
+        After a Redis failover, the old connection still works but points to a read-only replica.
         """
         try:
             return super().apply_async(*args, **kwargs)
         except SchedulingError as error:
-            _log.warning("job_not_asked_for", extra={"reason": str(error)})
-            # Celery makes these once, and keeps them.
+            _log.warning("job_publish_failed", extra={"reason": str(error)})
+            # Celery caches both properties.
             self.__dict__.pop("producer", None)
             self.__dict__.pop("connection").close()
-            self._reached = False
+            self._is_connected = False
             return None
 
-    def _mind_the_clock(self) -> None:
-        """A clock that was put back would else silence a job until it has caught up with the last run."""
+    def _handle_clock_rollback(self) -> None:
+        """Reset last-run times that are in the future, so that jobs keep running after the clock is set back."""
         for entry in self.schedule.values():
             now = entry.default_now()
             if entry.schedule.maybe_make_aware(entry.last_run_at) > now:
@@ -94,6 +97,6 @@ class Scheduler(CeleryScheduler):
                 self.populate_heap()
 
     def close(self) -> None:
-        """Beat leaves in good order."""
-        self._progress.forget()
+        """Deregister the process and close the scheduler."""
+        self._heartbeat.deregister()
         super().close()

@@ -1,37 +1,37 @@
-"""All that ``tasks`` uses of Celery beyond what Celery's documentation describes.
+"""Isolates the use of undocumented Celery and kombu APIs.
 
-``pyproject.toml`` has the versions that it was tried with. A test looks in the installed one for each of these:
+``pyproject.toml`` lists the tested versions. A test checks that each name below exists in the installed version.
 
-The worker's consumer, which survives its broker:
+Surviving broker outages:
 
 - ``celery.worker.consumer:Consumer.create_task_handler``
 - ``celery.worker.consumer:Consumer.on_connection_error_before_connected``
 - ``celery.worker.consumer:Consumer.on_connection_error_after_connected``
 
-The order in which queues are emptied:
+Queue consumption order:
 
 - ``kombu.utils.scheduling:priority_cycle.rotate``
 
-Which pool a worker has, and which queues:
+Inspecting a worker's pool and queues:
 
 - ``celery.concurrency.thread:TaskPool.num_processes``
 - ``celery.concurrency.prefork:TaskPool.num_processes``
 - ``celery.concurrency.solo:TaskPool.num_processes``
 - ``celery.app.amqp:Queues.consume_from``
 
-The broker's Redis, and what workers keep there of messages that are under way:
+Redis connections and unacknowledged messages:
 
 - ``kombu.transport.redis:Channel.pool``
 - ``kombu.transport.redis:Channel.QoS``
 - ``kombu.transport.redis:QoS.restore_by_tag``
 - ``kombu.transport.redis:QoS._remove_from_indices``
 
-The commands that a worker takes from ``celery inspect`` and ``celery control``:
+Remote commands from ``celery inspect`` and ``celery control``:
 
 - ``celery.worker.control:Panel.data``
 - ``celery.worker.control:Panel.meta``
 
-The worker's command without that of all of Celery, what it loads late, and the name of its log:
+Running the worker command without Celery's full CLI, preloading modules, and naming the log file:
 
 - ``celery.bin.worker:worker``
 - ``celery.bin.worker:detach``
@@ -76,56 +76,56 @@ from kombu.utils.scheduling import priority_cycle
 
 __all__ = ("Consumer", "detach", "node_format", "worker")
 
-_CONNECTIONS: Final = 1000
-_REFUSED_SECONDS: Final = 2.0
+_MAX_CONNECTIONS: Final = 1000
+_RECONNECT_DELAY_SECONDS: Final = 2.0
 _RECEIVE_PAUSE_SECONDS: Final = 1.0
-_FETCHED: Final = 4
-"""Tasks that wait with their ids for the senders. The others stay with the broker, where each worker can take them."""
+_PREFETCH_COUNT: Final = 4
+"""The number of tasks that a worker prefetches. The rest stay in the broker, available to other workers."""
 
-_NO_MESSAGE: Final = (AttributeError, LookupError, RecursionError, TypeError, ValueError)
-"""What kombu raises when it reads something from a queue that is none of its messages."""
+_MALFORMED_MESSAGE_ERRORS: Final = (AttributeError, LookupError, RecursionError, TypeError, ValueError)
+"""The exceptions that kombu raises for a malformed queue entry."""
 
 _OPTIONAL_TEXT_HEADERS: Final = ("shadow", "root_id", "parent_id", "group", "argsrepr", "kwargsrepr", "eta", "expires")
 
-_EVENTS: Final = ("enable_events", "disable_events", "heartbeat")
-"""Orders that change nothing but what Flower sees."""
+_MONITORING_COMMANDS: Final = ("enable_events", "disable_events", "heartbeat")
+"""Control commands that only affect monitoring in Flower."""
 
 _log = logging.getLogger(__name__)
 
 
-class ByTurns(priority_cycle):
-    """Empties the urgent queues first, and those of one priority (``mail.high``, ``events.high``) by turns."""
+class PriorityRoundRobin(priority_cycle):
+    """Consumes queues in priority order, alternating between equals such as ``mail.high`` and ``events.high``."""
 
     def rotate(self, last_used: str) -> None:
-        """Called for each message, with the queue that it came from."""
-        alike = [
-            place for place, name in enumerate(self.items) if name.partition(".")[2] == last_used.partition(".")[2]
+        """Move the queue that supplied the latest message behind the others with the same priority."""
+        same_priority = [
+            index for index, name in enumerate(self.items) if name.partition(".")[2] == last_used.partition(".")[2]
         ]
-        names = [self.items[place] for place in alike if self.items[place] != last_used]
-        for place, name in zip(alike, [*names, last_used], strict=False):
-            self.items[place] = name
+        names = [self.items[index] for index in same_priority if self.items[index] != last_used]
+        for index, name in zip(same_priority, [*names, last_used], strict=False):
+            self.items[index] = name
 
 
 class Consumer(CeleryConsumer):
-    """Celery's own, but that nothing which a lost connection or somebody else's entry in a queue brings about ends it.
+    """A Celery consumer that survives lost connections and malformed queue entries.
 
-    kombu gives unacknowledged messages back when it closes a channel, and acknowledges others late, from the loop; for
-    both it may need a connection that is gone, and what it then raises (``AttributeError``) is no error of a connection
-    to Celery: the worker would leave (https://github.com/celery/kombu/issues/582). Nothing is lost with the messages:
-    the relay publishes them again.
+    kombu restores unacknowledged messages when it closes a channel, and acknowledges others later from the loop. If the
+    connection is gone, both can raise ``AttributeError``. Celery does not treat that as a connection error, so the
+    worker would exit (https://github.com/celery/kombu/issues/582). Dropping those tasks is safe, because the relay
+    republishes them.
     """
 
     receive_failed = False
     """Whether receiving the latest valid task raised an internal error."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        # Workers need to know nothing of each other; asking costs a second before each new start.
+        # Workers are independent, and discovering the others would add a second to every start.
         kwargs |= {"without_mingle": True, "without_gossip": True}
         if isinstance(kwargs["pool"], Threads):
-            kwargs["initial_prefetch_count"] = _FETCHED
+            kwargs["initial_prefetch_count"] = _PREFETCH_COUNT
         super().__init__(*args, **kwargs)
         known: tuple[type[Exception], ...] = self.conninfo.connection_errors
-        self.connection_errors = (*known, *_NO_MESSAGE)
+        self.connection_errors = (*known, *_MALFORMED_MESSAGE_ERRORS)
 
     def create_task_handler(self, *args: Any, **kwargs: Any) -> Callable[[Any], None]:
         """Drop malformed messages, and requeue valid ones that this worker fails to receive.
@@ -133,16 +133,16 @@ class Consumer(CeleryConsumer):
         Celery would leave both unacknowledged, where they use up the few prefetch slots.
         """
         handle = super().create_task_handler(*args, **kwargs)
-        # A timer would hold what is due in years, and each copy of it that Redis hands out again.
-        longest_countdown = timedelta(seconds=self.app.conf.broker_transport_options["visibility_timeout"])
+        # Without a limit, timers would keep far-future tasks in memory, along with every copy that Redis redelivers.
+        max_countdown = timedelta(seconds=self.app.conf.broker_transport_options["visibility_timeout"])
 
-        def received(message: Any) -> None:
+        def on_message(message: Any) -> None:
             try:
-                _require_task(message.payload)
+                _validate_payload(message.payload)
                 _validate_headers(message)
-                _require_soon(message.headers.get("eta"), longest_countdown)
-            except (*_NO_MESSAGE, OverflowError, KombuError) as error:
-                _log.error("task_refused", extra={"problem": f"{type(error).__name__} while Celery read it"})
+                _validate_eta(message.headers.get("eta"), max_countdown)
+            except (*_MALFORMED_MESSAGE_ERRORS, OverflowError, KombuError) as error:
+                _log.error("task_refused", extra={"problem": f"{type(error).__name__} while parsing the task"})
                 message.reject()
                 return
             # A time limit could have a child process killed, along with the other messages that it is sending.
@@ -156,7 +156,7 @@ class Consumer(CeleryConsumer):
             else:
                 self.receive_failed = False
 
-        return received
+        return on_message
 
     def _requeue_after_error(self, message: Any, error: Exception) -> None:
         self.receive_failed = True
@@ -168,28 +168,28 @@ class Consumer(CeleryConsumer):
         time.sleep(_RECEIVE_PAUSE_SECONDS)
 
     def on_connection_error_before_connected(self, exc: Exception) -> None:
-        """The broker answers and refuses, as one without memory does: Celery would ask again at once, without end."""
+        """Delay reconnecting. Celery would retry in a tight loop if the broker is up but out of memory, for example."""
         super().on_connection_error_before_connected(exc)
-        time.sleep(random.uniform(0.5, 1) * _REFUSED_SECONDS)  # noqa: S311 - spreading, not secrecy
+        time.sleep(random.uniform(0.5, 1) * _RECONNECT_DELAY_SECONDS)  # noqa: S311 - jitter, not a secret
 
     def on_connection_error_after_connected(self, exc: Exception) -> None:
-        """The connection is gone: clear it away, whatever that brings."""
-        # Whoever reads this note on long tasks in an outage would look for a fault there.
+        """Clean up a lost connection, and log any error instead of raising it."""
+        # This warning about long-running tasks would mislead operators during an outage.
         warnings.filterwarnings("ignore", r"\s*In Celery 5\.1 we introduced", CPendingDeprecationWarning)
         try:
             super().on_connection_error_after_connected(exc)
-        except Exception as error:  # noqa: BLE001 - a dead connection's remains may raise anything
+        except Exception as error:  # noqa: BLE001 - cleaning up a dead connection may raise anything
             _log.warning("broker_connection_not_cleared", extra={"error": type(error).__name__})
             self.connection = None
 
 
-def _require_task(payload: Any) -> None:
-    """Raise ``TypeError`` or ``ValueError`` for what is not a task's arguments, or brings other tasks along."""
-    arguments, named, embedded = payload
-    if not (isinstance(arguments, list) and isinstance(named, dict) and isinstance(embedded, dict)):
-        raise TypeError("no task's arguments")
+def _validate_payload(payload: Any) -> None:
+    """Raise ``TypeError`` or ``ValueError`` if a task's payload is malformed or embeds other tasks."""
+    arguments, keywords, embedded = payload
+    if not (isinstance(arguments, list) and isinstance(keywords, dict) and isinstance(embedded, dict)):
+        raise TypeError("malformed task arguments")
     if any(embedded.values()):
-        raise ValueError("tasks of ours call no others")
+        raise ValueError("embedded tasks are not supported")
 
 
 def _validate_headers(message: Any) -> None:
@@ -206,68 +206,69 @@ def _validate_headers(message: Any) -> None:
             datetime.fromisoformat(headers[name]).astimezone(UTC)
 
 
-def _require_soon(eta: Any, longest: timedelta) -> None:
-    """Raise ``TypeError`` or ``ValueError`` for a time that is none, or further ahead than any countdown."""
+def _validate_eta(eta: Any, max_delay: timedelta) -> None:
+    """Raise ``TypeError`` or ``ValueError`` if ``eta`` is invalid or more than ``max_delay`` in the future."""
     if eta is None:
         return
     at = datetime.fromisoformat(eta)
-    if (at if at.tzinfo else at.replace(tzinfo=UTC)) - datetime.now(UTC) > longest:
-        raise ValueError("no countdown is that long")
+    if (at if at.tzinfo else at.replace(tzinfo=UTC)) - datetime.now(UTC) > max_delay:
+        raise ValueError("eta exceeds the maximum countdown")
 
 
-class _Unacknowledged(QoS):
-    """kombu's, but that an entry which it can't read is taken out: else no worker would get past it."""
+class _TolerantQoS(QoS):
+    """Discards malformed unacknowledged messages, which would otherwise block every worker."""
 
     def restore_by_tag(self, tag: Any, client: Any = None, leftmost: bool = False) -> None:
-        """Give a message back to its queue."""
+        """Return a message to its queue, or discard it if it is malformed."""
         try:
             super().restore_by_tag(tag, client, leftmost)
-        except _NO_MESSAGE as error:
-            _log.error("task_refused", extra={"problem": f"{type(error).__name__} while kombu gave it back"})
+        except _MALFORMED_MESSAGE_ERRORS as error:
+            _log.error("task_refused", extra={"problem": f"{type(error).__name__} while restoring the task"})
             self._remove_from_indices(tag).execute()
 
 
-def distrust_broker(*, takes_orders: bool) -> None:
-    """Have this process take from the broker only what a worker needs. Call it before the worker starts.
+def restrict_broker_input(*, allow_control: bool) -> None:
+    """Restrict what this process accepts from the broker. Call it before the worker starts.
 
-    Without ``takes_orders`` it answers ``celery inspect`` and Flower, and refuses what would stop or slow it down.
+    Without ``allow_control``, the worker responds to ``celery inspect`` and Flower, but rejects commands that would
+    stop or slow it.
     """
-    Channel.QoS = _Unacknowledged
+    Channel.QoS = _TolerantQoS
     for kind in compression.encoders():
-        # Nobody compresses ids, and a small message could become larger than the memory.
-        compression.register(None, _refuse_compressed, kind)
-    if takes_orders:
+        # Valid tasks are never compressed, and a decompression bomb could exhaust memory.
+        compression.register(None, _reject_compressed, kind)
+    if allow_control:
         return
-    for name, about in Panel.meta.items():
-        # By ``hello`` workers tell each other which tasks to leave out.
-        if name == "hello" or (about.type == "control" and name not in _EVENTS):
-            Panel.data[name] = _refuse_order
+    for name, metadata in Panel.meta.items():
+        # Workers use ``hello`` to share revoked tasks.
+        if name == "hello" or (metadata.type == "control" and name not in _MONITORING_COMMANDS):
+            Panel.data[name] = _reject_command
 
 
-def _refuse_compressed(_body: Any) -> Any:
-    raise ValueError("it is compressed")
+def _reject_compressed(_body: Any) -> Any:
+    raise ValueError("compressed tasks are not supported")
 
 
-def _refuse_order(_state: Any, **_: Any) -> dict[str, str]:
-    return {"error": "this worker takes no orders. Set OUTBOX_MAIL_REMOTE_CONTROL=all"}
+def _reject_command(_state: Any, **_: Any) -> dict[str, str]:
+    return {"error": "control commands are disabled for this worker. Set OUTBOX_MAIL_REMOTE_CONTROL=all"}
 
 
-def redis_client(app: Celery, timeout_seconds: float) -> redis.Redis:
-    """A client of the broker that gives up soon, for any number of threads. Raises as redis and kombu do."""
+def create_redis_client(app: Celery, timeout_seconds: float) -> redis.Redis:
+    """Create a thread-safe Redis client for the broker, with a timeout. Redis and kombu errors propagate."""
     connection = app.connection_for_write(
         connect_timeout=timeout_seconds,
         transport_options={
             **app.conf.broker_transport_options,
             "socket_timeout": timeout_seconds,
             "socket_connect_timeout": timeout_seconds,
-            "max_connections": _CONNECTIONS,
+            "max_connections": _MAX_CONNECTIONS,
         },
     )
     return redis.Redis(connection_pool=connection.channel().pool)
 
 
-def load() -> None:
-    """Load what Celery loads only when a worker starts."""
+def preload_worker_modules() -> None:
+    """Import the modules that Celery would otherwise load when a worker starts."""
     for module in ("celery.apps.worker", "celery.worker.components", "celery.worker.loops", "kombu.transport.redis"):
         import_module(module)
 
@@ -282,18 +283,18 @@ def find_pool_problem(pool: Any, options: Mapping[str, Any]) -> str | None:
     return None
 
 
-def sizes_of(pool: Any) -> tuple[int, int]:
-    """How many child processes run tasks, 0 when the worker itself does; and how many each runs at once."""
+def get_pool_sizes(pool: Any) -> tuple[int, int]:
+    """Return the number of child processes (0 if the worker runs tasks itself) and the concurrency of each."""
     return (pool.num_processes, 1) if isinstance(pool, Processes) else (0, pool.num_processes)
 
 
-def taken_queues(app: Celery) -> list[str]:
-    """The names of those that this worker takes from, as ``--queues`` says."""
+def list_consumed_queues(app: Celery) -> list[str]:
+    """Return the names of the queues that this worker consumes, as selected by ``--queues``."""
     return sorted(app.amqp.queues.consume_from)
 
 
-class _Pool(click.Choice[str]):
-    """The pools that deliver. Celery's own type takes ``prefork`` for "as configured", which is threads."""
+class _PoolChoice(click.Choice[str]):
+    """The supported ``--pool`` values. Celery's own type would replace ``prefork`` with the configured thread pool."""
 
     name = "pool"
 
@@ -303,15 +304,17 @@ class _Pool(click.Choice[str]):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if value in {"eventlet", "gevent"}:
             self.fail(
-                f"{value} would have to patch Python before the service is loaded, and can't. Use threads", param, ctx
+                f"{value} is not supported because it cannot patch Python before the service loads. Use threads",
+                param,
+                ctx,
             )
         return get_implementation(super().convert(value, param, ctx))
 
 
 def read_options(app: Any, options: Sequence[str]) -> click.Context:
-    """Those of ``celery worker``, by its own command; that of all of Celery loads Flower and a shell, some 15 MB."""
+    """Parse ``celery worker`` options without Celery's full CLI, which loads Flower and a shell (about 15 MB)."""
     pool = next(option for option in worker.params if option.name == "pool")
-    pool.type, pool.default = _Pool(), app.conf.worker_pool
+    pool.type, pool.default = _PoolChoice(), app.conf.worker_pool
     obj = CLIContext(app=app, no_color=False, workdir=None, quiet=False)
     context: click.Context = worker.make_context(
         "celery worker", list(options), obj=obj, auto_envvar_prefix="CELERY_WORKER"

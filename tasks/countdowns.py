@@ -1,4 +1,4 @@
-"""Waits that Celery carries: bounded, so that waiting never fills a worker's memory."""
+"""Schedules retries as Celery countdown tasks, with limits that bound a worker's memory use."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from outbox_mail.constants import Priority
 _log: Final = logging.getLogger(__name__)
 
 
-class Countdowns:
-    """Counts the waits that were handed to the broker and are not over yet.
+class CeleryRetryScheduler:
+    """Publishes countdown tasks and tracks those that are still pending.
 
-    ``ceiling_seconds`` keeps each below the broker's visibility timeout; beyond it, or with ``outstanding`` waits out,
-    the table alone carries a wait.
+    ``ceiling_seconds`` keeps each delay below the broker's visibility timeout. Longer retries, and any beyond
+    ``outstanding`` pending ones, are left for the relay to publish when they are due.
     """
 
     def __init__(
@@ -41,7 +41,7 @@ class Countdowns:
         self._lock = threading.Lock()
 
     def reserve(self, delay_seconds: float) -> bool:
-        """Whether a wait of ``delay_seconds`` may go out; if so it counts from now on until it is over."""
+        """Reserve a countdown slot for ``delay_seconds``. Return False if the delay is too long or no slot is free."""
         if delay_seconds > self._ceiling_seconds:
             return False
         now = time.monotonic()
@@ -53,7 +53,7 @@ class Countdowns:
         return True
 
     def send(self, id_: UUID, priority: Priority, delay_seconds: float) -> bool:
-        """Have Celery deliver the message in ``delay_seconds``. False: the broker did not take it."""
+        """Publish a task that runs in ``delay_seconds``. Return False if the broker did not accept it."""
         try:
             self._app.send_task(self._task, ([str(id_)],), countdown=delay_seconds, queue=self._queues[priority])
         except (KombuError, OperationalError, RedisError, OSError) as error:

@@ -1,4 +1,4 @@
-"""The tasks that deliver: they hand ids to this process's senders."""
+"""The Celery tasks that submit message ids to this process's thread pool."""
 
 from __future__ import annotations
 
@@ -12,48 +12,48 @@ from . import app, process
 
 _log = logging.getLogger(__name__)
 
-_MOST_IDS: Final = 10_000
-"""As many as a relay publishes at once."""
+_MAX_IDS: Final = 10_000
+"""The largest batch that a relay publishes."""
 _PRIORITIES: Final = {queue: priority for queues in (QUEUES, EVENT_QUEUES) for priority, queue in queues.items()}
 
 
-# Acknowledged when the ids have a place: so Celery fetches no more than the senders come to soon.
+# Acknowledge only once the ids are queued, so that Celery fetches no faster than the worker threads deliver.
 @app.task(name=DELIVER_TASK, bind=True, acks_late=True)
 def deliver(self: Any, ids: Any = None, *_: Any, **__: Any) -> None:
-    """Have these mails delivered, by the priority of the queue that they came by.
+    """Queue emails for delivery, with the priority of the Celery queue that they came from.
 
-    Whatever is no id is dropped with a log record: the broker is not trusted. Without a provider they are left to
-    workers that have one.
+    The broker is untrusted, so invalid ids are logged and dropped. A worker without a provider leaves the emails to
+    other workers.
     """
-    parsed, parts = _parsed(ids), process.parts()
-    if parsed and parts.mail:
-        parts.senders.hand_over(parts.mail, _priority_of(self.request), parsed)
+    parsed, components = _parse_ids(ids), process.get_components()
+    if parsed and components.mail:
+        components.thread_pool.submit(components.mail, _get_priority(self.request), parsed)
 
 
 @app.task(name=DELIVER_EVENTS_TASK, bind=True, acks_late=True)
 def deliver_events(self: Any, ids: Any = None, *_: Any, **__: Any) -> None:
-    """The same for integration events. Without destinations they are left to workers that have some."""
-    parsed, parts = _parsed(ids), process.parts()
-    if parsed and parts.events:
-        parts.senders.hand_over(parts.events, _priority_of(self.request), parsed)
+    """Queue integration events for delivery. A worker without destinations leaves them to other workers."""
+    parsed, components = _parse_ids(ids), process.get_components()
+    if parsed and components.events:
+        components.thread_pool.submit(components.events, _get_priority(self.request), parsed)
 
 
-def _parsed(ids: Any) -> list[UUID]:
+def _parse_ids(ids: Any) -> list[UUID]:
     parsed, problem = [], ""
-    given = ids if isinstance(ids, list) else [ids]
-    if len(given) > _MOST_IDS:
-        problem = f"it has {len(given)} ids"
-    for each in given[:_MOST_IDS]:
+    values = ids if isinstance(ids, list) else [ids]
+    if len(values) > _MAX_IDS:
+        problem = f"too many ids ({len(values)})"
+    for each in values[:_MAX_IDS]:
         try:
             parsed.append(UUID(each))
         except (ValueError, TypeError, AttributeError):
-            problem = f"an id is {type(each).__name__} and no UUID"
+            problem = f"an id of type {type(each).__name__} is not a valid UUID"
     if problem:
         _log.error("task_refused", extra={"problem": problem})
     return parsed
 
 
-def _priority_of(request: Any) -> Priority:
+def _get_priority(request: Any) -> Priority:
     match request.delivery_info:
         case {"routing_key": str() as queue}:
             return _PRIORITIES.get(queue, Priority.HIGH)

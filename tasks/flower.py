@@ -1,4 +1,4 @@
-"""Flower without a password is for this machine alone, however it is started."""
+"""Restricts Flower to the loopback interface unless it requires authentication, however it is started."""
 
 from __future__ import annotations
 
@@ -7,27 +7,26 @@ from typing import Any, Final
 
 from outbox_mail.net.tcp import is_loopback
 
-_THIS_MACHINE: Final = "127.0.0.1"
+_LOOPBACK: Final = "127.0.0.1"
 
 
-def keep_flower_here(**_: Any) -> None:
-    """Have Flower listen on this machine alone if it asks for no password; leave if it was given another address.
+def restrict_flower_address(**_: Any) -> None:
+    """Bind Flower to loopback if it has no authentication, and exit if another address was requested.
 
-    Celery calls this when a program loads the tasks. Flower does so after it has read flags, environment and file, and
-    before it listens.
+    Celery calls this when the tasks are imported. Flower imports them after reading its options and before listening.
     """
     flower = sys.modules.get("flower.options")
-    if flower is None or _is_closed(flower.options):
+    if flower is None or _is_protected(flower.options):
         return
-    address = flower.options.address or _THIS_MACHINE
+    address = flower.options.address or _LOOPBACK
     if not is_loopback(address):
         raise SystemExit(
-            f"flower: others can reach {address}, and it asks for no password. Set FLOWER_BASIC_AUTH=name:password, or "
-            "leave the address out"
+            f"flower: listening on {address} requires authentication. Set FLOWER_BASIC_AUTH=name:password, or "
+            "omit the address"
         )
     flower.options.address = address
 
 
-def _is_closed(options: Any) -> bool:
+def _is_protected(options: Any) -> bool:
     passwords = [entry.partition(":")[2] for entry in options.basic_auth or ()]
     return bool(options.auth or options.unix_socket or (passwords and all(passwords)))

@@ -12,105 +12,109 @@ from celery import bootsteps
 from outbox_mail.constants import WAITS_FOR_BROKER
 from outbox_mail.events.destinations.config import destinations_of
 from outbox_mail.events.routes import announce_routes
-from outbox_mail.outbox.heartbeat import REPORT_SECONDS, Progress, Reporter
-from outbox_mail.outbox.process_registry import QUEUES_TAKEN
+from outbox_mail.outbox.heartbeat import HEARTBEAT_SECONDS, Heartbeat, HeartbeatThread
+from outbox_mail.outbox.process_registry import CONSUMED_QUEUES
 from outbox_mail.outbox.relay_queries import BROKER_LOST
-from outbox_mail.runtime.wiring import details_of
+from outbox_mail.runtime.wiring import build_heartbeat_details
 
 from . import app, process
-from .broker_identity import SeenMark
-from .celery_compat import sizes_of, taken_queues
+from .broker_identity import BrokerMarkerReader
+from .celery_compat import get_pool_sizes, list_consumed_queues
 
-_LOOP_LIMIT_SECONDS: Final = 3 * REPORT_SECONDS
+_LOOP_TIMEOUT_SECONDS: Final = 3 * HEARTBEAT_SECONDS
 
 
-class ProgressStep(bootsteps.StartStopStep):
-    """Stamps from the consumer's own loop that it turns; a thread beside it writes that down.
+class HeartbeatStep(bootsteps.StartStopStep):
+    """Records ticks of the consumer's event loop, which a background thread reports as heartbeats.
 
-    While the broker is away the loop does not turn, and that is no fault of the worker: it says that it waits.
+    The loop stops during a broker outage. The worker is still healthy then, and reports that it is waiting.
     """
 
     requires = ("celery.worker.consumer.connection:Connection",)
 
     def __init__(self, parent: Any, **_: Any) -> None:
         super().__init__(parent)
-        parent.progress = self
+        parent.outbox_heartbeat = self
         self._consumer = parent
-        self._turned_at: float | None = None
-        self._reached = threading.Event()
-        """The broker, once."""
+        self._ticked_at: float | None = None
+        self._connected = threading.Event()
+        """Set after the first connection to the broker."""
         self._lost_at: float | None = None
-        """When the broker was lost last, and with it perhaps what it was just handing over."""
+        """The time of the latest disconnect, at which tasks in transit may have been lost."""
         self._timer: Any = None
-        self._reporter: Reporter | None = None
+        self._thread: HeartbeatThread | None = None
         self.children = 0
-        """How many send mail; 0: this process does, with its threads."""
+        """The number of child processes that send, or 0 if this process uses threads."""
 
     def begin(self, pool: Any) -> None:
-        """Report from now on."""
-        self.children, process.senders_number = sizes_of(pool)
-        settings = process.settings()
-        details, mark = details_of(settings), SeenMark(app)
+        """Start the heartbeat thread."""
+        self.children, process.thread_count = get_pool_sizes(pool)
+        settings = process.get_settings()
+        details, marker_reader = build_heartbeat_details(settings), BrokerMarkerReader(app)
         announce = partial(announce_routes, destinations_of(settings).described)
-        progress = Progress("worker", settings.database_url.get_secret_value(), announce)
+        outbox_heartbeat = Heartbeat("worker", settings.database_url.get_secret_value(), announce)
         if settings.destinations:
-            progress.announce()
-        self._reporter = Reporter(
-            progress,
-            self.doing,
+            outbox_heartbeat.announce()
+        self._thread = HeartbeatThread(
+            outbox_heartbeat,
+            self.describe_activity,
             lambda: (
                 details
-                | {"processes": self.children or 1, QUEUES_TAKEN: taken_queues(app)}
-                | self._loss()
-                | mark.details()
+                | {"processes": self.children or 1, CONSUMED_QUEUES: list_consumed_queues(app)}
+                | self._get_broker_loss_details()
+                | marker_reader.details()
             ),
         )
-        self._reporter.start()
+        self._thread.start()
 
     def start(self, parent: Any) -> None:
-        """The consumer is connected."""
-        self._turn()
-        self._reached.set()
-        self._timer = parent.timer.call_repeatedly(REPORT_SECONDS / 2, self._turn)
+        """Start recording ticks once the consumer has connected."""
+        self._tick()
+        self._connected.set()
+        self._timer = parent.timer.call_repeatedly(HEARTBEAT_SECONDS / 2, self._tick)
 
     def stop(self, _parent: Any) -> None:
-        """The broker is lost, or the worker leaves."""
+        """Stop recording ticks after a disconnect or during shutdown."""
         if self._timer is not None:
             self._timer.cancel()
-        if self._turned_at is not None:
-            self._turned_at, self._lost_at = None, time.monotonic()
+        if self._ticked_at is not None:
+            self._ticked_at, self._lost_at = None, time.monotonic()
 
     def shutdown(self, _parent: Any) -> None:
-        """The worker has left its loop for good."""
-        if self._reporter is not None:
-            self._reporter.leave()
+        """Stop the heartbeat and deregister the worker."""
+        if self._thread is not None:
+            self._thread.shutdown()
 
-    def _loss(self) -> dict[str, float]:
+    def _get_broker_loss_details(self) -> dict[str, float]:
         return {} if self._lost_at is None else {BROKER_LOST: time.monotonic() - self._lost_at}
 
-    def _turn(self) -> None:
-        self._turned_at = time.monotonic()
+    def _tick(self) -> None:
+        self._ticked_at = time.monotonic()
 
-    def doing(self) -> str | None:
-        """What the worker does; None when it hangs or cannot receive tasks."""
-        # Not to tell of a wait that is but the start.
-        self._reached.wait(REPORT_SECONDS)
-        if self._turned_at is None:
+    def describe_activity(self) -> str | None:
+        """Return the worker's activity, or None if it is hung or cannot receive tasks."""
+        # Avoid reporting a broker outage during normal startup.
+        self._connected.wait(HEARTBEAT_SECONDS)
+        if self._ticked_at is None:
             return WAITS_FOR_BROKER
-        if time.monotonic() - self._turned_at > _LOOP_LIMIT_SECONDS or self._consumer.receive_failed:
+        if time.monotonic() - self._ticked_at > _LOOP_TIMEOUT_SECONDS or self._consumer.receive_failed:
             return None
-        return "handing out to child processes" if self.children else process.parts().senders.doing()
+        return (
+            "handing out to child processes"
+            if self.children
+            else process.get_components().thread_pool.describe_activity()
+        )
 
 
-class FirstWord(bootsteps.StartStopStep):
-    """Has the worker report before it reaches the broker: one that can't is at work, and says what it waits for."""
+class StartHeartbeatStep(bootsteps.StartStopStep):
+    """Starts the heartbeat before connecting, so that a worker can report that it is waiting for the broker."""
 
     requires = ("celery.worker.components:Pool", process.SchemaCheck)
 
     def start(self, parent: Any) -> None:
-        """Its pool is there, the consumer is not connected yet."""
-        parent.consumer.progress.begin(parent.pool)
+        """Start the heartbeat after the pool is created and before the consumer connects."""
+        parent.consumer.outbox_heartbeat.begin(parent.pool)
 
 
-app.steps["consumer"].add(ProgressStep)
-app.steps["worker"].add(FirstWord)
+app.steps["consumer"].add(HeartbeatStep)
+app.steps["worker"].add(StartHeartbeatStep)

@@ -1,4 +1,4 @@
-"""Beat's jobs."""
+"""The periodic tasks that Celery beat schedules."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from . import app, process
 
 @app.task(name=REAP_TASK)
 def reap() -> None:
-    """Free the rows whose lease ran out."""
-    process.upkeep().reap()
+    """Recover messages with expired leases."""
+    process.build_periodic_jobs().reap()
 
 
 @app.task(name=RETAIN_TASK)
 def retain() -> None:
-    """Remove what is old enough."""
-    process.upkeep().retain()
+    """Remove finished messages after their retention period."""
+    process.build_periodic_jobs().retain()
 
 
 @app.task(name=SWEEP_TASK)
 def sweep() -> None:
-    """Find files that no message ever named."""
-    process.upkeep().sweep()
+    """Find attachment files that no message ever referenced."""
+    process.build_periodic_jobs().sweep()
 
 
 @app.task(name=FILL_SEARCH_TASK)
 def fill_search() -> None:
-    """Make new mail searchable."""
-    process.upkeep().fill_search()
+    """Add new emails to the search index."""
+    process.build_periodic_jobs().fill_search()

@@ -1,4 +1,4 @@
-"""What a worker process holds: settings, signals and the parts of delivery, made when first needed in each process."""
+"""The state and lifecycle of a worker process. Components are created lazily in each process."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.delivery import Delivery
 from outbox_mail.outbox.deliver.lock_monitor import start_lock_monitors
 from outbox_mail.outbox.deliver.rate_limit_store import ShareLookup
-from outbox_mail.outbox.deliver.thread_pool import Senders, tune_interpreter
+from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool, tune_interpreter
 from outbox_mail.outbox.signals import Signals
-from outbox_mail.outbox.stats.per_minute import MinuteCounts, MinuteWriter
-from outbox_mail.runtime.periodic_jobs import Upkeep
+from outbox_mail.outbox.stats.per_minute import MinuteStats, MinuteStatsWriter
+from outbox_mail.runtime.periodic_jobs import PeriodicJobs
 from outbox_mail.runtime.wiring import (
-    compose_database,
-    compose_delivery,
-    compose_event_delivery,
-    compose_senders,
-    compose_stores,
+    build_attachment_stores,
+    build_database,
+    build_email_delivery,
+    build_event_delivery,
+    build_thread_pool,
 )
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.telemetry.log_signals import LogSignals
@@ -41,134 +41,138 @@ from outbox_mail.telemetry.logs import configure_logging
 from outbox_mail.telemetry.setup import observe
 
 from . import app
-from .celery_compat import distrust_broker, find_pool_problem, node_format, redis_client
-from .countdowns import Countdowns
-from .rate_limit_store import ANSWER_SECONDS, RedisBook
+from .celery_compat import create_redis_client, find_pool_problem, node_format, restrict_broker_input
+from .countdowns import CeleryRetryScheduler
+from .rate_limit_store import REDIS_TIMEOUT_SECONDS, RedisRateLimitStore
 
 signals: Final = Signals()
-_minutes: Final = MinuteCounts()
-number = 1
-"""Which of the workers that were started together this is."""
-senders_number = 1
-"""How many messages this process sends at once; a pool's child sends one."""
-leaving: Final = threading.Event()
-"""Set when the worker was told to leave: what is claimed is finished, nothing more is claimed."""
-_told_to_leave: Final = queue.SimpleQueue[None]()
-"""What a signal's handler may touch: the lock of anything else may be held by what it interrupted."""
+_minute_stats: Final = MinuteStats()
+worker_number = 1
+"""This worker's position, from 1, among the workers started together."""
+thread_count = 1
+"""The number of messages that this process sends concurrently. A prefork child sends one."""
+stopping: Final = threading.Event()
+"""Set on shutdown. Claimed messages are finished, and no more are claimed."""
+_shutdown_requests: Final = queue.SimpleQueue[None]()
+"""SimpleQueue is safe in a signal handler. Any other lock might be held by the interrupted code."""
 
 _lock: Final = threading.Lock()
 
 
-class Parts(NamedTuple):
-    """What delivers in one process."""
+class WorkerComponents(NamedTuple):
+    """The delivery components of one process."""
 
     database: Database
     mail: Delivery | None
-    """None: there is no provider."""
+    """None if no email provider is configured."""
     events: Delivery | None
-    """None: there are no destinations."""
-    senders: Senders
-    """All channels' own."""
-    minutes: MinuteWriter
+    """None if no destinations are configured."""
+    thread_pool: DeliveryThreadPool
+    """Shared by all channels."""
+    stats_writer: MinuteStatsWriter
 
     @property
     def deliveries(self) -> list[Delivery]:
-        """Of each channel that there is."""
+        """The delivery pipelines of the configured channels."""
         return [each for each in (self.mail, self.events) if each]
 
 
-_parts: Final[dict[int, Parts]] = {}
-"""By process id."""
+_components: Final[dict[int, WorkerComponents]] = {}
+"""Keyed by process id."""
 
 
 @functools.cache
-def settings() -> Settings:
-    """The settings, read once."""
+def get_settings() -> Settings:
+    """Load and cache the settings."""
     return load_settings()
 
 
-def parts() -> Parts:
-    """This process's own. A pool's child makes others: a connection that is older than its process is shared."""
+def get_components() -> WorkerComponents:
+    """Return this process's components. A forked child builds its own, so that connections are not shared."""
     with _lock:
-        if (pid := os.getpid()) not in _parts:
-            database, mail, events = _composed()
-            writer = MinuteWriter(_minutes, database.shared_connection)
-            _parts[pid] = Parts(database, mail, events, compose_senders(settings(), senders_number), writer)
+        if (pid := os.getpid()) not in _components:
+            database, mail, events = _build_deliveries()
+            writer = MinuteStatsWriter(_minute_stats, database.shared_connection)
+            _components[pid] = WorkerComponents(
+                database, mail, events, build_thread_pool(get_settings(), thread_count), writer
+            )
             writer.start()
-            start_lock_monitors(_parts[pid].senders, _parts[pid].deliveries, leaving.wait)
-        return _parts[pid]
+            start_lock_monitors(_components[pid].thread_pool, _components[pid].deliveries, stopping.wait)
+        return _components[pid]
 
 
-def _composed() -> tuple[Database, Delivery | None, Delivery | None]:
+def _build_deliveries() -> tuple[Database, Delivery | None, Delivery | None]:
     mail = None
-    if not settings().only_events:
-        mail = compose_delivery(
-            settings(),
+    if not get_settings().only_events:
+        mail = build_email_delivery(
+            get_settings(),
             signals,
             process="worker",
-            countdowns=_countdowns(DELIVER_TASK, QUEUES),
-            book=partial(_book, prefix="outbox_mail:limit"),
+            countdowns=_build_retry_scheduler(DELIVER_TASK, QUEUES),
+            limit_store=partial(_build_limit_store, prefix="outbox_mail:limit"),
         )
-    database = mail.database if mail else compose_database(settings(), signals, process="worker")
-    events = compose_event_delivery(
-        settings(),
+    database = mail.database if mail else build_database(get_settings(), signals, process="worker")
+    events = build_event_delivery(
+        get_settings(),
         signals,
         database,
-        countdowns=_countdowns(DELIVER_EVENTS_TASK, EVENT_QUEUES),
-        book=partial(_book, prefix="outbox_mail:event_limit"),
+        countdowns=_build_retry_scheduler(DELIVER_EVENTS_TASK, EVENT_QUEUES),
+        limit_store=partial(_build_limit_store, prefix="outbox_mail:event_limit"),
     )
     return database, mail, events
 
 
-def _countdowns(task: str, queues: Mapping[Priority, str]) -> Countdowns:
-    return Countdowns(
+def _build_retry_scheduler(task: str, queues: Mapping[Priority, str]) -> CeleryRetryScheduler:
+    return CeleryRetryScheduler(
         app,
         task,
         queues,
-        ceiling_seconds=settings().countdown_ceiling_seconds,
-        outstanding=settings().countdowns_outstanding,
+        ceiling_seconds=get_settings().countdown_ceiling_seconds,
+        outstanding=get_settings().countdowns_outstanding,
     )
 
 
-def upkeep() -> Upkeep:
-    """Beat's jobs, as this process does them."""
-    return Upkeep(settings(), parts().database, compose_stores(settings()), signals, leaving.wait)
+def build_periodic_jobs() -> PeriodicJobs:
+    """Build the periodic jobs for this process."""
+    return PeriodicJobs(
+        get_settings(), get_components().database, build_attachment_stores(get_settings()), signals, stopping.wait
+    )
 
 
-def _book(share: ShareLookup, *, prefix: str) -> RedisBook:
-    # Longer than any send and the wait before it: a lease that ends early lets one too many begin.
-    lease_seconds = settings().send_deadline_seconds + 30
-    return RedisBook(
-        lambda: redis_client(app, ANSWER_SECONDS),
+def _build_limit_store(share: ShareLookup, *, prefix: str) -> RedisRateLimitStore:
+    # The lease must outlast any send and the wait before it, or the concurrency limit could be exceeded.
+    lease_seconds = get_settings().send_deadline_seconds + 30
+    return RedisRateLimitStore(
+        lambda: create_redis_client(app, REDIS_TIMEOUT_SECONDS),
         share,
         lease_seconds=lease_seconds,
-        longest_pause_seconds=settings().max_retry_after_seconds,
+        longest_pause_seconds=get_settings().max_retry_after_seconds,
         prefix=prefix,
     )
 
 
 @celery_signals.setup_logging.connect
 def _set_up_logging(logfile: str | None = None, **_: Any) -> None:
-    # Connected, so that Celery leaves logging alone: one configuration, one format, no arguments in any record.
+    # Handling this signal disables Celery's logging setup, so logs have one format and omit task arguments.
     if logfile:
         file = os.open(logfile, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o640)
         os.dup2(file, 2)
         os.close(file)
-    configure_logging(settings().log_level, settings().log_format)
+    configure_logging(get_settings().log_level, get_settings().log_format)
 
 
 @functools.cache
-def check(*, detached: bool = False) -> None:
-    """Refuse to start with settings that can't work; the parts themselves are made by whoever sends.
+def check_configuration(*, detached: bool = False) -> None:
+    """Exit if the configuration is invalid. The components built for the check are discarded.
 
-    Once is enough for all workers that are forked afterwards. ``detached``: the worker will leave its terminal.
+    One check covers all workers forked afterwards. Set ``detached`` if the worker will run in the background.
     """
     try:
-        require_choice(settings(), detached=detached)
-        database, *deliveries = _composed()
+        require_choice(get_settings(), detached=detached)
+        database, *deliveries = _build_deliveries()
         database.close()
-        for made in filter(None, deliveries):
-            made.dispatch.close()
+        for delivery in filter(None, deliveries):
+            delivery.dispatch.close()
     except OutboxMailError as error:
         raise SystemExit(f"tasks: {error}") from None
 
@@ -183,7 +187,7 @@ class SchemaCheck(bootsteps.StartStopStep):
 
     def start(self, _parent: Any) -> None:
         """Wait for the schema. Celery's signal handlers are installed by now, so SIGTERM ends the wait."""
-        if not wait_for_schema(settings(), signals, process="worker", wait=leaving.wait):
+        if not wait_for_schema(get_settings(), signals, process="worker", wait=stopping.wait):
             raise WorkerShutdown(0)
 
 
@@ -192,7 +196,7 @@ def _start_beat(**_: Any) -> None:
     logged = Signals()
     logged.subscribe(LogSignals())
     # Beat's signal handler ends the wait by raising SystemExit.
-    wait_for_schema(settings(), logged, process="beat", wait=leaving.wait)
+    wait_for_schema(get_settings(), logged, process="beat", wait=stopping.wait)
 
 
 @celery_signals.worker_init.connect
@@ -200,56 +204,56 @@ def _start(sender: Any, **_: Any) -> None:
     """Check and prepare a worker, whichever command or Celery application loaded these tasks."""
     try:
         _check_pool(sender)
-        check()
-    except SystemExit as refusal:
+        check_configuration()
+    except SystemExit as error:
         if logfile := getattr(sender, "logfile", None):
-            # A worker in the background, as `celery multi` starts them, has no other place to say it.
+            # A background worker, such as one started by `celery multi`, can only report errors in its log file.
             with Path(node_format(logfile, sender.hostname)).open("a", encoding="utf-8") as file:
-                file.write(f"{refusal}\n")
+                file.write(f"{error}\n")
         raise
     sender.app.steps["worker"].add(SchemaCheck)
-    distrust_broker(takes_orders=settings().remote_control == "all")
-    port = settings().worker_metrics_port
-    observe(settings(), signals, port=port and port + number - 1)
-    signals.subscribe(_minutes)
+    restrict_broker_input(allow_control=get_settings().remote_control == "all")
+    port = get_settings().worker_metrics_port
+    observe(get_settings(), signals, port=port and port + worker_number - 1)
+    signals.subscribe(_minute_stats)
     tune_interpreter()
-    threading.Thread(target=_leave_when_told, name="leave", daemon=True).start()
+    threading.Thread(target=_wait_for_shutdown, name="shutdown", daemon=True).start()
 
 
-def _leave_when_told() -> None:
-    _told_to_leave.get()
-    leaving.set()
-    for made in list(_parts.values()):
-        made.database.stop()
-        made.senders.leave()
+def _wait_for_shutdown() -> None:
+    _shutdown_requests.get()
+    stopping.set()
+    for components in list(_components.values()):
+        components.database.stop()
+        components.thread_pool.shutdown()
 
 
 @celery_signals.worker_shutting_down.connect
-def _leave(**_: Any) -> None:
-    _told_to_leave.put(None)
+def _request_shutdown(**_: Any) -> None:
+    _shutdown_requests.put(None)
 
 
 @celery_signals.worker_ready.connect
-def _leave_in_one_way(**_: Any) -> None:
-    """Whatever signal says so. Celery's others break its main thread off in any place, which may hold a lock then."""
+def _unify_signal_handlers(**_: Any) -> None:
+    """Handle SIGINT and SIGQUIT like SIGTERM. Celery's handlers could abort the main thread while it holds a lock."""
     for number in (signal.SIGINT, signal.SIGQUIT):
         signal.signal(number, signal.getsignal(signal.SIGTERM))
 
 
 @celery_signals.worker_ready.connect
-def _say_it_once(**_: Any) -> None:
-    if number == 1:
-        say_what_is_left(settings())
+def _log_startup_notice(**_: Any) -> None:
+    if worker_number == 1:
+        say_what_is_left(get_settings())
 
 
 @celery_signals.worker_shutdown.connect
 @celery_signals.worker_process_shutdown.connect
 def _close(**_: Any) -> None:
-    if made := _parts.pop(os.getpid(), None):
-        made.senders.leave()
-        # What a provider accepts now must be written down.
-        made.senders.join()
-        made.minutes.leave()
-        for delivery in made.deliveries:
+    if components := _components.pop(os.getpid(), None):
+        components.thread_pool.shutdown()
+        # Wait until the outcomes of sends in flight are recorded.
+        components.thread_pool.join()
+        components.stats_writer.shutdown()
+        for delivery in components.deliveries:
             delivery.dispatch.close()
-        made.database.close()
+        components.database.close()

@@ -1,4 +1,4 @@
-"""Limits that all workers keep together, in Redis: one script and one round trip for each mail that has a limit."""
+"""Rate limits shared by all workers through Redis, at the cost of one round trip per limited message."""
 
 from __future__ import annotations
 
@@ -13,33 +13,39 @@ import redis
 from kombu.exceptions import KombuError
 
 from outbox_mail.constants import MAX_RECIPIENTS
-from outbox_mail.outbox.deliver.rate_limit_store import BURST_SECONDS, Admission, Gate, LocalBook, ShareLookup
+from outbox_mail.outbox.deliver.rate_limit_store import (
+    BURST_SECONDS,
+    Admission,
+    AppliedLimit,
+    LocalRateLimitStore,
+    ShareLookup,
+)
 
-ANSWER_SECONDS: Final = 0.5
-"""A Redis that takes longer is away: mail must not wait for what only slows it down."""
-AWAY_SECONDS: Final = 1.0
-"""After a failure it is left alone for so long."""
+REDIS_TIMEOUT_SECONDS: Final = 0.5
+"""A slower Redis is treated as unavailable, so that rate limiting cannot stall delivery."""
+RETRY_DELAY_SECONDS: Final = 1.0
+"""The delay before Redis is tried again after a failure."""
 
-_NO_ANSWER: Final = (IndexError, TypeError, ValueError)
-"""What reading something else than the script's answer raises."""
+_MALFORMED_RESPONSE_ERRORS: Final = (IndexError, TypeError, ValueError)
+"""The exceptions raised when parsing an unexpected script response."""
 
 _log = logging.getLogger(__name__)
 
-# Times are Redis' own: the clocks of workers may differ. KEYS: the provider's pause, which lasts as long as its key,
-# then of each gate its rate and its sends under way. ARGV: patience, burst, lease, longest pause, token, then of each
-# gate its interval (0: no rate) and its places (0: any). Arithmetic as in ``next_slot``. A lease that is over was its
-# worker's last word: it counts no more. Nor does what no worker can have written, for it would keep mail for years.
-_ENTER: Final = """
+# The script uses the Redis clock, because worker clocks may differ. The arithmetic matches ``compute_next_slot``.
+# KEYS: the provider's pause (its TTL is the duration), then each limit's rate key and set of sends in flight.
+# ARGV: timeout, burst, lease, maximum pause, token, then each limit's interval and concurrency (0 means unlimited).
+# Expired leases are dropped. Values that no worker could have written are ignored, or they could block sends for years.
+_ACQUIRE_SCRIPT: Final = """
 local time = redis.call('TIME')
 local now = time[1] + time[2] / 1000000
-local patience, burst, lease, longest = tonumber(ARGV[1]), tonumber(ARGV[2]), tonumber(ARGV[3]), tonumber(ARGV[4])
+local timeout, burst, lease, longest = tonumber(ARGV[1]), tonumber(ARGV[2]), tonumber(ARGV[3]), tonumber(ARGV[4])
 local token, gates = ARGV[5], (#ARGV - 5) / 2
 for gate = 1, gates do
-    local places, busy = tonumber(ARGV[5 + 2 * gate]), KEYS[1 + 2 * gate]
-    if places > 0 then
+    local slots, busy = tonumber(ARGV[5 + 2 * gate]), KEYS[1 + 2 * gate]
+    if slots > 0 then
         redis.call('ZREMRANGEBYSCORE', busy, '-inf', now)
         redis.call('ZREMRANGEBYSCORE', busy, now + 2 * lease, '+inf')
-        if redis.call('ZCARD', busy) >= places then return {0, gate, '0'} end
+        if redis.call('ZCARD', busy) >= slots then return {0, gate, '0'} end
     end
 end
 local pause = math.max(0, redis.call('PTTL', KEYS[1])) / 1000
@@ -56,7 +62,7 @@ for gate = 1, gates do
     end
 end
 local wait = string.format('%.6f', at - now)
-if at - now > patience then return {0, last, wait} end
+if at - now > timeout then return {0, last, wait} end
 for gate = 1, gates do
     if free[gate] then
         redis.call('SET', KEYS[2 * gate], string.format('%.6f', free[gate]), 'EX', math.ceil(free[gate] - now) + 1)
@@ -70,10 +76,10 @@ return {1, last, wait}
 """.replace("MOST_RECIPIENTS", str(MAX_RECIPIENTS))
 
 
-class RedisBook(LocalBook):
-    """The slots of all workers. While Redis is away this process has its ``share`` of each limit.
+class RedisRateLimitStore(LocalRateLimitStore):
+    """A rate-limit store shared through Redis. During an outage, each process enforces its ``share`` of each limit.
 
-    A place among the sends under way is a lease: it ends by itself when its worker dies.
+    Concurrency slots are leases, so they expire if their worker dies.
     """
 
     def __init__(
@@ -85,103 +91,107 @@ class RedisBook(LocalBook):
         longest_pause_seconds: float = 3600,
         prefix: str = "outbox_mail:limit",
     ) -> None:
-        """``connect`` is called after each failure; ``lease_seconds`` must be above what any send may take.
+        """Create the store. ``connect`` is called again after each failure.
 
-        Nobody is told to wait for longer than ``longest_pause_seconds``, whatever stands in Redis.
-
-        Each channel has keys with a ``prefix`` of its own: two may have providers of one name.
+        ``lease_seconds`` must exceed the duration of any send. Waits are capped at ``longest_pause_seconds``, whatever
+        Redis contains. Each channel needs its own key ``prefix``, because provider names may overlap.
         """
         super().__init__(share)
         self._connect, self._lease_seconds, self._prefix = connect, lease_seconds, prefix
         self._longest_seconds = longest_pause_seconds
         self._client: redis.Redis | None = None
-        self._away_until = 0.0
-        # For what a sender does not wait for: it has an acceptance to write down.
-        self._later = ThreadPoolExecutor(1, "limits")
-        self._ended: list[tuple[str, str]] = []
-        """Places to give back, by key and token."""
+        self._retry_at = 0.0
+        # Runs releases and pauses in the background, so that they do not delay recording an acceptance.
+        self._executor = ThreadPoolExecutor(1, "limits")
+        self._pending_releases: list[tuple[str, str]] = []
+        """The key and token of each slot to release."""
 
-    def take(self, provider: str, gates: Sequence[Gate], token: str, *, patience_seconds: float) -> Admission:
-        """One round trip, where there are limits."""
-        if gates:
-            keys = [self._key(provider, "pause")]
-            seconds = patience_seconds, BURST_SECONDS, self._lease_seconds, self._longest_seconds
+    def acquire(
+        self, provider: str, applied_limits: Sequence[AppliedLimit], token: str, *, timeout_seconds: float
+    ) -> Admission:
+        """Reserve a slot in one Redis round trip, or locally if no limit applies or Redis is unavailable."""
+        if applied_limits:
+            keys = [self._make_key(provider, "pause")]
+            seconds = timeout_seconds, BURST_SECONDS, self._lease_seconds, self._longest_seconds
             arguments: list[float | str] = [*seconds, token]
-            for gate in gates:
-                keys += [self._key(gate.key, "rate"), self._key(gate.key, "sends")]
-                arguments += [gate.interval_seconds, gate.concurrency or 0]
+            for limit in applied_limits:
+                keys += [self._make_key(limit.key, "rate"), self._make_key(limit.key, "sends")]
+                arguments += [limit.interval_seconds, limit.concurrency or 0]
 
             def enter(client: redis.Redis) -> Admission:
-                taken, number, wait_seconds = client.register_script(_ENTER)(keys, arguments)
-                longest_seconds = patience_seconds if taken else self._longest_seconds
+                taken, number, wait_seconds = client.register_script(_ACQUIRE_SCRIPT)(keys, arguments)
+                longest_seconds = timeout_seconds if taken else self._longest_seconds
                 return Admission(
-                    taken == 1, _bounded(float(wait_seconds), longest_seconds), gates[number - 1] if number else None
+                    taken == 1,
+                    _clamp_wait(float(wait_seconds), longest_seconds),
+                    applied_limits[number - 1] if number else None,
                 )
 
-            admission: Admission | None = self._ask(enter)
+            admission: Admission | None = self._call_redis(enter)
             if admission is not None:
                 if admission.taken:
                     with self._lock:
-                        self._under_way.update(gate.key for gate in gates)
+                        self._in_flight.update(limit.key for limit in applied_limits)
                 return admission
-        return super().take(provider, gates, token, patience_seconds=patience_seconds)
+        return super().acquire(provider, applied_limits, token, timeout_seconds=timeout_seconds)
 
-    def leave(self, gates: Sequence[Gate], token: str) -> None:
-        """Others learn of it a moment later."""
-        super().leave(gates, token)
-        ended = [(self._key(gate.key, "sends"), token) for gate in gates if gate.concurrency]
+    def release(self, applied_limits: Sequence[AppliedLimit], token: str) -> None:
+        """Release the slots locally, and in Redis in the background."""
+        super().release(applied_limits, token)
+        ended = [(self._make_key(limit.key, "sends"), token) for limit in applied_limits if limit.concurrency]
         if ended:
             with self._lock:
-                is_first = not self._ended
-                self._ended += ended
+                is_first = not self._pending_releases
+                self._pending_releases += ended
             if is_first:
-                self._later.submit(self._give_back)
+                self._executor.submit(self._flush_releases)
 
     def pause(self, provider: str, seconds: float) -> None:
-        """Others learn of it a moment later."""
+        """Pause the provider locally, and in Redis in the background."""
         super().pause(provider, seconds)
-        key, longest = self._key(provider, "pause"), int(1000 * self._longest_seconds)
-        lasts = min(int(1000 * seconds), longest)
-        # One that nobody heeds, since it is longer than any may be, makes way.
-        self._later.submit(
-            self._ask, lambda client: lasts <= client.pttl(key) <= longest or client.set(key, 1, px=lasts)
+        key, max_ms = self._make_key(provider, "pause"), int(1000 * self._longest_seconds)
+        duration_ms = min(int(1000 * seconds), max_ms)
+        # Also overwrite a pause that exceeds the maximum, because workers ignore it.
+        self._executor.submit(
+            self._call_redis,
+            lambda client: duration_ms <= client.pttl(key) <= max_ms or client.set(key, 1, px=duration_ms),
         )
 
-    def _give_back(self) -> None:
-        """All at once: among busy senders this thread gets its turn rarely, and their places must not run out."""
+    def _flush_releases(self) -> None:
+        """Release all pending slots together. Under load this thread rarely runs, and slots would otherwise run out."""
         with self._lock:
-            ended, self._ended = self._ended, []
+            ended, self._pending_releases = self._pending_releases, []
         tokens = defaultdict(list)
         for key, token in ended:
             tokens[key].append(token)
-        self._ask(lambda client: [client.zrem(key, *each) for key, each in tokens.items()])
+        self._call_redis(lambda client: [client.zrem(key, *each) for key, each in tokens.items()])
 
-    def _ask(self, question: Callable[[redis.Redis], Any]) -> Any:
-        """What Redis answers; None while it is away. Once in a while somebody looks whether it is back."""
+    def _call_redis(self, command: Callable[[redis.Redis], Any]) -> Any:
+        """Return the result of ``command``, or None while Redis is unavailable. One caller retries periodically."""
         now = time.monotonic()
-        if now < self._away_until:
+        if now < self._retry_at:
             return None
-        if self._away_until:
-            # Nobody else need wait for its answer.
-            self._away_until = now + AWAY_SECONDS
+        if self._retry_at:
+            # Other threads skip Redis while this one probes it.
+            self._retry_at = now + RETRY_DELAY_SECONDS
         try:
             self._client = client = self._client or self._connect()
-            answer = question(client)
-        except (redis.RedisError, KombuError, OSError, *_NO_ANSWER) as error:
-            if not self._away_until:
+            response = command(client)
+        except (redis.RedisError, KombuError, OSError, *_MALFORMED_RESPONSE_ERRORS) as error:
+            if not self._retry_at:
                 _log.warning("limits_not_shared", extra={"error": type(error).__name__})
-            self._away_until, self._client = time.monotonic() + AWAY_SECONDS, None
+            self._retry_at, self._client = time.monotonic() + RETRY_DELAY_SECONDS, None
             return None
-        if self._away_until:
-            self._away_until = 0.0
+        if self._retry_at:
+            self._retry_at = 0.0
             _log.info("limits_shared_again")
-        return answer
+        return response
 
-    def _key(self, name: str, what: str) -> str:
-        return f"{self._prefix}:{name}:{what}"
+    def _make_key(self, name: str, suffix: str) -> str:
+        return f"{self._prefix}:{name}:{suffix}"
 
 
-def _bounded(seconds: float, longest_seconds: float) -> float:
+def _clamp_wait(seconds: float, longest_seconds: float) -> float:
     if not seconds >= 0:
-        raise ValueError("no wait")
+        raise ValueError("the wait must be a non-negative number")
     return min(seconds, longest_seconds)

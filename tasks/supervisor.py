@@ -1,7 +1,7 @@
-"""Waits for workers that ``start`` forked, and has one that was killed replaced.
+"""Supervises the workers that ``start`` forked, and replaces any that are killed.
 
-``supervisor.py PID,… END END OPTION…``: the workers from the first on, their pipe, and their options. A program of its
-own: one that kept what ``start`` has loaded would take 22 MB more beside three workers of 45 MB each.
+Usage: ``supervisor.py PID,... READ_FD WRITE_FD OPTION...``, with the PIDs in worker order. This is a separate program
+because keeping the modules that ``start`` loaded would add 22 MB to three workers of 45 MB each.
 """
 
 import os
@@ -9,41 +9,44 @@ import signal
 import sys
 import time
 
-_PASSED_ON = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP)
-HEARD = {signal.SIGCHLD, *(number for number in _PASSED_ON if signal.getsignal(number) != signal.SIG_IGN)}
-"""What it waits for; ``start`` has it blocked, so that nothing is lost on the way. nohup has one ignored."""
-_PAUSE_SECONDS = 1.0
-"""A worker that is killed again and again, by a lack of memory say, must not take the machine with it."""
+_FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP)
+HANDLED_SIGNALS = {
+    signal.SIGCHLD,
+    *(number for number in _FORWARDED_SIGNALS if signal.getsignal(number) != signal.SIG_IGN),
+}
+"""``start`` blocks these signals so that none is lost during exec. Ignored ones, as under nohup, are excluded."""
+_RESTART_DELAY_SECONDS = 1.0
+"""Keeps a worker that is killed repeatedly, for example by the OOM killer, from overloading the host."""
 
 
 def main() -> None:
-    """Until all have left."""
+    """Forward signals and replace killed workers until all have exited."""
     pids, *rest = sys.argv[1:]
     running = {int(pid): str(number) for number, pid in enumerate(pids.split(","), 1)}
-    code, leaving = 0, False
-    # Whoever started this may have it ignored, and then nobody hears of a child's end.
+    code, stopping = 0, False
+    # If the parent process ignored SIGCHLD, worker exits would go unnoticed.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
-    def tell(told: int) -> None:
+    def signal_workers(signum: int) -> None:
         for pid in running:
-            os.kill(pid, told)
+            os.kill(pid, signum)
 
     while running:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if not pid:
-            if (told := signal.sigwait(HEARD)) != signal.SIGCHLD:
-                leaving = True
-                # Celery would begin anew at a SIGHUP.
-                tell(signal.SIGTERM if told == signal.SIGHUP else told)
+            if (signum := signal.sigwait(HANDLED_SIGNALS)) != signal.SIGCHLD:
+                stopping = True
+                # SIGHUP would make Celery restart.
+                signal_workers(signal.SIGTERM if signum == signal.SIGHUP else signum)
             continue
         ended = running.pop(pid, None)
-        # The first process of a container is given the orphans of all others: what became of them is nobody's concern.
-        if ended is None or leaving:
+        # As PID 1 in a container, this process also reaps unrelated orphans.
+        if ended is None or stopping:
             continue
         if os.WIFSIGNALED(status):
-            time.sleep(_PAUSE_SECONDS)
+            time.sleep(_RESTART_DELAY_SECONDS)
             killed_by = f"--killed-by={os.WTERMSIG(status)}"
-            again = [
+            command = [
                 sys.executable,
                 "-P",
                 "-m",
@@ -53,10 +56,10 @@ def main() -> None:
                 ended,
                 *rest,
             ]
-            running[os.posix_spawn(sys.executable, again, os.environ)] = ended
+            running[os.posix_spawn(sys.executable, command, os.environ)] = ended
         else:
-            code, leaving = os.waitstatus_to_exitcode(status), True
-            tell(signal.SIGTERM)
+            code, stopping = os.waitstatus_to_exitcode(status), True
+            signal_workers(signal.SIGTERM)
     sys.exit(code)
 
 

@@ -1,4 +1,4 @@
-"""The journal: what people and the system decided, which outlives the messages that it was about."""
+"""The audit log of operator and system actions. Entries outlive the messages they refer to."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from psycopg.types.json import Jsonb
 from outbox_mail.outbox.records import Outbox
 
 SYSTEM: Final = "outbox-mail"
-"""Who holds a provider that fails, and lifts that again."""
+"""The actor for automatic actions, such as opening and closing a circuit breaker."""
 RESUME: Final = "resume"
-"""The action of a person who lifts a hold."""
+"""The action recorded when an operator lifts a hold."""
 END: Final = "end"
-"""A pause or maintenance that ended by itself."""
-UNNAMED: Final = "unknown"
-"""Who did it, where a program did not say."""
+"""The action recorded when a pause or maintenance window expires."""
+UNKNOWN_ACTOR: Final = "unknown"
+"""The actor recorded when the caller does not name one."""
 MAX_IDS: Final = 100_000
-"""An entry names so many messages. It counts the others."""
+"""The maximum number of message ids stored per entry. Further messages are only counted."""
 
 
-def note(
+def add_entry(
     connection: Connection[Any],
     outbox: Outbox,
     action: str,
@@ -36,10 +36,10 @@ def note(
     messages: int | None = None,
     message_ids: Sequence[UUID] = (),
 ) -> int:
-    """Write down one decision, in the transaction of what it changes where there is one; returns the entry's id.
+    """Add an audit log entry in the current transaction, if any, and return its id.
 
-    Nothing of it may be personal data, since nobody erases it: of a filter on an address say that there was one, and
-    leave out what a provider answered.
+    Entries are never erased, so they must not contain personal data. Record that an address filter was used but not its
+    value, and omit provider responses.
     """
     [(entry,)] = connection.execute(
         """INSERT INTO outbox_journal (channel, action, done_by, reason, about, messages, message_ids)
@@ -50,7 +50,7 @@ def note(
 
 
 @contextmanager
-def noting(
+def track_bulk_action(
     connection: Connection[Any],
     outbox: Outbox,
     action: str,
@@ -60,24 +60,26 @@ def noting(
     about: Mapping[str, Any] | None = None,
     message_ids: Sequence[UUID],
 ) -> Iterator[list[UUID]]:
-    """One entry for many messages that are changed one after the other, each in a transaction of its own.
+    """Record one audit log entry for many messages that are changed in separate transactions.
 
-    Put the ids of those that were changed into the list that it gives. The entry is written first, with all ids and
-    without a number. So whatever ends the process, somebody can tell who began it.
+    Append the id of each changed message to the yielded list. The entry is written first, with all ids and no count, so
+    the actor is on record even if the process crashes.
     """
-    entry = note(connection, outbox, action, by=by, reason=reason, about=about, message_ids=message_ids)
+    entry = add_entry(connection, outbox, action, by=by, reason=reason, about=about, message_ids=message_ids)
     done: list[UUID] = []
     try:
         yield done
     except BaseException:
         with suppress(psycopg.Error):
-            settle(connection, entry, len(done), done)
+            complete_entry(connection, entry, len(done), done)
         raise
-    settle(connection, entry, len(done), done if len(done) < len(message_ids) else None)
+    complete_entry(connection, entry, len(done), done if len(done) < len(message_ids) else None)
 
 
-def settle(connection: Connection[Any], entry: int, messages: int, message_ids: Sequence[UUID] | None = None) -> None:
-    """Say in an entry that was written before its work how many messages that changed, and which; None: as it says."""
+def complete_entry(
+    connection: Connection[Any], entry: int, messages: int, message_ids: Sequence[UUID] | None = None
+) -> None:
+    """Store the final message count of an entry, and replace its ids unless ``message_ids`` is None."""
     ids = None if message_ids is None else list(message_ids[:MAX_IDS])
     connection.execute(
         "UPDATE outbox_journal SET messages = %s, message_ids = coalesce(%s, message_ids) WHERE id = %s",

@@ -1,4 +1,4 @@
-"""What keeps a due row from going, as SQL: relay, claim and whoever frees parked rows must agree on it."""
+"""SQL conditions that block a due row. The relay, the claim and the release of parked rows all share them."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from typing import Final
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
-_ACCEPTED_TO_LOOK_AT: Final = 200
+_MAX_ACCEPTED_ROWS: Final = 200
 
-ONE_HOLD: Final = "ON CONFLICT (scope, value, kind) WHERE kind <> 'maintenance'"
-"""A target has one hold of each kind; a destination of events, but no provider of mail, any number of planned ones. For
-mail the index has no condition: workers of version 0.1.0 name none."""
+ON_HOLD_CONFLICT: Final = "ON CONFLICT (scope, value, kind) WHERE kind <> 'maintenance'"
+"""A target has at most one hold of each kind, but an event destination may have many maintenance windows. The email
+index is not partial, because 0.1.0 workers omit the predicate from ON CONFLICT.
+"""
 
 IS_SUSPECT: Final = """(m.reap_count > 0
     AND coalesce(m.error_code, 'lease_expired') IN ('lease_expired', 'limit_reached', 'provider_held', 'late'))"""
@@ -28,31 +29,31 @@ def relay_may_expire_sql(outbox: Outbox) -> str:
     return "m.provider IS NULL" if outbox.has_multiple_recipients else "true"
 
 
-def in_force(hold: str) -> str:
-    """The condition under which a hold keeps messages now."""
+def hold_is_active_sql(hold: str) -> str:
+    """Return the condition under which a hold is currently active."""
     return f"""({hold}.starts_at IS NULL OR {hold}.starts_at <= now())
         AND ({hold}.until IS NULL OR {hold}.until > now())"""
 
 
-def unfinished(outbox: Outbox, row: str) -> str:
-    """The condition under which a row keeps the later ones of its ordering key waiting.
+def is_unfinished_sql(outbox: Outbox, row: str) -> str:
+    """Return the condition under which a row blocks later rows with the same ordering key.
 
-    The index of an ordering key's rows has the same.
+    It must match the predicate of the ordering key index.
     """
-    waits = f"{row}.status IN ('{Status.PENDING}', '{Status.SENDING}')"
-    return f"({waits} OR {row}.status = '{Status.FAILED}' AND {row}.blocks)" if outbox.blocks else waits
+    unfinished = f"{row}.status IN ('{Status.PENDING}', '{Status.SENDING}')"
+    return f"({unfinished} OR {row}.status = '{Status.FAILED}' AND {row}.blocks)" if outbox.blocks else unfinished
 
 
-def hold_matches(outbox: Outbox) -> str:
-    """The condition under which hold ``h`` covers row ``m``.
+def hold_matches_sql(outbox: Outbox) -> str:
+    """Return the condition under which hold ``h`` covers row ``m``.
 
-    Needs the parameter ``only_provider``: the one that every message goes by, or NULL when there are several, whose
-    holds then cover no row by themselves. Where rows name their provider themselves, the parameter says nothing. A hold
-    does not cover its probe. An inferred circuit covers no row, because workers decide which messages test it.
+    The query parameter ``only_provider`` is the name of the only provider, or NULL if there are several, in which case
+    provider holds cover no row. It is ignored if the outbox has a ``route`` column. A hold does not cover its probe. An
+    inferred circuit covers no row, because workers decide which messages test it.
     """
     provider = f"m.{outbox.route}" if outbox.route else "%(only_provider)s"
-    return f"""{in_force("h")} AND h.kind <> 'pace' AND h.probe_id IS DISTINCT FROM m.id AND h.early_probe_at IS NULL
-        AND CASE h.scope
+    return f"""{hold_is_active_sql("h")} AND h.kind <> 'pace' AND h.probe_id IS DISTINCT FROM m.id
+        AND h.early_probe_at IS NULL AND CASE h.scope
         WHEN 'all' THEN true
         WHEN '{outbox.kind}' THEN h.value = m.{outbox.kind}
         WHEN 'tag' THEN h.value = ANY (m.tags)
@@ -61,13 +62,16 @@ def hold_matches(outbox: Outbox) -> str:
         ELSE false END"""
 
 
-def covering_hold(outbox: Outbox) -> str:
-    """The query for the hold that covers row ``m``, by ``hold_matches``."""
-    return f"SELECT h.id FROM {outbox.holds} h WHERE {hold_matches(outbox)} ORDER BY h.id LIMIT 1"
+def covering_hold_sql(outbox: Outbox) -> str:
+    """Return the query for the first hold that covers row ``m``."""
+    return f"SELECT h.id FROM {outbox.holds} h WHERE {hold_matches_sql(outbox)} ORDER BY h.id LIMIT 1"
 
 
-def seconds_until_held(outbox: Outbox) -> str:
-    """In how many seconds a planned hold of row ``m``'s provider begins; NULL: none is, or others may step in."""
+def seconds_until_maintenance_sql(outbox: Outbox) -> str:
+    """Return an expression for the seconds until the next maintenance window of row ``m``'s provider.
+
+    It is NULL if no window is scheduled, or if the channel can fail over to another provider.
+    """
     if outbox.route is None:
         return "NULL::float8"
     return f"""(SELECT extract(epoch FROM min(h.starts_at) - now())::float8 FROM {outbox.holds} h
@@ -75,23 +79,23 @@ def seconds_until_held(outbox: Outbox) -> str:
           AND (h.until IS NULL OR h.until > h.starts_at))"""
 
 
-def is_head(outbox: Outbox) -> str:
-    """The condition under which row ``m`` is in turn: unordered, or no earlier one of its key is unfinished."""
+def is_first_in_order_sql(outbox: Outbox) -> str:
+    """Return the condition under which row ``m`` has no unfinished predecessor with the same ordering key."""
     return f"""(m.ordering_key IS NULL OR NOT EXISTS (
         SELECT FROM {outbox.table} e
         WHERE e.ordering_key = m.ordering_key AND e.ordering_seq < m.ordering_seq
-          AND e.ordering_key IS NOT NULL AND {unfinished(outbox, "e")}))"""
+          AND e.ordering_key IS NOT NULL AND {is_unfinished_sql(outbox, "e")}))"""
 
 
-def first_of_key(outbox: Outbox, ordering_key: str, columns: str = "e.id") -> str:
-    """The query for the message ``e`` whose turn it is in an ordering key."""
+def first_unfinished_sql(outbox: Outbox, ordering_key: str, columns: str = "e.id") -> str:
+    """Return the query for the first unfinished message ``e`` with an ordering key."""
     return f"""SELECT {columns} FROM {outbox.table} e
         WHERE e.ordering_key = {ordering_key} AND e.ordering_key IS NOT NULL
-          AND {unfinished(outbox, "e")} ORDER BY e.ordering_seq LIMIT 1"""
+          AND {is_unfinished_sql(outbox, "e")} ORDER BY e.ordering_seq LIMIT 1"""
 
 
-def out_by_route(outbox: Outbox) -> str:
-    """The query for how many rows of each provider are out and not in a countdown, where rows name theirs."""
+def count_published_by_route_sql(outbox: Outbox) -> str:
+    """Return the query that counts published, due rows per provider. The outbox must have a ``route`` column."""
     return f"""SELECT m.{outbox.route} AS route, count(*) AS rows FROM {outbox.table} m
         WHERE m.status = '{Status.PENDING}' AND m.published_at IS NOT NULL AND m.due_at <= now() GROUP BY 1"""
 
@@ -103,9 +107,9 @@ def last_accepted_sql(outbox: Outbox) -> str:
     """
     accepted = f"m.status = '{Status.SENT}'"
     if outbox.route:
-        # As the index of each one's rows has it.
+        # Matches the predicate of the per-provider index.
         accepted = f"m.{outbox.route} = %(provider)s AND m.status <> '{Status.FAILED}' AND m.sent_at IS NOT NULL"
     return f"""SELECT s.sent_at FROM (
             SELECT m.sent_at, m.provider FROM {outbox.table} m
-            WHERE {accepted} ORDER BY m.sent_at DESC LIMIT {_ACCEPTED_TO_LOOK_AT}) s
+            WHERE {accepted} ORDER BY m.sent_at DESC LIMIT {_MAX_ACCEPTED_ROWS}) s
         WHERE s.provider = %(provider)s ORDER BY s.sent_at DESC LIMIT 1"""

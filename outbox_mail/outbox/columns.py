@@ -1,4 +1,4 @@
-"""What makes a table an outbox, whatever it carries: its columns, CHECKs and indexes, and the tables beside it."""
+"""Columns, constraints and indexes common to every outbox table, and the supporting tables."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 from sqlalchemy.schema import SchemaItem
 
 from outbox_mail.constants import PLANNER, TURN_HOLD, Priority
-from outbox_mail.outbox.status import STATUS_STAMPS, Status
+from outbox_mail.outbox.status import STATUS_TIMESTAMPS, Status
 
-# Two updates a message: leave room on the page so that they are heap-only where no index is touched, and let autovacuum
-# come by a number of dead rows that does not grow with the table.
+# Each row is updated twice. Free space on the page allows HOT updates when no index is affected. The fixed vacuum
+# threshold keeps the number of dead rows independent of the table size.
 STORAGE_PARAMETERS: Final = {
     "fillfactor": "80",
     "autovacuum_vacuum_scale_factor": "0",
@@ -44,24 +44,24 @@ STORAGE_PARAMETERS: Final = {
 }
 
 
-def stored_with(**parameters: str) -> dict[str, Any]:
-    """Storage parameters, as ``Table`` takes them.
+def build_storage_options(**parameters: str) -> dict[str, Any]:
+    """Return the ``Table`` keyword arguments that set PostgreSQL storage parameters.
 
-    SQLAlchemy 2.0 has no option for them; what it writes behind USING goes out as it is.
+    SQLAlchemy 2.0 has no option for them, but renders the USING clause verbatim.
     """
     if sqlalchemy.__version__ >= "2.1":
         return {"postgresql_with": parameters}
     return {"postgresql_using": f"heap WITH ({', '.join(map(' = '.join, parameters.items()))})"}
 
 
-_WAITS: Final = f"status IN ('{Status.PENDING}', '{Status.SENDING}')"
+_UNFINISHED: Final = f"status IN ('{Status.PENDING}', '{Status.SENDING}')"
 
 
 def _timestamp(name: str, **options: Any) -> Column[Any]:
     return Column(name, DateTime(timezone=True), **options)
 
 
-def _within_years(*columns: str) -> str:
+def _valid_date_range_sql(*columns: str) -> str:
     bounds = "BETWEEN '0001-01-02 00:00:00+00' AND '9999-12-30 00:00:00+00'"
     return " AND ".join(f"({column} {bounds} OR {column} IS NULL)" for column in columns)
 
@@ -70,32 +70,31 @@ def _in_status(status: Status) -> Any:
     return text(f"status = '{status}'")
 
 
-def outbox_table(name: str, metadata: MetaData, *own: SchemaItem, blocks: bool = False) -> Table:
-    """A channel's outbox. ``own`` are its columns for what it carries, with their CHECKs and indexes.
+def define_outbox_table(name: str, metadata: MetaData, *channel_items: SchemaItem, blocks: bool = False) -> Table:
+    """Define a channel's outbox table.
 
-    ``blocks``: rows may keep the later ones of their ordering key waiting when they have FAILED.
-
-    One of its columns is the kind, by which policies and holds go: ``Outbox.kind`` names it.
+    ``channel_items`` are the channel's own columns, constraints and indexes, including the column named by
+    ``Outbox.kind``. With ``blocks``, a FAILED row can block later rows with the same ordering key.
     """
     return Table(
         name,
         metadata,
-        *_steering_columns(),
-        *own,
-        *_delivery_columns(),
+        *_build_control_columns(),
+        *channel_items,
+        *_build_delivery_columns(),
         *(
             [Column("blocks", Boolean, nullable=False, server_default=true(), comment="the later ones, when it FAILED")]
             if blocks
             else ()
         ),
-        *_constraints(name),
-        *_indexes(name, f"({_WAITS} OR status = '{Status.FAILED}' AND blocks)" if blocks else _WAITS),
-        **stored_with(**STORAGE_PARAMETERS),
+        *_build_constraints(name),
+        *_build_indexes(name, f"({_UNFINISHED} OR status = '{Status.FAILED}' AND blocks)" if blocks else _UNFINISHED),
+        **build_storage_options(**STORAGE_PARAMETERS),
     )
 
 
-def archive_table(name: str, outbox: Table, metadata: MetaData) -> Table:
-    """Where retention moves finished rows when it is told to keep them: no constraints, one index."""
+def define_archive_table(name: str, outbox: Table, metadata: MetaData) -> Table:
+    """Define the archive table for finished rows. Its only constraint and index is the primary key."""
     return Table(
         name,
         metadata,
@@ -107,8 +106,8 @@ def archive_table(name: str, outbox: Table, metadata: MetaData) -> Table:
     )
 
 
-def _steering_columns() -> list[SchemaItem]:
-    """Where a message stands, when it may move, and who holds it."""
+def _build_control_columns() -> list[SchemaItem]:
+    """Return the columns for a message's status, schedule and claim."""
     return [
         Column(
             "id",
@@ -149,8 +148,8 @@ def _steering_columns() -> list[SchemaItem]:
     ]
 
 
-def _delivery_columns() -> list[SchemaItem]:
-    """What became of it at the providers."""
+def _build_delivery_columns() -> list[SchemaItem]:
+    """Return the columns that store provider results."""
     return [
         Column("provider", Text, comment="who accepted or refused it last"),
         _timestamp("bound_until", comment="until then it goes by no other provider"),
@@ -161,22 +160,22 @@ def _delivery_columns() -> list[SchemaItem]:
     ]
 
 
-def _constraints(table: str) -> list[SchemaItem]:
-    """CHECKs that make impossible rows impossible."""
+def _build_constraints(table: str) -> list[SchemaItem]:
+    """Return the CHECK constraints that reject inconsistent rows."""
     statuses = ", ".join(f"'{status}'" for status in Status)
     checks = {
         "status": f"status IN ({statuses})",
         "priority": f"priority BETWEEN {min(Priority).value} AND {max(Priority).value}",
         **{
             f"{status.lower()}_stamp": f"(status = '{status}') = ({stamp} IS NOT NULL)"
-            for status, stamp in STATUS_STAMPS.items()
+            for status, stamp in STATUS_TIMESTAMPS.items()
         },
         "failed_has_code": f"status <> '{Status.FAILED}' OR error_code IS NOT NULL",
         "held_is_pending": f"hold_id IS NULL OR status = '{Status.PENDING}'",
         "counters": "claims >= 0 AND reap_count >= 0 AND attempt_count >= 0",
         "sending_was_claimed": f"status <> '{Status.SENDING}' OR claims > 0",
-        # Every language that reads a row must be able to hold these; infinity in due_at or expires_at is meaningful.
-        "times": _within_years("created_at", "send_at"),
+        # These must fit the date type of any client language. Infinity is valid in due_at and expires_at.
+        "times": _valid_date_range_sql("created_at", "send_at"),
         "ordering": "(ordering_key IS NULL) = (ordering_seq IS NULL)",
         "entity": "(entity_type IS NULL) = (entity_id IS NULL)",
         "idempotency_key": "char_length(idempotency_key) BETWEEN 1 AND 255",
@@ -185,12 +184,12 @@ def _constraints(table: str) -> list[SchemaItem]:
     return [CheckConstraint(rule, name=f"{table}_{name}_check") for name, rule in checks.items()]
 
 
-def _indexes(table: str, unfinished: str) -> list[SchemaItem]:
-    """Partial indexes only: each scan sees the rows it is for, however many others there are.
+def _build_indexes(table: str, unfinished: str) -> list[SchemaItem]:
+    """Return the table's indexes. All are partial, so unrelated rows do not slow down a scan.
 
-    ``unfinished``: which rows keep the later ones of their ordering key waiting.
+    ``unfinished`` is the condition for rows that block later rows with the same ordering key.
 
-    A plain index on ``status`` is left out on purpose: with old statistics the planner takes it for everything.
+    There is deliberately no plain index on ``status``: with stale statistics, the planner uses it for every query.
     """
     pending = f"status = '{Status.PENDING}'"
     return [
@@ -239,8 +238,8 @@ def _indexes(table: str, unfinished: str) -> list[SchemaItem]:
     ]
 
 
-def attempts_table(name: str, outbox: str, metadata: MetaData) -> Table:
-    """One row per failed attempt, for diagnosis. Success writes none; the rows go with their message."""
+def define_attempts_table(name: str, outbox: str, metadata: MetaData) -> Table:
+    """Define the table of failed delivery attempts. Its rows are deleted with their message."""
     return Table(
         name,
         metadata,
@@ -256,11 +255,13 @@ def attempts_table(name: str, outbox: str, metadata: MetaData) -> Table:
     )
 
 
-def holds_table(name: str, metadata: MetaData, kind: str, *limited: str, many_planned: bool = False) -> Table:
-    """What a channel parks on purpose, why, by whom and until when. Its rows point here with ``hold_id``.
+def define_holds_table(
+    name: str, metadata: MetaData, kind: str, *limit_scopes: str, multiple_windows: bool = False
+) -> Table:
+    """Define a channel's table of holds, which parked rows reference through ``hold_id``.
 
-    Scopes are what the core can match, ``kind`` among them, and what else the channel's limits are for. A target has
-    one hold of each kind; with ``many_planned`` also any number of planned ones.
+    The valid scopes are the built-in ones, ``kind`` and the channel's ``limit_scopes``. A target has at most one hold
+    of each kind, except that ``multiple_windows`` allows any number of maintenance windows.
     """
     kinds = {
         "pause": "by a person",
@@ -276,7 +277,7 @@ def holds_table(name: str, metadata: MetaData, kind: str, *limited: str, many_pl
         unique=True,
         postgresql_where=text(f"kind = 'maintenance' AND held_by = '{PLANNER}'"),
     )
-    scopes = ", ".join(f"'{scope}'" for scope in ("all", kind, "provider", "tag", "ordering_key", *limited))
+    scopes = ", ".join(f"'{scope}'" for scope in ("all", kind, "provider", "tag", "ordering_key", *limit_scopes))
     return Table(
         name,
         metadata,
@@ -314,14 +315,14 @@ def holds_table(name: str, metadata: MetaData, kind: str, *limited: str, many_pl
             "value",
             "kind",
             unique=True,
-            postgresql_where=text("kind <> 'maintenance'") if many_planned else None,
+            postgresql_where=text("kind <> 'maintenance'") if multiple_windows else None,
         ),
-        *([planned] if many_planned else ()),
+        *([planned] if multiple_windows else ()),
     )
 
 
-def processes_table(metadata: MetaData) -> Table:
-    """What each relay, worker and beat last achieved, so that health needs the database only."""
+def define_processes_table(metadata: MetaData) -> Table:
+    """Define the table of relay, worker and beat heartbeats, so that health checks need only the database."""
     return Table(
         "outbox_processes",
         metadata,
@@ -336,8 +337,8 @@ def processes_table(metadata: MetaData) -> Table:
     )
 
 
-def minutes_table(metadata: MetaData) -> Table:
-    """What the workers did in each minute, by provider: small, and enough for charts of the last days."""
+def define_minute_stats_table(metadata: MetaData) -> Table:
+    """Define the table of delivery statistics per minute and provider, used for charts of recent days."""
     return Table(
         "outbox_minutes",
         metadata,
@@ -352,7 +353,7 @@ def minutes_table(metadata: MetaData) -> Table:
     )
 
 
-def provider_records_table(metadata: MetaData) -> Table:
+def define_provider_records_table(metadata: MetaData) -> Table:
     """Define the table of each provider's recent results, which the failure policy reads."""
     return Table(
         "outbox_provider_records",
@@ -364,8 +365,8 @@ def provider_records_table(metadata: MetaData) -> Table:
     )
 
 
-def journal_table(metadata: MetaData) -> Table:
-    """What people and the system decided. An entry gets its outcome later, and stays; nothing in it is personal."""
+def define_audit_log_table(metadata: MetaData) -> Table:
+    """Define the audit log table. Entries are permanent, hold no personal data, and may be completed later."""
     return Table(
         "outbox_journal",
         metadata,
@@ -382,8 +383,8 @@ def journal_table(metadata: MetaData) -> Table:
     )
 
 
-def relay_state_table(metadata: MetaData) -> Table:
-    """One row: whether the relays sleep (the doorbell rings only then) and the broker's mark."""
+def define_relay_state_table(metadata: MetaData) -> Table:
+    """Define the single-row table that stores the broker marker and whether producers should notify the relays."""
     return Table(
         "outbox_relay_state",
         metadata,
@@ -391,13 +392,13 @@ def relay_state_table(metadata: MetaData) -> Table:
         Column("asleep", Boolean, nullable=False, server_default=false()),
         Column("broker_mark", Text, comment="the random mark last left in the broker"),
         CheckConstraint("id = 1", name="outbox_relay_state_one_row_check"),
-        **stored_with(fillfactor="50"),
+        **build_storage_options(fillfactor="50"),
     )
 
 
-def turns_table(metadata: MetaData) -> Table:
-    """Empty for ever: its identity column brings the sequence of ``ordering_seq`` along.
+def define_ordering_sequence_table(metadata: MetaData) -> Table:
+    """Define an empty table whose identity column provides the sequence for ``ordering_seq``.
 
-    A bare sequence would be missed by Alembic's autogenerate in a producer's own migrations.
+    Alembic's autogenerate would miss a standalone sequence in an application's own migrations.
     """
     return Table("outbox_turns", metadata, Column("seq", BigInteger, Identity(always=True), primary_key=True))

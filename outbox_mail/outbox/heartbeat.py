@@ -1,4 +1,4 @@
-"""A process writes its progress down, on a connection of its own that is opened for each word."""
+"""Writes process heartbeats, opening a separate database connection for each."""
 
 from __future__ import annotations
 
@@ -12,28 +12,28 @@ import psycopg
 
 from outbox_mail.errors import RUN_MIGRATE, is_not_migrated
 from outbox_mail.outbox.db.connections import open_session
-from outbox_mail.outbox.process_registry import forget, process_name, report_progress
+from outbox_mail.outbox.process_registry import deregister, get_process_name, record_heartbeat
 
-REPORT_SECONDS: Final = 5.0
-"""How often a process reports."""
+HEARTBEAT_SECONDS: Final = 5.0
+"""The interval between heartbeats."""
 
 _log = logging.getLogger(__name__)
 
 
-class Progress:
-    """The line of a process of ``kind`` in ``outbox_processes``. A database that is away is logged and passed over."""
+class Heartbeat:
+    """Maintains this process's row in ``outbox_processes``. Database errors are logged and ignored."""
 
     def __init__(
         self, kind: str, url: str, announce: Callable[[psycopg.Connection[Any]], Mapping[str, Any]] = lambda _: {}
     ) -> None:
-        """``announce`` stores the process's configuration before each report, and returns details to add to it."""
+        """Create a heartbeat. ``announce`` stores the configuration before each report and returns extra details."""
         self._kind, self._url, self._announce = kind, url, announce
-        self._started = True
+        self._is_first = True
         self._announced: Mapping[str, Any] = {}
 
     def announce(self) -> None:
         """Store the configuration ahead of the first report, which tries again and logs a failure."""
-        with suppress(psycopg.Error), self._connected() as connection:
+        with suppress(psycopg.Error), self._connect() as connection:
             self._announce_unless_locked(connection)
 
     def _announce_unless_locked(self, connection: psycopg.Connection[Any]) -> Mapping[str, Any]:
@@ -43,49 +43,55 @@ class Progress:
             self._announced = self._announce(connection)
         return self._announced
 
-    def report(self, doing: str, details: Mapping[str, Any] | None = None) -> None:
-        """This process got somewhere just now."""
+    def report(self, activity: str, details: Mapping[str, Any] | None = None) -> None:
+        """Write a heartbeat with the current activity."""
         try:
-            with self._connected() as connection:
+            with self._connect() as connection:
                 details = {**(details or {}), **self._announce_unless_locked(connection)}
-                report_progress(connection, self._kind, doing, details, started=self._started)
-            self._started = False
+                record_heartbeat(connection, self._kind, activity, details, started=self._is_first)
+            self._is_first = False
         except psycopg.Error as error:
             advice = {"advice": RUN_MIGRATE} if is_not_migrated(error) else {}
-            _log.warning("progress_not_reported", extra={"error": type(error).__name__, **advice})
+            _log.warning("heartbeat_failed", extra={"error": type(error).__name__, **advice})
 
-    def forget(self) -> None:
-        """This process leaves in good order: nobody should wait for its next report."""
+    def deregister(self) -> None:
+        """Remove this process's row on graceful shutdown, so that it is not reported as missing."""
         try:
-            with self._connected() as connection:
-                forget(connection, process_name(self._kind))
+            with self._connect() as connection:
+                deregister(connection, get_process_name(self._kind))
         except psycopg.Error as error:
-            _log.warning("progress_not_reported", extra={"error": type(error).__name__})
+            _log.warning("heartbeat_failed", extra={"error": type(error).__name__})
 
-    def _connected(self) -> psycopg.Connection[Any]:
+    def _connect(self) -> psycopg.Connection[Any]:
         return open_session(
-            self._url, part=f"{self._kind} progress", connect_seconds=2, answer_seconds=5, tcp_user_timeout=2000
+            self._url,
+            part=f"{self._kind} progress",
+            connect_seconds=2,
+            response_timeout_seconds=5,
+            tcp_user_timeout=2000,
         )
 
 
-class Reporter(threading.Thread):
-    """Reports every few seconds what ``doing`` says, and nothing while that is None: the process hangs."""
+class HeartbeatThread(threading.Thread):
+    """Writes a heartbeat every few seconds, except while ``activity`` returns None because the process is hung."""
 
-    def __init__(self, progress: Progress, doing: Callable[[], str | None], details: Callable[[], Mapping[str, Any]]):
+    def __init__(
+        self, heartbeat: Heartbeat, activity: Callable[[], str | None], details: Callable[[], Mapping[str, Any]]
+    ):
         super().__init__(name="progress", daemon=True)
-        self._progress, self._doing, self._details = progress, doing, details
-        self._leaving = threading.Event()
+        self._heartbeat, self._get_activity, self._details = heartbeat, activity, details
+        self._stopping = threading.Event()
 
     def run(self) -> None:
-        """Until the process leaves."""
+        """Write heartbeats until shutdown."""
         while True:
-            if (doing := self._doing()) is not None:
-                self._progress.report(doing, self._details())
-            if self._leaving.wait(REPORT_SECONDS):
+            if (activity := self._get_activity()) is not None:
+                self._heartbeat.report(activity, self._details())
+            if self._stopping.wait(HEARTBEAT_SECONDS):
                 return
 
-    def leave(self) -> None:
-        """The process leaves in good order."""
-        self._leaving.set()
-        self.join(timeout=REPORT_SECONDS)
-        self._progress.forget()
+    def shutdown(self) -> None:
+        """Stop the thread and deregister the process."""
+        self._stopping.set()
+        self.join(timeout=HEARTBEAT_SECONDS)
+        self._heartbeat.deregister()

@@ -1,4 +1,4 @@
-"""Processes write down what they last achieved, so that health needs the database only."""
+"""Stores process heartbeats, so that health checks need only the database."""
 
 from __future__ import annotations
 
@@ -12,56 +12,56 @@ from psycopg import Connection
 from psycopg.types.json import Jsonb
 
 FRESH_SECONDS: Final = 60.0
-"""Who made no progress for longer is not counted among those at work."""
-FORGOTTEN_AFTER_SECONDS: Final = 86_400
-"""A process that left without a word is listed for this long."""
+"""A process whose heartbeat is older than this is not considered active."""
+PRUNE_AFTER_SECONDS: Final = 86_400
+"""A process that exited without deregistering stays listed for this long."""
 
 PROVIDERS: Final = "providers"
-"""Among a worker's details: the names of those that it sends mail by."""
+"""The heartbeat key for the names of a worker's email providers."""
 
 LIMIT_KEYS: Final = "limit_keys"
-"""Among a worker's details: by channel, the providers, recipient domains or destinations whose limits it shares."""
+"""The heartbeat key for the providers, domains or destinations whose limits a worker shares, by channel."""
 
-QUEUES_TAKEN: Final = "queues"
-"""Among a Celery worker's details: the names of the queues that it takes from."""
+CONSUMED_QUEUES: Final = "queues"
+"""The heartbeat key for the queues that a Celery worker consumes."""
 
 KILLED_AT: Final = "killed_at"
-"""Among a process's details: when one of the same name last made progress, which ended without a word. A container that
-is started again keeps its host's name and its process's number."""
+"""The heartbeat key for the last heartbeat time of a crashed predecessor with the same name. A restarted container
+keeps its hostname and PID.
+"""
 
 INSTANCE: Final = "instance"
-"""Among a process's details: a word of its own. Containers on the host's network share its name, and often the
-process's number."""
+"""The heartbeat key for a random process identifier. Containers on the host network share a hostname, and often a PID.
+"""
 
-_WORD: Final = token_hex(3)
-_shared: Final[set[str]] = set()
-"""Names that another process has taken over while this one was at work."""
+_INSTANCE_ID: Final = token_hex(3)
+_conflicting_names: Final[set[str]] = set()
+"""Names that another process took over while this one was running."""
 
 
-def process_name(kind: str, pid: int | None = None) -> str:
-    """This process's name in the table, or that of another one on this machine: ``kind@host:pid``.
+def get_process_name(kind: str, pid: int | None = None) -> str:
+    """Return the registry name, ``kind@host:pid``, of this process or another on the same host.
 
-    Where two have one name, one of them gets a word behind it.
+    If two processes have the same name, one of them gets a random suffix.
     """
     name = f"{kind}@{socket.gethostname()}:{pid or os.getpid()}"
-    return f"{name}.{_WORD}" if name in _shared else name
+    return f"{name}.{_INSTANCE_ID}" if name in _conflicting_names else name
 
 
-def report_progress(
+def record_heartbeat(
     connection: Connection[Any],
     kind: str,
-    doing: str,
+    activity: str,
     details: Mapping[str, Any] | None = None,
     *,
     started: bool = False,
 ) -> str:
-    """Write down that this process got somewhere just now, by the database's clock; returns its name.
+    """Record a heartbeat using the database's clock, and return the process name.
 
-    Call it when something was achieved or found to be nothing to do, never from a timer of its own: a loop that hangs
-    must fall silent. Every few seconds is enough. ``started``: the first report of this process, which begins anew
-    what another one of the same name left, and removes what was silent for a day.
+    Call it every few seconds, and only while the work loop is running, so that a hung loop stops the heartbeat. Set
+    ``started`` on the first call. It resets any row left under the same name, and prunes rows that are a day old.
     """
-    name = process_name(kind)
+    name = get_process_name(kind)
     reported = connection.execute(
         f"""INSERT INTO outbox_processes AS p (name, kind, host, pid, doing, details)
             VALUES (%(name)s, %(kind)s, %(host)s, %(pid)s, %(doing)s, %(details)s)
@@ -75,22 +75,22 @@ def report_progress(
             "kind": kind,
             "host": socket.gethostname(),
             "pid": os.getpid(),
-            "doing": doing,
-            "details": Jsonb({**(details or {}), INSTANCE: _WORD}),
+            "doing": activity,
+            "details": Jsonb({**(details or {}), INSTANCE: _INSTANCE_ID}),
             "started": started,
-            "instance": _WORD,
+            "instance": _INSTANCE_ID,
         },
     )
     if not reported.rowcount:
-        _shared.add(name)
-        return report_progress(connection, kind, doing, details, started=True)
+        _conflicting_names.add(name)
+        return record_heartbeat(connection, kind, activity, details, started=True)
     if started:
         prune(connection)
     return name
 
 
-def workers(connection: Connection[Any], *, fresh_seconds: float = FRESH_SECONDS) -> dict[str, int]:
-    """The workers that made progress lately, in the order of their names, each with how many processes send for it."""
+def count_worker_processes(connection: Connection[Any], *, fresh_seconds: float = FRESH_SECONDS) -> dict[str, int]:
+    """Return the number of sending processes of each active worker, ordered by worker name."""
     found = read_worker_details(connection, fresh_seconds=fresh_seconds)
     return {name: details.get("processes", 1) for name, details in found.items()}
 
@@ -107,8 +107,8 @@ def read_worker_details(
     return dict(rows)
 
 
-def providers(connection: Connection[Any], *, fresh_seconds: float = FRESH_SECONDS) -> list[str]:
-    """The providers by which mail goes, as the workers say that made progress lately, in the order of their names."""
+def list_provider_names(connection: Connection[Any], *, fresh_seconds: float = FRESH_SECONDS) -> list[str]:
+    """Return the sorted names of the email providers that active workers report."""
     rows = connection.execute(
         f"""SELECT DISTINCT jsonb_array_elements_text(details -> '{PROVIDERS}') FROM outbox_processes
             WHERE kind = 'worker' AND progress_at > now() - make_interval(secs => %s) ORDER BY 1""",
@@ -118,7 +118,7 @@ def providers(connection: Connection[Any], *, fresh_seconds: float = FRESH_SECON
 
 
 def uses_broker(connection: Connection[Any], *, fresh_seconds: float = FRESH_SECONDS) -> bool:
-    """Whether some relay hands ids to a broker: one whose process sends by itself, as a worker, has none."""
+    """Return whether any active relay publishes to a broker. A relay that is also a worker does not."""
     [(found,)] = connection.execute(
         f"""SELECT EXISTS (SELECT FROM outbox_processes r
             WHERE r.kind = 'relay' AND r.progress_at > now() - make_interval(secs => %s)
@@ -130,13 +130,13 @@ def uses_broker(connection: Connection[Any], *, fresh_seconds: float = FRESH_SEC
     return bool(found)
 
 
-def forget(connection: Connection[Any], name: str) -> None:
-    """Remove a process that leaves in good order."""
+def deregister(connection: Connection[Any], name: str) -> None:
+    """Remove a process from the registry on graceful shutdown."""
     connection.execute("DELETE FROM outbox_processes WHERE name = %s", [name])
 
 
-def prune(connection: Connection[Any], *, older_than_seconds: float = FORGOTTEN_AFTER_SECONDS) -> int:
-    """Remove processes that were silent for longer; returns how many."""
+def prune(connection: Connection[Any], *, older_than_seconds: float = PRUNE_AFTER_SECONDS) -> int:
+    """Remove processes with no heartbeat in ``older_than_seconds``. Return the count."""
     return connection.execute(
         "DELETE FROM outbox_processes WHERE progress_at < now() - make_interval(secs => %s)", [older_than_seconds]
     ).rowcount

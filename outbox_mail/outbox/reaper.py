@@ -24,12 +24,13 @@ def run_reaper(
     batch_size: int,
     remove_secrets: SecretRemover | None = None,
 ) -> Reaped:
-    """Reap in batches until one is not full, at most 100: each is a transaction of its own.
+    """Recover messages with expired leases, in up to 100 batches of one transaction each.
 
-    Emits ``Failed`` for each row that was given up, after its commit, and ``Reaped`` for all together when there was
-    anything, also when the database breaks off in the middle; the error then passes through. Several may run at once,
-    each row is reaped by one of them; what a missed or broken run leaves is the next one's.
-    A partly delivered message is recorded as SENT instead of being given up, and emits ``Accepted``.
+    Emits ``Failed`` after the commit for each abandoned message. A partly delivered message is recorded as SENT
+    instead, and emits ``Accepted``. If any row was reaped, emits ``Reaped`` with the totals, even when a database error
+    propagates.
+
+    Concurrent runs are safe, and the next run finishes the work of a missed or interrupted one.
     """
     signals = signals.of(outbox.name)
     released = given_up = 0

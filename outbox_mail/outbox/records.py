@@ -1,4 +1,4 @@
-"""What the transitions take and answer: a channel and its tables, why an attempt failed, what a provider accepted."""
+"""Data types for status transitions: outbox definitions, failures and acceptances."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ MAX_ERROR_MESSAGE_CHARS: Final = 1000
 
 @dataclass(frozen=True, slots=True)
 class Outbox:
-    """A channel, as far as the core must know it. ``columns.py`` makes its tables."""
+    """The table and column names of a channel. The tables are defined in ``columns.py``."""
 
     name: str
     table: str
@@ -22,24 +22,24 @@ class Outbox:
     archive: str
     holds: str
     kind: str
-    """The column that policies and holds go by (a mail's template); the scope of such holds has the same name."""
+    """The column that policies and holds match on, such as an email's template. Also the name of that hold scope."""
     claimed: tuple[str, ...]
-    """What a claim returns besides ``CLAIMED`` and the kind. By name: an added column breaks a prepared ``*``."""
-    beside: tuple[str, ...] = ()
-    """What else it returns, as SQL with a name, from other tables than row ``m`` itself."""
+    """Extra columns that a claim returns. They are listed by name, because adding a column breaks a prepared ``*``."""
+    claimed_expressions: tuple[str, ...] = ()
+    """Aliased SQL expressions that a claim also returns, for data in other tables."""
     route: str | None = None
-    """The column that names the one provider a row goes by, one of ``claimed``; None: the channel's routes decide."""
+    """The column in ``claimed`` that names each row's provider, or None if routing rules choose the provider."""
     blocks: bool = False
-    """It has the column ``blocks``: rows with it keep the later ones of their ordering key waiting when they FAILED."""
+    """Whether the table has a ``blocks`` column, which lets a FAILED row block later rows with its ordering key."""
     made_of: str | None = None
-    """The column that says of a SENT row what it was made of; None: it has none."""
+    """The column that stores the template snapshot of a SENT row, if any."""
     content: str | None = None
-    """The JSON column that ``Acceptance.remains`` is for; None: it has none."""
+    """The JSON column that ``Acceptance.remains`` replaces, if any."""
     has_multiple_recipients: bool = False
     """Whether a provider can accept a message for only some of its recipients."""
 
 
-CLAIMED: Final = (
+CLAIMED_COLUMNS: Final = (
     "id",
     "priority",
     "claims",
@@ -51,28 +51,28 @@ CLAIMED: Final = (
     "trace_context",
     "tags",
 )
-"""The columns that a claim returns of every channel's rows."""
+"""The columns that a claim returns for every channel."""
 
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """Why an attempt failed, as the row and the table of failed attempts keep it."""
+    """The cause of a failed attempt, as stored on the row and in the attempts table."""
 
     error_class: str
     code: str
     message: str
     provider: str | None = None
     outcomes: Mapping[str, Any] | None = None
-    """Per address, merged into the row's; None leaves the row's as they are."""
+    """Per-recipient outcomes to merge into the row, if any."""
     bound_seconds: float | None = None
-    """For so long the message is to go by no other provider than ``provider``."""
+    """The period during which the message must not fail over from ``provider``."""
 
     def parameters(self) -> dict[str, Any]:
-        """The statement's parameters; the text is cut, and freed of what PostgreSQL can't store."""
+        """Return the SQL parameters, with the error message sanitized and truncated."""
         return {
             "error_class": self.error_class,
             "error_code": self.code[:100],
-            "error_message": storable_text(self.message),
+            "error_message": sanitize_error_text(self.message),
             "provider": self.provider,
             "outcomes": Jsonb(self.outcomes) if self.outcomes else None,
             "bound_seconds": self.bound_seconds,
@@ -80,22 +80,22 @@ class Failure:
 
 
 class Acceptance(NamedTuple):
-    """What a provider accepted."""
+    """A provider's acceptance of a message."""
 
     id: UUID
     provider: str
     provider_message_id: str | None = None
     outcomes: Mapping[str, Any] | None = None
-    """Given when not every recipient was accepted; merged into the row's."""
+    """Per-recipient outcomes to merge into the row, if not every recipient was accepted."""
     note: tuple[str, str] | None = None
-    """An error code and text to keep all the same."""
+    """An error code and message to store despite the acceptance."""
     made_of: str | None = None
-    """A UUID, kept where ``Outbox.made_of`` names a column."""
+    """The UUID to store in the ``Outbox.made_of`` column."""
     remains: Mapping[str, Any] | None = None
-    """What takes the place of the row's ``Outbox.content``, because that has secrets in it; None: it stays."""
+    """A replacement for the ``Outbox.content`` column with secrets removed, or None to keep the original."""
 
 
-def storable_text(text: str) -> str:
-    """``text`` without what PostgreSQL can't store, cut to ``MAX_ERROR_MESSAGE_CHARS``."""
+def sanitize_error_text(text: str) -> str:
+    """Remove characters that PostgreSQL cannot store, and truncate to ``MAX_ERROR_MESSAGE_CHARS``."""
     cleaned = text.replace("\0", "").encode("utf-8", "replace").decode("utf-8")
     return cleaned[:MAX_ERROR_MESSAGE_CHARS]

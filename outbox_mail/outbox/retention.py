@@ -1,4 +1,4 @@
-"""Removes finished rows: when they are old enough, to the archive if wished, or when a person says so."""
+"""Deletes or archives finished rows after their retention period, and erases rows on request."""
 
 from __future__ import annotations
 
@@ -12,71 +12,71 @@ import psycopg
 from psycopg import Connection
 
 from outbox_mail.errors import OutboxMailError, UsageError
-from outbox_mail.outbox.db.connections import patient
+from outbox_mail.outbox.db.connections import extend_timeout
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.signals import Retained, Signals
-from outbox_mail.outbox.status import RETAINED, STATUS_STAMPS, Status
+from outbox_mail.outbox.status import REMOVABLE_STATUSES, STATUS_TIMESTAMPS, Status
 
 PAUSE_SECONDS: Final = 0.05
 """The longest pause between two batches."""
-_PAUSE_SHARE: Final = 0.2
+_PAUSE_RATIO: Final = 0.2
 MAX_SECONDS: Final = 100.0
 DAY_SECONDS: Final = 86_400
 
 
-class Along(NamedTuple):
-    """What a channel writes when its rows go, committed with their removal or not at all."""
+class OnDeleteCte(NamedTuple):
+    """An additional write that a channel commits atomically with the deletion of its rows."""
 
     sql: str
     """A CTE that reads ``removed``."""
     reads: tuple[str, ...]
-    """The columns that it reads."""
+    """The columns that the CTE reads."""
 
 
 def sleep(seconds: float) -> bool:
-    """Wait ``seconds``; False: go on then. A worker passes its event's ``wait`` instead, which says when to leave."""
+    """Sleep and return False. Workers pass ``Event.wait`` instead, which returns True on shutdown."""
     time.sleep(seconds)
     return False
 
 
 @cache
-def _remove_sql(outbox: Outbox, status: Status, archived: tuple[str, ...] | None, along: Along | None) -> str:
-    """``archived``: the columns that go to the archive; None: the rows are deleted."""
-    stamp = STATUS_STAMPS[status]
+def _remove_sql(outbox: Outbox, status: Status, archived: tuple[str, ...] | None, on_delete: OnDeleteCte | None) -> str:
+    """Return the statement that deletes one batch and copies the ``archived`` columns, if any, to the archive."""
+    stamp = STATUS_TIMESTAMPS[status]
     columns = ", ".join(f'"{column}"' for column in archived or ())
     latest = ", ".join(f'excluded."{column}"' for column in archived or ())
-    # A dead letter that keeps others waiting is a person's to end: without it they would go.
-    may_go = " AND NOT m.blocks" if outbox.blocks and status is Status.FAILED else ""
-    # What is returned is kept until the statement ends, the parameters of a thousand mails included.
-    kept = (
+    # An operator must resolve a blocking dead letter, because deleting it would release the later messages.
+    not_blocking = " AND NOT m.blocks" if outbox.blocks and status is Status.FAILED else ""
+    # Return as few columns as possible: the whole batch is buffered until the statement ends.
+    returned = (
         "m.*"
         if archived is not None
-        else ", ".join(f'm."{column}"' for column in (stamp, *(along.reads if along else ())))
+        else ", ".join(f'm."{column}"' for column in (stamp, *(on_delete.reads if on_delete else ())))
     )
-    # One that was brought back from the archive by hand replaces what is there: it must not stop all that follow.
+    # A manually restored row replaces its archived copy, so that the conflict does not block retention.
     to_archive = f"""
         archived AS (
             INSERT INTO {outbox.archive} ({columns}) SELECT {columns} FROM removed
             ON CONFLICT (id) DO UPDATE SET ({columns}, archived_at) = ROW ({latest}, now())),"""
-    # The lock that ``old`` takes keeps the status as it saw it. Asked for it again, the planner would with old
-    # statistics read the whole partial index of that status instead of the primary key.
+    # The lock in ``old`` keeps the status unchanged. Checking it again could make the planner, with stale statistics,
+    # scan that status's whole partial index instead of using the primary key.
     return f"""
         WITH old AS MATERIALIZED (
             SELECT m.id FROM {outbox.table} m
             WHERE m.status = '{status}' AND m.{stamp} >= %(after)s
-                AND m.{stamp} < now() - make_interval(secs => %(older_than_seconds)s){may_go}
+                AND m.{stamp} < now() - make_interval(secs => %(older_than_seconds)s){not_blocking}
             ORDER BY m.{stamp} LIMIT %(limit)s FOR UPDATE SKIP LOCKED),
         removed AS (
             DELETE FROM {outbox.table} m WHERE m.id = ANY (ARRAY(SELECT o.id FROM old o))
-            RETURNING {kept}),
+            RETURNING {returned}),
         {to_archive if archived is not None else ""}
-        {along.sql + "," if along else ""}
+        {on_delete.sql + "," if on_delete else ""}
         counted AS (SELECT count(*) AS rows, max({stamp}) AS last_at FROM removed)
         SELECT rows, coalesce(last_at, '-infinity')::text FROM counted"""
 
 
-def _columns_to_archive(connection: Connection[Any], outbox: Outbox) -> tuple[str, ...]:
-    """All of the table but what it computes itself; raises ``OutboxMailError`` when the archive lacks one."""
+def _list_archive_columns(connection: Connection[Any], outbox: Outbox) -> tuple[str, ...]:
+    """Return the table's non-generated columns. Raise ``OutboxMailError`` if the archive lacks any of them."""
     rows = connection.execute(
         """SELECT m.attname, a.attname IS NOT NULL
             FROM pg_attribute m LEFT JOIN pg_attribute a
@@ -86,14 +86,15 @@ def _columns_to_archive(connection: Connection[Any], outbox: Outbox) -> tuple[st
             ORDER BY m.attnum""",
         [outbox.archive, outbox.table],
     ).fetchall()
-    if missing := [name for name, is_there in rows if not is_there]:
+    if missing := [name for name, exists in rows if not exists]:
         raise OutboxMailError(
-            f"{outbox.archive} lacks {', '.join(missing)}, which {outbox.table} has: nothing was removed. Add it"
+            f"{outbox.archive} lacks {', '.join(missing)}, so no rows were removed. "
+            f"Add the missing columns to match {outbox.table}"
         )
     return tuple(name for name, _ in rows)
 
 
-def in_batches(
+def remove_in_batches(
     connection: Connection[Any],
     sql: str,
     *,
@@ -103,12 +104,12 @@ def in_batches(
     max_seconds: float = MAX_SECONDS,
     wait: Callable[[float], bool] = sleep,
 ) -> Iterator[int]:
-    """``each_batch`` of what is older than so many days, from the oldest on; yields how many rows went each time."""
-    given = {"older_than_seconds": older_than_days * DAY_SECONDS}
-    for row in each_batch(
+    """Run ``sql`` in batches on rows older than ``older_than_days``, oldest first. Yield each batch's row count."""
+    parameters = {"older_than_seconds": older_than_days * DAY_SECONDS}
+    for row in run_batches(
         connection,
         sql,
-        given,
+        parameters,
         after="-infinity",
         batch_size=batch_size,
         pause_seconds=pause_seconds,
@@ -118,10 +119,10 @@ def in_batches(
         yield row[0]
 
 
-def each_batch(
+def run_batches(
     connection: Connection[Any],
     sql: str,
-    given: Mapping[str, Any],
+    parameters: Mapping[str, Any],
     *,
     after: str,
     batch_size: int,
@@ -129,21 +130,19 @@ def each_batch(
     max_seconds: float = MAX_SECONDS,
     wait: Callable[[float], bool] = sleep,
 ) -> Iterator[tuple[Any, ...]]:
-    """Run ``sql``, which goes through up to ``limit`` rows, until it finds no more; yields each answer.
+    """Run ``sql`` repeatedly until it processes fewer than ``limit`` rows, and yield each result.
 
-    An answer begins with the number of rows, and with the last one's place as text. That is ``after`` for the next
-    batch, so that it reads on where this one ended. What was removed stays in the index until a vacuum, and while some
-    long transaction holds that back, every batch would read through all of it again.
+    A result must start with the row count and a text cursor, which becomes ``after`` for the next batch. Without the
+    cursor, every batch would rescan dead index entries while a long transaction holds back vacuum.
 
-    Between batches there is a pause, by ``wait``, whose True ends it, as ``max_seconds`` does: a fifth of what the
-    batch took, and ``pause_seconds`` at most. A batch that the server cancels for its time is tried again with half the
-    rows.
+    After each batch, ``wait`` pauses for a fifth of the batch's duration, up to ``pause_seconds``. The loop ends early
+    if ``wait`` returns True, or after ``max_seconds``. A batch that times out is retried at half the size.
     """
     give_up_at = time.monotonic() + max_seconds
     while True:
-        began_at = time.monotonic()
+        started_at = time.monotonic()
         try:
-            row = connection.execute(sql, {**given, "after": after, "limit": batch_size}).fetchone()
+            row = connection.execute(sql, {**parameters, "after": after, "limit": batch_size}).fetchone()
         except psycopg.errors.QueryCanceled:
             if batch_size == 1 or time.monotonic() >= give_up_at or wait(pause_seconds):
                 raise
@@ -154,12 +153,12 @@ def each_batch(
         count, after = row[:2]
         yield row
         now = time.monotonic()
-        pause = min(pause_seconds, _PAUSE_SHARE * (now - began_at))
+        pause = min(pause_seconds, _PAUSE_RATIO * (now - started_at))
         if count < batch_size or now >= give_up_at or wait(pause):
             return
 
 
-def retain(
+def apply_retention(
     connection: Connection[Any],
     outbox: Outbox,
     signals: Signals,
@@ -171,25 +170,27 @@ def retain(
     pause_seconds: float = PAUSE_SECONDS,
     max_seconds: float = MAX_SECONDS,
     wait: Callable[[float], bool] = sleep,
-    along: Along | None = None,
+    on_delete: OnDeleteCte | None = None,
 ) -> int:
-    """Remove rows that have been in ``status`` for longer than ``older_than_days``, the oldest first; returns how many.
+    """Remove rows that have been in ``status`` for more than ``older_than_days``, oldest first. Return the count.
 
-    Each batch is one statement and a transaction of its own, which moves the rows to the archive when ``archive`` is
-    set; ``in_batches`` tells of the pauses. The failed attempts of a row go with it. A dead letter that keeps later
-    ones of its ordering key waiting stays, however old it is.
+    Each batch is one transaction; see ``run_batches``. With ``archive``, rows are moved to the archive. Their failed
+    attempts are deleted. A dead letter that blocks its ordering key is never removed.
 
-    Rows that are locked are left to the next run, so several may run at once; so is all that a missed or broken run
-    did not do. Emits ``Retained`` when a row went, also when the database breaks off in the middle. Raises
-    ``UsageError`` for a status that is never removed, and ``OutboxMailError`` before anything is, when the archive
-    lacks a column of the table.
+    Locked rows are skipped, so concurrent runs are safe, and the next run handles whatever remains. Emits ``Retained``
+    if any row was removed, even after a database error.
+
+    Raises ``UsageError`` for an unfinished status, and ``OutboxMailError``, before removing anything, if the archive
+    lacks a column.
     """
-    if status not in RETAINED:
-        raise UsageError("status", f"{status} rows are never removed", f"Pass {' or '.join(sorted(RETAINED))}")
-    sql = _remove_sql(outbox, status, _columns_to_archive(connection, outbox) if archive else None, along)
+    if status not in REMOVABLE_STATUSES:
+        raise UsageError(
+            "status", f"{status} rows are never removed", f"Pass {' or '.join(sorted(REMOVABLE_STATUSES))}"
+        )
+    sql = _remove_sql(outbox, status, _list_archive_columns(connection, outbox) if archive else None, on_delete)
     total = 0
     try:
-        for count in in_batches(
+        for count in remove_in_batches(
             connection,
             sql,
             older_than_days=older_than_days,
@@ -205,27 +206,28 @@ def retain(
             signals.emit(Retained(status, total, archive, channel=outbox.name))
 
 
-def erase(connection: Connection[Any], outbox: Outbox, ids: Sequence[UUID], *, along: Along | None = None) -> set[UUID]:
-    """Delete these rows whatever their age, and what the archive has of them; returns whose there was anything.
+def erase(
+    connection: Connection[Any], outbox: Outbox, ids: Sequence[UUID], *, on_delete: OnDeleteCte | None = None
+) -> set[UUID]:
+    """Delete finished rows and their archived copies regardless of age. Return the deleted ids.
 
-    Only finished ones: what is PENDING or SENDING stays. A transaction of its own on a connection in autocommit, which
-    no ``statement_timeout`` ends.
+    PENDING and SENDING rows are kept. On an autocommit connection, this is one transaction with no statement timeout.
     """
-    given = {"ids": list(ids)}
-    with patient(connection), connection.transaction():
+    parameters = {"ids": list(ids)}
+    with extend_timeout(connection), connection.transaction():
         connection.execute("SELECT set_config('statement_timeout', '0', true)")
-        removed = connection.execute(_erase_sql(outbox, along), given).fetchall()
-        # Not in the same statement: it would not see a row that retention moved there while the first waited for it.
-        archived = connection.execute(f"DELETE FROM {outbox.archive} WHERE id = ANY (%(ids)s) RETURNING id", given)
+        removed = connection.execute(_erase_sql(outbox, on_delete), parameters).fetchall()
+        # A separate statement also sees rows that retention archived while the first one was waiting for them.
+        archived = connection.execute(f"DELETE FROM {outbox.archive} WHERE id = ANY (%(ids)s) RETURNING id", parameters)
         return {row[0] for row in (*removed, *archived)}
 
 
 @cache
-def _erase_sql(outbox: Outbox, along: Along | None) -> str:
-    finished = ", ".join(f"'{status}'" for status in sorted(RETAINED))
-    columns = ", ".join(f'm."{column}"' for column in ("id", *(along.reads if along else ())))
+def _erase_sql(outbox: Outbox, on_delete: OnDeleteCte | None) -> str:
+    finished = ", ".join(f"'{status}'" for status in sorted(REMOVABLE_STATUSES))
+    columns = ", ".join(f'm."{column}"' for column in ("id", *(on_delete.reads if on_delete else ())))
     return f"""
         WITH removed AS (
             DELETE FROM {outbox.table} m WHERE m.id = ANY (%(ids)s) AND m.status IN ({finished})
-            RETURNING {columns}){"," + along.sql if along else ""}
+            RETURNING {columns}){"," + on_delete.sql if on_delete else ""}
         SELECT id FROM removed"""

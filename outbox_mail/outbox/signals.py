@@ -1,7 +1,7 @@
-"""What the core says when something happened: frozen facts, sent to whoever subscribed.
+"""Immutable signals that the core emits to subscribers such as metrics, logging and tracing.
 
-Metrics, logs and traces subscribe; the core knows none of them, and a subscriber that fails never disturbs a delivery.
-Signals carry ids and measurements, never addresses, parameters or bodies.
+The core does not depend on any subscriber, and a subscriber's error never affects delivery. Signals contain ids and
+measurements, never addresses, parameters or bodies.
 """
 
 from __future__ import annotations
@@ -16,39 +16,39 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Signal:
-    """Base of all signals."""
+    """Base class of all signals."""
 
 
 @dataclass(frozen=True, slots=True)
 class OfChannel(Signal):
-    """Base of those about the messages of one channel; the others are about the whole process."""
+    """Base class of signals about one channel, rather than the whole process."""
 
     channel: str = field(default="mail", kw_only=True)
-    """The name of its ``Outbox``."""
+    """The name of the channel's ``Outbox``."""
 
 
 @dataclass(frozen=True, slots=True)
 class OfMessage(OfChannel):
-    """Base of those that tell what became of one message."""
+    """Base class of signals about one message."""
 
     message_id: UUID
     kind: str
-    """What policies and holds go by: a mail's template."""
+    """The category that policies and holds use, such as an email's template name."""
 
     @property
     def template(self) -> str:
-        """``kind``, as mail calls it."""
+        """An alias of ``kind`` for emails."""
         return self.kind
 
 
 @dataclass(frozen=True, slots=True)
 class Published(OfChannel):
-    """The relay handed ids to the broker and marked them, in one round."""
+    """The relay published a batch of ids to the broker."""
 
     count: int
     seconds: float
     oldest_age_seconds: float
-    """Since the row published first in this round became due: the relay's latency."""
+    """The relay's latency: the time since the oldest row in the batch became due."""
     republished: int = 0
 
 
@@ -62,14 +62,14 @@ class PublishFailed(Signal):
 
 @dataclass(frozen=True, slots=True)
 class BrokerLost(Signal):
-    """The broker had lost its contents: what was out is published again."""
+    """The broker lost its data, so unclaimed messages will be republished."""
 
     freed: int
 
 
 @dataclass(frozen=True, slots=True)
 class DatabaseUnavailable(Signal):
-    """The database could not be reached or refused; the process waits and tries again."""
+    """The database was unreachable or rejected a request. The process will retry."""
 
     process: str
     reason: str
@@ -78,19 +78,19 @@ class DatabaseUnavailable(Signal):
 
 @dataclass(frozen=True, slots=True)
 class Claimed(OfMessage):
-    """A worker won a row."""
+    """A worker claimed a message."""
 
     waited_seconds: float
-    """Since the row became due."""
+    """The time since the message became due."""
     first_try_seconds: float | None = None
-    """Since it was enqueued, or its ``send_at``; None: it was claimed before."""
+    """The time since the message was enqueued, or since its ``send_at``. None except on the first claim."""
     provider: str | None = None
-    """Who is to get it, where rows name that themselves."""
+    """The destination, for channels whose rows name one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Withdrawn(OfChannel):
-    """A claim found nothing to do: ``reason`` is finished, taken, not_due, held, out_of_turn, expired or gone.
+    """A message was not claimed: ``reason`` is finished, taken, not_due, held, out_of_turn, expired or gone.
 
     With the reason suspect, the worker claims the message later, in isolation.
     """
@@ -106,15 +106,15 @@ class Accepted(OfMessage):
     provider: str
     send_seconds: float
     attempts: int
-    """How many attempts failed before this one."""
+    """The number of earlier failed attempts."""
     refused_recipients: int = 0
     remark_code: str | None = None
-    """What kind of remark the provider made on it: ``seen_before`` is an event that had no effect."""
+    """The code of the provider's remark, if any. ``seen_before`` means that a duplicate event was ignored."""
 
 
 @dataclass(frozen=True, slots=True)
 class AcceptedAgain(OfMessage):
-    """The provider accepted a message that was SENT already: a duplicate went out."""
+    """The provider accepted a message that was already SENT, so a duplicate was sent."""
 
     provider: str
 
@@ -128,23 +128,23 @@ class Retried(OfMessage):
     attempts: int
     delay_seconds: float
     provider: str | None = None
-    """Whose word it is; None: no provider's."""
+    """The provider that reported the error, if any."""
 
 
 @dataclass(frozen=True, slots=True)
 class Released(OfMessage):
-    """Given back without an attempt counted."""
+    """A message was returned to PENDING without counting an attempt."""
 
     error_code: str
     error_class: str
     delay_seconds: float
     provider: str | None = None
-    """Whose word it is, or who has no place for it now; None: no provider's."""
+    """The provider that reported the error or has no capacity, if any."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProviderHeld(OfChannel):
-    """A provider fails for all mail, or refuses it by the operator's fault: mail waits, and one mail tries it later."""
+    """A provider's circuit breaker opened after an outage or configuration error. Messages wait for a probe."""
 
     provider: str
     error_code: str
@@ -154,7 +154,7 @@ class ProviderHeld(OfChannel):
 
 @dataclass(frozen=True, slots=True)
 class ProviderRecovered(OfChannel):
-    """The mail that tried a held provider got through: all others follow."""
+    """A probe succeeded and the provider's circuit breaker closed."""
 
     provider: str
     held_seconds: float
@@ -162,17 +162,17 @@ class ProviderRecovered(OfChannel):
 
 @dataclass(frozen=True, slots=True)
 class Failed(OfMessage):
-    """Ended FAILED: a new dead letter."""
+    """A message was marked FAILED and is now a dead letter."""
 
     error_code: str
     attempts: int
     provider: str | None = None
-    """Whose word it is; None: no provider's."""
+    """The provider that reported the error, if any."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClaimLost(OfChannel):
-    """A worker came back late, after it had lost its claim: its report changed nothing."""
+    """A worker reported an outcome after losing its claim, so the report was ignored."""
 
     message_id: UUID
     transition: str
@@ -180,7 +180,7 @@ class ClaimLost(OfChannel):
 
 @dataclass(frozen=True, slots=True)
 class Reaped(OfChannel):
-    """Leases had run out: rows went back to PENDING, or were given up."""
+    """Messages with expired leases were returned to PENDING or marked FAILED."""
 
     released: int
     given_up: int
@@ -188,7 +188,7 @@ class Reaped(OfChannel):
 
 @dataclass(frozen=True, slots=True)
 class Retained(OfChannel):
-    """Finished rows older than their age were deleted or archived."""
+    """Finished rows were deleted or archived after their retention period."""
 
     status: str
     count: int
@@ -197,7 +197,7 @@ class Retained(OfChannel):
 
 @dataclass(frozen=True, slots=True)
 class FilesRemoved(Signal):
-    """Owned attachment files went with their last user; ``failed`` are left for the next sweep."""
+    """Owned attachment files that no message uses were deleted. Failed deletions are retried by the next sweep."""
 
     removed: int
     failed: int
@@ -205,7 +205,7 @@ class FilesRemoved(Signal):
 
 @dataclass(frozen=True, slots=True)
 class Answered(Signal):
-    """The HTTP service answered a caller, with this status; ``caller`` is empty where the token is unknown."""
+    """The HTTP API responded to a request. ``caller`` is empty if the token is unknown."""
 
     caller: str
     status: int
@@ -218,22 +218,22 @@ class Signals:
 
     subscribers: list[Callable[[Signal], None]] = field(default_factory=list)
     channel: str | None = None
-    """What is emitted here is about this channel's messages; None: about those that the signal names."""
+    """If set, overrides the channel of every emitted signal."""
 
     def of(self, channel: str) -> Signals:
-        """The same subscribers, for whoever works on the messages of one channel."""
+        """Return a view that shares these subscribers and sets ``channel`` on the signals it emits."""
         return replace(self, channel=channel)
 
     def subscribe(self, subscriber: Callable[[Signal], None]) -> None:
-        """Call ``subscriber`` with every signal from now on, in the thread that emitted it; it must be quick."""
+        """Register a subscriber for all signals. It runs in the emitting thread, so it must be fast."""
         self.subscribers.append(subscriber)
 
     def emit(self, signal: Signal) -> None:
-        """Tell all subscribers. Never raises: a subscriber's error is logged and the next is called."""
+        """Send a signal to all subscribers. Their exceptions are logged, never raised."""
         if isinstance(signal, OfChannel) and self.channel not in {None, signal.channel}:
             signal = replace(signal, channel=self.channel)
         for subscriber in self.subscribers:
             try:
                 subscriber(signal)
-            except Exception:  # noqa: BLE001 - whatever a subscriber raises, the delivery goes on
+            except Exception:  # noqa: BLE001 - a subscriber must not interrupt delivery
                 _log.exception("signal_subscriber_failed", extra={"signal": type(signal).__name__})

@@ -1,6 +1,6 @@
 """The four statuses and every legal transition between them, as data.
 
-Everything else that speaks of statuses is derived from this module: the UPDATEs in ``transitions.py``, the CHECK
+This module is the single source for the UPDATEs in ``transitions.py``, the CHECK
 constraints in ``columns.py``, the matrix test, and the diagram in the documentation.
 """
 
@@ -12,23 +12,27 @@ from typing import Final
 
 
 class Status(StrEnum):
-    """Where a message stands. A worker moves PENDING on; nobody but a person moves FAILED on; SENT is final."""
+    """The delivery status of a message. Only SENT is final."""
 
     PENDING = "PENDING"
-    """Waiting: for its time, the relay, a worker, its turn, or the end of a hold. A claim moves it on."""
+    """Waiting for its due time, the relay, a worker, an earlier message or the end of a hold."""
     SENDING = "SENDING"
-    """Claimed by one worker under a lease. The worker moves it on, or the reaper does when the lease ran out."""
+    """Claimed by one worker under a lease. The reaper recovers the message if the lease expires."""
     SENT = "SENT"
-    """The provider accepted it; this says nothing about delivery. Only retention touches it."""
+    """Accepted by the provider, which does not prove final delivery. Kept until retention removes it."""
     FAILED = "FAILED"
-    """Given up, with an error code: the dead-letter queue. A person requeues it; retention removes it."""
+    """A dead letter, with an error code. Kept until retention removes it.
+
+    An operator or a refunded attempt can requeue it, and a late acceptance makes it SENT.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Transition:
-    """One legal move. ``needs_claim``: only the holder of the row's current claim may make it.
+    """A legal status transition.
 
-    ``counts_attempt``: the message has used up one of its attempts.
+    With ``needs_claim``, only the holder of the current claim may apply it. With ``counts_attempt``, it uses one of the
+    message's attempts.
     """
 
     name: str
@@ -38,7 +42,7 @@ class Transition:
     counts_attempt: bool = False
 
 
-def _move(
+def _define(
     name: str, *sources: Status, to: Status, needs_claim: bool = False, counts_attempt: bool = False
 ) -> Transition:
     return Transition(name, frozenset(sources), to, needs_claim, counts_attempt)
@@ -46,24 +50,24 @@ def _move(
 
 _PENDING, _SENDING, _SENT, _FAILED = Status.PENDING, Status.SENDING, Status.SENT, Status.FAILED
 
-CLAIM: Final = _move("claim", _PENDING, to=_SENDING)
-# Acceptance always wins: the mail did go out, whoever holds the row now, and even if it was given up meanwhile.
-ACCEPT: Final = _move("accept", _SENDING, _PENDING, _FAILED, to=_SENT)
-RETRY: Final = _move("retry", _SENDING, to=_PENDING, needs_claim=True, counts_attempt=True)
-FAIL: Final = _move("fail", _SENDING, to=_FAILED, needs_claim=True, counts_attempt=True)
-# Given back by its holder through no fault of the message: a hold, an operator's fault, a shutdown.
-RELEASE: Final = _move("release", _SENDING, to=_PENDING, needs_claim=True)
-REAP: Final = _move("reap", _SENDING, to=_PENDING)
-# The lease ran out and another try is forbidden: at-most-once, or a message that kills its workers.
-GIVE_UP: Final = _move("give_up", _SENDING, to=_FAILED)
-EXPIRE: Final = _move("expire", _PENDING, to=_FAILED)
-CANCEL: Final = _move("cancel", _PENDING, to=_FAILED)
-REQUEUE: Final = _move("requeue", _FAILED, to=_PENDING)
+CLAIM: Final = _define("claim", _PENDING, to=_SENDING)
+# Acceptance always wins: the message was sent, even if the row has since been reclaimed or marked FAILED.
+ACCEPT: Final = _define("accept", _SENDING, _PENDING, _FAILED, to=_SENT)
+RETRY: Final = _define("retry", _SENDING, to=_PENDING, needs_claim=True, counts_attempt=True)
+FAIL: Final = _define("fail", _SENDING, to=_FAILED, needs_claim=True, counts_attempt=True)
+# For causes unrelated to the message, such as a hold, a configuration error or a shutdown.
+RELEASE: Final = _define("release", _SENDING, to=_PENDING, needs_claim=True)
+REAP: Final = _define("reap", _SENDING, to=_PENDING)
+# The lease expired on a message that must not be retried: an at-most-once or poison message.
+GIVE_UP: Final = _define("give_up", _SENDING, to=_FAILED)
+EXPIRE: Final = _define("expire", _PENDING, to=_FAILED)
+CANCEL: Final = _define("cancel", _PENDING, to=_FAILED)
+REQUEUE: Final = _define("requeue", _FAILED, to=_PENDING)
 
 TRANSITIONS: Final = (CLAIM, ACCEPT, RETRY, FAIL, RELEASE, REAP, GIVE_UP, EXPIRE, CANCEL, REQUEUE)
 
-STATUS_STAMPS: Final = {_SENDING: "locked_at", _SENT: "sent_at", _FAILED: "failed_at"}
-"""The column that says since when: it is set in exactly one status, and ``transitions.py`` sets and clears it."""
+STATUS_TIMESTAMPS: Final = {_SENDING: "locked_at", _SENT: "sent_at", _FAILED: "failed_at"}
+"""The timestamp column of each status. ``transitions.py`` sets it on entering the status and clears it on leaving."""
 
-RETAINED: Final = frozenset({_SENT, _FAILED})
+REMOVABLE_STATUSES: Final = frozenset({_SENT, _FAILED})
 """The only statuses that retention may remove."""

@@ -1,4 +1,7 @@
-"""What is done for the tables beside sending. Each job may run twice at once and be missed: the next run catches up."""
+"""Periodic jobs: reaping, retention, file cleanup and search indexing.
+
+Each job is safe to run concurrently, and the next run catches up after a missed one.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.database_source import DatabaseShelf
 from outbox_mail.mail.templates.sources import NONE_NEEDED, open_places
 from outbox_mail.outbox.db.pool import Database
-from outbox_mail.outbox.process_registry import FORGOTTEN_AFTER_SECONDS, providers
+from outbox_mail.outbox.process_registry import PRUNE_AFTER_SECONDS, list_provider_names
 from outbox_mail.outbox.reaper import run_expiry, run_reaper
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.signals import Signals
@@ -35,28 +38,28 @@ from outbox_mail.outbox.status import Status
 from outbox_mail.settings import Settings
 
 _MARGIN_DAYS: Final = 1 / 24
-"""What grows old enough for the archive while retention runs has been seen to."""
+"""Covers rows that become old enough to archive while retention is running."""
 
 _log = logging.getLogger(__name__)
 
 
-def _job(work: Callable[[Upkeep, Connection[Any]], None]) -> Callable[[Upkeep], None]:
-    """Does ``work`` on a connection of its own. If the database is away, that is left to the next run."""
+def _job(work: Callable[[PeriodicJobs, Connection[Any]], None]) -> Callable[[PeriodicJobs], None]:
+    """Decorate a job to run on a dedicated connection, and to skip the run if the database is unavailable."""
 
     @wraps(work)
-    def run(upkeep: Upkeep) -> None:
+    def run(jobs: PeriodicJobs) -> None:
         try:
-            with upkeep.database.connection_apart() as connection:
-                work(upkeep, connection)
+            with jobs.database.dedicated_connection() as connection:
+                work(jobs, connection)
         except DatabaseUnavailableError as error:
-            _log.warning("upkeep_put_off", extra={"task": work.__name__, "error": cause_of(error)})
+            _log.warning("periodic_job_deferred", extra={"task": work.__name__, "error": cause_of(error)})
 
     return run
 
 
 @dataclass(frozen=True, slots=True)
-class Upkeep:
-    """The jobs. ``wait`` sleeps for so many seconds, or returns True when the process is to leave."""
+class PeriodicJobs:
+    """The service's periodic jobs. ``wait`` sleeps, and returns True on shutdown."""
 
     settings: Settings
     database: Database
@@ -65,7 +68,7 @@ class Upkeep:
     wait: Callable[[float], bool]
 
     def reap(self) -> None:
-        """Free the rows whose lease ran out. A locked table of one channel does not stop the other."""
+        """Recover messages with expired leases. A locked table in one channel does not stop the other."""
         self.reap_emails()
         if self.settings.destinations:
             self.reap_deliveries()
@@ -99,20 +102,20 @@ class Upkeep:
         )
 
     def _remove_secrets(self, connection: Connection[Any], ids: Sequence[UUID]) -> None:
-        remove_sent_secrets(connection, self._templates(connection), ids)
+        remove_sent_secrets(connection, self._load_templates(connection), ids)
 
     def retain(self) -> None:
-        """Remove finished rows that are old enough, and the owned files that no row names any more."""
+        """Remove finished rows after their retention period, and owned files that are no longer referenced."""
         self.retain_mails()
         if self.settings.destinations:
             self.retain_deliveries()
 
     @_job
     def retain_mails(self, connection: Connection[Any]) -> None:
-        """The mails' part of it."""
-        templates = self._templates(connection)
+        """Apply retention to emails and prune old statistics."""
+        templates = self._load_templates(connection)
         if templates:
-            self._take_out_secrets(connection, templates)
+            self._remove_old_secrets(connection, templates)
         if templates and (days := keep_days_of(templates)):
             retain_by_template(
                 connection,
@@ -126,7 +129,7 @@ class Upkeep:
                 wait=self.wait,
             )
         archives = self.settings.retention_mode == "archive"
-        # Nobody looks for secrets in the archive, so what may still have some is left to the next run.
+        # Secrets are never removed from the archive, so rows that may still contain them wait for the next run.
         if not archives or (templates and not self.wait(0)):
             retain_mail(
                 connection,
@@ -140,38 +143,38 @@ class Upkeep:
             )
         per_minute.prune(connection)
 
-    def _templates(self, connection: Connection[Any]) -> Templates | None:
-        """None when they can't be read: what they say of their own messages is done by a later run."""
+    def _load_templates(self, connection: Connection[Any]) -> Templates | None:
+        """Load the templates. Return None if they are unreadable, which defers their rules to a later run."""
         try:
             templates = Templates(open_places(self.settings.templates, DatabaseShelf(self.database.connection)))
             templates.names()
         except (ConfigurationError, TemplateError) as error:
-            # This process may lack the provider that workers have.
-            if self.settings.only_events and not providers(connection, fresh_seconds=FORGOTTEN_AFTER_SECONDS):
+            # Workers may have an email provider even if this process does not.
+            if self.settings.only_events and not list_provider_names(connection, fresh_seconds=PRUNE_AFTER_SECONDS):
                 return Templates(open_places((NONE_NEEDED,)))
             _log.warning("templates_unreadable", extra={"error": str(error)})
             return None
         return templates
 
-    def _take_out_secrets(self, connection: Connection[Any], templates: Templates) -> None:
-        """Out of rows that FAILED for long, where secrets are encrypted, and out of what goes to the archive."""
+    def _remove_old_secrets(self, connection: Connection[Any], templates: Templates) -> None:
+        """Remove secrets from rows about to be archived and, if encryption is enabled, from old FAILED rows."""
         settings, encrypts = self.settings, bool(self.settings.parameter_keys.get_secret_value())
         archives = settings.retention_mode == "archive"
         if not (encrypts or archives):
             return
-        out = partial(take_out, connection, sensitive_manifests(connection, templates), wait=self.wait)
+        remove = partial(take_out, connection, sensitive_manifests(connection, templates), wait=self.wait)
         if encrypts:
             days = min(settings.retention_secret_days, settings.retention_failed_days)
-            out(status=Status.FAILED, older_than_days=days, worthless=True)
+            remove(status=Status.FAILED, older_than_days=days, worthless=True)
         elif archives:
-            out(status=Status.FAILED, older_than_days=settings.retention_failed_days - _MARGIN_DAYS)
+            remove(status=Status.FAILED, older_than_days=settings.retention_failed_days - _MARGIN_DAYS)
         if archives:
-            # Workers of version 0.1.0 leave secrets in what they have sent.
-            out(status=Status.SENT, older_than_days=settings.retention_sent_days - _MARGIN_DAYS)
+            # 0.1.0 workers leave secrets in SENT rows.
+            remove(status=Status.SENT, older_than_days=settings.retention_sent_days - _MARGIN_DAYS)
 
     @_job
     def retain_deliveries(self, connection: Connection[Any]) -> None:
-        """The events' part of it, and what their consumers have seen."""
+        """Apply retention to events and to their consumers' inbox tables."""
         retain_events(
             connection,
             self.signals,
@@ -182,7 +185,7 @@ class Upkeep:
             wait=self.wait,
         )
 
-        # From the archive, events can be replayed for ever. A dry run never touches a consumer's database.
+        # Archived events can be replayed indefinitely. A dry run never touches a consumer's database.
         if self.settings.retention_mode == "delete" and not self.settings.dry_run:
             retain_inboxes(
                 destinations_of(self.settings).make().values(),
@@ -195,10 +198,10 @@ class Upkeep:
 
     @_job
     def sweep(self, connection: Connection[Any]) -> None:
-        """Record the owned files that no row ever named, for the next retention to remove."""
+        """Mark owned files that no row ever referenced, so that the next retention run deletes them."""
         sweep_orphans(connection, self.stores, older_than_days=self.settings.retention_orphan_days, wait=self.wait)
 
     @_job
     def fill_search(self, connection: Connection[Any]) -> None:
-        """Add the newest mails to what people search."""
+        """Add new emails to the search index."""
         fill(connection, wait=self.wait)

@@ -1,4 +1,4 @@
-"""Builds the parts that deliver mail from settings: the one place that knows them all."""
+"""Builds the delivery components from settings."""
 
 from __future__ import annotations
 
@@ -26,55 +26,55 @@ from outbox_mail.mail.templates.database_source import DatabaseShelf
 from outbox_mail.mail.templates.snapshots import Keeper
 from outbox_mail.mail.templates.sources import open_places
 from outbox_mail.outbox.db.pool import Database
-from outbox_mail.outbox.deliver.circuit_breakers import Breakers
+from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.delivery import Delivery
-from outbox_mail.outbox.deliver.dispatch import Dispatch
-from outbox_mail.outbox.deliver.rate_limit_shares import OwnShare
-from outbox_mail.outbox.deliver.rate_limit_store import LocalBook, ShareLookup, make_domain_key
-from outbox_mail.outbox.deliver.rate_limiter import Limiter
+from outbox_mail.outbox.deliver.dispatch import Dispatcher
+from outbox_mail.outbox.deliver.rate_limit_shares import LimitShareCalculator
+from outbox_mail.outbox.deliver.rate_limit_store import LocalRateLimitStore, ShareLookup, make_domain_key
+from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
 from outbox_mail.outbox.deliver.rate_limits import Limit, RateLimits
-from outbox_mail.outbox.deliver.recorder import Countdowns
+from outbox_mail.outbox.deliver.recorder import RetryScheduler
 from outbox_mail.outbox.deliver.retry import RetryPolicy
-from outbox_mail.outbox.deliver.thread_pool import Senders
-from outbox_mail.outbox.holds.circuit_breaker import ProbePolicy
+from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool
+from outbox_mail.outbox.policy.model import ProbePolicy
 from outbox_mail.outbox.process_registry import LIMIT_KEYS, PROVIDERS
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings
 from outbox_mail.telemetry.traces import delivery_span
 
-_PATIENCE_SECONDS: Final = 30.0
-"""Behind a slow provider ids are better off with other workers after this."""
-_SHARE: Final = 4
-"""One destination gets a fourth of a process' senders, unless the file says how many sends it takes at once."""
+_SUBMIT_TIMEOUT_SECONDS: Final = 30.0
+"""After waiting this long behind a slow provider, ids are left to other workers."""
+_THREAD_SHARE_DIVISOR: Final = 4
+"""A destination without a configured concurrency may use a quarter of a process's worker threads."""
 
 
-def compose_delivery(
+def build_email_delivery(
     settings: Settings,
     signals: Signals,
     *,
     process: str,
-    countdowns: Countdowns | None = None,
-    book: Callable[[ShareLookup], LocalBook] = lambda _: LocalBook(),
+    countdowns: RetryScheduler | None = None,
+    limit_store: Callable[[ShareLookup], LocalRateLimitStore] = lambda _: LocalRateLimitStore(),
 ) -> Delivery:
-    """Everything that delivering needs, for this process. Nothing is connected yet; make it after any fork.
+    """Build the email delivery pipeline without opening connections. Call this after any fork.
 
-    ``book`` makes what the slots of the limits are written down in: else each process keeps the limits by itself.
+    ``limit_store`` creates the rate-limit store. By default, each process enforces the limits independently.
 
-    Raises ``ConfigurationError`` when the provider is unknown, a template folder is missing, the default sender is no
-    mailbox, a DKIM key or one for parameters can't be read, or settings that only the parts understand can't be used.
+    Raises ``ConfigurationError`` for an unknown provider, a missing template folder, an invalid default From address,
+    an unreadable DKIM or parameter key, or another setting that a component rejects.
     """
     sender_of(settings)
     dkim = dkim_of(settings)
-    database = compose_database(settings, signals, process=process)
+    database = build_database(settings, signals, process=process)
     if settings.destinations:
         database = database.create_channel_view()
-    places = open_places(settings.templates, DatabaseShelf(database.connection))
-    share = OwnShare(database, MAIL.name, QUEUES.values())
-    dispatch, staging = compose_dispatch(settings, database, signals, book(share)), staging_of(settings)
+    sources = open_places(settings.templates, DatabaseShelf(database.connection))
+    share = LimitShareCalculator(database, MAIL.name, QUEUES.values())
+    dispatch, staging = build_dispatcher(settings, database, signals, limit_store(share)), staging_of(settings)
     mail = MailChannel(
-        templates=Templates(places, default_locale=settings.default_locale),
-        stores=compose_stores(settings),
+        templates=Templates(sources, default_locale=settings.default_locale),
+        stores=build_attachment_stores(settings),
         default_sender=settings.default_sender,
         message_id_domain=settings.message_id_domain,
         load_seconds=settings.send_deadline_seconds,
@@ -88,58 +88,58 @@ def compose_delivery(
         channel=mail,
         database=database,
         dispatch=dispatch,
-        retry_policy=compose_retry_policy(settings),
+        retry_policy=build_retry_policy(settings),
         signals=signals,
         deadline_seconds=settings.send_deadline_seconds,
         send_within_seconds=settings.send_within_seconds,
         countdowns=countdowns,
-        span=_span,
+        span=_start_span,
         staging=staging.rule if staging else None,
     )
 
 
-def compose_event_delivery(
+def build_event_delivery(
     settings: Settings,
     signals: Signals,
     database: Database,
     *,
-    countdowns: Countdowns | None = None,
-    book: Callable[[ShareLookup], LocalBook] = lambda _: LocalBook(),
+    countdowns: RetryScheduler | None = None,
+    limit_store: Callable[[ShareLookup], LocalRateLimitStore] = lambda _: LocalRateLimitStore(),
 ) -> Delivery | None:
-    """Everything that delivering integration events needs, on the connections that the process has for mail.
+    """Build the event delivery pipeline on an existing connection pool. Return None if there are no destinations.
 
-    None: there are no destinations. Raises ``ConfigurationError`` when the file of destinations can't be used.
+    Raises ``ConfigurationError`` if the destinations file is invalid.
     """
     destinations = destinations_of(settings)
-    if not (described := destinations.described):
+    if not (configs := destinations.described):
         return None
     if not settings.only_events:
         database = database.create_channel_view()
-    # Those that the file allows so many sends at once may take all senders, if they are as many.
-    part = Limit(concurrency=max(1, settings.worker_concurrency // _SHARE))
-    parts = {name: part for name, each in described.items() if each.limit.concurrency is None}
-    stated = {name: each.limit for name, each in described.items() if each.limit != Limit()}
-    share = OwnShare(database, EVENTS.name, EVENT_QUEUES.values())
+    # Destinations with a configured concurrency are exempt, and may use all threads.
+    default_limit = Limit(concurrency=max(1, settings.worker_concurrency // _THREAD_SHARE_DIVISOR))
+    default_limits = {name: default_limit for name, each in configs.items() if each.limit.concurrency is None}
+    configured_limits = {name: each.limit for name, each in configs.items() if each.limit != Limit()}
+    share = LimitShareCalculator(database, EVENTS.name, EVENT_QUEUES.values())
     # The real destinations are created in a dry run too, which validates their configuration and connects nothing.
-    takers = Takers(destinations.make())
+    instances = Takers(destinations.make())
     staging = staging_of(settings) if settings.dry_run else None
     if staging:
-        takers = Takers(dict.fromkeys(takers, DryRunDestination()))
+        instances = Takers(dict.fromkeys(instances, DryRunDestination()))
     return Delivery(
         channel=EventChannel(destinations.source),
         database=database,
-        dispatch=Dispatch(
-            takers,
-            Routes(tuple(described)),
-            compose_breakers(settings, database, EVENTS, signals),
+        dispatch=Dispatcher(
+            instances,
+            Routes(tuple(configs)),
+            build_circuit_breakers(settings, database, EVENTS, signals),
             SharedSenders(
-                RateLimits(stated),
-                book(share),
-                own=Limiter(RateLimits(parts), LocalBook()),
+                RateLimits(configured_limits),
+                limit_store(share),
+                own=RateLimiter(RateLimits(default_limits), LocalRateLimitStore()),
                 share=share,
             ),
         ),
-        retry_policy=compose_retry_policy(settings),
+        retry_policy=build_retry_policy(settings),
         signals=signals,
         deadline_seconds=settings.send_deadline_seconds,
         send_within_seconds=settings.send_within_seconds,
@@ -148,52 +148,56 @@ def compose_event_delivery(
     )
 
 
-def compose_senders(settings: Settings, number: int) -> Senders:
-    """The threads that deliver; they run at once."""
-    return Senders(
+def build_thread_pool(settings: Settings, number: int) -> DeliveryThreadPool:
+    """Create and start the pool of worker threads."""
+    return DeliveryThreadPool(
         number,
-        # Well before the relay would publish the ids again.
-        patience_seconds=min(_PATIENCE_SECONDS, settings.republish_seconds / 2),
+        # Time out well before the relay would republish the ids.
+        timeout_seconds=min(_SUBMIT_TIMEOUT_SECONDS, settings.republish_seconds / 2),
         hangs_after_seconds=settings.send_deadline_seconds + settings.lease_seconds,
         lease_seconds=settings.lease_seconds,
     )
 
 
-def compose_dispatch(settings: Settings, database: Database, signals: Signals, book: LocalBook) -> Dispatch:
-    """The providers, the routes between them, and what has their mail wait.
+def build_dispatcher(
+    settings: Settings, database: Database, signals: Signals, limit_store: LocalRateLimitStore
+) -> Dispatcher:
+    """Build the email dispatcher with its providers, routes, circuit breakers and rate limits.
 
-    Raises ``ConfigurationError`` that names what is wrong with them.
+    Raises ``ConfigurationError`` if their configuration is invalid.
     """
-    named, staging = named_providers(settings), staging_of(settings)
-    providers = named.make()
+    config, staging = named_providers(settings), staging_of(settings)
+    providers = config.make()
     if staging is not None:
         providers = {name: Guarded(provider, staging) for name, provider in providers.items()}
-    breakers = compose_breakers(settings, database, MAIL, signals)
-    return Dispatch(providers, named.routes, breakers, Limiter(named.limits, book), hand_over, reaches_all_recipients)
+    breakers = build_circuit_breakers(settings, database, MAIL, signals)
+    return Dispatcher(
+        providers, config.routes, breakers, RateLimiter(config.limits, limit_store), hand_over, reaches_all_recipients
+    )
 
 
-def details_of(settings: Settings) -> dict[str, Any]:
-    """What a process that sends reports of itself: for relays that don't know the provider, and for people."""
+def build_heartbeat_details(settings: Settings) -> dict[str, Any]:
+    """Return a worker's heartbeat details, for operators and for relays that have no provider settings."""
     staging = staging_of(settings)
-    named = None if settings.only_events else named_providers(settings)
+    config = None if settings.only_events else named_providers(settings)
     return {
-        PROVIDERS: list(named.urls) if named else [],
+        PROVIDERS: list(config.urls) if config else [],
         LIMIT_KEYS: {
-            MAIL.name: [*named.limits.providers, *map(make_domain_key, named.limits.domains)] if named else [],
+            MAIL.name: [*config.limits.providers, *map(make_domain_key, config.limits.domains)] if config else [],
             EVENTS.name: list(destinations_of(settings).described),
         },
         **({"staging": staging.rule} if staging else {}),
     }
 
 
-def compose_breakers(settings: Settings, database: Database, outbox: Outbox, signals: Signals) -> Breakers:
-    """What watches a channel's providers."""
+def build_circuit_breakers(settings: Settings, database: Database, outbox: Outbox, signals: Signals) -> CircuitBreakers:
+    """Build the circuit breakers for a channel's providers."""
     probes = ProbePolicy(settings.probe_first_seconds, settings.probe_longest_seconds)
-    return Breakers(database, outbox, signals, probes, failures=settings.breaker_failures)
+    return CircuitBreakers(database, outbox, signals, probes, failures=settings.breaker_failures)
 
 
-def compose_database(settings: Settings, signals: Signals, *, process: str) -> Database:
-    """The process's pool of connections."""
+def build_database(settings: Settings, signals: Signals, *, process: str) -> Database:
+    """Build the process's connection pool."""
     return Database(
         settings.database_url.get_secret_value(),
         signals,
@@ -204,8 +208,8 @@ def compose_database(settings: Settings, signals: Signals, *, process: str) -> D
     )
 
 
-def compose_stores(settings: Settings) -> Stores:
-    """The attachment stores that settings allow."""
+def build_attachment_stores(settings: Settings) -> Stores:
+    """Build the configured attachment stores."""
     return Stores(
         settings.attachment_stores,
         owned=settings.owned_stores,
@@ -214,8 +218,8 @@ def compose_stores(settings: Settings) -> Stores:
     )
 
 
-def compose_retry_policy(settings: Settings) -> RetryPolicy:
-    """When failed attempts are tried again."""
+def build_retry_policy(settings: Settings) -> RetryPolicy:
+    """Build the retry policy from settings."""
     return RetryPolicy(
         max_attempts=settings.max_attempts,
         schedule_seconds=settings.retry_schedule_seconds,
@@ -225,7 +229,7 @@ def compose_retry_policy(settings: Settings) -> RetryPolicy:
     )
 
 
-def _span(message: Message) -> AbstractContextManager[object]:
+def _start_span(message: Message) -> AbstractContextManager[object]:
     return delivery_span(
         message.trace_context,
         message_id=message.id,

@@ -1,4 +1,4 @@
-"""How each part of the service connects to PostgreSQL, so that settings of the role or the database don't matter."""
+"""Opens PostgreSQL connections that behave the same regardless of role and database settings."""
 
 from __future__ import annotations
 
@@ -16,46 +16,47 @@ from psycopg.conninfo import conninfo_to_dict
 from psycopg.types.json import set_json_loads
 
 from outbox_mail.outbox.db.json import from_json
-from outbox_mail.outbox.db.timeouts import BY_INDEX, set_for_transaction
+from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_for_transaction
 
 ENCODING: Final = "utf8"
-"""What every session is opened with as ``client_encoding``. Poolers pass it on."""
+"""The ``client_encoding`` of every connection. Connection poolers forward it."""
 
 KEEPALIVES: Final[Mapping[str, Any]] = {
     "keepalives": 1,
     "keepalives_idle": 10,
     "keepalives_interval": 5,
     "keepalives_count": 3,
-    # The same for one that goes while it is being sent something.
+    # Applies the same limit while sent data is unacknowledged.
     "tcp_user_timeout": 25_000,
 }
-"""libpq's options by which a server that is gone without a word is missed after 25 seconds, and not after two hours."""
+"""libpq options that detect a dead server after 25 seconds instead of two hours."""
 
-LOOK_SECONDS: Final = 10.0
+WAIT_CALLBACK_SECONDS: Final = 10.0
 _HOUR_SECONDS: Final = 3600.0
 
-_ALWAYS: Final = {
-    # A pool keeps sessions that nobody uses for a while, and the relay one on which it listens.
+_REQUIRED_PARAMETERS: Final = {
+    # Pooled connections and the relay's LISTEN connection can be idle for a long time.
     "idle_session_timeout": "0",
-    # Whoever loses a race for a row must find it changed, and not an error.
+    # The loser of a race for a row must see the updated row, not a serialization error.
     "default_transaction_isolation": "read\\ committed",
-    # Else a list with a missing value can't be written.
+    # Required to write arrays that contain NULL.
     "array_nulls": "on",
-    # No setting of PostgreSQL's: it tells that the others arrived.
+    # A custom marker that shows whether these parameters reached the server.
     "outbox_mail.session": "kept",
 }
 
 
 def open_session(
-    url: str, *, part: str, connect_seconds: int, answer_seconds: float | None = None, **options: Any
-) -> BoundedConnection:
-    """A session in autocommit for a few questions, which also works behind a transaction pooler.
+    url: str, *, part: str, connect_seconds: int, response_timeout_seconds: float | None = None, **options: Any
+) -> TimeoutConnection:
+    """Open a short-lived autocommit connection that also works behind a transaction pooler.
 
-    ``part`` is who asks, shown in ``pg_stat_activity``; ``options`` are libpq's. No answer is waited for longer than
-    ``answer_seconds``, by default a minute, whatever happened to the server or the network. Raises
-    ``psycopg.OperationalError``.
+    ``part`` names the component in ``pg_stat_activity``, and ``options`` are passed to libpq. Each query times out
+    after ``response_timeout_seconds`` (default: 60), even if the server or network has failed.
+
+    Raises ``psycopg.OperationalError`` if connecting fails.
     """
-    connection = BoundedConnection.connect(
+    connection = TimeoutConnection.connect(
         url,
         autocommit=True,
         prepare_threshold=None,
@@ -64,28 +65,31 @@ def open_session(
         application_name=f"outbox-mail {part}".rstrip(),
         **{**KEEPALIVES, **options},
     )
-    if answer_seconds is not None:
-        connection.answer_seconds = answer_seconds
-    _write_dates_plainly(connection)
+    if response_timeout_seconds is not None:
+        connection.response_timeout_seconds = response_timeout_seconds
+    _set_iso_date_style(connection)
     return connection
 
 
-class Sessions:
-    """Sessions in autocommit that bound connecting and each answer by ``timeout_seconds``, and each lock by a third.
+class SessionFactory:
+    """Creates autocommit connections with timeouts.
 
-    A prepared plan made while the table was empty must not turn into a scan of the whole of it: they go by indexes.
-    ``parameters`` are further ones of the server. ``pooler``: behind a transaction pooler, where nothing may be
-    prepared and no parameter of the session set. One that nobody told of is noticed.
+    ``timeout_seconds`` limits connecting and each statement; the lock timeout is a third of it. Sequential scans are
+    disabled, because a plan prepared on an empty table would later scan the full table. ``parameters`` are additional
+    server parameters.
+
+    Set ``pooler`` behind a transaction pooler, which supports neither prepared statements nor session parameters. A
+    pooler is also detected automatically.
     """
 
     def __init__(
         self, url: str, *, part: str, timeout_seconds: float, parameters: Mapping[str, str], pooler: bool
     ) -> None:
-        self._url, self._pooler, self._answer_seconds = url, pooler, timeout_seconds * 1.5
+        self._url, self._pooler, self._response_timeout_seconds = url, pooler, timeout_seconds * 1.5
         self._parameters = {
             "statement_timeout": f"{timeout_seconds * 1000:.0f}",
             "lock_timeout": f"{timeout_seconds * 1000 / 3:.0f}",
-            **BY_INDEX,
+            **INDEX_SCAN_SETTINGS,
             **parameters,
         }
         self.arguments: Final[Mapping[str, Any]] = {
@@ -96,27 +100,27 @@ class Sessions:
             **KEEPALIVES,
             "tcp_user_timeout": round(timeout_seconds * 1000),
             "client_encoding": ENCODING,
-            "options": _session_options(url, self._parameters, pooler=pooler),
+            "options": _build_session_options(url, self._parameters, pooler=pooler),
         }
-        """For ``BoundedConnection.connect``; what it returns is handed to ``configure``."""
+        """Arguments for ``TimeoutConnection.connect``. Pass the new connection to ``configure``."""
 
-    def configure(self, connection: BoundedConnection) -> None:
-        """Make a new connection one of these sessions."""
-        connection.answer_seconds = self._answer_seconds
-        self._pooler = self._pooler or not has_options(connection)
+    def configure(self, connection: TimeoutConnection) -> None:
+        """Set the response timeout and date style of a new connection, and detect a pooler."""
+        connection.response_timeout_seconds = self._response_timeout_seconds
+        self._pooler = self._pooler or not has_session_options(connection)
         if self._pooler:
             connection.prepare_threshold = None
-        _write_dates_plainly(connection)
+        _set_iso_date_style(connection)
 
-    def open(self) -> BoundedConnection:
-        """A session. Raises ``psycopg.OperationalError`` when connecting fails or takes too long."""
-        connection = BoundedConnection.connect(self._url, **self.arguments)
+    def open(self) -> TimeoutConnection:
+        """Open a connection. Raise ``psycopg.OperationalError`` if connecting fails or times out."""
+        connection = TimeoutConnection.connect(self._url, **self.arguments)
         self.configure(connection)
         return connection
 
     @contextmanager
-    def limits(self, connection: Connection[Any]) -> Iterator[None]:
-        """Statements in here have the limits: those of the session, or behind a pooler those of one transaction."""
+    def apply_timeouts(self, connection: Connection[Any]) -> Iterator[None]:
+        """Apply the timeouts and server parameters within the block. Behind a pooler, this opens a transaction."""
         if self._pooler:
             with connection.transaction():
                 set_for_transaction(connection, self._parameters)
@@ -125,18 +129,15 @@ class Sessions:
             yield
 
 
-class BoundedConnection(Connection[Any]):
-    """A connection that gives up waiting for an answer after ``answer_seconds``, and closes itself then.
+class TimeoutConnection(Connection[Any]):
+    """A connection that closes itself if no response arrives within ``response_timeout_seconds``.
 
-    JSON is read by ``from_json``.
-
-    The server's own time limits don't help when its answer never arrives: behind a half-open connection, or a proxy
-    that stalls.
+    Server-side timeouts do not help with a half-open connection or a stalled proxy. JSON is decoded by ``from_json``.
     """
 
-    answer_seconds: float = 60.0
-    look: Callable[[], None] | None = None
-    """Called every ``LOOK_SECONDS`` while an answer is waited for. What it raises ends that."""
+    response_timeout_seconds: float = 60.0
+    on_wait: Callable[[], None] | None = None
+    """Called every ``WAIT_CALLBACK_SECONDS`` while waiting for a response. It may raise to abort the wait."""
 
     def __init__(self, pgconn: psycopg.pq.abc.PGconn) -> None:
         super().__init__(pgconn)
@@ -144,99 +145,98 @@ class BoundedConnection(Connection[Any]):
 
     @classmethod
     def connect(cls, conninfo: str = "", **options: Any) -> Self:
-        """As psycopg's. Where a pooler refuses parameters for the session, one without them."""
+        """Connect, and retry without session parameters if a pooler rejects them."""
         try:
             return super().connect(conninfo, **options)
         except psycopg.OperationalError as error:
-            if not _refuses_options(error):
+            if not _is_options_error(error):
                 raise
-        options["options"] = _session_options(conninfo, {}, pooler=True)
+        options["options"] = _build_session_options(conninfo, {}, pooler=True)
         return super().connect(conninfo, **options)
 
     def wait(self, gen: PQGen[RV], interval: float = 0.1, timeout: float | None = None) -> RV:
-        """Wait for the answer, ``timeout`` or else ``answer_seconds``; then raise ``psycopg.OperationalError``."""
+        """Wait for the server's response. Raise ``psycopg.OperationalError`` on timeout."""
         if timeout is not None:
             return super().wait(gen, interval, timeout)
-        if self.look is not None:
-            gen = _looking(gen, self.look)
+        if self.on_wait is not None:
+            gen = _add_wait_callback(gen, self.on_wait)
         try:
-            return super().wait(gen, interval, self.answer_seconds)
+            return super().wait(gen, interval, self.response_timeout_seconds)
         except psycopg.OperationalError as error:
-            # psycopg's own exception for this has no public name; every other one carries the server's SQLSTATE, or
-            # comes with a connection that is closed already.
+            # psycopg's timeout exception is private. Every other error has a SQLSTATE or leaves the connection closed.
             if error.sqlstate is not None or self.closed:
                 raise
             self.close()
-            raise psycopg.OperationalError(f"no answer within {self.answer_seconds:g} s") from error
+            raise psycopg.OperationalError(f"no response within {self.response_timeout_seconds:g} s") from error
 
 
-def _looking(gen: PQGen[RV], look: Callable[[], None]) -> PQGen[RV]:
-    """``gen``, which psycopg resumes several times a second, also while nothing has come."""
-    look_at = time.monotonic() + LOOK_SECONDS
+def _add_wait_callback(gen: PQGen[RV], on_wait: Callable[[], None]) -> PQGen[RV]:
+    """Wrap ``gen`` to call ``on_wait`` periodically. psycopg resumes it several times a second, even without data."""
+    callback_at = time.monotonic() + WAIT_CALLBACK_SECONDS
     try:
         wanted = next(gen)
         while True:
             ready = yield wanted
-            if not ready and time.monotonic() > look_at:
-                look()
-                look_at = time.monotonic() + LOOK_SECONDS
+            if not ready and time.monotonic() > callback_at:
+                on_wait()
+                callback_at = time.monotonic() + WAIT_CALLBACK_SECONDS
             wanted = gen.send(ready)
     except StopIteration as end:
-        answer: RV = end.value
-        return answer
+        result: RV = end.value
+        return result
 
 
 @contextmanager
-def patient(connection: Connection[Any]) -> Iterator[None]:
-    """In here an answer may take an hour: for statements that read a whole table."""
-    if not isinstance(connection, BoundedConnection):
+def extend_timeout(connection: Connection[Any]) -> Iterator[None]:
+    """Raise the response timeout to one hour within the block, for statements that scan a whole table."""
+    if not isinstance(connection, TimeoutConnection):
         yield
         return
-    usual, connection.answer_seconds = connection.answer_seconds, _HOUR_SECONDS
+    previous, connection.response_timeout_seconds = connection.response_timeout_seconds, _HOUR_SECONDS
     try:
         yield
     finally:
-        connection.answer_seconds = usual
+        connection.response_timeout_seconds = previous
 
 
 def is_alive(connection: Connection[Any]) -> bool:
-    """Whether the server has left open a session that nobody asks anything: it speaks to such a one only to end it."""
+    """Return whether an idle connection is still open. Incoming data means that the server is closing it."""
     if connection.closed:
         return False
-    said = select.poll()
-    said.register(connection.fileno(), select.POLLIN)
-    return not said.poll(0)
+    poller = select.poll()
+    poller.register(connection.fileno(), select.POLLIN)
+    return not poller.poll(0)
 
 
-def has_options(connection: Connection[Any]) -> bool:
-    """Whether the session was given its ``_session_options``.
+def has_session_options(connection: Connection[Any]) -> bool:
+    """Return whether the startup options reached the server.
 
-    PgBouncer refuses them, or ignores them if it is told to. Each transaction may then meet another session, so
-    nothing may be prepared.
+    PgBouncer rejects or ignores them. Each transaction may then run in a different server session, so prepared
+    statements must be disabled.
     """
-    asked = connection.execute("SELECT current_setting('outbox_mail.session', true)", prepare=False)
-    return asked.fetchone() == ("kept",)
+    cursor = connection.execute("SELECT current_setting('outbox_mail.session', true)", prepare=False)
+    return cursor.fetchone() == ("kept",)
 
 
-def _session_options(url: str, parameters: Mapping[str, str], *, pooler: bool) -> str:
-    """libpq's ``options``: what the URL gives itself, such as a ``search_path``, and server parameters for the session.
+def _build_session_options(url: str, parameters: Mapping[str, str], *, pooler: bool) -> str:
+    """Build libpq's ``options`` from those in the URL, such as ``search_path``, and the session parameters.
 
-    A transaction pooler refuses parameters, so behind one only the URL's own are left.
+    A transaction pooler rejects session parameters, so only the URL's options are used with ``pooler``.
     """
-    own = str(conninfo_to_dict(url).get("options") or os.environ.get("PGOPTIONS", ""))
-    ours = {} if pooler else {**_ALWAYS, **parameters}
-    return " ".join([own, *(f"-c {name}={value}" for name, value in ours.items())]).strip()
+    url_options = str(conninfo_to_dict(url).get("options") or os.environ.get("PGOPTIONS", ""))
+    session_parameters = {} if pooler else {**_REQUIRED_PARAMETERS, **parameters}
+    return " ".join([url_options, *(f"-c {name}={value}" for name, value in session_parameters.items())]).strip()
 
 
-def _refuses_options(error: psycopg.Error) -> bool:
-    """Whether it is a pooler's answer to ``_session_options``: that of PgBouncer, or of Amazon's RDS Proxy."""
-    return any(words in str(error) for words in ("unsupported startup parameter", "command-line options"))
+def _is_options_error(error: psycopg.Error) -> bool:
+    """Return whether the error means that PgBouncer or Amazon RDS Proxy rejected the startup options."""
+    return any(phrase in str(error) for phrase in ("unsupported startup parameter", "command-line options"))
 
 
-def _write_dates_plainly(connection: Connection[Any]) -> None:
-    """Have dates written in ISO style, the only one that psycopg reads. Asks nothing where it is so already.
+def _set_iso_date_style(connection: Connection[Any]) -> None:
+    """Switch to the ISO date style if necessary, because psycopg parses no other.
 
-    The connection is in autocommit. PgBouncer keeps this for its client, whatever server session comes next.
+    The connection must be in autocommit mode. PgBouncer preserves this setting across server sessions.
     """
     if not (connection.info.parameter_status("DateStyle") or "ISO").startswith("ISO"):
         connection.execute("SET DateStyle TO 'ISO'")

@@ -1,4 +1,4 @@
-"""What rows hold as JSON, read in a third of the time that Python's own reader takes."""
+"""Decodes JSON columns."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ _decode: Final = msgspec.json.Decoder().decode
 
 
 def from_json(data: str | bytes) -> Any:
-    """The value; where Python can't hold it, the JSON itself as text.
+    """Decode JSON, or return it as a string if Python cannot represent the value.
 
-    PostgreSQL keeps longer numbers and deeper lists than Python takes, and one such row must not stop a relay or a
-    worker. Text is right in none of the columns that hold JSON, so whoever needs the value refuses the row.
+    PostgreSQL accepts longer numbers and deeper nesting than Python, and such a row must not crash a relay or worker. A
+    string is invalid in every JSON column, so code that needs the value rejects the row.
     """
     try:
         return _decode(data)

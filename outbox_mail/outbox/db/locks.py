@@ -1,4 +1,4 @@
-"""The advisory locks of the outbox in PostgreSQL. Their numbers stand here alone, so that no two are equal."""
+"""PostgreSQL advisory lock keys, defined in one place to keep them unique."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from enum import IntEnum, unique
 
 @unique
 class AdvisoryLock(IntEnum):
-    """No other software is likely to take these numbers. None may change: versions that run side by side share them."""
+    """Lock keys that are unlikely to collide with other software. Never change them: all releases share them."""
 
     ORDERING = 7_035_611
-    """No lock, but the seed that makes one of each ordering key. Producers that write SQL of their own use it, too."""
+    """The hash seed that turns an ordering key into a lock key. Producers that use raw SQL need it too."""
     REPAIR = 7_035_612
-    """The relays' rounds share it until they commit. The repair after a broker's loss takes it alone."""
+    """Shared by publishing transactions, and held exclusively during recovery from broker data loss."""
     MIGRATION = 7_035_613
-    """One migration runs at a time."""
+    """Serializes migrations."""
     ROLES = 7_035_614
-    """One run of the roles' SQL at a time: two would get in each other's way."""
+    """Serializes the setup of database roles, which conflicts when run concurrently."""
     TEMPLATES = 7_035_615
-    """One writes templates at a time, so that ids of activations appear in their order."""
+    """Serializes template writes, so that activation ids become visible in order."""
     ROUTING = 7_035_616
-    """One router fans out at a time: two could make an entity's second event visible before its first."""
+    """Serializes event routing. Concurrent routers could expose an entity's second event before its first."""

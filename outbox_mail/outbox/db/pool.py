@@ -1,4 +1,4 @@
-"""The service's connections to PostgreSQL: a small pool that outlives outages."""
+"""A small PostgreSQL connection pool that survives outages."""
 
 from __future__ import annotations
 
@@ -15,16 +15,15 @@ from psycopg import Connection
 from psycopg_pool import ConnectionPool, PoolTimeout
 
 from outbox_mail.errors import DatabaseUnavailableError
-from outbox_mail.outbox.db.connections import BoundedConnection, Sessions, is_alive
+from outbox_mail.outbox.db.connections import SessionFactory, TimeoutConnection, is_alive
 from outbox_mail.outbox.signals import DatabaseUnavailable, Signals
 
 T = TypeVar("T")
 
-# Whatever a statement's values are, it goes by an index: planning it anew each time would find the same, and cost more
-# than running it.
-_PLANS: Final = {"plan_cache_mode": "force_generic_plan"}
-# A server that takes no writes for now: its disk is full, or it is a standby since a moment ago.
-_AWAY: Final = (
+# Statements use the same index for any parameter values, and replanning would cost more than executing them.
+_PLANNER_SETTINGS: Final = {"plan_cache_mode": "force_generic_plan"}
+# Includes a server that temporarily rejects writes because its disk is full or it has become a standby.
+_UNAVAILABLE_ERRORS: Final = (
     psycopg.OperationalError,
     psycopg.InterfaceError,
     psycopg.errors.ReadOnlySqlTransaction,
@@ -32,14 +31,14 @@ _AWAY: Final = (
 )
 _STALL_SECONDS: Final = 0.5
 _FIRST_PAUSE_SECONDS: Final = 0.1
-_LONGEST_PAUSE_SECONDS: Final = 5.0
+_MAX_PAUSE_SECONDS: Final = 5.0
 
 
 class Database:
-    """A pool of connections in autocommit. Make it in the process that uses it, after any fork.
+    """A pool of autocommit connections. Create it in the process that uses it, after any fork.
 
-    ``timeout_seconds`` bounds connecting, each answer, and the wait for a free connection; a lock is waited for a third
-    of it. ``pooler``: behind a transaction pooler, where nothing may be prepared and no parameter of the session set.
+    ``timeout_seconds`` limits connecting, each statement, and the wait for a free connection; the lock timeout is a
+    third of it. Set ``pooler`` behind a transaction pooler to disable prepared statements and session parameters.
     """
 
     def __init__(
@@ -51,10 +50,12 @@ class Database:
         self._quota: threading.Semaphore | None = None
         self._borrowed_at: dict[object, float] = {}
         self._last_use_failed = False
-        self._sessions = Sessions(url, part=process, timeout_seconds=timeout_seconds, parameters=_PLANS, pooler=pooler)
+        self._sessions = SessionFactory(
+            url, part=process, timeout_seconds=timeout_seconds, parameters=_PLANNER_SETTINGS, pooler=pooler
+        )
         self._pool = ConnectionPool(
             url,
-            connection_class=BoundedConnection,
+            connection_class=TimeoutConnection,
             kwargs=dict(self._sessions.arguments),
             configure=self._sessions.configure,
             check=_require_alive,
@@ -79,10 +80,10 @@ class Database:
         return self._last_use_failed or now - min(self._borrowed_at.copy().values(), default=now) > _STALL_SECONDS
 
     def connection(self) -> AbstractContextManager[Connection[Any]]:
-        """A connection for as long as the block lasts; hold it for statements only, never while a provider is called.
+        """Borrow a connection for the duration of the block. Never hold it while calling a provider.
 
-        Raises ``DatabaseUnavailableError`` when there is none in time, it breaks or takes no writes; what the block
-        did may then have been committed or not. Other errors of the database pass through.
+        Raises ``DatabaseUnavailableError`` if no connection is free in time, or if it breaks or is read-only. The
+        block's changes may or may not have been committed in that case. Other database errors propagate.
         """
         return self._borrow_within(self._quota) if self._quota else self.shared_connection()
 
@@ -90,7 +91,7 @@ class Database:
     def _borrow_within(self, quota: threading.Semaphore) -> Iterator[Connection[Any]]:
         if not quota.acquire(timeout=self._pool.timeout):
             error = PoolTimeout("all of the channel's connections are in use")
-            raise _unavailable(error) from error
+            raise _make_unavailable_error(error) from error
         key = object()
         try:
             with self.shared_connection() as connection:
@@ -107,74 +108,76 @@ class Database:
 
     @contextmanager
     def shared_connection(self) -> Iterator[Connection[Any]]:
-        """Like ``connection``, but not counted against the quota of a channel view."""
+        """Borrow a connection without counting it against the quota of a channel view."""
         try:
             self._pool.open()
-            # Not by the pool's own context manager, which would commit: in autocommit there is nothing to. What a block
-            # left open is rolled back when its connection comes back.
+            # The pool's context manager would commit, which autocommit does not need. A transaction left open is rolled
+            # back when the connection is returned.
             connection = self._pool.getconn()
             try:
                 yield connection
             except psycopg.errors.ReadOnlySqlTransaction:
-                # After a fail-over it is healthy, but at the standby: only a new one may lead to the primary.
+                # After a failover, this connection points to the standby. Only a new one can reach the primary.
                 connection.close()
                 raise
             finally:
                 self._pool.putconn(connection)
-        except _AWAY as error:
-            raise _unavailable(error) from error
+        except _UNAVAILABLE_ERRORS as error:
+            raise _make_unavailable_error(error) from error
 
     @contextmanager
-    def connection_apart(self) -> Iterator[Connection[Any]]:
-        """As ``connection``, but opened for this block alone: what takes minutes must not keep one from the senders."""
+    def dedicated_connection(self) -> Iterator[Connection[Any]]:
+        """Open a connection outside the pool, so that long jobs do not take one from the worker threads."""
         try:
             with closing(self._sessions.open()) as connection:
                 yield connection
-        except _AWAY as error:
-            raise _unavailable(error) from error
+        except _UNAVAILABLE_ERRORS as error:
+            raise _make_unavailable_error(error) from error
 
-    def persist(
-        self, operation: Callable[[Connection[Any]], T], *, patience_seconds: float, until_stop: bool = True
+    def run_with_retries(
+        self, operation: Callable[[Connection[Any]], T], *, timeout_seconds: float, interruptible: bool = True
     ) -> tuple[T, int]:
-        """Run ``operation`` until it gets through, or ``patience_seconds`` have passed; also returns which try it was.
+        """Run ``operation``, retrying while the database is unavailable. Return its result and the number of tries.
 
-        A try that broke off may have been committed, so ``operation`` must bear to be repeated. Pauses grow, with
-        jitter. Raises ``DatabaseUnavailableError`` when patience is at an end, or after ``stop`` if ``until_stop``.
+        An interrupted try may have committed, so ``operation`` must be safe to repeat. Retries use exponential backoff
+        with jitter.
+
+        Raises ``DatabaseUnavailableError`` after ``timeout_seconds``, or after ``stop`` if ``interruptible`` is set.
         """
-        give_up_at = time.monotonic() + patience_seconds
+        give_up_at = time.monotonic() + timeout_seconds
         tries = 1
         while True:
             try:
                 with self.connection() as connection:
                     return operation(connection), tries
             except DatabaseUnavailableError as error:
-                pause = min(_LONGEST_PAUSE_SECONDS, _FIRST_PAUSE_SECONDS * 2 ** min(tries - 1, 10))
+                pause = min(_MAX_PAUSE_SECONDS, _FIRST_PAUSE_SECONDS * 2 ** min(tries - 1, 10))
                 pause *= 0.5 + random.random() / 2  # noqa: S311 - jitter, not a secret
                 if time.monotonic() + pause > give_up_at:
                     raise
                 self._signals.emit(DatabaseUnavailable(self._process, str(error), pause))
-                if until_stop and self._stopping.wait(pause):
+                if interruptible and self._stopping.wait(pause):
                     raise
-                if not until_stop:
+                if not interruptible:
                     time.sleep(pause)
                 tries += 1
 
     def stop(self) -> None:
-        """End the patience of those who wait ``until_stop``: the process wants to leave."""
+        """Abort interruptible retries, because the process is shutting down."""
         self._stopping.set()
 
     def close(self) -> None:
-        """Let all connections go."""
+        """Close all connections."""
         self._pool.close()
 
 
 def _require_alive(connection: Connection[Any]) -> None:
-    """Poolers and restarts end sessions that nobody used for a while: the pool takes another one then."""
+    """Raise if a pooler or a restart has closed an idle connection, so that the pool picks another."""
     if not is_alive(connection):
-        # The pool would hand it out again.
+        # Otherwise the pool would reuse it.
         connection.close()
         raise psycopg.OperationalError("the server ended the session")
 
 
-def _unavailable(error: Exception) -> DatabaseUnavailableError:
+def _make_unavailable_error(error: Exception) -> DatabaseUnavailableError:
     return DatabaseUnavailableError(f"database: {type(error).__name__}. See the server's log.")

@@ -1,4 +1,4 @@
-"""A bound on what a question may cost the database that also carries the mail."""
+"""Limits the cost of read queries, so that they do not slow down delivery."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from psycopg import Connection
 
 from outbox_mail.errors import OutboxMailError
 
-BY_INDEX: Final = {"enable_seqscan": "off", "jit": "off"}
-"""Planner settings by which no statement reads a whole table for a few rows, however old the statistics are.
+INDEX_SCAN_SETTINGS: Final = {"enable_seqscan": "off", "jit": "off"}
+"""Planner settings that avoid full table scans, even with stale statistics.
 
-Before PostgreSQL 18 they make a scan that can't be avoided, as of a table with five rows, seem very expensive. JIT
-would then spend seconds on compiling what runs in a millisecond.
+Before PostgreSQL 18, disabling sequential scans inflates the cost of an unavoidable one, even on a tiny table. JIT
+would then spend seconds compiling a query that runs in a millisecond.
 """
 
 
 def set_for_transaction(connection: Connection[Any], parameters: Mapping[str, str]) -> None:
-    """Set server parameters until the transaction ends, which works behind a transaction pooler, too."""
+    """Set server parameters for the current transaction. This also works behind a transaction pooler."""
     connection.execute(
         "SELECT set_config(p.name, p.value, true) FROM unnest(%s::text[], %s::text[]) p(name, value)",
         [list(parameters), list(parameters.values())],
@@ -28,15 +28,17 @@ def set_for_transaction(connection: Connection[Any], parameters: Mapping[str, st
 
 
 @contextmanager
-def bounded(connection: Connection[Any], seconds: float, *, advice: str) -> Iterator[None]:
-    """One read-only transaction whose statements read indexes and are each cancelled after ``seconds``.
+def read_with_timeout(connection: Connection[Any], seconds: float, *, advice: str) -> Iterator[None]:
+    """Open a read-only transaction that prefers index scans and cancels each statement after ``seconds``.
 
-    Raises ``OutboxMailError`` with ``advice`` when one was.
+    Raises ``OutboxMailError``, including ``advice``, if a statement times out.
     """
     try:
         with connection.transaction():
             connection.execute("SET TRANSACTION READ ONLY")
-            set_for_transaction(connection, {"statement_timeout": str(max(1, int(seconds * 1000))), **BY_INDEX})
+            set_for_transaction(
+                connection, {"statement_timeout": str(max(1, int(seconds * 1000))), **INDEX_SCAN_SETTINGS}
+            )
             yield
     except psycopg.errors.QueryCanceled:
-        raise OutboxMailError(f"database: no answer within {seconds:g} s. {advice}") from None
+        raise OutboxMailError(f"database: the query timed out after {seconds:g} s. {advice}") from None

@@ -1,1 +1,1 @@
-"""From an id to SENT, for any channel. Start with ``delivery.py``."""
+"""Claims, sends and records messages for any channel. Start with ``delivery.py``."""

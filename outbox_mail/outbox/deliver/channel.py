@@ -1,4 +1,4 @@
-"""What a kind of message brings along: its table, how a row is prepared, and how it is handed to a provider."""
+"""The interface that a channel (email or events) implements to have its messages delivered."""
 
 from __future__ import annotations
 
@@ -11,22 +11,23 @@ from psycopg import Connection
 
 from outbox_mail.errors import BusyError
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
-from outbox_mail.outbox.deliver.provider import Prepared
+from outbox_mail.outbox.deliver.provider import PreparedMessage
 from outbox_mail.outbox.records import Outbox
 
 
 @dataclass(frozen=True, slots=True)
-class Policy:
-    """What holds for all messages of one kind. None: as the settings say."""
+class DeliveryPolicy:
+    """Delivery rules for one kind of message. A value of None falls back to the settings."""
 
     max_attempts: int | None = None
     expires_after_seconds: float | None = None
     duplicate_rather_than_late: bool = False
-    """After an unknown outcome it may go by another provider at once."""
-    copies_matter: bool = True
-    """After ``max_attempts`` of unknown outcome it ends FAILED, however long its provider takes nothing."""
-    waits_alone: bool = True
-    """While its provider says that nothing passes just now, it waits without an attempt, even if others do pass."""
+    """Whether the message may fail over immediately after an unknown outcome."""
+    duplicates_matter: bool = True
+    """Whether ``max_attempts`` unknown outcomes fail the message, even during a provider outage."""
+    trusts_reach: bool = True
+    """Whether the message waits without using an attempt when its provider reports an outage, even if others succeed.
+    """
 
 
 @runtime_checkable
@@ -34,29 +35,29 @@ class SecretStore(Protocol):
     """An optional interface for a channel whose rows contain secrets."""
 
     def remove_secrets(self, connection: Connection[Any], ids: Sequence[UUID]) -> None:
-        """Remove the secrets from partly delivered rows, which become SENT without ``Prepared.remains``."""
+        """Remove the secrets from partly delivered rows, which become SENT without ``PreparedMessage.remains``."""
 
 
 class Channel(Protocol):
-    """One instance serves all threads of a process."""
+    """Reads and prepares one type of message. Implementations must be thread-safe."""
 
     @property
     def outbox(self) -> Outbox:
-        """Its tables."""
+        """The channel's table and column names."""
 
     def at_most_once(self) -> Sequence[str]:
-        """The kinds whose messages are never sent a second time. Raises ``TemplateError`` when it can't be told."""
+        """Return the message kinds that must never be sent twice. Raise ``TemplateError`` if they cannot be read."""
 
-    def policy(self, kind: str) -> Policy:
-        """What holds for messages of this kind."""
+    def policy(self, kind: str) -> DeliveryPolicy:
+        """Return the delivery policy for a kind of message."""
 
     def read(self, row: Mapping[str, Any]) -> ClaimedMessage:
-        """The message of a claimed row. Nothing in the row is trusted, and no content of it makes this fail."""
+        """Build a message from a claimed row. The row is untrusted, and invalid content must not raise."""
 
-    def prepare(self, message: Any) -> Prepared:
-        """Make what ``read`` returned ready for a provider. Raises ``DeliveryError`` with its class when that fails."""
+    def prepare(self, message: Any) -> PreparedMessage:
+        """Prepare a message from ``read`` for sending. Raise a classified ``DeliveryError`` on failure."""
 
-    def alike(
+    def find_same_limit(
         self, connection: Connection[Any], routes: Any, message: Any, busy: BusyError, ids: Collection[UUID]
     ) -> list[UUID]:
-        """Which of ``ids`` would meet the limit that ``message`` has met."""
+        """Return the ``ids`` that would hit the same rate limit as ``message``."""

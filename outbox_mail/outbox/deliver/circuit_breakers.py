@@ -28,7 +28,7 @@ _DATABASE_TIMEOUT_SECONDS: Final = 900.0
 _LOCAL_PART: Final = re.compile(r"(?:\"[^\"]*\"|[^\s<>\"'(),:;@]+)@")
 
 
-class Breakers:
+class CircuitBreakers:
     """The circuit breakers of one channel. Thread-safe; sends no statement while nothing fails."""
 
     def __init__(
@@ -105,7 +105,7 @@ class Breakers:
     def reroute_parked(self) -> None:
         """Let messages that are parked for one provider try their other providers again."""
         if self._outbox.route is None:
-            self._run(lambda connection: circuit_breaker.look_again(connection, self._outbox))
+            self._run(lambda connection: circuit_breaker.reroute_parked(connection, self._outbox))
 
     def collect_refund(self, provider: str, message_id: UUID) -> None:
         """Apply a refund that another worker granted before this message's failure was stored."""
@@ -128,7 +128,9 @@ class Breakers:
             return self._run(run)
 
     def _run(self, operation: Callable[[Connection[Any]], T]) -> T:
-        return self._database.persist(operation, patience_seconds=_DATABASE_TIMEOUT_SECONDS, until_stop=False)[0]
+        return self._database.run_with_retries(
+            operation, timeout_seconds=_DATABASE_TIMEOUT_SECONDS, interruptible=False
+        )[0]
 
 
 def _describe_cause(error: DeliveryError, provider: str) -> Failure:

@@ -1,4 +1,4 @@
-"""A claimed row, as far as the core knows it."""
+"""The channel-neutral fields of a claimed row."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class ProviderHold(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClaimedMessage:
-    """The columns that steer. A channel's own message adds its content and says of what ``kind`` it is."""
+    """The fields that control a message's delivery. Each channel's subclass adds the content and defines ``kind``."""
 
     id: UUID
     claims: int
@@ -38,10 +38,10 @@ class ClaimedMessage:
     ordering_key: str | None = None
     at_most_once: bool = False
     outcomes: Mapping[str, Mapping[str, Any]] | None = None
-    """Per recipient, when an earlier attempt settled some; one with ``state`` accepted or refused is done."""
+    """Per-recipient outcomes of earlier attempts. Accepted and refused recipients are not retried."""
     trace_context: Mapping[str, str] | None = None
     bound_to: str | None = None
-    """The only provider that it may go by just now: there its outcome is unknown."""
+    """The only provider that may be used for now, because an attempt there had an unknown outcome."""
     provider_holds: Sequence[Sequence[Any]] | None = None
     """The fields of each ``ProviderHold``."""
     provider_failures: Mapping[str, str] | None = None
@@ -68,5 +68,5 @@ class ClaimedMessage:
 
     @property
     def kind(self) -> str:
-        """What policies, holds and metrics go by."""
+        """The category that policies, holds and metrics use, such as an email's template name."""
         raise NotImplementedError

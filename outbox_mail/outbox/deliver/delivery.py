@@ -1,4 +1,4 @@
-"""One message, from its claim to SENT."""
+"""Delivers a single message, from claiming it to recording the outcome."""
 
 from __future__ import annotations
 
@@ -25,17 +25,23 @@ from outbox_mail.errors import (
 )
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.db.pool import Database
-from outbox_mail.outbox.deliver.channel import Channel, Policy, SecretStore
+from outbox_mail.outbox.deliver.channel import Channel, DeliveryPolicy, SecretStore
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.classify import classify, fingerprint
-from outbox_mail.outbox.deliver.dispatch import Dispatch, DispatchResult
-from outbox_mail.outbox.deliver.outcomes import as_json, failure_of, refusal_of, states_of, words_of
-from outbox_mail.outbox.deliver.provider import Deadline, Prepared, SendResult, State
-from outbox_mail.outbox.deliver.recorder import Countdowns, Ledger
+from outbox_mail.outbox.deliver.dispatch import Dispatcher, DispatchResult
+from outbox_mail.outbox.deliver.outcomes import (
+    build_failure,
+    build_rejection_failure,
+    format_rejections,
+    merge_recipient_states,
+    serialize_outcomes,
+)
+from outbox_mail.outbox.deliver.provider import Deadline, PreparedMessage, SendResult, State
+from outbox_mail.outbox.deliver.recorder import OutcomeRecorder, RetryScheduler
 from outbox_mail.outbox.deliver.retry import RetryPolicy
 from outbox_mail.outbox.holds.parking import park
 from outbox_mail.outbox.holds.provider_records import read_history
-from outbox_mail.outbox.holds.throttle import pace_hold
+from outbox_mail.outbox.holds.throttle import upsert_throttle
 from outbox_mail.outbox.policy.failures import decide_alone
 from outbox_mail.outbox.policy.model import Action, Attempt, Decision
 from outbox_mail.outbox.records import Acceptance, Failure
@@ -43,53 +49,53 @@ from outbox_mail.outbox.signals import Signals
 
 _log = logging.getLogger(__name__)
 
-_GIVE_BACK_PATIENCE_SECONDS: Final = 60.0
+_UNPUBLISH_TIMEOUT_SECONDS: Final = 60.0
 
 Span = Callable[[Any], AbstractContextManager[object]]
-Following = Callable[[], UUID | None]
+NextIdSupplier = Callable[[], UUID | None]
 
 
-class Met(NamedTuple):
-    """A message that met a limit, and the hold under which it waits now."""
+class RateLimitHit(NamedTuple):
+    """A message that hit a rate limit, and the hold under which it is parked."""
 
     message: ClaimedMessage
     busy: BusyError
     hold_id: int
 
 
-class After(NamedTuple):
-    """What is to be done after a message."""
+class DeliveryResult(NamedTuple):
+    """Follow-up work for the caller after a delivery attempt."""
 
-    next_in_turn: tuple[Priority, UUID] | None = None
-    """The next message of its ordering key."""
-    met: Met | None = None
-    """The limit that it met, and that others may meet: see ``Delivery.park_alike``."""
+    next_in_order: tuple[Priority, UUID] | None = None
+    """The next message with the same ordering key."""
+    limit_hit: RateLimitHit | None = None
+    """The rate limit that the message hit, if any. See ``Delivery.park_same_limit``."""
     needs_isolation: bool = False
     """The message is a suspect and was not claimed: deliver it again when nothing else is in flight."""
 
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """The parts that delivering needs. One instance serves all threads of a process."""
+    """Delivers the messages of one channel. Thread-safe."""
 
     channel: Channel
     database: Database
-    dispatch: Dispatch
+    dispatch: Dispatcher
     retry_policy: RetryPolicy
     signals: Signals
     deadline_seconds: float
     send_within_seconds: float
-    """So long after its claim a message is not sent any more: the reaper may soon give it to somebody else."""
-    countdowns: Countdowns | None = None
-    """None: the table alone carries every wait."""
+    """The time after a claim within which sending must finish, before the reaper can release the row."""
+    countdowns: RetryScheduler | None = None
+    """Schedules retries through the broker. If None, the relay publishes them when they are due."""
     span: Span = nullcontext
-    """Traces the way of one message."""
+    """Creates the tracing span for a message."""
     staging: str | None = None
-    """The rules by which messages are kept from their recipients where this is not production."""
-    _ledger: Ledger = field(init=False, repr=False, compare=False)
+    """The staging rule that keeps messages from their real recipients, or None in production."""
+    _recorder: OutcomeRecorder = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        ledger = Ledger(
+        recorder = OutcomeRecorder(
             self.database,
             self.channel.outbox,
             self.signals,
@@ -98,49 +104,58 @@ class Delivery:
             countdowns=self.countdowns,
             remove_secrets=self.channel.remove_secrets if isinstance(self.channel, SecretStore) else None,
         )
-        object.__setattr__(self, "_ledger", ledger)
+        object.__setattr__(self, "_recorder", recorder)
 
-    def deliver(self, id_: UUID, following: Following | None = None) -> After:
-        """Claim one message, prepare it, send it with no connection held, and record at once what became of it.
+    def deliver(self, id_: UUID, get_next_id: NextIdSupplier | None = None) -> DeliveryResult:
+        """Claim, prepare and send a message, then record the outcome. No database connection is held while sending.
 
-        ``following`` gives the id that this thread calls with next, if it knows it by then. Omit it only if the
-        process has no other delivery in flight: a suspect is claimed only then.
+        ``get_next_id`` returns the id that this thread will deliver next, if known. Omit it only if the process has no
+        other delivery in flight: a suspect is claimed only then.
 
-        Never raises for anything that is wrong with the message or the provider: that ends in the row. Raises
-        ``DatabaseUnavailableError`` when the database stays away: before the claim nothing has happened to the message,
-        after it the reaper frees the row.
+        Message and provider errors are stored on the row, not raised. Raises ``DatabaseUnavailableError`` if the
+        database stays unavailable. The message is then either unchanged, or claimed and later released by the reaper.
         """
-        row = self._ledger.claim(id_, self.channel.at_most_once, isolated=following is None)
+        row = self._recorder.claim(id_, self.channel.at_most_once, isolated=get_next_id is None)
         if isinstance(row, str):
-            return After(needs_isolation=row == "suspect")
+            return DeliveryResult(needs_isolation=row == "suspect")
         message = self.channel.read(row)
         with self.span(message):
-            met = self._deliver(message, row, following or (lambda: None))
-        return After(self._ledger.next_in_turn(message), met)
+            limit_hit = self._deliver(message, row, get_next_id or (lambda: None))
+        return DeliveryResult(self._recorder.next_in_order(message), limit_hit)
 
-    def _deliver(self, message: ClaimedMessage, row: Mapping[str, Any], following: Following) -> Met | None:
-        began_at = None
+    def _deliver(
+        self, message: ClaimedMessage, row: Mapping[str, Any], get_next_id: NextIdSupplier
+    ) -> RateLimitHit | None:
+        started_at = None
         try:
-            _require_worth(self.channel.policy(message.kind), row)
+            _raise_if_expired(self.channel.policy(message.kind), row)
             prepared = self.channel.prepare(message)
             describe = partial(self._describe, message, prepared)
-            began_at = time.monotonic()
+            started_at = time.monotonic()
             sent = self.dispatch.send(message, prepared, self._get_deadline(row), describe)
-            send_seconds = time.monotonic() - began_at
+            send_seconds = time.monotonic() - started_at
         except Exception as error:  # noqa: BLE001 - the row must not stay SENDING, whatever a component raises
-            known = error if isinstance(error, DeliveryError) else _unexpected(message, error, sending=bool(began_at))
-            self._apply(message, decide_alone(classify(known), self._describe(message, None, "")), failure_of(known))
+            classified = (
+                error
+                if isinstance(error, DeliveryError)
+                else _report_unexpected(message, error, sending=bool(started_at))
+            )
+            self._apply(
+                message,
+                decide_alone(classify(classified), self._describe(message, None, "")),
+                build_failure(classified),
+            )
             return None
         if isinstance(sent.error, BusyError):
             return self._wait_for_slot(message, sent.error)
         if sent.decision and not _is_settled(sent):
             self._apply(message, sent.decision, _describe_failure(sent), sent.hold_id)
         elif sent.result:
-            self._record_result(message, prepared, sent.provider, sent.result, send_seconds, following)
+            self._record_result(message, prepared, sent.provider, sent.result, send_seconds, get_next_id)
         self.dispatch.finish(message, sent, describe)
         return None
 
-    def _describe(self, message: ClaimedMessage, prepared: Prepared | None, provider: str) -> Attempt:
+    def _describe(self, message: ClaimedMessage, prepared: PreparedMessage | None, provider: str) -> Attempt:
         policy = self.channel.policy(message.kind)
         traits = message.get_traits() | {"domain": ",".join(sorted(set(prepared.domains if prepared else ())))}
         return Attempt(
@@ -154,8 +169,8 @@ class Delivery:
             traits={name: fingerprint(value) for name, value in traits.items()},
             urgent=message.priority == Priority.HIGH,
             at_most_once=message.at_most_once,
-            duplicates_matter=policy.copies_matter,
-            trusts_reach=policy.waits_alone,
+            duplicates_matter=policy.duplicates_matter,
+            trusts_reach=policy.trusts_reach,
             history=read_history(message.failure_history, provider),
         )
 
@@ -164,44 +179,44 @@ class Delivery:
         held_in_seconds = row["held_in_seconds"]
         held_at = math.inf if held_in_seconds is None else row["claimed_at"] + held_in_seconds
         if now >= until:
-            # This process stood still, or the database took its time: nothing was sent, and no attempt is counted.
+            # The process stalled or the database was slow. Nothing was sent, so no attempt is counted.
             raise DeliveryError(
-                "late", "not sent within the lease: the worker stood still", error_class=ErrorClass.UNAVAILABLE
+                "late", "not sent within the lease because the worker stalled", error_class=ErrorClass.UNAVAILABLE
             )
         return Deadline(min(now + self.deadline_seconds, until, held_at), held_at)
 
     def _record_result(
         self,
         message: ClaimedMessage,
-        prepared: Prepared,
+        prepared: PreparedMessage,
         provider: str,
         result: SendResult,
         send_seconds: float,
-        following: Following,
+        get_next_id: NextIdSupplier,
     ) -> None:
         # A recipient that is still deferred has no attempts left.
         outcomes = {
             address: replace(outcome, state=State.REFUSED) if outcome.state is State.DEFERRED else outcome
             for address, outcome in result.outcomes.items()
         }
-        states = states_of(message, outcomes)
+        states = merge_recipient_states(message, outcomes)
         if State.ACCEPTED not in states:
-            return self._ledger.fail(
-                message, refusal_of(ErrorClass.PERMANENT, "recipients_refused", provider, outcomes)
+            return self._recorder.fail(
+                message, build_rejection_failure(ErrorClass.PERMANENT, "recipients_refused", provider, outcomes)
             )
         refused = states.count(State.REFUSED)
-        words = "; ".join(filter(None, (words_of(outcomes), result.remark)))
+        note = "; ".join(filter(None, (format_rejections(outcomes), result.remark)))
         acceptance = Acceptance(
             message.id,
             provider,
             result.provider_message_id,
-            as_json(outcomes) if refused or message.outcomes else None,
-            ("some_recipients_refused" if refused else result.remark_code, words) if refused or words else None,
+            serialize_outcomes(outcomes) if refused or message.outcomes else None,
+            ("some_recipients_refused" if refused else result.remark_code, note) if refused or note else None,
             prepared.made_of,
             prepared.remains,
         )
-        return self._ledger.accept(
-            message, acceptance, send_seconds=send_seconds, refused_recipients=refused, following=following()
+        return self._recorder.accept(
+            message, acceptance, send_seconds=send_seconds, refused_recipients=refused, next_id=get_next_id()
         )
 
     def _apply(self, message: ClaimedMessage, decision: Decision, failure: Failure, hold_id: int | None = None) -> None:
@@ -210,62 +225,64 @@ class Delivery:
             case Action.FAIL | Action.SKIP:
                 if unknown:
                     failure = replace(failure, code="outcome_unknown", message=f"{failure.code}: {failure.message}")
-                self._ledger.fail(message, failure)
+                self._recorder.fail(message, failure)
             case Action.RETRY:
                 if unknown and failure.provider and not self.channel.policy(message.kind).duplicate_rather_than_late:
                     failure = replace(failure, bound_seconds=self.dispatch.bound_seconds(failure.provider))
-                self._ledger.retry(message, failure, self.retry_policy.spread(decision.delay_seconds))
+                self._recorder.retry(message, failure, self.retry_policy.spread(decision.delay_seconds))
             case Action.THROTTLE:
                 throttled = replace(failure, error_class=ErrorClass.TRANSIENT, code="limit_reached")
                 self._release(message, throttled, decision.delay_seconds)
             case Action.WAIT:
                 self._release(message, failure, decision.delay_seconds)
             case Action.PARK:
-                # A rejected urgent message goes behind the untried ones. All others keep their place.
+                # A rejected urgent message goes behind the untried ones. All others keep their position.
                 rejected_urgent = message.priority == Priority.HIGH and failure.code != "provider_held"
                 self._release(message, failure, 0.0 if rejected_urgent else None, hold_id=hold_id)
 
-    def _wait_for_slot(self, message: ClaimedMessage, busy: BusyError) -> Met | None:
-        pace, outbox = busy.pace_per_second, self.channel.outbox
+    def _wait_for_slot(self, message: ClaimedMessage, busy: BusyError) -> RateLimitHit | None:
+        rate, outbox = busy.pace_per_second, self.channel.outbox
         scope, value = ("recipient_domain", busy.domain) if busy.domain else ("provider", busy.provider)
         hold_id = None
-        if pace:
-            hold_id = self._ledger.write(
-                lambda connection: pace_hold(connection, outbox, scope, value, pace, guessed=busy.guessed)
+        if rate:
+            hold_id = self._recorder.write(
+                lambda connection: upsert_throttle(connection, outbox, scope, value, rate, guessed=busy.guessed)
             )
-        waits = Failure(ErrorClass.TRANSIENT, "limit_reached", str(busy), busy.provider)
-        self._release(message, waits, None if hold_id else busy.retry_after_seconds, hold_id=hold_id)
-        return Met(message, busy, hold_id) if hold_id else None
+        failure = Failure(ErrorClass.TRANSIENT, "limit_reached", str(busy), busy.provider)
+        self._release(message, failure, None if hold_id else busy.retry_after_seconds, hold_id=hold_id)
+        return RateLimitHit(message, busy, hold_id) if hold_id else None
 
-    def park_alike(self, met: Met, ids: Collection[UUID]) -> list[UUID]:
-        """Park those of ``ids`` that would meet the same limit; returns which.
+    def park_same_limit(self, limit_hit: RateLimitHit, ids: Collection[UUID]) -> list[UUID]:
+        """Park the ``ids`` that would hit the same rate limit, and return them.
 
-        A backlog for one provider comes in whole batches. Claimed and prepared one by one, only to be given back, it
-        would keep the senders from everybody else's messages: behind 5,000, those waited for 30 s and not for 10.
+        A backlog for one provider arrives in batches. Claiming and preparing each message only to release it would
+        occupy the worker threads: behind 5,000 such messages, others would wait 30 s instead of 10 s.
         """
         with suppress(DatabaseUnavailableError), self.database.connection() as connection:
-            if alike := self.channel.alike(connection, self.dispatch.routes, met.message, met.busy, ids):
-                return park(connection, self.channel.outbox, alike, met.hold_id)
+            if matching := self.channel.find_same_limit(
+                connection, self.dispatch.routes, limit_hit.message, limit_hit.busy, ids
+            ):
+                return park(connection, self.channel.outbox, matching, limit_hit.hold_id)
         return []
 
     def _release(
         self, message: ClaimedMessage, failure: Failure, seconds: float | None, *, hold_id: int | None = None
     ) -> None:
-        self._ledger.release(message, failure, seconds and self.retry_policy.spread(seconds), hold_id=hold_id)
+        self._recorder.release(message, failure, seconds and self.retry_policy.spread(seconds), hold_id=hold_id)
 
-    def give_back(self, ids: Sequence[UUID]) -> None:
-        """Nobody here delivers these after all: the relay publishes them again when they are due.
+    def unpublish(self, ids: Sequence[UUID]) -> None:
+        """Return unclaimed ids to the relay, which republishes them when they are due.
 
-        It also finds what could not be given back, as the database stayed away, only later.
+        If the database is unavailable, the relay still recovers them after its republish timeout.
         """
         try:
-            self.database.persist(
+            self.database.run_with_retries(
                 lambda connection: relay_queries.unpublish(connection, self.channel.outbox, ids),
-                patience_seconds=_GIVE_BACK_PATIENCE_SECONDS,
+                timeout_seconds=_UNPUBLISH_TIMEOUT_SECONDS,
             )
         except DatabaseUnavailableError as error:
             _log.warning(
-                "not_given_back",
+                "unpublish_failed",
                 extra={"channel": self.channel.outbox.name, "messages": len(ids), "error": cause_of(error)},
             )
 
@@ -279,30 +296,28 @@ def _is_settled(sent: DispatchResult) -> bool:
 def _describe_failure(sent: DispatchResult) -> Failure:
     error, result = sent.error, sent.result
     if isinstance(error, HeldError) and error.cause:
-        return failure_of(error.cause)
+        return build_failure(error.cause)
     if not isinstance(error, DeliveryError):
         return Failure(ErrorClass.TRANSIENT, "provider_held", str(error), sent.provider)
     if result is None or result.cut_short:
-        return failure_of(error, result.outcomes if result else None)
-    failure = refusal_of(error.error_class, error.code, sent.provider, result.outcomes)
+        return build_failure(error, result.outcomes if result else None)
+    failure = build_rejection_failure(error.error_class, error.code, sent.provider, result.outcomes)
     if error.error_class is not ErrorClass.PERMANENT:
         return failure
     # The provider may be at fault, so only the refusals that name their recipient as the cause are final.
     final = {address: outcome for address, outcome in result.outcomes.items() if outcome.reach is Reach.ONE}
-    return replace(failure, outcomes=as_json(final))
+    return replace(failure, outcomes=serialize_outcomes(final))
 
 
-def _require_worth(policy: Policy, row: Mapping[str, Any]) -> None:
-    """A kind may say how long its messages are worth sending; a row that says so itself was looked at by the claim."""
-    worth_seconds = policy.expires_after_seconds
-    if worth_seconds is not None and not row["expires"] and row["age_seconds"] > worth_seconds:
-        raise DeliveryError(
-            "expired", f"not sent within {worth_seconds:g} s, after which its template says that it is worthless"
-        )
+def _raise_if_expired(policy: DeliveryPolicy, row: Mapping[str, Any]) -> None:
+    """Raise if the message is older than its policy allows. The claim already checks an explicit ``expires_at``."""
+    expiry_seconds = policy.expires_after_seconds
+    if expiry_seconds is not None and not row["expires"] and row["age_seconds"] > expiry_seconds:
+        raise DeliveryError("expired", f"not sent within the template's expiry time of {expiry_seconds:g} s")
 
 
-def _unexpected(message: ClaimedMessage, error: Exception, *, sending: bool) -> DeliveryError:
-    # The traceback's source lines hold no values of the row, unlike the exception's text.
+def _report_unexpected(message: ClaimedMessage, error: Exception, *, sending: bool) -> DeliveryError:
+    # The exception's text may contain values from the row; the traceback's source lines do not.
     _log.error(
         "delivery_internal_error",
         extra={

@@ -11,12 +11,12 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import BusyError, DeliveryError, ErrorClass, HeldError, ProviderError, Reach
-from outbox_mail.outbox.deliver.circuit_breakers import Breakers
+from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage, ProviderHold
 from outbox_mail.outbox.deliver.classify import classify, find_error, has_acceptance
-from outbox_mail.outbox.deliver.outcomes import states_of
-from outbox_mail.outbox.deliver.provider import Deadline, Prepared, Provider, SendResult, State
-from outbox_mail.outbox.deliver.rate_limiter import Limiter
+from outbox_mail.outbox.deliver.outcomes import merge_recipient_states
+from outbox_mail.outbox.deliver.provider import Deadline, PreparedMessage, Provider, SendResult, State
+from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
 from outbox_mail.outbox.policy.failures import (
     LONG_PAUSE_SECONDS,
     UNSUPPORTED_CODES,
@@ -62,19 +62,19 @@ class Routes(Protocol):
         """Return the preferred provider, followed by the fallbacks."""
 
 
-def _send(provider: Any, prepared: Prepared, deadline: Deadline) -> SendResult:
+def _send(provider: Any, prepared: PreparedMessage, deadline: Deadline) -> SendResult:
     result: SendResult = provider.send(prepared, deadline)
     return result
 
 
 @dataclass(frozen=True, slots=True)
-class Dispatch:
+class Dispatcher:
     """The providers of a channel and the routes to them. Thread-safe."""
 
     providers: Mapping[str, Provider]
     routes: Routes
-    breakers: Breakers
-    limiter: Limiter | None = None
+    breakers: CircuitBreakers
+    limiter: RateLimiter | None = None
     """None disables rate limits and the short pauses that providers request."""
     hand_over: Callable[[Any, Any, Deadline], SendResult] = _send
     """Sends a prepared message through a provider."""
@@ -87,7 +87,7 @@ class Dispatch:
         return self.routes.providers[0] if len(self.providers) == 1 else None
 
     def send(
-        self, message: ClaimedMessage, prepared: Prepared, deadline: Deadline, describe: AttemptFactory
+        self, message: ClaimedMessage, prepared: PreparedMessage, deadline: Deadline, describe: AttemptFactory
     ) -> DispatchResult:
         """Try the message's providers until one accepts it or the policy forbids failing over."""
         order = self._select_providers(message, prepared)
@@ -148,7 +148,7 @@ class Dispatch:
         for provider in self.providers.values():
             provider.close()
 
-    def _select_providers(self, message: ClaimedMessage, prepared: Prepared) -> Sequence[str]:
+    def _select_providers(self, message: ClaimedMessage, prepared: PreparedMessage) -> Sequence[str]:
         if message.bound_to is not None and message.bound_to in self.providers:
             return (message.bound_to,)
         order = self.routes.order(message, prepared.recipients)
@@ -157,7 +157,12 @@ class Dispatch:
         return [name for name in order if self.reaches_all_recipients(self.providers[name], prepared)] or order
 
     def _try_provider(
-        self, name: str, message: ClaimedMessage, prepared: Prepared, deadline: Deadline, describe: AttemptFactory
+        self,
+        name: str,
+        message: ClaimedMessage,
+        prepared: PreparedMessage,
+        deadline: Deadline,
+        describe: AttemptFactory,
     ) -> DispatchResult:
         result = None
         try:
@@ -176,7 +181,7 @@ class Dispatch:
         response, hold_id = classify(error), None
         stalled = result is None and time.monotonic() > deadline.at + _STALL_SECONDS
         # The provider has accepted this message for some recipients, so the others are the problem.
-        partial = result is not None and State.ACCEPTED in states_of(message, result.outcomes)
+        partial = result is not None and State.ACCEPTED in merge_recipient_states(message, result.outcomes)
         if is_message_specific(response) or partial or (stalled and error.error_class is ErrorClass.UNKNOWN):
             decision = decide_alone(response, describe(name))
         elif stalled and error.error_class is not ErrorClass.PERMANENT:
@@ -190,10 +195,12 @@ class Dispatch:
             decision = decision._replace(fail_over=False)
         return DispatchResult(name, result, error, decision, hold_id)
 
-    def _call_provider(self, name: str, message: ClaimedMessage, prepared: Prepared, deadline: Deadline) -> SendResult:
+    def _call_provider(
+        self, name: str, message: ClaimedMessage, prepared: PreparedMessage, deadline: Deadline
+    ) -> SendResult:
         timeout_seconds = _URGENT_SLOT_TIMEOUT_SECONDS if message.priority == Priority.HIGH else _SLOT_TIMEOUT_SECONDS
         limiter = self.limiter
-        with limiter.enter(name, prepared.domains, patience_seconds=timeout_seconds) if limiter else nullcontext():
+        with limiter.enter(name, prepared.domains, timeout_seconds=timeout_seconds) if limiter else nullcontext():
             if time.monotonic() > deadline.held_at - _MAINTENANCE_MARGIN_SECONDS:
                 raise _wait_for_maintenance(name, deadline)
             if not deadline.remaining_seconds():

@@ -1,7 +1,7 @@
-"""What several threads want written at the same time goes out as one statement and one commit.
+"""Combines concurrent writes from several threads into one statement and one commit.
 
-With 48 senders and a provider in memory, a mail takes 0.4 ms of a worker's processor time. If each thread writes alone,
-it takes 0.9 ms; if one thread writes for all others, 0.5 ms.
+With 48 threads and an in-memory provider, an email costs 0.4 ms of worker CPU time, compared with 0.9 ms for separate
+writes and 0.5 ms for a dedicated writer thread.
 """
 
 from __future__ import annotations
@@ -11,42 +11,41 @@ from collections.abc import Callable, Sequence
 from typing import Final, Generic, TypeVar
 
 Request = TypeVar("Request")
-Answer = TypeVar("Answer")
+Result = TypeVar("Result")
 
 
-class _Ticket(Generic[Request, Answer]):
-    __slots__ = ("answer", "called", "error", "group", "request")
+class _Ticket(Generic[Request, Result]):
+    __slots__ = ("error", "group", "request", "result", "wakeup")
 
     def __init__(self, request: Request) -> None:
         self.request: Final = request
-        self.answer: list[Answer] = []
+        self.result: list[Result] = []
         self.error: BaseException | None = None
-        self.group: list[_Ticket[Request, Answer]] = []
-        """Set when this one is to write, for all of them."""
-        self.called = threading.Lock()
-        self.called.acquire()
+        self.group: list[_Ticket[Request, Result]] = []
+        """Set on the group's leader, which writes all of these tickets."""
+        self.wakeup = threading.Lock()
+        self.wakeup.acquire()
 
 
-class GroupCommit(Generic[Request, Answer]):
-    """Gives each thread the answer to its own request, whoever wrote it.
+class GroupCommit(Generic[Request, Result]):
+    """Batches concurrent requests and returns each thread's own result.
 
-    Nothing is waited for to make a group larger: a thread that finds nobody writing writes at once, alone. Those that
-    come while it does are the next group, which one of them writes. So a request waits for the statement under way at
-    most, and groups grow with the load by themselves.
+    If no write is in progress, a request is written immediately. Requests that arrive meanwhile form the next group,
+    which one of their threads writes. A request therefore waits for at most one other write, and groups grow with load.
 
-    ``write`` gets the requests of a group and returns as many answers, in their order. What it raises is raised to all
-    of the group; then each may or may not have been written.
+    ``write`` takes a group's requests and returns their results in the same order. Its exceptions are raised in every
+    thread of the group, and each request may or may not have been written.
     """
 
-    def __init__(self, write: Callable[[Sequence[Request]], Sequence[Answer]]) -> None:
+    def __init__(self, write: Callable[[Sequence[Request]], Sequence[Result]]) -> None:
         self._write = write
         self._lock = threading.Lock()
         self._writing = False
-        self._waiting: list[_Ticket[Request, Answer]] = []
+        self._waiting: list[_Ticket[Request, Result]] = []
 
-    def submit(self, request: Request) -> Answer:
-        """Have ``request`` written; returns its answer when it is committed."""
-        ticket: _Ticket[Request, Answer] = _Ticket(request)
+    def submit(self, request: Request) -> Result:
+        """Write ``request`` and return its result once it is committed."""
+        ticket: _Ticket[Request, Result] = _Ticket(request)
         with self._lock:
             if self._writing:
                 self._waiting.append(ticket)
@@ -54,31 +53,31 @@ class GroupCommit(Generic[Request, Answer]):
                 self._writing = True
                 ticket.group = [ticket]
         if not ticket.group:
-            ticket.called.acquire()
+            ticket.wakeup.acquire()
         if ticket.group:
             self._write_group(ticket.group)
         if ticket.error is not None:
             raise ticket.error
-        return ticket.answer[0]
+        return ticket.result[0]
 
-    def _write_group(self, group: list[_Ticket[Request, Answer]]) -> None:
+    def _write_group(self, group: list[_Ticket[Request, Result]]) -> None:
         try:
-            answers = self._write([ticket.request for ticket in group])
-            for ticket, answer in zip(group, answers, strict=True):
-                ticket.answer.append(answer)
-        except BaseException as error:  # noqa: BLE001 - whatever it is, the others must not wait for ever
+            results = self._write([ticket.request for ticket in group])
+            for ticket, result in zip(group, results, strict=True):
+                ticket.result.append(result)
+        except BaseException as error:  # noqa: BLE001 - the other threads must be woken after any error
             for ticket in group:
                 ticket.error = error
         finally:
-            # First the next group: the database should not idle while the threads of this one wake up.
-            self._pass_on()
+            # Start the next group first, so that the database is not idle while these threads wake up.
+            self._start_next_group()
             for ticket in group[1:]:
-                ticket.called.release()
+                ticket.wakeup.release()
 
-    def _pass_on(self) -> None:
+    def _start_next_group(self) -> None:
         with self._lock:
             group, self._waiting = self._waiting, []
             self._writing = bool(group)
         if group:
             group[0].group = group
-            group[0].called.release()
+            group[0].wakeup.release()

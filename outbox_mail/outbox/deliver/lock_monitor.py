@@ -12,7 +12,7 @@ import psycopg
 
 from outbox_mail.errors import DatabaseUnavailableError
 from outbox_mail.outbox.deliver.delivery import Delivery
-from outbox_mail.outbox.deliver.thread_pool import Senders
+from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool
 
 _POLL_SECONDS: Final = 0.5
 
@@ -26,25 +26,29 @@ _LOCKED_TABLES: Final = """
 _log = logging.getLogger(__name__)
 
 
-def start_lock_monitors(senders: Senders, deliveries: Sequence[Delivery], wait: Callable[[float], bool]) -> None:
+def start_lock_monitors(
+    thread_pool: DeliveryThreadPool, deliveries: Sequence[Delivery], wait: Callable[[float], bool]
+) -> None:
     """Monitor each channel in a thread, if there are several. ``wait`` sleeps, and returns True on shutdown."""
     if len(deliveries) > 1:
         for delivery in deliveries:
-            threading.Thread(target=_monitor, args=(senders, delivery, wait), name="lock monitor", daemon=True).start()
+            threading.Thread(
+                target=_monitor, args=(thread_pool, delivery, wait), name="lock monitor", daemon=True
+            ).start()
 
 
-def _monitor(senders: Senders, delivery: Delivery, wait: Callable[[float], bool]) -> None:
+def _monitor(thread_pool: DeliveryThreadPool, delivery: Delivery, wait: Callable[[float], bool]) -> None:
     channel = delivery.channel.outbox.name
     while not wait(_POLL_SECONDS):
         if not (tables := _find_locked_tables(delivery)):
             continue
         _log.warning("channel_locked", extra={"channel": channel, "tables": sorted(tables)})
-        senders.suspend(delivery)
+        thread_pool.suspend(delivery)
         # The lock may be another channel's, so any sign of recovery resumes. A wrong guess suspends it again.
         while tables <= _find_locked_tables(delivery):
             if wait(_POLL_SECONDS):
                 return
-        senders.resume(delivery)
+        thread_pool.resume(delivery)
         _log.info("channel_unlocked", extra={"channel": channel})
 
 

@@ -1,4 +1,4 @@
-"""What a provider said of a mail and its recipients, as the row keeps it."""
+"""Converts per-recipient provider responses into the values stored on the row."""
 
 from __future__ import annotations
 
@@ -10,32 +10,34 @@ from outbox_mail.outbox.deliver.provider import RecipientOutcome, State
 from outbox_mail.outbox.records import Failure
 
 
-def states_of(message: ClaimedMessage, outcomes: Mapping[str, RecipientOutcome]) -> list[str]:
-    """The last word on each address, this attempt's before earlier ones'."""
+def merge_recipient_states(message: ClaimedMessage, outcomes: Mapping[str, RecipientOutcome]) -> list[str]:
+    """Return the latest state of each recipient. This attempt overrides earlier ones."""
     earlier = {address: str(outcome.get("state")) for address, outcome in (message.outcomes or {}).items()}
     return list((earlier | {address: outcome.state.value for address, outcome in outcomes.items()}).values())
 
 
-def as_json(outcomes: Mapping[str, RecipientOutcome]) -> dict[str, dict[str, str]]:
-    """As the column ``outcomes`` has them."""
+def serialize_outcomes(outcomes: Mapping[str, RecipientOutcome]) -> dict[str, dict[str, str]]:
+    """Convert outcomes to the JSON format of the ``outcomes`` column."""
     return {
         address: {"state": outcome.state.value, "code": outcome.code, "text": outcome.text}
         for address, outcome in outcomes.items()
     }
 
 
-def failure_of(error: DeliveryError, outcomes: Mapping[str, RecipientOutcome] | None = None) -> Failure:
-    """An error, with what was settled for some recipients before it."""
-    return Failure(error.error_class, error.code, str(error), error.provider, as_json(outcomes or {}))
+def build_failure(error: DeliveryError, outcomes: Mapping[str, RecipientOutcome] | None = None) -> Failure:
+    """Build a ``Failure`` from an error and any recipient outcomes received before it."""
+    return Failure(error.error_class, error.code, str(error), error.provider, serialize_outcomes(outcomes or {}))
 
 
-def refusal_of(error_class: ErrorClass, code: str, provider: str, outcomes: Mapping[str, RecipientOutcome]) -> Failure:
-    """The failure of a mail that none of its recipients got."""
-    return Failure(error_class, code, words_of(outcomes), provider, as_json(outcomes))
+def build_rejection_failure(
+    error_class: ErrorClass, code: str, provider: str, outcomes: Mapping[str, RecipientOutcome]
+) -> Failure:
+    """Build the ``Failure`` for a message whose recipients were refused or deferred."""
+    return Failure(error_class, code, format_rejections(outcomes), provider, serialize_outcomes(outcomes))
 
 
-def words_of(outcomes: Mapping[str, RecipientOutcome]) -> str:
-    """What the provider said of those that it did not accept."""
+def format_rejections(outcomes: Mapping[str, RecipientOutcome]) -> str:
+    """Join the provider's replies for the recipients that it did not accept."""
     return "; ".join(
         f"{address}: {outcome.code} {outcome.text}".strip()
         for address, outcome in outcomes.items()

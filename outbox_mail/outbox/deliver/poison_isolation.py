@@ -1,7 +1,7 @@
 """Decides when a process may deliver a suspect: a message that was in flight when a worker died.
 
 A suspect runs with no other delivery in its process, so a second crash affects no other message. Suspects and ordinary
-messages share the process in turns. This module has no I/O, clock or lock; ``Senders`` supplies them.
+messages share the process in turns. This module has no I/O, clock or lock; the thread pool supplies them.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class IsolationSchedule:
     """Tracks the deliveries in flight in one process, and says what may start next."""
 
     def __init__(self, timeout_seconds: float) -> None:
-        """Nothing waits for a delivery that has been running for longer than ``timeout_seconds``."""
+        """Create a schedule that stops waiting for a delivery after ``timeout_seconds``."""
         self._timeout_seconds = timeout_seconds
         self.started_at: Final[dict[Hashable, float]] = {}
         """The start of each delivery in flight, by thread."""

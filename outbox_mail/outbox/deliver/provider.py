@@ -1,4 +1,4 @@
-"""The contract between the core and whatever carries messages away."""
+"""The interface between the outbox core and email providers or event destinations."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from outbox_mail.errors import ErrorClass, ProviderError, Reach
 
 
 class State(StrEnum):
-    """What became of one recipient."""
+    """The delivery state of one recipient."""
 
     ACCEPTED = "accepted"
     REFUSED = "refused"
-    """For good; never tried again."""
+    """Permanently rejected and never retried."""
     DEFERRED = "deferred"
-    """For now; only these recipients are tried again."""
+    """Temporarily rejected. Only deferred recipients are retried."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,97 +30,98 @@ class RecipientOutcome:
     code: str = ""
     text: str = ""
     reach: Reach = Reach.ONE
-    """Of one that is not accepted: ``PERHAPS_ALL`` where its words may be meant for the account."""
+    """The scope of a rejection: ``PERHAPS_ALL`` if the reply might apply to the whole account."""
 
 
 @dataclass(frozen=True, slots=True)
 class SendResult:
-    """The provider took the request. ``outcomes`` has every recipient, unless it was ``cut_short``.
+    """The result of a request that the provider processed.
 
-    At least one recipient was accepted, or all were refused or deferred one by one.
+    Either at least one recipient was accepted, or each was refused or deferred individually. ``outcomes`` covers every
+    recipient unless ``cut_short`` is set.
     """
 
     outcomes: Mapping[str, RecipientOutcome]
     provider_message_id: str | None = None
     retry_after_seconds: float | None = None
     pause_seconds: float | None = None
-    """The provider took this one, and says that it takes no other for so long."""
+    """The pause that the provider requested before the next message."""
     remark: str | None = None
-    """What it said besides of recipients, without telling of whom: kept on the row."""
+    """A provider note about recipients that it did not identify. Stored on the row."""
     remark_code: str = "some_recipients_refused"
-    """What kind of remark it is, as the row's ``error_code``."""
+    """The ``error_code`` stored with ``remark``."""
     cut_short: ProviderError | None = None
-    """What ended it after some recipients were settled. The others have no outcome: they wait, and are not at fault."""
+    """The error that interrupted a partly completed send. Recipients without an outcome are retried later."""
 
     @classmethod
     def all_accepted(cls, recipients: Iterable[str], provider_message_id: str | None = None) -> SendResult:
-        """Every recipient was accepted."""
+        """Return a result in which every recipient was accepted."""
         return cls(dict.fromkeys(recipients, RecipientOutcome(State.ACCEPTED)), provider_message_id)
 
 
 @dataclass(frozen=True, slots=True)
 class Deadline:
-    """A total bound on one send, on the monotonic clock."""
+    """The deadline for a complete send, on the monotonic clock."""
 
     at: float
     held_at: float = math.inf
-    """The provider is held from then on, as planned: a failure shortly before is nobody's fault."""
+    """The start of the provider's next maintenance window. Failures shortly before it are not counted."""
 
     @classmethod
     def after(cls, seconds: float) -> Deadline:
-        """A deadline ``seconds`` from now."""
+        """Return a deadline ``seconds`` from now."""
         return cls(time.monotonic() + seconds)
 
     def remaining_seconds(self) -> float:
-        """What is left, never below zero."""
+        """Return the remaining time, or zero if the deadline has passed."""
         return max(0.0, self.at - time.monotonic())
 
     def share(self, among: int) -> Deadline:
-        """An earlier deadline, which leaves as much time to each of the others ``among`` whom it is shared."""
+        """Return an earlier deadline that divides the remaining time into ``among`` equal parts."""
         return Deadline(time.monotonic() + self.remaining_seconds() / among, self.held_at)
 
     def require(self, doing: str) -> float:
-        """What is left; raises a transient ``ProviderError`` coded ``timeout`` when nothing is."""
+        """Return the remaining seconds, or raise a transient ``ProviderError`` with the code ``timeout``."""
         left = self.at - time.monotonic()
         if left <= 0:
             raise ProviderError("timeout", f"the send deadline passed {doing}", error_class=ErrorClass.TRANSIENT)
         return left
 
 
-class Prepared(Protocol):
+class PreparedMessage(Protocol):
     """A message ready to be handed to a provider."""
 
     @property
     def recipients(self) -> Sequence[str]:
-        """Who is still to be served."""
+        """The recipients that still need the message."""
 
     @property
     def domains(self) -> Sequence[str]:
-        """The domain of each of them: limits may be for one."""
+        """The domain of each recipient, for per-domain rate limits."""
 
     @property
     def made_of(self) -> str | None:
-        """What it was made of beside its row: a UUID, which ``Outbox.made_of`` keeps."""
+        """The UUID of the template snapshot used, if any. Stored in the ``Outbox.made_of`` column."""
 
     @property
     def remains(self) -> Mapping[str, Any] | None:
-        """What its row keeps of its content once it is SENT, where not all of it: see ``Acceptance.remains``."""
+        """The redacted content to store once the message is SENT, or None to keep the original."""
 
 
-class Tokens(Protocol):
-    """What the core wants to know of what a provider can do."""
+class IdempotencySupport(Protocol):
+    """The provider capability that the core needs: deduplication by idempotency token."""
 
     @property
     def idempotency_seconds(self) -> float:
-        """For this long a message that is sent again does not arrive twice; 0: no such promise."""
+        """The period in which the provider deduplicates a repeated message, or 0 if it does not."""
 
 
 class Provider(Protocol):
-    """Whatever carries messages away. How it is handed one is the channel's affair."""
+    """An email provider or event destination. Each channel defines its own method for sending."""
 
     @property
-    def capabilities(self) -> Tokens:
-        """What it can do."""
+    def capabilities(self) -> IdempotencySupport:
+        """The features that the provider supports."""
 
     def close(self) -> None:
-        """Let go of kept connections. Safe to call twice."""
+        """Close any open connections. Safe to call twice."""

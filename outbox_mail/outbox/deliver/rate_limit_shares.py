@@ -10,43 +10,43 @@ from typing import Any, Final
 
 from outbox_mail.errors import DatabaseUnavailableError
 from outbox_mail.outbox.db.pool import Database
-from outbox_mail.outbox.deliver.rate_limit_store import Share
-from outbox_mail.outbox.process_registry import LIMIT_KEYS, QUEUES_TAKEN, process_name, read_worker_details
+from outbox_mail.outbox.deliver.rate_limit_store import LimitShare
+from outbox_mail.outbox.process_registry import CONSUMED_QUEUES, LIMIT_KEYS, get_process_name, read_worker_details
 
 _REFRESH_SECONDS: Final = 5.0
-_NOTHING: Final = Share(10_000, 10_001)
+_MINIMAL_SHARE: Final = LimitShare(10_000, 10_001)
 """The share of a process that has never reached the database: it sends almost nothing."""
 
 
-class OwnShare:
+class LimitShareCalculator:
     """This process's share of each limit of one channel, computed from the workers' heartbeats."""
 
     def __init__(self, database: Database, channel: str, queues: Collection[str]) -> None:
-        """``queues`` are the channel's Celery queues."""
+        """Create a calculator for the channel that uses these Celery ``queues``."""
         self._database, self._channel, self._queues = database, channel, frozenset(queues)
         self._lock = threading.Lock()
         self._workers: dict[str, dict[str, Any]] | None = None
-        self._shares: dict[str, Share] = {}
+        self._shares: dict[str, LimitShare] = {}
         self._refresh_at = 0.0
 
-    def __call__(self, key: str) -> Share:
-        """Return the share of the limit with this ``Gate.key``. It may be a few seconds old."""
+    def __call__(self, key: str) -> LimitShare:
+        """Return the share of the limit with this ``AppliedLimit.key``. It may be a few seconds old."""
         with self._lock:
             if time.monotonic() >= self._refresh_at:
                 with suppress(DatabaseUnavailableError), self._database.connection() as connection:
                     self._workers, self._shares = read_worker_details(connection), {}
                 self._refresh_at = time.monotonic() + _REFRESH_SECONDS
             if self._workers is None:
-                return _NOTHING
+                return _MINIMAL_SHARE
             if key not in self._shares:
                 users = {
                     name: each.get("processes", 1) for name, each in self._workers.items() if self._uses(each, key)
                 }
-                self._shares[key] = compute_share(users, process_name("worker"))
+                self._shares[key] = compute_share(users, get_process_name("worker"))
             return self._shares[key]
 
     def _uses(self, details: Mapping[str, Any], key: str) -> bool:
-        if self._queues.isdisjoint(details.get(QUEUES_TAKEN, self._queues)):
+        if self._queues.isdisjoint(details.get(CONSUMED_QUEUES, self._queues)):
             return False
         if LIMIT_KEYS in details:
             return key in details[LIMIT_KEYS].get(self._channel, ())
@@ -54,8 +54,8 @@ class OwnShare:
         return True
 
 
-def compute_share(users: Mapping[str, int], worker: str) -> Share:
+def compute_share(users: Mapping[str, int], worker: str) -> LimitShare:
     """Return the share of ``worker``, given each user's number of processes. An unlisted worker ranks last."""
     earlier = sum(processes for name, processes in users.items() if name < worker)
     total = sum(users.values())
-    return Share(earlier, total) if worker in users else Share(total, total + 1)
+    return LimitShare(earlier, total) if worker in users else LimitShare(total, total + 1)

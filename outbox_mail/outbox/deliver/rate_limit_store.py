@@ -1,4 +1,4 @@
-"""The slots of limits: which a mail needs, when the next one is, and who has taken them in this process."""
+"""Computes rate-limit slots and tracks their use within one process."""
 
 from __future__ import annotations
 
@@ -11,28 +11,28 @@ from typing import Final, NamedTuple
 from outbox_mail.outbox.deliver.rate_limits import Limit, RateLimits
 
 BURST_SECONDS: Final = 0.01
-"""Slots that nobody took are kept for so long: a moment in which no mail was ready costs nothing."""
+"""Unused slots stay available for this long, so that a brief gap in traffic does not reduce throughput."""
 
 
-class Gate(NamedTuple):
-    """One limit that a mail has to pass."""
+class AppliedLimit(NamedTuple):
+    """A rate or concurrency limit, as it applies to one message."""
 
     key: str
     """The provider's name, or ``@`` and the recipient domain."""
     domain: str | None
-    """None: the limit is the provider's own."""
+    """The recipient domain, or None for a provider's limit."""
     interval_seconds: float
-    """How long after this mail the next one may go; 0 where there is no rate."""
+    """The delay required before the next message, or 0 if the rate is unlimited."""
     concurrency: int | None = None
 
 
 def make_domain_key(domain: str) -> str:
-    """Return the ``Gate.key`` of a recipient domain's limit."""
+    """Return the ``AppliedLimit.key`` of a recipient domain's limit."""
     return f"@{domain}"
 
 
-def gates_of(limits: RateLimits, provider: str, domains: Collection[str]) -> list[Gate]:
-    """The limits that apply to a mail by ``provider`` to recipients of ``domains``."""
+def find_applied_limits(limits: RateLimits, provider: str, domains: Collection[str]) -> list[AppliedLimit]:
+    """Return the limits that apply to a message sent through ``provider`` to recipients in ``domains``."""
     found: list[tuple[str, str | None, Limit | None, int]] = [
         (provider, None, limits.providers.get(provider), max(1, len(domains)))
     ]
@@ -41,91 +41,99 @@ def gates_of(limits: RateLimits, provider: str, domains: Collection[str]) -> lis
             (make_domain_key(name), name, limits.domains.get(name), count) for name, count in Counter(domains).items()
         ]
     return [
-        Gate(key, domain, limit.interval_seconds(recipients), limit.concurrency)
+        AppliedLimit(key, domain, limit.interval_seconds(recipients), limit.concurrency)
         for key, domain, limit, recipients in found
         if limit is not None
     ]
 
 
 class Admission(NamedTuple):
-    """Whether a slot was taken, and in how many seconds it begins; else in how many there may be one.
+    """The result of requesting a rate-limit slot.
 
-    0 then: as many sends as may be are under way, and nobody can tell when one ends.
+    If ``taken``, the slot starts in ``wait_seconds``. Otherwise ``wait_seconds`` estimates when one will be free; 0
+    means that the concurrency limit is reached and the wait is unknown.
     """
 
     taken: bool
     wait_seconds: float
-    gate: Gate | None = None
-    """Whose limit makes the mail wait; None: the provider asked for a pause."""
+    gate: AppliedLimit | None = None
+    """The limit that causes the wait, or None if the provider requested a pause."""
 
 
-def next_slot(now: float, free_at: float, interval_seconds: float) -> tuple[float, float]:
-    """GCRA: when the next mail may go, and what ``free_at`` becomes when it takes that slot.
+def compute_next_slot(now: float, free_at: float, interval_seconds: float) -> tuple[float, float]:
+    """Return the time of the next slot and the new ``free_at``, using the generic cell rate algorithm (GCRA).
 
-    ``free_at`` is when the limit will be as if nothing had been sent. A slot ahead is taken by who waits for it, so
-    that no two wait for the same.
+    ``free_at`` is the time at which the limit has fully reset. Future slots are reserved in advance, so two threads
+    never wait for the same one.
     """
     at = max(now, free_at - BURST_SECONDS)
     return at, max(at, free_at) + interval_seconds
 
 
-class Share(NamedTuple):
-    """This process's part of one limit: it is number ``rank``, from 0, of ``of`` processes that use it."""
+class LimitShare(NamedTuple):
+    """A process's share of a limit: its zero-based ``rank`` among the ``of`` processes that use the limit."""
 
     rank: int
     of: int
 
-    def places(self, concurrency: int) -> int:
-        """Its part of the sends under way; 0 where there are more processes than places and others have them."""
+    def count_slots(self, concurrency: int) -> int:
+        """Return this process's share of a concurrency limit. It can be 0 if there are more processes than slots."""
         return concurrency // self.of + (self.rank < concurrency % self.of)
 
 
-ALL: Final = Share(0, 1)
-ShareLookup = Callable[[str], Share]
-"""Returns this process's share of the limit with a given ``Gate.key``."""
+FULL_SHARE: Final = LimitShare(0, 1)
+ShareLookup = Callable[[str], LimitShare]
+"""Returns this process's share of the limit with a given ``AppliedLimit.key``."""
 
 
-class LocalBook:
-    """Where slots are written down: those of this process alone, which has its ``share`` of each limit."""
+class LocalRateLimitStore:
+    """An in-memory rate-limit store that enforces this process's ``share`` of each limit."""
 
-    def __init__(self, share: ShareLookup = lambda _: ALL) -> None:
+    def __init__(self, share: ShareLookup = lambda _: FULL_SHARE) -> None:
         self._share = share
         self._lock = threading.Lock()
         self._free_at: dict[str, float] = {}
         self._paused_until: dict[str, float] = {}
-        self._under_way: Counter[str] = Counter()
+        self._in_flight: Counter[str] = Counter()
 
-    def take(self, provider: str, gates: Sequence[Gate], token: str, *, patience_seconds: float) -> Admission:  # noqa: ARG002
-        """Take the next slot that passes all ``gates`` if it begins within ``patience_seconds``; else nothing."""
-        if not gates and provider not in self._paused_until:
+    def acquire(
+        self,
+        provider: str,
+        applied_limits: Sequence[AppliedLimit],
+        token: str,  # noqa: ARG002
+        *,
+        timeout_seconds: float,
+    ) -> Admission:
+        """Reserve the next slot that satisfies all limits, if it starts within ``timeout_seconds``."""
+        if not applied_limits and provider not in self._paused_until:
             return Admission(True, 0.0)
-        shares = {gate.key: self._share(gate.key) for gate in gates}
+        shares = {gate.key: self._share(gate.key) for gate in applied_limits}
         with self._lock:
             now = time.monotonic()
-            for gate in gates:
-                if gate.concurrency and self._under_way[gate.key] >= shares[gate.key].places(gate.concurrency):
+            for gate in applied_limits:
+                if gate.concurrency and self._in_flight[gate.key] >= shares[gate.key].count_slots(gate.concurrency):
                     return Admission(False, 0.0, gate)
             start = max(now, self._paused_until.get(provider, 0.0))
             at, last, free_at = start, None, {}
-            for gate in gates:
+            for gate in applied_limits:
                 if gate.interval_seconds:
-                    slot, free_at[gate.key] = next_slot(
+                    slot, free_at[gate.key] = compute_next_slot(
                         start, self._free_at.get(gate.key, 0.0), gate.interval_seconds * shares[gate.key].of
                     )
                     if slot > at:
                         at, last = slot, gate
-            if at - now > patience_seconds:
+            if at - now > timeout_seconds:
                 return Admission(False, at - now, last)
             self._free_at.update(free_at)
-            self._under_way.update(gate.key for gate in gates)
+            self._in_flight.update(gate.key for gate in applied_limits)
             return Admission(True, at - now, last)
 
-    def leave(self, gates: Sequence[Gate], token: str) -> None:  # noqa: ARG002
-        """The send of ``token`` has ended. Returns at once."""
+    def release(self, applied_limits: Sequence[AppliedLimit], token: str) -> None:  # noqa: ARG002
+        """Release the concurrency slots of a finished send, without blocking."""
         with self._lock:
-            self._under_way.subtract(gate.key for gate in gates)
+            self._in_flight.subtract(gate.key for gate in applied_limits)
 
     def pause(self, provider: str, seconds: float) -> None:
-        """Give no slot of ``provider`` for so long. Returns at once."""
+        """Grant no slots for ``provider`` during the next ``seconds``. This call does not block."""
         with self._lock:
             self._paused_until[provider] = max(self._paused_until.get(provider, 0.0), time.monotonic() + seconds)

@@ -1,4 +1,4 @@
-"""Waiting for a slot: for a moment, and else not at all."""
+"""Enforces rate and concurrency limits, waiting only briefly for a free slot."""
 
 from __future__ import annotations
 
@@ -9,85 +9,90 @@ from typing import Final
 from uuid import uuid4
 
 from outbox_mail.errors import BusyError
-from outbox_mail.outbox.deliver.rate_limit_store import Admission, Gate, LocalBook, gates_of
+from outbox_mail.outbox.deliver.rate_limit_store import (
+    Admission,
+    AppliedLimit,
+    LocalRateLimitStore,
+    find_applied_limits,
+)
 from outbox_mail.outbox.deliver.rate_limits import RateLimits
 
-_LOOK_AGAIN_SECONDS: Final = 0.02
-"""How often who waits for others to end their sends asks again."""
-_ONE_SLOT_SECONDS: Final = 0.5
-"""The next slot of a limit is worth waiting for so long."""
-_FIRST_GUESS_SECONDS: Final = 0.2
-"""What a send takes, until one was measured."""
+_POLL_SECONDS: Final = 0.02
+"""The polling interval while waiting for a concurrency slot."""
+_NEXT_SLOT_TIMEOUT_SECONDS: Final = 0.5
+"""The longest wait that is always allowed for a limit's very next slot."""
+_INITIAL_SEND_SECONDS: Final = 0.2
+"""The assumed duration of a send until one has been measured."""
 
 
-class Limiter:
-    """Keeps the limits with others whose slots stand in the same ``book``. One instance serves all threads."""
+class RateLimiter:
+    """Enforces limits together with all other users of the same store. Thread-safe."""
 
-    def __init__(self, limits: RateLimits, book: LocalBook) -> None:
-        self._limits, self._book = limits, book
+    def __init__(self, limits: RateLimits, limit_store: LocalRateLimitStore) -> None:
+        self._limits, self._store = limits, limit_store
         self._send_seconds: dict[str, float] = {}
 
     @contextmanager
-    def enter(self, provider: str, domains: Collection[str], *, patience_seconds: float) -> Iterator[None]:
-        """Wait for leave to send one mail by ``provider``, in this thread and for ``patience_seconds`` at most.
+    def enter(self, provider: str, domains: Collection[str], *, timeout_seconds: float) -> Iterator[None]:
+        """Acquire a slot to send one message through ``provider``, blocking for up to ``timeout_seconds``.
 
-        ``domains`` has the domain of each recipient, in lower case and ASCII, as often as it occurs. Who is more
-        patient goes before who is less: urgent mail needs no queue of its own.
+        ``domains`` has one lowercase ASCII domain per recipient. Callers with a longer timeout get slots first, so
+        urgent messages need no separate queue.
 
-        Raises ``BusyError`` when the wait would be longer; no slot was taken then.
+        Raises ``BusyError``, without taking a slot, if the wait would be longer.
         """
-        gates = gates_of(self._limits, provider, domains)
+        applied_limits = find_applied_limits(self._limits, provider, domains)
         token = ""
-        if gates:
+        if applied_limits:
             token = uuid4().hex
-            # Who always came a moment too early for the next slot would leave a slow limit's slots unused.
-            patience_seconds = max(patience_seconds, min(_ONE_SLOT_SECONDS, gates[0].interval_seconds))
-        self._wait(provider, gates, token, patience_seconds)
-        began_at, sent = time.monotonic(), True
+            # Otherwise callers that always arrive slightly early would leave the slots of a low rate unused.
+            timeout_seconds = max(timeout_seconds, min(_NEXT_SLOT_TIMEOUT_SECONDS, applied_limits[0].interval_seconds))
+        self._wait(provider, applied_limits, token, timeout_seconds)
+        started_at, sent = time.monotonic(), True
         try:
             yield
         except BusyError:
             sent = False  # Another limit has no slot.
             raise
         finally:
-            if gates:
-                self._book.leave(gates, token)
+            if applied_limits:
+                self._store.release(applied_limits, token)
             if sent:
-                self._measured(gates, time.monotonic() - began_at)
+                self._record_send_time(applied_limits, time.monotonic() - started_at)
 
     def pause(self, provider: str, seconds: float) -> None:
-        """The provider asks everybody to wait: all workers do."""
-        self._book.pause(provider, seconds)
+        """Pause sending through ``provider`` in all workers, as the provider requested."""
+        self._store.pause(provider, seconds)
 
-    def _wait(self, provider: str, gates: Sequence[Gate], token: str, patience_seconds: float) -> None:
-        until = time.monotonic() + patience_seconds
+    def _wait(self, provider: str, applied_limits: Sequence[AppliedLimit], token: str, timeout_seconds: float) -> None:
+        until = time.monotonic() + timeout_seconds
         while True:
             left = max(0.0, until - time.monotonic())
-            admission = self._book.take(provider, gates, token, patience_seconds=left)
+            admission = self._store.acquire(provider, applied_limits, token, timeout_seconds=left)
             if admission.taken:
                 if admission.wait_seconds > 0:
                     time.sleep(admission.wait_seconds)
                 return
             if admission.wait_seconds or not left:
-                raise self._busy(provider, admission)
-            time.sleep(min(left, _LOOK_AGAIN_SECONDS))
+                raise self._make_busy_error(provider, admission)
+            time.sleep(min(left, _POLL_SECONDS))
 
-    def _busy(self, provider: str, admission: Admission) -> BusyError:
+    def _make_busy_error(self, provider: str, admission: Admission) -> BusyError:
         gate = admission.gate
         if gate is None:
             return BusyError(provider, None, retry_after_seconds=admission.wait_seconds)
-        paces = [1 / gate.interval_seconds] if gate.interval_seconds else []
+        rates = [1 / gate.interval_seconds] if gate.interval_seconds else []
         if gate.concurrency:
-            paces.append(gate.concurrency / self._send_seconds.get(gate.key, _FIRST_GUESS_SECONDS))
+            rates.append(gate.concurrency / self._send_seconds.get(gate.key, _INITIAL_SEND_SECONDS))
         return BusyError(
             provider,
             gate.domain,
-            retry_after_seconds=admission.wait_seconds or 1 / min(paces),
-            pace_per_second=min(paces),
+            retry_after_seconds=admission.wait_seconds or 1 / min(rates),
+            pace_per_second=min(rates),
             guessed=bool(gate.concurrency) and gate.key not in self._send_seconds,
         )
 
-    def _measured(self, gates: Sequence[Gate], seconds: float) -> None:
-        for gate in gates:
+    def _record_send_time(self, applied_limits: Sequence[AppliedLimit], seconds: float) -> None:
+        for gate in applied_limits:
             before = self._send_seconds.get(gate.key, seconds)
             self._send_seconds[gate.key] = max(0.001, 0.9 * before + 0.1 * seconds)

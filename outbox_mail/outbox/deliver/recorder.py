@@ -1,8 +1,8 @@
-"""Writes down what becomes of messages, and says so.
+"""Records claims and delivery outcomes, and emits the matching signals.
 
-Senders that have something to write at the same moment share statements and commits, and a sender's next message is
-claimed while its last one becomes SENT. Who calls here sees nothing of that. Without the second, a worker with 48
-senders takes a tenth more processor time for a mail (``make bench ARGS="capacity"``).
+Concurrent threads share statements and commits, and a thread's next message is claimed as its previous one is marked
+SENT. Both are transparent to callers. Without the early claim, a worker with 48 threads uses 10% more CPU time per
+email (``make bench ARGS="capacity"``).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from outbox_mail.outbox import relay_queries, transitions
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.group_commit import GroupCommit
-from outbox_mail.outbox.holds.parking import next_in_turn
+from outbox_mail.outbox.holds.parking import reserve_next_in_order
 from outbox_mail.outbox.partial_delivery import (
     SecretRemover,
     begin_settlement,
@@ -45,20 +45,20 @@ from outbox_mail.outbox.signals import (
 
 T = TypeVar("T")
 
-_CLAIM_PATIENCE_SECONDS: Final = 60.0
-"""How long a sender waits for a database that is down before it drops an id; the relay publishes it again."""
-_RECORD_PATIENCE_SECONDS: Final = 900.0
-"""How long it tries to write down what became of a message. Acceptance counts even after the lease."""
+_CLAIM_TIMEOUT_SECONDS: Final = 60.0
+"""The wait for an unavailable database before an id is dropped. The relay republishes it."""
+_RECORD_TIMEOUT_SECONDS: Final = 900.0
+"""The time limit for recording an outcome. An acceptance is valid even after the lease has expired."""
 
 
-class Countdowns(Protocol):
-    """Waits that the broker carries, so that no relay has to find out that they are over."""
+class RetryScheduler(Protocol):
+    """Schedules retries as delayed broker tasks, so that they do not depend on the relay's polling."""
 
     def reserve(self, delay_seconds: float) -> bool:
-        """Whether a wait of so many seconds may go out."""
+        """Reserve capacity for a retry with this delay. Return False if the broker should not schedule it."""
 
     def send(self, id_: UUID, priority: Priority, delay_seconds: float) -> bool:
-        """Send a wait that was reserved. False: the broker did not take it."""
+        """Publish a reserved retry. Return False if the broker did not accept it."""
 
 
 class _Claim(NamedTuple):
@@ -67,37 +67,40 @@ class _Claim(NamedTuple):
     isolated: bool = False
 
 
-class _Step(NamedTuple):
-    """What one sender wants written: that its message was accepted, that it takes the next one, or both."""
+class _WriteRequest(NamedTuple):
+    """One thread's part of a group commit: an acceptance, a claim, or both."""
 
     acceptance: Acceptance | None
     claim: _Claim | None
     ordering_key: str | None = None
-    """Of the accepted message."""
+    """The ordering key of the accepted message."""
 
 
-_Turn = tuple[Priority, UUID]
+_NextMessage = tuple[Priority, UUID]
 
 
-class _Written(NamedTuple):
+class _WriteResult(NamedTuple):
     accepted: bool
     row: dict[str, Any] | None
-    next_in_turn: _Turn | None
+    next_in_order: _NextMessage | None
 
 
-class _Own(threading.local):
-    """What a sender has from its last message."""
+class _ThreadState(threading.local):
+    """State that a worker thread carries over from its previous message."""
 
     at_most_once: Sequence[str] = ()
-    brought: dict[str, Any] | None = None
-    """The next message, if it was claimed along."""
-    turn_of: UUID | None = None
-    """The message with whose acceptance ``next_in_turn`` was looked for."""
-    next_in_turn: _Turn | None = None
+    preclaimed_row: dict[str, Any] | None = None
+    """The next row, if it was claimed together with the previous acceptance."""
+    last_accepted_id: UUID | None = None
+    """The accepted message for which ``next_in_order`` was looked up."""
+    next_in_order: _NextMessage | None = None
 
 
-class Ledger:
-    """One instance serves all threads of a process. ``only_provider`` and ``staging`` are those of every claim."""
+class OutcomeRecorder:
+    """Claims messages and records their outcomes. Thread-safe.
+
+    ``only_provider`` and ``staging`` apply to every claim.
+    """
 
     def __init__(
         self,
@@ -107,30 +110,30 @@ class Ledger:
         *,
         only_provider: str | None,
         staging: str | None,
-        countdowns: Countdowns | None,
+        countdowns: RetryScheduler | None,
         remove_secrets: SecretRemover | None = None,
     ) -> None:
         self._remove_secrets = remove_secrets
         self._database, self._outbox, self._signals = database, outbox, signals.of(outbox.name)
         self._only_provider, self._staging, self._countdowns = only_provider, staging, countdowns
-        self._steps: GroupCommit[_Step, _Written] = GroupCommit(self._write_all)
-        self._own = _Own()
+        self._group_commit: GroupCommit[_WriteRequest, _WriteResult] = GroupCommit(self._write_all)
+        self._local = _ThreadState()
 
     def claim(self, id_: UUID, at_most_once: Callable[[], Sequence[str]], *, isolated: bool) -> dict[str, Any] | str:
         """Claim a message and return its row, or the reason from ``transitions.withdraw`` if it cannot be claimed.
 
         A suspect is claimed only if the caller is ``isolated``.
 
-        Raises ``DatabaseUnavailableError`` when the database stays away.
+        Raises ``DatabaseUnavailableError`` if the database stays unavailable.
         """
-        row: dict[str, Any] | str | None = self._own.brought
-        self._own.brought = None
-        # What is claimed already must not be lost to an error of this.
+        row: dict[str, Any] | str | None = self._local.preclaimed_row
+        self._local.preclaimed_row = None
+        # An error here must not lose a row that is already claimed.
         with suppress(*[DatabaseUnavailableError] if row else []):
-            self._own.at_most_once = at_most_once()
+            self._local.at_most_once = at_most_once()
         if row is None:
-            claim = _Claim(id_, self._own.at_most_once, isolated)
-            written = self._together(_Step(None, claim))
+            claim = _Claim(id_, self._local.at_most_once, isolated)
+            written = self._submit_to_group(_WriteRequest(None, claim))
             row = (written and written.row) or self._claim_alone(claim)
         if isinstance(row, str):
             self._signals.emit(Withdrawn(id_, row))
@@ -149,20 +152,20 @@ class Ledger:
         *,
         send_seconds: float,
         refused_recipients: int,
-        following: UUID | None,
+        next_id: UUID | None,
     ) -> None:
-        """SENT, whoever holds the row by now. ``following``: what this sender claims next; it may be claimed along."""
-        claim = _Claim(following, self._own.at_most_once) if following else None
-        written = self._together(_Step(acceptance, claim, message.ordering_key))
-        self._own.brought = written and written.row
+        """Mark a message SENT, even if its claim was lost, and try to claim ``next_id`` at the same time."""
+        claim = _Claim(next_id, self._local.at_most_once) if next_id else None
+        written = self._submit_to_group(_WriteRequest(acceptance, claim, message.ordering_key))
+        self._local.preclaimed_row = written and written.row
         if written and written.accepted:
             recorded = True
-            self._own.turn_of, self._own.next_in_turn = message.id, written.next_in_turn
+            self._local.last_accepted_id, self._local.next_in_order = message.id, written.next_in_order
         else:
             moved, tries = self._write(
-                lambda connection: transitions.accept_all(connection, self._outbox, [acceptance], waits=True)
+                lambda connection: transitions.accept_all(connection, self._outbox, [acceptance], wait_for_lock=True)
             )
-            # After a try that broke off, "SENT already" may be that try's own work.
+            # After an interrupted try, the row may already be SENT because that try committed.
             recorded = bool(moved) or tries > 1 or written is None
         if recorded:
             self._signals.emit(
@@ -180,9 +183,9 @@ class Ledger:
             self._signals.emit(AcceptedAgain(message.id, message.kind, acceptance.provider))
 
     def retry(self, message: ClaimedMessage, failure: Failure, delay_seconds: float) -> None:
-        """Back to PENDING, one attempt used up."""
+        """Return a message to PENDING and count a failed attempt."""
         countdowns = self._countdowns if self._countdowns and self._countdowns.reserve(delay_seconds) else None
-        if not self._move(
+        if not self._apply_transition(
             "retry", message, failure, transitions.retry, delay_seconds=delay_seconds, countdown=countdowns is not None
         ):
             return
@@ -208,37 +211,39 @@ class Ledger:
             return moved
 
         is_partial = has_accepted_recipient(message.outcomes) or has_accepted_recipient(failure.outcomes)
-        if self._move("fail", message, failure, fail_and_settle if is_partial else transitions.fail):
+        if self._apply_transition("fail", message, failure, fail_and_settle if is_partial else transitions.fail):
             self._signals.emit(signal)
 
     def release(
         self, message: ClaimedMessage, failure: Failure, delay_seconds: float | None, *, hold_id: int | None
     ) -> None:
-        """Back to PENDING with no attempt counted, as ``transitions.release`` has it."""
-        if self._move("release", message, failure, transitions.release, delay_seconds=delay_seconds, hold_id=hold_id):
+        """Return a message to PENDING without counting an attempt. See ``transitions.release``."""
+        if self._apply_transition(
+            "release", message, failure, transitions.release, delay_seconds=delay_seconds, hold_id=hold_id
+        ):
             seconds = delay_seconds or 0.0
             self._signals.emit(
                 Released(message.id, message.kind, failure.code, failure.error_class, seconds, failure.provider)
             )
 
-    def next_in_turn(self, message: ClaimedMessage) -> _Turn | None:
-        """The next of a message's ordering key, which else would wait for the relay to find out."""
+    def next_in_order(self, message: ClaimedMessage) -> _NextMessage | None:
+        """Return the next message with the same ordering key, so that it need not wait for the relay."""
         if message.ordering_key is None:
             return None
-        if self._own.turn_of == message.id:
-            return self._own.next_in_turn
+        if self._local.last_accepted_id == message.id:
+            return self._local.next_in_order
         with suppress(DatabaseUnavailableError), self._database.connection() as connection:
-            return next_in_turn(connection, self._outbox, [message.ordering_key]).get(message.ordering_key)
+            return reserve_next_in_order(connection, self._outbox, [message.ordering_key]).get(message.ordering_key)
         return None
 
     def write(self, operation: Callable[[Connection[Any]], T]) -> T:
-        """Run what belongs to a message's outcome until it gets through."""
+        """Run a write that is part of a message's outcome, retrying while the database is unavailable."""
         return self._write(operation)[0]
 
     def _write(self, operation: Callable[[Connection[Any]], T]) -> tuple[T, int]:
-        return self._database.persist(operation, patience_seconds=_RECORD_PATIENCE_SECONDS, until_stop=False)
+        return self._database.run_with_retries(operation, timeout_seconds=_RECORD_TIMEOUT_SECONDS, interruptible=False)
 
-    def _move(
+    def _apply_transition(
         self, name: str, message: ClaimedMessage, failure: Failure, transition: Callable[..., bool], **options: Any
     ) -> bool:
         moved, tries = self._write(
@@ -248,37 +253,37 @@ class Ledger:
             self._signals.emit(ClaimLost(message.id, name))
         return moved
 
-    def _together(self, step: _Step) -> _Written | None:
-        """None: nobody knows whether it was written."""
+    def _submit_to_group(self, request: _WriteRequest) -> _WriteResult | None:
+        """Submit a request to the group commit. Return None if it may or may not have been written."""
         try:
-            return self._steps.submit(step)
-        except Exception:  # noqa: BLE001 - it may be about another sender's message
+            return self._group_commit.submit(request)
+        except Exception:  # noqa: BLE001 - another thread's message may be the cause
             return None
 
-    def _write_all(self, steps: Sequence[_Step]) -> list[_Written]:
-        acceptances = [step.acceptance for step in steps if step.acceptance]
-        claims = [step.claim for step in steps if step.claim]
-        keys = [step.ordering_key for step in steps if step.ordering_key is not None]
+    def _write_all(self, requests: Sequence[_WriteRequest]) -> list[_WriteResult]:
+        acceptances = [request.acceptance for request in requests if request.acceptance]
+        claims = [request.claim for request in requests if request.claim]
+        keys = [request.ordering_key for request in requests if request.ordering_key is not None]
         accepted: set[UUID] = set()
-        turns: dict[str, _Turn] = {}
+        successors: dict[str, _NextMessage] = {}
         rows: dict[UUID, dict[str, Any]] = {}
         with self._database.connection() as connection:
             if acceptances:
                 accepted = transitions.accept_all(connection, self._outbox, acceptances)
             if keys:
-                turns = next_in_turn(connection, self._outbox, keys)
+                successors = reserve_next_in_order(connection, self._outbox, keys)
             if claims:
                 rows = self._claim(connection, claims)
-        # What is claimed already needs nobody else.
-        turns = {key: turn for key, turn in turns.items() if turn[1] not in rows}
+        # A successor that was just claimed need not be queued again.
+        successors = {key: successor for key, successor in successors.items() if successor[1] not in rows}
         written = []
-        for acceptance, claim, key in steps:
-            # Two senders may have or want the same message: it counts for one of them.
+        for acceptance, claim, key in requests:
+            # If two threads accept or claim the same message, only one of them gets the result.
             written.append(
-                _Written(
+                _WriteResult(
                     acceptance is not None and acceptance.id in accepted,
                     rows.pop(claim.id, None) if claim else None,
-                    turns.pop(key, None) if key is not None else None,
+                    successors.pop(key, None) if key is not None else None,
                 )
             )
             accepted -= {acceptance.id} if acceptance else set()
@@ -286,13 +291,13 @@ class Ledger:
 
     def _claim_alone(self, claim: _Claim) -> dict[str, Any] | str:
         def take(connection: Connection[Any]) -> dict[str, Any] | str:
-            row = self._claim(connection, [claim], waits=True).get(claim.id)
+            row = self._claim(connection, [claim], wait_for_lock=True).get(claim.id)
             return row or transitions.withdraw(connection, self._outbox, claim.id, provider=self._only_provider)
 
-        return self._database.persist(take, patience_seconds=_CLAIM_PATIENCE_SECONDS)[0]
+        return self._database.run_with_retries(take, timeout_seconds=_CLAIM_TIMEOUT_SECONDS)[0]
 
     def _claim(
-        self, connection: Connection[Any], claims: Sequence[_Claim], *, waits: bool = False
+        self, connection: Connection[Any], claims: Sequence[_Claim], *, wait_for_lock: bool = False
     ) -> dict[UUID, dict[str, Any]]:
         claimed_at = time.monotonic()
         rows = transitions.claim_all(
@@ -300,10 +305,10 @@ class Ledger:
             self._outbox,
             [claim.id for claim in claims],
             provider=self._only_provider,
-            # Asked for at the same moment: where they differ, the careful answer counts.
+            # If the threads disagree, the union is the safe choice.
             at_most_once=sorted({kind for claim in claims for kind in claim.at_most_once}),
             staging=self._staging,
-            waits=waits,
+            wait_for_lock=wait_for_lock,
             isolated=all(claim.isolated for claim in claims),
         )
         return {id_: row | {"claimed_at": claimed_at} for id_, row in rows.items()}

@@ -8,28 +8,28 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
-    """How often and how long after. The last entry of the schedule repeats when more attempts are allowed.
+    """The number of attempts and the delays between them. The last delay repeats if more attempts are allowed.
 
-    ``jitter`` is the share by which a delay is lengthened at random, at most: 0.2 spreads 30 s over 30 to 36 s. Delays
-    are never shortened, so that what a provider asked for is kept.
+    ``jitter`` is the largest fraction randomly added to a delay: 0.2 turns 30 s into 30 to 36 s. Delays are never
+    shortened, so a provider's Retry-After is respected.
     """
 
     max_attempts: int = 5
     schedule_seconds: tuple[float, ...] = (30.0, 120.0, 600.0, 1800.0)
     jitter: float = 0.2
     operator_delay_seconds: float = 60.0
-    """How long a message waits that was given back because of an operator's fault."""
+    """The delay after an error that an operator must fix."""
     max_retry_after_seconds: float = 3600.0
-    """A provider's wish for a longer pause is cut to this."""
+    """The upper limit on a delay requested by a provider."""
 
     def spread(self, seconds: float) -> float:
-        """Lengthen a delay by jitter."""
-        return seconds * random.uniform(1, 1 + self.jitter)  # noqa: S311 - spreading, not secrecy
+        """Add random jitter to a delay."""
+        return seconds * random.uniform(1, 1 + self.jitter)  # noqa: S311 - jitter, not a secret
 
     def wait_seconds(self, retry_after_seconds: float | None = None, *, tries: int = 1) -> float:
-        """How long a message waits that was given back through no fault of its own, before jitter.
+        """Return the delay, before jitter, after a failure that the message did not cause.
 
-        ``tries`` lengthens it as failed attempts would.
+        The delay grows with ``tries`` according to the retry schedule.
         """
         scheduled = self.schedule_seconds[min(max(tries, 1), len(self.schedule_seconds)) - 1]
         return max(scheduled, min(retry_after_seconds or 0.0, self.max_retry_after_seconds))

@@ -8,21 +8,11 @@ from psycopg import Connection
 
 from outbox_mail.constants import Priority
 from outbox_mail.outbox import audit_log
-from outbox_mail.outbox.claim_conditions import ONE_HOLD, first_of_key, in_force
+from outbox_mail.outbox.claim_conditions import ON_HOLD_CONFLICT, first_unfinished_sql, hold_is_active_sql
 from outbox_mail.outbox.policy.failures import choose_probe
-from outbox_mail.outbox.policy.model import Candidate, Circuit, ProbePolicy
+from outbox_mail.outbox.policy.model import Candidate, Circuit
 from outbox_mail.outbox.records import Failure, Outbox
 from outbox_mail.outbox.status import Status
-
-__all__ = [
-    "ProbePolicy",
-    "close_circuit",
-    "let_probes_go",
-    "lock_circuit",
-    "look_again",
-    "open_circuit",
-    "save_circuit",
-]
 
 _OPEN: Final = "h.scope = 'provider' AND h.value = %(provider)s AND h.kind = 'breaker' AND h.until IS NULL"
 _CANDIDATES_PER_PRIORITY: Final = 50
@@ -45,7 +35,7 @@ def open_circuit(connection: Connection[Any], outbox: Outbox, provider: str, cir
     connection.execute(
         f"""INSERT INTO {outbox.holds} (scope, value, kind, reason, held_by, created_at)
             VALUES ('provider', %s, 'breaker', '', 'outbox-mail', to_timestamp(%s))
-            {ONE_HOLD} DO UPDATE SET until = NULL, created_at = excluded.created_at""",
+            {ON_HOLD_CONFLICT} DO UPDATE SET until = NULL, created_at = excluded.created_at""",
         [provider, circuit.opened_at],
     )
     _audit(connection, outbox, "hold", provider, cause.code[:100], error_class=cause.error_class)
@@ -81,18 +71,18 @@ def _audit(
 ) -> None:
     # The response text is left out because it may contain an address.
     target = {"scope": outbox.route or "provider", "value": provider}
-    audit_log.note(connection, outbox, action, by=audit_log.SYSTEM, reason=reason, about={**target, **about})
+    audit_log.add_entry(connection, outbox, action, by=audit_log.SYSTEM, reason=reason, about={**target, **about})
 
 
-def look_again(connection: Connection[Any], outbox: Outbox) -> None:
+def reroute_parked(connection: Connection[Any], outbox: Outbox) -> None:
     """Give all provider holds new ids, so that their parked messages can fail over to a provider that is back."""
     connection.execute(
         f"""UPDATE {outbox.holds} h SET id = DEFAULT
-            WHERE h.scope = 'provider' AND h.kind <> 'pace' AND {in_force("h")}"""
+            WHERE h.scope = 'provider' AND h.kind <> 'pace' AND {hold_is_active_sql("h")}"""
     )
 
 
-def let_probes_go(connection: Connection[Any], outbox: Outbox) -> int:
+def release_due_probes(connection: Connection[Any], outbox: Outbox) -> int:
     """Release a parked message for each probe that is due, replacing probes that were lost. Return the count."""
     released = 0
     for hold_id, provider, probe_id, inferred, early_due, due in connection.execute(_due_probes_sql(outbox)).fetchall():
@@ -162,4 +152,4 @@ def _candidates_sql(outbox: Outbox, *, untried: bool) -> str:
         CROSS JOIN LATERAL (
             SELECT f.id, f.priority, f.{outbox.kind} AS kind, f.created_at, f.failure_history FROM {outbox.table} f
             WHERE f.hold_id IS NOT DISTINCT FROM %(hold_id)s AND f.id = CASE WHEN p.ordering_key IS NULL THEN p.id
-                ELSE ({first_of_key(outbox, "p.ordering_key")}) END LIMIT 1) f"""
+                ELSE ({first_unfinished_sql(outbox, "p.ordering_key")}) END LIMIT 1) f"""

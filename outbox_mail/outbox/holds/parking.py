@@ -1,4 +1,4 @@
-"""Rows that are set aside under a hold: parking them, and giving them back when it is over or their turn has come."""
+"""Parks rows under a hold, and releases them when the hold ends or their predecessors finish."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.constants import TURN_HOLD, Priority
-from outbox_mail.outbox.claim_conditions import first_of_key, in_force, is_head
+from outbox_mail.outbox.claim_conditions import first_unfinished_sql, hold_is_active_sql, is_first_in_order_sql
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
 
 def park(connection: Connection[Any], outbox: Outbox, ids: Sequence[UUID], hold_id: int) -> list[UUID]:
-    """Park messages that nobody has claimed under a hold; returns which were."""
+    """Park unclaimed messages under a hold. Return the ids that were parked."""
     rows = connection.execute(
         f"""UPDATE {outbox.table} m SET hold_id = %(hold_id)s, published_at = NULL
             WHERE m.status = '{Status.PENDING}' AND m.hold_id IS NULL AND m.due_at <= now() AND m.id = ANY (ARRAY(
@@ -28,8 +28,8 @@ def park(connection: Connection[Any], outbox: Outbox, ids: Sequence[UUID], hold_
 
 
 @cache
-def _free_held_sql(outbox: Outbox) -> str:
-    # All at once, a backlog would be ahead of what has come for others since.
+def _release_held_sql(outbox: Outbox) -> str:
+    # Throttle the backlog, or it would delay newer messages for other providers.
     limit = (
         f"""(SELECT h.id FROM {outbox.holds} h
             WHERE h.scope = 'provider' AND h.value = m.{outbox.route} AND h.kind = 'pace')"""
@@ -48,25 +48,25 @@ def _free_held_sql(outbox: Outbox) -> str:
                 SELECT m.id FROM {outbox.table} m WHERE m.hold_id = holds.id
                 LIMIT %(limit)s FOR UPDATE OF m SKIP LOCKED) p
             WHERE NOT EXISTS (
-                SELECT FROM {outbox.holds} h WHERE h.id = holds.id AND {in_force("h")})
+                SELECT FROM {outbox.holds} h WHERE h.id = holds.id AND {hold_is_active_sql("h")})
             LIMIT %(limit)s))"""
 
 
-def free_held(connection: Connection[Any], outbox: Outbox, *, limit: int) -> int:
-    """Free up to ``limit`` rows whose hold is gone or over; returns how many.
+def release_held(connection: Connection[Any], outbox: Outbox, *, limit: int) -> int:
+    """Release up to ``limit`` rows whose hold has ended or been deleted. Return the count.
 
-    Costs one look into the index for each hold that has rows, however many. Rows locked by somebody are left for the
-    next call; rows that another hold covers are parked again when the relay meets them. Where rows name their provider,
-    and its limit is known, they wait for that.
+    The cost is one index lookup per hold with parked rows. Locked rows are left for the next call, and the relay parks
+    rows again if another hold covers them. In an outbox with a ``route`` column, rows move to their provider's throttle
+    if it has one.
     """
-    return connection.execute(_free_held_sql(outbox), {"limit": limit}).rowcount
+    return connection.execute(_release_held_sql(outbox), {"limit": limit}).rowcount
 
 
 @cache
-def _free_turns_sql(outbox: Outbox) -> str:
+def _release_unblocked_sql(outbox: Outbox) -> str:
     first = f"""SELECT m.id, m.ordering_key, m.ordering_seq FROM {outbox.table} m
         WHERE m.hold_id = {TURN_HOLD} AND m.ordering_key > {{after}} ORDER BY m.ordering_key, m.ordering_seq LIMIT 1"""
-    # Not "=", or the planner might read all that is parked instead of one row by its id.
+    # With "=", the planner might scan all parked rows instead of using the primary key.
     still_parked = f"{{}}.hold_id IS NOT DISTINCT FROM {TURN_HOLD}"
     return f"""
         WITH RECURSIVE waiting(id, ordering_key, ordering_seq, number) AS (
@@ -80,43 +80,46 @@ def _free_turns_sql(outbox: Outbox) -> str:
                 SELECT c.id FROM waiting m CROSS JOIN LATERAL (
                     SELECT c.id FROM {outbox.table} c WHERE c.id = m.id AND {still_parked.format("c")}
                     FOR UPDATE OF c SKIP LOCKED) c
-                WHERE {is_head(outbox)}))
+                WHERE {is_first_in_order_sql(outbox)}))
             RETURNING 1)
         SELECT (SELECT count(*) FROM freed), count(*), max(w.ordering_key) FROM waiting w"""
 
 
-def free_turns(
+def release_unblocked(
     connection: Connection[Any], outbox: Outbox, *, keys: int, after: str | None = None
 ) -> tuple[int, str | None]:
-    """Free the first parked row of each ordering key whose earlier ones are all finished.
+    """Release the first parked row of each ordering key if all its predecessors have finished.
 
-    Looks at up to ``keys`` keys that have parked rows, one entry of an index each, in the order of the keys, going on
-    behind ``after``. A call costs by the number of such keys, not by how many rows wait in them.
+    Checks up to ``keys`` ordering keys in sort order, starting after ``after``. The cost is one index entry per key,
+    regardless of how many rows are waiting.
 
-    Returns how many rows were freed, and behind which key to go on; None: this was the end, begin anew.
+    Returns the number of released rows and the ``after`` for the next call, or None after the last key.
     """
-    freed, looked_at, last = connection.execute(
-        _free_turns_sql(outbox), {"keys": keys, "after": after or ""}
+    released, checked, last = connection.execute(
+        _release_unblocked_sql(outbox), {"keys": keys, "after": after or ""}
     ).fetchall()[0]
-    return freed, last if looked_at >= keys else None
+    return released, last if checked >= keys else None
 
 
-# Nobody waits for the disk: a row that a crash parks again is freed by the relay.
+# Asynchronous commit is safe: if a crash undoes the update, the relay releases the row.
 @cache
-def _next_in_turn_sql(outbox: Outbox) -> str:
+def _reserve_next_in_order_sql(outbox: Outbox) -> str:
     return f"""
         UPDATE {outbox.table} m SET hold_id = NULL, published_at = now()
         WHERE m.status = '{Status.PENDING}' AND m.due_at <= now() AND coalesce(m.hold_id, {TURN_HOLD}) = {TURN_HOLD}
           AND m.id = ANY (ARRAY(
-            SELECT n.id FROM unnest(%(keys)s::text[]) k(key) CROSS JOIN LATERAL ({first_of_key(outbox, "k.key")}) f
+            SELECT n.id FROM unnest(%(keys)s::text[]) k(key)
+            CROSS JOIN LATERAL ({first_unfinished_sql(outbox, "k.key")}) f
             CROSS JOIN LATERAL (SELECT n.id FROM {outbox.table} n WHERE n.id = f.id FOR UPDATE OF n SKIP LOCKED) n))
         RETURNING m.ordering_key, m.priority, m.id, set_config('synchronous_commit', 'off', true)"""
 
 
-def next_in_turn(connection: Connection[Any], outbox: Outbox, keys: Sequence[str]) -> dict[str, tuple[Priority, UUID]]:
-    """The first unfinished message of each ordering key, for the caller to deliver.
+def reserve_next_in_order(
+    connection: Connection[Any], outbox: Outbox, keys: Sequence[str]
+) -> dict[str, tuple[Priority, UUID]]:
+    """Mark the first unfinished message of each ordering key as published, and return it for the caller to deliver.
 
-    A key is missing when there is none, or it can't go just now. Rows locked by somebody are left to the relay.
+    Keys with no message ready are omitted. Locked rows are left to the relay.
     """
-    rows = connection.execute(_next_in_turn_sql(outbox), {"keys": list(keys)}).fetchall()
+    rows = connection.execute(_reserve_next_in_order_sql(outbox), {"keys": list(keys)}).fetchall()
     return {key: (Priority(priority), id_) for key, priority, id_, _ in rows}

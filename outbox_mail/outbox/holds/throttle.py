@@ -1,4 +1,4 @@
-"""Rows that wait for a limit: parked under a hold that blocks no claim, and freed as fast as the limit allows."""
+"""Parks rate-limited rows under a hold that does not block claims, and releases them at the permitted rate."""
 
 from __future__ import annotations
 
@@ -7,33 +7,38 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.outbox.claim_conditions import ONE_HOLD, out_by_route
+from outbox_mail.outbox.claim_conditions import ON_HOLD_CONFLICT, count_published_by_route_sql
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
-SURPLUS: Final = 1.1
-"""A tenth more rows are freed than the limit lets pass, and one more a second, so that it never waits for mail; what is
-too much is parked again."""
-GROWTH: Final = 0.05
-"""By how much faster rows are freed each second until a worker meets the limit, and says its pace again: one that was
-raised or taken away is met by nobody."""
-ROUTE_GROWTH: Final = 0.5
-"""The same where rows name their provider: all have a limit, and after a slow quarter of an hour it is an old one."""
-SHARE: Final = 1000
-"""Where rows name their provider, no more of one are out at once: a slow one must not fill the relay's window. Nor more
-than it takes in a second, once its limit is known: the others' rows wait behind them. With fewer of a quick one its
-backlog would travel in tasks of few ids, and for Celery a task costs as much as sending two messages."""
-FASTEST: Final = 100_000
-LONGEST_SECONDS: Final = 1.0
-"""A relay that comes later makes up for so much of it."""
+RELEASE_RATE_FACTOR: Final = 1.1
+"""Rows are released 10% faster than the limit, plus one per second, to keep it saturated. The excess is parked again.
+"""
+RATE_GROWTH: Final = 0.05
+"""The growth of the release rate per second, until a worker hits the limit and resets the rate. Without growth, a
+raised or removed limit would go unnoticed.
+"""
+ROUTE_RATE_GROWTH: Final = 0.5
+"""The growth for outboxes with a ``route`` column. Every destination has a limit, and a rate measured during a slow
+period soon becomes stale.
+"""
+MAX_PUBLISHED_PER_ROUTE: Final = 1000
+"""The most rows published at a time per destination, so that a slow one cannot fill the relay's window.
+
+Once a destination's rate is known, it is also limited to one second's worth, because other rows queue behind it. A
+lower cap would split a fast destination's backlog into small tasks, and a Celery task costs as much as two sends.
+"""
+MAX_RATE: Final = 100_000
+CATCH_UP_SECONDS: Final = 1.0
+"""The longest delay that a late relay compensates for by releasing more rows."""
 
 
-def pace_of(hold: str) -> str:
-    """How many rows a second go out by such a hold."""
-    return f"({hold}.rows_per_second * {SURPLUS} + 1)"
+def release_rate_sql(hold: str) -> str:
+    """Return an expression for the number of rows per second that a throttle releases."""
+    return f"({hold}.rows_per_second * {RELEASE_RATE_FACTOR} + 1)"
 
 
-def pace_hold(
+def upsert_throttle(
     connection: Connection[Any],
     outbox: Outbox,
     scope: str,
@@ -42,33 +47,33 @@ def pace_hold(
     *,
     guessed: bool = False,
 ) -> int:
-    """The hold under which rows wait for the limit of a provider or recipient domain; it knows the pace afterwards.
+    """Create or update the throttle of a provider or recipient domain. Return the id of the hold.
 
-    ``guessed``: it keeps the pace that somebody measured, if there is one.
+    A ``guessed`` rate does not replace a measured one.
     """
     found = connection.execute(
         f"SELECT id, rows_per_second FROM {outbox.holds} WHERE scope = %s AND value = %s AND kind = 'pace'",
         [scope, value],
     ).fetchone()
     if found is None or (
-        (not guessed or found[1] == FASTEST) and abs(found[1] - rows_per_second) > rows_per_second / 10
+        (not guessed or found[1] == MAX_RATE) and abs(found[1] - rows_per_second) > rows_per_second / 10
     ):
         found = connection.execute(
             f"""INSERT INTO {outbox.holds} (scope, value, kind, reason, held_by, rows_per_second, freed_at)
-                VALUES (%s, %s, 'pace', 'its limit is reached', 'outbox-mail', %s, now())
-                {ONE_HOLD} DO UPDATE SET rows_per_second = excluded.rows_per_second
+                VALUES (%s, %s, 'pace', 'rate limit reached', 'outbox-mail', %s, now())
+                {ON_HOLD_CONFLICT} DO UPDATE SET rows_per_second = excluded.rows_per_second
                 RETURNING id, rows_per_second""",
             [scope, value, rows_per_second],
         ).fetchone()
     return int(found[0]) if found else 0
 
 
-def crowd_hold(connection: Connection[Any], outbox: Outbox, provider: str) -> int:
-    """The same hold, for rows of a provider that has its share out. Unless its limit is known, nothing slows them."""
+def get_or_create_throttle(connection: Connection[Any], outbox: Outbox, provider: str) -> int:
+    """Return the id of the throttle for a provider with too many published rows. A new throttle has no rate limit."""
     connection.execute(
         f"""INSERT INTO {outbox.holds} (scope, value, kind, reason, held_by, rows_per_second, freed_at)
-            VALUES ('provider', %s, 'pace', 'its limit is reached', 'outbox-mail', {FASTEST}, now())
-            {ONE_HOLD} DO NOTHING""",
+            VALUES ('provider', %s, 'pace', 'rate limit reached', 'outbox-mail', {MAX_RATE}, now())
+            {ON_HOLD_CONFLICT} DO NOTHING""",
         [provider],
     )
     found = connection.execute(
@@ -78,29 +83,31 @@ def crowd_hold(connection: Connection[Any], outbox: Outbox, provider: str) -> in
 
 
 @cache
-def _free_paced_sql(outbox: Outbox) -> str:
-    room, growth = "%(limit)s", f"{GROWTH}"
+def _release_throttled_sql(outbox: Outbox) -> str:
+    capacity, growth = "%(limit)s", f"{RATE_GROWTH}"
     if outbox.route:
-        out = f"coalesce((SELECT o.rows FROM ({out_by_route(outbox)}) o WHERE o.route = p.value), 0)"
-        room = f"least(%(limit)s, least({SHARE}, ceil(p.pace)) - {out})"
-        # While nobody comes to what is out, nobody can meet the limit either.
-        growth = f"{ROUTE_GROWTH} * (due.places < due.room)::int"
+        published = (
+            f"coalesce((SELECT o.rows FROM ({count_published_by_route_sql(outbox)}) o WHERE o.route = p.value), 0)"
+        )
+        capacity = f"least(%(limit)s, least({MAX_PUBLISHED_PER_ROUTE}, ceil(p.pace)) - {published})"
+        # Do not raise the rate while published rows are backed up, because no worker can hit the limit then.
+        growth = f"{ROUTE_RATE_GROWTH} * (due.places < due.room)::int"
     return f"""
         WITH paced AS (
-            SELECT h.id, h.value, {pace_of("h")} AS pace,
-                greatest(0, least(extract(epoch FROM now() - h.freed_at)::float8, {LONGEST_SECONDS})) AS seconds
+            SELECT h.id, h.value, {release_rate_sql("h")} AS pace,
+                greatest(0, least(extract(epoch FROM now() - h.freed_at)::float8, {CATCH_UP_SECONDS})) AS seconds
             FROM {outbox.holds} h
-            -- Not EXISTS, for which PostgreSQL may read all that is parked, whatever it waits for.
+            -- With EXISTS, PostgreSQL might scan the parked rows of every hold.
             WHERE h.kind = 'pace' AND (
                 SELECT true FROM {outbox.table} m WHERE m.hold_id = h.id ORDER BY m.priority, m.due_at LIMIT 1)
             FOR UPDATE OF h SKIP LOCKED),
         due AS MATERIALIZED (
             SELECT p.*, greatest(0, least(floor(p.pace * p.seconds), p.room))::int AS places
-            FROM (SELECT p.*, {room} AS room FROM paced p) p),
-        -- What is left of a row's time counts for the next one.
+            FROM (SELECT p.*, {capacity} AS room FROM paced p) p),
+        -- Carry unused time over to the next call.
         noted AS (
             UPDATE {outbox.holds} h SET freed_at = now() - make_interval(secs => due.seconds - due.places / due.pace),
-                rows_per_second = least(h.rows_per_second * (1 + {growth} * due.seconds), {FASTEST})
+                rows_per_second = least(h.rows_per_second * (1 + {growth} * due.seconds), {MAX_RATE})
             FROM due WHERE h.id = due.id AND due.places > 0),
         freed AS (
             UPDATE {outbox.table} m SET hold_id = NULL
@@ -111,11 +118,11 @@ def _free_paced_sql(outbox: Outbox) -> str:
         SELECT count(*) FROM due"""
 
 
-def free_paced(connection: Connection[Any], outbox: Outbox, *, limit: int) -> int:
-    """Free as many rows as their limits let pass since the last time, the urgent first, then the oldest.
+def release_throttled(connection: Connection[Any], outbox: Outbox, *, limit: int) -> int:
+    """Release as many rows as each throttle has allowed since the last call, by priority and then by age.
 
-    Up to ``limit`` rows of each. Returns how many limits have rows that wait: call it again soon while there are some.
-    Several relays may call it; together they free what one would.
+    Releases at most ``limit`` rows per throttle. Returns the number of throttles with waiting rows; call again soon if
+    there are any. Concurrent relays together release no more than one would.
     """
-    row = connection.execute(_free_paced_sql(outbox), {"limit": limit}).fetchone()
+    row = connection.execute(_release_throttled_sql(outbox), {"limit": limit}).fetchone()
     return row[0] if row else 0

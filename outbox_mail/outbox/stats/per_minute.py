@@ -1,4 +1,4 @@
-"""What this process sent, added up in memory, and now and then to the table of minutes."""
+"""Aggregates delivery statistics in memory and periodically adds them to ``outbox_minutes``."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from psycopg import Connection
 
 from outbox_mail.errors import DatabaseUnavailableError, cause_of
 from outbox_mail.outbox import signals
-from outbox_mail.outbox.heartbeat import REPORT_SECONDS
+from outbox_mail.outbox.heartbeat import HEARTBEAT_SECONDS
 from outbox_mail.outbox.signals import Signal
 
-KEPT_DAYS: Final = 14
-NOT_ASKED: Final = frozenset({"provider_held", "limit_reached"})
-"""Codes of messages that wait for a provider, without having been handed to it."""
+RETENTION_DAYS: Final = 14
+NOT_ATTEMPTED_CODES: Final = frozenset({"provider_held", "limit_reached"})
+"""Error codes of messages that were released without calling the provider."""
 
-_LAST_WORD_SECONDS: Final = 2.0
+_SHUTDOWN_TIMEOUT_SECONDS: Final = 2.0
 _SENT, _FAILED, _RETRIED, _WAITED_SECONDS, _SEND_SECONDS = range(5)
 _Sums = list[float]
 
 _log = logging.getLogger(__name__)
 
-# In one order, or two processes could wait for each other.
+# Rows are locked in a fixed order to avoid deadlocks between processes.
 _ADD: Final = """
     INSERT INTO outbox_minutes AS m
         (at, channel, provider, sent, failed, retried, waited_seconds, send_seconds)
@@ -38,33 +38,36 @@ _ADD: Final = """
         send_seconds = m.send_seconds + excluded.send_seconds"""
 
 
-class MinuteCounts:
-    """A subscriber of ``Signals``, safe from any thread. ``write`` it every few seconds: a minute is the database's."""
+class MinuteStats:
+    """A thread-safe signal subscriber that accumulates delivery statistics.
+
+    Call ``write`` every few seconds, because totals are assigned to the database's current minute.
+    """
 
     def __init__(self) -> None:
         self._sums: dict[tuple[str, str], _Sums] = {}
         self._lock = threading.Lock()
-        self._own = threading.local()
+        self._local = threading.local()
         self._handlers: dict[type[Signal], Callable[[Any], None]] = {
-            signals.Claimed: self._claimed,
-            signals.Accepted: self._accepted,
+            signals.Claimed: self._on_claimed,
+            signals.Accepted: self._on_accepted,
             signals.Failed: lambda s: self._add(s, s.provider, _FAILED),
             signals.Retried: lambda s: self._add(s, s.provider, _RETRIED),
-            signals.Released: self._released,
+            signals.Released: self._on_released,
             signals.Reaped: lambda s: self._add(s, None, _FAILED, s.given_up),
         }
 
     def __call__(self, signal: Signal) -> None:
-        """Add it up."""
+        """Add a signal to the totals."""
         if handler := self._handlers.get(type(signal)):
             handler(signal)
 
     def __bool__(self) -> bool:
-        """Whether there is something to write."""
+        """Return whether there are unwritten totals."""
         return bool(self._sums)
 
     def write(self, connection: Connection[Any]) -> None:
-        """Add what has come up since the last time to the table. What can't be written is kept for the next time."""
+        """Add the accumulated totals to the table. On failure, keep them for the next call."""
         with self._lock:
             sums, self._sums = self._sums, {}
         if not sums:
@@ -78,52 +81,52 @@ class MinuteCounts:
                 self._sums = sums
             raise
 
-    def _claimed(self, signal: signals.Claimed) -> None:
-        # The sender that claims a message also hears what became of it.
-        self._own.waited_seconds = signal.waited_seconds
+    def _on_claimed(self, signal: signals.Claimed) -> None:
+        # The thread that claims a message also emits its outcome.
+        self._local.waited_seconds = signal.waited_seconds
 
-    def _accepted(self, signal: signals.Accepted) -> None:
-        waited_seconds = getattr(self._own, "waited_seconds", 0.0)
+    def _on_accepted(self, signal: signals.Accepted) -> None:
+        waited_seconds = getattr(self._local, "waited_seconds", 0.0)
         with self._lock:
-            sums = self._of(signal.channel, signal.provider)
+            sums = self._get_sums(signal.channel, signal.provider)
             sums[_SENT] += 1
             sums[_WAITED_SECONDS] += waited_seconds
             sums[_SEND_SECONDS] += signal.send_seconds
 
-    def _released(self, signal: signals.Released) -> None:
-        if signal.error_code not in NOT_ASKED:
+    def _on_released(self, signal: signals.Released) -> None:
+        if signal.error_code not in NOT_ATTEMPTED_CODES:
             self._add(signal, signal.provider, _RETRIED)
 
-    def _add(self, signal: signals.OfChannel, provider: str | None, what: int, number: int = 1) -> None:
+    def _add(self, signal: signals.OfChannel, provider: str | None, index: int, number: int = 1) -> None:
         if number:
             with self._lock:
-                self._of(signal.channel, provider or "")[what] += number
+                self._get_sums(signal.channel, provider or "")[index] += number
 
-    def _of(self, channel: str, provider: str) -> _Sums:
+    def _get_sums(self, channel: str, provider: str) -> _Sums:
         return self._sums.get((channel, provider)) or self._sums.setdefault((channel, provider), [0, 0, 0, 0.0, 0.0])
 
 
-class MinuteWriter(threading.Thread):
-    """Writes the counts every few seconds, and once more when the process leaves. Nothing is asked of a database else.
+class MinuteStatsWriter(threading.Thread):
+    """Writes any new statistics every few seconds and at shutdown.
 
-    Start it in the process that counts, after any fork.
+    Start it in the process that collects them, after any fork.
     """
 
-    def __init__(self, counts: MinuteCounts, connect: Callable[[], AbstractContextManager[Connection[Any]]]) -> None:
+    def __init__(self, counts: MinuteStats, connect: Callable[[], AbstractContextManager[Connection[Any]]]) -> None:
         super().__init__(name="minutes", daemon=True)
         self._counts, self._connect = counts, connect
-        self._leaving = threading.Event()
+        self._stopping = threading.Event()
 
     def run(self) -> None:
-        """Until the process leaves."""
-        while not self._leaving.wait(REPORT_SECONDS):
+        """Write statistics until shutdown."""
+        while not self._stopping.wait(HEARTBEAT_SECONDS):
             self._write()
         self._write()
 
-    def leave(self) -> None:
-        """Nothing more is sent. A database that is away keeps no process from leaving."""
-        self._leaving.set()
-        self.join(_LAST_WORD_SECONDS)
+    def shutdown(self) -> None:
+        """Flush and stop the thread. The wait is limited, so that an unavailable database cannot block shutdown."""
+        self._stopping.set()
+        self.join(_SHUTDOWN_TIMEOUT_SECONDS)
 
     def _write(self) -> None:
         if not self._counts:
@@ -132,11 +135,11 @@ class MinuteWriter(threading.Thread):
             with self._connect() as connection:
                 self._counts.write(connection)
         except (psycopg.Error, DatabaseUnavailableError) as error:
-            _log.warning("minutes_not_written", extra={"error": cause_of(error)})
+            _log.warning("stats_write_failed", extra={"error": cause_of(error)})
 
 
-def prune(connection: Connection[Any], *, days: float = KEPT_DAYS) -> int:
-    """Remove minutes that are older; returns how many rows."""
+def prune(connection: Connection[Any], *, days: float = RETENTION_DAYS) -> int:
+    """Delete statistics older than ``days``. Return the number of deleted rows."""
     return connection.execute(
         "DELETE FROM outbox_minutes WHERE at < now() - make_interval(secs => %s)", [days * 86_400]
     ).rowcount

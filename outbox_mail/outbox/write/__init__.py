@@ -1,1 +1,1 @@
-"""From whatever connection a producer has to a row of a channel's table, in the producer's own transaction."""
+"""Inserts outbox rows using the producer's own connection and transaction."""

@@ -1,4 +1,4 @@
-"""Many rows at once by COPY, where the driver can do that in the producer's own transaction.
+"""Bulk inserts with COPY, for drivers that support it in the producer's own transaction.
 
 Source of the format: https://www.postgresql.org/docs/current/sql-copy.html ("Text Format").
 """
@@ -9,37 +9,40 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from typing import Final
 
-from outbox_mail.outbox.write.table_spec import Row, WrittenTable
+from outbox_mail.outbox.write.table_spec import Row, TableSpec
 
 _NULL: Final = r"\N"
 _ESCAPES: Final = str.maketrans({"\\": r"\\", "\n": r"\n", "\r": r"\r", "\t": r"\t"})
-_LINES_AT_ONCE: Final = 32
-"""Some ten kilobytes: a socket takes them without waiting, and the server reads while the next ones are made."""
+_LINES_PER_CHUNK: Final = 32
+"""Tens of kilobytes fit in the socket buffer, so the server reads one chunk while the next is encoded."""
 
 
 @lru_cache(maxsize=256)
-def copy_sql(table: WrittenTable, columns: tuple[str, ...]) -> str:
-    """The statement for lines of these columns."""
+def copy_sql(table: TableSpec, columns: tuple[str, ...]) -> str:
+    """Return the COPY statement for these columns."""
     names = ", ".join(f'"{name}"' for name in columns)
     return f"COPY {table.name} ({names}) FROM STDIN (ENCODING 'UTF8')"
 
 
-def copy_data(table: WrittenTable, rows: Sequence[Row], columns: tuple[str, ...]) -> Iterator[bytes]:
-    """The lines, some at a time, made when they are asked for."""
-    fields = [(name, _json if name in table.json else _text, table.defaults.get(name, _NULL)) for name in columns]
-    for start in range(0, len(rows), _LINES_AT_ONCE):
-        yield b"".join([_line(row, fields) for row in rows[start : start + _LINES_AT_ONCE]])
+def iter_copy_chunks(table: TableSpec, rows: Sequence[Row], columns: tuple[str, ...]) -> Iterator[bytes]:
+    """Encode rows in COPY text format and yield them in chunks."""
+    fields = [
+        (name, _escape_json if name in table.json else _escape_text, table.defaults.get(name, _NULL))
+        for name in columns
+    ]
+    for start in range(0, len(rows), _LINES_PER_CHUNK):
+        yield b"".join([_encode_line(row, fields) for row in rows[start : start + _LINES_PER_CHUNK]])
 
 
-def _line(row: Row, fields: Sequence[tuple[str, Callable[[str], str], str]]) -> bytes:
-    texts = [escaped(row[name]) if name in row else absent for name, escaped, absent in fields]
+def _encode_line(row: Row, fields: Sequence[tuple[str, Callable[[str], str], str]]) -> bytes:
+    texts = [escape(row[name]) if name in row else default for name, escape, default in fields]
     return ("\t".join(texts) + "\n").encode()
 
 
-def _json(text: str) -> str:
-    # JSON writes all else that a line can't hold with backslashes itself.
+def _escape_json(text: str) -> str:
+    # JSON already escapes tabs and line breaks.
     return text.replace("\\", r"\\")
 
 
-def _text(text: str) -> str:
+def _escape_text(text: str) -> str:
     return text.translate(_ESCAPES) if "\\" in text or not text.isprintable() else text

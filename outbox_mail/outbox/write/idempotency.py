@@ -1,4 +1,4 @@
-"""Refuses an idempotency key that comes back with another request: whoever that one is for would get nothing."""
+"""Rejects an idempotency key that is reused for a different request, which would otherwise be silently dropped."""
 
 from __future__ import annotations
 
@@ -9,55 +9,62 @@ from typing import Any, Final
 from uuid import UUID
 
 from outbox_mail.errors import IdempotencyKeyError
-from outbox_mail.outbox.write.table_spec import Identity, Row, WrittenTable
+from outbox_mail.outbox.write.table_spec import RequestIdentity, Row, TableSpec
 
 HAS_NONE: Final = re.compile("None(?![a-z])")
-"""What an f-string makes of an id that the database has not given yet."""
+"""Matches the "None" that an f-string produces for an id that the database has not assigned yet."""
 
 
-def identity_sql(table: WrittenTable, row: str) -> str:
-    """The identity of ``row``, as the text that ``require_same`` takes; NULL if the table has none."""
+def identity_sql(table: TableSpec, row: str) -> str:
+    """Return an expression for the identity columns of ``row`` as JSON text, or NULL if the table has none."""
     if table.identity is None:
         return "NULL"
     return f"""json_build_array({", ".join([f'{row}."{column}"' for column in table.identity.columns])})::text"""
 
 
-def require_distinct_keys(table: WrittenTable, rows: Sequence[Row]) -> None:
-    """Raises ``IdempotencyKeyError`` if two rows of one call have one key and ask for different things."""
+def require_distinct_keys(table: TableSpec, rows: Sequence[Row]) -> None:
+    """Raise ``IdempotencyKeyError`` if two different requests in one call have the same key."""
     if table.identity is None or len(rows) == 1:
         return
     first: dict[str, int] = {}
-    for place, row in enumerate(rows):
+    for index, row in enumerate(rows):
         key = row.get("idempotency_key")
-        if key is not None and (earlier := first.setdefault(key, place)) != place:
-            _require_covered(table, table.identity, rows, place, _identity(table, table.identity, rows[earlier]), None)
+        if key is not None and (earlier := first.setdefault(key, index)) != index:
+            _require_covered(
+                table, table.identity, rows, index, _extract_identity(table, table.identity, rows[earlier]), None
+            )
 
 
-def require_same(table: WrittenTable, rows: Sequence[Row], place: int, id_: UUID, earlier: str | None) -> None:
-    """Raises ``IdempotencyKeyError`` if that row asks for something else than ``earlier``, which has its key."""
+def require_same_request(table: TableSpec, rows: Sequence[Row], index: int, id_: UUID, earlier: str | None) -> None:
+    """Raise ``IdempotencyKeyError`` if ``rows[index]`` differs from the ``earlier`` request with the same key."""
     if table.identity is not None and earlier is not None:
-        _require_covered(table, table.identity, rows, place, json.loads(earlier), id_)
+        _require_covered(table, table.identity, rows, index, json.loads(earlier), id_)
 
 
 def _require_covered(
-    table: WrittenTable, identity: Identity, rows: Sequence[Row], place: int, earlier: Sequence[Any], id_: UUID | None
+    table: TableSpec,
+    identity: RequestIdentity,
+    rows: Sequence[Row],
+    index: int,
+    earlier: Sequence[Any],
+    id_: UUID | None,
 ) -> None:
-    asked = _identity(table, identity, rows[place])
-    difference = identity.difference(earlier, asked)
+    requested = _extract_identity(table, identity, rows[index])
+    difference = identity.difference(earlier, requested)
     if difference is None:
         return
     raise IdempotencyKeyError(
-        "idempotency_key" if len(rows) == 1 else f"{identity.listed}[{place}].idempotency_key",
-        f"{id_ or 'an earlier one of this call'} has it, with another {difference}: {identity.words(earlier)}. "
-        f"This is {identity.words(asked)}",
-        "The key has 'None' in it: flush the session first, so that the database gives the id"
-        if HAS_NONE.search(rows[place]["idempotency_key"])
-        else "Use another key for another request",
+        "idempotency_key" if len(rows) == 1 else f"{identity.list_argument}[{index}].idempotency_key",
+        f"already used by {id_ or 'an earlier request in this call'} with a different {difference}: "
+        f"{identity.describe(earlier)}. This request is {identity.describe(requested)}",
+        "The key contains 'None': flush the session first, so that the database assigns the id"
+        if HAS_NONE.search(rows[index]["idempotency_key"])
+        else "Use a unique key for each request",
         id_,
     )
 
 
-def _identity(table: WrittenTable, identity: Identity, row: Row) -> list[Any]:
+def _extract_identity(table: TableSpec, identity: RequestIdentity, row: Row) -> list[Any]:
     texts = [(row.get(column, table.defaults.get(column, "")), table.types[column]) for column in identity.columns]
-    # What ``array_text`` writes is JSON but for its braces.
+    # The output of ``encode_array`` is valid JSON apart from its braces.
     return [json.loads(f"[{text[1:-1]}]") if kind == "text[]" else text for text, kind in texts]

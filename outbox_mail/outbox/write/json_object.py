@@ -1,4 +1,4 @@
-"""What a message carries, as a producer passes it: a JSON object, checked and written at once."""
+"""Validates and serializes the JSON payload of a message."""
 
 from __future__ import annotations
 
@@ -11,27 +11,27 @@ from typing import Any, Final
 import rapidjson
 
 from outbox_mail.errors import InvalidRequestError
-from outbox_mail.outbox.write.json_scalars import json_scalar
-from outbox_mail.outbox.write.text_encoding import MAX_ROW_BYTES, json_encoder, too_large
+from outbox_mail.outbox.write.json_scalars import to_json_scalar
+from outbox_mail.outbox.write.text_encoding import MAX_ROW_BYTES, json_encoder, make_size_error
 
 MAX_DEPTH: Final = 50
 
 _INT_BOUND: Final = 10**4000
-"""Python refuses to write larger ones as text."""
+"""Python limits the size of integers that it converts to strings."""
 _CONTAINERS: Final = frozenset({dict, list, tuple})
 
 
 class _StrictEncoder(rapidjson.Encoder):
-    """Refuses what is not JSON, several times as fast as one could look for it in Python."""
+    """An encoder that rejects non-JSON values several times faster than a check in Python."""
 
     def default(self, value: Any) -> Any:
-        """What to write for something that RapidJSON does not know."""
-        return list(value) if type(value) is tuple else json_scalar(value)
+        """Convert a value that the encoder does not support natively."""
+        return list(value) if type(value) is tuple else to_json_scalar(value)
 
 
 _strict_json: Final = _StrictEncoder(
     ensure_ascii=False,
-    # Numbers of more than 64 bits are refused, too.
+    # This also rejects integers larger than 64 bits.
     number_mode=rapidjson.NM_NATIVE,
     iterable_mode=rapidjson.IM_ONLY_LISTS,
     mapping_mode=rapidjson.MM_ONLY_DICTS,
@@ -39,26 +39,26 @@ _strict_json: Final = _StrictEncoder(
 )
 
 
-def json_object(field: str, value: object, max_bytes: int = MAX_ROW_BYTES) -> str:
-    """``value``, a mapping, as JSON, with dates, decimals and the like as ``json_scalar`` writes them.
+def encode_json_object(field: str, value: object, max_bytes: int = MAX_ROW_BYTES) -> str:
+    """Serialize a mapping as JSON, converting dates, decimals and similar values with ``to_json_scalar``.
 
-    Nothing of it is kept: the caller may fill the same dict anew.
+    No reference to ``value`` is kept, so the caller may reuse it.
 
-    Raises ``InvalidRequestError`` that names the place of the fault: ``parameters.lines[0].total``.
+    Raises ``InvalidRequestError`` with the path of the invalid value, such as ``parameters.lines[0].total``.
     """
     if not isinstance(value, Mapping):
-        raise InvalidRequestError(field, f"{type(value).__name__} is not a mapping", "Pass a dict with str keys")
+        raise InvalidRequestError(field, f"expected a mapping, got {type(value).__name__}", "Pass a dict with str keys")
     members = value if type(value) is dict else dict(value)
-    # First of all: written out, what contains itself or one text a thousand times would fill the memory.
+    # Check first: serializing a circular structure or a heavily repeated string could exhaust memory.
     if _is_shallow(field, members, max_bytes):
         try:
             encoded = _strict_json(members)
         except (TypeError, ValueError, OverflowError):
-            pass  # It can't say where.
+            pass  # The slow path below reports the location.
         else:
-            # PostgreSQL can't keep a NUL.
+            # PostgreSQL cannot store NUL characters.
             if encoded and "\\u0000" not in encoded:
-                return _bounded(field, encoded, max_bytes)
+                return _check_size(field, encoded, max_bytes)
     require_json(field, members)
     parts: list[str] = []
     size = 0
@@ -67,28 +67,28 @@ def json_object(field: str, value: object, max_bytes: int = MAX_ROW_BYTES) -> st
         size += len(part)
         if size > max_bytes:
             break
-    return _bounded(field, "".join(parts), max_bytes)
+    return _check_size(field, "".join(parts), max_bytes)
 
 
-def _bounded(field: str, encoded: str, max_bytes: int) -> str:
+def _check_size(field: str, encoded: str, max_bytes: int) -> str:
     try:
         size = len(encoded.encode())
     except UnicodeEncodeError:
-        raise InvalidRequestError(field, "some text has a lone surrogate", "Pass valid Unicode") from None
+        raise InvalidRequestError(field, "a string contains a lone surrogate", "Pass valid Unicode") from None
     if size > max_bytes:
-        raise too_large(field, f"it takes more than {max_bytes} bytes", max_bytes)
+        raise make_size_error(field, f"exceeds {max_bytes} bytes", max_bytes)
     return encoded
 
 
 def _is_shallow(field: str, members: dict[str, Any], max_bytes: int) -> bool:
-    """Whether nothing in it is nested too deep. Raises ``InvalidRequestError`` when there is too much to tell."""
+    """Return whether the nesting is within ``MAX_DEPTH``. Raise ``InvalidRequestError`` if the data is too large."""
     level: list[Any] = [members]
-    most = max_bytes // 2  # each takes two bytes at least
+    max_values = max_bytes // 2  # Each value takes at least two bytes.
     count = characters = 0
     for _ in range(MAX_DEPTH + 1):
         count += sum(map(len, level))
-        if count > most:
-            raise InvalidRequestError(field, f"there are more than {most} values in it", "Pass fewer")
+        if count > max_values:
+            raise InvalidRequestError(field, f"contains more than {max_values} values", "Pass fewer values")
         values = [
             value
             for container in level
@@ -96,7 +96,7 @@ def _is_shallow(field: str, members: dict[str, Any], max_bytes: int) -> bool:
         ]
         characters += sum([len(value) for value in values if isinstance(value, str)])
         if characters > max_bytes:
-            raise too_large(field, f"it takes more than {max_bytes} bytes", max_bytes)
+            raise make_size_error(field, f"exceeds {max_bytes} bytes", max_bytes)
         level = [value for value in values if type(value) in _CONTAINERS]
         if not level:
             return True
@@ -104,15 +104,17 @@ def _is_shallow(field: str, members: dict[str, Any], max_bytes: int) -> bool:
 
 
 def require_json(path: str, value: object, depth: int = 0) -> None:
-    """Look at every value, and raise ``InvalidRequestError`` for the first that is not JSON, or nested too deep."""
+    """Raise ``InvalidRequestError`` for the first value that is not JSON serializable or is nested too deeply."""
     if type(value) in _CONTAINERS and depth > MAX_DEPTH:
-        raise InvalidRequestError(path, f"it is nested deeper than {MAX_DEPTH}", "Flatten it")
+        raise InvalidRequestError(path, f"nested deeper than {MAX_DEPTH} levels", "Flatten the structure")
     if type(value) is dict:
         for key, item in value.items():
-            place = f"{path}[{reprlib.repr(key)}]"
+            key_path = f"{path}[{reprlib.repr(key)}]"
             if not isinstance(key, str):
-                raise InvalidRequestError(place, f"a key that is {type(key).__name__}", "JSON has text keys: use str")
-            _require_scalar(place, key)
+                raise InvalidRequestError(
+                    key_path, f"expected a string key, got {type(key).__name__}", "Convert the key to str"
+                )
+            _require_scalar(key_path, key)
             require_json(f"{path}.{key}", item, depth + 1)
     elif type(value) is list or type(value) is tuple:
         for index, item in enumerate(value):
@@ -124,18 +126,20 @@ def require_json(path: str, value: object, depth: int = 0) -> None:
 def _require_scalar(path: str, value: object) -> None:
     if isinstance(value, str):
         if "\0" in value:
-            raise InvalidRequestError(path, "it has a NUL character", "PostgreSQL can't keep it: remove it")
+            raise InvalidRequestError(
+                path, "contains a NUL character, which PostgreSQL cannot store", "Remove the character"
+            )
     elif isinstance(value, int):
         if abs(value) >= _INT_BOUND:
-            raise InvalidRequestError(path, "the number is too large", "Pass it as text")
+            raise InvalidRequestError(path, "the number is too large", "Pass it as a string")
     elif isinstance(value, float):
         if not isfinite(value):
-            raise InvalidRequestError(path, f"{value} is not JSON", "Pass a finite number or None")
+            raise InvalidRequestError(path, f"{value} is not JSON serializable", "Pass a finite number or None")
     elif value is not None:
         try:
-            written = json_scalar(value)
+            converted = to_json_scalar(value)
         except TypeError as problem:
             raise InvalidRequestError(
-                path, str(problem), "Pass text, numbers, dates, bool, None, or lists and dicts of them"
+                path, str(problem), "Pass strings, numbers, dates, booleans, None, or lists and dicts of these"
             ) from None
-        _require_scalar(path, written)
+        _require_scalar(path, converted)

@@ -1,6 +1,6 @@
-"""Runs what one call of a producer takes: some statements, where a later one may depend on the answer to a former one.
+"""Runs a sequence of statements in which each may depend on earlier results.
 
-Never commits, and never opens a connection.
+This module never commits or opens a connection.
 """
 
 from __future__ import annotations
@@ -10,19 +10,19 @@ from typing import Any
 from uuid import UUID
 
 from outbox_mail.errors import RUN_MIGRATE, is_not_migrated
-from outbox_mail.outbox.write.drivers import Copy, Rows, Statement, run_async, runner
-from outbox_mail.outbox.write.redact import hide_values
+from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement, make_runner, run_async
+from outbox_mail.outbox.write.redact import redact_error
 
-Statements = Generator[Statement | Copy, Rows, list[UUID]]
-"""Yields a statement, is sent its rows, and returns the ids: the same for every kind of handle."""
+Statements = Generator[Statement | CopyStatement, Rows, list[UUID]]
+"""A driver-independent generator that yields statements, receives their rows, and returns message ids."""
 
 
 def run_statements(handle: Any, statements: Statements) -> list[UUID]:
-    """Run them in the transaction of ``handle``, and return what they return.
+    """Run the statements in the current transaction of ``handle``, and return the message ids.
 
-    Raises ``InvalidRequestError`` for a ``handle`` of no supported kind. The driver's errors pass through.
+    Raises ``InvalidRequestError`` for an unsupported ``handle``. Driver errors propagate.
     """
-    run = runner(handle)
+    run = make_runner(handle)
     try:
         statement = next(statements)
         while True:
@@ -31,12 +31,12 @@ def run_statements(handle: Any, statements: Statements) -> list[UUID]:
         ids: list[UUID] = finished.value
         return ids
     except Exception as error:
-        _explain(error)
+        _annotate_and_redact(error)
         raise
 
 
 async def run_statements_async(handle: Any, statements: Statements) -> list[UUID]:
-    """``run_statements`` on an asynchronous handle."""
+    """Run the statements on an asynchronous handle. See ``run_statements``."""
     try:
         statement = next(statements)
         while True:
@@ -45,12 +45,12 @@ async def run_statements_async(handle: Any, statements: Statements) -> list[UUID
         ids: list[UUID] = finished.value
         return ids
     except Exception as error:
-        _explain(error)
+        _annotate_and_redact(error)
         raise
 
 
-def _explain(error: Exception) -> None:
-    """The driver's error is the producer's to catch, so it stays what it is, and shows no values."""
+def _annotate_and_redact(error: Exception) -> None:
+    """Redact a driver error and add migration advice in place, so that callers can still catch its original type."""
     if is_not_migrated(error):
-        error.add_note(f"{RUN_MIGRATE}, on the database that this was written to")
-    hide_values(error)
+        error.add_note(f"{RUN_MIGRATE} on the database that this connection uses")
+    redact_error(error)

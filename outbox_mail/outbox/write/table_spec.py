@@ -1,4 +1,4 @@
-"""What the core must know of a channel's table to write its rows."""
+"""Describes the columns that producers write to a channel's table."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 Row = dict[str, str]
-"""The columns that a message gives, each as the text that PostgreSQL reads; the table's defaults stand for all others.
+"""Column values in PostgreSQL's text format (see ``text_encoding``). Omitted columns use the table's defaults.
 
-``values`` makes the texts. The order of the columns decides the text of the statement, which the driver prepares.
+The order of the keys determines the SQL text, and therefore which prepared statement the driver uses.
 """
 
-_STEERING: Final = {
+_OPTION_COLUMNS: Final = {
     "id": "uuid",
     "priority": "smallint",
     "send_at": "timestamptz",
@@ -25,37 +25,37 @@ _STEERING: Final = {
 }
 
 
-class Identity(NamedTuple):
-    """What makes a request the same one when its idempotency key comes back."""
+class RequestIdentity(NamedTuple):
+    """Defines when two requests with the same idempotency key are equivalent."""
 
     columns: tuple[str, ...]
-    """Of type text or text[]; the functions get their values in this order."""
+    """The text or text[] columns to compare. The functions below receive their values in this order."""
     difference: Callable[[Sequence[Any], Sequence[Any]], str | None]
-    """What the second asks for and the first, which is there, does not do (``recipient``); None: it does it all."""
-    words: Callable[[Sequence[Any]], str]
-    """The request for people, without personal data."""
-    listed: str
-    """The argument that has many of them: ``messages``."""
+    """Takes the existing and the new request. Returns what differs, such as ``recipient``, or None if equivalent."""
+    describe: Callable[[Sequence[Any]], str]
+    """Describes a request for error messages, without personal data."""
+    list_argument: str
+    """The name of the bulk function's list argument, such as ``messages``."""
 
 
-class WrittenTable:
-    """A table with the core's steering columns, and which columns of its own a producer writes."""
+class TableSpec:
+    """The name of a table and the types and defaults of the columns that producers write."""
 
     def __init__(
         self,
         name: str,
-        own: Mapping[str, str],
+        columns: Mapping[str, str],
         *,
         defaults: Mapping[str, str],
-        steering: Mapping[str, str] = _STEERING,
-        identity: Identity | None = None,
+        option_columns: Mapping[str, str] = _OPTION_COLUMNS,
+        identity: RequestIdentity | None = None,
     ) -> None:
-        """``own``: types by column. ``defaults``: the text of the table's default where that is not NULL.
+        """Describe a table. ``columns`` maps its own columns to types, and ``defaults`` holds non-NULL defaults.
 
-        Without an ``identity``, a request with a key that is there already is the same one, whatever it asks for.
+        Without an ``identity``, any request with an existing idempotency key counts as a duplicate.
         """
         self.name = name
-        self.types: Final = {**steering, **own}
+        self.types: Final = {**option_columns, **columns}
         self.defaults: Final = {"tags": "{}", **defaults}
         self.identity: Final = identity
         self.json: Final = frozenset(column for column, kind in self.types.items() if kind in ("json", "jsonb"))

@@ -1,4 +1,4 @@
-"""Values of a row as the text that PostgreSQL reads, whatever the driver.
+"""Validates column values and encodes them in PostgreSQL's text format, independently of the driver.
 
 Source: https://www.postgresql.org/docs/current/arrays.html ("Array Input and Output Syntax").
 """
@@ -12,56 +12,58 @@ from collections.abc import Sequence
 from typing import Final
 
 from outbox_mail.errors import InvalidRequestError
-from outbox_mail.outbox.write.json_scalars import json_scalar
+from outbox_mail.outbox.write.json_scalars import to_json_scalar
 from outbox_mail.outbox.write.table_spec import Row
 
 MAX_ROW_BYTES: Final = 1_000_000
 
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")
 
-# One encoder for all: making one for each row costs as much as a small row.
+# Shared, because creating an encoder costs as much as encoding a small row.
 json_encoder: Final = json.JSONEncoder(
-    ensure_ascii=False, allow_nan=False, check_circular=False, separators=(",", ":"), default=json_scalar
+    ensure_ascii=False, allow_nan=False, check_circular=False, separators=(",", ":"), default=to_json_scalar
 )
-json_text: Final = json_encoder.encode
-"""JSON of what is known to be that, and not to contain itself."""
+encode_json: Final = json_encoder.encode
+"""Encodes a value that is known to be serializable and not circular."""
 
 
-def line_text(field: str, value: object, longest: int) -> str:
-    """``value`` if it is one line of text. Raises ``InvalidRequestError`` that names ``field``."""
+def validate_single_line(field: str, value: object, max_chars: int) -> str:
+    """Return ``value`` if it is a non-empty, single-line string. Otherwise raise ``InvalidRequestError``."""
     if not isinstance(value, str):
-        raise InvalidRequestError(field, f"{type(value).__name__} is not text", "Pass a str")
+        raise InvalidRequestError(field, f"expected a string, got {type(value).__name__}", "Pass a str")
     if not value.strip():
-        raise InvalidRequestError(field, "it is empty", "Pass a value or leave it out")
-    if len(value) > longest:
-        raise InvalidRequestError(field, f"it has {len(value)} characters", f"Use {longest} at most")
+        raise InvalidRequestError(field, "must not be empty", "Pass a value or omit the argument")
+    if len(value) > max_chars:
+        raise InvalidRequestError(field, f"too long ({len(value)} characters)", f"Use at most {max_chars}")
     if _CONTROL.search(value):
-        raise InvalidRequestError(field, "it has a line break or control character", "Remove it")
+        raise InvalidRequestError(field, "contains a line break or control character", "Remove the character")
     return value
 
 
-def version_text(field: str, value: object) -> str:
-    """The version of a schema. Raises ``InvalidRequestError`` that names ``field``."""
+def encode_version(field: str, value: object) -> str:
+    """Return a schema version as a string. Raise ``InvalidRequestError`` if it is invalid."""
     if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= 32767:
-        raise InvalidRequestError(field, f"{reprlib.repr(value)} is no version", "Use a whole number from 1 to 32767")
+        raise InvalidRequestError(
+            field, f"{reprlib.repr(value)} is not a valid version", "Use an integer from 1 to 32767"
+        )
     return str(int(value))
 
 
-def array_text(items: Sequence[str]) -> str:
-    """An array of texts."""
+def encode_array(items: Sequence[str]) -> str:
+    """Encode strings as a PostgreSQL array literal."""
     escaped = [item.replace("\\", r"\\").replace('"', r"\"") for item in items]
     return '{"' + '","'.join(escaped) + '"}' if escaped else "{}"
 
 
-def require_room(row: Row, field: str) -> None:
-    """Raises ``InvalidRequestError`` for ``field``, the row's largest, when the row is too large."""
-    # A character has four bytes at most, so most rows need not be encoded.
+def check_row_size(row: Row, field: str) -> None:
+    """Raise ``InvalidRequestError`` if the row is too large. ``field`` names its largest value."""
+    # A character takes at most four bytes, so most rows need not be encoded.
     if 4 * sum(map(len, row.values())) > MAX_ROW_BYTES:
         size_bytes = sum([len(text.encode()) for text in row.values()])
         if size_bytes > MAX_ROW_BYTES:
-            raise too_large(field, f"the message takes {size_bytes} bytes")
+            raise make_size_error(field, f"the message is too large ({size_bytes} bytes)")
 
 
-def too_large(field: str, problem: str, max_bytes: int = MAX_ROW_BYTES) -> InvalidRequestError:
-    """The error for a field that makes its row too large."""
-    return InvalidRequestError(field, problem, f"Use {max_bytes} at most: pass a reference to what is large")
+def make_size_error(field: str, problem: str, max_bytes: int = MAX_ROW_BYTES) -> InvalidRequestError:
+    """Return the error for a field that makes its row too large."""
+    return InvalidRequestError(field, problem, f"Use at most {max_bytes} bytes, and pass large data by reference")
