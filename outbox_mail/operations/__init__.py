@@ -1,1 +1,1 @@
-"""What people do and ask: each function is one action on a database connection; the faces only show the result."""
+"""Operator actions and queries. Each runs on a database connection; the CLI and console only display the result."""

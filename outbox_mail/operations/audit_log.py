@@ -1,4 +1,4 @@
-"""Who did what, when and why: the journal, as people read it."""
+"""Read the audit log, which records who did what, when and why."""
 
 from __future__ import annotations
 
@@ -13,24 +13,25 @@ from psycopg import Connection
 from psycopg.rows import class_row
 
 from outbox_mail.errors import UsageError
-from outbox_mail.operations.filters import Moment, aware, moment_parameters, moment_sql, storable
-from outbox_mail.operations.row_loading import any_cursor
-from outbox_mail.outbox.db.timeouts import bounded
+from outbox_mail.operations.filters import Moment, build_moment_parameters, moment_sql, validate_moment, validate_text
+from outbox_mail.operations.row_loading import open_tolerant_cursor
+from outbox_mail.outbox.db.timeouts import read_with_timeout
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
-MAX_PAGE: Final = 1000
+MAX_PAGE_SIZE: Final = 1000
 TIMEOUT_SECONDS: Final = 15.0
-NOT_KEPT: Final = "(not kept)"
-_KEPT: Final = {"kind", "type", "provider", "has_provider", "error_code"}
-"""What a filter says in the journal as it was typed. Of all else only that there was a condition: it may name a person,
-whom nobody could erase there."""
+REDACTED_VALUE: Final = "(not kept)"
+_VERBATIM_FIELDS: Final = {"kind", "type", "provider", "has_provider", "error_code"}
+"""Filter fields that are logged verbatim. Other values may identify a person and could not be erased from the audit
+log, so only their presence is recorded.
+"""
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
-    """One decision of a person, or of the system (``outbox-mail``)."""
+class AuditEntry:
+    """An action taken by an operator or by the system (``outbox-mail``)."""
 
     id: int
     noted_at: datetime
@@ -39,24 +40,24 @@ class Entry:
     done_by: str
     reason: str
     about: Mapping[str, Any]
-    """A hold's target and times, the filter by which messages were chosen, versions of templates."""
+    """The subject of the action: a hold's target and times, a message filter, or template versions."""
     messages: int | None
-    """How many were changed; None: it is not about messages, or ``unfinished``."""
+    """The number of changed messages. None if the action is ``unfinished`` or does not concern messages."""
     message_ids: Sequence[UUID]
-    """Which ones, up to as many as were asked for."""
+    """The ids of the affected messages, up to the requested number."""
     unfinished: bool
-    """It is under way, or its process died: some of the messages may be as they were."""
+    """True if the action is still running or its process died, so some messages may be unchanged."""
 
 
 @dataclass(frozen=True, slots=True)
-class Page:
-    """Some entries, and where the next page begins; ``next`` is None on the last."""
+class AuditPage:
+    """A page of audit log entries. ``next`` is the cursor for the next page, or None on the last page."""
 
-    entries: Sequence[Entry]
+    entries: Sequence[AuditEntry]
     next: str | None
 
 
-def history(
+def list_entries(
     connection: Connection[Any],
     *,
     since: Moment | None = None,
@@ -66,72 +67,72 @@ def history(
     limit: int = 100,
     after: str | None = None,
     ids: int = 10,
-) -> Page:
-    """What was decided on all channels, the latest first.
+) -> AuditPage:
+    """Return a page of audit log entries for all channels, newest first.
 
-    ``message`` may be the ids of several. ``after`` is the ``next`` of the page before. An entry brings up to ``ids``
-    of its messages' ids along. Raises ``UsageError`` for a malformed argument, ``OutboxMailError`` when the database
-    needs longer than 15 s.
+    ``message`` is one id or several. ``after`` is the previous page's ``next`` cursor. Each entry includes up to
+    ``ids`` message ids. Raises ``UsageError`` for an invalid argument, and ``OutboxMailError`` if the query takes more
+    than 15 s.
     """
-    if not 1 <= limit <= MAX_PAGE:
-        raise UsageError("limit", f"{limit} is out of bounds", f"Give 1 to {MAX_PAGE}")
-    aware("since", since)
+    if not 1 <= limit <= MAX_PAGE_SIZE:
+        raise UsageError("limit", f"{limit} is out of range", f"Use a value from 1 to {MAX_PAGE_SIZE}")
+    validate_moment("since", since)
     conditions = ["true"]
     parameters: dict[str, Any] = {"limit": limit + 1, "ids": ids}
     if since is not None:
         conditions.append(f"j.noted_at >= {moment_sql('since')}")
-        parameters |= moment_parameters("since", since)
+        parameters |= build_moment_parameters("since", since)
     for name, column, value in (("action", "action", action), ("by", "done_by", by)):
         if value is not None:
             conditions.append(f"j.{column} = %({name})s")
-            parameters[name] = storable(name, value)
+            parameters[name] = validate_text(name, value)
     if after is not None:
         if not (after.isascii() and after.isdigit() and len(after) < 19):
-            raise UsageError("after", "it is no place in the journal", "Copy it from the page before")
+            raise UsageError("after", "not a valid audit log cursor", "Use the cursor from the previous page")
         conditions.append("j.id < %(after)s")
         parameters["after"] = int(after)
-    # OFFSET 0: by its index on messages, and not from the newest entry backwards.
+    # OFFSET 0 makes the planner use the index on message_ids instead of scanning backwards from the newest entry.
     source = "outbox_journal"
     if messages := [message] if isinstance(message, UUID) else list(message or ()):
         source = "(SELECT * FROM outbox_journal WHERE message_ids && %(messages)s::uuid[] OFFSET 0)"
         parameters["messages"] = messages
     with (
-        bounded(connection, TIMEOUT_SECONDS, advice="Name a later --since"),
-        any_cursor(connection, class_row(Entry)) as cursor,
+        read_with_timeout(connection, TIMEOUT_SECONDS, advice="Use a later --since"),
+        open_tolerant_cursor(connection, class_row(AuditEntry)) as cursor,
     ):
-        found = cursor.execute(
+        entries = cursor.execute(
             f"""SELECT j.id, j.noted_at, j.channel, j.action, j.done_by, j.reason, j.about, j.messages,
                     j.message_ids[1:%(ids)s] AS message_ids,
                     j.messages IS NULL AND j.message_ids <> '{{}}' AS unfinished
                 FROM {source} j WHERE {" AND ".join(conditions)} ORDER BY j.id DESC LIMIT %(limit)s""",
             parameters,
         ).fetchall()
-    return Page(found[:limit], str(found[limit - 1].id) if len(found) > limit else None)
+    return AuditPage(entries[:limit], str(entries[limit - 1].id) if len(entries) > limit else None)
 
 
-def of_filter(wanted: DataclassInstance | None) -> dict[str, str]:
-    """What the journal says of a filter: ``Filter``, or another dataclass of conditions."""
-    if wanted is None:
+def redact_filter(criteria: DataclassInstance | None) -> dict[str, str]:
+    """Convert a ``Filter``, or another dataclass of conditions, to a dict that is safe to store in the audit log."""
+    if criteria is None:
         return {}
-    given = {field.name: getattr(wanted, field.name) for field in fields(wanted)}
-    outbox = given.pop("outbox", None)
+    values = {field.name: getattr(criteria, field.name) for field in fields(criteria)}
+    outbox = values.pop("outbox", None)
     return {
-        outbox.kind if outbox and name == "kind" else name: _said(name, value)
-        for name, value in given.items()
+        outbox.kind if outbox and name == "kind" else name: _redact_value(name, value)
+        for name, value in values.items()
         if value not in (None, "", ())
     }
 
 
-def _said(name: str, value: object) -> str:
+def _redact_value(name: str, value: object) -> str:
     if isinstance(value, timedelta):
         value = datetime.now(UTC) - value
     if isinstance(value, datetime):
         return value.astimezone(UTC).isoformat(timespec="seconds")
     if name == "tag":
-        return label(str(value))
-    return str(value) if name in _KEPT or isinstance(value, Enum) else NOT_KEPT
+        return redact_tag(str(value))
+    return str(value) if name in _VERBATIM_FIELDS or isinstance(value, Enum) else REDACTED_VALUE
 
 
-def label(tag: str) -> str:
-    """A tag, as the journal names it. One with ``@`` or a digit may be somebody's address or number."""
-    return NOT_KEPT if "@" in tag or any(map(str.isdigit, tag)) else tag
+def redact_tag(tag: str) -> str:
+    """Redact a tag that contains ``@`` or a digit, because it may be a person's address or number."""
+    return REDACTED_VALUE if "@" in tag or any(map(str.isdigit, tag)) else tag

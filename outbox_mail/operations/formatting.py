@@ -1,4 +1,4 @@
-"""Values as both faces, the command line and the console, tell them."""
+"""Format values for display in the CLI and the console."""
 
 from __future__ import annotations
 
@@ -15,107 +15,107 @@ from outbox_mail.constants import COUNTED_UP_TO
 
 if TYPE_CHECKING:
     from outbox_mail.outbox.records import Outbox
-    from outbox_mail.outbox.stats.queue_counts import Count, Counts
+    from outbox_mail.outbox.stats.queue_counts import Count, QueueCounts
 
 
-SHOWN_IN: Final[ContextVar[tzinfo]] = ContextVar("shown_in", default=UTC)
-"""The time zone of whoever reads. The command line has UTC, a page that of its browser."""
-_TIME: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\+00:00")
-_ABOUT: Final = {
+DISPLAY_TIMEZONE: Final[ContextVar[tzinfo]] = ContextVar("shown_in", default=UTC)
+"""The time zone for displayed times: UTC in the CLI, and the browser's zone in the console."""
+_ISO_TIMESTAMP: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\+00:00")
+_AUDIT_LABELS: Final = {
     "starts_at": "from",
-    "cancelled": "cancelled before it began:",
+    "cancelled": "cancelled before its start:",
     "held_seconds": "seconds held:",
-    "drained_seconds": "seconds until all went on:",
+    "drained_seconds": "seconds to drain:",
 }
 
 
-def one_line_json(value: object) -> str:
-    """JSON in ASCII on one line; times in ISO 8601 and UTC, durations in seconds."""
-    return json.dumps(value, default=_plain, ensure_ascii=True)
+def format_json(value: object) -> str:
+    """Serialise ``value`` as one line of ASCII JSON, with times in ISO 8601 (UTC) and durations in seconds."""
+    return json.dumps(value, default=_to_json_value, ensure_ascii=True)
 
 
-def _plain(value: object) -> Any:
+def _to_json_value(value: object) -> Any:
     if is_dataclass(value) and not isinstance(value, type):
         return asdict(value)
     if isinstance(value, datetime):
-        return in_utc(value)
+        return format_iso_utc(value)
     if isinstance(value, timedelta):
         return value.total_seconds()
     return dict(value) if isinstance(value, Mapping) else str(value)
 
 
-def in_utc(moment: datetime) -> str:
-    """ISO 8601, whatever zone the database's session has: programs compare such texts."""
-    with suppress(OverflowError):  # it is in the first or the last hours that there are
+def format_iso_utc(moment: datetime) -> str:
+    """Format a time as ISO 8601 in UTC, regardless of the session's zone, so that scripts can compare the strings."""
+    with suppress(OverflowError):  # Within hours of datetime.min or datetime.max.
         moment = moment.astimezone(UTC)
     return moment.isoformat()
 
 
-def command(outbox: Outbox, name: str) -> str:
-    """What to type for one of this channel's commands."""
+def format_command(outbox: Outbox, name: str) -> str:
+    """Return the full command line for one of the channel's commands."""
     return f"outbox-mail {name}" if outbox.name == "mail" else f"outbox-mail {outbox.name} {name}"
 
 
-def ago(seconds: float | None) -> str:
-    """A duration for people."""
+def format_age(seconds: float | None) -> str:
+    """Format a duration in seconds, minutes, hours or days."""
     if seconds is None:
         return "–"
     for unit, size in (("d", 86_400), ("h", 3_600), ("min", 60)):
         if seconds >= 2 * size:
             return f"{seconds / size:.1f} {unit}"
-    # It may have happened after the question was asked.
+    # The age is negative if the event happened after the query started.
     return f"{max(seconds, 0.0):.1f} s"
 
 
-def when(moment: datetime | None) -> str:
-    """A time for people, in the zone ``SHOWN_IN``, which something beside it names."""
-    return "–" if moment is None else moment.astimezone(SHOWN_IN.get()).strftime("%Y-%m-%d %H:%M:%S")
+def format_time(moment: datetime | None) -> str:
+    """Format a time in ``DISPLAY_TIMEZONE``. The caller must display the name of the zone."""
+    return "–" if moment is None else moment.astimezone(DISPLAY_TIMEZONE.get()).strftime("%Y-%m-%d %H:%M:%S")
 
 
-def dated(moment: datetime) -> str:
-    """The same with its zone."""
-    return f"{when(moment)} {SHOWN_IN.get()}"
+def format_time_with_zone(moment: datetime) -> str:
+    """Format a time in ``DISPLAY_TIMEZONE``, followed by the name of the zone."""
+    return f"{format_time(moment)} {DISPLAY_TIMEZONE.get()}"
 
 
-def number(count: Count) -> str:
-    """A number of rows, marked with ~ where it is an estimate."""
+def format_row_count(count: Count) -> str:
+    """Format a row count, prefixed with ~ if it is an estimate."""
     return f"{'~' if count.estimated else ''}{count.rows:,}"
 
 
-def counted(rows: int) -> str:
-    """A number of rows, of which no more than 100,001 were counted."""
+def format_capped_count(rows: int) -> str:
+    """Format a row count that was capped at 100,001."""
     return f"over {COUNTED_UP_TO:,}" if rows > COUNTED_UP_TO else f"{rows:,}"
 
 
-def pending(counts: Counts) -> str:
-    """What the PENDING messages wait for."""
+def format_pending_counts(counts: QueueCounts) -> str:
+    """Summarise the PENDING messages by the reason they are waiting."""
     parts = (
         (counts.due, "due"),
-        (counts.scheduled, "for later"),
-        (counts.out, "at the broker"),
+        (counts.scheduled, "scheduled"),
+        (counts.out, "queued in the broker"),
         (counts.countdown, "in a countdown"),
-        (counts.in_line, "behind one of their ordering key"),
-        (counts.limited, "waiting for a limit"),
+        (counts.in_line, "waiting on an ordering key"),
+        (counts.limited, "rate-limited"),
         (counts.held, "held"),
     )
-    return ", ".join(f"{number(count)} {word}" for count, word in parts if count.rows)
+    return ", ".join(f"{format_row_count(count)} {label}" for count, label in parts if count.rows)
 
 
-def subject(about: Mapping[str, Any]) -> str:
-    """What an entry of the journal is about."""
-    rest, told = dict(about), []
+def format_audit_subject(about: Mapping[str, Any]) -> str:
+    """Format the subject of an audit log entry."""
+    rest, parts = dict(about), []
     if "scope" in rest:
-        told.append(f"{rest.pop('scope')} {rest.pop('value', '')}".strip())
+        parts.append(f"{rest.pop('scope')} {rest.pop('value', '')}".strip())
     for name, value in rest.items():
         if isinstance(value, dict):
-            told.append(", ".join(f"{each} {number}" for each, number in value.items()))
+            parts.append(", ".join(f"{key} {number}" for key, number in value.items()))
         else:
-            told.append(f"{_ABOUT.get(name, name.replace('_', ' '))} {_said(value)}")
-    return "; ".join(told)
+            parts.append(f"{_AUDIT_LABELS.get(name, name.replace('_', ' '))} {_format_audit_value(value)}")
+    return "; ".join(parts)
 
 
-def _said(value: object) -> str:
+def _format_audit_value(value: object) -> str:
     if isinstance(value, list):
-        return ", ".join(map(_said, value))
+        return ", ".join(map(_format_audit_value, value))
     text = str(value)
-    return when(datetime.fromisoformat(text)) if _TIME.fullmatch(text) else text
+    return format_time(datetime.fromisoformat(text)) if _ISO_TIMESTAMP.fullmatch(text) else text

@@ -1,4 +1,4 @@
-"""Whether everything flows: the one answer of ``status``, ``doctor`` and the console."""
+"""The overall health summary shared by ``status``, ``doctor`` and the console."""
 
 from __future__ import annotations
 
@@ -10,68 +10,79 @@ from psycopg import Connection
 
 from outbox_mail.operations.doctor import delivery, events, postgres_settings, queues
 from outbox_mail.operations.doctor.finding import Check, Level
-from outbox_mail.operations.status.processes import KINDS
-from outbox_mail.outbox.db.timeouts import bounded
+from outbox_mail.operations.status.processes import PROCESS_KINDS
+from outbox_mail.outbox.db.timeouts import read_with_timeout
 from outbox_mail.settings import Settings
 
 _TIMEOUT_SECONDS: Final = 10.0
-_QUESTIONS: Final = (postgres_settings.disk, *queues.CHECKS, *delivery.CHECKS, events.routing, events.flowing)
+_CHECKS: Final = (
+    postgres_settings.check_disk,
+    *queues.CHECKS,
+    *delivery.CHECKS,
+    events.check_routing,
+    events.check_destination_status,
+)
 _WORST_FIRST: Final = (Level.PROBLEM, Level.WARNING)
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
-    """Whether mail and events flow, and what keeps them from it."""
+class HealthSummary:
+    """The overall health of email and event delivery, with the problems that affect it."""
 
     ok: bool
-    """Nothing is held, late or failing, and somebody is at work."""
+    """True if the processes are running and nothing is held, late or failing."""
     sentence: str
     parts: Sequence[Check]
-    """What keeps them, the worst first, each with its ``advice``. Nothing of it repeats what a provider answered, which
-    may be about a person. Empty when all flows."""
+    """The problems and warnings, most severe first; empty when healthy. Provider responses are omitted because they may
+    contain personal data.
+    """
 
     @property
     def level(self) -> Level:
-        """That of the worst part. A pause is a warning: somebody wanted it."""
+        """The level of the most severe finding. A pause is only a warning, because it is deliberate."""
         return self.parts[0].level if self.parts else Level.OK
 
 
-def verdict(connection: Connection[Any], settings: Settings) -> Verdict:
-    """Ask the database, at a cost that does not grow with the table. Changes nothing.
+def assess_health(connection: Connection[Any], settings: Settings) -> HealthSummary:
+    """Run the read-only health checks. Their cost does not grow with the table.
 
-    Of ``settings`` only durations count. Raises ``OutboxMailError`` when a question takes longer than 10 s.
+    Only the durations in ``settings`` are used. Raises ``OutboxMailError`` if a query takes more than 10 s.
     """
-    with bounded(connection, _TIMEOUT_SECONDS, advice="See what keeps the database busy: outbox-mail doctor"):
-        return judge(check for ask in _QUESTIONS for check in _listed(ask(connection, settings)))
+    with read_with_timeout(
+        connection, _TIMEOUT_SECONDS, advice="Run outbox-mail doctor to find out why the database is slow"
+    ):
+        return summarize_checks(check for run_check in _CHECKS for check in _to_list(run_check(connection, settings)))
 
 
-def judge(checks: Iterable[Check]) -> Verdict:
-    """The verdict that follows from what was found."""
-    told = [check for check in checks if check.brief]
+def summarize_checks(checks: Iterable[Check]) -> HealthSummary:
+    """Combine check results into a health summary."""
+    relevant = [check for check in checks if check.brief]
     parts = [
-        replace(check, found=_sentence([check.brief]))
+        replace(check, found=_build_sentence([check.brief]))
         for level in _WORST_FIRST
-        for check in told
+        for check in relevant
         if check.level is level
     ]
     if parts:
-        return Verdict(ok=False, sentence=_sentence(_briefs(parts)), parts=parts)
-    return Verdict(ok=True, sentence=_sentence(["everything flows", *(check.brief for check in told)]), parts=[])
+        return HealthSummary(ok=False, sentence=_build_sentence(_iter_summaries(parts)), parts=parts)
+    return HealthSummary(
+        ok=True, sentence=_build_sentence(["the outbox is healthy", *(check.brief for check in relevant)]), parts=[]
+    )
 
 
-def _listed(found: Check | list[Check]) -> list[Check]:
-    return found if isinstance(found, list) else [found]
+def _to_list(result: Check | list[Check]) -> list[Check]:
+    return result if isinstance(result, list) else [result]
 
 
-def _briefs(parts: Sequence[Check]) -> Iterator[str]:
-    """Who is not at work is said at once."""
-    missing = [check.name for check in parts if check.name in KINDS]
+def _iter_summaries(parts: Sequence[Check]) -> Iterator[str]:
+    """Yield the summary of each finding, combining all missing processes into one."""
+    missing = [check.name for check in parts if check.name in PROCESS_KINDS]
     if missing:
         listed = ", ".join(missing[:-1])
-        yield f"no {f'{listed} or ' if listed else ''}{missing[-1]} is at work"
-    yield from (check.brief for check in parts if check.name not in KINDS)
+        yield f"no {f'{listed} or ' if listed else ''}{missing[-1]} is running"
+    yield from (check.brief for check in parts if check.name not in PROCESS_KINDS)
 
 
-def _sentence(briefs: Iterable[str]) -> str:
-    said = "; ".join(briefs)
-    return f"{said[0].upper()}{said[1:]}."
+def _build_sentence(briefs: Iterable[str]) -> str:
+    text = "; ".join(briefs)
+    return f"{text[0].upper()}{text[1:]}."

@@ -1,4 +1,4 @@
-"""Seeing what a template makes of a sample, of parameters, or of a message of the table."""
+"""Preview a template with a sample, with given parameters, or with a stored message."""
 
 from __future__ import annotations
 
@@ -28,22 +28,22 @@ from outbox_mail.mail.templates.placeholders import sensitive_names, stand_in
 
 MAX_PARAMETERS_BYTES = 5_000_000
 TEST_HEADER: Final[Mapping[str, str]] = {"X-Outbox-Mail-Test": "yes"}
-"""What tells a mail that somebody sent to look at it from one that was meant."""
+"""The header that distinguishes a test email from a real one."""
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
-    """What is to be rendered: of a sample, of parameters that somebody wrote, or of a message."""
+class PreviewRequest:
+    """A template and the parameters to preview it with."""
 
     template: str
     parameters: Mapping[str, Any]
     locale: str | None = None
     schema_version: int = 1
     lacks_sample: bool = False
-    """The template has none, so that there are no parameters."""
+    """True if the parameters are empty because the template has no sample."""
 
     def rendered(self, templates: Templates) -> RenderedContent:
-        """As a worker would; raises ``TemplateError`` as it does."""
+        """Render the template as a worker would. Raises ``TemplateError``."""
         try:
             return templates.render(
                 self.template, self.parameters, locale=self.locale, schema_version=self.schema_version
@@ -53,77 +53,81 @@ class Wanted:
                 raise
             raise TemplateError(
                 error.code,
-                f"template {self.template!r} needs parameters, and has no sample. Write them below [samples.default] "
-                f"in its {FILE_NAME}, or pass --parameters",
+                f"template {self.template!r} needs parameters but has no sample. Add [samples.default] "
+                f"to its {FILE_NAME}, or pass --parameters",
             ) from None
 
 
-def wanted_sample(templates: Templates, template: str, sample: str | None, *, locale: str | None = None) -> Wanted:
-    """A sample of the template's manifest; without a name ``default``, else the first, else no parameters at all.
+def build_sample_preview(
+    templates: Templates, template: str, sample: str | None, *, locale: str | None = None
+) -> PreviewRequest:
+    """Build a preview request from a sample in the template's manifest.
 
-    Raises ``UsageError`` when there is none of that name, ``TemplateError`` when the manifest is broken.
+    If ``sample`` is None, uses ``default``, then the first sample, then no parameters. Raises ``UsageError`` for an
+    unknown sample and ``TemplateError`` for an invalid manifest.
     """
     manifest = templates.manifest(template)
     samples = manifest.samples
     name = sample or ("default" if "default" in samples else next(iter(samples), None))
     if name is None:
-        return Wanted(template, {}, locale, manifest.schema_version or 1, lacks_sample=True)
+        return PreviewRequest(template, {}, locale, manifest.schema_version or 1, lacks_sample=True)
     if name not in samples:
         raise UsageError(
             "sample",
             f"template {template!r} has no sample {name[:100]!r}",
-            f"Give one of {', '.join(samples)}" if samples else "Write [samples.default] in its template.toml",
+            f"Choose one of {', '.join(samples)}" if samples else "Add [samples.default] to its template.toml",
         )
-    return Wanted(template, samples[name], locale, manifest.schema_version or 1)
+    return PreviewRequest(template, samples[name], locale, manifest.schema_version or 1)
 
 
-def wanted_message(
-    templates: Templates, row: Mapping[str, Any], *, locale: str | None = None, also: Manifest | None = None
-) -> Wanted:
-    """A message of the table, with stand-ins for the parameters that its template calls sensitive.
+def build_message_preview(
+    templates: Templates, row: Mapping[str, Any], *, locale: str | None = None, current_manifest: Manifest | None = None
+) -> PreviewRequest:
+    """Build a preview request from a message row, replacing sensitive parameters with placeholders.
 
-    ``also``: the template as it is by now, where ``templates`` has an older one. What either hides stays hidden.
-
-    Raises ``TemplateError`` when the manifest can't be read: nothing is shown that may be sensitive. ``UsageError`` for
-    a mail that its producer composed.
+    Pass ``current_manifest`` if ``templates`` contains an older version: a parameter is hidden if either version marks
+    it as sensitive. Raises ``TemplateError`` if the manifest is unreadable, because any parameter could then be
+    sensitive, and ``UsageError`` for a pre-rendered email.
     """
     if row["template"] == READY_MADE:
         raise UsageError(
-            "message", "its producer composed it, all of which may be secret", "See where it went with outbox-mail show"
+            "message",
+            "a pre-rendered email cannot be previewed because it may contain secrets",
+            "Use outbox-mail show to see its delivery status",
         )
     manifest = templates.manifest(row["template"])
     parameters = row["parameters"]
     if isinstance(parameters, Mapping):
         hidden = {name: name for name in names_in(parameters)} | sensitive_names(manifest, row["schema_version"])
-        if also is not None:
-            hidden = sensitive_names(also, row["schema_version"]) | hidden
+        if current_manifest is not None:
+            hidden = sensitive_names(current_manifest, row["schema_version"]) | hidden
         declared = manifest.parameters or {}
-        # What is encrypted has no value here.
+        # The values of encrypted parameters are not available here.
         given = {**dict.fromkeys(names_in(parameters), ""), **parameters}
         parameters = {
             name: stand_in(value, declared.get(hidden[name])) if name in hidden else value
             for name, value in given.items()
             if name != SECRETS
         }
-    return Wanted(row["template"], parameters, locale or row["locale"], row["schema_version"])
+    return PreviewRequest(row["template"], parameters, locale or row["locale"], row["schema_version"])
 
 
 def read_parameters(parameters: str) -> dict[str, Any]:
-    """The JSON object in a text; raises ``UsageError`` when it is none, or longer than 5 MB."""
+    """Parse template parameters. Raises ``UsageError`` unless they are a JSON object of at most 5 MB."""
     if len(parameters) > MAX_PARAMETERS_BYTES:
-        raise UsageError("parameters", "they are longer than 5 MB", "Give fewer")
+        raise UsageError("parameters", "must not exceed 5 MB", "Pass less data")
     if not parameters.strip():
-        raise UsageError("parameters", "they are empty", 'Write an object: {"name": "Ayşe"}')
+        raise UsageError("parameters", "must not be empty", 'Pass an object: {"name": "Ayşe"}')
     try:
         values = json.loads(parameters)
     except (ValueError, RecursionError) as error:
-        raise UsageError("parameters", f"they are not JSON ({error})", 'Write an object: {"name": "Ayşe"}') from None
+        raise UsageError("parameters", f"invalid JSON ({error})", 'Pass an object: {"name": "Ayşe"}') from None
     if not isinstance(values, dict):
-        raise UsageError("parameters", "they are no JSON object", 'Write {"name": "Ayşe"}')
+        raise UsageError("parameters", "must be a JSON object", 'Example: {"name": "Ayşe"}')
     return values
 
 
-def composed(
+def compose_test_email(
     content: RenderedContent,
     template: str,
     *,
@@ -132,9 +136,9 @@ def composed(
     message_id_domain: str,
     dkim: Dkim | None = None,
 ) -> Composed:
-    """The mail that a worker would make of ``content`` for ``to``, as a message of this moment, with ``TEST_HEADER``.
+    """Compose a test email to ``to`` as a worker would, with the current time and ``TEST_HEADER``.
 
-    Raises ``UsageError`` when ``to`` is no mailbox, ``ComposeError`` as a worker does.
+    Raises ``UsageError`` for an invalid address, and ``ComposeError`` if composing fails.
     """
     try:
         mailbox = parse_mailbox(to)
@@ -157,7 +161,7 @@ def composed(
     return compose(message, content, (), default_sender=default_sender, message_id_domain=message_id_domain, dkim=dkim)
 
 
-def composed_message(
+def compose_stored_email(
     row: Mapping[str, Any],
     content: RenderedContent,
     *,
@@ -166,7 +170,7 @@ def composed_message(
     dkim: Dkim | None = None,
     attachments: Sequence[LoadedAttachment] = (),
 ) -> Composed:
-    """The mail of a message of the table with ``attachments``. Raises ``ComposeError`` as a worker does."""
+    """Compose the email for a message row, with ``attachments``. Raises ``ComposeError``."""
     absent = dict.fromkeys(field.name for field in fields(Message))
     message = message_from_row(absent | {"at_most_once": False} | dict(row) | {"attachments": [], "outcomes": None})
     return compose(
@@ -174,8 +178,8 @@ def composed_message(
     )
 
 
-def standalone_html(content: RenderedContent) -> str | None:
-    """The HTML body with the template's pictures in it, since a browser can't follow ``cid:``; None: there is none."""
+def build_standalone_html(content: RenderedContent) -> str | None:
+    """Return the HTML body, if any, with inline images as data URLs, because browsers cannot resolve ``cid:``."""
     html = content.html
     for image in content.images if html is not None else ():
         encoded = base64.b64encode(image.data).decode()

@@ -1,4 +1,4 @@
-"""Reading rows that any language may have written: what Python can't represent must not stop a person from looking."""
+"""Cursors that tolerate values Python cannot represent, since producers in any language may write rows."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from outbox_mail.outbox.db.json import from_json
 
 FAR_FUTURE: Final = datetime.max.replace(tzinfo=UTC)
 FAR_PAST: Final = datetime.min.replace(tzinfo=UTC)
-_LONGEST_INTEGER: Final = 1000
+_MAX_INTEGER_DIGITS: Final = 1000
 Row = TypeVar("Row")
 
 
-class _AnyTimestamp(TimestamptzLoader):
-    """PostgreSQL's times reach to infinity both ways; they are read as the last or first that Python knows."""
+class _ClampingTimestampLoader(TimestamptzLoader):
+    """Loads out-of-range and infinite timestamps as Python's minimum or maximum datetime."""
 
     def load(self, data: Any) -> datetime:
         try:
@@ -30,36 +30,37 @@ class _AnyTimestamp(TimestamptzLoader):
             return FAR_PAST if text.startswith(b"-") or text.endswith(b"BC") else FAR_FUTURE
 
 
-def columns(cursor: Cursor[dict[str, Any]], table: str) -> dict[str, bool]:
-    """The columns of a table in their order, and whether this session's role may read each."""
-    found = cursor.execute(
+def read_column_privileges(cursor: Cursor[dict[str, Any]], table: str) -> dict[str, bool]:
+    """Map each column of ``table``, in order, to whether the current role may read it."""
+    rows = cursor.execute(
         """SELECT attname, has_column_privilege(attrelid, attnum, 'SELECT') AS readable FROM pg_attribute
             WHERE attrelid = %s::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum""",
         [table],
     )
-    return {row["attname"]: row["readable"] for row in found}
+    return {row["attname"]: row["readable"] for row in rows}
 
 
-def dict_cursor(connection: Connection[Any]) -> Cursor[dict[str, Any]]:
-    """A cursor whose rows are dicts, and that reads every value that the tables can hold."""
-    return any_cursor(connection, dict_row)
+def open_dict_cursor(connection: Connection[Any]) -> Cursor[dict[str, Any]]:
+    """Open a cursor that returns dicts and can load every value the tables can store."""
+    return open_tolerant_cursor(connection, dict_row)
 
 
-def any_cursor(connection: Connection[Any], row_factory: RowFactory[Row]) -> Cursor[Row]:
-    """The same with rows of another kind."""
+def open_tolerant_cursor(connection: Connection[Any], row_factory: RowFactory[Row]) -> Cursor[Row]:
+    """Open a cursor that uses ``row_factory`` and can load every value the tables can store."""
     cursor = connection.cursor(row_factory=row_factory)
-    cursor.adapters.register_loader("timestamptz", _AnyTimestamp)
+    cursor.adapters.register_loader("timestamptz", _ClampingTimestampLoader)
     set_json_loads(_loads, cursor)
     return cursor
 
 
 def _loads(text: str | bytes) -> Any:
     try:
-        # A number that is too long becomes its digits: were all of it text, nothing could be hidden by its name.
-        return json.loads(text, parse_int=_integer)
+        # Load only the oversized integers as strings. If the whole document became a string, values could not be
+        # redacted by key.
+        return json.loads(text, parse_int=_parse_integer)
     except (ValueError, RecursionError):
         return from_json(text)
 
 
-def _integer(digits: str) -> int | str:
-    return int(digits) if len(digits) <= _LONGEST_INTEGER else digits
+def _parse_integer(digits: str) -> int | str:
+    return int(digits) if len(digits) <= _MAX_INTEGER_DIGITS else digits

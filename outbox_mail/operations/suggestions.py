@@ -1,4 +1,4 @@
-"""Names that people mistype: of templates, providers, tags; of actions and people in the journal."""
+"""Suggest corrections for mistyped templates, providers, tags, and audit log actions and actors."""
 
 from __future__ import annotations
 
@@ -8,57 +8,62 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.operations.filters import Filter
-from outbox_mail.operations.formatting import command
-from outbox_mail.operations.holds.pause_resume import ERROR_CODE, seen, target
+from outbox_mail.operations.formatting import format_command
+from outbox_mail.operations.holds.pause_resume import ERROR_CODE, describe_target, list_recent_values
 from outbox_mail.operations.holds.scope import Scope
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.text import did_you_mean
 
-_MOST_NAMES: Final = 20
-_RECENT: Final = 10_000
+_MAX_LISTED_NAMES: Final = 20
+_RECENT_ENTRIES: Final = 10_000
 
 
-def doubt(connection: Connection[Any], outbox: Outbox, scope: str, value: str, configured: Collection[str]) -> str:
-    """That neither the settings nor the newest messages know a name, and which one may be meant; empty when they do.
+def describe_unknown_name(
+    connection: Connection[Any], outbox: Outbox, scope: str, value: str, configured: Collection[str]
+) -> str:
+    """Return a warning with a suggestion if ``value`` is neither in ``configured`` nor used by recent messages.
 
-    ``configured`` are the names that the settings lead to. Where no name at all is known, there is no doubt.
+    Returns an empty string if the name is known, or if there are no known names to compare it with.
     """
     if scope == Scope.ALL or value in configured:
         return ""
-    known = {*configured, *seen(connection, scope, outbox)}
+    known = {*configured, *list_recent_values(connection, scope, outbox)}
     if not known or value in known:
         return ""
-    advice = meant(value, known) or f"See {command(outbox, 'list')}"
-    return f"{target(scope, value, outbox)} matches nothing that is known here. {advice}"
+    advice = suggest_name(value, known) or f"See {format_command(outbox, 'list')}"
+    return f"{describe_target(scope, value, outbox)} does not match any known name. {advice}"
 
 
-def names_in(wanted: Filter) -> list[tuple[str, str]]:
-    """What ``doubt`` can say of a filter that found nothing: each scope and value."""
-    named = {
-        wanted.outbox.kind: wanted.kind,
-        Scope.PROVIDER: wanted.provider,
-        Scope.TAG: wanted.tag,
-        ERROR_CODE: wanted.error_code,
+def list_filter_names(criteria: Filter) -> list[tuple[str, str]]:
+    """Return the filter's (scope, value) pairs that ``describe_unknown_name`` can check after an empty search."""
+    values = {
+        criteria.outbox.kind: criteria.kind,
+        Scope.PROVIDER: criteria.provider,
+        Scope.TAG: criteria.tag,
+        ERROR_CODE: criteria.error_code,
     }
-    return [(scope, value) for scope, value in named.items() if value is not None]
+    return [(scope, value) for scope, value in values.items() if value is not None]
 
 
-def doubt_entries(connection: Connection[Any], *, action: str | None = None, by: str | None = None) -> str:
-    """That the journal's newest 10,000 entries know no such action or person, and which may be meant; else empty."""
-    told = []
+def describe_unknown_audit_names(
+    connection: Connection[Any], *, action: str | None = None, by: str | None = None
+) -> str:
+    """Return a warning if the action or actor is not in the newest 10,000 audit log entries, or an empty string."""
+    warnings = []
     for column, value in (("action", action), ("done_by", by)):
         if value is None:
             continue
-        found = connection.execute(
-            f"SELECT DISTINCT {column} FROM (SELECT {column} FROM outbox_journal ORDER BY id DESC LIMIT {_RECENT}) j"
+        rows = connection.execute(
+            f"SELECT DISTINCT {column} "
+            f"FROM (SELECT {column} FROM outbox_journal ORDER BY id DESC LIMIT {_RECENT_ENTRIES}) j"
         )
-        known = [name for (name,) in found]
+        known = [name for (name,) in rows]
         if known and value not in known:
-            told.append(f"the journal knows no {value!r}. {meant(value, known)}".strip())
-    return " ".join(told)
+            warnings.append(f"no recent audit log entry matches {value!r}. {suggest_name(value, known)}".strip())
+    return " ".join(warnings)
 
 
-def meant(value: str, known: Collection[str]) -> str:
-    """Which of the known names ``value`` may stand for, or all of them; empty when they are too many."""
-    every = f"There are: {', '.join(sorted(known))}" if len(known) <= _MOST_NAMES else ""
-    return did_you_mean(value, known) or every
+def suggest_name(value: str, known: Collection[str]) -> str:
+    """Suggest the closest known name. Without a close match, list all names, or nothing if there are too many."""
+    all_names = f"Available: {', '.join(sorted(known))}" if len(known) <= _MAX_LISTED_NAMES else ""
+    return did_you_mean(value, known) or all_names

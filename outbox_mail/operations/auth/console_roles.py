@@ -1,4 +1,4 @@
-"""What users of the console may do; apart, so that the command line can name it without loading the rest."""
+"""Console roles, in a separate module so that the CLI can import them cheaply."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from enum import StrEnum
 
 
 class Role(StrEnum):
-    """Each may do what those before may."""
+    """A console user's role. Each role includes the permissions of the ones before it."""
 
     VIEWER = "viewer"
-    """Sees how the outbox stands, and nobody's address."""
+    """Can view the outbox status, but not email addresses."""
     SUPPORT = "support"
-    """Finds messages, reads them, and acts on one at a time."""
+    """Can search and read messages, and act on one message at a time."""
     OPERATOR = "operator"
-    """Acts on many, pauses, resumes, and activates templates."""
+    """Can run bulk actions, pause and resume delivery, and activate templates."""
 
-    def may(self, needed: Role) -> bool:
-        """Whether this role is enough."""
+    def includes(self, required: Role) -> bool:
+        """Return whether this role has all the permissions of ``required``."""
         order = list(Role)
-        return order.index(self) >= order.index(needed)
+        return order.index(self) >= order.index(required)

@@ -1,4 +1,4 @@
-"""Who may use the console, and for what: the file of users."""
+"""The console users file, which defines users, their roles and proxy authentication."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from outbox_mail.errors import ConfigurationError, UsageError
 from outbox_mail.operations.auth.console_roles import Role
 
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9._@-]{0,79}")
-_FEWEST_CHARS: Final = 10
-# 32 MB and a tenth of a second for each guess.
+_MIN_PASSWORD_CHARS: Final = 10
+# Each password attempt costs 32 MB and about 0.1 s.
 _COST: Final = {"n": 2**15, "r": 8, "p": 1}
 _MEMORY_BYTES: Final = 64 * 1024 * 1024
 _SCHEME: Final = "scrypt"
@@ -31,25 +31,25 @@ _SCHEME: Final = "scrypt"
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """Somebody who uses the console."""
+    """An authenticated console user."""
 
     name: str
     role: Role
 
 
 @dataclass(frozen=True, slots=True)
-class Proxy:
-    """A proxy that has asked people who they are, and says so in headers."""
+class AuthProxy:
+    """A reverse proxy that authenticates users and identifies them in request headers."""
 
     addresses: Sequence[ipaddress.IPv4Network | ipaddress.IPv6Network]
-    """Whom to believe: from others the headers count for nothing."""
+    """The trusted networks. Identity headers from other peers are ignored."""
     user_header: str
     groups_header: str
     roles: Mapping[Role, Sequence[str]]
-    """Patterns of the groups that have a role."""
+    """The group name patterns that grant each role."""
 
-    def user(self, address: str, headers: Mapping[str, str]) -> User | None:
-        """Whom the proxy names; None: it is not the proxy, it names nobody, or one without a role."""
+    def authenticate(self, address: str, headers: Mapping[str, str]) -> User | None:
+        """Return the user named in the headers, or None for an untrusted peer, a missing name or no matching role."""
         try:
             peer = ipaddress.ip_address(address)
         except ValueError:
@@ -64,70 +64,74 @@ class Proxy:
         return None
 
 
-class Users:
-    """Those who have a password, and the proxy that may name others."""
+class UserRegistry:
+    """The users with passwords, and the optional authenticating proxy."""
 
-    def __init__(self, named: Mapping[str, tuple[Role, str]], proxy: Proxy | None = None) -> None:
-        self._named, self.proxy = named, proxy
-        # What a name costs that nobody has, so that the time of an answer does not tell who is there.
-        self._nobody = hash_of(secrets.token_hex())
+    def __init__(self, accounts: Mapping[str, tuple[Role, str]], proxy: AuthProxy | None = None) -> None:
+        self._accounts, self.proxy = accounts, proxy
+        # Unknown names are checked against a dummy hash, so response times do not reveal which users exist.
+        self._dummy_hash = hash_password(secrets.token_hex())
 
     def find(self, name: str, password: str) -> User | None:
-        """Who it is, when the password is right. Takes a tenth of a second."""
-        role, hash_ = self._named.get(name, (Role.VIEWER, self._nobody))
-        return User(name, role) if is_right(password, hash_) and name in self._named else None
+        """Return the user if the password is correct, otherwise None. Takes about 0.1 s."""
+        role, hash_ = self._accounts.get(name, (Role.VIEWER, self._dummy_hash))
+        return User(name, role) if verify_password(password, hash_) and name in self._accounts else None
 
 
-def hash_of(password: str) -> str:
-    """What the file has in the password's place."""
+def hash_password(password: str) -> str:
+    """Return the salted scrypt hash that the users file stores instead of the password."""
     salt = secrets.token_bytes(16)
-    return "$".join((_SCHEME, _text_of(salt), _text_of(_scrypt(password, salt))))
+    return "$".join((_SCHEME, _encode_base64(salt), _encode_base64(_scrypt(password, salt))))
 
 
-def is_right(password: str, hash_: str) -> bool:
-    """Whether ``hash_of`` made the hash of this password."""
-    _, salt, made = hash_.split("$")
-    return compare_digest(_scrypt(password, base64.b64decode(salt)), base64.b64decode(made))
+def verify_password(password: str, hash_: str) -> bool:
+    """Return whether ``password`` matches a hash created by ``hash_password``."""
+    _, salt, digest = hash_.split("$")
+    return compare_digest(_scrypt(password, base64.b64decode(salt)), base64.b64decode(digest))
 
 
-def table_of(name: str, role: Role, password: str) -> str:
-    """The lines for the file. Raises ``UsageError`` for a name or password that is none."""
+def format_user_entry(name: str, role: Role, password: str) -> str:
+    """Return a TOML entry for the users file. Raises ``UsageError`` for an invalid name or a short password."""
     if not _NAME.fullmatch(name):
-        raise UsageError("name", "it is none", "Write up to 80 lower-case letters, digits and . _ @ -")
-    if len(password) < _FEWEST_CHARS:
-        raise UsageError("password", f"it is shorter than {_FEWEST_CHARS} characters", "Take a longer one")
-    return f'[users."{name}"]\nrole = "{role}"\npassword = "{hash_of(password)}"\n'
+        raise UsageError("name", "invalid user name", "Use up to 80 lowercase letters, digits and . _ @ -")
+    if len(password) < _MIN_PASSWORD_CHARS:
+        raise UsageError("password", f"must have at least {_MIN_PASSWORD_CHARS} characters", "Choose a longer password")
+    return f'[users."{name}"]\nrole = "{role}"\npassword = "{hash_password(password)}"\n'
 
 
-def read_users(path: Path, environment: Mapping[str, str] = os.environ) -> Users:
-    """Read the file strictly. Raises ``ConfigurationError`` that names the key at fault."""
-    table = toml_of(path, "the file of the console's users")
+def read_users(path: Path, environment: Mapping[str, str] = os.environ) -> UserRegistry:
+    """Read and validate the users file. Raises ``ConfigurationError`` naming the invalid key."""
+    table = toml_of(path, "the console users file")
     with within(f"{path}: "):
         TomlKeys(table, environment).refuse_the_rest(others=["users", "proxy"])
         users, proxy = table.get("users", {}), table.get("proxy")
         if not isinstance(users, dict) or not (users or proxy):
-            raise ConfigurationError("it names nobody. Make an entry: outbox-mail console-user NAME --role operator")
-        named = {name: _read_user(name, value, environment) for name, value in users.items()}
-        return Users(named, None if proxy is None else _read_proxy(proxy, environment))
+            raise ConfigurationError("no users are defined. Create one: outbox-mail console-user NAME --role operator")
+        accounts = {name: _read_user(name, value, environment) for name, value in users.items()}
+        return UserRegistry(accounts, None if proxy is None else _read_proxy(proxy, environment))
 
 
 def _read_user(name: str, table: Any, environment: Mapping[str, str]) -> tuple[Role, str]:
     where = f"users.{name[:80]}"
     if not isinstance(table, dict):
-        raise ConfigurationError(f"{where}: write [{where}] with role and password below it")
+        raise ConfigurationError(f"{where}: must be a table. Add [{where}] with the keys role and password")
     with within(f"{where}: "):
         keys = TomlKeys(table, environment)
         role = Role(keys.choice("role", list(Role), Role.VIEWER))
         hash_ = keys.text("password")
         keys.refuse_the_rest()
         if not _is_hash(hash_):
-            raise ConfigurationError("password: outbox-mail console-user makes its hash; it must not stand here itself")
+            raise ConfigurationError(
+                "password: must be a hash, not plain text. Generate one with outbox-mail console-user"
+            )
     return role, hash_
 
 
-def _read_proxy(table: Any, environment: Mapping[str, str]) -> Proxy:
+def _read_proxy(table: Any, environment: Mapping[str, str]) -> AuthProxy:
     if not isinstance(table, dict):
-        raise ConfigurationError("proxy: write [proxy] with addresses, user_header and groups_header below it")
+        raise ConfigurationError(
+            "proxy: must be a table. Add [proxy] with the keys addresses, user_header and groups_header"
+        )
     with within("proxy: "):
         keys = TomlKeys(table, environment)
         networks = []
@@ -136,14 +140,14 @@ def _read_proxy(table: Any, environment: Mapping[str, str]) -> Proxy:
                 networks.append(ipaddress.ip_network(address))
             except ValueError:
                 raise ConfigurationError(
-                    f"addresses: {address[:80]!r} is none. Write 10.0.0.5 or 10.0.0.0/24"
+                    f"addresses: {address[:80]!r} is not an IP address or network, such as 10.0.0.5 or 10.0.0.0/24"
                 ) from None
         user_header, groups_header = keys.text("user_header"), keys.text("groups_header")
         roles = {role: keys.texts(role, ()) for role in Role}
         keys.refuse_the_rest()
         if not any(roles.values()):
-            raise ConfigurationError('no group has a role. Write operator = ["mail-operators"]')
-    return Proxy(networks, user_header, groups_header, roles)
+            raise ConfigurationError('no group has a role. Assign one, such as operator = ["mail-operators"]')
+    return AuthProxy(networks, user_header, groups_header, roles)
 
 
 def _is_hash(text: str) -> bool:
@@ -162,5 +166,5 @@ def _scrypt(password: str, salt: bytes) -> bytes:
     )
 
 
-def _text_of(data: bytes) -> str:
+def _encode_base64(data: bytes) -> str:
     return base64.b64encode(data).decode()

@@ -1,4 +1,4 @@
-"""Looks at every part that mail needs on its way, and says what to do about what is not as it should be."""
+"""Diagnose every component involved in delivery, and suggest a fix for each problem."""
 
 from outbox_mail.operations.doctor.finding import Check, Level
 from outbox_mail.operations.doctor.lazy_runner import examine

@@ -1,167 +1,164 @@
-"""A few words of the Redis protocol, so that the library needs no broker client to see whether one answers.
-
-RESP: https://redis.io/docs/latest/develop/reference/protocol-spec/
-"""
+"""Check that the Redis broker would accept tasks, without writing to it."""
 
 from __future__ import annotations
 
 import re
-import socket
-import ssl
-from collections.abc import Mapping
-from io import BufferedRWPair
-from typing import Any, Final, TypeAlias
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Final
 from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
+
+import redis
 
 from outbox_mail.constants import BROKER_MARK_KEY, QUEUES, UPKEEP_QUEUE
 
-_MAX_LINE_BYTES: Final = 16_384
-_MAX_ITEMS: Final = 16
-_WRITES: Final = (*(("LPUSH", queue, "") for queue in (*QUEUES.values(), UPKEEP_QUEUE)), ("SET", BROKER_MARK_KEY, ""))
-"""What relay and beat write."""
-_KINDS: Final = {
-    **dict.fromkeys((*QUEUES.values(), UPKEEP_QUEUE), "list"),
+_QUEUES: Final = (*QUEUES.values(), UPKEEP_QUEUE)
+_WRITES: Final = (*(("LPUSH", queue, "") for queue in _QUEUES), ("SET", BROKER_MARK_KEY, ""))
+"""The write commands that the relay and beat issue."""
+_KEY_TYPES: Final = {
+    **dict.fromkeys(_QUEUES, "list"),
     "unacked": "hash",
     "unacked_index": "zset",
     f"_kombu.binding.{UPKEEP_QUEUE}": "set",
 }
-"""What the queues are, and what Celery keeps beside them."""
-
-_Stream: TypeAlias = "BufferedRWPair[Any, Any]"
+"""The expected Redis types of the queues and of Celery's bookkeeping keys."""
 
 
 class CommandRefusedError(ValueError):
-    """Redis answered with an error; ``code`` is its first word, such as ``READONLY``."""
+    """Redis rejected a command. ``code`` is its error code, such as ``READONLY``."""
 
-    def __init__(self, command: str, answer: str) -> None:
-        super().__init__(f"{command} was refused: {answer[:200]}")
-        self.code = answer.partition(" ")[0]
+    def __init__(self, command: str, response: str) -> None:
+        super().__init__(f"{command} was rejected: {response[:200]}")
+        self.code = response.partition(" ")[0]
 
 
-def ask_broker(url: str, timeout_seconds: float, *, master_name: str = "", sentinel_password: str = "") -> str | None:
-    """Log in, see whether tasks would be taken, and return the eviction policy, None when it may not be asked.
+def probe_broker(url: str, timeout_seconds: float, *, master_name: str = "", sentinel_password: str = "") -> str | None:
+    """Verify that the broker accepts tasks. Return its eviction policy, or None if the user may not read it.
 
-    Nothing is written. Behind Sentinels, ``sentinel://…;sentinel://…``, it is the master's that they call
-    ``master_name``. ``timeout_seconds`` bounds connecting and each answer. Raises ``OSError`` when nobody answers,
-    ``CommandRefusedError`` for a refusal, ``ValueError`` for an answer that is not Redis'; no text holds a secret.
+    With a ``sentinel://…;sentinel://…`` URL, the master called ``master_name`` is checked. ``timeout_seconds`` applies
+    to connecting and to each response. Raises ``OSError`` on a connection failure or timeout, ``CommandRefusedError``
+    for a rejected command, and ``ValueError`` if the server is not Redis. Error messages contain no secrets.
     """
     parts = urlsplit(url.partition(";")[0])
     if parts.scheme == "sentinel":
-        host, port = _master(url, timeout_seconds, master_name, sentinel_password)
-        login = parts.netloc.rpartition("@")[0]
+        host, port = _discover_master(url, timeout_seconds, master_name, sentinel_password)
+        credentials = parts.netloc.rpartition("@")[0]
         parts = parts._replace(
-            # What the URL says of TLS is for the master alone.
+            # The URL's TLS options apply only to the master.
             scheme="rediss" if "ssl_" in parts.query else "redis",
-            netloc=f"{login}@[{host}]:{port}" if ":" in host else f"{login}@{host}:{port}",
+            netloc=f"{credentials}@[{host}]:{port}" if ":" in host else f"{credentials}@{host}:{port}",
         )
-    with _connect(parts, timeout_seconds) as connection, connection.makefile("rwb") as stream:
+    with _connect(parts, timeout_seconds) as connection:
+        # AUTH and SELECT are explicit, so that an error names the step that failed.
         if parts.password:
             user = [unquote(parts.username)] if parts.username else []
-            _call(stream, "AUTH", *user, unquote(parts.password))
-        _call(stream, "PING")
-        if (database := _database(parts)) not in {"", "0"}:
-            _call(stream, "SELECT", database)
+            _execute(connection, "AUTH", *user, unquote(parts.password))
+        if _execute(connection, "PING") != "PONG":
+            raise ValueError("the server is not Redis (invalid response to PING)")
+        if (database := _parse_database(parts)) not in {"", "0"}:
+            _execute(connection, "SELECT", database)
         try:
-            # CONFIG GET would need a right that also shows passwords.
-            memory = str(_call(stream, "INFO", "memory"))
+            # CONFIG GET would need a permission that also reveals passwords.
+            memory = str(_execute(connection, "INFO", "memory"))
         except CommandRefusedError:
             memory = ""
-        _require_kinds(stream)
-        # Redis refuses what it can't write when that is queued already: a replica, full memory, failed snapshots, an
-        # ACL. So the very commands can be tried, and none is ever run: it forgets them when we hang up.
-        _call(stream, "MULTI")
+        _require_key_types(connection)
+        # Redis rejects an impossible write (replica, full memory, failed snapshot, ACL) as soon as it is queued.
+        # Disconnecting without EXEC therefore tests the real commands without running them.
+        _execute(connection, "MULTI")
         for write in _WRITES:
-            _call(stream, *write)
+            _execute(connection, *write)
     policy = re.search(r"^maxmemory_policy:(\S+)", memory, re.MULTILINE)
     return policy[1] if policy else None
 
 
-def _require_kinds(stream: _Stream) -> None:
-    """Raise ``CommandRefusedError`` when something else stands in a queue's place: it keeps all mail back."""
-    for key, kind in _KINDS.items():
+def _require_key_types(connection: redis.Connection) -> None:
+    """Raise ``CommandRefusedError`` if one of Celery's keys has the wrong type, which would block all email."""
+    for key, expected in _KEY_TYPES.items():
         try:
-            found = _call(stream, "TYPE", key)
+            actual = _execute(connection, "TYPE", key)
         except CommandRefusedError:
-            return  # Not every user may ask.
-        if found not in {"none", kind}:
-            raise CommandRefusedError(f"writing to {key}", f"WRONGTYPE it holds a {found} and no {kind}")
+            return  # Not every user is allowed to run TYPE.
+        if actual not in ("none", expected):
+            raise CommandRefusedError(f"writing to {key}", f"WRONGTYPE expected a {expected}, found a {actual}")
 
 
-def _database(parts: SplitResult) -> str:
-    """Its number as the broker's own client reads it, for which the path of a socket is no database."""
+def _parse_database(parts: SplitResult) -> str:
+    """Return the database number as Celery reads it. In a socket URL, the path is the socket."""
     if parts.scheme == "redis+socket":
         return dict(parse_qsl(parts.query)).get("virtual_host", "")
     return unquote(parts.path).strip("/")
 
 
-def _master(url: str, timeout_seconds: float, name: str, password: str) -> list[str]:
-    """Host and port, by the first Sentinel that knows it. The URL's password is the master's, not theirs."""
-    problems: list[OSError | ValueError] = []
+def _discover_master(url: str, timeout_seconds: float, name: str, password: str) -> list[str]:
+    """Return the master's host and port from the first Sentinel that knows it. The URL's password is the master's."""
+    errors: list[OSError | ValueError] = []
     for sentinel in map(urlsplit, url.split(";")):
         try:
-            with _connect(sentinel, timeout_seconds) as connection, connection.makefile("rwb") as stream:
+            with _connect(sentinel, timeout_seconds) as connection:
                 if password:
-                    _call(stream, "AUTH", password)
-                answer = _call(stream, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", name)
+                    _execute(connection, "AUTH", password)
+                address = _execute(connection, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", name)
         except (OSError, ValueError) as error:
-            problems.append(error)
+            errors.append(error)
             continue
-        if isinstance(answer, list) and len(answer) == 2:
-            return answer
-        problems.append(ValueError(f"a Sentinel knows no master {name!r}. Set OUTBOX_MAIL_BROKER_MASTER_NAME"))
-    # What a Sentinel said tells more than that another is away.
-    raise next((problem for problem in problems if isinstance(problem, ValueError)), problems[0])
+        if isinstance(address, list) and len(address) == 2:
+            return address
+        errors.append(ValueError(f"Sentinel has no master named {name!r}. Set OUTBOX_MAIL_BROKER_MASTER_NAME"))
+    # One Sentinel's error response is more informative than another's connection failure.
+    raise next((error for error in errors if isinstance(error, ValueError)), errors[0])
 
 
-def _connect(parts: SplitResult, timeout_seconds: float) -> socket.socket:
+@contextmanager
+def _connect(parts: SplitResult, timeout_seconds: float) -> Iterator[redis.Connection]:
+    """Provide a single connection for a Celery broker URL. It connects on first use and never retries."""
+    options: dict[str, Any] = {
+        "socket_timeout": timeout_seconds,
+        "socket_connect_timeout": timeout_seconds,
+        "decode_responses": True,
+        "encoding_errors": "replace",
+        # Skip HELLO and CLIENT SETINFO, which would be sent before AUTH and may not be permitted.
+        "protocol": 2,
+        "driver_info": None,
+    }
+    connection_class: Any = redis.Connection
     if parts.scheme == "redis+socket":
-        connection = socket.socket(socket.AF_UNIX)
-        connection.settimeout(timeout_seconds)
-        connection.connect(unquote(parts.path))
-        return connection
-    host = parts.hostname or "127.0.0.1"
-    port = parts.port or (26379 if parts.scheme == "sentinel" else 6379)
-    connection = socket.create_connection((host, port), timeout=timeout_seconds)
-    if parts.scheme != "rediss":
-        return connection
-    return _tls(dict(parse_qsl(parts.query))).wrap_socket(connection, server_hostname=host)
+        connection_class = redis.UnixDomainSocketConnection
+        options["path"] = unquote(parts.path)
+    else:
+        options["host"] = parts.hostname or "127.0.0.1"
+        options["port"] = parts.port or (26379 if parts.scheme == "sentinel" else 6379)
+    if parts.scheme == "rediss":
+        connection_class = redis.SSLConnection
+        options |= _parse_tls_options(parts.query)
+    connection = connection_class(**options)
+    try:
+        yield connection
+    finally:
+        connection.disconnect()
 
 
-def _tls(given: Mapping[str, str]) -> ssl.SSLContext:
-    """What the URL says of TLS, as the broker's own client reads it."""
-    context = ssl.create_default_context()
-    context.check_hostname = given.get("ssl_check_hostname", "").lower() != "false"
-    if given.get("ssl_cert_reqs", "").lower().removeprefix("cert_") == "none":
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE
-    if authority := given.get("ssl_ca_certs"):
-        context.load_verify_locations(authority)
-    if certificate := given.get("ssl_certfile"):
-        context.load_cert_chain(certificate, given.get("ssl_keyfile"))
-    return context
+def _parse_tls_options(query: str) -> dict[str, Any]:
+    """Convert Celery's TLS query parameters to redis-py arguments."""
+    values = dict(parse_qsl(query))
+    verify = values.get("ssl_cert_reqs", "").lower().removeprefix("cert_") != "none"
+    return {
+        "ssl_cert_reqs": "required" if verify else "none",
+        "ssl_check_hostname": verify and values.get("ssl_check_hostname", "").lower() != "false",
+        **{name: values.get(name) for name in ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")},
+    }
 
 
-def _call(stream: _Stream, *words: str) -> str | list[str]:
-    encoded = [word.encode() for word in words]
-    stream.write(b"*%d\r\n" % len(encoded) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in encoded))
-    stream.flush()
-    return _answer(stream, words[0])
-
-
-def _answer(stream: _Stream, asked: str) -> str | list[str]:
-    line = stream.readline(_MAX_LINE_BYTES)
-    if not line.endswith(b"\r\n"):
-        raise ValueError(f"no Redis answers there (to {asked})")
-    kind, rest = line[:1], line[1:-2].decode("utf-8", "replace")
-    if kind == b"+":
-        return rest
-    if kind == b"-":
-        raise CommandRefusedError(asked, rest)
-    if line == b"*-1\r\n":
-        return []
-    size = int(rest) if re.fullmatch("[0-9]{1,6}", rest) else -1
-    if kind == b"$" and 0 <= size < _MAX_LINE_BYTES:
-        return stream.read(size + 2)[:-2].decode("utf-8", "replace")
-    if kind == b"*" and 0 <= size <= _MAX_ITEMS:
-        return [str(_answer(stream, asked)) for _ in range(size)]
-    raise ValueError(f"no Redis answers there (to {asked})")
+def _execute(connection: redis.Connection, command: str, *arguments: str) -> object:
+    """Run a command and return its response, translating redis-py's errors as ``probe_broker`` documents."""
+    try:
+        connection.send_command(command, *arguments)  # type: ignore[no-untyped-call]
+        return connection.read_response()
+    except (redis.InvalidResponse, ValueError):
+        raise ValueError(f"the server is not Redis (invalid response to {command})") from None
+    except redis.RedisError as error:
+        if not error.status_code and not isinstance(error, redis.ResponseError):
+            raise OSError(str(error)) from error
+        # redis-py removes the error codes that it recognises from the message.
+        prefix = f"{error.status_code} " if error.status_code else ""
+        raise CommandRefusedError(command, prefix + str(error).removeprefix(prefix)) from None

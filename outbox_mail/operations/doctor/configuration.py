@@ -1,4 +1,4 @@
-"""What the settings name outside the database: provider, templates, attachment stores, broker."""
+"""Check the configured resources outside the database: providers, templates, attachment stores and the broker."""
 
 from __future__ import annotations
 
@@ -22,109 +22,114 @@ from outbox_mail.mail.staging_safeguards import staging_of
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.database_source import DatabaseShelf
 from outbox_mail.mail.templates.sources import NONE_NEEDED, open_places
-from outbox_mail.operations.auth.api_tokens import callers_of
+from outbox_mail.operations.auth.api_tokens import load_callers
 from outbox_mail.operations.auth.console_users import read_users
-from outbox_mail.operations.doctor.broker import CommandRefusedError, ask_broker
+from outbox_mail.operations.doctor.broker import CommandRefusedError, probe_broker
 from outbox_mail.operations.doctor.finding import Check, ok, problem, warning
-from outbox_mail.operations.doctor.oauth import token_of
-from outbox_mail.operations.status.processes import health
+from outbox_mail.operations.doctor.oauth import check_access_token
+from outbox_mail.operations.status.processes import read_process_health
 from outbox_mail.outbox.db.connections import open_session
-from outbox_mail.outbox.process_registry import FORGOTTEN_AFTER_SECONDS, providers
+from outbox_mail.outbox.process_registry import PRUNE_AFTER_SECONDS, list_provider_names
 from outbox_mail.settings import Settings
 
-_SHOWN: Final = 5
+_MAX_LISTED: Final = 5
 _CONNECT_SECONDS: Final = 10
-_ANSWER_SECONDS: Final = 15
-NOT_A_WORKERS: Final = "no keys are set here. Workers may have some: run this where one runs"
-_TO_NOBODY: Final = {"console", "memory"}
-_URL: Final = "OUTBOX_MAIL_PROVIDER_URL"
-_BROKER_REFUSES: Final = {
-    "READONLY": "It is a replica: name its master in OUTBOX_MAIL_BROKER_URL, or make it one (REPLICAOF NO ONE)",
-    "OOM": "Its memory is full: raise its maxmemory, or take out what others keep there (redis-cli --bigkeys)",
-    "MISCONF": "It can't write to its disk: make room there, or have it save nothing (CONFIG SET save ''), as the "
-    "table has all mail",
-    "NOREPLICAS": "It misses replicas: start them, or lower its min-replicas-to-write",
-    "WRONGTYPE": "Find out who else writes to this Redis, and remove the entry (redis-cli DEL)",
-    "NOPERM": "Its user lacks rights. Ask where a worker runs; if it says the same, give that user the command and key "
-    "that ACL LOG names",
+_RESPONSE_TIMEOUT_SECONDS: Final = 15
+NO_LOCAL_KEYS_NOTICE: Final = (
+    "no keys are configured here. Workers may have their own: run this in a worker's environment"
+)
+_NON_DELIVERING_PROVIDERS: Final = {"console", "memory"}
+_URL_SETTING: Final = "OUTBOX_MAIL_PROVIDER_URL"
+_BROKER_ADVICE: Final = {
+    "READONLY": "This Redis is a replica: point OUTBOX_MAIL_BROKER_URL at the master, or promote the replica "
+    "(REPLICAOF NO ONE)",
+    "OOM": "Redis is out of memory: raise maxmemory, or remove unrelated data (redis-cli --bigkeys)",
+    "MISCONF": "Redis cannot write to disk: free some space, or disable snapshots (CONFIG SET save ''), since all "
+    "messages are stored in PostgreSQL",
+    "NOREPLICAS": "Redis has too few replicas: start them, or lower min-replicas-to-write",
+    "WRONGTYPE": "Find out what else writes to this Redis, and delete the key (redis-cli DEL)",
+    "NOPERM": "The Redis user lacks permissions. Run this in a worker's environment; if the result is the same, "
+    "grant the command and key shown by ACL LOG",
 }
-"""What to do, by the first word of Redis' refusal."""
+"""Advice by Redis error code."""
 
 
-def provider(settings: Settings) -> list[Check]:
-    """Whether the providers are known, their options and routes make sense, and those that need a token get one.
+def check_provider(settings: Settings) -> list[Check]:
+    """Check the providers' names, options and routes, and that OAuth providers can obtain a token.
 
-    Nothing is sent, and no mail server connected to.
+    Does not send email or connect to a mail server.
     """
-    title, setting = ("providers", "OUTBOX_MAIL_PROVIDERS") if settings.providers else ("provider", _URL)
-    if settings.provider_is_missing and (names := _of_workers(settings)):
-        return [ok(title, f"none is set here; workers send by {', '.join(names)}")]
+    title, setting = ("providers", "OUTBOX_MAIL_PROVIDERS") if settings.providers else ("provider", _URL_SETTING)
+    if settings.provider_is_missing and (names := _list_worker_providers(settings)):
+        return [ok(title, f"not configured here; workers use {', '.join(names)}")]
     if settings.only_events:
-        return [ok(title, "none is set: workers send events, and leave mail alone")]
+        return [ok(title, "not configured: workers deliver events only")]
     if settings.provider_is_missing:
-        advice = f"Set {_URL} to what carries mail away, smtp://user:password@host:587"
-        return [problem(title, "none is set: no worker starts", advice)]
+        advice = f"Set {_URL_SETTING} to your email provider, such as smtp://user:password@host:587"
+        return [problem(title, "not configured: workers cannot start", advice)]
     try:
-        named = named_providers(settings)
-        made = named.make()
+        configured = named_providers(settings)
+        created = configured.make()
     except ConfigurationError as error:
-        return [problem(title, str(error), f"Mend {setting}")]
-    shown = ", ".join(f"{name}: {redact_url(url)}" for name, url in named.urls.items())
+        return [problem(title, str(error), f"Fix {setting}")]
+    summary = ", ".join(f"{name}: {redact_url(url)}" for name, url in configured.urls.items())
     if not settings.providers:
-        shown = redact_url(*named.urls.values())
-    elif named.routes.rules:
-        shown += f"; {len(named.routes.rules)} routes"
-    found = ok(title, shown)
-    if to_nobody := [name for name, one in made.items() if one.name in _TO_NOBODY]:
-        by = "" if not settings.providers else f"{', '.join(to_nobody)} of "
-        found = warning(title, f"{by}{shown} sends to nobody", f"Set {setting} before going live")
-    tokens = [token for name, one in made.items() if (token := token_of(name, one))]
-    for one in made.values():
-        one.close()
+        summary = redact_url(*configured.urls.values())
+    elif configured.routes.rules:
+        summary += f"; {len(configured.routes.rules)} routes"
+    found = ok(title, summary)
+    if non_delivering := [name for name, instance in created.items() if instance.name in _NON_DELIVERING_PROVIDERS]:
+        by = "" if not settings.providers else f"{', '.join(non_delivering)} of "
+        found = warning(title, f"{by}{summary} does not deliver email", f"Set {setting} before going live")
+    tokens = [token for name, instance in created.items() if (token := check_access_token(name, instance))]
+    for instance in created.values():
+        instance.close()
     return [found, *tokens]
 
 
-def _of_workers(settings: Settings) -> list[str]:
-    """The providers that workers report. They may have settings of their own, as in containers."""
+def _list_worker_providers(settings: Settings) -> list[str]:
+    """Return the providers reported by workers, whose settings may differ from the local ones, as in containers."""
     try:
-        with _connection(settings)() as connection:
-            return providers(connection, fresh_seconds=FORGOTTEN_AFTER_SECONDS)
+        with _make_connector(settings)() as connection:
+            return list_provider_names(connection, fresh_seconds=PRUNE_AFTER_SECONDS)
     except psycopg.Error:
-        return []  # the check of the database says so
+        return []  # Reported by the database check.
 
 
-def staging(settings: Settings) -> Check | list[Check]:
-    """Whether mail is kept from its recipients. In production there is nothing to say."""
+def check_staging(settings: Settings) -> Check | list[Check]:
+    """Warn if staging rules keep email from its recipients. Reports nothing in production."""
     try:
         rules = staging_of(settings)
     except ConfigurationError as error:
-        return problem("staging", str(error), "Mend it")
+        return problem("staging", str(error), "Fix the staging settings")
     if rules is None:
         return []
-    found = f"mail is {rules.rule}"
+    found = f"email is {rules.rule}"
     if settings.destinations:
         found += "; no event is delivered" if rules.dry_run else "; events are delivered as in production"
-    return warning("staging", found, "Right where this is not production; see the how-to of staging")
+    return warning("staging", found, "This is expected outside production; see the staging guide")
 
 
-def _connection(settings: Settings) -> Callable[[], AbstractContextManager[Connection[Any]]]:
+def _make_connector(settings: Settings) -> Callable[[], AbstractContextManager[Connection[Any]]]:
     url = settings.database_url.get_secret_value()
-    return lambda: open_session(url, part="doctor", connect_seconds=_CONNECT_SECONDS, answer_seconds=_ANSWER_SECONDS)
+    return lambda: open_session(
+        url, part="doctor", connect_seconds=_CONNECT_SECONDS, response_timeout_seconds=_RESPONSE_TIMEOUT_SECONDS
+    )
 
 
-def templates(settings: Settings) -> Check | list[Check]:
-    """Whether each template can be read and compiled. That its parameters are not given here is no fault."""
+def check_templates(settings: Settings) -> Check | list[Check]:
+    """Check that every template can be read and compiled. Missing parameters are ignored."""
     if settings.templates == (NONE_NEEDED,):
         return []
     try:
-        places = open_places(settings.templates, DatabaseShelf(_connection(settings)))
-        library = Templates(places, default_locale=settings.default_locale)
+        sources = open_places(settings.templates, DatabaseShelf(_make_connector(settings)))
+        library = Templates(sources, default_locale=settings.default_locale)
     except ConfigurationError as error:
-        return problem("templates", str(error), "Mend the setting, or bring the templates to this machine")
+        return problem("templates", str(error), "Fix the setting, or copy the templates to this machine")
     try:
         names = library.names()
     except TemplateError as error:
-        return problem("templates", str(error), "Mend OUTBOX_MAIL_DATABASE_URL, or run outbox-mail migrate")
+        return problem("templates", str(error), "Fix OUTBOX_MAIL_DATABASE_URL, or run outbox-mail migrate")
     broken = []
     for name in names:
         try:
@@ -136,51 +141,54 @@ def templates(settings: Settings) -> Check | list[Check]:
     if not names:
         return problem(
             "templates",
-            f"there are none in {', '.join(settings.templates)}: mail that needs one waits",
-            "Put ORDER_CONFIRMED/subject.txt and body.html into a folder of OUTBOX_MAIL_TEMPLATES. "
-            f"If Django writes all your mail, set it to {NONE_NEEDED}",
+            f"no templates found in {', '.join(settings.templates)}: emails that need one will wait",
+            "Put ORDER_CONFIRMED/subject.txt and body.html into a folder listed in OUTBOX_MAIL_TEMPLATES. "
+            f"If Django renders all your email, set it to {NONE_NEEDED}",
         )
     if broken:
-        more = f"; and {len(broken) - _SHOWN} more" if len(broken) > _SHOWN else ""
+        more = f"; and {len(broken) - _MAX_LISTED} more" if len(broken) > _MAX_LISTED else ""
         return problem(
             "templates",
-            f"{len(broken)} of {len(names)} are broken: {'; '.join(broken[:_SHOWN])}{more}",
-            "Mend the files: messages that wait use them at once, FAILED ones after outbox-mail requeue",
+            f"{len(broken)} of {len(names)} are broken: {'; '.join(broken[:_MAX_LISTED])}{more}",
+            "Fix the files. Pending messages use the fix immediately; FAILED ones need outbox-mail requeue",
         )
     return ok("templates", f"{len(names)} in {', '.join(settings.templates)}")
 
 
-def attachment_stores(settings: Settings) -> Check:
-    """Whether each store can be listed, and what the outbox stored there removed."""
+def check_attachment_stores(settings: Settings) -> Check:
+    """Check that each attachment store can be listed, and that the files the outbox stored can be removed."""
     try:
         stores = Stores(settings.attachment_stores, owned=settings.owned_stores)
     except ConfigurationError as error:
-        return problem("attachment stores", str(error), "Mend OUTBOX_MAIL_ATTACHMENT_STORES")
-    kept = []
+        return problem("attachment stores", str(error), "Fix OUTBOX_MAIL_ATTACHMENT_STORES")
+    read_only = []
     for store in stores.allowed:
         try:
             stored = next(stores.list_owned(store, 0), None)
             if stored and not stores.lets_remove(stored):
-                kept.append(store)
+                read_only.append(store)
         except AttachmentError as error:
-            return problem("attachment stores", str(error), "Mails with attachments are retried meanwhile")
-    if kept:
+            return problem("attachment stores", str(error), "Emails with attachments are retried until this is fixed")
+    if read_only:
         return warning(
             "attachment stores",
-            f"the outbox stored files in {', '.join(kept)}, and this process may not remove them",
-            "Ask where a worker runs, since workers remove them. If it says the same, let them write to the store",
+            f"the outbox stored files in {', '.join(read_only)}, but this process cannot remove them",
+            "Workers remove these files. If doctor reports the same in their environment, give them write access",
         )
-    return ok("attachment stores", f"{len(stores.allowed)} can be read" if stores.allowed else "none: no attachments")
+    return ok(
+        "attachment stores",
+        f"{len(stores.allowed)} can be read" if stores.allowed else "not configured: attachments are disabled",
+    )
 
 
-def sender(settings: Settings) -> Check:
-    """Whether the default sender is one, and the names of the example were replaced; whose mail this may be."""
+def check_sender(settings: Settings) -> Check:
+    """Check the default From address, warn about placeholder domains, and report the allowed From domains."""
     try:
         sender_of(settings)
         domains = sender_domains_of(settings)
     except ConfigurationError as error:
-        return problem("sender", str(error), "No worker starts meanwhile")
-    left = [
+        return problem("sender", str(error), "Workers cannot start until this is fixed")
+    unset = [
         name
         for name, value in (
             ("OUTBOX_MAIL_DEFAULT_SENDER", settings.default_sender),
@@ -188,134 +196,156 @@ def sender(settings: Settings) -> Check:
         )
         if value.rstrip(">").endswith((".localdomain", "@localhost"))
     ]
-    if left:
-        return warning("sender", f"not set: {', '.join(left)}", "Name your own domain there: receivers distrust others")
+    if unset:
+        return warning(
+            "sender",
+            f"not set: {', '.join(unset)}",
+            "Use your own domain, or receiving servers may distrust your email",
+        )
     allowed = ", ".join(sorted(domains.allowed)) if domains else "any domain, as OUTBOX_MAIL_SENDER_DOMAINS is not set"
-    return ok("sender", f"{settings.message_id_domain}; mail may be from {allowed}")
+    return ok("sender", f"{settings.message_id_domain}; email may be sent from {allowed}")
 
 
-def without_keys(settings: Settings, means: str) -> str:
-    """What that ``means``, unless these are no worker's settings: in containers, workers alone have such secrets."""
-    return NOT_A_WORKERS if settings.provider_is_missing else means
+def describe_missing_keys(settings: Settings, consequence: str) -> str:
+    """Return ``consequence``, or a caveat if these are not a worker's settings: often only workers have the keys."""
+    return NO_LOCAL_KEYS_NOTICE if settings.provider_is_missing else consequence
 
 
-def dkim(settings: Settings) -> Check:
-    """Whether each DKIM key can be read and is fit. What DNS publishes is not asked."""
+def check_dkim(settings: Settings) -> Check:
+    """Check that each DKIM key is readable and suitable. DNS records are not checked."""
     try:
         signing = dkim_of(settings)
     except ConfigurationError as error:
-        return problem("dkim", str(error), "No worker starts meanwhile")
+        return problem("dkim", str(error), "Workers cannot start until this is fixed")
     if signing is None:
-        unsigned = "no keys: mail goes out unsigned, unless the server that takes it signs"
-        return ok("dkim", without_keys(settings, unsigned))
+        unsigned = "no keys: email is sent unsigned, unless the provider signs it"
+        return ok("dkim", describe_missing_keys(settings, unsigned))
     keys = signing.keys
-    shown = ", ".join(f"{key.selector}._domainkey.{key.domain} ({key.algorithm})" for key in keys)
+    summary = ", ".join(f"{key.selector}._domainkey.{key.domain} ({key.algorithm})" for key in keys)
     short = [key.domain for key in keys if key.algorithm == "rsa-sha256" and key.bits < GOOD_RSA_BITS]
     if short:
         return warning(
             "dkim",
-            f"{shown}; an RSA key of {', '.join(short)} has fewer than {GOOD_RSA_BITS} bits",
-            f"Make one of {GOOD_RSA_BITS}: openssl genrsa -out dkim.pem {GOOD_RSA_BITS}",
+            f"{summary}; an RSA key of {', '.join(short)} has fewer than {GOOD_RSA_BITS} bits",
+            f"Generate a longer key: openssl genrsa -out dkim.pem {GOOD_RSA_BITS}",
         )
-    open_to_all = [str(key.file) for key in keys if key.file and key.file.stat().st_mode & stat.S_IROTH]
-    if open_to_all:
-        return warning("dkim", f"{shown}; anybody here may read {', '.join(open_to_all)}", "chmod o-r the file")
-    if changes := _changes_what_is_signed(settings):
-        return warning("dkim", f"{shown}; {changes}", "Let the provider sign, and set no keys of your own")
-    return ok("dkim", shown)
+    world_readable = [str(key.file) for key in keys if key.file and key.file.stat().st_mode & stat.S_IROTH]
+    if world_readable:
+        return warning("dkim", f"{summary}; world-readable: {', '.join(world_readable)}", "Run chmod o-r on the file")
+    if changes := _find_dkim_conflict(settings):
+        return warning("dkim", f"{summary}; {changes}", "Remove your DKIM keys and let the provider sign")
+    return ok("dkim", summary)
 
 
-def _changes_what_is_signed(settings: Settings) -> str:
-    """What the provider does to a mail that no signature outlives; empty when it does nothing of the kind."""
+def _find_dkim_conflict(settings: Settings) -> str:
+    """Describe how a provider would invalidate DKIM signatures, or return an empty string if none would."""
     try:
         providers = named_providers(settings).make()
     except ConfigurationError:
-        return ""  # the check of the providers says so
-    for name, made in providers.items():
-        made.close()
-        if not made.capabilities.raw:
-            return f"{name} writes mails anew, without these signatures"
-        if not made.capabilities.keeps_message_id:
-            return f"{name} writes a Message-ID of its own, which breaks these signatures"
+        return ""  # Reported by the provider check.
+    for name, created in providers.items():
+        created.close()
+        if not created.capabilities.raw:
+            return f"{name} rebuilds emails, which drops these signatures"
+        if not created.capabilities.keeps_message_id:
+            return f"{name} replaces the Message-ID, which breaks these signatures"
     return ""
 
 
-def api(settings: Settings) -> Check | list[Check]:
-    """Whether the tokens of the HTTP service can be read, where there are any."""
+def check_api(settings: Settings) -> Check | list[Check]:
+    """Check the API tokens file, if one is configured."""
     if not settings.api_tokens:
         return []
     try:
-        return ok("api", f"tokens of {', '.join(callers_of(settings).names)}")
+        return ok("api", f"tokens for {', '.join(load_callers(settings).names)}")
     except ConfigurationError as error:
-        return problem(
-            "api", str(error), "Mend the file, or OUTBOX_MAIL_API_TOKENS. The service does not start meanwhile"
-        )
+        return problem("api", str(error), "Fix the file or OUTBOX_MAIL_API_TOKENS. The API cannot start until then")
 
 
-def console(settings: Settings) -> Check | list[Check]:
-    """Whether the file of the console's users can be read, where there is one."""
+def check_console(settings: Settings) -> Check | list[Check]:
+    """Check the console users file, if one is configured."""
     if not settings.console_users:
         return []
     try:
         read_users(Path(settings.console_users))
     except ConfigurationError as error:
-        advice = "Mend the file, or OUTBOX_MAIL_CONSOLE_USERS. The console does not start meanwhile"
+        advice = "Fix the file or OUTBOX_MAIL_CONSOLE_USERS. The console cannot start until then"
         return problem("console", str(error), advice)
-    return ok("console", f"users of {settings.console_users}")
+    return ok("console", f"users loaded from {settings.console_users}")
 
 
-def _not_from_here(settings: Settings) -> str:
-    """Why it is no fault that nobody answers; empty: it is one."""
+def _explain_unused_broker(settings: Settings) -> str:
+    """Return the reason why an unreachable broker is harmless here, or an empty string if it is a problem."""
     try:
-        with _connection(settings)() as connection:
-            state = health(connection, stale_seconds=settings.health_stale_seconds)
+        with _make_connector(settings)() as connection:
+            state = read_process_health(connection, stale_seconds=settings.health_stale_seconds)
     except psycopg.Error:
-        return ""  # the check of the database says so
+        return ""  # Reported by the database check.
     if state.without_broker:
-        return "none is used: outbox-mail run sends without one"
-    at_work = (*state.alive["relay"], *state.alive["worker"])
-    if "broker_url" in settings.model_fields_set or not at_work or WAITS_FOR_BROKER in {each.doing for each in at_work}:
+        return "not used: outbox-mail run needs no broker"
+    running = (*state.alive["relay"], *state.alive["worker"])
+    if "broker_url" in settings.model_fields_set or not running or WAITS_FOR_BROKER in {each.doing for each in running}:
         return ""
-    return "none is set here; relays and workers reach theirs"
+    return "not configured here; relays and workers can reach their broker"
 
 
-def broker(settings: Settings) -> Check:
-    """Whether Redis takes tasks, and does not throw away what it was given when its memory is full."""
+def check_broker(settings: Settings) -> Check:
+    """Check that Redis accepts tasks and does not evict them when it runs out of memory."""
     try:
         password = settings.broker_sentinel_password
-        policy = ask_broker(
+        policy = probe_broker(
             settings.broker_url.get_secret_value(),
             settings.broker_timeout_seconds,
             master_name=settings.broker_master_name,
             sentinel_password=password.get_secret_value() if password else "",
         )
     except (OSError, ValueError) as error:
-        if reason := _not_from_here(settings):
+        if reason := _explain_unused_broker(settings):
             return ok("broker", reason)
         code = error.code if isinstance(error, CommandRefusedError) else ""
-        advice = _BROKER_REFUSES.get(code, "Start Redis or mend OUTBOX_MAIL_BROKER_URL; outbox-mail run needs none")
+        advice = _BROKER_ADVICE.get(code, "Start Redis or fix OUTBOX_MAIL_BROKER_URL (not needed for outbox-mail run)")
         return problem(
             "broker",
             f"{redact_url(settings.broker_url.get_secret_value())}: {error}",
-            f"{advice}. No mail is lost meanwhile; it waits in the table",
+            f"{advice}. No email is lost; messages wait in the database",
         )
     if policy not in {None, "noeviction"}:
         return warning(
-            "broker", f"maxmemory-policy is {policy}", "Set it to noeviction: a full broker must refuse, not forget"
+            "broker",
+            f"maxmemory-policy is {policy}",
+            "Set it to noeviction, so that a full broker rejects new tasks instead of dropping queued ones",
         )
-    return ok("broker", "takes tasks" if policy is None else f"takes tasks, {policy}")
+    return ok("broker", "accepts tasks" if policy is None else f"accepts tasks, {policy}")
 
 
-def remote_control(settings: Settings) -> Check | list[Check]:
-    """What workers do for others who can write to Redis."""
+def check_remote_control(settings: Settings) -> Check | list[Check]:
+    """Warn if workers accept all Celery remote control commands."""
     if settings.remote_control != "all":
         return []
     return warning(
         "remote control",
-        "whoever can write to Redis can stop workers, or slow them down",
-        "Set OUTBOX_MAIL_REMOTE_CONTROL=inspect, unless you need celery control or the buttons of Flower",
+        "anyone with write access to Redis can stop or throttle workers",
+        "Set OUTBOX_MAIL_REMOTE_CONTROL=inspect, unless you need celery control or Flower's worker controls",
     )
 
 
-CHECKS: Final = (provider, staging, templates, attachment_stores, sender, dkim, api, console, broker, remote_control)
-CHECKS_WITHOUT_MAIL: Final = (provider, staging, api, console, broker, remote_control)
+CHECKS: Final = (
+    check_provider,
+    check_staging,
+    check_templates,
+    check_attachment_stores,
+    check_sender,
+    check_dkim,
+    check_api,
+    check_console,
+    check_broker,
+    check_remote_control,
+)
+CHECKS_WITHOUT_MAIL: Final = (
+    check_provider,
+    check_staging,
+    check_api,
+    check_console,
+    check_broker,
+    check_remote_control,
+)

@@ -1,4 +1,4 @@
-"""Whether the database is fit for an outbox: its tables, its vacuum, and who stands in their way."""
+"""Check the database's version, schema, vacuum settings, connections and long transactions."""
 
 from __future__ import annotations
 
@@ -12,56 +12,60 @@ from outbox_mail.errors import MigrationError
 from outbox_mail.events.tables import metadata as events
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.tables import metadata as mail
-from outbox_mail.operations.doctor.finding import Check, duration, ok, problem, warning
-from outbox_mail.operations.migrate import asking, pending_on
-from outbox_mail.operations.schema.revisions import to_run
-from outbox_mail.operations.schema.search_path import path_to_set
+from outbox_mail.operations.doctor.finding import Check, format_duration, ok, problem, warning
+from outbox_mail.operations.migrate import make_query_runner, read_pending_migrations
+from outbox_mail.operations.schema.revisions import format_upgrade_advice
+from outbox_mail.operations.schema.search_path import set_search_path_sql
 from outbox_mail.outbox.columns import STORAGE_PARAMETERS
 
-OLDEST_POSTGRESQL: Final = 140_000
+MIN_POSTGRESQL_VERSION: Final = 140_000
 LONG_TRANSACTION_SECONDS: Final = 300.0
-_CLOCKS_APART_SECONDS: Final = 5.0
+_MAX_CLOCK_SKEW_SECONDS: Final = 5.0
 
 
-def server(connection: Connection[Any]) -> Check:
-    """Its version, and its clock beside this machine's."""
+def check_server(connection: Connection[Any]) -> Check:
+    """Check the PostgreSQL version and the clock skew between the server and this machine."""
     row = connection.execute("SELECT current_setting('server_version_num')::int, clock_timestamp()").fetchone()
     version, clock = row or (0, datetime.now(UTC))
-    apart = abs((clock - datetime.now(UTC)).total_seconds())
-    shown = f"PostgreSQL {version // 10_000}"
-    if version < OLDEST_POSTGRESQL:
-        return problem("database", shown, f"Upgrade to PostgreSQL {OLDEST_POSTGRESQL // 10_000} or newer")
-    if apart > _CLOCKS_APART_SECONDS:
+    skew_seconds = abs((clock - datetime.now(UTC)).total_seconds())
+    summary = f"PostgreSQL {version // 10_000}"
+    if version < MIN_POSTGRESQL_VERSION:
+        return problem("database", summary, f"Upgrade to PostgreSQL {MIN_POSTGRESQL_VERSION // 10_000} or newer")
+    if skew_seconds > _MAX_CLOCK_SKEW_SECONDS:
         return warning(
             "database",
-            f"{shown}; its clock and this machine's are {duration(apart)} apart",
-            "Leases and due times go by the database's clock alone, but logs and TLS suffer: set up NTP on both",
+            f"{summary}; the server's clock differs from this machine's by {format_duration(skew_seconds)}",
+            "Set up NTP on both. Leases and due times use only the database's clock, but skew affects logs and TLS",
         )
-    return ok("database", shown)
+    return ok("database", summary)
 
 
-def migrations(connection: Connection[Any]) -> Check:
-    """Whether the tables are this version's."""
+def check_migrations(connection: Connection[Any]) -> Check:
+    """Check that the schema revision matches this release."""
     try:
-        waiting = pending_on(connection)
+        pending = read_pending_migrations(connection)
     except MigrationError as error:
         return problem(
-            "migrations", str(error), "See which versions run where: no process may be older than the database"
+            "migrations",
+            str(error),
+            "Check the deployed versions, and upgrade any process that is older than the database",
         )
-    if elsewhere := _schemas_with_tables(connection) if not has_tables(connection) else []:
+    if elsewhere := _find_outbox_schemas(connection) if not has_tables(connection) else []:
         return problem(
             "migrations",
-            f"the tables are in the schema {' and '.join(elsewhere)}, which the search_path does not name",
-            f"{path_to_set(asking(connection), elsewhere[0])}, as the owner of the database",
+            f"the tables are in the schema {' and '.join(elsewhere)}, which is not in the search_path",
+            f"{set_search_path_sql(make_query_runner(connection), elsewhere[0])}, as the owner of the database",
         )
-    if waiting:
-        listed = ", ".join(f"{revision.id} ({revision.title})" for revision in waiting)
-        return problem("migrations", f"not run: {listed}", to_run(asking(connection), waiting))
+    if pending:
+        listed = ", ".join(f"{revision.id} ({revision.title})" for revision in pending)
+        return problem(
+            "migrations", f"not applied: {listed}", format_upgrade_advice(make_query_runner(connection), pending)
+        )
     return ok("migrations", "at head")
 
 
-def schema(connection: Connection[Any]) -> Check:
-    """Whether every CHECK and index is there and valid: each stands for a promise or a plan."""
+def check_schema(connection: Connection[Any]) -> Check:
+    """Check that all CHECK constraints and indexes exist and are valid. Guarantees and query plans depend on them."""
     checks = {
         str(constraint.name)
         for table in (*mail.tables.values(), *events.tables.values())
@@ -81,46 +85,46 @@ def schema(connection: Connection[Any]) -> Check:
     if missing:
         return problem(
             "schema",
-            f"missing or not valid: {', '.join(missing)}",
-            "Make them again as outbox-mail migrate --sql shows, or mend them: VALIDATE CONSTRAINT, REINDEX",
+            f"missing or invalid: {', '.join(missing)}",
+            "Recreate them as shown by outbox-mail migrate --sql, or repair them with VALIDATE CONSTRAINT or REINDEX",
         )
     return ok("schema", f"{len(checks)} CHECKs and {len(indexes)} indexes are valid")
 
 
-def vacuum(connection: Connection[Any]) -> Check:
-    """Whether autovacuum comes as often as the table needs."""
+def check_vacuum(connection: Connection[Any]) -> Check:
+    """Check that autovacuum runs often enough for the messages table."""
     row = connection.execute(
         """SELECT current_setting('autovacuum'), coalesce(c.reloptions, '{}'), s.n_dead_tup, s.n_live_tup
             FROM pg_class c LEFT JOIN pg_stat_user_tables s ON s.relid = c.oid WHERE c.oid = to_regclass(%s)""",
         [MAIL.table],
     ).fetchone()
     running, options, dead, live = row or ("on", [], 0, 0)
-    given = dict(option.split("=", 1) for option in options)
-    if running != "on" or given.get("autovacuum_enabled") == "false":
+    actual = dict(option.split("=", 1) for option in options)
+    if running != "on" or actual.get("autovacuum_enabled") == "false":
         return problem(
             "vacuum",
             "autovacuum is off",
             f"Turn it on (autovacuum = on; ALTER TABLE {MAIL.table} RESET (autovacuum_enabled)): scans grow slower "
             "with every dead row",
         )
-    changed = [name for name, value in STORAGE_PARAMETERS.items() if given.get(name) != value]
+    changed = [name for name, value in STORAGE_PARAMETERS.items() if actual.get(name) != value]
     if changed:
-        wanted = ", ".join(f"{name} = {STORAGE_PARAMETERS[name]}" for name in changed)
+        recommended = ", ".join(f"{name} = {STORAGE_PARAMETERS[name]}" for name in changed)
         return warning(
             "vacuum",
-            f"the table's own settings differ: {', '.join(changed)}",
-            f"ALTER TABLE {MAIL.table} SET ({wanted}), unless you measured better ones",
+            f"the table's storage parameters differ from the recommended values: {', '.join(changed)}",
+            f"ALTER TABLE {MAIL.table} SET ({recommended}), unless you tuned them deliberately",
         )
     if (dead or 0) > 50_000 and dead > (live or 0):
         return warning(
-            "vacuum", f"{dead} dead rows beside {live} live ones", "Find the transaction that holds back vacuum (above)"
+            "vacuum", f"{dead} dead rows and {live} live rows", "Find the transaction that blocks vacuum (see above)"
         )
     return ok("vacuum", f"{dead or 0} dead rows")
 
 
-def long_transactions(connection: Connection[Any]) -> Check:
-    """Whether something keeps dead rows from being removed, in whatever database of the server."""
-    held: list[str] = []
+def check_long_transactions(connection: Connection[Any]) -> Check:
+    """Find transactions and replication slots, in any database on the server, that block the removal of dead rows."""
+    blockers: list[str] = []
     for pid, application, state, seconds in connection.execute(
         """SELECT pid, coalesce(nullif(application_name, ''), usename, '?'), coalesce(state, '?'),
                 extract(epoch FROM now() - xact_start)::float8
@@ -128,51 +132,51 @@ def long_transactions(connection: Connection[Any]) -> Check:
                 AND xact_start < now() - make_interval(secs => %s) ORDER BY xact_start LIMIT 5""",
         [LONG_TRANSACTION_SECONDS],
     ).fetchall():
-        held.append(f"pid {pid} ({application}, {state}) since {duration(seconds)}")
-    held.extend(
-        f"prepared transaction {gid!r} since {duration(seconds)}"
+        blockers.append(f"pid {pid} ({application}, {state}) open for {format_duration(seconds)}")
+    blockers.extend(
+        f"prepared transaction {gid!r} open for {format_duration(seconds)}"
         for gid, seconds in connection.execute(
             "SELECT gid, extract(epoch FROM now() - prepared)::float8 FROM pg_prepared_xacts"
             " WHERE prepared < now() - make_interval(secs => %s) LIMIT 5",
             [LONG_TRANSACTION_SECONDS],
         ).fetchall()
     )
-    held.extend(
-        f"replication slot {name!r} without a reader"
+    blockers.extend(
+        f"inactive replication slot {name!r}"
         for (name,) in connection.execute(
             "SELECT slot_name FROM pg_replication_slots WHERE NOT active"
             " AND (xmin IS NOT NULL OR catalog_xmin IS NOT NULL) LIMIT 5"
         ).fetchall()
     )
-    if held:
+    if blockers:
         return warning(
             "long transactions",
-            "; ".join(held),
-            "Each keeps vacuum from removing dead rows, so that scans grow slower: end it "
+            "; ".join(blockers),
+            "These prevent vacuum from removing dead rows, which slows down scans. End them "
             "(SELECT pg_terminate_backend(pid); ROLLBACK PREPARED; SELECT pg_drop_replication_slot), "
             "and set idle_in_transaction_session_timeout",
         )
     if connection.execute("SELECT pg_has_role('pg_read_all_stats', 'USAGE')").fetchone() != (True,):
-        return ok("long transactions", "none over 5 min of this role's own; GRANT pg_read_all_stats shows the others")
+        return ok("long transactions", "none over 5 min for this role; GRANT pg_read_all_stats to check other roles")
     return ok("long transactions", "none over 5 min")
 
 
-def connections(connection: Connection[Any]) -> Check:
-    """Whether the server has room for one more."""
+def check_connections(connection: Connection[Any]) -> Check:
+    """Warn if the server is close to ``max_connections``."""
     row = connection.execute(
-        # Everybody may read these numbers; of others' sessions a role sees nothing but that they are there.
+        # Every role can read these totals, whereas the details of other roles' sessions are hidden.
         "SELECT sum(numbackends)::int, current_setting('max_connections')::int FROM pg_stat_database"
     ).fetchone()
-    used, most = row or (0, 1)
-    found = f"{used} of {most} in use"
-    if used > 0.85 * most:
+    used, limit = row or (0, 1)
+    found = f"{used} of {limit} in use"
+    if used > 0.85 * limit:
         return warning(
             "connections", found, "Raise max_connections, lower OUTBOX_MAIL_DATABASE_POOL_SIZE, or use a pooler"
         )
     return ok("connections", found)
 
 
-def _schemas_with_tables(connection: Connection[Any]) -> list[str]:
+def _find_outbox_schemas(connection: Connection[Any]) -> list[str]:
     rows = connection.execute(
         """SELECT quote_ident(nspname) FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
             WHERE relname = %s AND relkind IN ('r', 'p') ORDER BY 1""",
@@ -182,9 +186,9 @@ def _schemas_with_tables(connection: Connection[Any]) -> list[str]:
 
 
 def has_tables(connection: Connection[Any]) -> bool:
-    """Whether it was ever migrated."""
+    """Return whether the messages table is visible on the search path."""
     return connection.execute("SELECT to_regclass(%s)", [MAIL.table]).fetchone() != (None,)
 
 
-CHECKS: Final = (server, long_transactions, connections, migrations)
-CHECKS_OF_TABLES: Final = (schema, vacuum)
+CHECKS: Final = (check_server, check_long_transactions, check_connections, check_migrations)
+TABLE_CHECKS: Final = (check_schema, check_vacuum)

@@ -1,4 +1,4 @@
-"""Whether mail moves: who waits, who is stuck, who is at work."""
+"""Check email delivery: processes, holds, provider latency, backlog and failures."""
 
 from __future__ import annotations
 
@@ -12,146 +12,152 @@ from psycopg import Connection
 from outbox_mail.constants import DOORBELL_CHANNEL, ENDED_BY_PEOPLE, PRODUCERS_FAULT, SHARES_BROKER, WAITS_FOR_BROKER
 from outbox_mail.errors import ErrorClass
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.doctor.finding import Check, duration, ok, problem, warning
-from outbox_mail.operations.formatting import counted
-from outbox_mail.operations.holds.pause_resume import Hold, list_holds, unnamed
+from outbox_mail.operations.doctor.finding import Check, format_duration, ok, problem, warning
+from outbox_mail.operations.formatting import format_capped_count
+from outbox_mail.operations.holds.pause_resume import Hold, list_holds, redact_hold
 from outbox_mail.operations.holds.scope import Scope
-from outbox_mail.operations.messages.ordering import first_before
-from outbox_mail.operations.status.processes import KINDS, health
-from outbox_mail.operations.status.throughput import lately
-from outbox_mail.outbox.claim_conditions import in_force
+from outbox_mail.operations.messages.ordering import find_blocking_message
+from outbox_mail.operations.status.processes import PROCESS_KINDS, read_process_health
+from outbox_mail.operations.status.throughput import read_recent_stats
+from outbox_mail.outbox.claim_conditions import hold_is_active_sql
 from outbox_mail.outbox.records import Outbox
-from outbox_mail.outbox.stats.queue_counts import ages, late, longest_in_line, parked
+from outbox_mail.outbox.stats.queue_counts import count_overdue, count_parked, find_longest_blocked, measure_queue_ages
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import Settings
 
 LATE_SECONDS: Final = 120.0
-_LONG_IN_LINE_SECONDS: Final = 3600.0
+_MAX_BLOCKED_SECONDS: Final = 3600.0
 _NOTIFY_SECONDS: Final = 3.0
-_FEW_SENT: Final = 10
+_MIN_LATENCY_SAMPLES: Final = 10
 _SLOW_SECONDS: Final = 2.0
-_SLOWER: Final = 3
-"""A provider is slow when it takes so many times as long as usual."""
-_FEW_TRIES: Final = 3
-_FEW_FAILURES: Final = 10
-_MOST_FAILURES: Final = 10_000
-_SENT_FOR_EACH_FAILURE: Final = 19
-"""With more than a few, one of twenty messages that end may be FAILED; the alert has the same bounds."""
-_WITHOUT: Final = {
+_SLOWDOWN_FACTOR: Final = 3
+"""A provider is slow if its latency is at least this multiple of its usual latency."""
+_MIN_FAILED_ATTEMPTS: Final = 3
+_TOLERATED_FAILURES: Final = 10
+_MAX_COUNTED_FAILURES: Final = 10_000
+_MIN_SENT_PER_FAILURE: Final = 19
+"""Beyond a few failures, at most 1 in 20 finished messages may be FAILED. The alert uses the same thresholds."""
+_OUTAGE_EFFECTS: Final = {
     "relay": "no message reaches a worker",
     "worker": "nothing is sent",
-    "beat": "stuck messages are not freed and old ones not removed",
+    "beat": "stuck messages are not recovered and old ones are not removed",
 }
 
 
-def oldest(connection: Connection[Any], settings: Settings) -> Check:
-    """How long the oldest due message has waited: the one number that matters."""
-    waited = ages(connection, MAIL).oldest_due_pending_seconds
+def check_oldest_pending(connection: Connection[Any], settings: Settings) -> Check:
+    """Check how long the oldest due message has waited, which is the main health indicator."""
+    waited = measure_queue_ages(connection, MAIL).oldest_due_pending_seconds
     if waited is None:
         return ok("oldest due PENDING", "nothing is due")
     if waited > LATE_SECONDS:
-        rows = late(connection, MAIL, seconds=LATE_SECONDS)
-        brief = f"{mails(rows, 'is', 'are')} late, the oldest by {duration(waited)}"
-        if limited := _limited_by(connection, rows):
+        rows = count_overdue(connection, MAIL, seconds=LATE_SECONDS)
+        brief = f"{format_email_count(rows, 'is', 'are')} late, the oldest by {format_duration(waited)}"
+        if limited := _find_limiting_target(connection, rows):
             return problem(
                 "oldest due PENDING",
-                f"has waited for {duration(waited)}, and most of what is late for the limit of {limited}",
-                f"More workers don't help. If {limited} takes more, raise its rate_per_second or concurrency in "
-                "the file that OUTBOX_MAIL_PROVIDERS names",
-                f"{brief}, and most wait for the limit of {limited}",
+                f"has waited for {format_duration(waited)}; most late emails wait for the rate limit of {limited}",
+                f"More workers will not help. If {limited} allows it, raise its rate_per_second or concurrency in "
+                "the providers file (OUTBOX_MAIL_PROVIDERS)",
+                f"{brief}, mostly because of the rate limit of {limited}",
             )
-        again = settings.republish_seconds
+        republish_seconds = settings.republish_seconds
         killed = (
-            f"a killed worker had it, and it goes out again after {duration(again)}; or " if waited <= again else ""
+            f"a killed worker had the message, which is republished after {format_duration(republish_seconds)}; or "
+            if waited <= republish_seconds
+            else ""
         )
         return problem(
             "oldest due PENDING",
-            f"has waited for {duration(waited)}",
-            f"Look at the other findings here. If all are well, {killed}the workers can't keep up: start more of them",
+            f"has waited for {format_duration(waited)}",
+            f"Check the other findings. If they are all OK, {killed}the workers cannot keep up: start more of them",
             brief,
         )
-    return ok("oldest due PENDING", f"has waited for {duration(waited)}")
+    return ok("oldest due PENDING", f"has waited for {format_duration(waited)}")
 
 
-def _limited_by(connection: Connection[Any], late_rows: int) -> str | None:
-    """The provider or recipient domain for whose limit most of the late mail waits."""
+def _find_limiting_target(connection: Connection[Any], late_rows: int) -> str | None:
+    """Return the provider or recipient domain whose rate limit delays most of the late emails, if any."""
     limits = dict(connection.execute(f"SELECT id, value FROM {MAIL.holds} WHERE kind = 'pace'").fetchall())
-    waiting = parked(connection, MAIL, list(limits))
+    waiting = count_parked(connection, MAIL, list(limits))
     return next((limits[id_] for id_, rows in waiting.items() if 2 * rows > late_rows), None)
 
 
-def stuck(connection: Connection[Any], settings: Settings) -> Check:
-    """Whether claims outlive their lease: the reaper is not at work then."""
-    age = ages(connection, MAIL).oldest_sending_seconds
+def check_expired_claims(connection: Connection[Any], settings: Settings) -> Check:
+    """Check for claims that have outlived their lease, which means that the reaper is not running."""
+    age = measure_queue_ages(connection, MAIL).oldest_sending_seconds
     bound = settings.lease_seconds + 2 * settings.reap_interval_seconds
     if age is None:
         return ok("SENDING", "nothing is being sent")
     if age > bound:
         return problem(
             "SENDING",
-            f"the oldest claim is {duration(age)} old, its lease is {settings.lease_seconds:g} s",
-            "The reaper does not run: see that outbox-mail beat and a worker for its queue are up, or outbox-mail run",
-            "nobody frees what a worker left behind",
+            f"the oldest claim is {format_duration(age)} old, but the lease is {settings.lease_seconds:g} s",
+            "The reaper is not running. Start outbox-mail beat and a worker for its queue, or outbox-mail run",
+            "expired claims are not being recovered",
         )
-    return ok("SENDING", f"the oldest claim is {duration(age)} old")
+    return ok("SENDING", f"the oldest claim is {format_duration(age)} old")
 
 
-def in_line(connection: Connection[Any], _settings: Settings) -> Check:
-    """Whether mail waits for long for its turn in an ordering key: then it is not late by itself."""
-    waiting = longest_in_line(connection, MAIL)
+def check_ordering_keys(connection: Connection[Any], _settings: Settings) -> Check:
+    """Warn if an email has been blocked in its ordering key for a long time. Such emails do not count as late."""
+    waiting = find_longest_blocked(connection, MAIL)
     first = None
-    if waiting and waiting.seconds > _LONG_IN_LINE_SECONDS:
-        first = first_before(connection, MAIL, waiting.id, waiting.ordering_key)
+    if waiting and waiting.seconds > _MAX_BLOCKED_SECONDS:
+        first = find_blocking_message(connection, MAIL, waiting.id, waiting.ordering_key)
     if waiting is None or first is None:
-        return ok("ordering keys", "no mail waits for long behind another")
-    waited = duration(waiting.seconds)
+        return ok("ordering keys", "no email has been blocked for long")
+    waited = format_duration(waiting.seconds)
     return warning(
         "ordering keys",
-        f"{waiting.id} has waited for {waited} behind {first.id}, which is {first.in_words}",
-        f"See what that one waits for: outbox-mail show {first.id}. If the others must not wait for it: "
-        f'outbox-mail cancel {first.id} --reason "…". If it has gone out meanwhile, too many mails share the key, '
-        "whose mails go one after another: give each customer or order a key of its own",
-        f"mail has waited for {waited} behind an earlier one of its ordering key",
+        f"{waiting.id} has waited for {waited} behind {first.id}, which is {first.description}",
+        f"Inspect the blocking email: outbox-mail show {first.id}. To release the others: "
+        f'outbox-mail cancel {first.id} --reason "…". If it has since been sent, too many emails share the key '
+        "and are sent one at a time: use a separate key for each customer or order",
+        f"an email has waited for {waited} behind an earlier one with the same ordering key",
     )
 
 
-def processes(connection: Connection[Any], settings: Settings) -> list[Check]:
-    """Whether each kind of process makes progress."""
-    state = health(connection, stale_seconds=settings.health_stale_seconds)
+def check_processes(connection: Connection[Any], settings: Settings) -> list[Check]:
+    """Check that each kind of process has a recent heartbeat and can use the broker."""
+    state = read_process_health(connection, stale_seconds=settings.health_stale_seconds)
     instead = "" if any((*state.alive.values(), *state.stale.values())) else ", or outbox-mail run for all three"
     found = []
-    for kind in KINDS:
+    for kind in PROCESS_KINDS:
         alive, stale = state.alive.get(kind, ()), state.stale.get(kind, ())
         if alive:
             found.append(
-                ok(kind, f"{len(alive)} at work, the last progress {duration(min(p.idle_seconds for p in alive))} ago")
+                ok(
+                    kind,
+                    f"{len(alive)} running, last heartbeat {format_duration(min(p.idle_seconds for p in alive))} ago",
+                )
             )
         elif stale:
             last = min(stale, key=lambda process: process.idle_seconds)
             found.append(
                 problem(
                     kind,
-                    f"{last.name} made no progress for {duration(last.idle_seconds)}: {_WITHOUT[kind]}",
-                    f"See its log; start it again ({state.command(last)})",
-                    f"no {kind} is at work",
+                    f"{last.name} sent no heartbeat for {format_duration(last.idle_seconds)}: {_OUTAGE_EFFECTS[kind]}",
+                    f"Check its log and restart it ({state.get_start_command(last)})",
+                    f"no {kind} is running",
                 )
             )
         else:
             found.append(
                 problem(
                     kind,
-                    f"none has reported: {_WITHOUT[kind]}",
+                    f"no heartbeat recorded: {_OUTAGE_EFFECTS[kind]}",
                     f"Start it: outbox-mail {kind}{instead}",
-                    f"no {kind} is at work",
+                    f"no {kind} is running",
                 )
             )
     if any(SHARES_BROKER in relay.details for relay in state.alive["relay"]):
         found.append(
             problem(
                 "Redis",
-                "another installation uses this Redis database, and each takes what the other publishes",
-                "Give each its own, as in redis://HOST/1: OUTBOX_MAIL_BROKER_URL. No mail is lost meanwhile, but late",
-                "another installation uses this one's Redis database",
+                "another installation uses this Redis database, and each consumes the other's tasks",
+                "Give each a separate database in OUTBOX_MAIL_BROKER_URL, such as redis://HOST/1. "
+                "Email is delayed but not lost",
+                "another installation uses the same Redis database",
             )
         )
     waiting = [kind for kind, alive in state.alive.items() if alive and {p.doing for p in alive} == {WAITS_FOR_BROKER}]
@@ -159,97 +165,99 @@ def processes(connection: Connection[Any], settings: Settings) -> list[Check]:
         found.append(
             problem(
                 "publishing",
-                f"{' and '.join(waiting)} can't reach Redis, or it refuses",
-                "Start Redis or mend OUTBOX_MAIL_BROKER_URL. No mail is lost meanwhile; it waits in the table",
-                "Redis takes no tasks",
+                f"{' and '.join(waiting)} cannot reach Redis, or Redis rejects their commands",
+                "Start Redis or fix OUTBOX_MAIL_BROKER_URL. No email is lost; messages wait in the database",
+                "Redis is not accepting tasks",
             )
         )
     return found
 
 
-def holds(connection: Connection[Any], _settings: Settings) -> list[Check]:
-    """What is paused, and which providers fail."""
+def check_holds(connection: Connection[Any], _settings: Settings) -> list[Check]:
+    """Report active pauses, maintenance windows and open circuit breakers."""
     active = [hold for hold in list_holds(connection) if hold.active]
     maintained = {hold.value for hold in active if hold.scope == Scope.PROVIDER and _is_maintenance(hold)}
     failing = [hold for hold in active if hold.kind == "breaker" and hold.value not in maintained]
     paused = [hold for hold in active if hold.kind != "breaker"]
-    waiting = parked(connection, MAIL, [hold.id for hold in active])
+    waiting = count_parked(connection, MAIL, [hold.id for hold in active])
     found = []
     if failing:
-        told = "; ".join(f"{hold.value} fails ({hold.error_code}: {hold.reason})" for hold in failing)
-        advice = ". ".join(dict.fromkeys(_mending(hold) for hold in failing))
-        after = (
-            "Its mail waits or goes by another, and comes back when one gets through; to try now: outbox-mail resume"
-        )
+        details = "; ".join(f"{hold.value} is failing ({hold.error_code}: {hold.reason})" for hold in failing)
+        advice = ". ".join(dict.fromkeys(_get_breaker_advice(hold) for hold in failing))
+        after = "Emails wait or fail over until a probe succeeds. To retry now: outbox-mail resume"
         brief = "; ".join(
-            f"provider {hold.value} is down ({hold.error_code}){_for_it(waiting[hold.id])}" for hold in failing
+            f"provider {hold.value} is down ({hold.error_code}){_format_waiting(waiting[hold.id])}" for hold in failing
         )
-        found.append(problem("holds", told, f"{advice}. {after} provider {failing[0].value}", brief))
+        found.append(problem("holds", details, f"{advice}. {after} provider {failing[0].value}", brief))
     if paused:
         listed = "; ".join(
             f"{hold.scope} {hold.value}".strip() + f" by {hold.held_by}: {hold.reason}" for hold in paused[:5]
         )
         forgotten = [hold for hold in paused if _is_forgotten(hold) and waiting[hold.id]]
-        tell = problem if forgotten else warning
+        make_finding = problem if forgotten else warning
         found.append(
-            tell(
+            make_finding(
                 "holds",
-                f"{len(paused)} in force: {listed}",
-                ("Mail has waited for long, and nothing else ends this. " if forgotten else "")
-                + f"When it is no longer needed: outbox-mail resume {_target((forgotten or paused)[0])}",
-                "; ".join(f"{standing(unnamed(hold, MAIL), MAIL)}{_for_it(waiting[hold.id])}" for hold in paused),
+                f"{len(paused)} active: {listed}",
+                ("Emails have been waiting for a long time, and this hold has no end time. " if forgotten else "")
+                + f"When no longer needed: outbox-mail resume {_format_target_arguments((forgotten or paused)[0])}",
+                "; ".join(
+                    f"{describe_pause(redact_hold(hold, MAIL), MAIL)}{_format_waiting(waiting[hold.id])}"
+                    for hold in paused
+                ),
             )
         )
-    return found or [ok("holds", "none in force")]
+    return found or [ok("holds", "none active")]
 
 
-def in_vain(connection: Connection[Any], _settings: Settings) -> list[Check]:
-    """Whether a provider takes nothing at all: a hold on it comes when enough mails have met that."""
+def check_failing_providers(connection: Connection[Any], _settings: Settings) -> list[Check]:
+    """Warn about providers that fail every attempt, but whose circuit breaker has not opened yet."""
     found = connection.execute(
         f"""SELECT m.provider, sum(m.retried) FROM outbox_minutes m
             WHERE m.channel = '{MAIL.name}' AND m.provider <> '' AND m.at > now() - interval '2 min'
                 AND NOT EXISTS (SELECT FROM {MAIL.holds} h WHERE h.scope = 'provider' AND h.value = m.provider
-                    AND h.kind <> 'pace' AND {in_force("h")})
-            GROUP BY 1 HAVING sum(m.sent) = 0 AND sum(m.retried) >= {_FEW_TRIES} ORDER BY 1"""
+                    AND h.kind <> 'pace' AND {hold_is_active_sql("h")})
+            GROUP BY 1 HAVING sum(m.sent) = 0 AND sum(m.retried) >= {_MIN_FAILED_ATTEMPTS} ORDER BY 1"""
     ).fetchall()
     return [
         warning(
             f"tries by {provider}",
-            f"{tries} failed within two minutes, and no mail got through",
-            "See what it answers: outbox-mail list --status pending, then outbox-mail show ID",
-            f"provider {provider} took no mail within two minutes, and {tries} tries failed",
+            f"{attempts} attempts failed in the last two minutes, and no email was accepted",
+            "Check the provider's responses: outbox-mail list --status pending, then outbox-mail show ID",
+            f"provider {provider} accepted no email in the last two minutes, and {attempts} attempts failed",
         )
-        for provider, tries in found
+        for provider, attempts in found
     ]
 
 
-def mails(number: int, one: str = "", several: str = "") -> str:
-    """So many, with the verb that goes with it."""
-    return f"{counted(number)} {'mail' if number == 1 else 'mails'} {one if number == 1 else several}".strip()
+def format_email_count(number: int, singular: str = "", plural: str = "") -> str:
+    """Format a number of emails, optionally followed by the singular or plural form of a verb."""
+    phrase = f"email {singular}" if number == 1 else f"emails {plural}"
+    return f"{format_capped_count(number)} {phrase}".strip()
 
 
-def _for_it(number: int) -> str:
-    return f", {mails(number, 'waits', 'wait')} for it" if number else ""
+def _format_waiting(number: int) -> str:
+    return f", {format_email_count(number)} waiting" if number else ""
 
 
-def standing(hold: Hold, outbox: Outbox) -> str:
-    """What a person holds back, and until when."""
+def describe_pause(hold: Hold, outbox: Outbox) -> str:
+    """Describe the target and end time of a pause or maintenance window."""
     until = f" until {hold.until.astimezone(UTC):%Y-%m-%d %H:%M} UTC" if hold.until else ""
-    how = "in maintenance" if _is_maintenance(hold) else "paused"
+    state = "in maintenance" if _is_maintenance(hold) else "paused"
     if hold.scope == Scope.ALL:
-        return f"everything is {how}{until}"
-    named = outbox.route if outbox.route and hold.scope == Scope.PROVIDER else hold.scope.replace("_", " ")
-    return f"{named} {hold.value} is {how}{until}"
+        return f"everything is {state}{until}"
+    scope_name = outbox.route if outbox.route and hold.scope == Scope.PROVIDER else hold.scope.replace("_", " ")
+    return f"{scope_name} {hold.value} is {state}{until}"
 
 
-def _target(hold: Hold) -> str:
-    """As a command takes it, but for a value that may be somebody's address."""
-    value = shlex.quote(hold.value) if unnamed(hold, MAIL).value == hold.value else "VALUE"
+def _format_target_arguments(hold: Hold) -> str:
+    """Format a hold's target as command arguments, with a placeholder for a value that may be personal data."""
+    value = shlex.quote(hold.value) if redact_hold(hold, MAIL).value == hold.value else "VALUE"
     return hold.scope if hold.scope == Scope.ALL else f"{hold.scope} {value}"
 
 
 def _is_forgotten(hold: Hold) -> bool:
-    """Nobody said when it ends, and it lasts for longer than such a thing does; the alerts have the same bounds."""
+    """Return whether a hold has no end time and has lasted unusually long. The alerts use the same thresholds."""
     hours = 4 if _is_maintenance(hold) else 1
     since = hold.starts_at or hold.created_at
     return hold.until is None and datetime.now(UTC) - since > timedelta(hours=hours)
@@ -259,113 +267,126 @@ def _is_maintenance(hold: Hold) -> bool:
     return hold.kind == "maintenance" or hold.reason.lower().startswith("maintenance")
 
 
-def _mending(hold: Hold) -> str:
-    """Who can end the failure of a provider, and how."""
+def _get_breaker_advice(hold: Hold) -> str:
+    """Return advice for fixing the failure that opened a circuit breaker."""
     if hold.error_class == ErrorClass.OPERATOR:
-        return "Mend its key, domain or address, and restart the workers if a setting changed"
+        return "Fix the provider's key, domain or address, and restart the workers if a setting changed"
     if (hold.error_code or "").endswith("_connect_failed"):
-        return "See that its host and port in the settings are right, and that it can be reached from the workers"
-    return "See the provider's status page, and whether your account there has reached a limit"
+        return "Check the provider's host and port in the settings, and that the workers can reach it"
+    return "Check the provider's status page, and whether your account has reached a limit"
 
 
-def failures(connection: Connection[Any], _settings: Settings) -> Check:
-    """Whether more messages ended FAILED of late than some wrong addresses explain."""
+def check_failures(connection: Connection[Any], _settings: Settings) -> Check:
+    """Check whether more messages failed in the last hour than a few invalid addresses would explain."""
     by_code = dict(
         connection.execute(
             f"""SELECT m.error_code, count(*) FROM (SELECT error_code FROM {MAIL.table}
                     WHERE status = '{Status.FAILED}' AND failed_at > now() - interval '1 hour'
                         AND error_code <> ALL (%s)
-                    ORDER BY failed_at DESC LIMIT {_MOST_FAILURES}) m
+                    ORDER BY failed_at DESC LIMIT {_MAX_COUNTED_FAILURES}) m
                 GROUP BY 1 ORDER BY 2 DESC, 1""",
             [list(ENDED_BY_PEOPLE)],
         ).fetchall()
     )
     failed = sum(by_code.values())
-    over = "over " if failed == _MOST_FAILURES else ""
+    over = "over " if failed == _MAX_COUNTED_FAILURES else ""
     if not failed:
-        return ok("FAILED", "none within an hour")
+        return ok("FAILED", "none in the last hour")
     ((sent,),) = connection.execute(
         f"""SELECT count(*) FROM (SELECT FROM {MAIL.table}
             WHERE status = '{Status.SENT}' AND sent_at > now() - interval '1 hour' LIMIT %s) m""",
-        [failed * _SENT_FOR_EACH_FAILURE],
+        [failed * _MIN_SENT_PER_FAILURE],
     ).fetchall()
-    found = f"{over}{failed} within an hour: {', '.join(f'{code} ({rows})' for code, rows in by_code.items())}"
-    brief = f"{over}{mails(failed)} failed within an hour"
-    if failed <= _FEW_FAILURES or sent >= failed * _SENT_FOR_EACH_FAILURE:
+    found = f"{over}{failed} in the last hour: {', '.join(f'{code} ({rows})' for code, rows in by_code.items())}"
+    brief = f"{over}{format_email_count(failed)} failed in the last hour"
+    if failed <= _TOLERATED_FAILURES or sent >= failed * _MIN_SENT_PER_FAILURE:
         return ok("FAILED", found, brief)
     code = next(iter(by_code))
-    mend = "Mend it, and send them again"
+    remedy = "Fix the cause, then resend them"
     if re.match(PRODUCERS_FAULT, code):
-        mend = "The application has to ask again. If the template is at fault, mend it, and send them again"
+        remedy = "The application must enqueue them again. If the template is the cause, fix it and resend them"
     return problem(
         "FAILED",
         found,
-        f"See why: outbox-mail list --status failed --error-code {code}, then outbox-mail show ID. "
-        f"{mend}: outbox-mail requeue --error-code {code} --failed-since 1h --reason mended",
-        f"{brief}, most of them {code}",
+        f"Find the cause: outbox-mail list --status failed --error-code {code}, then outbox-mail show ID. "
+        f"{remedy}: outbox-mail requeue --error-code {code} --failed-since 1h --reason fixed",
+        f"{brief}, mostly with {code}",
     )
 
 
-def speed(connection: Connection[Any], settings: Settings) -> list[Check]:
-    """Whether a provider takes much longer than it did: then mail is slow, whatever else is well."""
+def check_latency(connection: Connection[Any], settings: Settings) -> list[Check]:
+    """Warn if a provider is much slower than usual, which delays email even if everything else is healthy."""
     found = []
-    recent = lately(connection)
-    for one in recent:
-        took, usually = one.send_seconds or 0.0, one.usually_send_seconds
-        if one.sent < _FEW_SENT or took < _SLOW_SECONDS or (usually is not None and took < _SLOWER * usually):
+    recent = read_recent_stats(connection)
+    for stats in recent:
+        latency, baseline = stats.send_seconds or 0.0, stats.usually_send_seconds
+        if (
+            stats.sent < _MIN_LATENCY_SAMPLES
+            or latency < _SLOW_SECONDS
+            or (baseline is not None and latency < _SLOWDOWN_FACTOR * baseline)
+        ):
             continue
-        as_usual = f", usually {usually:.1f} s" if usually is not None else ""
+        comparison = f", usually {baseline:.1f} s" if baseline is not None else ""
         found.append(
             warning(
-                f"speed of {one.provider}",
-                f"{took:.1f} s for each mail{as_usual}",
-                "See its status page. If mail piles up meanwhile, raise OUTBOX_MAIL_WORKER_CONCURRENCY",
-                f"provider {one.provider} takes {took:.1f} s for each mail{as_usual}",
+                f"speed of {stats.provider}",
+                f"{latency:.1f} s per email{comparison}",
+                "Check the provider's status page. If a backlog builds up, raise OUTBOX_MAIL_WORKER_CONCURRENCY",
+                f"provider {stats.provider} takes {latency:.1f} s per email{comparison}",
             )
         )
-    usually = max((one.usually_send_seconds or 0.0 for one in recent), default=0.0)
-    return found or _under_way(connection, settings, usually)
+    baseline = max((stats.usually_send_seconds or 0.0 for stats in recent), default=0.0)
+    return found or _check_in_flight(connection, settings, baseline)
 
 
-def _under_way(connection: Connection[Any], settings: Settings, usually: float) -> list[Check]:
-    """Whether mail waits behind mail that is being sent: of a slow answer no average tells before it has come."""
-    [(lasts,)] = connection.execute(
+def _check_in_flight(connection: Connection[Any], settings: Settings, baseline: float) -> list[Check]:
+    """Warn if slow in-flight sends delay other emails. The averages include a send only after it completes."""
+    [(elapsed,)] = connection.execute(
         f"""SELECT percentile_cont(0.5) WITHIN GROUP (ORDER BY extract(epoch FROM now() - m.locked_at))
             FROM {MAIL.table} m
             WHERE m.status = '{Status.SENDING}' AND m.locked_at > now() - make_interval(secs => %s)""",
         [settings.lease_seconds],
     ).fetchall()
-    if lasts is None or lasts < max(_SLOW_SECONDS, _SLOWER * usually):
+    if elapsed is None or elapsed < max(_SLOW_SECONDS, _SLOWDOWN_FACTOR * baseline):
         return []
-    if (ages(connection, MAIL).oldest_due_pending_seconds or 0.0) < lasts:
+    if (measure_queue_ages(connection, MAIL).oldest_due_pending_seconds or 0.0) < elapsed:
         return []
     return [
         warning(
             "speed",
-            f"the mails that are being sent have taken {lasts:.1f} s so far, and others wait for them",
-            "See whether the provider answers slowly. If it does, raise OUTBOX_MAIL_WORKER_CONCURRENCY",
-            f"mail waits for mails that have taken {lasts:.1f} s so far",
+            f"in-flight sends have taken {elapsed:.1f} s so far, and other emails are waiting",
+            "Check whether the provider is responding slowly. If so, raise OUTBOX_MAIL_WORKER_CONCURRENCY",
+            f"emails are waiting behind sends that have taken {elapsed:.1f} s so far",
         )
     ]
 
 
-def listen(connection: Connection[Any], settings: Settings) -> Check:
-    """Whether a notification comes back to the connection that asked for it; through a transaction pooler none does."""
+def check_listen(connection: Connection[Any], settings: Settings) -> Check:
+    """Check that LISTEN/NOTIFY works on this connection. It does not work through a transaction pooler."""
     if settings.transaction_pooler or not settings.relay_listen:
         return ok("LISTEN", f"not used; the relay polls every {settings.relay_poll_seconds:g} s")
     channel = f"{DOORBELL_CHANNEL}_doctor"
     connection.execute(f"LISTEN {channel}")
     connection.execute(f"NOTIFY {channel}")
-    heard = any(connection.notifies(timeout=_NOTIFY_SECONDS, stop_after=1))
+    received = any(connection.notifies(timeout=_NOTIFY_SECONDS, stop_after=1))
     connection.execute(f"UNLISTEN {channel}")
-    if heard:
-        return ok("LISTEN", "a notification came back")
+    if received:
+        return ok("LISTEN", "the test notification was received")
     return problem(
         "LISTEN",
-        "a notification did not come back: this is a transaction pooler",
-        "Set OUTBOX_MAIL_TRANSACTION_POOLER=true; the relay then polls, and no statement is prepared",
+        "the test notification was not received, which indicates a transaction pooler",
+        "Set OUTBOX_MAIL_TRANSACTION_POOLER=true to make the relay poll and to disable prepared statements",
     )
 
 
-CHECKS: Final = (processes, holds, in_vain, speed, oldest, stuck, in_line, failures)
-"""Causes first: the sentence on whether all flows has this order, too."""
+CHECKS: Final = (
+    check_processes,
+    check_holds,
+    check_failing_providers,
+    check_latency,
+    check_oldest_pending,
+    check_expired_claims,
+    check_ordering_keys,
+    check_failures,
+)
+"""Causes come before symptoms. The health summary uses the same order."""

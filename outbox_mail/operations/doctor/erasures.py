@@ -1,4 +1,4 @@
-"""Whether erasures can be repeated after a backup was restored."""
+"""Check that erasures can be reapplied after a backup is restored."""
 
 from __future__ import annotations
 
@@ -13,17 +13,19 @@ from outbox_mail.operations.privacy.erasure_log import ERASE, FORGET
 from outbox_mail.settings import Settings
 
 
-def erasures(connection: Connection[Any], settings: Settings) -> Check | list[Check]:
-    """Says where they are listed, if there were any."""
+def check_erasures(connection: Connection[Any], settings: Settings) -> Check | list[Check]:
+    """Report where erasures are recorded, and warn if the erasure list is not writable."""
     if settings.erasure_list:
         path = Path(settings.erasure_list)
         if os.access(path if path.exists() else path.parent, os.W_OK):
             return ok("erasures", f"listed in {path}")
-        return warning("erasures", f"{path} can't be written here: nothing can be erased", "Mend its permissions")
+        return warning("erasures", f"{path} is not writable here, so erasures will fail", "Fix the file's permissions")
     query = "SELECT FROM outbox_journal WHERE action = ANY (%s) LIMIT 1"
     if connection.execute(query, [[ERASE, FORGET]]).fetchone() is None:
         return []
-    return ok("erasures", "here only the journal lists them. OUTBOX_MAIL_ERASURE_LIST outlives a restore")
+    return ok(
+        "erasures", "recorded only in the audit log. Set OUTBOX_MAIL_ERASURE_LIST to reapply them after a restore"
+    )
 
 
-CHECKS: Final = (erasures,)
+CHECKS: Final = (check_erasures,)

@@ -1,4 +1,4 @@
-"""Whether integration events reach their destinations, and say no more than they should."""
+"""Check that integration events reach their destinations and contain no email addresses."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from outbox_mail.events.destination_status import Standing, State, standings, un
 from outbox_mail.events.destinations.config import destinations_of
 from outbox_mail.events.personal_data import types_with_addresses
 from outbox_mail.events.routes import HEARTBEAT_KEY, compute_fingerprints, list_routes
-from outbox_mail.operations.doctor.finding import Check, duration, ok, problem, warning
-from outbox_mail.operations.formatting import counted
+from outbox_mail.operations.doctor.finding import Check, format_duration, ok, problem, warning
+from outbox_mail.operations.formatting import format_capped_count
 from outbox_mail.operations.status.processes import list_processes
 from outbox_mail.outbox.process_registry import FRESH_SECONDS
 from outbox_mail.settings import Settings
@@ -25,34 +25,39 @@ _LATE_SECONDS: Final = 900.0
 _UNROUTED_SECONDS: Final = 60.0
 
 
-def destinations(settings: Settings) -> Check | list[Check]:
-    """Whether the file can be used. Without one there is nothing to say, unless events wait. Connects to nobody."""
+def check_destinations(settings: Settings) -> Check | list[Check]:
+    """Validate the destinations file, if one is configured, without connecting to any destination."""
     if not settings.destinations:
         return []
     try:
-        described = destinations_of(settings)
-        for made in described.make().values():
-            made.close()
+        config = destinations_of(settings)
+        for destination in config.make().values():
+            destination.close()
     except ConfigurationError as error:
-        return problem("destinations", str(error), f"Mend the file, or {_SETTING}. No worker starts meanwhile")
-    if not described.described:
-        return warning("destinations", f"{settings.destinations} has none: no event goes anywhere", "Add one")
-    return ok("destinations", ", ".join(described.described))
+        return problem("destinations", str(error), f"Fix the file or {_SETTING}. Workers cannot start until then")
+    if not config.described:
+        return warning(
+            "destinations",
+            f"{settings.destinations} defines no destinations, so no events are delivered",
+            "Add a destination",
+        )
+    return ok("destinations", ", ".join(config.described))
 
 
-def routing(connection: Connection[Any], settings: Settings) -> Check | list[Check]:
-    """Whether a relay looks at new events."""
+def check_routing(connection: Connection[Any], settings: Settings) -> Check | list[Check]:
+    """Check that a relay is routing new events."""
     waiting = unrouted(connection)
     if waiting.oldest_age_seconds is None:
-        return ok("new events", "all are on their way") if settings.destinations else []
-    found = f"waiting for a relay: {counted(waiting.events)}, the oldest for {duration(waiting.oldest_age_seconds)}"
+        return ok("new events", "all routed") if settings.destinations else []
+    age = format_duration(waiting.oldest_age_seconds)
+    found = f"waiting for a relay: {format_capped_count(waiting.events)}, the oldest for {age}"
     late = waiting.oldest_age_seconds > _UNROUTED_SECONDS
-    brief = f"{_events(waiting.events, 'waits', 'wait')} for a relay that has {_SETTING}" if late else ""
+    brief = f"{_format_event_count(waiting.events)} waiting for a relay with {_SETTING} set" if late else ""
     if not settings.destinations and not list_routes(connection):
-        advice = f"Name the file that says who gets which events, in {_SETTING}, and restart relays and workers"
-        return problem("new events", f"{found}. There is no file of destinations", advice, brief)
+        advice = f"Set {_SETTING} to the path of your destinations file, and restart relays and workers"
+        return problem("new events", f"{found}. No destinations file is configured", advice, brief)
     if late:
-        return problem("new events", found, f"Start a relay that has {_SETTING}, and see its log", brief)
+        return problem("new events", found, f"Start a relay with {_SETTING} set, and check its log", brief)
     return ok("new events", found)
 
 
@@ -64,7 +69,7 @@ def compare_routes(connection: Connection[Any], settings: Settings) -> list[Chec
         if process.idle_seconds < FRESH_SECONDS and process.details.get(HEARTBEAT_KEY)
     }
     if settings.destinations:
-        with suppress(ConfigurationError):  # Reported by the check of the file.
+        with suppress(ConfigurationError):  # Reported by check_destinations.
             files["the local file"] = compute_fingerprints(destinations_of(settings).described)
     routes = list_routes(connection)
     if not routes or not files:
@@ -92,89 +97,92 @@ def compare_routes(connection: Connection[Any], settings: Settings) -> list[Chec
     return checks or [ok("routes", "the database and all destinations files agree")]
 
 
-def standing(connection: Connection[Any], settings: Settings) -> list[Check]:
-    """How each destination stands, and which of them the file does not name."""
+def check_configured_destinations(connection: Connection[Any], settings: Settings) -> list[Check]:
+    """Report the status of each destination, and any with waiting events that are missing from the file."""
     if not settings.destinations and list_routes(connection):
-        return flowing(connection, settings)
+        return check_destination_status(connection, settings)
     try:
-        named = destinations_of(settings).described
+        configured = destinations_of(settings).described
     except ConfigurationError:
-        return []  # the check of the file says so
+        return []  # Reported by check_destinations.
     found = standings(connection)
-    return [check for one in found for check in (_of(one) if one.destination in named else _unnamed(one))]
+    return [
+        check
+        for status in found
+        for check in (_check_status(status) if status.destination in configured else _check_unconfigured(status))
+    ]
 
 
-def flowing(connection: Connection[Any], _settings: Settings) -> list[Check]:
-    """How each destination stands, for whoever has no file of them."""
-    return [check for one in standings(connection) for check in _of(one)]
+def check_destination_status(connection: Connection[Any], _settings: Settings) -> list[Check]:
+    """Report the status of each destination without reading the destinations file."""
+    return [check for status in standings(connection) for check in _check_status(status)]
 
 
-def _unnamed(one: Standing) -> Iterator[Check]:
-    if one.waiting:
+def _check_unconfigured(status: Standing) -> Iterator[Check]:
+    if status.waiting:
         yield problem(
-            f"destination {one.destination}",
-            f"the file of destinations does not name it. Events waiting: {counted(one.waiting)}",
-            f"Restore it in the file. To remove it instead, run outbox-mail events retire {one.destination} "
+            f"destination {status.destination}",
+            f"not in the destinations file. Events waiting: {format_capped_count(status.waiting)}",
+            f"Restore it in the file. To remove it instead, run outbox-mail events retire {status.destination} "
             "--reason gone, then "
-            f"outbox-mail events cancel --destination {one.destination} --reason gone",
+            f"outbox-mail events cancel --destination {status.destination} --reason gone",
         )
 
 
-def _of(one: Standing) -> Iterator[Check]:
-    name, waiting = f"destination {one.destination}", f"Events waiting: {counted(one.waiting)}"
-    for_it = f", {_events(one.waiting, 'waits', 'wait')} for it" if one.waiting else ""
-    if one.state is State.HELD:
+def _check_status(status: Standing) -> Iterator[Check]:
+    name, waiting = f"destination {status.destination}", f"Events waiting: {format_capped_count(status.waiting)}"
+    backlog = f", {_format_event_count(status.waiting)} waiting" if status.waiting else ""
+    if status.state is State.HELD:
         yield problem(
             name,
-            f"it fails for all events ({one.reason}). {waiting}",
-            "Tell whoever runs it, or mend its address or secret. They go in order when one gets through",
-            f"{name} is down ({one.reason}){for_it}",
+            f"all deliveries are failing ({status.reason}). {waiting}",
+            "Contact the destination's operator, or fix its URL or secret. Delivery resumes in order once it recovers",
+            f"{name} is down ({status.reason}){backlog}",
         )
-    elif one.state is not State.OPEN:
-        until = f" until {one.until.astimezone(UTC):%Y-%m-%d %H:%M} UTC" if one.until else ""
-        how = "in maintenance" if one.state is State.MAINTENANCE else "paused"
+    elif status.state is not State.OPEN:
+        until = f" until {status.until.astimezone(UTC):%Y-%m-%d %H:%M} UTC" if status.until else ""
+        state = "in maintenance" if status.state is State.MAINTENANCE else "paused"
         yield warning(
             name,
-            f"{one.in_words}. {waiting}",
-            f"If it is no longer needed: outbox-mail events resume destination {one.destination}",
-            f"{name} is {how}{until}{for_it}",
+            f"{status.in_words}. {waiting}",
+            f"If it is no longer needed: outbox-mail events resume destination {status.destination}",
+            f"{name} is {state}{until}{backlog}",
         )
-    elif (one.oldest_waiting_age_seconds or 0) > _LATE_SECONDS:
-        age = duration(one.oldest_waiting_age_seconds or 0)
+    elif (status.oldest_waiting_age_seconds or 0) > _LATE_SECONDS:
+        age = format_duration(status.oldest_waiting_age_seconds or 0)
         yield problem(
             name,
             f"{waiting}, the oldest for {age}",
-            f"See what it answers: outbox-mail events list --destination {one.destination} --status pending",
-            f"{_events(one.waiting, 'waits', 'wait')} for {name}, the oldest for {age}",
+            f"Check its responses: outbox-mail events list --destination {status.destination} --status pending",
+            f"{_format_event_count(status.waiting)} waiting for {name}, the oldest for {age}",
         )
-    elif not one.blocked_entities:
-        yield ok(name, f"{one.in_words}. {waiting}")
-    if one.blocked_entities:
-        blocked = counted(one.blocked_entities)
+    elif not status.blocked_entities:
+        yield ok(name, f"{status.in_words}. {waiting}")
+    if status.blocked_entities:
+        blocked = format_capped_count(status.blocked_entities)
         yield problem(
             name,
-            f"entities whose later events wait behind one that it refused: {blocked}",
-            f"See why: outbox-mail events list --destination {one.destination} --status failed. "
-            "Then outbox-mail events requeue or skip",
-            f"{name} refused {'an event of 1 entity' if one.blocked_entities == 1 else f'events of {blocked} entities'}"
-            ", whose later ones wait",
+            f"entities blocked by a rejected event: {blocked}",
+            f"Find the cause: outbox-mail events list --destination {status.destination} --status failed. "
+            "Then run outbox-mail events requeue or skip",
+            f"rejected events block {blocked} {'entity' if status.blocked_entities == 1 else 'entities'} at {name}",
         )
 
 
-def _events(number: int, one: str, several: str) -> str:
-    return f"{counted(number)} {f'event {one}' if number == 1 else f'events {several}'}"
+def _format_event_count(number: int) -> str:
+    return f"{format_capped_count(number)} {'event' if number == 1 else 'events'}"
 
 
-def personal_data(connection: Connection[Any], _settings: Settings) -> list[Check]:
-    """Whether events carry addresses, which every destination then keeps."""
+def check_personal_data(connection: Connection[Any], _settings: Settings) -> list[Check]:
+    """Warn about events that contain email addresses, which every destination would then store."""
     return [
         warning(
             "personal data",
-            f"events {found.type} have an e-mail address in {found.place}",
-            "Emit the person's id instead: whoever needs the address can ask for it",
+            f"{found.type} events contain an email address in {found.place}",
+            "Emit the person's id instead, and let consumers look up the address",
         )
         for found in types_with_addresses(connection)
     ]
 
 
-CHECKS: Final = (routing, compare_routes, standing, personal_data)
+CHECKS: Final = (check_routing, compare_routes, check_configured_destinations, check_personal_data)

@@ -1,4 +1,4 @@
-"""One finding of the doctor."""
+"""The result of a diagnostic check."""
 
 from __future__ import annotations
 
@@ -7,44 +7,44 @@ from enum import StrEnum
 
 
 class Level(StrEnum):
-    """How a check ended."""
+    """The severity of a check result."""
 
     OK = "ok"
     WARNING = "warning"
-    """Mail flows; somebody should look."""
+    """Delivery works, but an operator should investigate."""
     PROBLEM = "problem"
-    """Mail waits or will be lost sight of, until somebody acts."""
+    """Messages are delayed or may go unnoticed until an operator acts."""
 
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """What was looked at, what was found, and what to do; ``advice`` is empty when all is well."""
+    """The result of a check: its name, severity, finding and suggested fix. ``advice`` is empty if it passed."""
 
     name: str
     level: Level
     found: str
     advice: str = ""
     brief: str = field(default="", compare=False)
-    """Its part of the sentence that tells whether messages flow; empty where it is about something else."""
+    """A short phrase for the health summary. Empty if the check does not contribute to it."""
 
 
 def ok(name: str, found: str, brief: str = "") -> Check:
-    """As it should be."""
+    """Return a passing result."""
     return Check(name, Level.OK, found, brief=brief)
 
 
 def warning(name: str, found: str, advice: str, brief: str = "") -> Check:
-    """Worth a look."""
+    """Return a result that an operator should investigate."""
     return Check(name, Level.WARNING, found, advice, brief)
 
 
 def problem(name: str, found: str, advice: str, brief: str = "") -> Check:
-    """Not as it should be."""
+    """Return a result that requires action."""
     return Check(name, Level.PROBLEM, found, advice, brief)
 
 
-def duration(seconds: float) -> str:
-    """A duration for people."""
+def format_duration(seconds: float) -> str:
+    """Format a duration in seconds, minutes, hours or days."""
     if seconds < 120:
         return f"{seconds:.0f} s"
     for unit, size in (("days", 172_800), ("h", 7_200)):

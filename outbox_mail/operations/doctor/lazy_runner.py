@@ -1,4 +1,4 @@
-"""The doctor's call, which loads what it needs when it is used."""
+"""The entry point for diagnostics, which imports the checks on first use."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from outbox_mail.settings import Settings
 
 
 def examine(settings: Settings) -> Iterator[Check]:
-    """Yield each finding as it is made. Changes nothing, sends nothing, and never raises for what it finds."""
-    from outbox_mail.operations.doctor.runner import findings  # noqa: PLC0415 - half of what ``status`` would load
+    """Run all checks and yield each result. Changes and sends nothing, and reports problems instead of raising."""
+    from outbox_mail.operations.doctor.runner import run_checks  # noqa: PLC0415 - would double the imports of ``status``
 
-    yield from findings(settings)
+    yield from run_checks(settings)

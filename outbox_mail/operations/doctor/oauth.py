@@ -1,4 +1,4 @@
-"""Whether a provider that logs in by OAuth 2 is given an access token."""
+"""Check that a provider that uses OAuth 2 can obtain an access token."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from outbox_mail.mail.providers.base import Deadline, Provider
 from outbox_mail.mail.providers.smtp.provider import SmtpProvider
 from outbox_mail.operations.doctor.finding import Check, ok, problem, warning
 
-_SECONDS: Final = 10
+_TIMEOUT_SECONDS: Final = 10
 _TITLE: Final = "access token"
 
 
-def token_of(name: str, provider: Provider) -> Check | None:
-    """A token is asked for, and no mail server is; None: the provider called ``name`` needs none."""
+def check_access_token(name: str, provider: Provider) -> Check | None:
+    """Request an access token without contacting the mail server. Return None if the provider does not use OAuth."""
     try:
-        if not isinstance(provider, SmtpProvider) or not provider.has_token(Deadline.after(_SECONDS)):
+        if not isinstance(provider, SmtpProvider) or not provider.has_token(Deadline.after(_TIMEOUT_SECONDS)):
             return None
     except ProviderError as error:
         if error.error_class is ErrorClass.OPERATOR:
-            return problem(_TITLE, f"{name}: {error}", "Its mail waits until this is mended")
-        return warning(_TITLE, f"{name}: {error}", "Mail waits, and goes by itself when there is a token again")
-    return ok(_TITLE, f"{name} is given one")
+            return problem(_TITLE, f"{name}: {error}", "This provider's emails wait until this is fixed")
+        return warning(_TITLE, f"{name}: {error}", "Delivery resumes automatically when a token is available")
+    return ok(_TITLE, f"obtained for {name}")

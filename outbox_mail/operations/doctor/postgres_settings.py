@@ -1,4 +1,4 @@
-"""Settings of the server, the database or the role that are in the way of mail. What is well is not mentioned."""
+"""Check for server, database and role settings that hinder delivery. Correct settings are not reported."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from outbox_mail.operations.doctor.finding import Check, ok, problem, warning
 _SLOW_MILLISECONDS: Final = 20.0
 
 
-def writes(connection: Connection[Any]) -> list[Check]:
-    """Whether it takes any."""
+def check_writes(connection: Connection[Any]) -> list[Check]:
+    """Check that the database accepts writes."""
     [(standby, read_only)] = connection.execute(
         "SELECT pg_is_in_recovery(), current_setting('transaction_read_only') = 'on'"
     ).fetchall()
@@ -22,25 +22,25 @@ def writes(connection: Connection[Any]) -> list[Check]:
         return [
             problem(
                 "writes",
-                "refused: this is a standby",
-                "Name the primary in OUTBOX_MAIL_DATABASE_URL, or all hosts and target_session_attrs=read-write. "
-                "Mail waits meanwhile",
+                "rejected: this server is a standby",
+                "Point OUTBOX_MAIL_DATABASE_URL at the primary, or list all hosts with "
+                "target_session_attrs=read-write. Email waits until then",
             )
         ]
     if read_only:
         return [
             problem(
                 "writes",
-                "refused: default_transaction_read_only is on",
-                "Managed servers turn it on when their disk is full: make room there. If somebody set it, "
-                "ALTER ROLE or ALTER DATABASE … RESET default_transaction_read_only. Mail waits meanwhile",
+                "rejected: default_transaction_read_only is on",
+                "Managed servers enable this when the disk is full: free some space. If it was set manually, run "
+                "ALTER ROLE or ALTER DATABASE … RESET default_transaction_read_only. Email waits until then",
             )
         ]
     return []
 
 
-def disk(connection: Connection[Any], *_: Any) -> list[Check]:
-    """Whether the server has room for a list that needs a file. It leaves nothing behind, and needs no right."""
+def check_disk(connection: Connection[Any], *_: Any) -> list[Check]:
+    """Detect a full disk with a query that spills to a temporary file. Needs no privileges and leaves no trace."""
     try:
         with connection.transaction():
             connection.execute("SET LOCAL work_mem = '64kB'")
@@ -49,49 +49,49 @@ def disk(connection: Connection[Any], *_: Any) -> list[Check]:
         return [
             problem(
                 "disk",
-                "the server's is full",
-                "Make room there. Nobody can ask for mail meanwhile: the applications' transactions fail",
+                "the database server's disk is full",
+                "Free some disk space. Until then, application transactions that enqueue email will fail",
                 brief="the database's disk is full",
             )
         ]
     except ConfigurationLimitExceeded:
-        pass  # Somebody limits such files.
+        pass  # temp_file_limit is set.
     return []
 
 
-def encoding(connection: Connection[Any]) -> list[Check]:
-    """Whether every letter can be stored."""
+def check_encoding(connection: Connection[Any]) -> list[Check]:
+    """Check that the database encoding can store every Unicode character."""
     [(name,)] = connection.execute("SELECT current_setting('server_encoding')").fetchall()
     if name == "UTF8":
         return []
-    suffers = "Whoever asks for a mail with a letter that it lacks gets an error"
+    consequence = "Enqueueing an email with a character outside this encoding will fail"
     if name == "SQL_ASCII":
-        suffers = "Applications get bytes from it instead of text, unless their URL ends in ?client_encoding=utf8"
+        consequence = "Applications receive bytes instead of text, unless their URL ends in ?client_encoding=utf8"
     return [
         warning(
             "encoding",
-            f"the database's is {name}",
-            f"{suffers}. Move to a database made with ENCODING 'UTF8' TEMPLATE template0",
+            f"the database uses {name}",
+            f"{consequence}. Move to a database created with ENCODING 'UTF8' TEMPLATE template0",
         )
     ]
 
 
-def commits(connection: Connection[Any]) -> list[Check]:
-    """Whether what was committed outlives a crash of the server."""
+def check_commits(connection: Connection[Any]) -> list[Check]:
+    """Check that committed transactions survive a server crash."""
     if connection.execute("SELECT current_setting('synchronous_commit')").fetchall() != [("off",)]:
         return []
     return [
         warning(
             "commits",
             "synchronous_commit is off",
-            "If the server crashes, it forgets its last moment: mail that was asked for is lost, and mail that was "
-            "sent goes twice. Turn it on for producers and service",
+            "A server crash would lose the latest commits: enqueued email would be lost, and sent email would be "
+            "sent again. Enable it for producers and the service",
         )
     ]
 
 
-def isolation(connection: Connection[Any]) -> list[Check]:
-    """Whether workers that meet at a row get an error. Their own sessions see to it, but behind a pooler they can't."""
+def check_isolation(connection: Connection[Any]) -> list[Check]:
+    """Check that the isolation level is READ COMMITTED. Workers set it themselves, but cannot behind a pooler."""
     [(level,)] = connection.execute("SELECT current_setting('default_transaction_isolation')").fetchall()
     if level == "read committed":
         return []
@@ -99,14 +99,14 @@ def isolation(connection: Connection[Any]) -> list[Check]:
         warning(
             "isolation",
             f"transactions are {level}",
-            "Workers that meet at a row must try again, which costs time. For the service's role: "
+            "Workers that contend for a row must retry, which slows delivery. For the service's role: "
             "ALTER ROLE … SET default_transaction_isolation = 'read committed'",
         )
     ]
 
 
-def jit(connection: Connection[Any]) -> list[Check]:
-    """Whether the server spends its time on compiling what it then runs in no time."""
+def check_jit(connection: Connection[Any]) -> list[Check]:
+    """Check whether JIT compilation slows down short queries."""
     [(plans,)] = connection.execute(
         f"""EXPLAIN (ANALYZE, FORMAT JSON)
             SELECT count(*) FROM {MAIL.table} WHERE status = 'SENDING' AND locked_at < now()"""
@@ -117,14 +117,14 @@ def jit(connection: Connection[Any]) -> list[Check]:
     return [
         warning(
             "JIT",
-            f"statements are slow: {spent:.0f} of {plans[0]['Execution Time']:.0f} ms went into compiling a small one",
-            "For the service's role: ALTER ROLE … SET jit = off. Then let the pooler connect anew (RECONNECT)",
+            f"compiling a simple query took {spent:.0f} of {plans[0]['Execution Time']:.0f} ms",
+            "For the service's role: ALTER ROLE … SET jit = off. Then make the pooler reconnect (RECONNECT)",
         )
     ]
 
 
-def rights(connection: Connection[Any]) -> list[Check]:
-    """Whether programs may do more than their work, by the names that they give their sessions."""
+def check_privileges(connection: Connection[Any]) -> list[Check]:
+    """Report the processes, identified by ``application_name``, that connect with more privileges than they need."""
     rows = connection.execute(
         """SELECT DISTINCT split_part(a.application_name, ' ', 2) FROM pg_stat_activity a, pg_class c
             WHERE a.datname = current_database() AND c.oid = to_regclass(%s)
@@ -135,9 +135,9 @@ def rights(connection: Connection[Any]) -> list[Check]:
     ).fetchall()
     if not rows:
         return []
-    found = f"{', '.join(part for (part,) in rows)}: as the owner of the tables or a superuser"
-    return [ok("rights", f"{found}. outbox-mail migrate --roles prints smaller ones")]
+    found = f"{', '.join(part for (part,) in rows)}: connected as the owner of the tables or a superuser"
+    return [ok("rights", f"{found}. outbox-mail migrate --roles prints least-privilege roles")]
 
 
-CHECKS: Final = (writes, disk, encoding, commits, isolation)
-CHECKS_OF_TABLES: Final = (jit, rights)
+CHECKS: Final = (check_writes, check_disk, check_encoding, check_commits, check_isolation)
+TABLE_CHECKS: Final = (check_jit, check_privileges)

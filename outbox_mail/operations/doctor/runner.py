@@ -1,4 +1,4 @@
-"""All checks in an order in which a person would look."""
+"""Run all checks in troubleshooting order."""
 
 from __future__ import annotations
 
@@ -20,87 +20,91 @@ from outbox_mail.operations.doctor import (
     secrets,
 )
 from outbox_mail.operations.doctor.finding import Check, Level, ok, problem, warning
-from outbox_mail.outbox.db.connections import Sessions, has_options
+from outbox_mail.outbox.db.connections import SessionFactory, has_session_options
 from outbox_mail.settings import Settings
 
 Findings = Check | list[Check]
 
-_AWAY = "Start PostgreSQL or mend OUTBOX_MAIL_DATABASE_URL. Producers can't write either meanwhile"
-_POOLER = "Set OUTBOX_MAIL_TRANSACTION_POOLER=true, unless each client has a session of its own (pool_mode = session)"
-_ANSWER_SECONDS = 10
+_UNAVAILABLE_ADVICE = "Start PostgreSQL or fix OUTBOX_MAIL_DATABASE_URL. Producers cannot enqueue while it is down"
+_POOLER_ADVICE = (
+    "Set OUTBOX_MAIL_TRANSACTION_POOLER=true, unless each client has a session of its own (pool_mode = session)"
+)
+_TIMEOUT_SECONDS = 10
 
 
-def findings(settings: Settings) -> Iterator[Check]:
-    """What ``examine`` yields."""
-    of_settings = configuration.CHECKS_WITHOUT_MAIL if settings.only_events else configuration.CHECKS
-    for check in (*of_settings, events.destinations):
-        yield from _made(check.__name__, partial(check, settings))
+def run_checks(settings: Settings) -> Iterator[Check]:
+    """Run the configuration checks and then the database checks, yielding each result."""
+    settings_checks = configuration.CHECKS_WITHOUT_MAIL if settings.only_events else configuration.CHECKS
+    for check in (*settings_checks, events.check_destinations):
+        yield from _run_safely(check.__name__, partial(check, settings))
     try:
-        with _connected(settings) as connection:
-            for found in _of_database(connection, settings):
-                yield found
+        with _connect(settings) as connection:
+            for result in _run_database_checks(connection, settings):
+                yield result
                 if connection.closed:
-                    yield problem("database", "it fell silent, or broke the connection off", _AWAY)
+                    yield problem(
+                        "database", "the server stopped responding or closed the connection", _UNAVAILABLE_ADVICE
+                    )
                     return
     except psycopg.Error as error:
-        yield problem("database", _first_line(error), _AWAY)
+        yield problem("database", _get_first_line(error), _UNAVAILABLE_ADVICE)
 
 
-def _of_database(connection: psycopg.Connection[Any], settings: Settings) -> Iterator[Check]:
-    if not settings.transaction_pooler and not has_options(connection):
-        yield warning("pooler", "it does not let relay and workers set options for their sessions", _POOLER)
-    fits = True
-    for ask in (*database.CHECKS, *postgres_settings.CHECKS):
-        for check in _made(ask.__name__, partial(_asked, connection, ask)):
+def _run_database_checks(connection: psycopg.Connection[Any], settings: Settings) -> Iterator[Check]:
+    if not settings.transaction_pooler and not has_session_options(connection):
+        yield warning("pooler", "the pooler does not let relays and workers set session options", _POOLER_ADVICE)
+    is_migrated = True
+    for database_check in (*database.CHECKS, *postgres_settings.CHECKS):
+        for check in _run_safely(database_check.__name__, partial(_run_with_timeout, connection, database_check)):
             yield check
-            fits = fits and (check.name, check.level) != ("migrations", Level.PROBLEM)
-    if not fits:  # Each further check would say again that this version's tables are not there.
+            is_migrated = is_migrated and (check.name, check.level) != ("migrations", Level.PROBLEM)
+    if not is_migrated:  # The remaining checks would all fail on the missing or outdated tables.
         return
-    for ask in (*database.CHECKS_OF_TABLES, *postgres_settings.CHECKS_OF_TABLES):
-        yield from _made(ask.__name__, partial(_asked, connection, ask))
-    for look in (
+    for database_check in (*database.TABLE_CHECKS, *postgres_settings.TABLE_CHECKS):
+        yield from _run_safely(database_check.__name__, partial(_run_with_timeout, connection, database_check))
+    for service_check in (
         *queues.CHECKS,
         *delivery.CHECKS,
         *attachments.CHECKS,
         *erasures.CHECKS,
-        secrets.secrets,
+        secrets.check_secrets,
         *events.CHECKS,
     ):
-        yield from _made(look.__name__, partial(_asked, connection, look, settings))
-    yield from _made("listen", partial(delivery.listen, connection, settings))
+        yield from _run_safely(service_check.__name__, partial(_run_with_timeout, connection, service_check, settings))
+    yield from _run_safely("listen", partial(delivery.check_listen, connection, settings))
 
 
-def _connected(settings: Settings) -> psycopg.Connection[Any]:
-    """As relay and workers do."""
-    return Sessions(
+def _connect(settings: Settings) -> psycopg.Connection[Any]:
+    """Connect to the database in the same way as relays and workers."""
+    return SessionFactory(
         settings.database_url.get_secret_value(),
         part="doctor",
-        timeout_seconds=_ANSWER_SECONDS,
+        timeout_seconds=_TIMEOUT_SECONDS,
         parameters={},
         pooler=settings.transaction_pooler,
     ).open()
 
 
-def _asked(connection: psycopg.Connection[Any], check: Callable[..., Findings], *arguments: Any) -> Findings:
-    """In a transaction, because only there a timeout does not outlive the question behind a transaction pooler."""
+def _run_with_timeout(connection: psycopg.Connection[Any], check: Callable[..., Findings], *arguments: Any) -> Findings:
+    """Run a check in a transaction, so that its timeout cannot leak to other clients of a transaction pooler."""
     with connection.transaction():
-        connection.execute(f"SET LOCAL statement_timeout = '{_ANSWER_SECONDS}s'")
+        connection.execute(f"SET LOCAL statement_timeout = '{_TIMEOUT_SECONDS}s'")
         return check(connection, *arguments)
 
 
-def _made(name: str, check: Callable[[], Findings]) -> list[Check]:
-    name = name.replace("_", " ")
+def _run_safely(name: str, check: Callable[[], Findings]) -> list[Check]:
+    name = name.removeprefix("check_").replace("_", " ")
     try:
-        found = check()
+        result = check()
     except psycopg.errors.InsufficientPrivilege as error:
-        return [ok(name, f"not looked at: {_first_line(error)}")]
+        return [ok(name, f"skipped: {_get_first_line(error)}")]
     except psycopg.Error as error:
-        return [problem(name, f"could not be asked: {_first_line(error)}", "Mend the findings above first")]
-    except Exception as error:  # noqa: BLE001 - one check's surprise must not hide the others
-        advice = "Report this: it is a fault of outbox-mail"
+        return [problem(name, f"query failed: {_get_first_line(error)}", "Fix the problems above first")]
+    except Exception as error:  # noqa: BLE001 - an unexpected error in one check must not hide the others
+        advice = "This is a bug in outbox-mail. Please report it"
         return [problem(name, f"could not be checked ({type(error).__name__})", advice)]
-    return found if isinstance(found, list) else [found]
+    return result if isinstance(result, list) else [result]
 
 
-def _first_line(error: psycopg.Error) -> str:
+def _get_first_line(error: psycopg.Error) -> str:
     return str(error).strip().partition("\n")[0]

@@ -1,4 +1,4 @@
-"""Whether secret parameters are encrypted while they wait."""
+"""Check that the sensitive parameters of pending emails are encrypted."""
 
 from __future__ import annotations
 
@@ -15,40 +15,41 @@ from outbox_mail.mail.secrets.stored_parameters import SECRETS
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.database_source import DatabaseShelf
 from outbox_mail.mail.templates.sources import open_places
-from outbox_mail.operations.doctor.configuration import without_keys
+from outbox_mail.operations.doctor.configuration import describe_missing_keys
 from outbox_mail.operations.doctor.finding import Check, ok, problem, warning
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import Settings
 
-_NEWEST: Final = 1000
+_RECENT_MESSAGES: Final = 1000
 
 
-def secrets(connection: Connection[Any], settings: Settings) -> Check | list[Check]:
-    """Whether there are keys, and every producer uses them."""
+def check_secrets(connection: Connection[Any], settings: Settings) -> Check | list[Check]:
+    """Check that encryption keys are configured and that every producer uses them."""
     if settings.only_events:
         return []
     try:
         keys = keys_of(settings.parameter_keys.get_secret_value())
     except ConfigurationError as error:
-        return problem("secrets", str(error), "No worker starts meanwhile")
+        return problem("secrets", str(error), "Workers cannot start until this is fixed")
     if keys is None:
-        readable_by_all = f"{SETTING} is not set: the table has them in clear text until their mail is SENT"
-        return ok("secrets", without_keys(settings, readable_by_all))
+        consequence = f"{SETTING} is not set: sensitive parameters are stored in clear text until sent"
+        return ok("secrets", describe_missing_keys(settings, consequence))
     try:
-        places = open_places(settings.templates, DatabaseShelf(lambda: nullcontext(connection)))
-        names = list(sensitive_manifests(connection, Templates(places)))
+        sources = open_places(settings.templates, DatabaseShelf(lambda: nullcontext(connection)))
+        names = list(sensitive_manifests(connection, Templates(sources)))
     except (ConfigurationError, TemplateError):
-        return []  # the check of the templates says so
-    readable = connection.execute(
+        return []  # Reported by the template check.
+    unencrypted = connection.execute(
         f"""SELECT DISTINCT m.template
-            FROM (SELECT status, template, parameters FROM {MAIL.table} ORDER BY id DESC LIMIT {_NEWEST}) m
+            FROM (SELECT status, template, parameters FROM {MAIL.table} ORDER BY id DESC LIMIT {_RECENT_MESSAGES}) m
             WHERE m.status = '{Status.PENDING}' AND m.template = ANY (%s) AND NOT m.parameters ? '{SECRETS}'""",
         [names],
     ).fetchall()
-    if readable:
+    if unencrypted:
         return warning(
             "secrets",
-            f"some producer does not encrypt those of {', '.join(sorted(name for (name,) in readable))}",
-            f"Give it {SETTING}, and manifests or sensitive to enqueue. Then run outbox-mail encrypt",
+            f"a producer does not encrypt the parameters of {', '.join(sorted(name for (name,) in unencrypted))}",
+            f"Set {SETTING} for that producer, and pass manifests or sensitive to enqueue. "
+            "Then run outbox-mail encrypt",
         )
-    return ok("secrets", f"encrypted by the key {keys.ids[0]} until they are SENT")
+    return ok("secrets", f"encrypted with the key {keys.ids[0]} until the email is SENT")

@@ -1,1 +1,1 @@
-"""What people do with integration events beyond what they do with every message."""
+"""Operations specific to integration events."""

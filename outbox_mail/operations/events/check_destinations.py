@@ -1,4 +1,4 @@
-"""The file of destinations, read as workers read it: what each gets, and what is wrong."""
+"""Validate the destinations file as a worker would, and report the event types that each destination receives."""
 
 from __future__ import annotations
 
@@ -21,79 +21,83 @@ RECENT_EVENTS: Final = 10_000
 
 
 @dataclass(frozen=True, slots=True)
-class Maintenance:
-    """When a destination gets no request."""
+class MaintenancePeriod:
+    """A period during which no requests are sent to a destination."""
 
     starts_at: datetime
     until: datetime | None
     reason: str
-    """The window in the file, or what a person wrote."""
+    """The window's definition in the file, or the operator's reason."""
 
 
 @dataclass(frozen=True, slots=True)
-class CheckedDestination:
-    """One destination of the file."""
+class DestinationReport:
+    """The result of checking one destination."""
 
     name: str
     events: Sequence[str]
-    """Its patterns."""
+    """The destination's event type patterns."""
     types: Sequence[str]
-    """Which of the types emitted of late it gets."""
+    """The recently emitted event types that the destination receives."""
     unused: Sequence[str]
-    """Patterns that none of these fits: perhaps mistyped."""
+    """The patterns that match no recently emitted type, and may be mistyped."""
     after_failure: str
-    maintenance: Maintenance | None
-    """The next one, or the one in force."""
+    maintenance: MaintenancePeriod | None
+    """The active or next maintenance window."""
     error: str | None
-    """Why a worker would refuse it."""
+    """The configuration error that a worker would raise, if any."""
 
 
 @dataclass(frozen=True, slots=True)
-class CheckedFile:
-    """All of the file."""
+class DestinationsFileReport:
+    """The result of checking the destinations file."""
 
     source: str
-    destinations: Sequence[CheckedDestination]
+    destinations: Sequence[DestinationReport]
     unwanted: Sequence[str]
-    """Types emitted of late that no destination gets."""
+    """The recently emitted event types that no destination receives."""
 
 
-def check(path: Path, environment: Mapping[str, str], connection: Connection[Any] | None) -> CheckedFile:
-    """Make each destination as a worker does, and let it go again: nothing is sent or connected.
+def check_destinations_file(
+    path: Path, environment: Mapping[str, str], connection: Connection[Any] | None
+) -> DestinationsFileReport:
+    """Create and close each destination as a worker would, without connecting or sending.
 
-    With a ``connection`` the patterns are compared with the types of the newest 10,000 events. Raises
-    ``ConfigurationError`` when the file itself can't be read.
+    With a ``connection``, the patterns are compared with the types of the newest 10,000 events. Raises
+    ``ConfigurationError`` if the file cannot be read.
     """
     found = read_destinations(path, environment)
-    types = _types(connection) if connection else ()
-    planned = _planned(connection) if connection else {}
-    checked = [_checked(each, types, planned.get(each.name, ())) for each in found.described.values()]
-    wanted = {type_ for each in checked for type_ in each.types}
-    return CheckedFile(found.source, checked, [type_ for type_ in types if type_ not in wanted])
+    types = _list_recent_types(connection) if connection else ()
+    planned = _list_scheduled_windows(connection) if connection else {}
+    checked = [_check_destination(item, types, planned.get(item.name, ())) for item in found.described.values()]
+    subscribed = {type_ for item in checked for type_ in item.types}
+    return DestinationsFileReport(found.source, checked, [type_ for type_ in types if type_ not in subscribed])
 
 
-def _checked(described: Described, types: Sequence[str], planned: Sequence[Maintenance]) -> CheckedDestination:
+def _check_destination(
+    config: Described, types: Sequence[str], planned: Sequence[MaintenancePeriod]
+) -> DestinationReport:
     try:
-        described.make().close()
+        config.make().close()
         error = None
-    except ConfigurationError as refused:
-        error = str(refused)
+    except ConfigurationError as config_error:
+        error = str(config_error)
     now = datetime.now(UTC)
-    nexts = ((next(window.periods(now), None), window.text) for window in described.maintenance)
-    known = [*planned, *(Maintenance(*period, text) for period, text in nexts if period)]
-    return CheckedDestination(
-        described.name,
-        described.events,
-        [type_ for type_ in types if fits(described.events, type_)],
-        [pattern for pattern in described.events if types and not any(fits([pattern], type_) for type_ in types)],
-        described.after_failure,
-        min(known, key=lambda each: each.starts_at, default=None),
+    upcoming = ((next(window.periods(now), None), window.text) for window in config.maintenance)
+    known = [*planned, *(MaintenancePeriod(*period, text) for period, text in upcoming if period)]
+    return DestinationReport(
+        config.name,
+        config.events,
+        [type_ for type_ in types if fits(config.events, type_)],
+        [pattern for pattern in config.events if types and not any(fits([pattern], type_) for type_ in types)],
+        config.after_failure,
+        min(known, key=lambda item: item.starts_at, default=None),
         error,
     )
 
 
-def _types(connection: Connection[Any]) -> list[str]:
-    # Ids are in the order of time.
+def _list_recent_types(connection: Connection[Any]) -> list[str]:
+    # Ids are time-ordered.
     rows = connection.execute(
         f"""SELECT DISTINCT e.type FROM (SELECT type FROM outbox_events ORDER BY id DESC LIMIT {RECENT_EVENTS}) e
             ORDER BY 1"""
@@ -101,10 +105,10 @@ def _types(connection: Connection[Any]) -> list[str]:
     return [type_ for (type_,) in rows]
 
 
-def _planned(connection: Connection[Any]) -> dict[str, list[Maintenance]]:
-    """By people; the file's own are read from there."""
-    found: dict[str, list[Maintenance]] = {}
+def _list_scheduled_windows(connection: Connection[Any]) -> dict[str, list[MaintenancePeriod]]:
+    """Return the windows scheduled by operators, by destination. Excludes those defined in the file."""
+    found: dict[str, list[MaintenancePeriod]] = {}
     for hold in list_holds(connection, EVENTS):
         if hold.kind == "maintenance" and hold.held_by != PLANNER and hold.starts_at:
-            found.setdefault(hold.value, []).append(Maintenance(hold.starts_at, hold.until, hold.reason))
+            found.setdefault(hold.value, []).append(MaintenancePeriod(hold.starts_at, hold.until, hold.reason))
     return found

@@ -1,4 +1,4 @@
-"""One event, and what became of it at each destination."""
+"""Fetch an event and its delivery status at each destination."""
 
 from __future__ import annotations
 
@@ -10,44 +10,44 @@ from psycopg import Connection
 from outbox_mail.errors import NotFoundError, RefusedError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.messages.queries import HIDDEN
-from outbox_mail.operations.row_loading import columns, dict_cursor
+from outbox_mail.operations.row_loading import open_dict_cursor, read_column_privileges
 
-_EVENT: Final = """
+_EVENT_SQL: Final = """
     SELECT e.id, e.type, e.version, e.entity_type, e.entity_id, e.seq, e.occurred_at, e.created_at, e.routed_at,
         e.priority, e.idempotency_key, {data} AS data
     FROM outbox_events e WHERE e.id = %s"""
 
 
-def _deliveries(table: str, archived_at: str) -> str:
+def _deliveries_sql(table: str, archived_at: str) -> str:
     return f"""SELECT m.id, m.destination, m.status, m.created_at, m.due_at, m.locked_at, m.sent_at, m.failed_at,
             m.attempt_count, m.error_code, m.error_message, m.blocks, m.provider_message_id, {archived_at}, m.hold_id
         FROM {table} m WHERE m.event_id = %(id)s"""
 
 
-_DELIVERIES: Final = f"""
-    {_deliveries(EVENTS.table, "NULL::timestamptz AS archived_at")}
-    UNION ALL {_deliveries(EVENTS.archive, "m.archived_at")}
+_ALL_DELIVERIES_SQL: Final = f"""
+    {_deliveries_sql(EVENTS.table, "NULL::timestamptz AS archived_at")}
+    UNION ALL {_deliveries_sql(EVENTS.archive, "m.archived_at")}
     ORDER BY destination, archived_at NULLS LAST"""
 
 
-def show(connection: Connection[Any], id_: UUID, *, data: bool = False) -> dict[str, Any]:
-    """An event with ``deliveries``, one for each destination, and the failed ``attempts`` and ``hold`` of each.
+def fetch_event(connection: Connection[Any], id_: UUID, *, data: bool = False) -> dict[str, Any]:
+    """Return an event with its ``deliveries``, each including its failed ``attempts`` and its ``hold``.
 
-    ``id_`` is the event's, as its receivers know it, or that of a delivery. Without ``data`` only the
-    names in it are told: it may hold what support staff need not see. Raises ``NotFoundError``.
+    ``id_`` is the event id or a delivery id. The payload may be sensitive, so only its keys are returned unless
+    ``data`` is true. Raises ``NotFoundError``.
     """
-    with dict_cursor(connection) as cursor:
+    with open_dict_cursor(connection) as cursor:
         found = cursor.execute(
             f"""SELECT event_id FROM {EVENTS.table} WHERE id = %(id)s
                 UNION ALL SELECT event_id FROM {EVENTS.archive} WHERE id = %(id)s""",
             {"id": id_},
         ).fetchone()
         event_id = found["event_id"] if found else id_
-        readable = columns(cursor, "outbox_events")["data"]
+        readable = read_column_privileges(cursor, "outbox_events")["data"]
         if data and not readable:
-            raise RefusedError("data: the role of this database URL may not read them")
-        event = cursor.execute(_EVENT.format(data="e.data" if readable else f"'{HIDDEN}'"), [event_id]).fetchone()
-        deliveries = cursor.execute(_DELIVERIES, {"id": event_id}).fetchall()
+            raise RefusedError("data: the current database role is not allowed to read event data")
+        event = cursor.execute(_EVENT_SQL.format(data="e.data" if readable else f"'{HIDDEN}'"), [event_id]).fetchone()
+        deliveries = cursor.execute(_ALL_DELIVERIES_SQL, {"id": event_id}).fetchall()
         if event is None and not deliveries:
             raise NotFoundError(f"id: there is no event or delivery {id_}. It may have been removed by retention")
         for delivery in deliveries:

@@ -1,4 +1,4 @@
-"""Sending events to a destination once more, or for the first time when it is new."""
+"""Replay events to a destination, or backfill a new destination."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from outbox_mail.events.destinations.config import Described
 from outbox_mail.events.destinations.patterns import as_like
 from outbox_mail.events.fan_out import delivery_id, ordering_key
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.operations.audit_log import of_filter
-from outbox_mail.operations.filters import Moment, aware, moment_parameters, moment_sql, storable
-from outbox_mail.operations.messages.actions import who, why
+from outbox_mail.operations.audit_log import redact_filter
+from outbox_mail.operations.filters import Moment, build_moment_parameters, moment_sql, validate_moment, validate_text
+from outbox_mail.operations.messages.actions import validate_actor, validate_reason
 from outbox_mail.outbox import audit_log
-from outbox_mail.outbox.db.connections import patient
-from outbox_mail.outbox.db.timeouts import BY_INDEX, set_for_transaction
+from outbox_mail.outbox.db.connections import extend_timeout
+from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_for_transaction
 from outbox_mail.outbox.status import Status
 
-TAG: Final = "replay"
-"""Deliveries that were made here have it."""
-_BATCH: Final = 1000
+REPLAY_TAG: Final = "replay"
+"""The tag on deliveries created by a replay."""
+_BATCH_SIZE: Final = 1000
 
-_FIND: Final = f"""
+_FIND_SQL: Final = f"""
     SELECT e.id, e.type FROM outbox_events e LEFT JOIN {EVENTS.table} d
         ON d.event_id = e.id AND d.destination = %(destination)s
     WHERE e.routed_at IS NOT NULL AND e.data IS NOT NULL AND (d.id IS NULL OR d.status = '{Status.SENT}')
@@ -40,7 +40,7 @@ _FIND: Final = f"""
 
 # All events of the selected entities, newest first. `|| ''` keeps a planner with outdated statistics from choosing
 # the partial index on the destination, which it would scan once per event.
-_HISTORY: Final = f"""
+_HISTORY_SQL: Final = f"""
     SELECT k.entity_type, k.entity_id, e.id, EXISTS (
         SELECT FROM {EVENTS.table} d WHERE d.event_id = e.id AND d.destination = %(destination)s
             AND d.status || '' IN ('{Status.SENT}', '{Status.SENDING}')
@@ -52,39 +52,39 @@ _HISTORY: Final = f"""
         WHERE e.entity_type = k.entity_type AND e.entity_id = k.entity_id ORDER BY e.seq) e
     ORDER BY k.entity_type, k.entity_id, e.seq DESC"""
 
-_AGAIN: Final = f"""
+_INSERT_DELIVERIES_SQL: Final = f"""
     INSERT INTO {EVENTS.table} (id, event_id, destination, type, priority, entity_type, entity_id, ordering_key,
         ordering_seq, trace_context, blocks, tags, error_message, due_at)
     SELECT {delivery_id("e")}, e.id, %(destination)s, e.type, {Priority.BULK.value}, e.entity_type, e.entity_id,
-        {ordering_key("%(destination)s::text", "e")}, e.seq, e.trace_context, %(blocks)s, ARRAY['{TAG}'], %(note)s,
-        now() + make_interval(secs => coalesce(
+        {ordering_key("%(destination)s::text", "e")}, e.seq, e.trace_context, %(blocks)s, ARRAY['{REPLAY_TAG}'],
+        %(note)s, now() + make_interval(secs => coalesce(
             (%(before)s + row_number() OVER (ORDER BY e.position) - 1) / %(rate)s::float8, 0))
     FROM outbox_events e WHERE e.id = ANY (%(ids)s) AND e.data IS NOT NULL ORDER BY e.position
     ON CONFLICT (event_id, destination) DO NOTHING RETURNING event_id"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Wanted:
-    """Which events; None leaves a condition out."""
+class ReplayFilter:
+    """Selects the events to replay. Fields set to None are ignored."""
 
     type: str | None = None
-    """Or a pattern, as the file of destinations has them: ``order.*``."""
+    """An event type, or a pattern as in the destinations file, such as ``order.*``."""
     entity: tuple[str, str] | None = None
     since: Moment | None = None
-    """Emitted since, and before ``until``."""
+    """Selects events emitted at or after this time, and before ``until``."""
     until: Moment | None = None
 
     def __post_init__(self) -> None:
         for name, text in (("type", self.type), ("entity", "".join(self.entity) if self.entity else None)):
             if text is not None:
-                storable(name, text)
-        aware("since", self.since)
-        aware("until", self.until)
+                validate_text(name, text)
+        validate_moment("since", self.since)
+        validate_moment("until", self.until)
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
-    """The events that would go, in their order."""
+class ReplayPlan:
+    """The events that a replay would send, in order."""
 
     ids: Sequence[UUID]
     by_type: Mapping[str, int]
@@ -92,35 +92,36 @@ class Found:
     """The number that would arrive after a later event of the same entity."""
 
 
-def find(connection: Connection[Any], destination: Described, wanted: Wanted) -> Found:
-    """The events that ``destination`` wants by its file, and has taken or never got. Changes nothing.
+def plan_replay(connection: Connection[Any], destination: Described, criteria: ReplayFilter) -> ReplayPlan:
+    """Find the events that ``destination`` subscribes to and has either accepted or never been sent. Read-only.
 
-    What waits for it goes anyway, and what it refused is requeued: neither is among them. May read all events.
+    Excludes pending deliveries, which will be sent anyway, and failed ones, which must be requeued. May scan all
+    events.
     """
     conditions = ["true"]
     parameters: dict[str, Any] = {
         "destination": destination.name,
         "wanted": [as_like(pattern) for pattern in destination.events],
-        "type": as_like(wanted.type or "*"),
+        "type": as_like(criteria.type or "*"),
     }
-    if wanted.entity:
+    if criteria.entity:
         conditions.append("e.entity_type = %(entity_type)s AND e.entity_id = %(entity_id)s")
-        parameters |= {"entity_type": wanted.entity[0], "entity_id": wanted.entity[1]}
-    if wanted.since is not None:
-        # An index has when they were routed, which is never earlier.
+        parameters |= {"entity_type": criteria.entity[0], "entity_id": criteria.entity[1]}
+    if criteria.since is not None:
+        # routed_at is indexed, and is never earlier than created_at.
         since = moment_sql("since")
         conditions.append(f"e.created_at >= {since} AND e.routed_at >= {since}")
-        parameters |= moment_parameters("since", wanted.since)
-    if wanted.until is not None:
+        parameters |= build_moment_parameters("since", criteria.since)
+    if criteria.until is not None:
         conditions.append(f"e.created_at < {moment_sql('until')}")
-        parameters |= moment_parameters("until", wanted.until)
-    with patient(connection), connection.transaction():
+        parameters |= build_moment_parameters("until", criteria.until)
+    with extend_timeout(connection), connection.transaction():
         connection.execute("SET TRANSACTION READ ONLY")
         connection.execute("SELECT set_config('statement_timeout', '0', true)")
-        rows = connection.execute(_FIND.format(conditions=" AND ".join(conditions)), parameters).fetchall()
+        rows = connection.execute(_FIND_SQL.format(conditions=" AND ".join(conditions)), parameters).fetchall()
         ids = [id_ for id_, _ in rows]
         out_of_order = _count_out_of_order(connection, destination.name, ids)
-    return Found(ids, Counter(type_ for _, type_ in rows), out_of_order)
+    return ReplayPlan(ids, Counter(type_ for _, type_ in rows), out_of_order)
 
 
 def _count_out_of_order(connection: Connection[Any], destination: str, ids: list[UUID]) -> int:
@@ -129,8 +130,8 @@ def _count_out_of_order(connection: Connection[Any], destination: str, ids: list
     A repeated event is in order if all later ones are repeated too. A missed one is not, because the receiver's inbox
     discards the repeats.
     """
-    set_for_transaction(connection, BY_INDEX)
-    rows = connection.execute(_HISTORY, {"destination": destination, "ids": ids})
+    set_for_transaction(connection, INDEX_SCAN_SETTINGS)
+    rows = connection.execute(_HISTORY_SQL, {"destination": destination, "ids": ids})
     selected, count = set(ids), 0
     for _, history in groupby(rows, key=itemgetter(0, 1)):
         later_sent = later_not_repeated = False
@@ -149,26 +150,30 @@ def replay(
     *,
     by: str,
     reason: str,
-    wanted: Wanted | None = None,
+    criteria: ReplayFilter | None = None,
     rate: float | None = None,
 ) -> int:
-    """Let these events go to ``destination`` in the order of ``ids``, which ``find`` gave; returns how many do.
+    """Enqueue the events from ``plan_replay`` for ``destination``, in order, and return the number enqueued.
 
-    Each gets a new delivery in the place of the one that was SENT, with the priority of bulk. Its receiver sees the
-    event's id again, so that an inbox lets it take no effect twice. A thousand in a transaction; what was done stays
-    done when the connection breaks. ``wanted``, by which they were found, is for the journal. With ``rate``, so many
-    are due each second, and later events of the same entities wait for them.
+    Each event gets a new bulk-priority delivery that replaces the SENT one. The event id is unchanged, so the
+    receiver's inbox can deduplicate it. Each transaction handles up to 1,000 events, and completed batches survive a
+    lost connection.
+
+    ``criteria`` is recorded in the audit log. With ``rate``, that many events become due per second, and later events
+    of the same entities wait for them.
     """
     if rate is not None and not rate > 0:
-        raise UsageError("rate", f"{rate:g} is too slow", "Give how many a second: 20")
+        raise UsageError("rate", f"must be positive, got {rate:g}", "Specify events per second, such as 20")
     if not ids:
         return 0
-    by, reason = who(by), why(reason)
-    about = {"destination": destination.name, **of_filter(wanted)}
-    with audit_log.noting(connection, EVENTS, "replay", by=by, reason=reason, about=about, message_ids=ids) as done:
-        for start in range(0, len(ids), _BATCH):
+    by, reason = validate_actor(by), validate_reason(reason)
+    about = {"destination": destination.name, **redact_filter(criteria)}
+    with audit_log.track_bulk_action(
+        connection, EVENTS, "replay", by=by, reason=reason, about=about, message_ids=ids
+    ) as done:
+        for start in range(0, len(ids), _BATCH_SIZE):
             parameters = {
-                "ids": list(ids[start : start + _BATCH]),
+                "ids": list(ids[start : start + _BATCH_SIZE]),
                 "destination": destination.name,
                 "blocks": destination.after_failure == "wait",
                 "note": f"replayed by {by}: {reason}",
@@ -176,20 +181,20 @@ def replay(
                 "rate": rate,
             }
             with connection.transaction():
-                set_for_transaction(connection, BY_INDEX)
+                set_for_transaction(connection, INDEX_SCAN_SETTINGS)
                 connection.execute(
                     f"""DELETE FROM {EVENTS.table} WHERE event_id = ANY (%(ids)s)
                             AND destination = %(destination)s AND status = '{Status.SENT}'""",
                     parameters,
                 )
-                again = connection.execute(_AGAIN, parameters).fetchall()
-            done.extend(event_id for (event_id,) in again)
+                inserted = connection.execute(_INSERT_DELIVERIES_SQL, parameters).fetchall()
+            done.extend(event_id for (event_id,) in inserted)
     return len(done)
 
 
-def chosen(described: Mapping[str, Described], name: str) -> Described:
-    """The destination of that name. Raises ``UsageError`` that names those there are."""
-    if name not in described:
-        there = ", ".join(described) or "none"
-        raise UsageError("destination", f"the file of destinations has no {name[:80]!r}", f"There are: {there}")
-    return described[name]
+def get_destination(configured: Mapping[str, Described], name: str) -> Described:
+    """Return the named destination, or raise ``UsageError`` listing the available ones."""
+    if name not in configured:
+        available = ", ".join(configured) or "none"
+        raise UsageError("destination", f"{name[:80]!r} is not in the destinations file", f"Available: {available}")
+    return configured[name]

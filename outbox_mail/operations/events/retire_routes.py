@@ -11,7 +11,7 @@ from outbox_mail.errors import UsageError
 from outbox_mail.events.destinations.config import Described
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import Route, compute_fingerprints, list_routes, processes_using_sql
-from outbox_mail.operations.messages.actions import who, why
+from outbox_mail.operations.messages.actions import validate_actor, validate_reason
 from outbox_mail.outbox import audit_log
 
 
@@ -42,7 +42,7 @@ def retire_routes(connection: Connection[Any], routes: Sequence[Route], *, by: s
 
     Existing deliveries are not changed.
     """
-    by, reason = who(by), why(reason)
+    by, reason = validate_actor(by), validate_reason(reason)
     retired = []
     with connection.transaction():
         for route in routes:
@@ -53,6 +53,6 @@ def retire_routes(connection: Connection[Any], routes: Sequence[Route], *, by: s
                 [route.destination, route.fingerprint],
             ).rowcount:
                 about = {"destination": route.destination, "type": ", ".join(route.events)}
-                audit_log.note(connection, EVENTS, "retire", by=by, reason=reason, about=about)
+                audit_log.add_entry(connection, EVENTS, "retire", by=by, reason=reason, about=about)
                 retired.append(route)
     return retired

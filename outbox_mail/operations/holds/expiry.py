@@ -1,6 +1,7 @@
-"""What the relay does about holds with an end: plan the next time, and write down what had waited and how it drained.
+"""Process expired holds: schedule the next occurrence, and log how many messages waited and how long they took to
+drain.
 
-The claim keeps to their times by itself; these only have to be done some time.
+The relay runs this. Timing is not critical, because the claim query checks the start and end of holds itself.
 """
 
 from __future__ import annotations
@@ -12,14 +13,14 @@ from psycopg import Connection
 from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import PLANNER
-from outbox_mail.operations.holds.pause_resume import in_journal
-from outbox_mail.operations.holds.recurrence import next_time
+from outbox_mail.operations.holds.pause_resume import redact_target
+from outbox_mail.operations.holds.recurrence import find_next_occurrence
 from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.records import Outbox
-from outbox_mail.outbox.stats.queue_counts import parked
+from outbox_mail.outbox.stats.queue_counts import count_parked
 
 
-class _Hold(NamedTuple):
+class _ExpiredHold(NamedTuple):
     id: int
     kind: str
     scope: str
@@ -33,27 +34,27 @@ class _Hold(NamedTuple):
     now: datetime
 
 
-def look_after(connection: Connection[Any], outbox: Outbox) -> None:
-    """Do what is due. Call it every second or so, before parked rows are freed; several relays may."""
+def process_expired_holds(connection: Connection[Any], outbox: Outbox) -> None:
+    """Process all expired holds. Call about once a second, before freeing parked rows. Safe with multiple relays."""
     with connection.transaction():
-        found = connection.execute(
+        rows = connection.execute(
             f"""SELECT h.id, h.kind, h.scope, h.value, h.reason, h.held_by, coalesce(h.starts_at, h.created_at),
                     h.until, h.repeats, h.noted_id, now()
                 FROM {outbox.holds} h
                 WHERE h.kind IN ('pause', 'maintenance') AND h.freed_at IS NULL AND h.until <= now()
                 FOR UPDATE SKIP LOCKED"""
         ).fetchall()
-        for hold in map(_Hold._make, found):
-            _settle(connection, outbox, hold)
+        for hold in map(_ExpiredHold._make, rows):
+            _process_hold(connection, outbox, hold)
 
 
-def _settle(connection: Connection[Any], outbox: Outbox, hold: _Hold) -> None:
-    """It is over. What waits under it goes on little by little, by the relay."""
-    waiting = parked(connection, outbox, [hold.id])[hold.id]
+def _process_hold(connection: Connection[Any], outbox: Outbox, hold: _ExpiredHold) -> None:
+    """Log an expired hold, and reschedule or close it once the relay has gradually freed its messages."""
+    waiting = count_parked(connection, outbox, [hold.id])[hold.id]
     noted_id = hold.noted_id
     if noted_id is None and hold.starts_at < hold.until:
-        noted_id = _note(connection, outbox, hold, waiting)
-    period = next_time(hold.repeats, hold.until, hold.now) if hold.repeats else None
+        noted_id = _record_expiry(connection, outbox, hold, waiting)
+    period = find_next_occurrence(hold.repeats, hold.until, hold.now) if hold.repeats else None
     if waiting and not (period and period.starts_at <= hold.now):
         return
     if noted_id is not None and not waiting:
@@ -64,7 +65,8 @@ def _settle(connection: Connection[Any], outbox: Outbox, hold: _Hold) -> None:
             f"UPDATE {outbox.holds} SET starts_at = %s, until = %s, noted_id = NULL WHERE id = %s", [*period, hold.id]
         )
         return
-    # A pause is shown until somebody lifts it, and what the file of destinations has planned would be made anew.
+    # Keep a pause listed until it is lifted. Keep windows from the destinations file, which would otherwise be
+    # recreated.
     connection.execute(
         f"DELETE FROM {outbox.holds} WHERE id = %s"
         if hold.kind == "maintenance" and hold.held_by != PLANNER
@@ -73,15 +75,15 @@ def _settle(connection: Connection[Any], outbox: Outbox, hold: _Hold) -> None:
     )
 
 
-def _note(connection: Connection[Any], outbox: Outbox, hold: _Hold, waiting: int) -> int:
+def _record_expiry(connection: Connection[Any], outbox: Outbox, hold: _ExpiredHold, waiting: int) -> int:
     times = {"starts_at": hold.starts_at, "until": hold.until}
-    entry = audit_log.note(
+    entry = audit_log.add_entry(
         connection,
         outbox,
         audit_log.END,
         by=audit_log.SYSTEM,
         reason=hold.reason,
-        about=in_journal(outbox, hold.scope, hold.value)
+        about=redact_target(outbox, hold.scope, hold.value)
         | {name: at.isoformat(timespec="seconds") for name, at in times.items()},
         messages=waiting,
     )

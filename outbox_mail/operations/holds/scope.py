@@ -1,4 +1,4 @@
-"""What a hold can cover; apart, so that the command line can name it without loading a driver."""
+"""Hold scopes, in a separate module so that the CLI can import them without a database driver."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from enum import StrEnum
 
 
 class Scope(StrEnum):
-    """What a hold covers."""
+    """The attribute by which a hold selects messages."""
 
     ALL = "all"
     TEMPLATE = "template"
@@ -14,4 +14,4 @@ class Scope(StrEnum):
     TAG = "tag"
     ORDERING_KEY = "ordering_key"
     DESTINATION = "destination"
-    """Of integration events: what their own commands call a provider."""
+    """The equivalent of ``PROVIDER`` in the event commands."""

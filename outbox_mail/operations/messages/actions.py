@@ -1,4 +1,4 @@
-"""What a person decides about messages: send again, don't send, seen and left. Who and why stay on the row."""
+"""Requeue, cancel, discard and skip messages. The operator and the reason are recorded on each row."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from outbox_mail.constants import COUNTED_UP_TO
 from outbox_mail.errors import NotFoundError, OutboxMailError, RefusedError, UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.audit_log import of_filter
-from outbox_mail.operations.filters import Filter, storable
-from outbox_mail.operations.formatting import command
+from outbox_mail.operations.audit_log import redact_filter
+from outbox_mail.operations.filters import Filter, validate_text
+from outbox_mail.operations.formatting import format_command
 from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS, oldest_first_sql
 from outbox_mail.outbox import audit_log, transitions
-from outbox_mail.outbox.db.timeouts import bounded
+from outbox_mail.outbox.db.timeouts import read_with_timeout
 from outbox_mail.outbox.records import MAX_ERROR_MESSAGE_CHARS, Outbox
 from outbox_mail.outbox.status import Status
 
@@ -30,30 +30,30 @@ DISCARDED: Final = "discarded"
 SKIPPED: Final = "skipped"
 DISMISSED_CODES: Final = ("cancelled", DISCARDED, SKIPPED)
 """Error codes of messages that an operator decided not to send."""
-MAX_AT_ONCE: Final = 10_000
-"""For who waits for an answer, as a browser does."""
-MAX_FOUND: Final = 100_000
+MAX_INTERACTIVE_MESSAGES: Final = 10_000
+"""The limit for callers that wait for the result, such as a browser."""
+MAX_BULK_MESSAGES: Final = 100_000
 MAX_NOTE_CHARS: Final = 400
-_LOOK_SECONDS: Final = 0.2
+_POLL_SECONDS: Final = 0.2
 
 
-class Change(Protocol):
-    """Does it to one message; False: it is in another status."""
+class ActionHandler(Protocol):
+    """Applies an action to one message. Returns False if the message is in the wrong status."""
 
     def __call__(self, connection: Connection[Any], outbox: Outbox, id_: UUID, /, *, reason: str) -> bool: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """One thing that can be done to a message in ``status``; ``done`` is the word for it afterwards."""
+    """An action that applies to messages in ``status``. ``done`` is its past participle, for display."""
 
     name: str
     done: str
     status: Status
-    change: Change
+    change: ActionHandler
 
 
-_NOTED: Final = f"""left(concat(%(reason)s::text, ' (was ', error_code, ': ', error_message, ')'),
+_ANNOTATED_ERROR_SQL: Final = f"""left(concat(%(reason)s::text, ' (was ', error_code, ': ', error_message, ')'),
                     {MAX_ERROR_MESSAGE_CHARS})"""
 
 
@@ -76,7 +76,7 @@ def _requeue(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: 
 
 def _skip(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: str) -> bool:
     unblocked = connection.execute(
-        f"""UPDATE {outbox.table} SET blocks = false, error_code = '{SKIPPED}', error_message = {_NOTED}
+        f"""UPDATE {outbox.table} SET blocks = false, error_code = '{SKIPPED}', error_message = {_ANNOTATED_ERROR_SQL}
             WHERE id = %(id)s AND status = '{Status.FAILED}' AND blocks""",
         {"id": id_, "reason": reason},
     ).rowcount
@@ -84,11 +84,11 @@ def _skip(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: str
 
 
 def _discard(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: str) -> bool:
-    # Stays FAILED: another status would be a fifth. What it failed of is kept behind the note and in the attempts.
+    # Stay FAILED rather than add a fifth status. The original error is kept after the note and in the attempts.
     unblocked = ", blocks = false" if outbox.blocks else ""
     return (
         connection.execute(
-            f"""UPDATE {outbox.table} SET error_code = '{DISCARDED}', error_message = {_NOTED}{unblocked}
+            f"""UPDATE {outbox.table} SET error_code = '{DISCARDED}', error_message = {_ANNOTATED_ERROR_SQL}{unblocked}
                 WHERE id = %(id)s AND status = '{Status.FAILED}' AND error_code <> '{DISCARDED}'""",
             {"id": id_, "reason": reason},
         ).rowcount
@@ -102,18 +102,18 @@ REQUEUE: Final = Action("requeue", "requeued", Status.FAILED, _requeue)
 A filter matches a message with one of ``DISMISSED_CODES`` only if it names that code.
 """
 CANCEL: Final = Action("cancel", "cancelled", Status.PENDING, transitions.cancel)
-"""PENDING → FAILED ``cancelled``. What a worker has claimed can't be called back."""
+"""PENDING → FAILED with the code ``cancelled``. A claimed message cannot be cancelled."""
 DISCARD: Final = Action("discard", "discarded", Status.FAILED, _discard)
-"""FAILED stays FAILED, coded ``discarded``: seen, and not to be sent. It can still be requeued until retention."""
+"""Marks a FAILED message as reviewed, with the code ``discarded``. It can be requeued until retention removes it."""
 
 SKIP: Final = Action("skip", "skipped", Status.FAILED, _skip)
-"""For a channel whose dead letters keep the later ones of their ordering key waiting: these go on.
+"""Releases the later messages of an ordering key that a dead letter is blocking.
 
-It stays FAILED, coded ``skipped``, and can be requeued. One that is PENDING is cancelled, when it is named by its id.
+The message stays FAILED with the code ``skipped`` and can be requeued. A PENDING message selected by id is cancelled.
 """
 
 
-def act(
+def apply_action(
     connection: Connection[Any],
     action: Action,
     id_: UUID,
@@ -121,52 +121,60 @@ def act(
     by: str,
     reason: str,
     outbox: Outbox = MAIL,
-    wanted: Filter | None = None,
+    criteria: Filter | None = None,
 ) -> None:
-    """Apply ``action`` to one message, in its own transaction. See ``act_on_all`` for ``wanted``.
+    """Apply ``action`` to one message, in its own transaction. See ``apply_bulk_action`` for ``criteria``.
 
-    Raises ``NotFoundError``, and ``RefusedError`` when the message is in another status.
+    Raises ``NotFoundError``, or ``RefusedError`` if the message is in the wrong status.
     """
-    note = _note(action, by, reason)
+    note = _format_note(action, by, reason)
     with connection.transaction():
-        done = _lock_if_eligible(connection, action, id_, wanted) and action.change(
+        done = _lock_if_eligible(connection, action, id_, criteria) and action.change(
             connection, outbox, id_, reason=note
         )
         if done:
-            audit_log.note(
-                connection, outbox, action.name, by=who(by), reason=why(reason), messages=1, message_ids=[id_]
+            audit_log.add_entry(
+                connection,
+                outbox,
+                action.name,
+                by=validate_actor(by),
+                reason=validate_reason(reason),
+                messages=1,
+                message_ids=[id_],
             )
     if not done:
-        raise refusal(connection, action, id_, outbox)
+        raise build_action_error(connection, action, id_, outbox)
 
 
-def refusal(connection: Connection[Any], action: Action, id_: UUID, outbox: Outbox = MAIL) -> OutboxMailError:
-    """Why ``action`` was not done to a message: ``NotFoundError`` or ``RefusedError``."""
+def build_action_error(
+    connection: Connection[Any], action: Action, id_: UUID, outbox: Outbox = MAIL
+) -> OutboxMailError:
+    """Return the ``NotFoundError`` or ``RefusedError`` that explains why ``action`` did not apply to a message."""
     row = connection.execute(f"SELECT status, error_code FROM {outbox.table} WHERE id = %s", [id_]).fetchone()
     if row is None:
         return NotFoundError(f"id: there is no message {id_}. It may have been removed by retention")
     found = f"{row[0]} {row[1]}" if row[1] and row[0] == Status.FAILED else row[0]
-    which = f"{action.status} ones that keep others waiting" if action is SKIP else action.status
+    expected = f"{action.status} messages that block others" if action is SKIP else f"{action.status} messages"
     return RefusedError(
-        f"status: the message is {found}, only {which} can be {action.done}."
-        f" Look at it: {command(outbox, 'show')} {id_}"
+        f"status: the message is {found}, but only {expected} can be {action.done}."
+        f" For details, run: {format_command(outbox, 'show')} {id_}"
     )
 
 
-def find(connection: Connection[Any], action: Action, wanted: Filter, *, limit: int) -> list[UUID]:
+def find_eligible(connection: Connection[Any], action: Action, criteria: Filter, *, limit: int) -> list[UUID]:
     """Return the ids of the oldest ``limit`` eligible messages, in the order of ``sort_within_ordering_keys``.
 
-    Raises ``UsageError`` for a filter on another status or on an address that is none, ``OutboxMailError`` when the
-    database needs too long.
+    Raises ``UsageError`` if the filter has a conflicting status or an invalid address, and ``OutboxMailError`` on a
+    timeout.
     """
-    if not 1 <= limit <= MAX_FOUND:
-        raise UsageError("limit", f"{limit} is out of bounds", f"Give 1 to {MAX_FOUND}")
-    sql, parameters = _matching(action, wanted)
-    with bounded(connection, TIMEOUT_SECONDS, advice="Narrow the filter"):
+    if not 1 <= limit <= MAX_BULK_MESSAGES:
+        raise UsageError("limit", f"{limit} is out of range", f"Use a value from 1 to {MAX_BULK_MESSAGES}")
+    sql, parameters = _matching_ids_sql(action, criteria)
+    with read_with_timeout(connection, TIMEOUT_SECONDS, advice="Narrow the filter"):
         rows = connection.execute(sql, parameters | {"limit": limit}).fetchall()
-        ids = sort_within_ordering_keys(connection, action, [row[0] for row in rows], wanted.outbox)
-    if not rows or len(wanted.recipients) > 1:
-        wanted.require_address()
+        ids = sort_within_ordering_keys(connection, action, [row[0] for row in rows], criteria.outbox)
+    if not rows or len(criteria.recipients) > 1:
+        criteria.validate_recipients()
     return ids
 
 
@@ -190,13 +198,10 @@ def sort_within_ordering_keys(
     return [queues[keys[id_]].popleft() if id_ in keys else id_ for id_ in dict.fromkeys(ids)]
 
 
-def count(connection: Connection[Any], action: Action, wanted: Filter) -> int:
-    """How many messages ``action`` can be done to now; no more than 100,001 are counted.
-
-    Raises as ``find`` does.
-    """
-    sql, parameters = _matching(action, wanted)
-    with bounded(connection, TIMEOUT_SECONDS, advice="Narrow the filter"):
+def count_eligible(connection: Connection[Any], action: Action, criteria: Filter) -> int:
+    """Count the messages that ``action`` applies to, up to 100,001. Raises the same errors as ``find_eligible``."""
+    sql, parameters = _matching_ids_sql(action, criteria)
+    with read_with_timeout(connection, TIMEOUT_SECONDS, advice="Narrow the filter"):
         [(found,)] = connection.execute(
             f"SELECT count(*) FROM ({sql}) matching", parameters | {"limit": COUNTED_UP_TO + 1}
         ).fetchall()
@@ -204,64 +209,67 @@ def count(connection: Connection[Any], action: Action, wanted: Filter) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
-    """Messages of one kind that failed alike, or that wait."""
+class MessageGroup:
+    """Messages with the same template or event type and the same error code."""
 
     kind: str
     error_code: str | None
     messages: int
     example: UUID
-    """The oldest."""
+    """The id of the oldest message in the group."""
 
 
-def groups(connection: Connection[Any], action: Action, ids: Sequence[UUID], outbox: Outbox = MAIL) -> list[Group]:
-    """What ``action`` would be done to, were it done to ``ids`` now: the largest group first. Changes nothing."""
+def group_eligible(
+    connection: Connection[Any], action: Action, ids: Sequence[UUID], outbox: Outbox = MAIL
+) -> list[MessageGroup]:
+    """Group the messages in ``ids`` that ``action`` would change, largest group first. Read-only."""
     rows = connection.execute(
         f"""SELECT m.{outbox.kind}, m.error_code, count(*), (array_agg(m.id ORDER BY m.created_at, m.id))[1]
             FROM {outbox.table} m WHERE m.id = ANY (%s) AND {_eligible_sql(action, None)}
             GROUP BY 1, 2 ORDER BY 3 DESC, 1, 2""",
         [list(ids)],
     )
-    return [Group(*row) for row in rows]
+    return [MessageGroup(*row) for row in rows]
 
 
-def get_excluded_codes(action: Action, wanted: Filter | None) -> tuple[str, ...]:
-    """Return the error codes that ``action`` leaves out. ``wanted`` is None for messages selected by id."""
-    if action is REQUEUE and wanted is not None and wanted.error_code is None:
+def get_excluded_codes(action: Action, criteria: Filter | None) -> tuple[str, ...]:
+    """Return the error codes that ``action`` leaves out. ``criteria`` is None for messages selected by id."""
+    if action is REQUEUE and criteria is not None and criteria.error_code is None:
         return DISMISSED_CODES
     return (DISCARDED,) if action is DISCARD else ()
 
 
-def _eligible_sql(action: Action, wanted: Filter | None) -> str:
-    """Return the condition under which ``action`` applies to row ``m``, selected by ``wanted`` or, if None, by id."""
-    excluded = (f"m.error_code <> '{code}'" for code in get_excluded_codes(action, wanted))
+def _eligible_sql(action: Action, criteria: Filter | None) -> str:
+    """Return the condition under which ``action`` applies to row ``m``. ``criteria`` is None if selected by id."""
+    excluded = (f"m.error_code <> '{code}'" for code in get_excluded_codes(action, criteria))
     eligible = " AND ".join([f"m.status = '{action.status}'", *excluded])
     if action is not SKIP:
         return eligible
-    return f"{eligible} AND m.blocks" if wanted else f"({eligible} AND m.blocks OR m.status = '{Status.PENDING}')"
+    return f"{eligible} AND m.blocks" if criteria else f"({eligible} AND m.blocks OR m.status = '{Status.PENDING}')"
 
 
-def _lock_if_eligible(connection: Connection[Any], action: Action, id_: UUID, wanted: Filter | None) -> bool:
-    """Lock a message that ``wanted`` selected earlier, and return whether ``action`` still applies to it."""
+def _lock_if_eligible(connection: Connection[Any], action: Action, id_: UUID, criteria: Filter | None) -> bool:
+    """Lock a message that ``criteria`` selected earlier, and return whether ``action`` still applies to it."""
     # A PENDING message stays selected even if a retry has changed its error code: leaving it out would send it.
-    if wanted is None or action.status is Status.PENDING:
+    if criteria is None or action.status is Status.PENDING:
         return True
     row = connection.execute(
-        f"SELECT {_eligible_sql(action, wanted)}, m.error_code FROM {wanted.outbox.table} m WHERE m.id = %s FOR UPDATE",
+        f"SELECT {_eligible_sql(action, criteria)}, m.error_code FROM {criteria.outbox.table} m "
+        "WHERE m.id = %s FOR UPDATE",
         [id_],
     ).fetchone()
-    return row is not None and row[0] and wanted.error_code in {None, row[1]}
+    return row is not None and row[0] and criteria.error_code in {None, row[1]}
 
 
-def _matching(action: Action, wanted: Filter) -> tuple[str, dict[str, Any]]:
-    """SELECTs the ids of up to ``%(limit)s`` messages, the oldest first."""
-    if wanted.status not in {None, action.status}:
-        raise UsageError("status", f"only {action.status} messages can be {action.done}", "Leave the status out")
-    conditions, parameters = replace(wanted, status=None).conditions()
-    return oldest_first_sql(wanted.outbox, action.status, [_eligible_sql(action, wanted), *conditions]), parameters
+def _matching_ids_sql(action: Action, criteria: Filter) -> tuple[str, dict[str, Any]]:
+    """Return a query for the ids of up to ``%(limit)s`` eligible messages, oldest first, and its parameters."""
+    if criteria.status not in {None, action.status}:
+        raise UsageError("status", f"only {action.status} messages can be {action.done}", "Omit the status")
+    conditions, parameters = replace(criteria, status=None).to_sql()
+    return oldest_first_sql(criteria.outbox, action.status, [_eligible_sql(action, criteria), *conditions]), parameters
 
 
-def act_on_all(
+def apply_bulk_action(
     connection: Connection[Any],
     action: Action,
     ids: Sequence[UUID],
@@ -269,72 +277,78 @@ def act_on_all(
     by: str,
     reason: str,
     outbox: Outbox = MAIL,
-    wanted: Filter | None = None,
+    criteria: Filter | None = None,
     rate: float | None = None,
     on_progress: Callable[[int, int], object] | None = None,
     after_first: Callable[[UUID], None] | None = None,
 ) -> list[UUID]:
-    """Do ``action`` to each message, each in a transaction of its own, and return those that it was done to.
+    """Apply ``action`` to each message in a separate transaction, and return the ids of the changed messages.
 
-    One that has changed its status meanwhile is left as it is; what was done stays done when the connection breaks.
-    All are one entry in the journal, which names the filter ``wanted`` by which they were found. With ``wanted``, a
-    FAILED message is also left out if an operator has since dismissed it, or its error code no longer matches.
+    Messages whose status has changed are skipped, and completed changes survive a lost connection. One audit log entry
+    records all of them and the ``criteria`` that selected them. With ``criteria``, a FAILED message is also skipped if
+    an operator has since dismissed it, or its error code no longer matches.
 
-    ``rate``: so many a second at most. ``on_progress(gone_through, total)`` is called after each message, and while
-    one waits for its turn; when it returns False, the others are left. ``after_first`` is called with the first
-    message that it was done to, when others follow; what it raises ends the work, too.
+    ``rate`` limits the messages per second. ``on_progress(processed, total)`` is called after each message and while
+    throttled; returning False stops the run. ``after_first`` is called with the first changed id if more messages
+    follow; an exception from it also stops the run.
     """
-    note = _note(action, by, reason)
+    note = _format_note(action, by, reason)
     if rate is not None and not rate > 0:
-        raise UsageError("rate", f"{rate:g} is too slow", "Give how many a second: 20")
+        raise UsageError("rate", f"must be positive, got {rate:g}", "Specify messages per second, such as 20")
     if not ids:
         return []
 
-    def goes_on(number: int) -> bool:
+    def should_continue(number: int) -> bool:
         return on_progress is None or on_progress(number, len(ids)) is not False
 
-    about = of_filter(wanted)
-    with audit_log.noting(
-        connection, outbox, action.name, by=who(by), reason=why(reason), about=about, message_ids=ids
+    about = redact_filter(criteria)
+    with audit_log.track_bulk_action(
+        connection,
+        outbox,
+        action.name,
+        by=validate_actor(by),
+        reason=validate_reason(reason),
+        about=about,
+        message_ids=ids,
     ) as done:
         next_at = 0.0
         for number, id_ in enumerate(ids):
-            while (left := next_at - time.monotonic()) > 0:
-                time.sleep(min(left, _LOOK_SECONDS))
-                if not goes_on(number):
+            while (remaining_seconds := next_at - time.monotonic()) > 0:
+                time.sleep(min(remaining_seconds, _POLL_SECONDS))
+                if not should_continue(number):
                     return done
             next_at = max(next_at, time.monotonic()) + (1 / rate if rate else 0)
-            if _apply(connection, action, outbox, id_, note=note, wanted=wanted):
+            if _apply(connection, action, outbox, id_, note=note, criteria=criteria):
                 done.append(id_)
                 if after_first and len(done) == 1 and number + 1 < len(ids):
                     after_first(id_)
-            if not goes_on(number + 1):
+            if not should_continue(number + 1):
                 break
     return done
 
 
 def _apply(
-    connection: Connection[Any], action: Action, outbox: Outbox, id_: UUID, *, note: str, wanted: Filter | None
+    connection: Connection[Any], action: Action, outbox: Outbox, id_: UUID, *, note: str, criteria: Filter | None
 ) -> bool:
     """Change one message of a bulk action. The commit is asynchronous; the final audit log update flushes it."""
     with ExitStack() as stack:
         if connection.info.transaction_status is TransactionStatus.IDLE:
             stack.enter_context(connection.transaction())
             connection.execute("SET LOCAL synchronous_commit = off")
-        return _lock_if_eligible(connection, action, id_, wanted) and action.change(
+        return _lock_if_eligible(connection, action, id_, criteria) and action.change(
             connection, outbox, id_, reason=note
         )
 
 
-def _note(action: Action, by: str, reason: str) -> str:
-    return f"{action.done} by {who(by)}: {why(reason)}"
+def _format_note(action: Action, by: str, reason: str) -> str:
+    return f"{action.done} by {validate_actor(by)}: {validate_reason(reason)}"
 
 
-def who(by: str | None) -> str:
-    """The name of the person who acts; None: a program that names nobody. Raises ``UsageError``."""
-    return audit_log.UNNAMED if by is None else storable("by", by.strip(), most=100)
+def validate_actor(by: str | None) -> str:
+    """Return the operator's name, or a placeholder if ``by`` is None. Raises ``UsageError`` if it is invalid."""
+    return audit_log.UNKNOWN_ACTOR if by is None else validate_text("by", by.strip(), max_chars=100)
 
 
-def why(reason: str | None) -> str:
-    """The reason that a person gives; None: none. Raises ``UsageError``."""
-    return "" if reason is None else storable("reason", reason.strip(), most=MAX_NOTE_CHARS)
+def validate_reason(reason: str | None) -> str:
+    """Return the stripped reason, or an empty string for None. Raises ``UsageError`` if it is invalid."""
+    return "" if reason is None else validate_text("reason", reason.strip(), max_chars=MAX_NOTE_CHARS)

@@ -1,4 +1,4 @@
-"""Whether one message gets through, before others like it follow."""
+"""Requeue one message as a canary, and continue with the rest only if it is delivered."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.errors import RefusedError
-from outbox_mail.operations.formatting import command
-from outbox_mail.operations.messages.actions import Action, act_on_all
+from outbox_mail.operations.formatting import format_command
+from outbox_mail.operations.messages.actions import Action, apply_bulk_action
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
-PATIENCE_SECONDS: Final = 60.0
-_LOOK_SECONDS: Final = 0.2
+CANARY_TIMEOUT_SECONDS: Final = 60.0
+_POLL_SECONDS: Final = 0.2
 
 
-def act_after_trial(
+def apply_with_canary(
     connection: Connection[Any],
     action: Action,
     ids: Sequence[UUID],
@@ -30,18 +30,18 @@ def act_after_trial(
     on_progress: Callable[[int, int], object] | None = None,
     **options: Any,
 ) -> list[UUID]:
-    """``act_on_all``, where the others only follow when the first has got through.
+    """Run ``apply_bulk_action``, but wait until the first message is sent before continuing.
 
-    Raises ``RefusedError`` when it has not, as ``require_success`` does.
+    Raises ``RefusedError`` if it is not sent; see ``require_success``.
     """
 
-    def goes_on() -> bool:
+    def should_continue() -> bool:
         return on_progress is None or on_progress(1, len(ids)) is not False
 
     def wait(id_: UUID) -> None:
-        require_success(connection, id_, outbox, goes_on=goes_on)
+        require_success(connection, id_, outbox, should_continue=should_continue)
 
-    return act_on_all(
+    return apply_bulk_action(
         connection,
         action,
         ids,
@@ -59,33 +59,35 @@ def require_success(
     id_: UUID,
     outbox: Outbox,
     *,
-    patience_seconds: float = PATIENCE_SECONDS,
-    goes_on: Callable[[], bool] = lambda: True,
+    timeout_seconds: float = CANARY_TIMEOUT_SECONDS,
+    should_continue: Callable[[], bool] = lambda: True,
 ) -> None:
-    """Wait until a message that was just requeued is SENT.
+    """Wait until a requeued message is SENT.
 
-    Raises ``RefusedError`` as soon as an attempt failed or ``goes_on`` says no, and when nothing has become of it for
-    ``patience_seconds``.
+    Raises ``RefusedError`` if an attempt fails, ``should_continue`` returns False or ``timeout_seconds`` elapse.
     """
-    give_up_at = time.monotonic() + patience_seconds
+    deadline = time.monotonic() + timeout_seconds
     while True:
         row = connection.execute(
             f"""SELECT status, attempt_count, error_code, send_at > now() + make_interval(secs => %s)
                 FROM {outbox.table} WHERE id = %s""",
-            [patience_seconds, id_],
+            [timeout_seconds, id_],
         ).fetchone()
         status, attempts, code, is_scheduled = row or (Status.FAILED, 0, "gone", False)
         if status == Status.SENT:
             return
         if status == Status.FAILED or attempts:
-            found = f"it failed again ({code})"
+            outcome = f"failed again ({code})"
         elif is_scheduled:
-            found = "the message was requeued, but is not due before its send_at"
-        elif not goes_on():
-            found = "it was requeued, and you stopped before it went out"
-        elif time.monotonic() >= give_up_at:
-            found = f"it has not gone out for {patience_seconds:g} s"
+            outcome = "was requeued but is not due before its send_at"
+        elif not should_continue():
+            outcome = "was requeued but not yet sent when you stopped the run"
+        elif time.monotonic() >= deadline:
+            outcome = f"was not sent within {timeout_seconds:g} s"
         else:
-            time.sleep(_LOOK_SECONDS)
+            time.sleep(_POLL_SECONDS)
             continue
-        raise RefusedError(f"first: {found}; the others were left. Look at it: {command(outbox, 'show')} {id_}")
+        raise RefusedError(
+            f"The first message {outcome}, so the others were not requeued. "
+            f"For details, run: {format_command(outbox, 'show')} {id_}"
+        )

@@ -1,4 +1,4 @@
-"""Whom a message waits for: the first of its ordering key that is not finished."""
+"""Find the first unfinished message of an ordering key, which blocks the later ones."""
 
 from __future__ import annotations
 
@@ -9,32 +9,35 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.rows import args_row
 
-from outbox_mail.operations.formatting import dated
-from outbox_mail.operations.row_loading import any_cursor
-from outbox_mail.outbox.claim_conditions import first_of_key
+from outbox_mail.operations.formatting import format_time_with_zone
+from outbox_mail.operations.row_loading import open_tolerant_cursor
+from outbox_mail.outbox.claim_conditions import first_unfinished_sql
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
 
-class First(NamedTuple):
-    """As much of that message as is nobody's secret."""
+class BlockingMessage(NamedTuple):
+    """The non-sensitive fields of the message that blocks an ordering key."""
 
     id: UUID
     status: str
     at: datetime
-    """PENDING: when it is due. Else since when it has this status."""
+    """The due time if the message is PENDING, otherwise the time at which it entered its status."""
 
     @property
-    def in_words(self) -> str:
-        """Its status and time."""
+    def description(self) -> str:
+        """The status and time, for display."""
         since = ", due at" if self.status == Status.PENDING else " since"
-        return f"{self.status}{since} {dated(self.at)}"
+        return f"{self.status}{since} {format_time_with_zone(self.at)}"
 
 
-def first_before(connection: Connection[Any], outbox: Outbox, id_: UUID, ordering_key: str) -> First | None:
-    """Who keeps the message ``id_`` waiting; None: its turn has come. Reads one entry of an index."""
-    with any_cursor(connection, args_row(First)) as cursor:
+def find_blocking_message(
+    connection: Connection[Any], outbox: Outbox, id_: UUID, ordering_key: str
+) -> BlockingMessage | None:
+    """Return the message that blocks ``id_``, or None if it is not blocked. Reads one index entry."""
+    with open_tolerant_cursor(connection, args_row(BlockingMessage)) as cursor:
         first = cursor.execute(
-            first_of_key(outbox, "%s", "e.id, e.status, coalesce(e.locked_at, e.failed_at, e.due_at)"), [ordering_key]
+            first_unfinished_sql(outbox, "%s", "e.id, e.status, coalesce(e.locked_at, e.failed_at, e.due_at)"),
+            [ordering_key],
         ).fetchone()
     return None if first is None or first.id == id_ else first

@@ -1,4 +1,4 @@
-"""The orders in which messages are listed, and how a page says where the next one begins."""
+"""Sort orders and cursors for keyset pagination of messages."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ from outbox_mail.outbox.status import Status
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
-    """What a list goes by. ``branches``: conditions that split it so that each part is read in order by one index."""
+class SortOrder:
+    """The sort order of a list. ``branches`` are conditions that partition it so that one index serves each part."""
 
     column: str
     descending: bool
     branches: tuple[str, ...] = ("true",)
 
     @property
-    def by(self) -> str:
-        """SQL for ORDER BY of rows ``m``."""
-        way = "DESC" if self.descending else "ASC"
-        return f"m.{self.column} {way}, m.id {way}"
+    def by_sql(self) -> str:
+        """The ORDER BY expression for rows ``m``."""
+        direction = "DESC" if self.descending else "ASC"
+        return f"m.{self.column} {direction}, m.id {direction}"
 
-    def beyond(self, place: Mapping[str, Any]) -> list[str]:
-        """The condition on row ``m`` by which a page begins at ``place``; none for the first."""
-        if not place:
+    def after_sql(self, position: Mapping[str, Any]) -> list[str]:
+        """Return the conditions that select rows ``m`` after ``position``. The first page has none."""
+        if not position:
             return []
         sign = "<" if self.descending else ">"
         if self.column == "id":
             return [f"m.id {sign} %(cursor_id)s"]
-        # The first condition is what an index on the column alone can use.
+        # An index on the column alone can use only the first condition.
         return [
             f"m.{self.column} {sign}= %(place)s::timestamptz",
             f"(m.{self.column}, m.id) {sign} (%(place)s::timestamptz, %(cursor_id)s)",
@@ -43,7 +43,7 @@ class Order:
 
 
 BY_STATUS: Final = {
-    Status.PENDING: Order(
+    Status.PENDING: SortOrder(
         "due_at",
         descending=False,
         branches=(
@@ -52,15 +52,15 @@ BY_STATUS: Final = {
             "m.hold_id IS NOT NULL AND m.published_at IS NULL",
         ),
     ),
-    Status.SENDING: Order("locked_at", descending=False),
-    Status.SENT: Order("sent_at", descending=True),
-    Status.FAILED: Order("failed_at", descending=True),
+    Status.SENDING: SortOrder("locked_at", descending=False),
+    Status.SENT: SortOrder("sent_at", descending=True),
+    Status.FAILED: SortOrder("failed_at", descending=True),
 }
-BY_AGE: Final = Order("created_at", descending=True)
-BY_ID: Final = Order("id", descending=True)
+BY_AGE: Final = SortOrder("created_at", descending=True)
+BY_ID: Final = SortOrder("id", descending=True)
 
 
-_LISTED: Final = (
+_COMMON_COLUMNS: Final = (
     "priority",
     "created_at",
     "due_at",
@@ -79,55 +79,55 @@ _LISTED: Final = (
     "tags",
     "staging",
 )
-_OWN: Final = {"mail": ("to",), "events": ("event_id", "destination")}
-"""What else is listed of a channel's messages, after their kind."""
-_FILTERED: Final = {"mail": ("cc", "bcc", "provider")}
+_CHANNEL_COLUMNS: Final = {"mail": ("to",), "events": ("event_id", "destination")}
+"""Channel-specific columns, listed after the template or event type."""
+_FILTER_COLUMNS: Final = {"mail": ("cc", "bcc", "provider")}
 
 
-def listed(outbox: Outbox) -> tuple[str, ...]:
-    """The columns of a list."""
-    return ("id", "status", outbox.kind, *_OWN.get(outbox.name, ()), *_LISTED)
+def get_list_columns(outbox: Outbox) -> tuple[str, ...]:
+    """Return the names of the columns in a message list."""
+    return ("id", "status", outbox.kind, *_CHANNEL_COLUMNS.get(outbox.name, ()), *_COMMON_COLUMNS)
 
 
-def searched_sql(outbox: Outbox) -> str:
-    """These columns of a table, and those that a ``Filter`` has conditions on: nothing of what a mail says.
+def searchable_columns_sql(outbox: Outbox) -> str:
+    """Return a select list of the listed and filterable columns, without the message content.
 
-    For a subquery, where ``*`` would need the right to read all of them.
+    Used in subqueries, where ``*`` would require the privilege to read every column.
     """
-    return ", ".join(f'"{name}"' for name in (*listed(outbox), *_FILTERED.get(outbox.name, ())))
+    return ", ".join(f'"{name}"' for name in (*get_list_columns(outbox), *_FILTER_COLUMNS.get(outbox.name, ())))
 
 
-def columns_sql(outbox: Outbox, order: Order) -> str:
-    """These columns of row ``m``, and its ``place``."""
-    return ", ".join([*(f'm."{name}"' for name in listed(outbox)), f"m.{order.column}::text AS place"])
+def columns_sql(outbox: Outbox, order: SortOrder) -> str:
+    """Return a select list of the listed columns of row ``m``, plus its sort key as ``place``."""
+    return ", ".join([*(f'm."{name}"' for name in get_list_columns(outbox)), f"m.{order.column}::text AS place"])
 
 
-def page_sql(outbox: Outbox, order: Order, conditions: Sequence[str]) -> str:
-    """SELECTs the first ``%(limit)s`` rows in this order."""
+def page_sql(outbox: Outbox, order: SortOrder, conditions: Sequence[str]) -> str:
+    """Return a query for the first ``%(limit)s`` matching rows in ``order``."""
     parts = (
         f"""(SELECT {columns_sql(outbox, order)} FROM {outbox.table} m WHERE {" AND ".join([branch, *conditions])}
-            ORDER BY {order.by} LIMIT %(limit)s)"""
+            ORDER BY {order.by_sql} LIMIT %(limit)s)"""
         for branch in order.branches
     )
-    return f"SELECT * FROM ({' UNION ALL '.join(parts)}) m ORDER BY {order.by} LIMIT %(limit)s"
+    return f"SELECT * FROM ({' UNION ALL '.join(parts)}) m ORDER BY {order.by_sql} LIMIT %(limit)s"
 
 
-def write_cursor(order: Order, row: Mapping[str, Any]) -> str:
-    # PostgreSQL's own text of a time, because not all of its times exist in Python.
-    written = json.dumps([order.column, row["place"], str(row["id"])], separators=(",", ":"))
-    return base64.urlsafe_b64encode(written.encode()).decode().rstrip("=")
+def encode_cursor(order: SortOrder, row: Mapping[str, Any]) -> str:
+    # Use PostgreSQL's text form, because Python cannot represent every timestamp.
+    payload = json.dumps([order.column, row["place"], str(row["id"])], separators=(",", ":"))
+    return base64.urlsafe_b64encode(payload.encode()).decode().rstrip("=")
 
 
-def read_cursor(text: str, order: Order) -> tuple[str, UUID]:
+def decode_cursor(text: str, order: SortOrder) -> tuple[str, UUID]:
     try:
         padded = text + "=" * (-len(text) % 4)
-        column, place, id_ = json.loads(base64.b64decode(padded, altchars=b"-_", validate=True))
-        if column == order.column and isinstance(place, str) and place.isascii() and "\0" not in place:
-            return place, UUID(id_)
+        column, position, id_ = json.loads(base64.b64decode(padded, altchars=b"-_", validate=True))
+        if column == order.column and isinstance(position, str) and position.isascii() and "\0" not in position:
+            return position, UUID(id_)
     except (ValueError, TypeError, AttributeError, RecursionError):
         pass
-    raise not_a_cursor()
+    raise build_cursor_error()
 
 
-def not_a_cursor() -> UsageError:
-    return UsageError("after", "it is not the next of a page with the same filters", "Begin again without it")
+def build_cursor_error() -> UsageError:
+    return UsageError("after", "not a valid cursor for these filters", "Omit the cursor to start from the first page")

@@ -1,4 +1,4 @@
-"""Finds a page of mail by recipient or template, whether half of all messages match or one of ten million."""
+"""Search emails by recipient or template, efficiently for both common and very rare matches."""
 
 from __future__ import annotations
 
@@ -12,84 +12,90 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.indexer import LATE_SECONDS, NEWEST
 from outbox_mail.mail.search.terms import WORDS, query
 from outbox_mail.operations.filters import Filter
-from outbox_mail.operations.messages.pagination import BY_AGE, Order, columns_sql, searched_sql
+from outbox_mail.operations.messages.pagination import BY_AGE, SortOrder, columns_sql, searchable_columns_sql
 
-_LOOKED_THROUGH: Final = 10_000
-"""The first rows in the order of the page: what is frequent shows up there."""
-_SEARCHED: Final = searched_sql(MAIL)
+_SCAN_LIMIT: Final = 10_000
+"""The number of rows scanned in page order before using the search index. Common matches appear among them."""
+_SEARCH_COLUMNS: Final = searchable_columns_sql(MAIL)
 
-_COMPLETE: Final = f"""
+_INDEX_COMPLETE_SQL: Final = f"""
     SELECT coalesce(bool_and(p.complete_at IS NOT NULL AND p.newest_until >= n.created_at), true) AS complete
     FROM (SELECT created_at FROM {MAIL.table} ORDER BY created_at DESC, id DESC LIMIT 1 OFFSET %s) n
         LEFT JOIN email_search_progress p ON true"""
 
 
 def find_page(
-    cursor: Cursor[dict[str, Any]], wanted: Filter, order: Order, place: Mapping[str, Any], limit: int
+    cursor: Cursor[dict[str, Any]], criteria: Filter, order: SortOrder, position: Mapping[str, Any], limit: int
 ) -> tuple[Sequence[dict[str, Any]], bool]:
-    """The first ``limit`` rows beyond ``place``, and whether no other can be missing among them."""
-    conditions, parameters = replace(wanted, recipient=None).conditions()
-    parameters |= {**place, "limit": limit, "words": query(wanted.recipients, wanted.kind)}
-    served = [*wanted.indexed(order.column), *order.beyond(place)]
-    first = [" AND ".join([branch, *served]) for branch in order.branches]
-    rows = cursor.execute(_frequent_sql(wanted, order, first, conditions), parameters).fetchall()
-    if len(rows) == limit or not cursor.execute(_unread_sql(order, first), parameters).fetchall():
+    """Return the first ``limit`` matches after ``position``, and whether the result is known to be complete."""
+    conditions, parameters = replace(criteria, recipient=None).to_sql()
+    parameters |= {**position, "limit": limit, "words": query(criteria.recipients, criteria.kind)}
+    indexed = [*criteria.indexed_conditions_sql(order.column), *order.after_sql(position)]
+    branches = [" AND ".join([branch, *indexed]) for branch in order.branches]
+    rows = cursor.execute(_scan_sql(criteria, order, branches, conditions), parameters).fetchall()
+    if len(rows) == limit or not cursor.execute(_first_unscanned_sql(order, branches), parameters).fetchall():
         return rows, True
-    rows = cursor.execute(_rare_sql(wanted, order, place, conditions), parameters).fetchall()
-    answer = cursor.execute(_COMPLETE, [NEWEST]).fetchone()
-    return rows, answer is None or answer["complete"]
+    rows = cursor.execute(_index_search_sql(criteria, order, position, conditions), parameters).fetchall()
+    progress = cursor.execute(_INDEX_COMPLETE_SQL, [NEWEST]).fetchone()
+    return rows, progress is None or progress["complete"]
 
 
-def _frequent_sql(wanted: Filter, order: Order, first: Sequence[str], conditions: Sequence[str]) -> str:
-    """Reads ``_LOOKED_THROUGH`` rows of each branch in order, and keeps those that match."""
+def _scan_sql(criteria: Filter, order: SortOrder, branches: Sequence[str], conditions: Sequence[str]) -> str:
+    """Return a query that scans the first ``_SCAN_LIMIT`` rows of each branch for matches."""
     match = ""
-    if wanted.recipients:
-        words = f"coalesce((SELECT s.words FROM email_search s WHERE s.message_id = m.id), {WORDS})"
-        match = f" AND {words} @@ %(words)s::tsquery"
+    if criteria.recipients:
+        terms = f"coalesce((SELECT s.words FROM email_search s WHERE s.message_id = m.id), {WORDS})"
+        match = f" AND {terms} @@ %(words)s::tsquery"
     parts = (
         f"""(SELECT {columns_sql(MAIL, order)} FROM (
-                SELECT {_SEARCHED} FROM {MAIL.table} m WHERE {branch} ORDER BY {order.by} LIMIT {_LOOKED_THROUGH}) m
-            WHERE {" AND ".join(conditions) or "true"}{match} ORDER BY {order.by} LIMIT %(limit)s)"""
-        for branch in first
+                SELECT {_SEARCH_COLUMNS} FROM {MAIL.table} m WHERE {branch}
+                ORDER BY {order.by_sql} LIMIT {_SCAN_LIMIT}) m
+            WHERE {" AND ".join(conditions) or "true"}{match} ORDER BY {order.by_sql} LIMIT %(limit)s)"""
+        for branch in branches
     )
-    known = ""
-    if len(first) > 1:
-        # Behind the place where the reading of one branch ended, its rows would be missing among the others'.
+    bounds = ""
+    if len(branches) > 1:
+        # Stop where the scan of any branch ended, or that branch's later rows would be missing from the merged result.
         before = ">" if order.descending else "<"
-        known = f"""WHERE NOT EXISTS (
-            SELECT FROM ({_unread_sql(order, first)}) u WHERE (u.at, u.id) {before} (m.{order.column}, m.id))"""
-    return f"SELECT * FROM ({' UNION ALL '.join(parts)}) m {known} ORDER BY {order.by} LIMIT %(limit)s"
+        bounds = f"""WHERE NOT EXISTS (
+            SELECT FROM ({_first_unscanned_sql(order, branches)}) u
+            WHERE (u.at, u.id) {before} (m.{order.column}, m.id))"""
+    return f"SELECT * FROM ({' UNION ALL '.join(parts)}) m {bounds} ORDER BY {order.by_sql} LIMIT %(limit)s"
 
 
-def _unread_sql(order: Order, first: Sequence[str]) -> str:
-    """SELECTs of each branch the first row that ``_frequent_sql`` does not read, if there is one."""
+def _first_unscanned_sql(order: SortOrder, branches: Sequence[str]) -> str:
+    """Return a query for the first row of each branch that ``_scan_sql`` does not reach."""
     return " UNION ALL ".join(
         f"""(SELECT m.{order.column} AS at, m.id FROM {MAIL.table} m WHERE {branch}
-            ORDER BY {order.by} LIMIT 1 OFFSET {_LOOKED_THROUGH})"""
-        for branch in first
+            ORDER BY {order.by_sql} LIMIT 1 OFFSET {_SCAN_LIMIT})"""
+        for branch in branches
     )
 
 
-def _rare_sql(wanted: Filter, order: Order, place: Mapping[str, Any], conditions: Sequence[str]) -> str:
-    """Reads what ``email_search`` has, and the newest mails that it lacks."""
-    columns, where = columns_sql(MAIL, order), " AND ".join([*conditions, *order.beyond(place)]) or "true"
-    # OFFSET 0: else the planner may read the whole index of this order, and look for each of its rows here.
-    row = f"LATERAL (SELECT {_SEARCHED} FROM {MAIL.table} r WHERE r.id = s.id OFFSET 0) m"
+def _index_search_sql(
+    criteria: Filter, order: SortOrder, position: Mapping[str, Any], conditions: Sequence[str]
+) -> str:
+    """Return a query that searches ``email_search`` and the newest emails that are not indexed yet."""
+    columns, where = columns_sql(MAIL, order), " AND ".join([*conditions, *order.after_sql(position)]) or "true"
+    # Without OFFSET 0, the planner may scan the whole sort index and look up each row in the matches.
+    row = f"LATERAL (SELECT {_SEARCH_COLUMNS} FROM {MAIL.table} r WHERE r.id = s.id OFFSET 0) m"
     parts = []
     if order.column in ("created_at", "sent_at"):
-        # In the order of the page: no other rows of the table are read.
-        known = " AND ".join([f"m.{order.column} IS NOT NULL", *wanted.times(order.column), *order.beyond(place)])
+        # The matches are already in page order, so no other table rows are read.
+        bounds = " AND ".join(
+            [f"m.{order.column} IS NOT NULL", *criteria.time_conditions_sql(order.column), *order.after_sql(position)]
+        )
         parts.append(f"""
-            SELECT {columns} FROM (SELECT * FROM found m WHERE {known} ORDER BY {order.by}) s, {row}
+            SELECT {columns} FROM (SELECT * FROM found m WHERE {bounds} ORDER BY {order.by_sql}) s, {row}
             WHERE {where} ORDER BY s.{order.column} DESC, s.id DESC LIMIT %(limit)s""")
     if order != BY_AGE:
-        # All that may match must be read to sort them: as an array of ids, in the order of the table.
+        # Every candidate must be read for sorting. An array of ids lets PostgreSQL read them in physical order.
         parts.append(f"""
             SELECT {columns} FROM (
                 SELECT m.id FROM {MAIL.table} m
                 WHERE m.id = ANY (ARRAY(SELECT f.id FROM found f WHERE f.sent_at IS NULL)) AND {where}
-                ORDER BY {order.by} LIMIT %(limit)s) s, {row}""")
-    # Not as a join: for that, the planner may read all of email_search.
+                ORDER BY {order.by_sql} LIMIT %(limit)s) s, {row}""")
+    # Avoid a join, for which the planner may scan all of email_search.
     newest = f"""
         SELECT n.id FROM (
             SELECT id FROM {MAIL.table}
@@ -104,17 +110,17 @@ def _rare_sql(wanted: Filter, order: Order, place: Mapping[str, Any], conditions
         WITH found AS (
             SELECT message_id AS id, created_at, sent_at FROM email_search WHERE words @@ %(words)s::tsquery)
         SELECT * FROM ({" UNION ALL ".join(f"({part})" for part in parts)}) m
-        ORDER BY {order.by} LIMIT %(limit)s"""
+        ORDER BY {order.by_sql} LIMIT %(limit)s"""
 
 
-def to_look_through(table: str) -> tuple[str, str]:
-    """Subqueries with all rows of ``table`` that may be for ``%(words)s``: those that have them, and those not indexed.
+def candidate_rows_sql(table: str) -> tuple[str, str]:
+    """Return two subqueries for the rows that may match ``%(words)s``: indexed matches, and unindexed rows.
 
-    ``table`` is that of messages or the archive.
+    ``table`` is the messages table or its archive.
     """
     found = "SELECT s.message_id FROM email_search s WHERE s.words @@ %(words)s::tsquery"
     missing = f"SELECT n.id FROM {table} n WHERE NOT EXISTS (SELECT FROM email_search s WHERE s.message_id = n.id)"
     return (
-        f"(SELECT {_SEARCHED} FROM {table} WHERE id = ANY (ARRAY({found})))",
-        f"(SELECT {_SEARCHED} FROM {table} WHERE id = ANY (ARRAY({missing})))",
+        f"(SELECT {_SEARCH_COLUMNS} FROM {table} WHERE id = ANY (ARRAY({found})))",
+        f"(SELECT {_SEARCH_COLUMNS} FROM {table} WHERE id = ANY (ARRAY({missing})))",
     )

@@ -1,4 +1,4 @@
-"""A mail as it was sent: its template as it was then, with the parameters that its row has."""
+"""Reconstruct a sent email from its stored parameters and the template version it was sent with."""
 
 from __future__ import annotations
 
@@ -25,94 +25,100 @@ if TYPE_CHECKING:
     from outbox_mail.mail.templates import Templates
     from outbox_mail.settings import Settings
 
-_STORE_SECONDS: Final = 2.0
-"""How long the attachments' stores are asked, all together."""
-_MOST_VERSIONS: Final = 20
-"""So many stay in memory."""
-_COMPOSED: Final = "Its producer composed it. All of it may be secret, so nothing is shown"
-_TODAY: Final = "This is what its template makes of it today."
+_STORE_TIMEOUT_SECONDS: Final = 2.0
+"""The total timeout for checking the attachment stores."""
+_VERSION_CACHE_SIZE: Final = 20
+"""The number of template versions cached in memory."""
+_PRERENDERED_NOTICE: Final = (
+    "This email was pre-rendered by the application and may contain secrets, so its content is not shown"
+)
+_CURRENT_TEMPLATE_NOTICE: Final = "This preview uses the current template."
 
 
 @dataclass(frozen=True, slots=True)
-class AsSent:
-    """What a reader got, or as much of it as can be told."""
+class SentContent:
+    """The content that the recipient received, as far as it can be reconstructed."""
 
     subject: str | None
-    """None: nothing can be shown, and ``doubt`` says why."""
+    """None if the content cannot be shown; ``doubt`` gives the reason."""
     html: str | None
-    """With the template's own pictures in it, so that a browser shows it."""
+    """The HTML body, with the template's images embedded for display in a browser."""
     text: str | None
     exact: bool
-    """It is what was sent, in every character."""
+    """True if the content is identical to what was sent."""
     doubt: str
-    """Why it may differ from what was sent, in whole sentences; empty when it is exact."""
+    """Sentences that explain why the content may differ from what was sent. Empty if it is exact."""
     attachments: Sequence[str] = ()
-    """Their names."""
+    """The attachments' file names."""
     to: Sequence[str] = ()
-    """As the mail shows them."""
+    """The recipients as they appear in the email."""
     sent_at: datetime | None = None
 
 
-class TemplatesOf:
-    """The templates that mails are shown with. Who shows many mails makes one, and each template is read once."""
+class TemplateCache:
+    """Caches the templates used to reconstruct emails. Share one instance to load each template only once."""
 
     def __init__(self, connection: Connection[Any], settings: Settings) -> None:
-        self.today = cache(partial(_of_today, connection, settings))
-        """Raises ``ConfigurationError``."""
-        self.kept = lru_cache(_MOST_VERSIONS)(partial(_kept, connection))
-        """One version and its templates, by the version's id; None: it is not kept."""
+        self.load_current = cache(partial(_load_current_templates, connection, settings))
+        """Returns the current templates. Raises ``ConfigurationError``."""
+        self.load_snapshot = lru_cache(_VERSION_CACHE_SIZE)(partial(_load_snapshot, connection))
+        """Returns a version and its templates by version id, or None if no snapshot is stored."""
 
 
-def as_sent(connection: Connection[Any], id_: UUID, settings: Settings, templates: TemplatesOf | None = None) -> AsSent:
-    """The mail of a message, also of one in the archive. Changes nothing.
+def reconstruct_content(
+    connection: Connection[Any], id_: UUID, settings: Settings, templates: TemplateCache | None = None
+) -> SentContent:
+    """Reconstruct the content of an email, which may be archived. Read-only.
 
-    Parameters that its template calls sensitive, then or by now, are hidden behind stand-ins. Raises ``NotFoundError``.
+    Parameters marked as sensitive in the original or current template are replaced with placeholders. Raises
+    ``NotFoundError``.
     """
-    # Jinja2 and its like take longer to load than all the rest.
-    from outbox_mail.operations.preview import standalone_html  # noqa: PLC0415
+    # Imported lazily throughout this module: Jinja2 and related packages would dominate the startup time.
+    from outbox_mail.operations.preview import build_standalone_html  # noqa: PLC0415
 
-    row = queries.show(connection, id_, parameters=True)
-    refs = _refs(row)
-    known: dict[str, Any] = {
+    row = queries.fetch_message(connection, id_, parameters=True)
+    refs = _parse_attachment_refs(row)
+    metadata: dict[str, Any] = {
         "attachments": tuple(ref.filename for ref in refs),
         "to": tuple(row["to"]),
         "sent_at": row["sent_at"],
     }
     try:
-        content, doubts = _rendered(row, templates or TemplatesOf(connection, settings))
+        content, caveats = _render(row, templates or TemplateCache(connection, settings))
     except (DeliveryError, ConfigurationError) as error:
-        told = error.without_requeue if isinstance(error, DeliveryError) else str(error)
-        return AsSent(None, None, None, exact=False, doubt=f"{told}.", **known)
-    doubts += _gone(refs, settings)
-    return AsSent(
+        reason = error.without_requeue if isinstance(error, DeliveryError) else str(error)
+        return SentContent(None, None, None, exact=False, doubt=f"{reason}.", **metadata)
+    caveats += _describe_missing_attachments(refs, settings)
+    return SentContent(
         content.subject,
-        standalone_html(content),
+        build_standalone_html(content),
         content.text,
-        exact=not doubts,
-        doubt=" ".join(doubts),
-        **known,
+        exact=not caveats,
+        doubt=" ".join(caveats),
+        **metadata,
     )
 
 
-def eml_as_sent(connection: Connection[Any], id_: UUID, settings: Settings) -> tuple[bytes, str]:
-    """The whole mail with its attachments, in RFC 5322, and the doubt as in ``as_sent``.
+def reconstruct_eml(connection: Connection[Any], id_: UUID, settings: Settings) -> tuple[bytes, str]:
+    """Reconstruct the full RFC 5322 email with attachments. Return its bytes and any caveats about its accuracy.
 
-    It is signed if keys are set. Raises ``NotFoundError``, and ``DeliveryError`` where ``as_sent`` shows nothing.
+    The email is signed if DKIM keys are configured. Raises ``NotFoundError``, or ``DeliveryError`` if the content
+    cannot be shown.
     """
     from outbox_mail.mail.attachments.stores import Stores  # noqa: PLC0415 - as above
     from outbox_mail.mail.from_address import dkim_of  # noqa: PLC0415
-    from outbox_mail.operations.preview import composed_message  # noqa: PLC0415
+    from outbox_mail.operations.preview import compose_stored_email  # noqa: PLC0415
 
-    row = queries.show(connection, id_, parameters=True)
-    content, doubts = _rendered(row, TemplatesOf(connection, settings))
+    row = queries.fetch_message(connection, id_, parameters=True)
+    content, caveats = _render(row, TemplateCache(connection, settings))
     stores = Stores(settings.attachment_stores)
     loaded: list[LoadedAttachment] = []
-    for ref in _refs(row):
+    for ref in _parse_attachment_refs(row):
         try:
             loaded += stores.load([ref], timeout_seconds=settings.send_deadline_seconds)
         except AttachmentError as error:
-            doubts.append(f"Left out: {error.without_requeue}.")
-    mail = composed_message(
+            caveats.append(f"Attachment omitted: {error.without_requeue}.")
+    mail = compose_stored_email(
         row,
         content,
         default_sender=settings.default_sender,
@@ -120,77 +126,78 @@ def eml_as_sent(connection: Connection[Any], id_: UUID, settings: Settings) -> t
         dkim=dkim_of(settings),
         attachments=loaded,
     )
-    return mail.data, " ".join(doubts)
+    return mail.data, " ".join(caveats)
 
 
-def _rendered(row: Mapping[str, Any], known: TemplatesOf) -> tuple[RenderedContent, list[str]]:
-    """The template's output, and why it may differ from what was sent."""
-    from outbox_mail.operations.preview import wanted_message  # noqa: PLC0415 - as above
+def _render(row: Mapping[str, Any], template_cache: TemplateCache) -> tuple[RenderedContent, list[str]]:
+    """Render the row's template. Return the content and the reasons it may differ from what was sent."""
+    from outbox_mail.operations.preview import build_message_preview  # noqa: PLC0415 - as above
 
     if row["template"] == READY_MADE:
-        raise TemplateError("template_not_found", _COMPOSED)
-    kept = known.kept(row["template_version"]) if row["template_version"] else None
-    version, templates = kept or (None, known.today())
+        raise TemplateError("template_not_found", _PRERENDERED_NOTICE)
+    snapshot = template_cache.load_snapshot(row["template_version"]) if row["template_version"] else None
+    version, templates = snapshot or (None, template_cache.load_current())
     manifest = None
     if version is not None:
         with suppress(ConfigurationError):
             try:
-                manifest = known.today().manifest(row["template"])
+                manifest = template_cache.load_current().manifest(row["template"])
             except TemplateError as error:
-                # It was removed, or can't be read here. A broken one may call anything sensitive.
+                # Tolerate a removed or unavailable template, but not a broken one, which might mark any parameter as
+                # sensitive.
                 if error.code != "template_not_found" and error.error_class is ErrorClass.PERMANENT:
                     raise
-    wanted = wanted_message(templates, row, also=manifest)
-    doubts = list(_doubts(row, version))
-    if wanted.parameters != row["parameters"]:
-        doubts.append("What its template calls sensitive is hidden here.")
-    return wanted.rendered(templates), doubts
+    request = build_message_preview(templates, row, current_manifest=manifest)
+    caveats = list(_list_caveats(row, version))
+    if request.parameters != row["parameters"]:
+        caveats.append("Sensitive parameters are hidden.")
+    return request.rendered(templates), caveats
 
 
-def _doubts(row: Mapping[str, Any], version: Version | None) -> Iterator[str]:
+def _list_caveats(row: Mapping[str, Any], version: Version | None) -> Iterator[str]:
     from outbox_mail.mail.templates.version import programs  # noqa: PLC0415 - as above
 
     if row["status"] != Status.SENT:
-        yield f"It has not been sent. {_TODAY}"
+        yield f"This email has not been sent. {_CURRENT_TEMPLATE_NOTICE}"
         return
     if row["template_version"] is None:
-        yield f"The worker that sent it did not write down which version of the template it used. {_TODAY}"
+        yield f"The worker did not record which template version it used. {_CURRENT_TEMPLATE_NOTICE}"
     elif version is None:
-        yield f"The version of its template is not kept in the database. {_TODAY}"
+        yield f"The original template version is not stored in the database. {_CURRENT_TEMPLATE_NOTICE}"
     elif version.made_by != programs():
-        yield f"It was made by {version.made_by}, and is shown by {programs()}: these may differ in details."
+        yield f"The original was rendered by {version.made_by} and this preview by {programs()}, so details may differ."
     if row["staging"]:
-        yield f"It was sent outside production ({row['staging']}): its recipients and subject may have been others."
+        yield f"This email was sent in staging mode ({row['staging']}), so its recipients and subject may differ."
     if any(each["error_class"] == "unknown" or each["error_code"] == "recipients_deferred" for each in row["attempts"]):
-        yield "An attempt before the last one may have reached somebody, with the template as it was at that time."
+        yield "An earlier attempt may also have been delivered, using the template version of that time."
 
 
-def _kept(connection: Connection[Any], version: UUID) -> tuple[Version, Templates] | None:
+def _load_snapshot(connection: Connection[Any], version: UUID) -> tuple[Version, Templates] | None:
     from outbox_mail.mail.templates import snapshots  # noqa: PLC0415 - as above
 
     found = snapshots.read(connection, version)
-    return (found, as_kept(found)) if found else None
+    return (found, build_snapshot_templates(found)) if found else None
 
 
-def as_kept(version: Version) -> Templates:
-    """A template as mail was sent with it, with its layouts of that time."""
+def build_snapshot_templates(version: Version) -> Templates:
+    """Build the templates from a stored snapshot, including the layouts of that version."""
     from outbox_mail.mail.templates import Templates  # noqa: PLC0415 - as above
     from outbox_mail.mail.templates.sources import FixedShelf, Tree, TreePath  # noqa: PLC0415
 
-    shelf = FixedShelf("as it was sent: ", Tree(version.files))
-    return Templates([TreePath(shelf)], default_locale=version.default_locale)
+    source = FixedShelf("as sent: ", Tree(version.files))
+    return Templates([TreePath(source)], default_locale=version.default_locale)
 
 
-def _of_today(connection: Connection[Any], settings: Settings) -> Templates:
+def _load_current_templates(connection: Connection[Any], settings: Settings) -> Templates:
     from outbox_mail.mail.templates import Templates  # noqa: PLC0415 - as above
     from outbox_mail.mail.templates.database_source import DatabaseShelf  # noqa: PLC0415
     from outbox_mail.mail.templates.sources import open_places  # noqa: PLC0415
 
-    shelf = DatabaseShelf(lambda: nullcontext(connection))
-    return Templates(open_places(settings.templates, shelf), default_locale=settings.default_locale)
+    source = DatabaseShelf(lambda: nullcontext(connection))
+    return Templates(open_places(settings.templates, source), default_locale=settings.default_locale)
 
 
-def _refs(row: Mapping[str, Any]) -> Sequence[AttachmentRef]:
+def _parse_attachment_refs(row: Mapping[str, Any]) -> Sequence[AttachmentRef]:
     from outbox_mail.mail.attachments.deserialize import refs_from_json  # noqa: PLC0415 - as above
 
     with suppress(AttachmentError):
@@ -198,17 +205,17 @@ def _refs(row: Mapping[str, Any]) -> Sequence[AttachmentRef]:
     return ()
 
 
-def _gone(refs: Sequence[AttachmentRef], settings: Settings) -> Iterator[str]:
+def _describe_missing_attachments(refs: Sequence[AttachmentRef], settings: Settings) -> Iterator[str]:
     from outbox_mail.mail.attachments.stores import Stores  # noqa: PLC0415 - as above
 
     if not refs:
         return
-    stores, give_up_at = Stores(settings.attachment_stores), time.monotonic() + _STORE_SECONDS
+    stores, deadline = Stores(settings.attachment_stores), time.monotonic() + _STORE_TIMEOUT_SECONDS
     for ref in refs:
-        left = give_up_at - time.monotonic()
+        remaining = deadline - time.monotonic()
         try:
-            if left > 0 and stores.has(ref.storage_ref, timeout_seconds=left):
+            if remaining > 0 and stores.has(ref.storage_ref, timeout_seconds=remaining):
                 continue
-            yield f"The attachment {ref.filename} is {'gone' if left > 0 else 'in a store that is slow to answer'}."
+            yield f"The attachment {ref.filename} is {'missing' if remaining > 0 else 'in a store that timed out'}."
         except AttachmentError as error:
-            yield f"The attachment {ref.filename} can't be looked for: {error.without_requeue}."
+            yield f"The attachment {ref.filename} could not be checked: {error.without_requeue}."

@@ -1,4 +1,4 @@
-"""Erasing what events say of somebody, so that their numbers still have no gaps."""
+"""Erase the personal data in events without leaving gaps in their sequence numbers."""
 
 from __future__ import annotations
 
@@ -10,26 +10,26 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.operations.filters import storable
-from outbox_mail.operations.messages.actions import who, why
+from outbox_mail.operations.filters import validate_text
+from outbox_mail.operations.messages.actions import validate_actor, validate_reason
 from outbox_mail.operations.privacy import erasure_log
 from outbox_mail.outbox import audit_log
-from outbox_mail.outbox.db.connections import patient
+from outbox_mail.outbox.db.connections import extend_timeout
 from outbox_mail.outbox.db.locks import AdvisoryLock
-from outbox_mail.outbox.db.timeouts import BY_INDEX, set_for_transaction
+from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_for_transaction
 from outbox_mail.outbox.status import Status
 
-_OF_ENTITY: Final = "{0}.entity_type = %(type)s AND {0}.entity_id = %(id)s"
+_BY_ENTITY: Final = "{0}.entity_type = %(type)s AND {0}.entity_id = %(id)s"
 _UNFINISHED: Final = f"d.status IN ('{Status.PENDING}', '{Status.SENDING}')"
 
 _BY_ID: Final = "{0}.id = ANY (%(ids)s)"
 
-# Where no destination is set up, events wait for one for ever. With one, some are always kept that have gone their way;
-# those erased here are marked so, too, and say nothing of that.
-_FORGET: Final = f"""
+# Without any destination, events stay unrouted forever, so they may be erased. With one, some routed events are always
+# retained. Erased events are marked as routed too, so they do not count as evidence of a destination.
+_ERASE_SQL: Final = f"""
     WITH forgotten AS (
         UPDATE outbox_events e SET data = NULL, trace_context = NULL, routed_at = coalesce(e.routed_at, now())
-        WHERE {{which}} AND e.data IS NOT NULL
+        WHERE {{condition}} AND e.data IS NOT NULL
             AND (e.routed_at IS NOT NULL OR NOT EXISTS (
                 SELECT FROM outbox_events r WHERE r.routed_at IS NOT NULL AND r.data IS NOT NULL))
             AND NOT EXISTS (SELECT FROM {EVENTS.table} d WHERE d.event_id = e.id AND {_UNFINISHED})
@@ -43,58 +43,60 @@ _FORGET: Final = f"""
         WHERE d.event_id IN (SELECT f.id FROM forgotten f))
     SELECT f.id FROM forgotten f"""
 
-_WAITING: Final = f"""
+_UNDELIVERED_SQL: Final = f"""
     SELECT coalesce(d.destination, ''), count(*) FROM outbox_events e
         LEFT JOIN {EVENTS.table} d ON d.event_id = e.id AND {_UNFINISHED}
-    WHERE {_OF_ENTITY.format("e")} AND e.data IS NOT NULL AND (e.routed_at IS NULL OR d.id IS NOT NULL)
+    WHERE {_BY_ENTITY.format("e")} AND e.data IS NOT NULL AND (e.routed_at IS NULL OR d.id IS NOT NULL)
     GROUP BY 1 ORDER BY 1"""
 
-_TOLD: Final = f"""
-    SELECT d.destination FROM {EVENTS.table} d WHERE {_OF_ENTITY.format("d")} AND d.status = '{Status.SENT}'
+_DELIVERED_TO_SQL: Final = f"""
+    SELECT d.destination FROM {EVENTS.table} d WHERE {_BY_ENTITY.format("d")} AND d.status = '{Status.SENT}'
     UNION SELECT d.destination FROM outbox_events e JOIN {EVENTS.archive} d ON d.event_id = e.id
-    WHERE {_OF_ENTITY.format("e")} AND d.status = '{Status.SENT}' ORDER BY 1"""
+    WHERE {_BY_ENTITY.format("e")} AND d.status = '{Status.SENT}' ORDER BY 1"""
 
 
 @dataclass(frozen=True, slots=True)
-class Forgotten:
-    """What became of an entity's events."""
+class EventErasureResult:
+    """The result of erasing an entity's events."""
 
     entity: tuple[str, str]
     events: int
-    """So many say nothing any more."""
+    """The number of events whose data was erased."""
     waiting: Sequence[tuple[str, int]]
-    """Destinations for which some still wait, and how many: these stay as they are. No name: not routed yet."""
+    """Counts of undelivered events by destination; these were not erased. An empty name means not yet routed."""
     told: Sequence[str]
-    """Destinations that have taken some: what they keep is theirs to erase."""
+    """The destinations that have received some of the events, and must erase their own copies."""
 
 
-def forget(
+def erase_entity_events(
     connection: Connection[Any],
     entity: tuple[str, str],
     *,
     by: str | None = None,
     reason: str | None = None,
-    listed_in: str = "",
-) -> Forgotten:
-    """Erase the data of an entity's events, and what destinations answered to them.
+    erasure_log_path: str = "",
+) -> EventErasureResult:
+    """Erase the data of an entity's events, and the destinations' responses to them.
 
-    The events stay with their type, number and times, so that nothing is missing in the entity's order. They can't be
-    sent again: dead letters among them keep nobody waiting. Those that still wait for a destination are left, unless no
-    event ever went to one.
+    The events keep their type, sequence number and timestamps, so the entity's sequence has no gaps. They cannot be
+    resent, and their dead letters no longer block later events. Undelivered events are not erased, unless no event has
+    ever been routed.
 
-    The journal keeps who did it and why, of the entity its type alone, and the events' ids. The file ``listed_in`` gets
-    these, too: see ``erase_again``.
+    The audit log records the operator, the reason, the entity type (not its id) and the event ids. The ids are also
+    appended to ``erasure_log_path``; see ``reapply_erasures``.
     """
-    parameters = {"type": storable("entity", entity[0]), "id": storable("entity", entity[1])}
+    parameters = {"type": validate_text("entity", entity[0]), "id": validate_text("entity", entity[1])}
     about = {"entity": entity[0]}
-    events = _forget(connection, _OF_ENTITY, parameters, by=by, reason=reason, about=about, listed_in=listed_in)
-    waiting = connection.execute(_WAITING, parameters).fetchall()
-    told = [name for (name,) in connection.execute(_TOLD, parameters)]
-    return Forgotten(entity, len(events), waiting, told)
+    events = _erase(
+        connection, _BY_ENTITY, parameters, by=by, reason=reason, about=about, erasure_log_path=erasure_log_path
+    )
+    waiting = connection.execute(_UNDELIVERED_SQL, parameters).fetchall()
+    told = [name for (name,) in connection.execute(_DELIVERED_TO_SQL, parameters)]
+    return EventErasureResult(entity, len(events), waiting, told)
 
 
-def say_something(connection: Connection[Any], ids: Sequence[UUID]) -> list[UUID]:
-    """Those of these events whose data is there."""
+def find_events_with_data(connection: Connection[Any], ids: Sequence[UUID]) -> list[UUID]:
+    """Return the ids of the given events that still have data."""
     rows = connection.execute(
         f"SELECT e.id FROM outbox_events e WHERE {_BY_ID.format('e')} AND e.data IS NOT NULL ORDER BY e.id",
         {"ids": list(ids)},
@@ -102,36 +104,38 @@ def say_something(connection: Connection[Any], ids: Sequence[UUID]) -> list[UUID
     return [id_ for (id_,) in rows]
 
 
-def forget_again(
+def erase_events_by_id(
     connection: Connection[Any],
     ids: Sequence[UUID],
     *,
     by: str | None = None,
     reason: str | None = None,
-    listed_in: str = "",
+    erasure_log_path: str = "",
 ) -> list[UUID]:
-    """As ``forget``, for events by their ids; returns those that say nothing any more."""
-    return _forget(connection, _BY_ID, {"ids": list(ids)}, by=by, reason=reason, about={}, listed_in=listed_in)
+    """Erase events by id, as ``erase_entity_events`` does, and return the erased ids."""
+    return _erase(
+        connection, _BY_ID, {"ids": list(ids)}, by=by, reason=reason, about={}, erasure_log_path=erasure_log_path
+    )
 
 
-def _forget(
+def _erase(
     connection: Connection[Any],
-    which: str,
+    condition: str,
     parameters: Mapping[str, object],
     *,
     by: str | None,
     reason: str | None,
     about: Mapping[str, str],
-    listed_in: str,
+    erasure_log_path: str,
 ) -> list[UUID]:
-    by, reason = who(by), why(reason)
-    with patient(connection), connection.transaction():
-        set_for_transaction(connection, {"statement_timeout": "0", **BY_INDEX})
-        # The relay must not be sending them on meanwhile.
+    by, reason = validate_actor(by), validate_reason(reason)
+    with extend_timeout(connection), connection.transaction():
+        set_for_transaction(connection, {"statement_timeout": "0", **INDEX_SCAN_SETTINGS})
+        # Prevent the relay from routing these events concurrently.
         connection.execute("SELECT pg_advisory_xact_lock(%s)", [AdvisoryLock.ROUTING])
-        found = connection.execute(_FORGET.format(which=which.format("e")), parameters)
-        ids = [id_ for (id_,) in found]
-        audit_log.note(
+        rows = connection.execute(_ERASE_SQL.format(condition=condition.format("e")), parameters)
+        ids = [id_ for (id_,) in rows]
+        audit_log.add_entry(
             connection,
             EVENTS,
             erasure_log.FORGET,
@@ -141,5 +145,5 @@ def _forget(
             messages=len(ids),
             message_ids=ids,
         )
-        erasure_log.add(listed_in, EVENTS.name, erasure_log.FORGET, ids)
+        erasure_log.append_entry(erasure_log_path, EVENTS.name, erasure_log.FORGET, ids)
     return ids

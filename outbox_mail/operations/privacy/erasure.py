@@ -1,4 +1,4 @@
-"""Removing what the outbox holds of a person before retention does."""
+"""Erase a person's messages before their retention period ends."""
 
 from __future__ import annotations
 
@@ -13,107 +13,106 @@ from outbox_mail.mail.attachments.cleanup import RECORD_WITH_ROWS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.indexer import forget
 from outbox_mail.mail.search.terms import query
-from outbox_mail.operations.audit_log import of_filter
+from outbox_mail.operations.audit_log import redact_filter
 from outbox_mail.operations.filters import Filter
-from outbox_mail.operations.messages.actions import who, why
-from outbox_mail.operations.messages.search import to_look_through
+from outbox_mail.operations.messages.actions import validate_actor, validate_reason
+from outbox_mail.operations.messages.search import candidate_rows_sql
 from outbox_mail.operations.privacy import erasure_log
 from outbox_mail.outbox import audit_log, retention
-from outbox_mail.outbox.db.connections import patient
-from outbox_mail.outbox.db.timeouts import BY_INDEX, set_for_transaction
+from outbox_mail.outbox.db.connections import extend_timeout
+from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_for_transaction
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
-_BATCH: Final = 1000
+_BATCH_SIZE: Final = 1000
 _ADVICE: Final = {
-    Status.PENDING: "it is PENDING: cancel it first, then erase it",
-    Status.SENDING: "it is being sent: erase it when that has ended",
+    Status.PENDING: "the message is PENDING: cancel it first, then erase it",
+    Status.SENDING: "the message is being sent: erase it after the attempt finishes",
 }
 
 
-class Erased(NamedTuple):
-    """What became of each message."""
+class ErasureResult(NamedTuple):
+    """The outcome of an erasure for each message."""
 
     done: Sequence[UUID]
     refused: Mapping[UUID, str]
-    """Why they stay."""
+    """The messages that were not erased, with the reason for each."""
     missing: Sequence[UUID]
-    """Of these there was nothing, or somebody else has just removed it."""
+    """The messages that did not exist or were deleted concurrently."""
 
 
-def find(connection: Connection[Any], wanted: Filter) -> list[UUID]:
-    """The ids of all messages that match, whatever their status, the archived ones, too.
+def find_messages_to_erase(connection: Connection[Any], criteria: Filter) -> list[UUID]:
+    """Return the ids of all matching messages in any status, including archived ones. Takes no locks.
 
-    None is missing: it also reads what upkeep has not made searchable yet, in a second or two for a million rows. No
-    timeout of the server ends it. Locks nothing. Raises ``UsageError`` for a filter without a condition, or on what is
-    no address.
+    The result is complete: unindexed rows are scanned too, which takes a second or two per million rows, and the
+    statement timeout is disabled. Raises ``UsageError`` for an empty filter or an invalid address.
     """
-    conditions, parameters = wanted.conditions()
+    conditions, parameters = criteria.to_sql()
     if not conditions:
-        raise UsageError("filter", "it has no condition: all messages would go", "Name an address or an entity")
+        raise UsageError("filter", "an empty filter would erase all messages", "Specify an address or an entity")
     where = " AND ".join(conditions)
-    with patient(connection), connection.transaction():
+    with extend_timeout(connection), connection.transaction():
         connection.execute("SET TRANSACTION READ ONLY")
-        # Side by side, the two indexes need no memory for a hash of all ids.
-        set_for_transaction(connection, {"statement_timeout": "0", **BY_INDEX, "enable_hashjoin": "off"})
+        # Merging the two indexes avoids building a hash table of all ids in memory.
+        set_for_transaction(connection, {"statement_timeout": "0", **INDEX_SCAN_SETTINGS, "enable_hashjoin": "off"})
         parts = (
             f"SELECT m.id FROM {source} m WHERE {where}"
-            for table in (wanted.outbox.table, wanted.outbox.archive)
-            for source in (to_look_through(table) if wanted.recipients else (table,))
+            for table in (criteria.outbox.table, criteria.outbox.archive)
+            for source in (candidate_rows_sql(table) if criteria.recipients else (table,))
         )
         rows = connection.execute(
-            f"{' UNION '.join(parts)} ORDER BY id", {**parameters, "words": query(wanted.recipients)}
+            f"{' UNION '.join(parts)} ORDER BY id", {**parameters, "words": query(criteria.recipients)}
         ).fetchall()
-    if not rows or len(wanted.recipients) > 1:
-        wanted.require_address()
+    if not rows or len(criteria.recipients) > 1:
+        criteria.validate_recipients()
     return [row[0] for row in rows]
 
 
-def erase(
+def erase_messages(
     connection: Connection[Any],
     ids: Sequence[UUID],
     *,
     by: str | None = None,
     reason: str | None = None,
-    wanted: Filter | None = None,
+    criteria: Filter | None = None,
     outbox: Outbox = MAIL,
-    listed_in: str = "",
-) -> Erased:
-    """Delete these messages if they are SENT or FAILED, with their failed attempts and archived copies.
+    erasure_log_path: str = "",
+) -> ErasureResult:
+    """Delete the given SENT or FAILED messages, with their failed attempts and archived copies.
 
-    A thousand in a transaction; what was done stays done when the connection breaks. Attachment files that the system
-    owns are recorded, for retention to remove when no other row names them. An idempotency key of a message that is
-    gone may be used again.
+    Each transaction deletes up to 1,000 messages, and completed batches survive a lost connection. Owned attachment
+    files are queued for retention to remove once no other row references them. The idempotency keys of deleted messages
+    become reusable.
 
-    The journal keeps who did it and why, the ids, in several entries if they are many, and of the filter ``wanted``
-    that there was one. The file ``listed_in`` gets the ids, too, before they are gone: see ``erase_again``.
+    The audit log records the operator, the reason, the redacted ``criteria`` and the ids, in several entries if
+    necessary. The ids are also appended to ``erasure_log_path`` before each commit; see ``reapply_erasures``.
     """
-    by, reason = who(by), why(reason)
-    along = RECORD_WITH_ROWS if outbox is MAIL else None
+    by, reason = validate_actor(by), validate_reason(reason)
+    on_delete = RECORD_WITH_ROWS if outbox is MAIL else None
     done: list[UUID] = []
     refused: dict[UUID, str] = {}
     missing: list[UUID] = []
-    about = of_filter(wanted)
-    for named in batches(sorted(set(ids)), audit_log.MAX_IDS):
-        with audit_log.noting(
-            connection, outbox, erasure_log.ERASE, by=by, reason=reason, about=about, message_ids=named
-        ) as noted:
-            for some in batches(named):
+    about = redact_filter(criteria)
+    for entry_ids in split_into_batches(sorted(set(ids)), audit_log.MAX_IDS):
+        with audit_log.track_bulk_action(
+            connection, outbox, erasure_log.ERASE, by=by, reason=reason, about=about, message_ids=entry_ids
+        ) as recorded:
+            for batch in split_into_batches(entry_ids):
                 with connection.transaction():
-                    erased = retention.erase(connection, outbox, some, along=along)
+                    erased = retention.erase(connection, outbox, batch, on_delete=on_delete)
                     query = f"SELECT id, status FROM {outbox.table} WHERE id = ANY (%s)"
-                    for id_, status in connection.execute(query, [some]).fetchall():
-                        refused[id_] = _ADVICE.get(status, f"it became {status} meanwhile: try again")
-                    erasure_log.add(listed_in, outbox.name, erasure_log.ERASE, erased)
-                # Before anything else, which could fail: the journal must name all that is gone.
-                noted += [id_ for id_ in some if id_ not in refused and id_ in erased]
-                missing += [id_ for id_ in some if id_ not in refused and id_ not in erased]
+                    for id_, status in connection.execute(query, [batch]).fetchall():
+                        refused[id_] = _ADVICE.get(status, f"the message became {status} during the erasure: try again")
+                    erasure_log.append_entry(erasure_log_path, outbox.name, erasure_log.ERASE, erased)
+                # Record these before anything else can fail: the audit log must list every deleted message.
+                recorded += [id_ for id_ in batch if id_ not in refused and id_ in erased]
+                missing += [id_ for id_ in batch if id_ not in refused and id_ not in erased]
                 if outbox is MAIL:
-                    forget(connection, some)
-        done += noted
-    return Erased(done, refused, missing)
+                    forget(connection, batch)
+        done += recorded
+    return ErasureResult(done, refused, missing)
 
 
-def batches(ids: list[UUID], size: int = _BATCH) -> list[list[UUID]]:
-    """So many at a time."""
+def split_into_batches(ids: list[UUID], size: int = _BATCH_SIZE) -> list[list[UUID]]:
+    """Split ``ids`` into lists of at most ``size``."""
     return [ids[start : start + size] for start in range(0, len(ids), size)]

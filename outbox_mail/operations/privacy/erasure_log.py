@@ -1,7 +1,7 @@
-"""What was erased, in a file beside the database: a restored backup has all of it again, and does not know.
+"""A log of erasures kept outside the database, because restoring a backup silently brings erased data back.
 
-A line is JSON, as ``outbox-mail history --export jsonl`` writes it. It names messages and events by their random ids.
-Hashes of addresses would name people: whoever has the file could try addresses until one fits.
+Each line is JSON in the format of ``outbox-mail history --export jsonl``, and identifies messages and events by their
+random ids. Address hashes are not used, because anyone with the file could reverse them by trying addresses.
 """
 
 from __future__ import annotations
@@ -22,66 +22,66 @@ ERASE: Final = "erase"
 FORGET: Final = "forget"
 
 
-class Listed(NamedTuple):
-    """Some that were erased together."""
+class ErasureEntry(NamedTuple):
+    """A set of messages or events that were erased together."""
 
     channel: str
     action: str
-    """``erase``: the ids are those of messages; ``forget``: of events."""
+    """``erase`` for message ids, or ``forget`` for event ids."""
     ids: Sequence[UUID]
     finished: bool = True
-    """False: it broke off, or was under way when the journal was exported. Some of them may not have been erased."""
+    """False if the erasure was interrupted, or was running during the export. Some ids may not have been erased."""
 
 
-def add(path: str, channel: str, action: str, ids: Iterable[UUID]) -> None:
-    """Write them down, on the disk when this returns; no ``path``: there is no list.
+def append_entry(path: str, channel: str, action: str, ids: Iterable[UUID]) -> None:
+    """Append an entry and sync it to disk. Does nothing if ``path`` is empty.
 
-    Raises ``UsageError`` when the file can't be written.
+    Raises ``UsageError`` if the file cannot be written.
     """
-    named = sorted(map(str, ids))
-    if not path or not named:
+    sorted_ids = sorted(map(str, ids))
+    if not path or not sorted_ids:
         return
-    line = (json.dumps({"channel": channel, "action": action, "message_ids": named}) + "\n").encode()
+    line = (json.dumps({"channel": channel, "action": action, "message_ids": sorted_ids}) + "\n").encode()
     try:
-        with open(path, "ab", buffering=0, opener=_for_its_owner) as file:
+        with open(path, "ab", buffering=0, opener=_open_owner_only) as file:
             _append(file, line)
     except OSError as error:
         raise UsageError(
-            "erasure list", f"{path}: {error.strerror}", "Nothing is erased that can't be listed"
+            "erasure list", f"{path}: {error.strerror}", "Make the file writable: every erasure must be recorded there"
         ) from None
 
 
 def _append(file: FileIO, line: bytes) -> None:
-    # Until the file is closed: what is cut off below must not be another process's entry.
+    # Hold the lock until the file is closed, so that the truncation below cannot remove another process's entry.
     fcntl.flock(file, fcntl.LOCK_EX)
-    begins_at = file.seek(0, os.SEEK_END)
+    offset = file.seek(0, os.SEEK_END)
     try:
         written = file.write(line)
         os.fsync(file.fileno())
     except OSError:
         written = 0
     if written != len(line):
-        # A full disk may have taken a part. The next entry would stand on the same line.
-        file.truncate(begins_at)
+        # Remove a partial write caused by a full disk, or the next entry would continue on the same line.
+        file.truncate(offset)
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-def _for_its_owner(path: str, flags: int) -> int:
+def _open_owner_only(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
-def read(path: Path) -> Iterator[Listed]:
-    """What a list, or an exported journal, says of erasures. Raises ``UsageError`` for a file that is neither."""
+def read_entries(path: Path) -> Iterator[ErasureEntry]:
+    """Yield the erasures in an erasure log or an exported audit log. Raises ``UsageError`` for any other file."""
     try:
         lines = path.read_text(encoding="utf-8").splitlines()
     except (OSError, UnicodeDecodeError) as error:
-        raise UsageError("erasure list", f"{path}: {error}", "Name a file that can be read") from None
+        raise UsageError("erasure list", f"{path}: {error}", "Specify a readable file") from None
     for number, line in enumerate(lines, 1):
         try:
             entry: dict[str, Any] = json.loads(line)
             if entry["action"] in {ERASE, FORGET}:
                 ids = [UUID(id_) for id_ in entry["message_ids"]]
-                yield Listed(entry["channel"], entry["action"], ids, finished=not entry.get("unfinished"))
+                yield ErasureEntry(entry["channel"], entry["action"], ids, finished=not entry.get("unfinished"))
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
-            advice = "Name a list of erasures, or what outbox-mail history --export jsonl wrote"
-            raise UsageError("erasure list", f"{path}: line {number} is no entry", advice) from None
+            advice = "Specify an erasure list, or the output of outbox-mail history --export jsonl"
+            raise UsageError("erasure list", f"{path}: line {number} is not a valid entry", advice) from None

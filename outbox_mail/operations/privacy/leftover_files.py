@@ -1,4 +1,4 @@
-"""Attachment files that were to go with their messages, and stay when these are erased."""
+"""Find attachment files that are marked as owned but will remain after their messages are erased."""
 
 from __future__ import annotations
 
@@ -11,50 +11,50 @@ from psycopg import Connection
 from outbox_mail.mail.attachments.managed_names import is_owned
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.privacy.erasure import batches
+from outbox_mail.operations.privacy.erasure import split_into_batches
 
-_OWNED: Final = f"""
+_OWNED_FILES_SQL: Final = f"""
     SELECT m.id, f.ref #>> '{{}}'
     FROM (SELECT id, attachments FROM {MAIL.table} UNION ALL SELECT id, attachments FROM {MAIL.archive}) m
         CROSS JOIN LATERAL jsonb_path_query(m.attachments, '$[*] ? (@.owned == true).storage_ref') f(ref)
     WHERE m.id = ANY (%s)"""
 
 
-def files_not_stored(
+def find_leftover_files(
     connection: Connection[Any], ids: Iterable[UUID], owned_stores: Sequence[str]
 ) -> set[tuple[UUID, str]]:
-    """The files of these messages that retention leaves, since the outbox did not store them.
+    """Return (message id, storage ref) for the owned files that retention skips because the outbox did not store them.
 
-    Each with its message's id. Those in ``owned_stores`` go all the same. Ask before the messages are erased.
+    Files in ``owned_stores`` are excluded, since retention does remove them. Call this before erasing the messages.
     """
     folders = tuple(f"{store.rstrip('/')}/" for store in owned_stores)
     found: set[tuple[UUID, str]] = set()
-    for some in batches(sorted(ids)):
+    for batch in split_into_batches(sorted(ids)):
         found.update(
             (id_, ref)
-            for id_, ref in connection.execute(_OWNED, [some])
-            if _is_anothers(ref) and not ref.startswith(folders)
+            for id_, ref in connection.execute(_OWNED_FILES_SQL, [batch])
+            if _is_external(ref) and not ref.startswith(folders)
         )
     return found
 
 
-def count_left(files: Iterable[tuple[UUID, str]], erased: Iterable[UUID]) -> int:
-    """How many of ``files_not_stored`` stay behind the messages that were erased."""
-    gone = set(erased)
-    return len({ref for id_, ref in files if id_ in gone})
+def count_leftover_files(files: Iterable[tuple[UUID, str]], erased: Iterable[UUID]) -> int:
+    """Count the distinct files from ``find_leftover_files`` that belong to erased messages."""
+    erased_ids = set(erased)
+    return len({ref for id_, ref in files if id_ in erased_ids})
 
 
-def _is_anothers(ref: str | None) -> bool:
+def _is_external(ref: str | None) -> bool:
     try:
         return not is_owned(StorageRef.parse(ref))
     except ValueError:
-        # No store has a file of this name.
+        # An invalid reference cannot point to a file in any store.
         return False
 
 
-def advice(files: int) -> str:
-    """What to say of so many to whoever erased the messages."""
+def format_leftover_notice(files: int) -> str:
+    """Return the notice that tells the operator how to remove leftover files."""
     return (
-        f"Attachment files left: {files:,}. The outbox did not store them. Remove them yourself, or name their folder "
-        "in OUTBOX_MAIL_OWNED_STORES: then retention removes them"
+        f"Attachment files left: {files:,}. The outbox did not store them. Remove them manually, or add their folder "
+        "to OUTBOX_MAIL_OWNED_STORES so that retention removes them"
     )

@@ -1,4 +1,4 @@
-"""A person's data: everything that the outbox knows of an address, to hand out or to erase."""
+"""Export or erase everything that the outbox stores about an email address."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from psycopg import Connection
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.terms import spellings
 from outbox_mail.operations.filters import Filter
-from outbox_mail.operations.formatting import dated, one_line_json
+from outbox_mail.operations.formatting import format_json, format_time_with_zone
 from outbox_mail.operations.messages import queries
-from outbox_mail.operations.messages.actions import who, why
-from outbox_mail.operations.messages.sent_content import TemplatesOf, as_sent
+from outbox_mail.operations.messages.actions import validate_actor, validate_reason
+from outbox_mail.operations.messages.sent_content import TemplateCache, reconstruct_content
 from outbox_mail.operations.privacy import erasure
-from outbox_mail.operations.privacy.erase_events import forget
-from outbox_mail.operations.privacy.leftover_files import count_left, files_not_stored
-from outbox_mail.operations.row_loading import dict_cursor
+from outbox_mail.operations.privacy.erase_events import erase_entity_events
+from outbox_mail.operations.privacy.leftover_files import count_leftover_files, find_leftover_files
+from outbox_mail.operations.row_loading import open_dict_cursor
 from outbox_mail.outbox import audit_log
 from outbox_mail.settings import Settings
 
@@ -30,30 +30,32 @@ _RECIPIENTS: Final = ("to", "cc", "bcc")
 
 
 @dataclass(frozen=True, slots=True)
-class Receipt:
-    """What was erased, without a word of whom: it may be kept. ``number`` stands in the journal, too."""
+class ErasureReceipt:
+    """Proof of an erasure. It contains no personal data, so it may be kept. ``number`` is also in the audit log."""
 
     number: str
     erased_at: datetime
     messages: int
     events: int
     left: Mapping[UUID, str]
-    """Messages that stay, and why."""
+    """The messages that were not erased, with the reason for each."""
     events_left: int
-    """Events that still wait for a destination."""
+    """The number of events that were not erased because they are undelivered."""
     files_left: int = 0
-    """Attachment files that stay, since the outbox did not store them: see ``files_left.advice``."""
+    """The number of attachment files that remain because the outbox did not store them. See ``leftover_files``."""
 
 
-def find(connection: Connection[Any], address: str, entity: tuple[str, str] | None = None) -> list[UUID]:
-    """The ids of all messages for a person, the archived ones, too, and of those that belong to ``entity``."""
-    found = set(erasure.find(connection, Filter(recipient=address)))
+def find_person_messages(
+    connection: Connection[Any], address: str, entity: tuple[str, str] | None = None
+) -> list[UUID]:
+    """Return the ids of all messages addressed to ``address`` or belonging to ``entity``, including archived ones."""
+    found = set(erasure.find_messages_to_erase(connection, Filter(recipient=address)))
     if entity is not None:
-        found |= set(erasure.find(connection, Filter(entity=entity)))
+        found |= set(erasure.find_messages_to_erase(connection, Filter(entity=entity)))
     return sorted(found)
 
 
-def export(
+def export_personal_data(
     connection: Connection[Any],
     address: str,
     ids: Sequence[UUID],
@@ -62,48 +64,50 @@ def export(
     entity: tuple[str, str] | None = None,
     hidden: Callable[[str], Collection[str] | None] = lambda _template: None,
 ) -> dict[str, Any]:
-    """What the outbox knows of a person, as JSON: each message with its text, and the events of ``entity``.
+    """Return a person's data for a JSON export: each message with its text, and the events of ``entity``.
 
-    Other recipients are counted and not named: their addresses are theirs. ``hidden`` names the parameters of a
-    template that stay hidden, such as codes; None hides all.
+    Other recipients are counted but not named, to protect their privacy. ``hidden`` returns the parameters to redact
+    for a template, such as login codes, or None to redact all.
     """
-    known = set(spellings(address))
-    # Reading a template costs more than showing a mail.
-    hidden, templates = cache(hidden), TemplatesOf(connection, settings)
+    variants = set(spellings(address))
+    # Loading a template costs more than rendering an email.
+    hidden, templates = cache(hidden), TemplateCache(connection, settings)
     return {
         "address": address,
         "made_at": datetime.now(UTC),
-        "messages": [_message(connection, id_, known, settings, hidden, templates) for id_ in ids],
-        "events": _events(connection, entity) if entity else [],
+        "messages": [_export_message(connection, id_, variants, settings, hidden, templates) for id_ in ids],
+        "events": _export_events(connection, entity) if entity else [],
     }
 
 
-def _message(
+def _export_message(
     connection: Connection[Any],
     id_: UUID,
-    known: set[str],
+    variants: set[str],
     settings: Settings,
     hidden: Callable[[str], Collection[str] | None],
-    templates: TemplatesOf,
+    templates: TemplateCache,
 ) -> dict[str, Any]:
-    row = queries.show(connection, id_, parameters=True, hidden=hidden)
-    everybody = sum(len(row[name]) for name in _RECIPIENTS)
+    row = queries.fetch_message(connection, id_, parameters=True, hidden=hidden)
+    recipient_count = sum(len(row[name]) for name in _RECIPIENTS)
     for name in _RECIPIENTS:
-        row[name] = [mailbox for mailbox in row[name] if known.intersection(spellings(str(mailbox or "")))]
-    row["other_recipients"] = everybody - sum(len(row[name]) for name in _RECIPIENTS)
-    # By address: what the provider answered for each.
-    row["outcomes"] = {to: said for to, said in (row["outcomes"] or {}).items() if known.intersection(spellings(to))}
+        row[name] = [mailbox for mailbox in row[name] if variants.intersection(spellings(str(mailbox or "")))]
+    row["other_recipients"] = recipient_count - sum(len(row[name]) for name in _RECIPIENTS)
+    # Outcomes are the provider's responses, keyed by address.
+    row["outcomes"] = {
+        to: outcome for to, outcome in (row["outcomes"] or {}).items() if variants.intersection(spellings(to))
+    }
     if row["other_recipients"]:
-        # These begin with the address of whoever was refused.
-        for told in (row, *row["attempts"]):
-            told.pop("error_message", None)
-    mail = as_sent(connection, id_, settings, templates)
-    known_of_it = {name: value for name, value in row.items() if value not in (None, 0, [], {})}
-    return {**known_of_it, "mail": {"subject": mail.subject, "text": mail.text, "doubt": mail.doubt}}
+        # Error messages start with the refused address, which may be another recipient's.
+        for record in (row, *row["attempts"]):
+            record.pop("error_message", None)
+    mail = reconstruct_content(connection, id_, settings, templates)
+    populated = {name: value for name, value in row.items() if value not in (None, 0, [], {})}
+    return {**populated, "mail": {"subject": mail.subject, "text": mail.text, "doubt": mail.doubt}}
 
 
-def _events(connection: Connection[Any], entity: tuple[str, str]) -> list[dict[str, Any]]:
-    with dict_cursor(connection) as cursor:
+def _export_events(connection: Connection[Any], entity: tuple[str, str]) -> list[dict[str, Any]]:
+    with open_dict_cursor(connection) as cursor:
         return cursor.execute(
             """SELECT id, type, version, entity_type, entity_id, seq, occurred_at, data FROM outbox_events
                 WHERE entity_type = %s AND entity_id = %s ORDER BY seq""",
@@ -111,19 +115,21 @@ def _events(connection: Connection[Any], entity: tuple[str, str]) -> list[dict[s
         ).fetchall()
 
 
-def _number(items: Sequence[object], word: str) -> str:
-    return f"{len(items)} {word}{'' if len(items) == 1 else 's'}"
+def _format_count(items: Sequence[object], noun: str) -> str:
+    return f"{len(items)} {noun}{'' if len(items) == 1 else 's'}"
 
 
-def readable(data: Mapping[str, Any]) -> Iterator[str]:
-    """The lines of an export for people."""
-    yield f"What is kept of {data['address']}, {dated(data['made_at'])}"
-    yield f"{_number(data['messages'], 'mail')}, {_number(data['events'], 'event')}"
+def format_export(data: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the lines of a human-readable export."""
+    yield f"Data stored about {data['address']}, {format_time_with_zone(data['made_at'])}"
+    yield f"{_format_count(data['messages'], 'email')}, {_format_count(data['events'], 'event')}"
     for message in data["messages"]:
         mail = message["mail"]
-        said = {
-            "Asked for": f"{dated(message['created_at'])}",
-            "Sent": f"{dated(message['sent_at'])}" if "sent_at" in message else f"no, it is {message['status']}",
+        fields = {
+            "Enqueued": f"{format_time_with_zone(message['created_at'])}",
+            "Sent": f"{format_time_with_zone(message['sent_at'])}"
+            if "sent_at" in message
+            else f"no (status: {message['status']})",
             **{name.capitalize(): ", ".join(message[name]) for name in _RECIPIENTS if name in message},
             "Others": f"{message['other_recipients']} more" if "other_recipients" in message else None,
             "Template": message["template"],
@@ -132,16 +138,16 @@ def readable(data: Mapping[str, Any]) -> Iterator[str]:
         }
         yield ""
         yield "-" * 72
-        yield from (f"{name + ':':<11}{value}" for name, value in said.items() if value)
+        yield from (f"{name + ':':<11}{value}" for name, value in fields.items() if value)
         yield from (f"\n{part}" for part in ((mail["text"] or "").strip(), mail["doubt"]) if part)
     for event in data["events"]:
         yield ""
         yield "-" * 72
-        yield f"Event {event['type']}, {dated(event['occurred_at'])}"
-        yield one_line_json(event["data"])
+        yield f"Event {event['type']}, {format_time_with_zone(event['occurred_at'])}"
+        yield format_json(event["data"])
 
 
-def erase(
+def erase_personal_data(
     connection: Connection[Any],
     address: str,
     ids: Sequence[UUID],
@@ -149,30 +155,39 @@ def erase(
     entity: tuple[str, str] | None = None,
     by: str | None = None,
     reason: str | None = None,
-    listed_in: str = "",
+    erasure_log_path: str = "",
     owned_stores: Sequence[str] = (),
-) -> Receipt:
-    """Erase these messages as ``erasure.erase`` does, and what events say of ``entity``.
+) -> ErasureReceipt:
+    """Erase the given messages, as ``erase_messages`` does, and the event data of ``entity``.
 
-    The journal has the receipt's number behind the reason. ``owned_stores`` are those of the settings.
+    The receipt number is appended to the reason in the audit log. Pass ``owned_stores`` from the settings.
     """
-    files = files_not_stored(connection, ids, owned_stores)
+    files = find_leftover_files(connection, ids, owned_stores)
     number = secrets.token_hex(8)
-    noted = f"{why(reason)} (receipt {number})".strip()
+    audit_reason = f"{validate_reason(reason)} (receipt {number})".strip()
     if ids:
-        erased = erasure.erase(
-            connection, ids, by=by, reason=noted, wanted=Filter(recipient=address), listed_in=listed_in
+        erased = erasure.erase_messages(
+            connection,
+            ids,
+            by=by,
+            reason=audit_reason,
+            criteria=Filter(recipient=address),
+            erasure_log_path=erasure_log_path,
         )
     else:
-        erased = erasure.Erased([], {}, [])
-        audit_log.note(connection, MAIL, "erase", by=who(by), reason=noted, messages=0)
-    forgotten = forget(connection, entity, by=by, reason=noted, listed_in=listed_in) if entity else None
-    return Receipt(
+        erased = erasure.ErasureResult([], {}, [])
+        audit_log.add_entry(connection, MAIL, "erase", by=validate_actor(by), reason=audit_reason, messages=0)
+    event_result = (
+        erase_entity_events(connection, entity, by=by, reason=audit_reason, erasure_log_path=erasure_log_path)
+        if entity
+        else None
+    )
+    return ErasureReceipt(
         number,
         datetime.now(UTC),
         len(erased.done),
-        forgotten.events if forgotten else 0,
+        event_result.events if event_result else 0,
         erased.refused,
-        sum(count for _, count in forgotten.waiting) if forgotten else 0,
-        count_left(files, erased.done),
+        sum(count for _, count in event_result.waiting) if event_result else 0,
+        count_leftover_files(files, erased.done),
     )

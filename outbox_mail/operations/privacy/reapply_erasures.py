@@ -1,4 +1,4 @@
-"""Repeats erasures after a backup was restored, which brought back what they had removed."""
+"""Erase data again after a backup restore has brought it back."""
 
 from __future__ import annotations
 
@@ -11,86 +11,95 @@ from psycopg import Connection
 
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.messages.actions import CANCEL, act_on_all, who
+from outbox_mail.operations.messages.actions import CANCEL, apply_bulk_action, validate_actor
 from outbox_mail.operations.privacy import erasure, erasure_log
-from outbox_mail.operations.privacy.erase_events import forget_again, say_something
-from outbox_mail.operations.privacy.erasure_log import ERASE, FORGET, Listed
-from outbox_mail.outbox.db.connections import patient
-from outbox_mail.outbox.db.timeouts import BY_INDEX, set_for_transaction
+from outbox_mail.operations.privacy.erase_events import erase_events_by_id, find_events_with_data
+from outbox_mail.operations.privacy.erasure_log import ERASE, FORGET, ErasureEntry
+from outbox_mail.outbox.db.connections import extend_timeout
+from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_for_transaction
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
 _REASON: Final = "erased before a backup was restored"
 
 
-class Returned(NamedTuple):
-    """What was erased once and is there."""
+class RestoredData(NamedTuple):
+    """Previously erased messages and events that are in the database again."""
 
     mail: Sequence[UUID]
     deliveries: Sequence[UUID]
-    """Of events to their destinations."""
+    """The ids of event deliveries."""
     events: Sequence[UUID]
-    """Those that say something again."""
-    gone: frozenset[UUID]
-    """What had been erased for certain. Of the others, an erasure that broke off may not have reached some."""
+    """The ids of events whose data was restored."""
+    confirmed: frozenset[UUID]
+    """The ids from completed erasures. The others are from interrupted erasures and may never have been erased."""
 
 
-def find(connection: Connection[Any], lists: Iterable[Path]) -> Returned:
-    """What the journal and these files call erased, and the database has all the same.
+def find_restored_data(connection: Connection[Any], lists: Iterable[Path]) -> RestoredData:
+    """Find the data that still exists although the audit log or the given files list it as erased.
 
-    The journal alone is not enough: a restored one lacks what was erased after the backup.
+    The audit log alone is not enough: once restored, it lacks the erasures made after the backup.
     """
-    noted = connection.execute(
+    audit_rows = connection.execute(
         "SELECT channel, action, message_ids, messages IS NOT NULL FROM outbox_journal WHERE action = ANY (%s)",
         [[ERASE, FORGET]],
     )
     ids: dict[tuple[str, str], set[UUID]] = {}
-    gone: set[UUID] = set()
-    for one in (*(Listed(*row) for row in noted), *(listed for path in lists for listed in erasure_log.read(path))):
-        ids.setdefault((one.channel, one.action), set()).update(one.ids)
-        gone.update(one.ids if one.finished else ())
-    with patient(connection), connection.transaction():
-        set_for_transaction(connection, {"statement_timeout": "0", **BY_INDEX})
-        return Returned(
-            _there(connection, MAIL, ids.get((MAIL.name, ERASE), ())),
-            _there(connection, EVENTS, ids.get((EVENTS.name, ERASE), ())),
-            say_something(connection, sorted(ids.get((EVENTS.name, FORGET), ()))),
-            frozenset(gone),
+    confirmed: set[UUID] = set()
+    for entry in (
+        *(ErasureEntry(*row) for row in audit_rows),
+        *(listed for path in lists for listed in erasure_log.read_entries(path)),
+    ):
+        ids.setdefault((entry.channel, entry.action), set()).update(entry.ids)
+        confirmed.update(entry.ids if entry.finished else ())
+    with extend_timeout(connection), connection.transaction():
+        set_for_transaction(connection, {"statement_timeout": "0", **INDEX_SCAN_SETTINGS})
+        return RestoredData(
+            _find_existing(connection, MAIL, ids.get((MAIL.name, ERASE), ())),
+            _find_existing(connection, EVENTS, ids.get((EVENTS.name, ERASE), ())),
+            find_events_with_data(connection, sorted(ids.get((EVENTS.name, FORGET), ()))),
+            frozenset(confirmed),
         )
 
 
-def erase(
-    connection: Connection[Any], returned: Returned, *, by: str | None = None, listed_in: str = ""
-) -> erasure.Erased:
-    """Erase it again. What waits to be sent is cancelled first: it had been sent, or given up, when it was erased.
+def erase_restored_data(
+    connection: Connection[Any], restored: RestoredData, *, by: str | None = None, erasure_log_path: str = ""
+) -> erasure.ErasureResult:
+    """Erase restored data. PENDING messages are cancelled first, since they were SENT or FAILED when first erased.
 
-    Where it is not certain that a message had been erased, one that waits stays, and is among the refused.
+    A PENDING message from an interrupted erasure is kept and reported as refused.
     """
     done: list[UUID] = []
     refused: dict[UUID, str] = {}
-    for outbox, ids in ((MAIL, returned.mail), (EVENTS, returned.deliveries)):
-        if waiting := _there(connection, outbox, returned.gone & set(ids), status=Status.PENDING):
-            act_on_all(connection, CANCEL, waiting, by=who(by), reason=_REASON, outbox=outbox)
-        erased = erasure.erase(connection, ids, by=by, reason=_REASON, outbox=outbox, listed_in=listed_in)
+    for outbox, ids in ((MAIL, restored.mail), (EVENTS, restored.deliveries)):
+        if waiting := _find_existing(connection, outbox, restored.confirmed & set(ids), status=Status.PENDING):
+            apply_bulk_action(connection, CANCEL, waiting, by=validate_actor(by), reason=_REASON, outbox=outbox)
+        erased = erasure.erase_messages(
+            connection, ids, by=by, reason=_REASON, outbox=outbox, erasure_log_path=erasure_log_path
+        )
         done += erased.done
         refused |= erased.refused
-    if returned.events:
-        forgotten = forget_again(connection, returned.events, by=by, reason=_REASON, listed_in=listed_in)
-        done += forgotten
-        left = set(returned.events) - set(forgotten)
-        refused |= dict.fromkeys(sorted(left), "the event waits for a destination: run this again when it is through")
-    return erasure.Erased(done, refused, [])
+    if restored.events:
+        erased_events = erase_events_by_id(
+            connection, restored.events, by=by, reason=_REASON, erasure_log_path=erasure_log_path
+        )
+        done += erased_events
+        remaining = set(restored.events) - set(erased_events)
+        refused |= dict.fromkeys(
+            sorted(remaining), "the event has a pending delivery: run this again after it finishes"
+        )
+    return erasure.ErasureResult(done, refused, [])
 
 
-def _there(
+def _find_existing(
     connection: Connection[Any], outbox: Outbox, ids: Iterable[UUID], status: Status | None = None
 ) -> list[UUID]:
-    """Those that the table has, or without a ``status`` the archive."""
+    """Return the ids that exist in the table with ``status``, or, without a status, in the table or the archive."""
     query = f"SELECT id FROM {outbox.table} WHERE id = ANY (%(ids)s)"
     query += (
         f" AND status = '{status}'" if status else f" UNION SELECT id FROM {outbox.archive} WHERE id = ANY (%(ids)s)"
     )
     found: list[UUID] = []
-    for some in erasure.batches(sorted(ids)):
-        found += [id_ for (id_,) in connection.execute(query, {"ids": some})]
+    for batch in erasure.split_into_batches(sorted(ids)):
+        found += [id_ for (id_,) in connection.execute(query, {"ids": batch})]
     return found

@@ -1,4 +1,4 @@
-"""What each part of the outbox may do in PostgreSQL. The SQL of its roles and the reference come from this table."""
+"""The PostgreSQL privileges of each component. The roles SQL and its documentation are generated from them."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from outbox_mail.errors import UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.schema.search_path import identifier
+from outbox_mail.operations.schema.search_path import quote_schema
 from outbox_mail.outbox.db.locks import AdvisoryLock
 
 PREFIX: Final = "outbox_"
-_LONGEST_PREFIX: Final = 40
+_MAX_PREFIX_CHARS: Final = 40
 
 
-class Right(NamedTuple):
-    """Some privileges on each of these tables; on some columns alone, if there are any."""
+class Grant(NamedTuple):
+    """Privileges on each of ``tables``, restricted to ``columns`` if any are given."""
 
     privileges: str
     tables: tuple[str, ...]
@@ -29,20 +29,20 @@ class Right(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
-    """Who has a role of its own."""
+class DatabaseRole:
+    """The database role of one component."""
 
-    does: str
-    never: str
-    """What it can't do, though another part can."""
-    rights: tuple[Right, ...]
+    used_by: str
+    restrictions: str
+    """A description of what this role cannot do but other roles can."""
+    grants: tuple[Grant, ...]
     commands: tuple[str, ...] = ()
-    """Those that need its login. The others are for the console's."""
+    """The commands that require this role. Unlisted commands require the console role."""
 
 
 _READ: Final = "SELECT"
-_ADD: Final = "SELECT, INSERT"
-_KEEP: Final = "SELECT, INSERT, UPDATE"
+_READ_INSERT: Final = "SELECT, INSERT"
+_READ_WRITE: Final = "SELECT, INSERT, UPDATE"
 _ALL: Final = "SELECT, INSERT, UPDATE, DELETE"
 
 _MESSAGES: Final = (MAIL.table, EVENTS.table)
@@ -51,11 +51,11 @@ _ATTEMPTS: Final = (MAIL.attempts, EVENTS.attempts)
 _HOLDS: Final = (MAIL.holds, EVENTS.holds)
 _ROUTES: Final = ("outbox_event_routes",)
 _SEARCH: Final = ("email_search", "email_search_progress")
-_STORED: Final = ("email_template_versions", "email_template_files", "email_template_activations")
-_SENT: Final = ("email_sent_templates", "email_sent_template_files")
+_STORED_TEMPLATES: Final = ("email_template_versions", "email_template_files", "email_template_activations")
+_SENT_TEMPLATES: Final = ("email_sent_templates", "email_sent_template_files")
 
-# The columns of both channels that say how a message stands.
-_STANDING: Final = (
+# The columns that describe a message's state in both channels.
+_STATE_COLUMNS: Final = (
     "id",
     "status",
     "priority",
@@ -83,10 +83,10 @@ _STANDING: Final = (
     "failure_history",
     "refund_claim",
 )
-_OF_MAIL: Final = ("template", "template_version")
-_OF_DELIVERIES: Final = ("event_id", "destination", "type", "entity_type", "entity_id", "blocks")
-# Who gets it, and what was said about that. Not what the mail says.
-_RECIPIENTS: Final = (
+_EMAIL_COLUMNS: Final = ("template", "template_version")
+_DELIVERY_COLUMNS: Final = ("event_id", "destination", "type", "entity_type", "entity_id", "blocks")
+# Recipients and provider responses, but not the email's content.
+_RECIPIENT_COLUMNS: Final = (
     "to",
     "cc",
     "bcc",
@@ -101,8 +101,8 @@ _RECIPIENTS: Final = (
     "provider_message_id",
     "outcomes",
 )
-_ANSWERS: Final = ("idempotency_key", "error_message", "provider_message_id", "outcomes")
-_EMITTED: Final = (
+_RESPONSE_COLUMNS: Final = ("idempotency_key", "error_message", "provider_message_id", "outcomes")
+_EMIT_COLUMNS: Final = (
     "id",
     "type",
     "version",
@@ -114,10 +114,10 @@ _EMITTED: Final = (
     "idempotency_key",
     "trace_context",
 )
-_EVENT: Final = (*_EMITTED, "position", "created_at", "routed_at")
+_EVENT_COLUMNS: Final = (*_EMIT_COLUMNS, "position", "created_at", "routed_at")
 
-# What the way of a message changes.
-_MOVED: Final = (
+# The columns that change during delivery.
+_TRANSITION_COLUMNS: Final = (
     "status",
     "due_at",
     "expires_at",
@@ -140,8 +140,8 @@ _MOVED: Final = (
     "provider_message_id",
     "outcomes",
 )
-# As much of it as the relay does: it publishes, parks, and ends what has expired.
-_HINTED: Final = (
+# The subset that the relay changes when it publishes, parks and expires messages.
+_RELAY_UPDATE_COLUMNS: Final = (
     "status",
     "published_at",
     "locked_at",
@@ -151,49 +151,49 @@ _HINTED: Final = (
     "error_message",
     "hold_id",
 )
-_MOVES: Final = (
-    Right("UPDATE", (MAIL.table,), (*_MOVED, "template_version")),
-    Right("UPDATE", (EVENTS.table,), (*_MOVED, "blocks")),
+_TRANSITION_GRANTS: Final = (
+    Grant("UPDATE", (MAIL.table,), (*_TRANSITION_COLUMNS, "template_version")),
+    Grant("UPDATE", (EVENTS.table,), (*_TRANSITION_COLUMNS, "blocks")),
 )
 
 _PRODUCER: Final = (
-    Right("INSERT", (MAIL.table,), (*EMAIL_MESSAGES.types, "due_at", "ordering_seq")),
-    # By these a request is known whose idempotency key comes back.
-    Right(_READ, (MAIL.table,), ("id", "idempotency_key", "template", "to", "cc", "bcc")),
-    Right("INSERT", ("outbox_events",), (*_EMITTED, "data")),
-    Right(_READ, ("outbox_events",), ("id", "idempotency_key", "type", "entity_type", "entity_id")),
-    Right(_KEEP, ("outbox_event_entities",)),
-    Right(_READ, ("outbox_relay_state",)),
-    Right("USAGE", (f"SEQUENCE {TURN_SEQUENCE}",)),
-    Right(_ALL, ("outbox_inbox",)),
+    Grant("INSERT", (MAIL.table,), (*EMAIL_MESSAGES.types, "due_at", "ordering_seq")),
+    # Needed to recognise a repeated request by its idempotency key.
+    Grant(_READ, (MAIL.table,), ("id", "idempotency_key", "template", "to", "cc", "bcc")),
+    Grant("INSERT", ("outbox_events",), (*_EMIT_COLUMNS, "data")),
+    Grant(_READ, ("outbox_events",), ("id", "idempotency_key", "type", "entity_type", "entity_id")),
+    Grant(_READ_WRITE, ("outbox_event_entities",)),
+    Grant(_READ, ("outbox_relay_state",)),
+    Grant("USAGE", (f"SEQUENCE {TURN_SEQUENCE}",)),
+    Grant(_ALL, ("outbox_inbox",)),
 )
 
 _RELAY: Final = (
-    Right(_READ, (MAIL.table,), (*_STANDING, *_OF_MAIL)),
-    Right(_READ, (EVENTS.table,), (*_STANDING, *_OF_DELIVERIES)),
-    Right("UPDATE", _MESSAGES, _HINTED),
-    Right("INSERT", (EVENTS.table,), (*_STANDING, *_OF_DELIVERIES)),
-    Right(_READ, ("outbox_events",), _EVENT),
-    Right("UPDATE", ("outbox_events",), ("routed_at",)),
-    Right(_ALL, (*_HOLDS, "outbox_processes")),
-    Right(_KEEP, ("outbox_relay_state", "outbox_journal")),
-    Right(_READ, ("outbox_minutes", VERSION_TABLE)),
-    Right(_ADD, _ROUTES),
-    Right("UPDATE", _ROUTES, ("retired_at", "backfill_cursor")),
+    Grant(_READ, (MAIL.table,), (*_STATE_COLUMNS, *_EMAIL_COLUMNS)),
+    Grant(_READ, (EVENTS.table,), (*_STATE_COLUMNS, *_DELIVERY_COLUMNS)),
+    Grant("UPDATE", _MESSAGES, _RELAY_UPDATE_COLUMNS),
+    Grant("INSERT", (EVENTS.table,), (*_STATE_COLUMNS, *_DELIVERY_COLUMNS)),
+    Grant(_READ, ("outbox_events",), _EVENT_COLUMNS),
+    Grant("UPDATE", ("outbox_events",), ("routed_at",)),
+    Grant(_ALL, (*_HOLDS, "outbox_processes")),
+    Grant(_READ_WRITE, ("outbox_relay_state", "outbox_journal")),
+    Grant(_READ, ("outbox_minutes", VERSION_TABLE)),
+    Grant(_READ_INSERT, _ROUTES),
+    Grant("UPDATE", _ROUTES, ("retired_at", "backfill_cursor")),
 )
 
 _WORKER: Final = (
-    Right("SELECT, DELETE", (*_MESSAGES, "outbox_events")),
-    *_MOVES,
-    # Secret ones leave the row when its mail is SENT.
-    Right("UPDATE", (MAIL.table,), ("parameters",)),
-    Right("UPDATE", ("outbox_events",), ("routed_at",)),
-    Right(_ADD, (*_ATTEMPTS, *_ROUTES)),
-    Right("UPDATE", _ROUTES, ("retired_at",)),
-    Right(_KEEP, (*_ARCHIVES, "outbox_journal")),
-    # Of templates that say how long their messages are kept.
-    Right("DELETE", (MAIL.archive,)),
-    Right(
+    Grant("SELECT, DELETE", (*_MESSAGES, "outbox_events")),
+    *_TRANSITION_GRANTS,
+    # Sensitive parameters are removed when the email is SENT.
+    Grant("UPDATE", (MAIL.table,), ("parameters",)),
+    Grant("UPDATE", ("outbox_events",), ("routed_at",)),
+    Grant(_READ_INSERT, (*_ATTEMPTS, *_ROUTES)),
+    Grant("UPDATE", _ROUTES, ("retired_at",)),
+    Grant(_READ_WRITE, (*_ARCHIVES, "outbox_journal")),
+    # Needed for templates with their own retention period.
+    Grant("DELETE", (MAIL.archive,)),
+    Grant(
         _ALL,
         (
             *_HOLDS,
@@ -202,140 +202,156 @@ _WORKER: Final = (
             "outbox_provider_records",
             *_SEARCH,
             "email_files_to_remove",
-            *_SENT,
+            *_SENT_TEMPLATES,
             "email_template_retention",
         ),
     ),
-    Right(_READ, (*_STORED, "outbox_relay_state", VERSION_TABLE)),
+    Grant(_READ, (*_STORED_TEMPLATES, "outbox_relay_state", VERSION_TABLE)),
 )
 
 _SUPPORT: Final = (
-    Right(_READ, (MAIL.table,), (*_STANDING, *_OF_MAIL, *_RECIPIENTS)),
-    Right(_READ, (MAIL.archive,), (*_STANDING, *_OF_MAIL, *_RECIPIENTS, "archived_at")),
-    Right(_READ, (EVENTS.table,), (*_STANDING, *_OF_DELIVERIES, *_ANSWERS)),
-    Right(_READ, (EVENTS.archive,), (*_STANDING, *_OF_DELIVERIES, *_ANSWERS, "archived_at")),
-    Right(_READ, ("outbox_events",), _EVENT),
-    Right(
+    Grant(_READ, (MAIL.table,), (*_STATE_COLUMNS, *_EMAIL_COLUMNS, *_RECIPIENT_COLUMNS)),
+    Grant(_READ, (MAIL.archive,), (*_STATE_COLUMNS, *_EMAIL_COLUMNS, *_RECIPIENT_COLUMNS, "archived_at")),
+    Grant(_READ, (EVENTS.table,), (*_STATE_COLUMNS, *_DELIVERY_COLUMNS, *_RESPONSE_COLUMNS)),
+    Grant(_READ, (EVENTS.archive,), (*_STATE_COLUMNS, *_DELIVERY_COLUMNS, *_RESPONSE_COLUMNS, "archived_at")),
+    Grant(_READ, ("outbox_events",), _EVENT_COLUMNS),
+    Grant(
         _READ,
         (*_ATTEMPTS, *_HOLDS, *_SEARCH, "outbox_journal", "outbox_minutes", "outbox_processes", "outbox_relay_state"),
     ),
-    Right(_READ, (*_ROUTES, VERSION_TABLE)),
+    Grant(_READ, (*_ROUTES, VERSION_TABLE)),
 )
 
 _CONSOLE: Final = (
-    Right("SELECT, DELETE", (*_MESSAGES, *_ATTEMPTS, *_ARCHIVES, *_SEARCH)),
-    *_MOVES,
-    Right("INSERT", (EVENTS.table,), (*_STANDING, *_OF_DELIVERIES, "error_message")),
-    Right("UPDATE", (EVENTS.archive,), ("error_message", "outcomes")),
-    Right(_READ, ("outbox_events",)),
-    Right("UPDATE", ("outbox_events",), ("data", "trace_context", "routed_at")),
-    Right("UPDATE", ("email_search_progress",)),
-    Right(_ALL, _HOLDS),
-    Right(_READ, _ROUTES),
-    Right("UPDATE", _ROUTES, ("retired_at",)),
-    Right(_KEEP, ("outbox_journal", "email_files_to_remove")),
-    Right(_READ, (*_STORED, *_SENT, "outbox_minutes", "outbox_processes", "outbox_relay_state", VERSION_TABLE)),
-    Right("INSERT", ("email_template_activations",)),
+    Grant("SELECT, DELETE", (*_MESSAGES, *_ATTEMPTS, *_ARCHIVES, *_SEARCH)),
+    *_TRANSITION_GRANTS,
+    Grant("INSERT", (EVENTS.table,), (*_STATE_COLUMNS, *_DELIVERY_COLUMNS, "error_message")),
+    Grant("UPDATE", (EVENTS.archive,), ("error_message", "outcomes")),
+    Grant(_READ, ("outbox_events",)),
+    Grant("UPDATE", ("outbox_events",), ("data", "trace_context", "routed_at")),
+    Grant("UPDATE", ("email_search_progress",)),
+    Grant(_ALL, _HOLDS),
+    Grant(_READ, _ROUTES),
+    Grant("UPDATE", _ROUTES, ("retired_at",)),
+    Grant(_READ_WRITE, ("outbox_journal", "email_files_to_remove")),
+    Grant(
+        _READ,
+        (
+            *_STORED_TEMPLATES,
+            *_SENT_TEMPLATES,
+            "outbox_minutes",
+            "outbox_processes",
+            "outbox_relay_state",
+            VERSION_TABLE,
+        ),
+    ),
+    Grant("INSERT", ("email_template_activations",)),
 )
 
-PARTS: Final[Mapping[str, Part]] = {
-    "producer": Part(
-        "Your applications: `enqueue`, `emit`, and the inbox of events that they receive",
-        "reads no parameters and no data of events, and changes no message",
+DATABASE_ROLES: Final[Mapping[str, DatabaseRole]] = {
+    "producer": DatabaseRole(
+        "Your applications: `enqueue`, `emit`, and the inbox for received events",
+        "cannot read parameters or event data, or change messages",
         _PRODUCER,
         ("send-test",),
     ),
-    "api": Part(
-        "`outbox-mail api`, which also tells how messages stand",
-        "reads no parameters and no data of events, and changes no message",
-        (*_PRODUCER, *_SUPPORT, Right(_READ, _STORED)),
+    "api": DatabaseRole(
+        "`outbox-mail api`, which also reports message status",
+        "cannot read parameters or event data, or change messages",
+        (*_PRODUCER, *_SUPPORT, Grant(_READ, _STORED_TEMPLATES)),
         ("api",),
     ),
-    "relay": Part(
-        "`outbox-mail relay`", "reads no addresses, no parameters and no data of events", _RELAY, ("relay", "run")
+    "relay": DatabaseRole(
+        "`outbox-mail relay`", "cannot read addresses, parameters or event data", _RELAY, ("relay", "run")
     ),
-    "worker": Part(
-        "`outbox-mail worker`, which also does the jobs that beat plans",
-        "writes no message, and changes neither its addresses nor its template",
+    "worker": DatabaseRole(
+        "`outbox-mail worker`, which also runs the periodic jobs that beat schedules",
+        "cannot create messages, or change their addresses or template",
         _WORKER,
         ("worker", "doctor", "encrypt", "run"),
     ),
-    "beat": Part("`outbox-mail beat`", "reads no message", (Right(_ALL, ("outbox_processes",)),), ("beat", "run")),
-    "console": Part(
-        "`outbox-mail console`, and people who act by commands",
-        "writes no mail, changes neither its addresses nor its parameters, and stores no template",
+    "beat": DatabaseRole(
+        "`outbox-mail beat`", "cannot read messages", (Grant(_ALL, ("outbox_processes",)),), ("beat", "run")
+    ),
+    "console": DatabaseRole(
+        "`outbox-mail console`, and operators who use the CLI",
+        "cannot create emails, change their addresses or parameters, or store templates",
         _CONSOLE,
     ),
-    "support": Part(
-        "People who look for messages by commands such as `list` and `show`",
-        "reads no parameters and no data of events, and changes nothing",
+    "support": DatabaseRole(
+        "Support staff who look up messages with commands such as `list` and `show`",
+        "cannot read parameters or event data, or change anything",
         _SUPPORT,
     ),
-    "author": Part(
-        "People who store templates in the database",
-        "reads no message, and changes no version that is there",
-        (Right(_ADD, (*_STORED, "outbox_journal")),),
+    "author": DatabaseRole(
+        "Authors who store templates in the database",
+        "cannot read messages or change existing template versions",
+        (Grant(_READ_INSERT, (*_STORED_TEMPLATES, "outbox_journal")),),
         ("templates",),
     ),
 }
-"""By the name of its role, without the prefix."""
+"""The roles, keyed by name without the prefix."""
 
 
-def roles_for(command: str) -> str:
-    """Of which roles the login of a command must be a member, by their usual names."""
-    names = [name for name, part in PARTS.items() if command in part.commands] or ["console"]
+def describe_required_roles(command: str) -> str:
+    """Return the default names of the database roles that ``command`` requires, as a phrase."""
+    names = [name for name, definition in DATABASE_ROLES.items() if command in definition.commands] or ["console"]
     return " and ".join(f"{PREFIX}{name}" for name in names)
 
 
 def roles_sql(schema: str = "", *, prefix: str | None = None) -> str:
-    """The SQL that makes the roles and gives each its rights, and no others on the outbox's tables.
+    """Return the SQL that creates the roles and grants each exactly the privileges it needs on the outbox tables.
 
-    It may run again at any time. Needs no database. Raises ``UsageError`` for a prefix that PostgreSQL would not take
-    as it is.
+    The SQL is idempotent. Does not connect to a database. Raises ``UsageError`` if ``prefix`` is not valid in an
+    unquoted role name.
     """
     prefix = PREFIX if prefix is None else prefix
-    if not re.fullmatch(rf"[a-z_][a-z0-9_]{{0,{_LONGEST_PREFIX - 1}}}", prefix) or prefix.startswith("pg_"):
-        raise UsageError("prefix", f"{prefix[:50]!r} can't begin a role's name", "Write small letters, digits and _")
-    return "\n\n".join(_statements(schema, prefix)) + "\n"
+    if not re.fullmatch(rf"[a-z_][a-z0-9_]{{0,{_MAX_PREFIX_CHARS - 1}}}", prefix) or prefix.startswith("pg_"):
+        raise UsageError(
+            "prefix", f"{prefix[:50]!r} is not a valid role name prefix", "Use lowercase letters, digits and _"
+        )
+    return "\n\n".join(_generate_statements(schema, prefix)) + "\n"
 
 
-def _statements(schema: str, prefix: str) -> Iterator[str]:
-    roles = [f"{prefix}{name}" for name in PARTS]
-    everybody = ", ".join(roles)
-    objects = sorted({table for part in PARTS.values() for right in part.rights for table in right.tables})
-    yield _HEAD.format(prefix=prefix)
+def _generate_statements(schema: str, prefix: str) -> Iterator[str]:
+    roles = [f"{prefix}{name}" for name in DATABASE_ROLES]
+    all_roles = ", ".join(roles)
+    objects = sorted(
+        {table for definition in DATABASE_ROLES.values() for grant in definition.grants for table in grant.tables}
+    )
+    yield _HEADER_SQL.format(prefix=prefix)
     yield "BEGIN;"
     if schema:
-        yield f"SET LOCAL search_path = {identifier(schema)};"
-    yield _CREATE.format(lock=AdvisoryLock.ROLES, roles=", ".join(f"'{role}'" for role in roles))
+        yield f"SET LOCAL search_path = {quote_schema(schema)};"
+    yield _CREATE_ROLES_SQL.format(lock=AdvisoryLock.ROLES, roles=", ".join(f"'{role}'" for role in roles))
     tables = ", ".join(name for name in objects if " " not in name)
-    yield _wrapped(f"REVOKE ALL ON {tables} FROM {everybody};")
-    yield _wrapped(f"REVOKE ALL ON SEQUENCE {TURN_SEQUENCE} FROM {everybody};")
-    for name, part in PARTS.items():
-        grants = (_grant(right, f"{prefix}{name}") for right in part.rights)
-        yield "\n".join([f"-- {prefix}{name} {part.never}.", *grants])
+    yield _wrap_sql(f"REVOKE ALL ON {tables} FROM {all_roles};")
+    yield _wrap_sql(f"REVOKE ALL ON SEQUENCE {TURN_SEQUENCE} FROM {all_roles};")
+    for name, definition in DATABASE_ROLES.items():
+        grants = (_grant_sql(grant, f"{prefix}{name}") for grant in definition.grants)
+        yield "\n".join([f"-- {prefix}{name} {definition.restrictions}.", *grants])
     yield "COMMIT;"
 
 
-def _grant(right: Right, role: str) -> str:
-    columns = ", ".join(f'"{name}"' if name == "to" else name for name in dict.fromkeys(right.columns))
-    what = f"{right.privileges} ({columns})" if columns else right.privileges
-    return _wrapped(f"GRANT {what} ON {', '.join(right.tables)} TO {role};")
+def _grant_sql(grant: Grant, role: str) -> str:
+    columns = ", ".join(f'"{name}"' if name == "to" else name for name in dict.fromkeys(grant.columns))
+    privileges = f"{grant.privileges} ({columns})" if columns else grant.privileges
+    return _wrap_sql(f"GRANT {privileges} ON {', '.join(grant.tables)} TO {role};")
 
 
-def _wrapped(statement: str) -> str:
+def _wrap_sql(statement: str) -> str:
     return textwrap.fill(statement, 120, subsequent_indent="    ", break_long_words=False, break_on_hyphens=False)
 
 
-_HEAD: Final = """\
--- Roles for the parts of outbox-mail, each with the rights that its work needs. Run this as the owner of the tables,
--- who must be allowed to create roles when it runs for the first time. Run it again after each upgrade.
+_HEADER_SQL: Final = """\
+-- Least-privilege roles for the components of outbox-mail. Run this as the owner of the tables, who must be allowed
+-- to create roles on the first run. Run it again after each upgrade.
 --
--- Nobody can log in as these roles. Give each program a login of its own, which is a member:
+-- These roles cannot log in. Give each program its own login role and make that a member:
 --     CREATE ROLE shop LOGIN PASSWORD '…' IN ROLE {prefix}producer;
---     GRANT {prefix}producer TO shop;    -- if it is there already"""
+--     GRANT {prefix}producer TO shop;    -- if the role already exists"""
 
-_CREATE: Final = """\
+_CREATE_ROLES_SQL: Final = """\
 DO $$
 DECLARE
     part text;

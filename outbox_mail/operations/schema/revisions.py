@@ -1,4 +1,4 @@
-"""The migrations: where they are, which a database still lacks, and how a team's own Alembic runs them."""
+"""Locate the migrations, list the pending ones, and run them from an application's own Alembic revision."""
 
 from __future__ import annotations
 
@@ -17,117 +17,121 @@ from sqlalchemy import Connection
 import outbox_mail
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
-from outbox_mail.operations.schema.search_path import Ask, chosen, identifier
+from outbox_mail.operations.schema.search_path import QueryRunner, quote_schema, resolve_schema
 from outbox_mail.operations.schema.version_check import read_versions
 
-_BY_REVISIONS: Final = "kept by the revisions of the application"
-"""The comment on the version table by which others know that it is so."""
+_APPLICATION_MANAGED_COMMENT: Final = "kept by the revisions of the application"
+"""The comment on the version table that marks the schema as managed by the application's Alembic."""
 
 
 @dataclass(frozen=True, slots=True)
 class Revision:
-    """One migration: its number and what it does."""
+    """A migration's revision id and title."""
 
     id: str
     title: str
 
 
-def migrations_folder() -> Path:
-    """Where the migrations are: inside the installed package, or beside it in a checkout."""
+def find_migrations_folder() -> Path:
+    """Return the migrations folder, which is inside the installed package or next to it in a checkout."""
     package = Path(outbox_mail.__file__).parent
     for folder in (package / "migrations", package.parent / "migrations"):
         if (folder / "env.py").is_file():
             return folder
-    raise MigrationError(f"migrations: not found in {package}. Install the package again; its files are not complete")
+    raise MigrationError(f"migrations: not found in {package}. The installation is incomplete; reinstall the package")
 
 
-def after(done: Sequence[str]) -> list[Revision]:
-    """The migrations that come after the version ``done``, oldest first.
+def list_revisions_after(applied: Sequence[str]) -> list[Revision]:
+    """Return the migrations that follow the ``applied`` revision, oldest first.
 
-    Raises ``MigrationError`` for a version that is newer than this program.
+    Raises ``MigrationError`` if that revision is newer than this release.
     """
-    return [Revision(script.revision, script.doc) for script in _scripts_after(done)]
+    return [Revision(script.revision, script.doc) for script in _list_scripts_after(applied)]
 
 
-def to_run(ask: Ask, waiting: Sequence[Revision]) -> str:
-    """What a person does to have them run."""
-    if not is_kept_by_revisions(ask):
+def format_upgrade_advice(run_query: QueryRunner, pending: Sequence[Revision]) -> str:
+    """Return instructions for applying the pending migrations."""
+    if not is_managed_by_application(run_query):
         return "Run outbox-mail migrate"
-    return f"Give your own Alembic a revision with {call_for(ask, waiting)}, and run it"
+    return f"Add a revision that calls {format_upgrade_call(run_query, pending)} to your Alembic migrations and run it"
 
 
-def is_kept_by_revisions(ask: Ask) -> bool:
-    """Whether a team's own Alembic makes the tables, by ``outbox_mail.alembic.upgrade``."""
-    return list(ask(f"SELECT obj_description(to_regclass('{VERSION_TABLE}'), 'pg_class')")) == [_BY_REVISIONS]
+def is_managed_by_application(run_query: QueryRunner) -> bool:
+    """Return whether the application's Alembic manages the tables through ``outbox_mail.alembic.upgrade``."""
+    return list(run_query(f"SELECT obj_description(to_regclass('{VERSION_TABLE}'), 'pg_class')")) == [
+        _APPLICATION_MANAGED_COMMENT
+    ]
 
 
-def call_for(ask: Ask, revisions: Sequence[Revision]) -> str:
-    """What runs them in a team's revision."""
+def format_upgrade_call(run_query: QueryRunner, revisions: Sequence[Revision]) -> str:
+    """Return the source of the ``upgrade`` call that applies ``revisions`` from an application's revision."""
     arguments = [f'"{revisions[-1].id}"']
-    if before := [revision.id for revision in after([]) if revision.id < revisions[0].id]:
+    if before := [revision.id for revision in list_revisions_after([]) if revision.id < revisions[0].id]:
         arguments.append(f'since="{before[-1]}"')
-    schema = chosen(ask, "")
-    if [schema] != list(ask("SELECT quote_ident(current_schema())")):
+    schema = resolve_schema(run_query, "")
+    if [schema] != list(run_query("SELECT quote_ident(current_schema())")):
         arguments.append(f'schema="{schema}"')
     return f"outbox_mail.alembic.upgrade({', '.join(arguments)})"
 
 
-def run_within(version: str, *, since: str | None, schema: str) -> None:
-    """Run what is missing up to ``version``, with the operations and in the transaction of a team's own revision."""
+def run_in_application_revision(version: str, *, since: str | None, schema: str) -> None:
+    """Apply pending migrations up to ``version`` in the context and transaction of the application's revision."""
     context = op.get_context()
-    if version not in {revision.id for revision in after([])}:
-        raise MigrationError(f"migrations: this version of outbox-mail has no {version}. Upgrade the package first")
-    # What else their revision makes goes where it went before.
+    if version not in {revision.id for revision in list_revisions_after([])}:
+        raise MigrationError(
+            f"migrations: this version of outbox-mail has no revision {version}. Upgrade the package first"
+        )
+    # Save the search_path, so that the rest of the application's revision is unaffected.
     op.execute("SELECT set_config('outbox_mail.search_path', current_setting('search_path'), true)")
-    done = [since] if since else []
+    applied = [since] if since else []
     if not context.as_sql:
-        done = enter(op.get_bind(), schema)
+        applied = enter_schema(op.get_bind(), schema)
     elif schema:
-        op.execute(f"SET LOCAL search_path = {identifier(schema)}")
+        op.execute(f"SET LOCAL search_path = {quote_schema(schema)}")
     if schema:
-        op.execute(f"CREATE SCHEMA IF NOT EXISTS {identifier(schema)}")
-    # A naming convention of theirs would give constraints other names than later migrations and doctor look for.
-    theirs = context.opts.get("target_metadata")
+        op.execute(f"CREATE SCHEMA IF NOT EXISTS {quote_schema(schema)}")
+    # The application's naming convention would change the constraint names that later migrations and doctor expect.
+    application_metadata = context.opts.get("target_metadata")
     context.opts["target_metadata"] = None
     try:
-        for script in _scripts_after(done):
+        for script in _list_scripts_after(applied):
             if script.revision <= version:
                 script.module.upgrade()
-                done = [script.revision]
+                applied = [script.revision]
     finally:
-        context.opts["target_metadata"] = theirs
+        context.opts["target_metadata"] = application_metadata
     op.execute(
         f"""CREATE TABLE IF NOT EXISTS {VERSION_TABLE} (
                 version_num VARCHAR(32) NOT NULL CONSTRAINT {VERSION_TABLE}_pkc PRIMARY KEY)"""
     )
     op.execute(f"DELETE FROM {VERSION_TABLE}")
-    op.execute(f"INSERT INTO {VERSION_TABLE} VALUES ('{done[0]}')")
-    op.execute(f"COMMENT ON TABLE {VERSION_TABLE} IS '{_BY_REVISIONS}'")
+    op.execute(f"INSERT INTO {VERSION_TABLE} VALUES ('{applied[0]}')")
+    op.execute(f"COMMENT ON TABLE {VERSION_TABLE} IS '{_APPLICATION_MANAGED_COMMENT}'")
     op.execute("SELECT set_config('search_path', current_setting('outbox_mail.search_path'), true)")
 
 
-def enter(connection: Connection, schema: str = "") -> list[str]:
+def enter_schema(connection: Connection, schema: str = "") -> list[str]:
     """Switch the transaction to ``schema``, by default the one with the outbox tables, and return its revision."""
 
-    def ask(query: str) -> Sequence[Any]:
+    def run_query(query: str) -> Sequence[Any]:
         return connection.exec_driver_sql(query).scalars().all()
 
-    if where := chosen(ask, schema):
-        connection.exec_driver_sql(f"SET LOCAL search_path = {where}")
-    return read_versions(ask)
+    if quoted_schema := resolve_schema(run_query, schema):
+        connection.exec_driver_sql(f"SET LOCAL search_path = {quoted_schema}")
+    return read_versions(run_query)
 
 
-def _scripts_after(done: Sequence[str]) -> list[Script]:
+def _list_scripts_after(applied: Sequence[str]) -> list[Script]:
     config = Config()
-    # Alembic reads % in options as interpolation.
-    config.set_main_option("script_location", str(migrations_folder()).replace("%", "%%"))
+    # Alembic treats % in options as interpolation.
+    config.set_main_option("script_location", str(find_migrations_folder()).replace("%", "%%"))
     scripts = ScriptDirectory.from_config(config)
     try:
-        known = {script.revision for script in scripts.iterate_revisions(tuple(done), "base")} if done else set()
+        known = {script.revision for script in scripts.iterate_revisions(tuple(applied), "base")} if applied else set()
     except (CommandError, RevisionError):
         raise MigrationError(
-            f"database: it was migrated to {', '.join(done)}, which this version does not know. "
+            f"database: the schema is at revision {', '.join(applied)}, which is unknown to this release. "
             "Use the version of outbox-mail that migrated it, or a newer one"
         ) from None
-    every = reversed(list(scripts.walk_revisions("base", "heads")))
-    return [script for script in every if script.revision not in known]
+    all_scripts = reversed(list(scripts.walk_revisions("base", "heads")))
+    return [script for script in all_scripts if script.revision not in known]

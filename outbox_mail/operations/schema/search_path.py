@@ -1,4 +1,4 @@
-"""Which PostgreSQL schema has the tables. Migrations work in it; everybody else finds it by the ``search_path``."""
+"""Locate the schema that contains the tables. Migrations select it explicitly; other code uses the ``search_path``."""
 
 from __future__ import annotations
 
@@ -8,43 +8,43 @@ from typing import Any, Final
 
 from outbox_mail.errors import MigrationError, UsageError
 
-Ask = Callable[[str], Sequence[Any]]
+QueryRunner = Callable[[str], Sequence[Any]]
 """Runs a query and returns the first column."""
 
 _TABLE: Final = "outbox_turns"
 
 
-def chosen(ask: Ask, wanted: str) -> str:
-    """Where to work, as an identifier: in ``wanted``, else where the tables are, else empty.
+def resolve_schema(run_query: QueryRunner, requested: str) -> str:
+    """Return the quoted schema to use: ``requested``, or the one that contains the tables, or an empty string.
 
-    Raises ``MigrationError`` when the tables are in another schema than ``wanted``.
+    Raises ``MigrationError`` if the tables already exist in a schema other than ``requested``.
     """
     found = "".join(
-        ask(
+        run_query(
             f"""SELECT quote_ident(nspname) FROM pg_namespace
                 WHERE oid = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass('{_TABLE}'))"""
         )
     )
-    if not wanted:
+    if not requested:
         return found
-    if found and found.strip('"') != wanted:
+    if found and found.strip('"') != requested:
         raise MigrationError(
-            f"database: the tables are in the schema {found} already, not in {wanted}. Leave OUTBOX_MAIL_SCHEMA out, "
-            f"or move each of them first: ALTER TABLE … SET SCHEMA {wanted}"
+            f"database: the tables are already in the schema {found}, not in {requested}. Unset OUTBOX_MAIL_SCHEMA, "
+            f"or move each table first: ALTER TABLE … SET SCHEMA {requested}"
         )
-    return identifier(wanted)
+    return quote_schema(requested)
 
 
-def identifier(name: str) -> str:
-    """A schema's ``name`` for SQL. Raises ``UsageError`` for one that not every setting and URL would take."""
+def quote_schema(name: str) -> str:
+    """Quote a schema name for SQL. Raises ``UsageError`` unless the name is safe to use in all settings and URLs."""
     if not re.fullmatch(r"[a-z_][a-z0-9_]{0,62}", name):
-        raise UsageError("schema", f"{name[:70]!r} is no plain name", "Write small letters, digits and _")
+        raise UsageError("schema", f"{name[:70]!r} is not a valid schema name", "Use lowercase letters, digits and _")
     return f'"{name}"'
 
 
-def path_to_set(ask: Ask, schema: str) -> str | None:
-    """The statement after which all roles find the tables in ``schema``, an identifier; None when this one does."""
-    if list(ask("SELECT to_regclass('email_messages') IS NOT NULL")) == [True]:
+def set_search_path_sql(run_query: QueryRunner, schema: str) -> str | None:
+    """Return the SQL that adds the quoted ``schema`` to the search path, or None if the tables are visible."""
+    if list(run_query("SELECT to_regclass('email_messages') IS NOT NULL")) == [True]:
         return None
-    database, path = ask("SELECT unnest(ARRAY[quote_ident(current_database()), current_setting('search_path')])")
+    database, path = run_query("SELECT unnest(ARRAY[quote_ident(current_database()), current_setting('search_path')])")
     return f"ALTER DATABASE {database} SET search_path = {path}, {schema}"

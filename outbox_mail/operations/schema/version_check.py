@@ -11,7 +11,7 @@ import psycopg
 
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
-from outbox_mail.operations.schema.search_path import Ask
+from outbox_mail.operations.schema.search_path import QueryRunner
 from outbox_mail.outbox.db.connections import open_session
 from outbox_mail.outbox.signals import DatabaseUnavailable, Signals
 
@@ -36,16 +36,16 @@ _LOG_INTERVAL_SECONDS: Final = 30.0
 _log = logging.getLogger(__name__)
 
 
-def read_versions(ask: Ask) -> list[str]:
+def read_versions(run_query: QueryRunner) -> list[str]:
     """Return the database's current revision in a list, which is empty if no migration has run.
 
     The revision is inferred from the system catalog if the role cannot read the version table, or if there is none
     because the application created the tables from their metadata.
     """
-    if any(ask(f"SELECT has_table_privilege(to_regclass('{VERSION_TABLE}'), 'SELECT')")):
-        return list(ask(f"SELECT version_num FROM {VERSION_TABLE}"))
+    if any(run_query(f"SELECT has_table_privilege(to_regclass('{VERSION_TABLE}'), 'SELECT')")):
+        return list(run_query(f"SELECT version_num FROM {VERSION_TABLE}"))
     markers = ", ".join(f"('{version}', '{table}', '{column}')" for version, (table, column) in _MARKERS.items())
-    found = ask(
+    found = run_query(
         f"""SELECT m.version FROM (VALUES {markers}) AS m (version, table_name, column_name)
             JOIN pg_attribute ON attrelid = to_regclass(m.table_name) AND attname = m.column_name"""
     )
@@ -74,7 +74,7 @@ def require_schema(settings: Settings, *, process: str) -> None:
         settings.database_url.get_secret_value(),
         part=f"{process} startup",
         connect_seconds=max(2, round(timeout_seconds)),
-        answer_seconds=timeout_seconds,
+        response_timeout_seconds=timeout_seconds,
     ) as connection:
         if problem := find_schema_problem(connection):
             raise MigrationError(problem)

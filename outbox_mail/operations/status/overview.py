@@ -1,4 +1,4 @@
-"""How the outbox stands, at a cost that does not grow with the table."""
+"""Summarise the state of the outbox, at a cost that does not grow with the table."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from psycopg.rows import args_row, class_row
 from outbox_mail.events.destination_status import Standing, standings, unrouted
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds.pause_resume import Hold, list_holds
-from outbox_mail.operations.row_loading import any_cursor
+from outbox_mail.operations.row_loading import open_tolerant_cursor
 from outbox_mail.operations.status.processes import Process, list_processes
-from outbox_mail.outbox.db.timeouts import bounded
+from outbox_mail.outbox.db.timeouts import read_with_timeout
 from outbox_mail.outbox.records import Outbox
-from outbox_mail.outbox.stats.queue_counts import Counts, ages, count
+from outbox_mail.outbox.stats.queue_counts import QueueCounts, count_by_state, measure_queue_ages
 from outbox_mail.outbox.status import Status
 
 RECENT_FAILURES: Final = 10_000
@@ -27,11 +27,11 @@ TIMEOUT_SECONDS: Final = 10.0
 
 
 @dataclass(frozen=True, slots=True)
-class DeadLetters:
-    """FAILED messages that are likely to have one cause."""
+class DeadLetterGroup:
+    """A group of FAILED messages that probably share a cause."""
 
     provider: str | None
-    """Who refused them, or was to get them; None: none was asked."""
+    """The provider or destination, or None if the messages never reached one."""
     kind: str
     error_code: str
     messages: int
@@ -41,33 +41,33 @@ class DeadLetters:
 
 @dataclass(frozen=True, slots=True)
 class Overview:
-    """How things stand. Ages are in seconds by the database's clock; None where there is no such row."""
+    """A snapshot of the outbox. Ages are in seconds by the database's clock, or None if no such message exists."""
 
     at: datetime
-    counts: Counts
+    counts: QueueCounts
     oldest_due_pending_age_seconds: float | None
-    """Held messages don't count: somebody wanted them to wait."""
+    """Excludes held messages, which are delayed deliberately."""
     oldest_sending_age_seconds: float | None
-    failed_groups: Sequence[DeadLetters]
-    """The newest 10,000 FAILED, the largest group first."""
+    failed_groups: Sequence[DeadLetterGroup]
+    """The newest 10,000 FAILED messages, grouped, with the largest group first."""
     holds: Sequence[Hold]
     destinations: Sequence[Standing]
-    """Those of integration events, whatever the channel."""
+    """The status of each event destination, included for every channel."""
     unrouted_events: int
-    """Emitted, and not seen by a relay yet; counted up to 100,001."""
+    """The number of events that no relay has routed yet, capped at 100,001."""
     processes: Sequence[Process]
-    """They serve all channels."""
+    """The service's processes, which are shared by all channels."""
 
     @property
     def failed_by_code(self) -> Mapping[str, int]:
-        """Of the newest 10,000 FAILED."""
-        found: Counter[str] = Counter()
+        """Counts by error code for the newest 10,000 FAILED messages."""
+        totals: Counter[str] = Counter()
         for group in self.failed_groups:
-            found[group.error_code] += group.messages
-        return dict(found.most_common())
+            totals[group.error_code] += group.messages
+        return dict(totals.most_common())
 
     def as_json(self) -> dict[str, Any]:
-        """As both faces tell it to scripts."""
+        """Return the JSON representation used by the CLI and the console."""
         return {
             "at": self.at,
             "messages": {name.value: number for name, number in self.counts.by_status().items()},
@@ -83,19 +83,21 @@ class Overview:
         }
 
 
-def overview(connection: Connection[Any], outbox: Outbox = MAIL) -> Overview:
-    """Count and measure. Reads partial indexes only, a bounded number of entries of each; locks nothing.
+def read_overview(connection: Connection[Any], outbox: Outbox = MAIL) -> Overview:
+    """Collect counts and ages. Reads a bounded number of partial index entries and takes no locks.
 
-    Raises ``OutboxMailError`` when the database needs longer than 10 s for one of the questions.
+    Raises ``OutboxMailError`` if a query takes more than 10 s.
     """
-    with bounded(connection, TIMEOUT_SECONDS, advice="See what keeps the database busy: outbox-mail doctor"):
-        measured = ages(connection, outbox)
+    with read_with_timeout(
+        connection, TIMEOUT_SECONDS, advice="Run outbox-mail doctor to find out why the database is slow"
+    ):
+        measured = measure_queue_ages(connection, outbox)
         return Overview(
             at=measured.at,
-            counts=count(connection, outbox),
+            counts=count_by_state(connection, outbox),
             oldest_due_pending_age_seconds=measured.oldest_due_pending_seconds,
             oldest_sending_age_seconds=measured.oldest_sending_seconds,
-            failed_groups=_failed_groups(connection, outbox),
+            failed_groups=_group_failures(connection, outbox),
             holds=list_holds(connection, outbox),
             destinations=standings(connection),
             unrouted_events=unrouted(connection).events,
@@ -103,8 +105,8 @@ def overview(connection: Connection[Any], outbox: Outbox = MAIL) -> Overview:
         )
 
 
-class Failed(NamedTuple):
-    """As much of a FAILED message as is nobody's secret."""
+class FailedMessage(NamedTuple):
+    """The non-sensitive fields of a FAILED message."""
 
     id: UUID
     kind: str
@@ -112,9 +114,9 @@ class Failed(NamedTuple):
     failed_at: datetime
 
 
-def newest_failed(connection: Connection[Any], outbox: Outbox = MAIL, *, limit: int) -> list[Failed]:
-    """The latest first."""
-    with any_cursor(connection, args_row(Failed)) as cursor:
+def list_recent_failures(connection: Connection[Any], outbox: Outbox = MAIL, *, limit: int) -> list[FailedMessage]:
+    """Return the most recently failed messages, newest first."""
+    with open_tolerant_cursor(connection, args_row(FailedMessage)) as cursor:
         return cursor.execute(
             f"""SELECT m.id, m.{outbox.kind}, m.error_code, m.failed_at FROM {outbox.table} m
                 WHERE m.status = '{Status.FAILED}' ORDER BY m.failed_at DESC, m.id DESC LIMIT %s""",
@@ -122,9 +124,9 @@ def newest_failed(connection: Connection[Any], outbox: Outbox = MAIL, *, limit: 
         ).fetchall()
 
 
-def _failed_groups(connection: Connection[Any], outbox: Outbox) -> list[DeadLetters]:
+def _group_failures(connection: Connection[Any], outbox: Outbox) -> list[DeadLetterGroup]:
     provider = outbox.route or "provider"
-    with connection.cursor(row_factory=class_row(DeadLetters)) as cursor:
+    with connection.cursor(row_factory=class_row(DeadLetterGroup)) as cursor:
         return cursor.execute(
             f"""SELECT provider, kind, error_code, count(*) AS messages, min(failed_at) AS first_failed_at,
                     max(failed_at) AS last_failed_at

@@ -1,4 +1,4 @@
-"""The relays, workers and beats: who they are, and whether they get anywhere."""
+"""List relay, worker and beat processes and check their heartbeats."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from psycopg.rows import class_row
 
 from outbox_mail.outbox.process_registry import INSTANCE
 
-KINDS: Final = ("relay", "worker", "beat")
-_RUN: Final = "outbox-mail run"
-"""One process that reports as each of the kinds, and has no broker."""
+PROCESS_KINDS: Final = ("relay", "worker", "beat")
+_RUN_COMMAND: Final = "outbox-mail run"
+"""The command for the single process that reports as every kind and needs no broker."""
 
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """One row of ``outbox_processes``: what it last achieved and how long ago by the database's clock."""
+    """A row of ``outbox_processes``: a process's last heartbeat and its age by the database's clock."""
 
     name: str
     kind: str
@@ -32,23 +32,23 @@ class Process:
     details: Mapping[str, Any]
 
     @property
-    def itself(self) -> tuple[object, ...]:
-        """The same for all that one process reports as."""
+    def identity(self) -> tuple[object, ...]:
+        """A key shared by all rows that belong to the same operating system process."""
         return self.host, self.pid, self.details.get(INSTANCE)
 
     @property
     def staging(self) -> str | None:
-        """The rules by which a worker sends that is not in production."""
+        """The worker's staging rules, or None in production."""
         return self.details.get("staging")
 
     @property
-    def said(self) -> str:
-        """What it does, and by which rules it sends."""
+    def activity(self) -> str:
+        """The current activity and any staging rules, for display."""
         return f"{self.doing}; {self.staging}" if self.staging else self.doing
 
 
 def list_processes(connection: Connection[Any]) -> list[Process]:
-    """Every process that reported and did not say good-bye, by kind and name. One that was killed stays listed."""
+    """Return the registered processes, sorted by kind and name. Killed processes remain listed."""
     with connection.cursor(row_factory=class_row(Process)) as cursor:
         return cursor.execute(
             """SELECT name, kind, host, pid, doing, started_at, progress_at,
@@ -58,40 +58,42 @@ def list_processes(connection: Connection[Any]) -> list[Process]:
 
 
 @dataclass(frozen=True, slots=True)
-class Health:
-    """Whether each kind of process makes progress: that it once did, or is merely there, counts for nothing."""
+class ProcessHealth:
+    """Processes by kind, split into alive and stale. A process is alive only if it has recently made progress."""
 
     stale_seconds: float
     alive: Mapping[str, Sequence[Process]]
     stale: Mapping[str, Sequence[Process]]
 
-    def healthy(self, kinds: Sequence[str] = KINDS) -> bool:
-        """At least one process of each kind made progress lately."""
+    def is_healthy(self, kinds: Sequence[str] = PROCESS_KINDS) -> bool:
+        """Return whether at least one process of each kind has a recent heartbeat."""
         return all(self.alive.get(kind) for kind in kinds)
 
-    def command(self, process: Process) -> str:
-        """What starts such a process."""
-        kinds = {each.kind for each in (*_all(self.alive), *_all(self.stale)) if each.itself == process.itself}
-        return _RUN if kinds >= {"relay", "worker"} else f"outbox-mail {process.kind}"
+    def get_start_command(self, process: Process) -> str:
+        """Return the command that starts ``process``."""
+        kinds = {
+            other.kind for other in (*_flatten(self.alive), *_flatten(self.stale)) if other.identity == process.identity
+        }
+        return _RUN_COMMAND if kinds >= {"relay", "worker"} else f"outbox-mail {process.kind}"
 
     @property
     def without_broker(self) -> bool:
-        """Whether all that is at work needs none; while nobody is, all that was at work last."""
-        last = _all(self.alive) or _all(self.stale)
-        return bool(last) and all(self.command(each) == _RUN for each in last)
+        """Whether all live processes run without a broker. If none is alive, the stale ones decide."""
+        last = _flatten(self.alive) or _flatten(self.stale)
+        return bool(last) and all(self.get_start_command(other) == _RUN_COMMAND for other in last)
 
 
-def _all(by_kind: Mapping[str, Sequence[Process]]) -> list[Process]:
+def _flatten(by_kind: Mapping[str, Sequence[Process]]) -> list[Process]:
     return [process for processes in by_kind.values() for process in processes]
 
 
-def health(connection: Connection[Any], *, stale_seconds: float, host: str | None = None) -> Health:
-    """Ask the database for each process's last progress; ``host``: of the processes of this machine alone."""
-    alive: dict[str, list[Process]] = {kind: [] for kind in KINDS}
-    stale: dict[str, list[Process]] = {kind: [] for kind in KINDS}
+def read_process_health(connection: Connection[Any], *, stale_seconds: float, host: str | None = None) -> ProcessHealth:
+    """Classify processes by the age of their last heartbeat. ``host`` restricts the result to one machine."""
+    alive: dict[str, list[Process]] = {kind: [] for kind in PROCESS_KINDS}
+    stale: dict[str, list[Process]] = {kind: [] for kind in PROCESS_KINDS}
     for process in list_processes(connection):
         if host is not None and process.host != host:
             continue
         group = alive if process.idle_seconds <= stale_seconds else stale
         group.setdefault(process.kind, []).append(process)
-    return Health(stale_seconds, alive, stale)
+    return ProcessHealth(stale_seconds, alive, stale)

@@ -1,4 +1,4 @@
-"""The providers of the settings, and how each stands."""
+"""Report the configured providers, their routes and their status."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from psycopg import Connection
 
 from outbox_mail.mail.providers.config import named_providers
 from outbox_mail.mail.providers.url import redact_url
-from outbox_mail.operations.formatting import when
+from outbox_mail.operations.formatting import format_time
 from outbox_mail.operations.holds.pause_resume import Hold, list_holds
 from outbox_mail.operations.holds.scope import Scope
 from outbox_mail.outbox import process_registry
@@ -19,63 +19,71 @@ from outbox_mail.settings import Settings
 
 
 @dataclass(frozen=True, slots=True)
-class NamedProvider:
-    """One provider; ``url`` is without its secrets."""
+class ProviderStatus:
+    """A provider's configuration and active holds. Secrets in ``url`` are redacted."""
 
     name: str
     url: str
     rate_per_second: float | None
     concurrency: int | None
     holds: Sequence[Hold]
-    """What keeps its mail from it just now: a person's pause, or that it fails."""
+    """The active holds on this provider, such as a pause or an open circuit breaker."""
 
     @property
     def limit(self) -> str:
-        """Its limits in words; nothing where it has none."""
+        """The rate and concurrency limits for display, or an empty string if there are none."""
         rate = [f"{self.rate_per_second:g}/s"] if self.rate_per_second else []
-        return ", ".join([*rate, *([f"{self.concurrency} at once"] if self.concurrency else [])])
+        return ", ".join([*rate, *([f"{self.concurrency} concurrent"] if self.concurrency else [])])
 
     @property
-    def standing(self) -> str:
-        """Why its mail waits, since when, and when it is tried again; nothing where it is free."""
+    def hold_summary(self) -> str:
+        """A description of the active holds and the next probe, or an empty string if the provider is available."""
         return "; ".join(
             f"{'paused' if hold.kind == 'pause' else 'in maintenance'} by {hold.held_by}: {hold.reason}"
             if hold.kind != "breaker"
-            else f"fails since {when(hold.created_at)} ({hold.error_code}); next try {when(hold.probe_at)}"
+            else f"failing since {format_time(hold.created_at)} ({hold.error_code}); "
+            f"next probe {format_time(hold.probe_at)}"
             for hold in self.holds
         )
 
 
 @dataclass(frozen=True, slots=True)
-class Way:
-    """One route in words: which mail it is for, and by whom that goes."""
+class RouteDescription:
+    """A route for display: the emails it matches and the providers that send them."""
 
     mail: str
     providers: str
 
 
-def providers(connection: Connection[Any], settings: Settings) -> tuple[list[NamedProvider], list[Way]]:
-    """All providers and routes, in their order. Asks no provider. Raises ``ConfigurationError`` as a worker would.
+def describe_providers(
+    connection: Connection[Any], settings: Settings
+) -> tuple[list[ProviderStatus], list[RouteDescription]]:
+    """Return the providers and routes in order, without contacting any provider.
 
-    Where the settings name none, they are those of the workers of the last day; nobody knows their URLs and routes.
+    If none is configured locally, returns the providers that workers reported in the last day, without URLs or routes.
+    Raises ``ConfigurationError`` if the configuration is invalid.
     """
-    in_force = [hold for hold in list_holds(connection) if hold.active and hold.scope == Scope.PROVIDER]
+    active_holds = [hold for hold in list_holds(connection) if hold.active and hold.scope == Scope.PROVIDER]
     if settings.provider_is_missing:
-        of_workers = process_registry.providers(connection, fresh_seconds=process_registry.FORGOTTEN_AFTER_SECONDS)
-        names = sorted({*of_workers, *(hold.value for hold in in_force)})
-        return [NamedProvider(name, "", None, None, _of(name, in_force)) for name in names], []
-    named = named_providers(settings)
-    found = []
-    for name, url in named.urls.items():
-        limit = named.limits.providers.get(name, Limit())
-        found.append(
-            NamedProvider(name, redact_url(url), limit.rate_per_second, limit.concurrency, _of(name, in_force))
+        reported = process_registry.list_provider_names(connection, fresh_seconds=process_registry.PRUNE_AFTER_SECONDS)
+        names = sorted({*reported, *(hold.value for hold in active_holds)})
+        return [ProviderStatus(name, "", None, None, _filter_holds(name, active_holds)) for name in names], []
+    configured = named_providers(settings)
+    statuses = []
+    for name, url in configured.urls.items():
+        limit = configured.limits.providers.get(name, Limit())
+        statuses.append(
+            ProviderStatus(
+                name, redact_url(url), limit.rate_per_second, limit.concurrency, _filter_holds(name, active_holds)
+            )
         )
-    ways = [Way(*rule.in_words()) for rule in named.routes.rules]
-    if not named.routes.rules or named.routes.rules[-1].conditions:
-        ways.append(Way("all other mail" if ways else "all mail", ", then ".join(named.routes.providers)))
-    return found, ways
+    routes = [RouteDescription(*rule.in_words()) for rule in configured.routes.rules]
+    if not configured.routes.rules or configured.routes.rules[-1].conditions:
+        routes.append(
+            RouteDescription("all other email" if routes else "all email", ", then ".join(configured.routes.providers))
+        )
+    return statuses, routes
 
 
-def _of(provider: str, holds: Sequence[Hold]) -> Sequence[Hold]:
+def _filter_holds(provider: str, holds: Sequence[Hold]) -> Sequence[Hold]:
     return [hold for hold in holds if hold.value == provider]

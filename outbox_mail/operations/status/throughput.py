@@ -1,4 +1,4 @@
-"""What was sent in the last hours and days: throughput, failures, waiting time, and how long providers took."""
+"""Recent delivery statistics: throughput, failures, queue time and provider latency."""
 
 from __future__ import annotations
 
@@ -12,35 +12,37 @@ from psycopg.rows import class_row
 
 from outbox_mail.constants import LATELY_MINUTES
 
-_COUNTED: Final = ("sent", "failed", "retried")
+_COUNTERS: Final = ("sent", "failed", "retried")
 
 
 @dataclass(frozen=True, slots=True)
-class Minutes:
-    """What one provider of a channel did in one period."""
+class ThroughputBucket:
+    """Statistics for one channel and provider in one time bucket."""
 
     at: datetime
-    """When the period began."""
+    """The start of the bucket."""
     channel: str
     provider: str
-    """Or the destination of events; empty for messages that failed before anybody was asked."""
+    """The provider or event destination. Empty for messages that failed before reaching one."""
     sent: int
     failed: int
-    """Ended FAILED."""
+    """The number of messages that became FAILED."""
     retried: int
-    """Attempts that failed, and were or will be repeated."""
+    """The number of failed attempts that were or will be retried."""
     waited_seconds: float | None
-    """From due until a worker had them, on average over those sent; None: none was."""
+    """The mean time from due to claimed for sent messages, or None if none was sent."""
     send_seconds: float | None
-    """How long the provider took for each, likewise."""
+    """The mean provider latency for sent messages, or None if none was sent."""
 
 
-def minutes(connection: Connection[Any], *, since: datetime, step_seconds: int = 60) -> Sequence[Minutes]:
-    """One row for each period of ``step_seconds``, channel and provider in which something happened, the oldest first.
+def read_throughput(
+    connection: Connection[Any], *, since: datetime, step_seconds: int = 60
+) -> Sequence[ThroughputBucket]:
+    """Return statistics for each non-empty bucket of ``step_seconds``, per channel and provider, oldest first.
 
-    Steps are whole minutes. Workers write every few seconds; retention leaves 14 days.
+    Buckets are whole minutes. Workers write statistics every few seconds, and they are retained for 14 days.
     """
-    with connection.cursor(row_factory=class_row(Minutes)) as cursor:
+    with connection.cursor(row_factory=class_row(ThroughputBucket)) as cursor:
         return cursor.execute(
             """SELECT date_bin(make_interval(secs => %(step)s), m.at, '2000-01-01Z') AS at, m.channel, m.provider,
                     sum(m.sent)::bigint AS sent, sum(m.failed)::bigint AS failed, sum(m.retried)::bigint AS retried,
@@ -52,8 +54,8 @@ def minutes(connection: Connection[Any], *, since: datetime, step_seconds: int =
 
 
 @dataclass(frozen=True, slots=True)
-class Lately:
-    """What one provider did in the last ``LATELY_MINUTES``, beside what is usual: its averages of the day before."""
+class RecentProviderStats:
+    """A provider's statistics for the last few minutes, with its averages over the preceding day as a baseline."""
 
     provider: str
     sent: int
@@ -65,22 +67,24 @@ class Lately:
     usually_send_seconds: float | None
 
 
-def lately(connection: Connection[Any], channel: str = "mail") -> Sequence[Lately]:
-    """One row for each provider that was at work within the day, by name."""
+def read_recent_stats(connection: Connection[Any], channel: str = "mail") -> Sequence[RecentProviderStats]:
+    """Return recent statistics for each provider that was active in the last day, sorted by name."""
     period = f"interval '{LATELY_MINUTES} min'"
 
-    def average(column: str, which: str) -> str:
-        return f"sum(m.{column}) FILTER (WHERE {which}) / nullif(sum(m.sent) FILTER (WHERE {which}), 0)::float8"
+    def average_sql(column: str, period_sql: str) -> str:
+        return (
+            f"sum(m.{column}) FILTER (WHERE {period_sql}) / nullif(sum(m.sent) FILTER (WHERE {period_sql}), 0)::float8"
+        )
 
     now, before = (f"m.at {sign} now() - {period}" for sign in (">", "<="))
-    with connection.cursor(row_factory=class_row(Lately)) as cursor:
+    with connection.cursor(row_factory=class_row(RecentProviderStats)) as cursor:
         return cursor.execute(
             f"""SELECT m.provider,
-                    {", ".join(f"coalesce(sum(m.{n}) FILTER (WHERE {now}), 0)::bigint AS {n}" for n in _COUNTED)},
-                    {average("waited_seconds", now)} AS waited_seconds,
-                    {average("waited_seconds", before)} AS usually_waited_seconds,
-                    {average("send_seconds", now)} AS send_seconds,
-                    {average("send_seconds", before)} AS usually_send_seconds
+                    {", ".join(f"coalesce(sum(m.{n}) FILTER (WHERE {now}), 0)::bigint AS {n}" for n in _COUNTERS)},
+                    {average_sql("waited_seconds", now)} AS waited_seconds,
+                    {average_sql("waited_seconds", before)} AS usually_waited_seconds,
+                    {average_sql("send_seconds", now)} AS send_seconds,
+                    {average_sql("send_seconds", before)} AS usually_send_seconds
                 FROM outbox_minutes m WHERE m.channel = %s AND m.at > now() - interval '1 day' - {period}
                 GROUP BY 1 ORDER BY 1""",
             [channel],

@@ -1,4 +1,4 @@
-"""Looking for what would go wrong with templates, before a message does."""
+"""Find problems in templates before they affect real messages."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from outbox_mail.mail.templates.analysis import Examined, Used
 from outbox_mail.mail.templates.expressions import ITEM
 from outbox_mail.mail.templates.manifest import FILE_NAME, Manifest
 from outbox_mail.mail.templates.parameters import Kind
-from outbox_mail.operations.preview import composed
-from outbox_mail.operations.templates.lint_html import Flaw, html_flaws
+from outbox_mail.operations.preview import compose_test_email
+from outbox_mail.operations.templates.lint_html import HtmlIssue, check_html
 
-LONGEST_SUBJECT: Final = 100
-"""Programs on a desk show some 70 characters of a subject, on a phone some 40."""
+MAX_SUBJECT_CHARS: Final = 100
+"""Desktop email clients show about 70 characters of a subject, and phones about 40."""
 
-_CHECKED_TO: Final = "check@example.com"
-# As errors of templates begin; the findings name the place beside the problem.
-_PLACE: Final = re.compile(r"template '[^']*'(?:, (?P<file>[^\s:]+)(?: line (?P<line>\d+))?)?: ")
+_TEST_ADDRESS: Final = "check@example.com"
+# Matches the location prefix of template errors, which findings report in separate fields.
+_ERROR_LOCATION: Final = re.compile(r"template '[^']*'(?:, (?P<file>[^\s:]+)(?: line (?P<line>\d+))?)?: ")
 _MAIL_FILES: Final = frozenset({"subject.txt", "body.html", "body.txt"})
-_ONE_BRACE: Final = re.compile(r"(?<!\{)\{ ?([A-Za-z_]\w*) ?\}(?!\})")
+_SINGLE_BRACES: Final = re.compile(r"(?<!\{)\{ ?([A-Za-z_]\w*) ?\}(?!\})")
 _BUILT_IN: Final = frozenset({"schema_version"})
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One thing that is wrong with a template. ``error``: a mail would fail, or mislead its reader."""
+    """A problem in a template. ``error`` is true if the email would fail or mislead its recipient."""
 
     template: str
     code: str
@@ -38,7 +38,7 @@ class Finding:
     advice: str
     error: bool = True
     locale: str = ""
-    """Empty: the default, or all of them."""
+    """Empty if the finding applies to the default locale or to all locales."""
     sample: str = ""
     file: str = ""
     line: int | None = None
@@ -48,74 +48,74 @@ def check_templates(
     templates: Templates,
     names: Iterable[str] = (),
     *,
-    default_sender: str = _CHECKED_TO,
+    default_sender: str = _TEST_ADDRESS,
     message_id_domain: str = "example.com",
 ) -> Iterator[tuple[str, list[Finding]]]:
-    """Each template's name with its findings, one after the other; all templates when ``names`` is empty.
+    """Yield each template's name and findings. Checks all templates if ``names`` is empty.
 
-    Each of its samples is rendered and composed in each of its locales, within the bounds of a worker. Nothing is sent
-    or fetched. Raises ``NotFoundError`` for a name that is no template, before any is checked.
+    Every sample is rendered and composed in every locale, under the same limits as in a worker. Nothing is sent or
+    fetched. Raises ``NotFoundError`` for an unknown name before checking any template.
     """
     known = templates.names()
-    wanted = list(dict.fromkeys(names)) or known
-    if missing := [name for name in wanted if name not in known]:
-        raise NotFoundError(f"there is no template {missing[0]!r}. There are: {', '.join(known) or 'none'}")
-    for name in wanted:
-        check = _Check(templates, name, default_sender, message_id_domain)
-        yield name, _each_once(check.findings())
+    selected = list(dict.fromkeys(names)) or known
+    if missing := [name for name in selected if name not in known]:
+        raise NotFoundError(f"there is no template {missing[0]!r}. Available: {', '.join(known) or 'none'}")
+    for name in selected:
+        linter = _TemplateLinter(templates, name, default_sender, message_id_domain)
+        yield name, _deduplicate(linter.run())
 
 
-def _each_once(findings: Iterable[Finding]) -> list[Finding]:
-    """What several samples or locales show in the same place is said once, for the first of them."""
-    kept: dict[tuple[object, ...], Finding] = {}
+def _deduplicate(findings: Iterable[Finding]) -> list[Finding]:
+    """Keep only the first of the findings that several samples or locales produce at the same location."""
+    unique: dict[tuple[object, ...], Finding] = {}
     for found in findings:
-        place = (found.file, found.line) if found.line else (found.locale, found.file)
-        # Without the code: a file that is not there is found by looking and by rendering.
-        kept.setdefault((found.problem, place), found)
-    return sorted(kept.values(), key=lambda found: not found.error)
+        location = (found.file, found.line) if found.line else (found.locale, found.file)
+        # Ignore the code: static analysis and rendering report a missing file under different codes.
+        unique.setdefault((found.problem, location), found)
+    return sorted(unique.values(), key=lambda found: not found.error)
 
 
 @dataclass(frozen=True, slots=True)
-class _Check:
+class _TemplateLinter:
     templates: Templates
     name: str
     default_sender: str
     message_id_domain: str
 
-    def findings(self) -> Iterator[Finding]:
+    def run(self) -> Iterator[Finding]:
         try:
             manifest = self.templates.manifest(self.name)
         except TemplateError as error:
-            yield self._from(error, file=FILE_NAME)
+            yield self._convert_error(error, file=FILE_NAME)
             return
-        yield from self._unread()
+        yield from self._check_locale_folders()
         used: dict[tuple[str, ...], Used] = {}
         broken = False
         for locale in ("", *self.templates.locales(self.name)):
             try:
-                examined = self.templates.examine(self.name, locale or None)
+                analysis = self.templates.examine(self.name, locale or None)
             except TemplateError as error:
                 broken = True
-                yield self._from(error, locale=locale)
+                yield self._convert_error(error, locale=locale)
                 continue
-            for found in examined.used:
-                if found.path[0] in (manifest.parameters or {}) or found.path[0] not in examined.passed_on:
+            for found in analysis.used:
+                if found.path[0] in (manifest.parameters or {}) or found.path[0] not in analysis.passed_on:
                     used.setdefault(found.path, found)
-            yield from self._absent(examined, locale)
-            yield from self._unsafe(examined, locale)
-            yield from self._links(manifest, examined, locale)
-            yield from self._braces(manifest, examined, locale)
-            yield from self._languages(examined, locale)
-            yield from self._rendered(manifest, examined, locale)
-        yield from self._declared(manifest, used, all_seen=not broken)
+            yield from self._check_missing_files(analysis, locale)
+            yield from self._check_unsafe_attributes(analysis, locale)
+            yield from self._check_links(manifest, analysis, locale)
+            yield from self._check_braces(manifest, analysis, locale)
+            yield from self._check_translations(analysis, locale)
+            yield from self._check_samples(manifest, analysis, locale)
+        yield from self._check_declarations(manifest, used, all_seen=not broken)
 
-    def _from(
+    def _convert_error(
         self, error: TemplateError | ComposeError, *, locale: str = "", sample: str = "", file: str = ""
     ) -> Finding:
-        said, _, advice = error.without_requeue.rpartition(". ")
-        place = _PLACE.match(said)
-        problem = said[place.end() :] if place else said or advice
-        file = file or (place and place["file"]) or (FILE_NAME if problem.startswith("parameters.") else "")
+        message, _, advice = error.without_requeue.rpartition(". ")
+        location = _ERROR_LOCATION.match(message)
+        problem = message[location.end() :] if location else message or advice
+        file = file or (location and location["file"]) or (FILE_NAME if problem.startswith("parameters.") else "")
         return Finding(
             self.name,
             error.code,
@@ -124,25 +124,25 @@ class _Check:
             locale=locale,
             sample=sample,
             file=f"{self.name}/{file}" if file == FILE_NAME else file,
-            line=int(place["line"]) if place and place["line"] else None,
+            line=int(location["line"]) if location and location["line"] else None,
         )
 
-    def _unread(self) -> Iterator[Finding]:
+    def _check_locale_folders(self) -> Iterator[Finding]:
         for folder, locale in self.templates.unread_languages(self.name).items():
             yield Finding(
                 self.name,
                 "locale_unread",
-                f"nobody gets the mail in the folder {folder!r}",
-                f"Call it {locale}" if locale else "Call it as a language's tag: tr, tr-TR",
+                f"the folder {folder!r} matches no locale and is never used",
+                f"Rename it to {locale}" if locale else "Rename it to a language tag, such as tr or tr-TR",
                 error=False,
                 file=f"{self.name}/{folder}",
             )
 
-    def _absent(self, examined: Examined, locale: str) -> Iterator[Finding]:
-        for absent in examined.absent:
-            problem, advice = "is not there", "Write it below the template folders, or mend its name"
+    def _check_missing_files(self, analysis: Examined, locale: str) -> Iterator[Finding]:
+        for absent in analysis.absent:
+            problem, advice = "does not exist", "Add it to a template folder, or fix the name"
             if absent.is_other:
-                problem, advice = "is no template's", "Give it the ending of one, such as .html or .txt"
+                problem, advice = "is not a template file", "Use a template extension, such as .html or .txt"
             yield Finding(
                 self.name,
                 "file_missing",
@@ -153,41 +153,41 @@ class _Check:
                 line=absent.line,
             )
 
-    def _unsafe(self, examined: Examined, locale: str) -> Iterator[Finding]:
-        for found in examined.unsafe:
+    def _check_unsafe_attributes(self, analysis: Examined, locale: str) -> Iterator[Finding]:
+        for found in analysis.unsafe:
             if found.scheme is None:
                 code = "attribute_unquoted"
-                problem = f"{found.name}={{{{ … }}}} has no quotes, so a parameter with a blank could add attributes"
+                problem = f"{found.name}={{{{ … }}}} is unquoted, so a parameter with a space could inject attributes"
                 advice = f'Write {found.name}="{{{{ … }}}}"'
             else:
                 code, advice = "link_scheme", "Use https:, mailto: or tel:"
-                problem = f"{found.name} begins with '{found.scheme}', which readers of mail do not open"
+                problem = f"{found.name} begins with '{found.scheme}', which email clients do not open"
             yield Finding(self.name, code, problem, advice, locale=locale, file=found.file, line=found.line)
 
-    def _links(self, manifest: Manifest, examined: Examined, locale: str) -> Iterator[Finding]:
-        for found in examined.links:
-            if not _is_address(manifest.parameters, found.path):
+    def _check_links(self, manifest: Manifest, analysis: Examined, locale: str) -> Iterator[Finding]:
+        for found in analysis.links:
+            if not _is_url_parameter(manifest.parameters, found.path):
                 shown = ".".join(found.path).replace(f".{ITEM}", ITEM)
                 yield Finding(
                     self.name,
                     "link_untyped",
-                    f"a link begins with {shown!r}, which may be 'javascript:…' or lead nowhere",
-                    f'Give it the type "url" below [parameters] in {FILE_NAME}',
+                    f"a link begins with {shown!r}, which could be 'javascript:…' or an invalid URL",
+                    f'Declare it with the type "url" under [parameters] in {FILE_NAME}',
                     error=False,
                     locale=locale,
                     file=found.file,
                     line=found.line,
                 )
 
-    def _braces(self, manifest: Manifest, examined: Examined, locale: str) -> Iterator[Finding]:
+    def _check_braces(self, manifest: Manifest, analysis: Examined, locale: str) -> Iterator[Finding]:
         known = {name for parameters in (manifest.parameters or {}, *manifest.samples.values()) for name in parameters}
-        for file, text in examined.files.items():
-            for found in _ONE_BRACE.finditer(text):
+        for file, text in analysis.files.items():
+            for found in _SINGLE_BRACES.finditer(text):
                 if found[1] in known:
                     yield Finding(
                         self.name,
                         "brace_missing",
-                        f"readers see {found[0]!r} as it stands",
+                        f"{found[0]!r} has single braces and will appear literally",
                         f"Write {{{{ {found[1]} }}}}",
                         error=False,
                         locale=locale,
@@ -195,39 +195,39 @@ class _Check:
                         line=text.count("\n", 0, found.start()) + 1,
                     )
 
-    def _languages(self, examined: Examined, locale: str) -> Iterator[Finding]:
-        own = [name.rpartition("/") for name in examined.files if name.startswith(f"{self.name}/")]
-        mails = {file: folder for folder, _, file in own if file in _MAIL_FILES}
-        default = sorted(file for file, folder in mails.items() if folder == self.name)
-        if locale and default and len(default) < len(mails):
+    def _check_translations(self, analysis: Examined, locale: str) -> Iterator[Finding]:
+        own = [name.rpartition("/") for name in analysis.files if name.startswith(f"{self.name}/")]
+        folders = {file: folder for folder, _, file in own if file in _MAIL_FILES}
+        default = sorted(file for file, folder in folders.items() if folder == self.name)
+        if locale and default and len(default) < len(folders):
             yield Finding(
                 self.name,
                 "two_languages",
-                f"in {locale} its subject and body are in two languages: {default[0]} is that of the default",
-                f"Write {self.name}/{locale}/{default[0]}",
+                f"locale {locale} mixes two languages: {default[0]} falls back to the default locale",
+                f"Add {self.name}/{locale}/{default[0]}",
                 locale=locale,
                 file=f"{self.name}/{default[0]}",
             )
 
-    def _rendered(self, manifest: Manifest, examined: Examined, locale: str) -> Iterator[Finding]:
+    def _check_samples(self, manifest: Manifest, analysis: Examined, locale: str) -> Iterator[Finding]:
         samples: Mapping[str, Mapping[str, Any]] = manifest.samples
         if not samples:
-            if {found.path[0] for found in examined.used} - _BUILT_IN:
+            if {found.path[0] for found in analysis.used} - _BUILT_IN:
                 yield Finding(
                     self.name,
                     "no_sample",
-                    "it uses parameters and has no sample, so it was compiled and not rendered",
-                    "Write [samples.default] with the parameters of one mail",
+                    "the template uses parameters but has no sample, so it was compiled but not rendered",
+                    "Add [samples.default] with example parameters",
                     error=False,
                     file=f"{self.name}/{FILE_NAME}",
                 )
-                html, text = (_own(examined, file) for file in ("body.html", "body.txt"))
-                if html and not any(examined.files[file].strip() for file in (html, text) if file):
+                html, text = (_find_file(analysis, file) for file in ("body.html", "body.txt"))
+                if html and not any(analysis.files[file].strip() for file in (html, text) if file):
                     yield Finding(
                         self.name,
                         "empty_content",
-                        "there is nothing to read",
-                        "Write body.html",
+                        "the email body is empty",
+                        "Add content to body.html",
                         locale=locale,
                         file=html,
                     )
@@ -238,37 +238,41 @@ class _Check:
                 content = self.templates.render(
                     self.name, parameters, locale=locale or None, schema_version=manifest.schema_version or 1
                 )
-                composed(
+                compose_test_email(
                     content,
                     self.name,
-                    to=_CHECKED_TO,
+                    to=_TEST_ADDRESS,
                     default_sender=self.default_sender,
                     message_id_domain=self.message_id_domain,
                 )
             except (TemplateError, ComposeError) as error:
-                yield self._from(error, locale=locale, sample=sample)
+                yield self._convert_error(error, locale=locale, sample=sample)
                 continue
-            yield from self._content(content, examined, locale, sample)
+            yield from self._check_content(content, analysis, locale, sample)
 
-    def _content(self, content: RenderedContent, examined: Examined, locale: str, sample: str) -> Iterator[Finding]:
-        flaws = [] if content.html is None else [_by_file(flaw, content) for flaw in html_flaws(content.html)]
-        if len(content.subject) > LONGEST_SUBJECT:
+    def _check_content(
+        self, content: RenderedContent, analysis: Examined, locale: str, sample: str
+    ) -> Iterator[Finding]:
+        issues = (
+            [] if content.html is None else [_restore_image_name(issue, content) for issue in check_html(content.html)]
+        )
+        if len(content.subject) > MAX_SUBJECT_CHARS:
             yield Finding(
                 self.name,
                 "subject_too_long",
-                f"the subject has {len(content.subject)} characters, of which readers see 40 to 70",
-                "Shorten it",
+                f"the subject has {len(content.subject)} characters, but email clients show only 40 to 70",
+                "Shorten the subject",
                 error=False,
                 locale=locale,
                 sample=sample,
-                file=_own(examined, "subject.txt"),
+                file=_find_file(analysis, "subject.txt"),
             )
-        if content.html is None and (file := _own(examined, "body.html")):
+        if content.html is None and (file := _find_file(analysis, "body.html")):
             yield Finding(
                 self.name,
                 "html_empty",
-                "nothing is left of the HTML, so the mail goes out as text alone",
-                "Write what it shows then, or remove the file",
+                "the rendered HTML is empty, so the email is sent as plain text only",
+                "Add content for this case, or remove the file",
                 error=False,
                 locale=locale,
                 sample=sample,
@@ -278,73 +282,75 @@ class _Check:
             yield Finding(
                 self.name,
                 "text_empty",
-                "the text part is empty, which is what some readers and most filters look at",
-                "Write body.txt",
+                "the text part is empty, but some email clients and most spam filters rely on it",
+                "Add content to body.txt",
                 error=False,
                 locale=locale,
                 sample=sample,
-                file=_own(examined, "body.txt") or _own(examined, "body.html"),
+                file=_find_file(analysis, "body.txt") or _find_file(analysis, "body.html"),
             )
-        for flaw in flaws:
-            file, line = _place(flaw, examined)
-            if flaw.literal_only and line is None:
+        for issue in issues:
+            file, line = _locate_problem(issue, analysis)
+            if issue.literal_only and line is None:
                 continue
-            yield Finding(self.name, flaw.code, flaw.problem, flaw.advice, flaw.error, locale, sample, file, line)
+            yield Finding(self.name, issue.code, issue.problem, issue.advice, issue.error, locale, sample, file, line)
 
-    def _declared(
+    def _check_declarations(
         self, manifest: Manifest, used: Mapping[tuple[str, ...], Used], *, all_seen: bool
     ) -> Iterator[Finding]:
         declared = manifest.parameters
         if declared is None:
             return
         for path, found in used.items():
-            if path[0] not in _BUILT_IN and (undeclared := _undeclared(declared, path)):
+            if path[0] not in _BUILT_IN and (undeclared := _find_undeclared(declared, path)):
                 yield Finding(
                     self.name,
                     "parameter_undeclared",
-                    f"{undeclared!r} is used and not declared",
-                    f"Declare it below [parameters] in {FILE_NAME}, or mend its name",
+                    f"{undeclared!r} is used but not declared",
+                    f"Declare it under [parameters] in {FILE_NAME}, or fix the name",
                     file=found.file,
                     line=found.line,
                 )
         names = {path[0] for path in used}
         for name in declared if all_seen else ():
             if name not in names:
-                yield self._of_manifest("parameter_unused", f"{name!r} is declared and never used", "Take it out")
+                yield self._make_manifest_finding(
+                    "parameter_unused", f"{name!r} is declared but never used", "Remove the declaration"
+                )
         for sample, parameters in manifest.samples.items():
             for name in parameters.keys() - declared.keys():
-                yield self._of_manifest(
+                yield self._make_manifest_finding(
                     "sample_undeclared",
                     f"the sample {sample!r} has {name!r}, which is not declared",
-                    "Declare it, or take it out of the sample",
+                    "Declare it, or remove it from the sample",
                 )
         for name in manifest.sensitive - declared.keys():
-            yield self._of_manifest(
+            yield self._make_manifest_finding(
                 "sensitive_undeclared",
-                f"{name!r} is called sensitive and not declared: a parameter of another name may be shown",
-                "Declare it, or mend its name",
+                f"{name!r} is marked sensitive but not declared, so the intended parameter may be exposed",
+                "Declare it, or fix the name",
                 error=True,
             )
 
-    def _of_manifest(self, code: str, problem: str, advice: str, *, error: bool = False) -> Finding:
+    def _make_manifest_finding(self, code: str, problem: str, advice: str, *, error: bool = False) -> Finding:
         return Finding(self.name, code, problem, advice, error, file=f"{self.name}/{FILE_NAME}")
 
 
-def _undeclared(declared: Mapping[str, Kind], path: tuple[str, ...]) -> str | None:
-    """The part of ``path`` that is declared nowhere; None when all is, or may be anything."""
+def _find_undeclared(declared: Mapping[str, Kind], path: tuple[str, ...]) -> str | None:
+    """Return ``path`` up to its first undeclared name, or None if it is fully declared or unconstrained."""
     fields: Mapping[str, Kind] | None = declared
     for depth, name in enumerate(path, 1):
         if fields is None:
             return None
         if (kind := fields.get(name)) is None:
-            # The methods of objects (items, get) are no fields.
+            # Dict methods, such as items and get, are not fields.
             return None if depth > 1 and hasattr(dict, name) else ".".join(path[:depth])
         fields = kind.fields
     return None
 
 
-def _is_address(declared: Mapping[str, Kind] | None, path: tuple[str, ...]) -> bool:
-    """Whether a message is refused if a link can't begin with what it passes."""
+def _is_url_parameter(declared: Mapping[str, Kind] | None, path: tuple[str, ...]) -> bool:
+    """Return whether the parameter at ``path`` is declared as a URL, and therefore validated."""
     kind = Kind("object", fields=declared)
     for name in path:
         found = kind.items if name == ITEM else (kind.fields or {}).get(name)
@@ -354,26 +360,26 @@ def _is_address(declared: Mapping[str, Kind] | None, path: tuple[str, ...]) -> b
     return kind.type == "url"
 
 
-def _own(examined: Examined, file: str) -> str:
-    return next((name for name in examined.files if name.rpartition("/")[2] == file), "")
+def _find_file(analysis: Examined, file: str) -> str:
+    return next((name for name in analysis.files if name.rpartition("/")[2] == file), "")
 
 
-def _by_file(flaw: Flaw, content: RenderedContent) -> Flaw:
-    """Of a picture of the template's own: its file, as the template names it."""
+def _restore_image_name(issue: HtmlIssue, content: RenderedContent) -> HtmlIssue:
+    """Replace an inline image's ``cid:`` reference in a problem with the file name used in the template."""
     for image in content.images:
         shown = f"cid:{image.content_id}"
-        if flaw.value == shown:
-            return replace(flaw, value=image.filename, problem=flaw.problem.replace(shown, image.filename))
-    return flaw
+        if issue.value == shown:
+            return replace(issue, value=image.filename, problem=issue.problem.replace(shown, image.filename))
+    return issue
 
 
-def _place(flaw: Flaw, examined: Examined) -> tuple[str, int | None]:
-    """Where the template has the flaw's value as it stands; without a line when it was made of parameters."""
-    if flaw.value:
-        for file, text in examined.files.items():
+def _locate_problem(issue: HtmlIssue, analysis: Examined) -> tuple[str, int | None]:
+    """Return the file and line that contain the problem's value. The line is None if the value came from parameters."""
+    if issue.value:
+        for file, text in analysis.files.items():
             if not file.endswith(".html"):
                 continue
             for number, line in enumerate(text.splitlines(), 1):
-                if flaw.value in line or flaw.value.replace("&", "&amp;") in line:
+                if issue.value in line or issue.value.replace("&", "&amp;") in line:
                     return file, number
-    return _own(examined, "body.html"), None
+    return _find_file(analysis, "body.html"), None

@@ -1,4 +1,4 @@
-"""What a rendered mail's HTML has that readers' programs will trip over. Nothing is fetched."""
+"""Check rendered HTML for problems in email clients, without fetching anything."""
 
 from __future__ import annotations
 
@@ -11,23 +11,24 @@ from urllib.parse import urlsplit
 
 from lxml import etree
 
-MOST_HTML_BYTES: Final = 102_000
-"""Gmail shows no more of a mail and hides the rest behind a link; observed, not documented by Google:
-https://shkspr.mobi/blog/2019/05/102kb-ought-to-be-enough-for-any-email/"""
+MAX_HTML_BYTES: Final = 102_000
+"""Gmail clips larger emails and hides the rest behind a link. The limit is observed, not documented by Google:
+https://shkspr.mobi/blog/2019/05/102kb-ought-to-be-enough-for-any-email/
+"""
 
-_OPENED: Final = frozenset({"http", "https", "mailto", "tel", "sms"})
+_SUPPORTED_SCHEMES: Final = frozenset({"http", "https", "mailto", "tel", "sms"})
 _PLACEHOLDER_HOSTS: Final = ("example.com", "example.org", "example.net", "example", "invalid", "test")
 _PLACEHOLDERS: Final = re.compile(
     r"#|todo|fixme|x{3,}|your[-_ ]?(?:link|url)(?:[-_ ]?here)?|insert[-_ ].*", re.IGNORECASE
 )
-# Styles stand in attributes by the time that a mail is looked at.
+# CSS has already been inlined into style attributes at this point.
 _STYLE_URL: Final = re.compile(r"url\(\s*['\"]?([^'\")\s]+)", re.IGNORECASE)
 _BAD_CHARACTER: Final = re.compile(r"[\x00-\x20\x7f<>\"\\^`{|}]")
 
 
 @dataclass(frozen=True, slots=True)
-class Flaw:
-    """Something in the HTML. ``value`` is the attribute's, by which its place in the template's files is found."""
+class HtmlIssue:
+    """A problem in rendered HTML. ``value`` is the attribute value, used to locate it in the template files."""
 
     code: str
     problem: str
@@ -35,103 +36,103 @@ class Flaw:
     value: str = ""
     error: bool = True
     literal_only: bool = False
-    """It is a flaw only where the template itself has the value, not where a sample brought it."""
+    """Report the problem only if the value is written in the template, not supplied by a sample."""
 
 
-def html_flaws(html: str) -> list[Flaw]:
-    """Every flaw once, in the order of the HTML."""
-    reader = _Reader()
-    # The standard library's parser takes cubic time for a tag that never ends.
-    parser = etree.HTMLParser(encoding="utf-8", no_network=True, huge_tree=True, target=cast("Any", reader))
+def check_html(html: str) -> list[HtmlIssue]:
+    """Return the distinct problems in ``html``, in document order."""
+    collector = _IssueCollector()
+    # The standard library's parser takes cubic time on an unterminated tag.
+    parser = etree.HTMLParser(encoding="utf-8", no_network=True, huge_tree=True, target=cast("Any", collector))
     parser.feed(html.replace("\0", "").encode("utf-8", "replace"))
     parser.close()
     size = len(html.encode("utf-8", "replace"))
-    if size > MOST_HTML_BYTES:
-        reader.flaws.append(
-            Flaw(
+    if size > MAX_HTML_BYTES:
+        collector.issues.append(
+            HtmlIssue(
                 "html_too_large",
-                f"the HTML has {size:,} bytes, and Gmail hides what comes after 102 KB",
-                "Shorten the mail, or move repeated styles into <style>",
+                f"the HTML has {size:,} bytes, and Gmail clips emails after 102 KB",
+                "Shorten the email, or move repeated styles into <style>",
                 error=False,
             )
         )
-    return list(dict.fromkeys(reader.flaws))
+    return list(dict.fromkeys(collector.issues))
 
 
-class _Reader:
-    """What libxml2 tells of each tag."""
+class _IssueCollector:
+    """An lxml parser target that collects the problems in each tag."""
 
     def __init__(self) -> None:
-        self.flaws: list[Flaw] = []
+        self.issues: list[HtmlIssue] = []
 
     def start(self, tag: str, attributes: Mapping[str, str]) -> None:
-        """A tag opens."""
+        """Check the attributes of an opening tag."""
         values = {name: value.strip() for name, value in attributes.items()}
         if tag in {"a", "area"} and ("href" in values or not ({"name", "id"} & values.keys())):
-            self.flaws += link_flaws(values.get("href", ""))
+            self.issues += check_link(values.get("href", ""))
         elif tag == "img":
-            self.flaws += _image_flaws(values)
+            self.issues += _check_image(values)
         others = [values.get("background", ""), *_STYLE_URL.findall(values.get("style", ""))]
         if "data:" not in (srcset := values.get("srcset", "")):
-            others += [words[0] for candidate in srcset.split(",") if (words := candidate.split())]
-        self.flaws += [flaw for source in others for flaw in _source_flaws(source)]
+            others += [tokens[0] for candidate in srcset.split(",") if (tokens := candidate.split())]
+        self.issues += [issue for source in others for issue in _check_image_source(source)]
 
     def close(self) -> None:
-        """All is read."""
+        """Do nothing. lxml calls this at the end of the document."""
 
 
-def _image_flaws(values: Mapping[str, str]) -> Iterator[Flaw]:
+def _check_image(values: Mapping[str, str]) -> Iterator[HtmlIssue]:
     source = values.get("src", "")
     shown = f"<img src={source[:100]!r}>"
     if "alt" not in values:
-        yield Flaw(
+        yield HtmlIssue(
             "image_without_alt",
-            f"{shown} has no alt text, which is all that many readers see of it",
-            'Describe it: alt="…"; alt="" if it is mere decoration',
+            f"{shown} has no alt text for recipients who cannot see images",
+            'Add alt="…", or alt="" for a decorative image',
             value=source,
             error=False,
         )
     scheme = source.partition(":")[0].lower()
     if not source:
-        yield Flaw("image_without_source", "an <img> has no src", "Name the picture, or take the tag out")
+        yield HtmlIssue("image_without_source", "an <img> has no src", "Add a src attribute, or remove the tag")
     elif scheme == "http":
-        yield Flaw("image_insecure", f"{shown} is loaded without TLS", "Use https:", value=source, error=False)
+        yield HtmlIssue("image_insecure", f"{shown} is loaded without TLS", "Use https:", value=source, error=False)
     elif scheme not in {"https", "cid", "data"}:
-        yield Flaw(
+        yield HtmlIssue(
             "image_unreachable",
-            f"{shown} leads nowhere in a mail",
-            "Put the file into the template's folder, or write an https: address",
+            f"{shown} cannot be loaded from an email",
+            "Put the file into the template's folder, or use an https: URL",
             value=source,
         )
 
 
-def _source_flaws(source: str) -> Iterator[Flaw]:
-    """Of a background, or of a picture's other resolutions."""
+def _check_image_source(source: str) -> Iterator[HtmlIssue]:
+    """Check the URL of a background image or a ``srcset`` candidate."""
     if source and source.partition(":")[0].lower() not in {"http", "https", "cid", "data"}:
-        yield Flaw(
+        yield HtmlIssue(
             "image_unreachable",
-            f"the picture {source[:100]!r} leads nowhere in a mail",
-            "Put the file into the template's folder, or write an https: address",
+            f"the image {source[:100]!r} cannot be loaded from an email",
+            "Put the file into the template's folder, or use an https: URL",
             value=source,
         )
 
 
-def link_flaws(href: str) -> Iterator[Flaw]:
-    """What is wrong with a link's address."""
+def check_link(href: str) -> Iterator[HtmlIssue]:
+    """Yield the problems in a link's URL."""
     shown = repr(href[:200])
     if not href:
-        yield Flaw("link_empty", "a link has no address", "Write its href, or take the link out")
+        yield HtmlIssue("link_empty", "a link has no URL", "Add an href attribute, or remove the link")
         return
     if _PLACEHOLDERS.fullmatch(href):
-        yield Flaw("link_placeholder", f"the link {shown} is a placeholder", "Write the address", value=href)
+        yield HtmlIssue("link_placeholder", f"the link {shown} is a placeholder", "Use the real URL", value=href)
         return
     if href.startswith("#"):
         return
     if "%7b%7b" in href.lower():
-        yield Flaw(
+        yield HtmlIssue(
             "link_placeholder",
-            f"the link {shown} has the braces of a parameter as an editor escaped them",
-            "Write {{ … }} in the file itself",
+            f"the link {shown} contains URL-encoded template braces, probably escaped by an editor",
+            "Write {{ … }} directly in the file",
             value=href,
         )
         return
@@ -140,50 +141,50 @@ def link_flaws(href: str) -> Iterator[Flaw]:
         host = (parts.hostname or "").rstrip(".")
         _ = parts.port
     except ValueError:
-        yield _malformed(href)
+        yield _make_malformed_issue(href)
         return
     if not parts.scheme:
-        yield Flaw(
+        yield HtmlIssue(
             "link_relative",
-            f"the link {shown} is relative, and a mail has no address that it could be relative to",
-            "Write it whole: https://…",
+            f"the link {shown} is relative, but an email has no base URL",
+            "Use an absolute URL: https://…",
             value=href,
         )
-    elif parts.scheme not in _OPENED:
-        yield Flaw(
+    elif parts.scheme not in _SUPPORTED_SCHEMES:
+        yield HtmlIssue(
             "link_scheme",
-            f"the link {shown} begins with {parts.scheme[:30]!r}, which readers of mail do not open",
+            f"the link {shown} begins with {parts.scheme[:30]!r}, which email clients do not open",
             "Use https:, mailto: or tel:",
             value=href,
         )
     elif parts.scheme in {"http", "https"}:
-        yield from _web_flaws(href, parts.scheme, host)
+        yield from _check_web_link(href, parts.scheme, host)
     elif _BAD_CHARACTER.search(href) or not parts.path:
-        yield _malformed(href)
+        yield _make_malformed_issue(href)
 
 
-def _web_flaws(href: str, scheme: str, host: str) -> Iterator[Flaw]:
+def _check_web_link(href: str, scheme: str, host: str) -> Iterator[HtmlIssue]:
     shown = repr(href[:200])
     if not host or _BAD_CHARACTER.search(href) or ".." in host or not re.match(r"https?://", href, re.IGNORECASE):
-        yield _malformed(href)
+        yield _make_malformed_issue(href)
     elif _is_local(host):
-        yield Flaw(
-            "link_local", f"the link {shown} leads to the reader's own machine", "Write the public address", href
-        )
+        yield HtmlIssue("link_local", f"the link {shown} points to a local or private host", "Use the public URL", href)
     elif any(host == name or host.endswith(f".{name}") for name in _PLACEHOLDER_HOSTS):
-        yield Flaw(
+        yield HtmlIssue(
             "link_placeholder",
-            f"the link {shown} leads to a host that stands for no one",
-            "Write the real address, or pass it as a parameter",
+            f"the link {shown} points to a placeholder domain",
+            "Use the real URL, or pass it as a parameter",
             value=href,
             literal_only=True,
         )
     elif scheme == "http":
-        yield Flaw("link_insecure", f"the link {shown} goes without TLS", "Use https:", value=href, error=False)
+        yield HtmlIssue("link_insecure", f"the link {shown} does not use TLS", "Use https:", value=href, error=False)
 
 
-def _malformed(href: str) -> Flaw:
-    return Flaw("link_malformed", f"the link {href[:200]!r} is no address", "Mend it: https://host/path", value=href)
+def _make_malformed_issue(href: str) -> HtmlIssue:
+    return HtmlIssue(
+        "link_malformed", f"the link {href[:200]!r} is not a valid URL", "Use the form https://host/path", value=href
+    )
 
 
 def _is_local(host: str) -> bool:

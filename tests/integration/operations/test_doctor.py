@@ -21,12 +21,12 @@ from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates.sources import NONE_NEEDED
 from outbox_mail.operations.doctor import Check, Level, configuration, examine
-from outbox_mail.operations.migrate import _config, _transaction
-from outbox_mail.operations.status.processes import KINDS
-from outbox_mail.outbox.process_registry import report_progress
+from outbox_mail.operations.migrate import _build_config, _open_transaction
+from outbox_mail.operations.status.processes import PROCESS_KINDS
+from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import Failure
 from outbox_mail.outbox.signals import Signals
-from outbox_mail.runtime.wiring import compose_delivery
+from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.testing.apis.oauth import TokenApi
 from outbox_mail.testing.apis.server import ApiServer, Reply
@@ -61,7 +61,7 @@ def settings(database_url: str, redis_url: str, tmp_path: Path) -> Settings:
 def running(connection: Connection) -> None:
     """A relay, a worker and a beat that make progress."""
     for kind in ("relay", "worker", "beat"):
-        report_progress(connection, kind, "idle", started=True)
+        record_heartbeat(connection, kind, "idle", started=True)
     # A relay in a worker's own process would need no broker.
     connection.execute("UPDATE outbox_processes SET pid = pid + 1 WHERE kind = 'relay'")
 
@@ -98,14 +98,14 @@ def test_a_process_that_hangs_is_named(settings: Settings, running: None, connec
 def test_a_run_without_a_broker_that_was_killed_is_to_be_started_again(
     settings: Settings, connection: Connection
 ) -> None:
-    for kind in KINDS:
-        report_progress(connection, kind, "idle", started=True)
+    for kind in PROCESS_KINDS:
+        record_heartbeat(connection, kind, "idle", started=True)
     connection.execute("UPDATE outbox_processes SET progress_at = now() - interval '5 minutes'")
 
     found = findings(settings, broker_url=SecretStr("redis://127.0.0.1:1/0"))
 
     assert found["broker"].level is Level.OK
-    assert {found[kind].advice for kind in KINDS} == {"See its log; start it again (outbox-mail run)"}
+    assert {found[kind].advice for kind in PROCESS_KINDS} == {"Check its log and restart it (outbox-mail run)"}
 
 
 def test_a_machine_that_was_told_only_of_the_database_finds_no_fault_in_the_broker(
@@ -115,9 +115,9 @@ def test_a_machine_that_was_told_only_of_the_database_finds_no_fault_in_the_brok
     assert findings(here)["broker"].level is Level.PROBLEM
     # As where it is the default.
     here.model_fields_set.remove("broker_url")
-    assert findings(here)["broker"].found == "none is set here; relays and workers reach theirs"
+    assert findings(here)["broker"].found == "not configured here; relays and workers can reach their broker"
 
-    report_progress(connection, "worker", WAITS_FOR_BROKER)
+    record_heartbeat(connection, "worker", WAITS_FOR_BROKER)
     assert findings(here)["broker"].level is Level.PROBLEM
 
 
@@ -144,7 +144,7 @@ def test_what_a_killed_worker_had_is_no_lack_of_workers(
     )
 
     advice = findings(settings)["oldest due PENDING"].advice
-    assert ("a killed worker had it, and it goes out again after 5 min" in advice) is says_so
+    assert ("a killed worker had the message, which is republished after 5 min" in advice) is says_so
 
 
 def test_a_hold_in_force_is_shown_with_who_and_why(settings: Settings, running: None, connection: Connection) -> None:
@@ -167,7 +167,7 @@ def test_a_hold_that_somebody_forgot_is_a_problem(settings: Settings, running: N
             SELECT ARRAY['a@example.com'], 'T', id FROM outbox_holds"""
     )
     check = findings(settings)["holds"]
-    assert (check.level, check.brief) == (Level.PROBLEM, "template T is paused, 1 mail waits for it")
+    assert (check.level, check.brief) == (Level.PROBLEM, "template T is paused, 1 email waiting")
     connection.execute("UPDATE outbox_holds SET reason = 'maintenance: new design'")
     assert findings(settings)["holds"].level is Level.WARNING
 
@@ -175,7 +175,7 @@ def test_a_hold_that_somebody_forgot_is_a_problem(settings: Settings, running: N
 @pytest.mark.parametrize(
     ("error_class", "code", "advice"),
     [
-        ("operator", "smtp_535", "Mend its key"),
+        ("operator", "smtp_535", "Fix the provider's key"),
         ("unavailable", "smtp_connect_failed", "host and port"),
         ("unavailable", "smtp_550", "status page"),
     ],
@@ -213,18 +213,18 @@ def test_many_messages_that_ended_failed_lately_are_shown_by_their_codes(
     for _ in range(10):
         make("FAILED", code="recipients_refused")
     make("FAILED", code="cancelled")
-    assert findings(settings)["FAILED"] == Check("FAILED", Level.OK, "10 within an hour: recipients_refused (10)")
+    assert findings(settings)["FAILED"] == Check("FAILED", Level.OK, "10 in the last hour: recipients_refused (10)")
 
     make("FAILED", code="template_error")
     check = findings(settings)["FAILED"]
     assert (check.level, check.found) == (
         Level.PROBLEM,
-        "11 within an hour: recipients_refused (10), template_error (1)",
+        "11 in the last hour: recipients_refused (10), template_error (1)",
     )
     assert "outbox-mail requeue --error-code recipients_refused" in check.advice
-    assert "ask again" not in check.advice
+    assert "enqueue them again" not in check.advice
     connection.execute("UPDATE email_messages SET error_code = 'parameter_missing' WHERE error_code <> 'cancelled'")
-    assert "The application has to ask again" in findings(settings)["FAILED"].advice
+    assert "The application must enqueue them again" in findings(settings)["FAILED"].advice
 
     for _ in range(11 * 19):
         make("SENT")
@@ -273,8 +273,8 @@ def test_a_long_transaction_is_named(
 
 
 def test_an_older_versions_tables_are_told_to_be_migrated_and_nothing_else(settings: Settings) -> None:
-    with _transaction(settings.database_url.get_secret_value()) as tables:
-        command.downgrade(_config(tables), "0004")
+    with _open_transaction(settings.database_url.get_secret_value()) as tables:
+        command.downgrade(_build_config(tables), "0004")
 
     assert not_ok(settings) == {"migrations": Level.PROBLEM}
 
@@ -349,20 +349,22 @@ def test_a_bad_setting_is_found_and_no_secret_shown(
 
 
 def test_a_provider_that_nobody_chose_is_a_problem(database_url: str) -> None:
-    check = configuration.provider(load_settings(database_url=database_url))[0]
+    check = configuration.check_provider(load_settings(database_url=database_url))[0]
 
     assert check.level is Level.PROBLEM
-    assert "none is set" in check.found
-    assert configuration.provider(load_settings(database_url=database_url, dry_run=True))[0].level is Level.WARNING
+    assert "not configured" in check.found
+    assert (
+        configuration.check_provider(load_settings(database_url=database_url, dry_run=True))[0].level is Level.WARNING
+    )
 
 
 def test_a_provider_that_workers_alone_know_is_enough(connection: Connection, database_url: str) -> None:
-    report_progress(connection, "worker", "idle", {"providers": ["smtp"]})
+    record_heartbeat(connection, "worker", "idle", {"providers": ["smtp"]})
     for destinations in ("", "destinations.toml"):
-        [check] = configuration.provider(load_settings(database_url=database_url, destinations=destinations))
-        assert (check.level, check.found) == (Level.OK, "none is set here; workers send by smtp")
+        [check] = configuration.check_provider(load_settings(database_url=database_url, destinations=destinations))
+        assert (check.level, check.found) == (Level.OK, "not configured here; workers use smtp")
     told = findings(load_settings(database_url=database_url))
-    assert told["dkim"].found == told["secrets"].found == configuration.NOT_A_WORKERS
+    assert told["dkim"].found == told["secrets"].found == configuration.NO_LOCAL_KEYS_NOTICE
 
 
 @pytest.mark.parametrize(
@@ -387,7 +389,7 @@ def test_what_keeps_a_worker_from_starting_is_a_problem_in_the_same_words(
     settings: Settings, running: None, changes: dict[str, Any], name: str
 ) -> None:
     with pytest.raises(ConfigurationError) as refused:
-        compose_delivery(settings.model_copy(update=changes), Signals(), process="worker")
+        build_email_delivery(settings.model_copy(update=changes), Signals(), process="worker")
 
     assert not_ok(settings, **changes) == {name: Level.PROBLEM}
     assert findings(settings, **changes)[name].found == str(refused.value)
@@ -431,19 +433,19 @@ def test_dkim_keys_are_read_and_judged_without_asking_the_dns(
         key = generate_private_key(65537, bits)
         file.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
         file.chmod(mode)
-        return configuration.dkim(
+        return configuration.check_dkim(
             settings.model_copy(update={"dkim_keys": SecretStr(f"example.com:s1:{file}"), **changes})
         )
 
-    assert configuration.dkim(settings).level is Level.OK
+    assert configuration.check_dkim(settings).level is Level.OK
     assert judged(2048, 0o640).found == "s1._domainkey.example.com (rsa-sha256)"
     assert "fewer than 2048 bits" in judged(1024, 0o640).found
-    assert judged(2048, 0o644).advice == "chmod o-r the file"
-    assert "writes mails anew" in judged(2048, 0o640, provider_url=SecretStr("postmark://token@")).found
+    assert judged(2048, 0o644).advice == "Run chmod o-r on the file"
+    assert "rebuilds emails" in judged(2048, 0o640, provider_url=SecretStr("postmark://token@")).found
     assert "breaks these signatures" in judged(2048, 0o640, provider_url=SecretStr("ses://eu-west-1")).found
     assert judged(2048, 0o640, provider_url=SecretStr("mailgun://key@mg.example.com")).level is Level.OK
     file.unlink()
-    missing = configuration.dkim(settings.model_copy(update={"dkim_keys": SecretStr(f"example.com:s1:{file}")}))
+    missing = configuration.check_dkim(settings.model_copy(update={"dkim_keys": SecretStr(f"example.com:s1:{file}")}))
     assert missing.level is Level.PROBLEM
     assert str(file) in missing.found
 

@@ -23,10 +23,9 @@ from outbox_mail import enqueue
 from outbox_mail.constants import BROKER_MARK_KEY, EVENT_QUEUES, UPKEEP_QUEUE
 from outbox_mail.embedded import RedisServer
 from outbox_mail.operations.doctor import Level, configuration
-from outbox_mail.operations.doctor import broker as broker_module
-from outbox_mail.operations.doctor.broker import ask_broker
-from outbox_mail.operations.doctor.queues import queues
-from outbox_mail.outbox.process_registry import PROVIDERS, QUEUES_TAKEN, report_progress
+from outbox_mail.operations.doctor.broker import probe_broker
+from outbox_mail.operations.doctor.queues import check_queues
+from outbox_mail.outbox.process_registry import CONSUMED_QUEUES, PROVIDERS, record_heartbeat
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.testing.waiting import until
 from relay.broker import BrokerError
@@ -41,12 +40,12 @@ def settings(database_url: str, redis_url: str) -> Settings:
 
 
 def test_the_broker_is_asked_for_its_eviction_policy(redis_url: str) -> None:
-    assert ask_broker(redis_url, 5) == "noeviction"
+    assert probe_broker(redis_url, 5) == "noeviction"
 
 
 def test_a_wrong_password_is_a_refusal_without_the_password(redis_url: str) -> None:
-    with pytest.raises(ValueError, match="AUTH was refused") as refused:
-        ask_broker(redis_url.replace("://:", "://:wrong"), 5)
+    with pytest.raises(ValueError, match="AUTH was rejected") as refused:
+        probe_broker(redis_url.replace("://:", "://:wrong"), 5)
     assert "wrong" not in str(refused.value).replace("WRONGPASS", "")
 
 
@@ -55,13 +54,13 @@ def test_a_broker_that_answers_but_takes_no_tasks_is_a_problem(settings: Setting
         there = settings.model_copy(update={"broker_url": SecretStr(server.url)})
 
         def told(advice: str) -> str:
-            check = configuration.broker(there)
+            check = configuration.check_broker(there)
             assert check.level is Level.PROBLEM
             assert advice in check.advice
             return check.found
 
         server.command("REPLICAOF", "127.0.0.1", "1")
-        assert "READONLY" in told("name its master")
+        assert "READONLY" in told("REPLICAOF NO ONE")
         server.command("REPLICAOF", "NO", "ONE")
 
         server.command("CONFIG", "SET", "maxmemory", "1")
@@ -72,14 +71,14 @@ def test_a_broker_that_answers_but_takes_no_tasks_is_a_problem(settings: Setting
         assert "NOREPLICAS" in told("min-replicas-to-write")
         server.command("CONFIG", "SET", "min-replicas-to-write", "0")
 
-        assert configuration.broker(there).level is Level.OK
+        assert configuration.check_broker(there).level is Level.OK
 
 
 def test_a_foreign_entry_in_a_queue_s_place_is_a_problem(settings: Settings, redis_url: str) -> None:
     with redis.Redis.from_url(redis_url) as client:
         client.set("mail.normal", "x")
 
-    check = configuration.broker(settings)
+    check = configuration.check_broker(settings)
 
     assert (check.level, "mail.normal" in check.found, "DEL" in check.advice) == (Level.PROBLEM, True, True)
 
@@ -90,13 +89,13 @@ def test_a_broker_that_can_save_no_snapshot_is_a_problem(settings: Settings, tmp
         (tmp_path / "redis/data/dump.rdb/full").mkdir(parents=True)
         server.command("BGSAVE")
         there = settings.model_copy(update={"broker_url": SecretStr(server.url)})
-        check = until(lambda: (found := configuration.broker(there)).level is not Level.OK and found)
+        check = until(lambda: (found := configuration.check_broker(there)).level is not Level.OK and found)
         assert "MISCONF" in check.found
         assert "CONFIG SET save" in check.advice
 
         server.command("CONFIG", "SET", "save", "")
 
-        assert configuration.broker(there).level is Level.OK
+        assert configuration.check_broker(there).level is Level.OK
 
 
 def test_a_user_of_the_broker_who_may_not_publish_and_a_database_that_is_not_there_are_problems(
@@ -107,15 +106,15 @@ def test_a_user_of_the_broker_who_may_not_publish_and_a_database_that_is_not_the
     rights = ("on", f">{password}", "~mail.*", "~outbox*", "~_kombu*", "+@all", "-info")
     try:
         redis_server.command("ACL", "SETUSER", "doctor", *rights)
-        assert ask_broker(user, 5) is None
+        assert probe_broker(user, 5) is None
         redis_server.command("ACL", "SETUSER", "doctor", "resetkeys", "~mail.high")
-        check = configuration.broker(settings.model_copy(update={"broker_url": SecretStr(user)}))
+        check = configuration.check_broker(settings.model_copy(update={"broker_url": SecretStr(user)}))
         assert "NOPERM" in check.found
-        assert "rights" in check.advice
+        assert "ACL LOG" in check.advice
     finally:
         redis_server.command("ACL", "DELUSER", "doctor")
-    with pytest.raises(ValueError, match="SELECT was refused"):
-        ask_broker(redis_url.removesuffix("0") + "99", 5)
+    with pytest.raises(ValueError, match="SELECT was rejected"):
+        probe_broker(redis_url.removesuffix("0") + "99", 5)
 
 
 def test_asking_the_broker_leaves_no_trace_in_it(redis_server: RedisServer, redis_url: str) -> None:
@@ -123,7 +122,7 @@ def test_asking_the_broker_leaves_no_trace_in_it(redis_server: RedisServer, redi
         client.set(BROKER_MARK_KEY, "mark")
         changes = client.info("persistence")["rdb_changes_since_last_save"]
 
-        ask_broker(redis_url, 5)
+        probe_broker(redis_url, 5)
 
         assert client.keys() == [BROKER_MARK_KEY.encode()]
         assert client.get(BROKER_MARK_KEY) == b"mark"
@@ -161,10 +160,7 @@ def answering(answer: bytes, tls: ssl.SSLContext | None = None) -> Iterator[int]
     "answer",
     [
         b"HTTP/1.1 400 Bad Request\r\n\r\n",
-        b"x" * 100_000,
-        b"$99999999999\r\n",
         b"$-1\r\n",
-        b"*1000000\r\n",
         b"$abc\r\n",
         b"\xff\xfe\r\n",
         b"\r\n",
@@ -172,13 +168,16 @@ def answering(answer: bytes, tls: ssl.SSLContext | None = None) -> Iterator[int]
     ],
 )
 def test_whoever_is_not_redis_is_refused_in_words(answer: bytes) -> None:
-    with answering(answer) as port, pytest.raises(ValueError, match=r"PING|no Redis"):
-        ask_broker(f"redis://127.0.0.1:{port}", 2)
+    with answering(answer) as port, pytest.raises(ValueError, match=r"PING"):
+        probe_broker(f"redis://127.0.0.1:{port}", 2)
 
 
-def test_whoever_says_nothing_is_not_waited_for() -> None:
-    with answering(b"") as port, pytest.raises(OSError):
-        ask_broker(f"redis://127.0.0.1:{port}", 0.2)
+@pytest.mark.parametrize(
+    "response", [b"", b"x" * 100_000, b"$99999999999\r\n", b"*1000000\r\n"], ids=["empty", "line", "string", "array"]
+)
+def test_an_incomplete_response_times_out(response: bytes) -> None:
+    with answering(response) as port, pytest.raises(OSError):
+        probe_broker(f"redis://127.0.0.1:{port}", 0.2)
 
 
 @pytest.mark.parametrize(
@@ -205,10 +204,10 @@ def test_a_broker_with_tls_is_asked_as_its_url_says(tmp_path: Path, host: str, q
     with answering(policy, tls) as port:
         url = f"rediss://{host}:{port}/0?" + query.format(ca=tmp_path / "ca", client=tmp_path / "client")
         if trusted:
-            assert ask_broker(url, 5) == "noeviction"
+            assert probe_broker(url, 5) == "noeviction"
         else:
-            with pytest.raises(ssl.SSLCertVerificationError):
-                ask_broker(url, 5)
+            with pytest.raises(OSError, match="CERTIFICATE_VERIFY_FAILED"):
+                probe_broker(url, 5)
 
 
 def test_a_broker_whose_certificate_nobody_vouches_for_gets_no_password(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -220,16 +219,20 @@ def test_a_broker_whose_certificate_nobody_vouches_for_gets_no_password(monkeypa
         monkeypatch.setenv("OUTBOX_MAIL_BROKER_URL", f"rediss://:hunter2@localhost:{port}/0")
         url = load_settings().broker_url.get_secret_value()
         with pytest.raises(BrokerError, match="certificate verify failed"):
-            Publisher(Celery(broker=url), timeout_seconds=5).leave_mark()
+            Publisher(Celery(broker=url), timeout_seconds=5).write_marker()
 
 
-def test_no_client_of_the_broker_is_imported() -> None:
-    source = Path(broker_module.__file__).read_text()
-    assert "import redis" not in source
+def test_a_broker_on_a_unix_socket_is_probed(tmp_path_factory: pytest.TempPathFactory) -> None:
+    folder = tmp_path_factory.mktemp("unix")
+    with RedisServer(folder / "redis", settings={"unixsocket": str(folder / "s")}) as server:
+        url = f"redis+socket://:{urlsplit(server.url).password}@{folder}/s"
+        assert probe_broker(url, 5) == "noeviction"
+        with pytest.raises(ValueError, match="SELECT"):
+            probe_broker(f"{url}?virtual_host=99", 5)
 
 
 @pytest.mark.parametrize(
-    ("providers", "advice"), [([], "Set OUTBOX_MAIL_PROVIDER_URL for workers"), (["smtp"], "See the --queues")]
+    ("providers", "advice"), [([], "Set OUTBOX_MAIL_PROVIDER_URL for workers"), (["smtp"], "--queues")]
 )
 def test_mail_that_no_worker_takes_is_told_with_the_setting_that_workers_lack(
     connection: Connection, settings: Settings, providers: list[str], advice: str
@@ -237,9 +240,9 @@ def test_mail_that_no_worker_takes_is_told_with_the_setting_that_workers_lack(
     enqueue(connection, to="a@example.com", template="HELLO")
     connection.execute("UPDATE email_messages SET published_at = now()")
     taken = [*EVENT_QUEUES.values(), UPKEEP_QUEUE]
-    report_progress(connection, "worker", "idle", {PROVIDERS: providers, QUEUES_TAKEN: taken})
+    record_heartbeat(connection, "worker", "idle", {PROVIDERS: providers, CONSUMED_QUEUES: taken})
 
-    (check,) = queues(connection, settings)
+    (check,) = check_queues(connection, settings)
 
-    assert check.found == "no worker takes mail.normal"
+    assert check.found == "no worker consumes mail.normal"
     assert advice in check.advice

@@ -41,7 +41,7 @@ def test_nothing_is_found_where_events_flow(connection: Connection, settings: Se
     emitted(connection, settings, order="42")
 
     assert found(connection, settings) == []
-    (file,) = [events.destinations(settings)]
+    (file,) = [events.check_destinations(settings)]
     assert isinstance(file, Check)
     assert (file.level, file.found) == (Level.OK, "erp, crm")
 
@@ -65,7 +65,7 @@ def test_a_destination_that_left_the_file_while_events_wait_is_found(
 
     assert [each.name for each in routes] == ["route epr", "route erp"]
     assert (check.name, check.level) == ("destination erp", Level.PROBLEM)
-    assert check.found == "the file of destinations does not name it. Events waiting: 1"
+    assert check.found == "not in the destinations file. Events waiting: 1"
 
 
 def test_events_without_a_relay_or_a_file_are_found(connection: Connection, settings: Settings) -> None:
@@ -73,14 +73,14 @@ def test_events_without_a_relay_or_a_file_are_found(connection: Connection, sett
     without = settings.model_copy(update={"destinations": ""})
 
     (check,) = found(connection, without)
-    assert (check.level, "There is no file of destinations" in check.found) == (Level.PROBLEM, True)
+    assert (check.level, "No destinations file" in check.found) == (Level.PROBLEM, True)
     assert found(connection, settings) == []
     connection.execute("UPDATE outbox_events SET created_at = now() - interval '5 min'")
     (check,) = found(connection, settings)
     assert "Start a relay" in check.advice
-    assert check.brief == "1 event waits for a relay that has OUTBOX_MAIL_DESTINATIONS"
+    assert check.brief == "1 event waiting for a relay with OUTBOX_MAIL_DESTINATIONS set"
 
-    gone = events.destinations(settings.model_copy(update={"destinations": "/nowhere.toml"}))
+    gone = events.check_destinations(settings.model_copy(update={"destinations": "/nowhere.toml"}))
     assert isinstance(gone, Check)
     assert (gone.level, "/nowhere.toml" in gone.found) == (Level.PROBLEM, True)
 
@@ -98,7 +98,7 @@ def test_blocked_entities_and_held_destinations_are_found(connection: Connection
 
     checks = {check.name: check for check in found(connection, settings)}
 
-    assert checks["destination crm"].found.endswith("behind one that it refused: 1")
+    assert checks["destination crm"].found.endswith("blocked by a rejected event: 1")
     assert "http_410" in checks["destination erp"].found
 
 

@@ -12,7 +12,7 @@ from pydantic import SecretStr
 
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.operations.doctor import Check, Level, examine, postgres_settings
-from outbox_mail.operations.health import verdict
+from outbox_mail.operations.health import assess_health
 from outbox_mail.settings import Settings, load_settings
 
 
@@ -50,7 +50,7 @@ def test_a_full_disk_is_the_first_thing_that_everybody_says(
     assert found(database_url, search_path="public,pg_catalog")["disk"].level is Level.PROBLEM
 
     connection.execute("SET search_path = public, pg_catalog")
-    told = verdict(connection, load_settings(database_url=database_url))
+    told = assess_health(connection, load_settings(database_url=database_url))
 
     assert "disk is full" in told.sentence
 

@@ -19,14 +19,14 @@ from outbox_mail.errors import UsageError
 from outbox_mail.mail.attachments.cleanup import remove_files
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.audit_log import history
-from outbox_mail.operations.doctor.erasures import erasures
+from outbox_mail.operations.audit_log import list_entries
+from outbox_mail.operations.doctor.erasures import check_erasures
 from outbox_mail.operations.doctor.finding import Check, Level, ok
 from outbox_mail.operations.filters import Filter
-from outbox_mail.operations.formatting import one_line_json
+from outbox_mail.operations.formatting import format_json
 from outbox_mail.operations.privacy import erasure, erasure_log, reapply_erasures
 from outbox_mail.outbox import audit_log
-from outbox_mail.outbox.retention import retain
+from outbox_mail.outbox.retention import apply_retention
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import Settings
@@ -42,7 +42,7 @@ def ids(connection: Connection, table: str) -> set[UUID]:
 
 def archive_all(connection: Connection) -> None:
     for status in (Status.SENT, Status.FAILED):
-        retain(connection, MAIL, Signals(), status=status, older_than_days=-1, batch_size=100, archive=True)
+        apply_retention(connection, MAIL, Signals(), status=status, older_than_days=-1, batch_size=100, archive=True)
 
 
 def test_every_finished_message_to_an_address_goes_and_nobody_else_s(connection: Connection, make: Make) -> None:
@@ -52,15 +52,15 @@ def test_every_finished_message_to_an_address_goes_and_nobody_else_s(connection:
     hers = archived | {make("SENT"), make("FAILED"), make("SENT", to="b@example.com", bcc=("ayse@example.com",))}
     other = make("FAILED", to="mehmet@example.com")
 
-    found = erasure.find(connection, HERS)
-    erased = erasure.erase(connection, found)
+    found = erasure.find_messages_to_erase(connection, HERS)
+    erased = erasure.erase_messages(connection, found)
 
     assert set(found) == set(erased.done) == hers
     assert erased.refused == {}
     assert ids(connection, MAIL.table) == {other}
     assert ids(connection, MAIL.archive) == {other_archived}
     assert connection.execute("SELECT message_id FROM email_attempts").fetchall() == [(other,)]
-    assert erasure.find(connection, HERS) == []
+    assert erasure.find_messages_to_erase(connection, HERS) == []
 
 
 @pytest.mark.parametrize(
@@ -91,13 +91,13 @@ def test_an_address_is_found_however_it_is_written(
     connection.execute("""UPDATE email_messages SET "to" = %s""", [[in_the_row]])
     make("SENT", to="axb%c@example.com")
 
-    assert erasure.find(connection, Filter(recipient=typed)) == [id_]
+    assert erasure.find_messages_to_erase(connection, Filter(recipient=typed)) == [id_]
 
 
 def test_what_is_not_finished_stays_and_is_told(connection: Connection, make: Make) -> None:
     waiting, sending, sent = make("PENDING"), make("SENDING"), make("SENT")
 
-    erased = erasure.erase(connection, erasure.find(connection, HERS))
+    erased = erasure.erase_messages(connection, erasure.find_messages_to_erase(connection, HERS))
 
     assert erased.done == [sent]
     assert set(erased.refused) == {waiting, sending}
@@ -112,7 +112,7 @@ def test_a_message_that_waits_again_stays_though_the_archive_has_a_copy(connecti
         """INSERT INTO email_messages (id, template, "to") VALUES (%s, 'ORDER', '{ayse@example.com}')""", [id_]
     )
 
-    erased = erasure.erase(connection, [id_])
+    erased = erasure.erase_messages(connection, [id_])
 
     assert erased.done == []
     assert set(erased.refused) == {id_}
@@ -122,36 +122,36 @@ def test_a_message_that_waits_again_stays_though_the_archive_has_a_copy(connecti
 def test_an_id_that_is_nowhere_is_told(connection: Connection) -> None:
     id_ = uuid4()
 
-    assert erasure.erase(connection, [id_]) == ([], {}, [id_])
+    assert erasure.erase_messages(connection, [id_]) == ([], {}, [id_])
 
 
 def test_all_of_an_entity_are_found_also_when_they_went_to_somebody_else(connection: Connection, make: Make) -> None:
     about_her = make("SENT", to="shop@example.com", entity=("customer", "7"))
     make("SENT", to="shop@example.com", entity=("customer", "8"))
 
-    assert erasure.find(connection, Filter(entity=("customer", "7"))) == [about_her]
+    assert erasure.find_messages_to_erase(connection, Filter(entity=("customer", "7"))) == [about_her]
 
 
 def test_more_than_one_batch_goes(connection: Connection, monkeypatch: pytest.MonkeyPatch, make: Make) -> None:
-    monkeypatch.setattr(erasure, "_BATCH", 2)
+    monkeypatch.setattr(erasure, "_BATCH_SIZE", 2)
     made = {make("SENT") for _ in range(5)}
 
-    assert set(erasure.erase(connection, [*made, *made]).done) == made
+    assert set(erasure.erase_messages(connection, [*made, *made]).done) == made
     assert ids(connection, MAIL.table) == set()
 
 
 def test_a_filter_without_a_condition_erases_nothing(connection: Connection, make: Make) -> None:
     make("SENT")
 
-    with pytest.raises(UsageError, match="no condition"):
-        erasure.find(connection, Filter())
+    with pytest.raises(UsageError, match="empty filter"):
+        erasure.find_messages_to_erase(connection, Filter())
 
 
 @pytest.mark.parametrize(
     "work",
     [
-        lambda connection, _: erasure.find(connection, HERS),
-        lambda connection, id_: erasure.erase(connection, [id_]).done,
+        lambda connection, _: erasure.find_messages_to_erase(connection, HERS),
+        lambda connection, id_: erasure.erase_messages(connection, [id_]).done,
     ],
     ids=["search", "erasure"],
 )
@@ -181,7 +181,7 @@ def test_the_journal_names_what_is_gone_when_somebody_stops_the_erasure(
 
     with psycopg.connect(database_url) as upkeep, ThreadPoolExecutor(1) as pool:
         upkeep.execute("LOCK TABLE email_search_progress")
-        erased = pool.submit(erasure.erase, connection, [id_])
+        erased = pool.submit(erasure.erase_messages, connection, [id_])
         until_blocked()
         connection.cancel()
         with pytest.raises(psycopg.errors.QueryCanceled):
@@ -198,7 +198,7 @@ def test_a_message_on_its_way_into_the_archive_is_erased_there(
 
     with psycopg.connect(database_url) as other, ThreadPoolExecutor(1) as pool:
         archive_all(other)
-        erased = pool.submit(erasure.erase, connection, [id_])
+        erased = pool.submit(erasure.erase_messages, connection, [id_])
         until_blocked()
         other.commit()
 
@@ -215,7 +215,7 @@ def test_an_owned_file_goes_with_the_last_message_that_names_it(
     connection.execute("UPDATE email_messages SET attachments = %s", [Jsonb([file])])
 
     def files_after(id_: UUID) -> int:
-        erasure.erase(connection, [id_])
+        erasure.erase_messages(connection, [id_])
         remove_files(connection, Stores([store]), Signals(), grace_seconds=0)
         return sum(path.is_file() for path in tmp_path.rglob("*"))
 
@@ -226,27 +226,29 @@ def test_an_owned_file_goes_with_the_last_message_that_names_it(
 def test_a_list_of_erasures_outlives_a_full_disk(tmp_path: Path) -> None:
     path = tmp_path / "erased.jsonl"
     first = uuid4()
-    erasure_log.add(str(path), "mail", erasure_log.ERASE, [first])
+    erasure_log.append_entry(str(path), "mail", erasure_log.ERASE, [first])
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     told = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     resource.setrlimit(resource.RLIMIT_FSIZE, (2000, before[1]))
     try:
-        with pytest.raises(UsageError, match="Nothing is erased"):
-            erasure_log.add(str(path), "mail", erasure_log.ERASE, [uuid4() for _ in range(100)])
+        with pytest.raises(UsageError, match="erasure list: .*writable"):
+            erasure_log.append_entry(str(path), "mail", erasure_log.ERASE, [uuid4() for _ in range(100)])
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
         signal.signal(signal.SIGXFSZ, told)
-    assert [list(listed.ids) for listed in erasure_log.read(path)] == [[first]]
+    assert [list(listed.ids) for listed in erasure_log.read_entries(path)] == [[first]]
 
 
 def test_the_doctor_says_whether_erasures_outlive_a_restore(connection: Connection, make: Make, tmp_path: Path) -> None:
     def says(path: str) -> Check | list[Check]:
-        return erasures(connection, Settings.model_construct(erasure_list=path))
+        return check_erasures(connection, Settings.model_construct(erasure_list=path))
 
     assert says("") == []
-    erasure.erase(connection, [make("SENT")])
+    erasure.erase_messages(connection, [make("SENT")])
 
-    assert says("") == ok("erasures", "here only the journal lists them. OUTBOX_MAIL_ERASURE_LIST outlives a restore")
+    assert says("") == ok(
+        "erasures", "recorded only in the audit log. Set OUTBOX_MAIL_ERASURE_LIST to reapply them after a restore"
+    )
     assert says(str(tmp_path / "erased.jsonl")) == ok("erasures", f"listed in {tmp_path}/erased.jsonl")
     missing = says(str(tmp_path / "missing/erased.jsonl"))
     assert isinstance(missing, Check)
@@ -260,7 +262,7 @@ def test_the_journal_names_everything_that_was_erased(
     monkeypatch.setattr(audit_log, "MAX_IDS", 2)
     hers = {make("SENT") for _ in range(3)}
 
-    erasure.erase(connection, [*hers])
+    erasure.erase_messages(connection, [*hers])
 
     entries = connection.execute("SELECT messages, message_ids FROM outbox_journal").fetchall()
     assert [count for count, _ in entries] == [2, 1]
@@ -273,14 +275,14 @@ def test_what_an_interrupted_erasure_did_not_reach_is_not_cancelled_later(
 ) -> None:
     waiting, sent = make("PENDING"), make("SENT")
     # What stays of an erasure whose process was killed.
-    audit_log.note(connection, MAIL, erasure_log.ERASE, by="ayse", reason="", message_ids=[waiting, sent])
+    audit_log.add_entry(connection, MAIL, erasure_log.ERASE, by="ayse", reason="", message_ids=[waiting, sent])
     lists = []
     if exported:
         lists = [tmp_path / "history.jsonl"]
-        lists[0].write_text("".join(f"{one_line_json(entry)}\n" for entry in history(connection).entries))
+        lists[0].write_text("".join(f"{format_json(entry)}\n" for entry in list_entries(connection).entries))
         connection.execute("DELETE FROM outbox_journal")
 
-    again = reapply_erasures.erase(connection, reapply_erasures.find(connection, lists))
+    again = reapply_erasures.erase_restored_data(connection, reapply_erasures.find_restored_data(connection, lists))
 
     assert again.done == [sent]
     assert "cancel it first" in again.refused[waiting]

@@ -17,8 +17,8 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations import formatting
 from outbox_mail.operations.holds import pause_resume
-from outbox_mail.operations.holds.pause_resume import Scope, change, list_holds, pause, resume
-from outbox_mail.operations.status.overview import overview
+from outbox_mail.operations.holds.pause_resume import Scope, change_hold, list_holds, pause, resume
+from outbox_mail.operations.status.overview import read_overview
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import Failure
 from tests.circuits import open_circuit, pass_probe
@@ -38,9 +38,9 @@ def test_a_hold_until_a_time_that_python_does_not_know_is_shown(connection: Conn
     pause(connection, Scope.ALL, by="ayse", reason="r")
     connection.execute("UPDATE outbox_holds SET until = %s", [until])
 
-    [hold] = overview(connection).holds
+    [hold] = read_overview(connection).holds
     assert hold.active
-    assert formatting.when(hold.until).startswith("9999-12-31")
+    assert formatting.format_time(hold.until).startswith("9999-12-31")
 
 
 def test_a_hold_with_an_end_lifts_itself(connection: Connection, make: Make) -> None:
@@ -57,7 +57,7 @@ def test_a_hold_with_an_end_lifts_itself(connection: Connection, make: Make) -> 
 
 @pytest.mark.parametrize("until", [timedelta(0), datetime.now(UTC) - timedelta(minutes=1), datetime.now(UTC)])
 def test_a_hold_that_would_be_over_at_once_is_refused(connection: Connection, until: Any) -> None:
-    with pytest.raises(UsageError, match="until: it is over already"):
+    with pytest.raises(UsageError, match="until: must be in the future"):
         pause(connection, Scope.ALL, by="ayse", reason="r", until=until)
 
     assert connection.execute("SELECT count(*) FROM outbox_holds").fetchone() == (0,)
@@ -65,7 +65,7 @@ def test_a_hold_that_would_be_over_at_once_is_refused(connection: Connection, un
 
 def test_the_same_is_not_paused_twice_but_again_after_its_end(connection: Connection) -> None:
     pause(connection, Scope.TAG, "vip", by="ayse", reason="r")
-    with pytest.raises(RefusedError, match="paused already"):
+    with pytest.raises(RefusedError, match="already paused"):
         pause(connection, Scope.TAG, "vip", by="fatma", reason="r")
     connection.execute("UPDATE outbox_holds SET until = now()")
 
@@ -79,16 +79,16 @@ def test_a_hold_gets_another_reason_or_end_and_keeps_what_it_parked(connection: 
     id_ = make()
     connection.execute("UPDATE email_messages SET hold_id = %s", [hold.id])
 
-    longer = change(connection, Scope.ALL, by="fatma", until=timedelta(hours=3))
-    renamed = change(connection, Scope.ALL, by="fatma", reason="the price is wrong")
+    longer = change_hold(connection, Scope.ALL, by="fatma", until=timedelta(hours=3))
+    renamed = change_hold(connection, Scope.ALL, by="fatma", reason="the price is wrong")
 
     assert longer.until is not None
     assert hold.until is not None
     assert longer.until - hold.until > timedelta(hours=1)
     assert (longer.reason, renamed.reason, renamed.until) == ("r", "the price is wrong", longer.until)
     assert connection.execute("SELECT hold_id FROM email_messages WHERE id = %s", [id_]).fetchone() == (hold.id,)
-    with pytest.raises(UsageError, match="until: it is over already"):
-        change(connection, Scope.ALL, by="fatma", until=datetime.now(UTC) - timedelta(hours=1))
+    with pytest.raises(UsageError, match="until: must be in the future"):
+        change_hold(connection, Scope.ALL, by="fatma", until=datetime.now(UTC) - timedelta(hours=1))
     assert list_holds(connection) == [renamed]
 
 
@@ -97,7 +97,7 @@ def test_only_a_persons_hold_is_changed_and_the_others_are_named(connection: Con
     pause(connection, Scope.TEMPLATE, "ORDER_CONFIRMED", by="ayse", reason="r")
 
     with pytest.raises(NotFoundError, match="provider 'smtp', template 'ORDER_CONFIRMED'"):
-        change(connection, Scope.PROVIDER, "smtp", by="ayse", reason="r")
+        change_hold(connection, Scope.PROVIDER, "smtp", by="ayse", reason="r")
 
 
 def test_what_is_planned_begins_and_ends_by_itself(connection: Connection, make: Make) -> None:
@@ -115,11 +115,11 @@ def test_what_is_planned_begins_and_ends_by_itself(connection: Connection, make:
 
 def test_what_would_end_before_it_begins_is_refused(connection: Connection) -> None:
     starts, until = datetime.now(UTC) + timedelta(days=2), datetime.now(UTC) + timedelta(days=1)
-    with pytest.raises(UsageError, match="until: it is not after from"):
+    with pytest.raises(UsageError, match="until: must be after the start time"):
         pause(connection, Scope.ALL, by="ayse", reason="r", starts=starts, until=until)
     pause(connection, Scope.ALL, by="ayse", reason="r", starts=starts)
-    with pytest.raises(UsageError, match="until: it is not after from"):
-        change(connection, Scope.ALL, by="ayse", until=until)
+    with pytest.raises(UsageError, match="until: must be after the start time"):
+        change_hold(connection, Scope.ALL, by="ayse", until=until)
 
 
 def test_a_destinations_maintenance_is_planned_any_number_of_times(connection: Connection) -> None:
@@ -176,7 +176,7 @@ def test_a_target_that_can_not_be_is_refused(connection: Connection, scope: Scop
 
 
 def test_rows_are_freed_in_batches(connection: Connection, make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pause_resume, "FREE_BATCH", 2)
+    monkeypatch.setattr(pause_resume, "FREE_BATCH_SIZE", 2)
     hold = pause(connection, Scope.ALL, by="ayse", reason="r")
     for _ in range(5):
         make()

@@ -13,10 +13,18 @@ import pytest
 
 from outbox_mail.errors import RefusedError, UsageError
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.audit_log import NOT_KEPT, history, of_filter
+from outbox_mail.operations.audit_log import REDACTED_VALUE, list_entries, redact_filter
 from outbox_mail.operations.filters import Filter
-from outbox_mail.operations.holds.pause_resume import Scope, change, in_journal, pause, resume
-from outbox_mail.operations.messages.actions import CANCEL, REQUEUE, act, act_on_all, count, find, groups
+from outbox_mail.operations.holds.pause_resume import Scope, change_hold, pause, redact_target, resume
+from outbox_mail.operations.messages.actions import (
+    CANCEL,
+    REQUEUE,
+    apply_action,
+    apply_bulk_action,
+    count_eligible,
+    find_eligible,
+    group_eligible,
+)
 from outbox_mail.operations.privacy import erasure
 from outbox_mail.outbox.records import Failure
 from tests.circuits import open_circuit, pass_probe
@@ -28,31 +36,31 @@ WHO: dict[str, Any] = {"by": "ayse", "reason": "the template is mended"}
 
 def test_who_cancelled_a_mail_is_known_when_it_is_gone(connection: Connection, make: Make) -> None:
     cancelled, other = make(), make()
-    act(connection, CANCEL, cancelled, by="ayse", reason="order withdrawn")
-    act(connection, CANCEL, other, by="fatma", reason="r")
+    apply_action(connection, CANCEL, cancelled, by="ayse", reason="order withdrawn")
+    apply_action(connection, CANCEL, other, by="fatma", reason="r")
     connection.execute("DELETE FROM email_messages")
 
-    [entry] = history(connection, message=cancelled).entries
+    [entry] = list_entries(connection, message=cancelled).entries
 
     assert (entry.action, entry.done_by, entry.reason, entry.messages) == ("cancel", "ayse", "order withdrawn", 1)
 
 
 def test_what_was_refused_was_not_done(connection: Connection, make: Make) -> None:
     with pytest.raises(RefusedError):
-        act(connection, CANCEL, make("SENT"), **WHO)
+        apply_action(connection, CANCEL, make("SENT"), **WHO)
 
-    assert history(connection).entries == []
+    assert list_entries(connection).entries == []
 
 
 def test_many_messages_are_one_entry_that_says_how_they_were_found(connection: Connection, make: Make) -> None:
     failed = [make("FAILED", template="T", to="ayse@example.com", entity=("customer", "7")) for _ in range(3)]
     wanted = Filter(kind="T", recipient="ayse@example.com", entity=("customer", "7"), created_since=timedelta(hours=1))
-    found = find(connection, REQUEUE, wanted, limit=9)
-    act(connection, REQUEUE, failed[1], **WHO)
+    found = find_eligible(connection, REQUEUE, wanted, limit=9)
+    apply_action(connection, REQUEUE, failed[1], **WHO)
 
-    act_on_all(connection, REQUEUE, found, **WHO, wanted=wanted)
+    apply_bulk_action(connection, REQUEUE, found, **WHO, criteria=wanted)
 
-    entry = history(connection).entries[0]
+    entry = list_entries(connection).entries[0]
     assert (entry.messages, entry.message_ids, entry.unfinished) == (2, [failed[0], failed[2]], False)
     assert entry.about["template"] == "T"
     assert entry.about["created_since"].startswith("20")
@@ -60,20 +68,22 @@ def test_many_messages_are_one_entry_that_says_how_they_were_found(connection: C
     assert "7" not in entry.about["entity"]
 
 
-@pytest.mark.parametrize(("tag", "told"), [("api:shop", "api:shop"), ("ayse@x", NOT_KEPT), ("customer-7", NOT_KEPT)])
+@pytest.mark.parametrize(
+    ("tag", "told"), [("api:shop", "api:shop"), ("ayse@x", REDACTED_VALUE), ("customer-7", REDACTED_VALUE)]
+)
 def test_a_tag_that_may_name_a_person_is_not_kept(tag: str, told: str) -> None:
-    assert of_filter(Filter(tag=tag)) == {"tag": told}
-    assert in_journal(MAIL, Scope.TAG, tag) == {"scope": "tag", "value": told}
+    assert redact_filter(Filter(tag=tag)) == {"tag": told}
+    assert redact_target(MAIL, Scope.TAG, tag) == {"scope": "tag", "value": told}
 
 
 def test_work_that_is_stopped_or_breaks_off_says_how_far_it_came(connection: Connection, make: Make) -> None:
     failed = [make("FAILED") for _ in range(4)]
 
-    assert act_on_all(connection, REQUEUE, failed, **WHO, on_progress=lambda gone, _: gone < 2) == failed[:2]
+    assert apply_bulk_action(connection, REQUEUE, failed, **WHO, on_progress=lambda gone, _: gone < 2) == failed[:2]
     with pytest.raises(ZeroDivisionError):
-        act_on_all(connection, REQUEUE, failed[2:], **WHO, on_progress=lambda *_: 1 / 0)
+        apply_bulk_action(connection, REQUEUE, failed[2:], **WHO, on_progress=lambda *_: 1 / 0)
 
-    assert [entry.message_ids for entry in history(connection).entries] == [failed[2:3], failed[:2]]
+    assert [entry.message_ids for entry in list_entries(connection).entries] == [failed[2:3], failed[:2]]
 
 
 def test_a_process_that_dies_leaves_word_of_what_it_began(
@@ -83,9 +93,9 @@ def test_a_process_that_dies_leaves_word_of_what_it_began(
     dying = psycopg.connect(database_url, autocommit=True)
 
     with pytest.raises(psycopg.OperationalError):
-        act_on_all(dying, REQUEUE, failed, **WHO, on_progress=lambda *_: dying.close())
+        apply_bulk_action(dying, REQUEUE, failed, **WHO, on_progress=lambda *_: dying.close())
 
-    [entry] = history(connection).entries
+    [entry] = list_entries(connection).entries
     assert (entry.unfinished, entry.message_ids) == (True, failed)
 
 
@@ -93,22 +103,22 @@ def test_a_rate_is_kept_and_progress_told_meanwhile(connection: Connection, make
     failed = [make("FAILED") for _ in range(3)]
     told: list[tuple[int, int]] = []
 
-    act_on_all(connection, REQUEUE, failed, **WHO, rate=3, on_progress=lambda *told_: told.append(told_))
+    apply_bulk_action(connection, REQUEUE, failed, **WHO, rate=3, on_progress=lambda *told_: told.append(told_))
 
     rows = connection.execute("SELECT due_at FROM email_messages ORDER BY due_at").fetchall()
     assert all(later - earlier > timedelta(seconds=0.3) for (earlier,), (later,) in itertools.pairwise(rows))
     assert told[-1] == (3, 3)
     assert len(told) > 3
     with pytest.raises(UsageError, match="rate"):
-        act_on_all(connection, REQUEUE, failed, **WHO, rate=0)
+        apply_bulk_action(connection, REQUEUE, failed, **WHO, rate=0)
 
 
 def test_before_it_is_done_one_can_see_to_what(connection: Connection, make: Make) -> None:
     first = make("FAILED", template="T")
     others = [make("FAILED", template="T"), make("FAILED", template="T", code="smtp_552"), make("SENT", template="T")]
 
-    assert count(connection, REQUEUE, Filter(kind="T")) == 3
-    found = groups(connection, REQUEUE, [first, *others])
+    assert count_eligible(connection, REQUEUE, Filter(kind="T")) == 3
+    found = group_eligible(connection, REQUEUE, [first, *others])
     assert [(one.kind, one.error_code, one.messages, one.example) for one in found] == [
         ("T", "smtp_550", 2, first),
         ("T", "smtp_552", 1, others[1]),
@@ -117,25 +127,27 @@ def test_before_it_is_done_one_can_see_to_what(connection: Connection, make: Mak
 
 def test_the_journal_is_searched_and_read_page_by_page(connection: Connection, make: Make) -> None:
     for by in ("ayse", "fatma", "ayse"):
-        act(connection, CANCEL, make(), by=by, reason="r")
-    act(connection, REQUEUE, make("FAILED"), **WHO)
+        apply_action(connection, CANCEL, make(), by=by, reason="r")
+    apply_action(connection, REQUEUE, make("FAILED"), **WHO)
 
-    assert [entry.action for entry in history(connection, by="ayse").entries] == ["requeue", "cancel", "cancel"]
-    assert len(history(connection, action="cancel", since=timedelta(hours=1)).entries) == 3
-    assert history(connection, since=timedelta(0)).entries == []
-    page = history(connection, limit=3)
-    assert [len(page.entries), len(history(connection, limit=3, after=page.next).entries)] == [3, 1]
+    assert [entry.action for entry in list_entries(connection, by="ayse").entries] == ["requeue", "cancel", "cancel"]
+    assert len(list_entries(connection, action="cancel", since=timedelta(hours=1)).entries) == 3
+    assert list_entries(connection, since=timedelta(0)).entries == []
+    page = list_entries(connection, limit=3)
+    assert [len(page.entries), len(list_entries(connection, limit=3, after=page.next).entries)] == [3, 1]
     with pytest.raises(UsageError, match="after"):
-        history(connection, after="x")
+        list_entries(connection, after="x")
 
 
 def test_an_erasure_leaves_word_of_who_and_when_but_of_nobody_else(connection: Connection, make: Make) -> None:
     sent = make("SENT", to="mehmet@example.com")
     wanted = Filter(recipient="mehmet@example.com")
 
-    erasure.erase(connection, erasure.find(connection, wanted), by="ayse", reason="request 12", wanted=wanted)
+    erasure.erase_messages(
+        connection, erasure.find_messages_to_erase(connection, wanted), by="ayse", reason="request 12", criteria=wanted
+    )
 
-    [entry] = history(connection).entries
+    [entry] = list_entries(connection).entries
     assert (entry.action, entry.done_by, entry.reason, entry.message_ids) == ("erase", "ayse", "request 12", [sent])
     assert entry.about == {"recipient": "(not kept)"}
 
@@ -144,7 +156,7 @@ def test_holds_of_people_and_of_failing_providers_are_told_from_beginning_to_end
     connection: Connection, database_url: str
 ) -> None:
     pause(connection, Scope.TEMPLATE, "T", by="ayse", reason="wrong price", until=timedelta(hours=2))
-    change(connection, Scope.TEMPLATE, "T", by="fatma", reason="wrong name, too")
+    change_hold(connection, Scope.TEMPLATE, "T", by="fatma", reason="wrong name, too")
     resume(connection, Scope.TEMPLATE, "T", by="fatma", reason="mended")
     resumed_without_a_name(connection)
     refusal = Failure("operator", "smtp_535", "no access for ayse@example.com", "smtp")
@@ -152,7 +164,7 @@ def test_holds_of_people_and_of_failing_providers_are_told_from_beginning_to_end
     connection.execute("UPDATE outbox_holds SET probe_at = now()")
     pass_probe(database_url, MAIL, "smtp")
 
-    found = list(reversed(history(connection).entries))
+    found = list(reversed(list_entries(connection).entries))
 
     assert [(entry.action, entry.done_by, entry.reason) for entry in found] == [
         ("pause", "ayse", "wrong price"),

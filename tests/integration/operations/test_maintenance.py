@@ -13,13 +13,13 @@ import pytest
 from outbox_mail.errors import RefusedError, UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.audit_log import history
-from outbox_mail.operations.holds.expiry import look_after
+from outbox_mail.operations.audit_log import list_entries
+from outbox_mail.operations.holds.expiry import process_expired_holds
 from outbox_mail.operations.holds.pause_resume import list_holds, pause, resume
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.audit_log import END
-from outbox_mail.outbox.holds.parking import free_held
-from outbox_mail.outbox.stats.queue_counts import ages
+from outbox_mail.outbox.holds.parking import release_held
+from outbox_mail.outbox.stats.queue_counts import measure_queue_ages
 
 Connection = psycopg.Connection[Any]
 Make = Callable[..., UUID]
@@ -42,18 +42,18 @@ def test_what_waited_and_how_it_drained_is_in_the_journal(connection: Connection
     waiting = [make(), make()]
     assert not transitions.claim_all(connection, MAIL, waiting, provider="smtp")
     assert {transitions.withdraw(connection, MAIL, id_, provider="smtp") for id_ in waiting} == {"held"}
-    look_after(connection, MAIL)
-    assert history(connection, action=END).entries == []
+    process_expired_holds(connection, MAIL)
+    assert list_entries(connection, action=END).entries == []
 
     passes(connection, minutes=35)
-    look_after(connection, MAIL)
+    process_expired_holds(connection, MAIL)
     for _ in waiting:
-        assert "drained_seconds" not in history(connection, action=END).entries[0].about
-        assert free_held(connection, MAIL, limit=1) == 1
-        look_after(connection, MAIL)
-    look_after(connection, MAIL)
+        assert "drained_seconds" not in list_entries(connection, action=END).entries[0].about
+        assert release_held(connection, MAIL, limit=1) == 1
+        process_expired_holds(connection, MAIL)
+    process_expired_holds(connection, MAIL)
 
-    (entry,) = history(connection, action=END).entries
+    (entry,) = list_entries(connection, action=END).entries
     assert (entry.done_by, entry.reason, entry.messages) == ("outbox-mail", "the provider moves", 2)
     assert (entry.about["scope"], entry.about["value"]) == ("provider", "smtp")
     assert entry.about["drained_seconds"] == pytest.approx(300, abs=10)
@@ -64,19 +64,19 @@ def test_what_waited_and_how_it_drained_is_in_the_journal(connection: Connection
 def test_mail_that_a_hold_kept_is_not_late_when_it_is_over(connection: Connection, make: Make) -> None:
     make()
     connection.execute("UPDATE email_messages SET due_at = now() - interval '1 hour'")
-    assert (ages(connection, MAIL).oldest_due_pending_seconds or 0) > 3000
+    assert (measure_queue_ages(connection, MAIL).oldest_due_pending_seconds or 0) > 3000
     pause(connection, "all", until=timedelta(hours=1), **PLAN)
     passes(connection, minutes=61)
-    look_after(connection, MAIL)
-    assert (ages(connection, MAIL).oldest_due_pending_seconds or 0) < 60
+    process_expired_holds(connection, MAIL)
+    assert (measure_queue_ages(connection, MAIL).oldest_due_pending_seconds or 0) < 60
     # It is shown until somebody lifts it, and does not end twice.
-    look_after(connection, MAIL)
-    assert len(history(connection, action=END).entries) == 1
+    process_expired_holds(connection, MAIL)
+    assert len(list_entries(connection, action=END).entries) == 1
     assert [hold.active for hold in list_holds(connection)] == [False]
     pause(connection, "all", until=timedelta(hours=1), **PLAN)
     passes(connection, minutes=61)
-    look_after(connection, MAIL)
-    assert len(history(connection, action=END).entries) == 2
+    process_expired_holds(connection, MAIL)
+    assert len(list_entries(connection, action=END).entries) == 2
 
 
 def test_repeated_maintenance_comes_again_until_it_is_cancelled(connection: Connection) -> None:
@@ -84,22 +84,22 @@ def test_repeated_maintenance_comes_again_until_it_is_cancelled(connection: Conn
     window = f"{begins:%a %H:%M}-{begins + timedelta(hours=2):%H:%M} UTC"
     first = pause(connection, "provider", "smtp", repeat=window, **PLAN)
     assert (first.repeats, first.active, first.kind) == (window, False, "maintenance")
-    look_after(connection, MAIL)
+    process_expired_holds(connection, MAIL)
     assert len(list_holds(connection)) == 1
 
     passes(connection, hours=2)
-    look_after(connection, MAIL)
+    process_expired_holds(connection, MAIL)
     (now,) = list_holds(connection)
     assert (now.active, now.repeats) == (True, window)
     # This time alone is over, then the others are cancelled.
     resume(connection, "provider", "smtp")
-    look_after(connection, MAIL)
+    process_expired_holds(connection, MAIL)
     (later,) = list_holds(connection)
     assert (later.active, later.repeats) == (False, window)
     assert later.starts_at is not None
     assert later.starts_at.weekday() == begins.weekday()
     resume(connection, "provider", "smtp")
-    look_after(connection, MAIL)
+    process_expired_holds(connection, MAIL)
     assert list_holds(connection) == []
 
 
@@ -127,7 +127,7 @@ def test_a_relay_that_was_away_finds_the_window_that_is_open_now(connection: Con
     window = f"daily {now - timedelta(hours=1):%H:%M}-{now + timedelta(hours=1):%H:%M} UTC"
     assert pause(connection, "all", repeat=window, **PLAN).active
     connection.execute("UPDATE outbox_holds SET starts_at = now() - interval '49 h', until = now() - interval '47 h'")
-    look_after(connection, MAIL)
+    process_expired_holds(connection, MAIL)
     assert [hold.active for hold in list_holds(connection)] == [True]
 
 
@@ -136,8 +136,8 @@ def test_a_relay_that_was_away_finds_the_window_that_is_open_now(connection: Con
     [
         ({"repeat": "Sun 22:00-23:00"}, "time zone"),
         ({"repeat": "weekly"}, "can't be read"),
-        ({"repeat": "2020-01-01 10:00 - 11:00 UTC"}, "over already"),
-        ({"repeat": "Sun 22:00-23:00 UTC", "until": timedelta(hours=1)}, "times of its own"),
+        ({"repeat": "2020-01-01 10:00 - 11:00 UTC"}, "future"),
+        ({"repeat": "Sun 22:00-23:00 UTC", "until": timedelta(hours=1)}, "cannot be combined"),
     ],
 )
 def test_a_repetition_that_can_t_be_planned_is_refused(
@@ -153,7 +153,7 @@ def test_a_destination_s_window_is_written_down_too(connection: Connection) -> N
             ('provider', 'erp', 'maintenance', 'daily 02:00-04:00 UTC', 'file of destinations',
                 now() - interval '3 h', now() - interval '1 h')"""
     )
-    look_after(connection, EVENTS)
-    look_after(connection, EVENTS)
-    (entry,) = history(connection, action=END).entries
+    process_expired_holds(connection, EVENTS)
+    process_expired_holds(connection, EVENTS)
+    (entry,) = list_entries(connection, action=END).entries
     assert (entry.channel, entry.about["scope"], entry.messages) == ("events", "destination", 0)

@@ -15,10 +15,10 @@ import pytest
 from outbox_mail.errors import NotFoundError, OutboxMailError, UsageError
 from outbox_mail.mail.search.indexer import fill
 from outbox_mail.mail.tables import email_messages
-from outbox_mail.operations.filters import Filter, message_id
+from outbox_mail.operations.filters import Filter, parse_message_id
 from outbox_mail.operations.messages import queries
-from outbox_mail.operations.messages.queries import HIDDEN, list_messages, show
-from outbox_mail.operations.messages.timeline import story
+from outbox_mail.operations.messages.queries import HIDDEN, fetch_message, list_messages
+from outbox_mail.operations.messages.timeline import build_timeline
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
@@ -137,7 +137,7 @@ def test_pending_come_together_wherever_they_wait(connection: Connection, make: 
 def test_who_waits_behind_many_others_is_on_the_page_where_it_belongs(
     connection: Connection, make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("outbox_mail.operations.messages.search._LOOKED_THROUGH", 3)
+    monkeypatch.setattr("outbox_mail.operations.messages.search._SCAN_LIMIT", 3)
     for _ in range(4):
         make(template="NEWS", priority=1)
     ours = [make(template="ORDER", priority=priority) for priority in (1, 2, 2, 2)]
@@ -237,21 +237,21 @@ def test_conditions_are_values_and_never_sql(connection: Connection, make: Make,
 @pytest.mark.parametrize("text", ["", "x", "1", "g" * 36, "0" * 31, "\x00", "é" * 32, "'; DROP", "9" * 5000])
 def test_what_is_no_id_is_refused_in_one_short_line(text: str) -> None:
     with pytest.raises(UsageError, match="id") as refused:
-        message_id(text)
+        parse_message_id(text)
     assert len(str(refused.value)) < 400
 
 
 def test_one_message_is_shown_with_its_attempts_and_hold(connection: Connection, make: Make) -> None:
     id_ = make("FAILED", parameters={"code": 1234})
 
-    found = show(connection, id_)
+    found = fetch_message(connection, id_)
 
     assert found["status"] == "FAILED"
     assert found["parameters"] == {"code": HIDDEN}
     assert [(a["error_code"], a["error_class"], a["claim"]) for a in found["attempts"]] == [
         ("smtp_550", "permanent", 1)
     ]
-    assert show(connection, id_, parameters=True)["parameters"] == {"code": 1234}
+    assert fetch_message(connection, id_, parameters=True)["parameters"] == {"code": 1234}
 
 
 def test_a_message_in_the_archive_is_found_too(connection: Connection, make: Make) -> None:
@@ -263,12 +263,12 @@ def test_a_message_in_the_archive_is_found_too(connection: Connection, make: Mak
         [id_],
     )
 
-    assert show(connection, id_)["archived_at"] is not None
+    assert fetch_message(connection, id_)["archived_at"] is not None
 
 
 def test_a_message_that_is_not_there_is_not_found(connection: Connection) -> None:
     with pytest.raises(NotFoundError):
-        show(connection, uuid4())
+        fetch_message(connection, uuid4())
 
 
 def test_values_that_python_can_not_represent_do_not_hide_a_row(connection: Connection) -> None:
@@ -284,7 +284,7 @@ def test_values_that_python_can_not_represent_do_not_hide_a_row(connection: Conn
 
     assert len(page.messages) == 2
     for row in page.messages:
-        assert show(connection, row["id"], parameters=True)["parameters"]
+        assert fetch_message(connection, row["id"], parameters=True)["parameters"]
 
 
 def test_a_question_that_takes_too_long_is_given_up_with_advice(
@@ -294,7 +294,7 @@ def test_a_question_that_takes_too_long_is_given_up_with_advice(
     monkeypatch.setattr(queries, "page_sql", lambda *_: "SELECT pg_sleep(5)")
     monkeypatch.setattr(queries, "TIMEOUT_SECONDS", 0.1)
 
-    with pytest.raises(OutboxMailError, match=r"no answer within 0\.1 s"):
+    with pytest.raises(OutboxMailError, match=r"timed out after 0\.1 s"):
         list_messages(connection)
     row = connection.execute("SHOW statement_timeout").fetchone()
     assert row == ("0",)
@@ -310,6 +310,6 @@ def test_a_message_is_shown_while_a_migration_adds_columns(
             if column:
                 connection.execute(f"ALTER TABLE {table} ADD COLUMN {column} int")
             with database.connection() as session:
-                assert show(session, id_)["id"] == id_
-                assert story(session, id_).events
+                assert fetch_message(session, id_)["id"] == id_
+                assert build_timeline(session, id_).events
     database.close()

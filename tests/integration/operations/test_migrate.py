@@ -13,7 +13,14 @@ from sqlalchemy import create_engine
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.errors import MigrationError, UsageError
 from outbox_mail.events.tables import inbox_metadata
-from outbox_mail.operations.migrate import _config, _transaction, migrate, migration_sql, pending, pending_on
+from outbox_mail.operations.migrate import (
+    _build_config,
+    _open_transaction,
+    list_pending_migrations,
+    migrate,
+    migration_sql,
+    read_pending_migrations,
+)
 from outbox_mail.outbox.db import connections
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.testing.waiting import until
@@ -33,11 +40,11 @@ def empty_url(postgres: PostgresServer) -> Iterator[str]:
 
 
 def test_what_is_run_is_told_and_then_nothing_is_left(empty_url: str) -> None:
-    assert next(revision.id for revision in pending(empty_url)) == "0001"
-    assert pending(empty_url) == migrate(empty_url)
-    assert migrate(empty_url) == pending(empty_url) == []
+    assert next(revision.id for revision in list_pending_migrations(empty_url)) == "0001"
+    assert list_pending_migrations(empty_url) == migrate(empty_url)
+    assert migrate(empty_url) == list_pending_migrations(empty_url) == []
     with psycopg.connect(empty_url, autocommit=True) as connection:
-        assert pending_on(connection) == []
+        assert read_pending_migrations(connection) == []
 
 
 def test_tables_that_an_application_made_from_their_metadata_are_taken_over(empty_url: str) -> None:
@@ -47,28 +54,28 @@ def test_tables_that_an_application_made_from_their_metadata_are_taken_over(empt
     engine.dispose()
     assert len(migrate(empty_url)) == 8
 
-    with _transaction(empty_url) as connection:
+    with _open_transaction(empty_url) as connection:
         connection.exec_driver_sql("DROP TABLE outbox_alembic_version")
-    assert pending(empty_url) == []
+    assert list_pending_migrations(empty_url) == []
 
-    with _transaction(empty_url) as connection:
-        command.stamp(_config(connection), "0008")
-        command.downgrade(_config(connection), "0003")
+    with _open_transaction(empty_url) as connection:
+        command.stamp(_build_config(connection), "0008")
+        command.downgrade(_build_config(connection), "0003")
         connection.exec_driver_sql("DROP TABLE outbox_alembic_version")
     assert [revision.id for revision in migrate(empty_url)] == ["0004", "0005", "0006", "0007", "0008"]
-    assert pending(empty_url) == []
+    assert list_pending_migrations(empty_url) == []
 
 
 def test_later_tables_follow_into_the_schema_of_the_first(empty_url: str) -> None:
     migrate(empty_url, schema="mail")
     url = f"{empty_url}?options=-csearch_path%3Dpublic,mail"
-    with _transaction(url) as connection:
-        command.downgrade(_config(connection), "0003")
+    with _open_transaction(url) as connection:
+        command.downgrade(_build_config(connection), "0003")
 
     assert [revision.id for revision in migrate(url)] == ["0004", "0005", "0006", "0007", "0008"]
 
-    with _transaction(url) as connection:
-        command.downgrade(_config(connection), "0004")
+    with _open_transaction(url) as connection:
+        command.downgrade(_build_config(connection), "0004")
     assert [revision.id for revision in migrate(empty_url, schema="mail")] == ["0005", "0006", "0007", "0008"]
 
     with psycopg.connect(empty_url) as asked:
@@ -79,7 +86,7 @@ def test_later_tables_follow_into_the_schema_of_the_first(empty_url: str) -> Non
 
 @pytest.mark.parametrize("name", ["Mail", "mail; DROP", "my mail"])
 def test_a_schema_s_name_is_a_plain_one(empty_url: str, name: str) -> None:
-    with pytest.raises(UsageError, match="plain name"):
+    with pytest.raises(UsageError, match="valid schema name"):
         migrate(empty_url, schema=name)
 
 
@@ -97,8 +104,8 @@ def test_two_at_once_run_each_migration_once(empty_url: str) -> None:
 
 def test_an_index_of_a_large_table_is_built_before_the_table_is_locked(empty_url: str) -> None:
     migrate(empty_url)
-    with _transaction(empty_url) as old:
-        command.downgrade(_config(old), "0002")
+    with _open_transaction(empty_url) as old:
+        command.downgrade(_build_config(old), "0002")
 
     migrate(empty_url)
 
@@ -117,8 +124,8 @@ def test_an_index_of_a_large_table_is_built_before_the_table_is_locked(empty_url
 def test_what_the_database_sets_for_its_sessions_is_in_nobody_s_way(postgres: PostgresServer, empty_url: str) -> None:
     """Its transaction is idle for as long as another session builds the index."""
     migrate(empty_url)
-    with _transaction(empty_url) as old:
-        command.downgrade(_config(old), "0002")
+    with _open_transaction(empty_url) as old:
+        command.downgrade(_build_config(old), "0002")
     producer = psycopg.connect(empty_url)
     producer.execute("LOCK email_messages IN ROW EXCLUSIVE MODE")
     with psycopg.connect(postgres.url, autocommit=True) as connection:
@@ -142,13 +149,13 @@ def test_what_the_database_sets_for_its_sessions_is_in_nobody_s_way(postgres: Po
     migrate(empty_url)
     thread.join()
 
-    assert pending(empty_url) == []
+    assert list_pending_migrations(empty_url) == []
 
 
 def test_a_time_limit_that_ends_the_building_of_an_index_is_named(postgres: PostgresServer, empty_url: str) -> None:
     migrate(empty_url)
-    with _transaction(empty_url) as old:
-        command.downgrade(_config(old), "0002")
+    with _open_transaction(empty_url) as old:
+        command.downgrade(_build_config(old), "0002")
     with psycopg.connect(empty_url) as producer:
         producer.execute("LOCK email_messages IN ROW EXCLUSIVE MODE")
         with psycopg.connect(postgres.url, autocommit=True) as connection:
@@ -157,28 +164,28 @@ def test_a_time_limit_that_ends_the_building_of_an_index_is_named(postgres: Post
         with pytest.raises(MigrationError, match="PGOPTIONS"):
             migrate(empty_url)
 
-    assert pending(empty_url)[0].id == "0003"
+    assert list_pending_migrations(empty_url)[0].id == "0003"
 
 
 def test_who_keeps_an_index_waiting_is_told_and_not_waited_for_without_end(
     empty_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     migrate(empty_url)
-    with _transaction(empty_url) as old:
-        command.downgrade(_config(old), "0002")
-    monkeypatch.setattr(connections, "LOOK_SECONDS", 0.2)
+    with _open_transaction(empty_url) as old:
+        command.downgrade(_build_config(old), "0002")
+    monkeypatch.setattr(connections, "WAIT_CALLBACK_SECONDS", 0.2)
     told: list[str] = []
     with psycopg.connect(empty_url, application_name="pg_dump") as dump:
         dump.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         dump.execute("SELECT 'secret' FROM email_messages")
 
-        with pytest.raises(MigrationError, match="stays open"):
+        with pytest.raises(MigrationError, match="blocked an index build"):
             migrate(empty_url, wait_seconds=2, on_wait=told.append)
 
         assert f"process {dump.info.backend_pid} of the database (pg_dump), whose transaction began" in told[0]
         assert "secret" not in str(told)
 
-    assert pending(empty_url)[0].id == "0003"
+    assert list_pending_migrations(empty_url)[0].id == "0003"
     migrate(empty_url)
     with psycopg.connect(empty_url) as connection:
         assert connection.execute("SELECT FROM pg_index WHERE NOT indisvalid").fetchall() == []
@@ -186,14 +193,14 @@ def test_who_keeps_an_index_waiting_is_told_and_not_waited_for_without_end(
 
 def test_a_server_that_falls_silent_ends_a_migration(empty_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     migrate(empty_url)
-    with _transaction(empty_url) as old:
-        command.downgrade(_config(old), "0002")
-    monkeypatch.setattr(connections, "LOOK_SECONDS", 0.2)
+    with _open_transaction(empty_url) as old:
+        command.downgrade(_build_config(old), "0002")
+    monkeypatch.setattr(connections, "WAIT_CALLBACK_SECONDS", 0.2)
     monkeypatch.setattr("outbox_mail.operations.migrate._CONNECT_SECONDS", 4)
     with Proxy(empty_url) as proxy, psycopg.connect(empty_url) as producer:
         producer.execute("LOCK email_messages IN ROW EXCLUSIVE MODE")
 
-        with pytest.raises(psycopg.OperationalError, match="stopped answering"):
+        with pytest.raises(psycopg.OperationalError, match="stopped responding"):
             migrate(proxy.url, on_wait=lambda _said: proxy.stall())
 
 
@@ -224,16 +231,16 @@ def test_a_locked_table_gives_it_up_with_nothing_changed(empty_url: str) -> None
         with pytest.raises(MigrationError, match="nothing was changed"):
             migrate(empty_url, lock_timeout_seconds=0.2)
         other.rollback()
-    assert pending(empty_url) != []
+    assert list_pending_migrations(empty_url) != []
 
 
 def test_a_database_of_a_newer_version_is_left_alone(database_url: str) -> None:
     with psycopg.connect(database_url, autocommit=True) as connection:
         connection.execute("UPDATE outbox_alembic_version SET version_num = '9999'")
         with pytest.raises(MigrationError, match="9999"):
-            pending_on(connection)
-    for question in (pending, migrate):
-        with pytest.raises(MigrationError, match="does not know"):
+            read_pending_migrations(connection)
+    for question in (list_pending_migrations, migrate):
+        with pytest.raises(MigrationError, match="unknown to this release"):
             question(database_url)
 
 
@@ -252,5 +259,5 @@ def test_the_sql_needs_no_database_and_makes_the_same(empty_url: str) -> None:
     with psycopg.connect(empty_url, autocommit=True) as connection:
         connection.execute(migration_sql().encode())
         connection.execute(migration_sql("mail").encode())
-    assert pending(empty_url) == []
-    assert pending(f"{empty_url}?options=-csearch_path%3Dmail", schema="mail") == []
+    assert list_pending_migrations(empty_url) == []
+    assert list_pending_migrations(f"{empty_url}?options=-csearch_path%3Dmail", schema="mail") == []

@@ -12,12 +12,12 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue
-from outbox_mail.operations.health import verdict
-from outbox_mail.operations.status.throughput import lately, minutes
+from outbox_mail.operations.health import assess_health
+from outbox_mail.operations.status.throughput import read_recent_stats, read_throughput
 from outbox_mail.outbox import signals
-from outbox_mail.outbox.process_registry import report_progress
-from outbox_mail.outbox.stats.per_minute import MinuteCounts, MinuteWriter, prune
-from outbox_mail.runtime.wiring import compose_database
+from outbox_mail.outbox.process_registry import record_heartbeat
+from outbox_mail.outbox.stats.per_minute import MinuteStats, MinuteStatsWriter, prune
+from outbox_mail.runtime.wiring import build_database
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.deployment import Deployment
 
@@ -40,7 +40,7 @@ def test_a_worker_writes_down_what_it_sent(deployment: Deployment, connection: C
     worker.terminate()
     worker.wait()
 
-    rows = minutes(connection, since=an_hour_ago(), step_seconds=86_400)
+    rows = read_throughput(connection, since=an_hour_ago(), step_seconds=86_400)
     assert [(row.channel, row.provider) for row in rows] == [("mail", "smtp")]
     assert (rows[0].sent, rows[0].failed) == (2, 1)
     assert rows[0].waited_seconds is not None
@@ -48,7 +48,7 @@ def test_a_worker_writes_down_what_it_sent(deployment: Deployment, connection: C
 
 
 def test_averages_are_over_the_mails_and_periods_over_minutes(connection: Connection) -> None:
-    counts = MinuteCounts()
+    counts = MinuteStats()
     with connection.transaction():  # in which it stays the same minute
         for waited, took in ((1.0, 0.1), (3.0, 0.3)):
             counts(signals.Claimed(uuid4(), "ORDER", waited))
@@ -65,7 +65,7 @@ def test_averages_are_over_the_mails_and_periods_over_minutes(connection: Connec
         " FROM outbox_minutes WHERE provider = 'smtp'"
     )
 
-    nobody, smtp = minutes(connection, since=an_hour_ago() - timedelta(hours=1), step_seconds=3600)
+    nobody, smtp = read_throughput(connection, since=an_hour_ago() - timedelta(hours=1), step_seconds=3600)
 
     assert (nobody.provider, nobody.failed, nobody.waited_seconds) == ("", 1, None)
     assert (smtp.sent, smtp.failed, smtp.retried) == (4, 0, 1)
@@ -73,7 +73,7 @@ def test_averages_are_over_the_mails_and_periods_over_minutes(connection: Connec
 
 
 def test_what_could_not_be_written_is_not_lost(connection: Connection, database_url: str) -> None:
-    counts = MinuteCounts()
+    counts = MinuteStats()
     counts(signals.Failed(uuid4(), "ORDER", "template_error", 1))
     gone = psycopg.connect(database_url)
     gone.close()
@@ -81,19 +81,19 @@ def test_what_could_not_be_written_is_not_lost(connection: Connection, database_
         counts.write(gone)
     counts(signals.Failed(uuid4(), "ORDER", "template_error", 1))
     counts.write(connection)
-    assert [row.failed for row in minutes(connection, since=an_hour_ago())] == [2]
+    assert [row.failed for row in read_throughput(connection, since=an_hour_ago())] == [2]
 
 
 def test_the_log_tells_why_the_database_took_none(database_url: str, caplog: pytest.LogCaptureFixture) -> None:
     settings = load_settings(database_url=f"{database_url}?options=-cdefault_transaction_read_only%3Don")
-    counts = MinuteCounts()
+    counts = MinuteStats()
     counts(signals.Failed(uuid4(), "ORDER", "template_error", 1))
-    with closing(compose_database(settings, signals.Signals(), process="test")) as database:
-        writer = MinuteWriter(counts, database.connection)
+    with closing(build_database(settings, signals.Signals(), process="test")) as database:
+        writer = MinuteStatsWriter(counts, database.connection)
         writer.start()
-        writer.leave()
+        writer.shutdown()
 
-    assert [vars(record)["error"] for record in caplog.records if record.message == "minutes_not_written"] == [
+    assert [vars(record)["error"] for record in caplog.records if record.message == "stats_write_failed"] == [
         "ReadOnlySqlTransaction"
     ]
 
@@ -113,11 +113,11 @@ def test_a_provider_that_is_slower_than_usual_is_why_mail_is_slow(connection: Co
             (now() - interval '5 min', 'mail', 'smtp', 20, 1, 2, 400, 100),
             (now() - interval '5 min', 'mail', 'ses', 20, 0, 0, 1, 2)"""
     )
-    ses, smtp = lately(connection)
+    ses, smtp = read_recent_stats(connection)
     assert (smtp.sent, smtp.failed, smtp.retried) == (20, 1, 2)
     assert (smtp.waited_seconds, smtp.usually_waited_seconds) == (20.0, 0.1)
     assert (ses.send_seconds, ses.usually_send_seconds) == (0.1, None)
-    assert "Provider smtp takes 5.0 s for each mail, usually 0.2 s" in verdict_of(connection, database_url)
+    assert "Provider smtp takes 5.0 s per email, usually 0.2 s" in verdict_of(connection, database_url)
 
 
 def test_a_provider_that_has_just_become_slow_is_seen_by_what_it_has_not_answered(
@@ -127,12 +127,12 @@ def test_a_provider_that_has_just_become_slow_is_seen_by_what_it_has_not_answere
     sending, _ = (enqueue(connection, to="ada@example.com", template="HELLO") for _ in range(2))
     claim = "UPDATE email_messages SET status = 'SENDING', claims = 1, locked_at = now() - interval '6 s' WHERE id = %s"
     connection.execute(claim, [sending])
-    assert "Everything flows" in verdict_of(connection, database_url)
+    assert "The outbox is healthy" in verdict_of(connection, database_url)
     connection.execute("UPDATE email_messages SET due_at = now() - interval '20 s' WHERE status = 'PENDING'")
-    assert re.search(r"Mail waits for mails that have taken [6-9]\.", verdict_of(connection, database_url))
+    assert re.search(r"Emails are waiting behind sends that have taken [6-9]\.", verdict_of(connection, database_url))
 
 
 def verdict_of(connection: Connection, database_url: str) -> str:
     for kind in ("relay", "worker", "beat"):
-        report_progress(connection, kind, "idle", started=True)
-    return verdict(connection, load_settings(database_url=database_url)).sentence
+        record_heartbeat(connection, kind, "idle", started=True)
+    return assess_health(connection, load_settings(database_url=database_url)).sentence

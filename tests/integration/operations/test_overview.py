@@ -10,10 +10,10 @@ import psycopg
 import pytest
 
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.status.overview import overview
-from outbox_mail.operations.status.processes import health
-from outbox_mail.outbox.holds.throttle import pace_hold
-from outbox_mail.outbox.process_registry import report_progress
+from outbox_mail.operations.status.overview import read_overview
+from outbox_mail.operations.status.processes import read_process_health
+from outbox_mail.outbox.holds.throttle import upsert_throttle
+from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.stats import queue_counts
 
 Connection = psycopg.Connection[Any]
@@ -21,7 +21,7 @@ Make = Callable[..., UUID]
 
 
 def test_an_empty_outbox_has_no_ages(connection: Connection) -> None:
-    found = overview(connection)
+    found = read_overview(connection)
 
     assert found.oldest_due_pending_age_seconds is None
     assert found.oldest_sending_age_seconds is None
@@ -41,27 +41,27 @@ def test_the_oldest_due_is_found_whether_out_or_not_and_held_ones_do_not_count(
         "UPDATE email_messages SET due_at = now() - interval '300 s', hold_id = 1 WHERE id = %s", [waiting["held"]]
     )
 
-    assert overview(connection).oldest_due_pending_age_seconds == pytest.approx(200, abs=5)
+    assert read_overview(connection).oldest_due_pending_age_seconds == pytest.approx(200, abs=5)
     connection.execute("UPDATE email_messages SET hold_id = 1, published_at = NULL WHERE id = %s", [waiting["out"]])
-    assert overview(connection).oldest_due_pending_age_seconds == pytest.approx(100, abs=5)
+    assert read_overview(connection).oldest_due_pending_age_seconds == pytest.approx(100, abs=5)
 
 
 def test_what_waits_for_a_limit_counts_as_waiting(connection: Connection, make: Make) -> None:
-    limit = pace_hold(connection, MAIL, "provider", "ses", 50)
+    limit = upsert_throttle(connection, MAIL, "provider", "ses", 50)
     for seconds, priority in ((100, 1), (300, 2), (200, 3)):
         connection.execute(
             "UPDATE email_messages SET due_at = now() - make_interval(secs => %s), hold_id = %s WHERE id = %s",
             [seconds, limit, make(priority=priority)],
         )
 
-    assert overview(connection).oldest_due_pending_age_seconds == pytest.approx(300, abs=5)
+    assert read_overview(connection).oldest_due_pending_age_seconds == pytest.approx(300, abs=5)
 
 
 def test_a_due_time_of_minus_infinity_is_survived(connection: Connection, make: Make) -> None:
     make()
     connection.execute("UPDATE email_messages SET due_at = '-infinity'")
 
-    age = overview(connection).oldest_due_pending_age_seconds
+    age = read_overview(connection).oldest_due_pending_age_seconds
     assert age is not None
     assert age > 10**9
 
@@ -77,7 +77,7 @@ def test_large_numbers_are_estimated_from_the_index(
         make()
     connection.execute("VACUUM ANALYZE email_messages")
 
-    counts = overview(connection).counts
+    counts = read_overview(connection).counts
 
     assert (counts.sent.rows, counts.sent.estimated) == (30, True)
     assert (counts.due.rows, counts.due.estimated) == (15, True)
@@ -91,7 +91,7 @@ def test_an_estimate_without_statistics_is_at_least_what_was_counted(
     for _ in range(30):
         make("SENT")
 
-    counts = overview(connection).counts
+    counts = read_overview(connection).counts
 
     assert (counts.sent.rows, counts.sent.estimated) == (11, True)
 
@@ -100,16 +100,16 @@ def test_failures_are_grouped_by_code_the_most_frequent_first(connection: Connec
     for code in ("expired", "smtp_550", "smtp_550"):
         make("FAILED", code=code)
 
-    assert list(overview(connection).failed_by_code.items()) == [("smtp_550", 2), ("expired", 1)]
+    assert list(read_overview(connection).failed_by_code.items()) == [("smtp_550", 2), ("expired", 1)]
 
 
 def test_health_is_progress_and_not_presence(connection: Connection) -> None:
-    report_progress(connection, "relay", "idle", started=True)
-    assert health(connection, stale_seconds=60).healthy(["relay"])
-    assert not health(connection, stale_seconds=60).healthy()
+    record_heartbeat(connection, "relay", "idle", started=True)
+    assert read_process_health(connection, stale_seconds=60).is_healthy(["relay"])
+    assert not read_process_health(connection, stale_seconds=60).is_healthy()
 
     connection.execute("UPDATE outbox_processes SET progress_at = now() - interval '2 minutes'")
 
-    found = health(connection, stale_seconds=60)
-    assert not found.healthy(["relay"])
+    found = read_process_health(connection, stale_seconds=60)
+    assert not found.is_healthy(["relay"])
     assert len(found.stale["relay"]) == 1

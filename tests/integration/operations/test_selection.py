@@ -15,9 +15,18 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.holds.pause_resume import list_holds, pause
-from outbox_mail.operations.messages.actions import CANCEL, DISCARD, REQUEUE, SKIP, Action, act, act_on_all, find
-from outbox_mail.operations.messages.canary import act_after_trial
-from outbox_mail.operations.messages.queries import show
+from outbox_mail.operations.messages.actions import (
+    CANCEL,
+    DISCARD,
+    REQUEUE,
+    SKIP,
+    Action,
+    apply_action,
+    apply_bulk_action,
+    find_eligible,
+)
+from outbox_mail.operations.messages.canary import apply_with_canary
+from outbox_mail.operations.messages.queries import fetch_message
 from outbox_mail.outbox import transitions
 from outbox_mail.testing.command import Command
 
@@ -44,15 +53,15 @@ def schedule_and_cancel(connection: Connection, id_: UUID) -> None:
     connection.execute(
         "UPDATE email_messages SET send_at = now() + '30 days', due_at = now() + '30 days' WHERE id = %s", [id_]
     )
-    act(connection, CANCEL, id_, **AUDIT)
+    apply_action(connection, CANCEL, id_, **AUDIT)
 
 
 def test_cancelled_and_discarded_emails_are_requeued_only_when_selected_explicitly(
     connection: Connection, make: Make, run: Command
 ) -> None:
     failed, cancelled, discarded = make("FAILED"), make(), make("FAILED")
-    act(connection, CANCEL, cancelled, **AUDIT)
-    act(connection, DISCARD, discarded, **AUDIT)
+    apply_action(connection, CANCEL, cancelled, **AUDIT)
+    apply_action(connection, DISCARD, discarded, **AUDIT)
 
     assert run("requeue", "--template", "ORDER", "--dry-run", "--json").json["found"] == 1
     assert run("requeue", "--template", "ORDER", *CONFIRMED).json["done"] == [str(failed)]
@@ -62,10 +71,10 @@ def test_cancelled_and_discarded_emails_are_requeued_only_when_selected_explicit
 
 def test_skipped_events_are_requeued_only_when_selected_explicitly(connection: Connection) -> None:
     failed, skipped = insert_failed_delivery(connection), insert_failed_delivery(connection)
-    act(connection, SKIP, skipped, outbox=EVENTS, **AUDIT)
+    apply_action(connection, SKIP, skipped, outbox=EVENTS, **AUDIT)
 
-    assert find(connection, REQUEUE, Filter(provider="erp", outbox=EVENTS), limit=9) == [failed]
-    assert find(connection, REQUEUE, Filter(error_code="skipped", outbox=EVENTS), limit=9) == [skipped]
+    assert find_eligible(connection, REQUEUE, Filter(provider="erp", outbox=EVENTS), limit=9) == [failed]
+    assert find_eligible(connection, REQUEUE, Filter(error_code="skipped", outbox=EVENTS), limit=9) == [skipped]
 
 
 @pytest.mark.parametrize(("action", "meanwhile"), [(REQUEUE, DISCARD), (REQUEUE, SKIP), (SKIP, REQUEUE)])
@@ -74,24 +83,24 @@ def test_a_bulk_action_keeps_a_decision_made_after_its_confirmation(
 ) -> None:
     changed, unchanged = insert_failed_delivery(connection), insert_failed_delivery(connection)
     wanted = Filter(provider="erp", outbox=EVENTS)
-    ids = find(connection, action, wanted, limit=9)
-    act(connection, meanwhile, changed, outbox=EVENTS, **AUDIT)
+    ids = find_eligible(connection, action, wanted, limit=9)
+    apply_action(connection, meanwhile, changed, outbox=EVENTS, **AUDIT)
 
-    assert act_on_all(connection, action, ids, outbox=EVENTS, wanted=wanted, **AUDIT) == [unchanged]
+    assert apply_bulk_action(connection, action, ids, outbox=EVENTS, criteria=wanted, **AUDIT) == [unchanged]
 
 
 def test_a_message_that_has_since_failed_with_another_code_is_not_discarded(connection: Connection, make: Make) -> None:
     changed, unchanged = make("FAILED"), make("FAILED")
     wanted = Filter(error_code="smtp_550")
-    ids = find(connection, DISCARD, wanted, limit=9)
+    ids = find_eligible(connection, DISCARD, wanted, limit=9)
     connection.execute("UPDATE email_messages SET error_code = 'template_error' WHERE id = %s", [changed])
 
-    assert act_on_all(connection, DISCARD, ids, wanted=wanted, **AUDIT) == [unchanged]
+    assert apply_bulk_action(connection, DISCARD, ids, criteria=wanted, **AUDIT) == [unchanged]
 
 
 def test_a_dry_run_counts_a_pending_event_that_skip_would_cancel(connection: Connection, run: Command) -> None:
     id_ = insert_failed_delivery(connection)
-    act(connection, REQUEUE, id_, outbox=EVENTS, **AUDIT)
+    apply_action(connection, REQUEUE, id_, outbox=EVENTS, **AUDIT)
 
     assert run("events", "skip", str(id_), "--dry-run", "--json").json["found"] == 1
     assert run("events", "skip", str(id_), *CONFIRMED).json["done"] == [str(id_)]
@@ -107,21 +116,21 @@ def test_a_requeued_event_follows_its_destinations_after_failure_again(
         [after_failure],
     )
     id_ = insert_failed_delivery(connection)
-    act(connection, SKIP, id_, outbox=EVENTS, **AUDIT)
+    apply_action(connection, SKIP, id_, outbox=EVENTS, **AUDIT)
 
-    act(connection, REQUEUE, id_, outbox=EVENTS, **AUDIT)
+    apply_action(connection, REQUEUE, id_, outbox=EVENTS, **AUDIT)
 
-    assert show(connection, id_, outbox=EVENTS)["blocks"] is blocks
+    assert fetch_message(connection, id_, outbox=EVENTS)["blocks"] is blocks
 
 
 def test_requeue_keeps_send_at(connection: Connection, make: Make) -> None:
     scheduled, due = make(), make("FAILED")
     schedule_and_cancel(connection, scheduled)
 
-    act_on_all(connection, REQUEUE, [scheduled, due], **AUDIT)
+    apply_bulk_action(connection, REQUEUE, [scheduled, due], **AUDIT)
 
     assert list(transitions.claim_all(connection, MAIL, [scheduled, due], provider="smtp")) == [due]
-    row = show(connection, scheduled)
+    row = fetch_message(connection, scheduled)
     assert (row["status"], row["due_at"]) == ("PENDING", row["send_at"])
 
 
@@ -130,9 +139,9 @@ def test_a_trial_does_not_wait_for_a_scheduled_message(connection: Connection, m
     schedule_and_cancel(connection, scheduled)
 
     with pytest.raises(RefusedError, match="send_at"):
-        act_after_trial(connection, REQUEUE, [scheduled, other], outbox=MAIL, on_progress=lambda *_: False, **AUDIT)
+        apply_with_canary(connection, REQUEUE, [scheduled, other], outbox=MAIL, on_progress=lambda *_: False, **AUDIT)
 
-    assert show(connection, other)["status"] == "FAILED"
+    assert fetch_message(connection, other)["status"] == "FAILED"
 
 
 def test_bulk_cancel_and_requeue_respect_an_ordering_key_while_workers_run(connection: Connection, make: Make) -> None:
@@ -144,8 +153,8 @@ def test_bulk_cancel_and_requeue_respect_an_ordering_key_while_workers_run(conne
         claimed.extend(transitions.claim_all(connection, MAIL, ids, provider="smtp"))
 
     for action, wanted in ((CANCEL, Filter(kind="ORDER")), (REQUEUE, Filter(error_code="cancelled"))):
-        found = find(connection, action, wanted, limit=9)
-        done = act_on_all(connection, action, found, wanted=wanted, on_progress=claim, **AUDIT)
+        found = find_eligible(connection, action, wanted, limit=9)
+        done = apply_bulk_action(connection, action, found, criteria=wanted, on_progress=claim, **AUDIT)
 
         assert (set(done), claimed) == (set(ids), [])
 
@@ -157,7 +166,7 @@ def test_an_empty_option_does_not_widen_the_selection(
     id_ = make()
 
     assert run("cancel", "--template", "ORDER", option, "", *CONFIRMED).code == 2
-    assert show(connection, id_)["status"] == "PENDING"
+    assert fetch_message(connection, id_)["status"] == "PENDING"
 
 
 def test_a_new_plan_does_not_replace_a_recurring_one_between_two_windows(connection: Connection) -> None:

@@ -15,12 +15,12 @@ from outbox_mail.errors import NotFoundError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds import pause_resume
-from outbox_mail.operations.messages.timeline import story
+from outbox_mail.operations.messages.timeline import build_timeline
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.audit_log import note
-from outbox_mail.outbox.holds.parking import free_held
+from outbox_mail.outbox.audit_log import add_entry
+from outbox_mail.outbox.holds.parking import release_held
 from outbox_mail.outbox.records import Acceptance, Failure
-from outbox_mail.outbox.retention import retain
+from outbox_mail.outbox.retention import apply_retention
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
 
@@ -29,7 +29,7 @@ Make = Callable[..., UUID]
 
 
 def told(connection: Connection, id_: UUID, **options: Any) -> list[tuple[str, str]]:
-    return [(step.what, step.details) for step in story(connection, id_, **options).events]
+    return [(step.what, step.details) for step in build_timeline(connection, id_, **options).events]
 
 
 def test_a_mail_that_got_through_at_its_second_attempt(connection: Connection, make: Make) -> None:
@@ -43,13 +43,13 @@ def test_a_mail_that_got_through_at_its_second_attempt(connection: Connection, m
     refused = {"bob@example.com": {"state": "refused", "code": "550", "text": "no such user"}}
     transitions.accept_all(connection, MAIL, [Acceptance(id_, "smtp", "<7@mx>", refused, ("some", "550 no such user"))])
 
-    steps = story(connection, id_).events
+    steps = build_timeline(connection, id_).events
 
     assert [(step.what, step.details) for step in steps] == [
-        ("asked for", ""),
+        ("enqueued", ""),
         ("attempt failed", "smtp: 451 4.7.0 try again later (smtp_451)"),
-        ("claimed", "2 times; when is not written down"),
-        ("accepted", "by smtp, which calls it <7@mx>; not for bob@example.com: 550 no such user"),
+        ("claimed", "2 times; time not recorded"),
+        ("accepted", "by smtp with id <7@mx>; refused for bob@example.com: 550 no such user"),
     ]
     assert [step.at is None for step in steps] == [False, False, True, False]
 
@@ -83,7 +83,9 @@ def test_a_hold_and_the_person_who_cancelled_it(connection: Connection, make: Ma
     assert details.endswith(": a wrong price")
 
     assert transitions.cancel(connection, MAIL, id_, reason="cancelled by fatma: sold out")
-    note(connection, MAIL, "cancel", by="fatma", reason="sold out", messages=3, message_ids=[id_, uuid4(), uuid4()])
+    add_entry(
+        connection, MAIL, "cancel", by="fatma", reason="sold out", messages=3, message_ids=[id_, uuid4(), uuid4()]
+    )
     assert told(connection, id_)[1:] == [("cancelled", "by fatma, with 2 more: sold out")]
 
 
@@ -100,7 +102,7 @@ def test_a_mail_that_waited_tells_who_held_its_kind_meanwhile(connection: Connec
         ("paused", "template NEWS by ayse: a wrong price"),
         ("resumed", "template NEWS by fatma"),
     ]
-    assert [what for what, _ in told(connection, other)] == ["asked for", "claimed", "accepted"]
+    assert [what for what, _ in told(connection, other)] == ["enqueued", "claimed", "accepted"]
 
 
 def test_what_a_waiting_mail_met_without_an_attempt(connection: Connection, make: Make) -> None:
@@ -109,11 +111,11 @@ def test_what_a_waiting_mail_met_without_an_attempt(connection: Connection, make
     assert row is not None
     key = Failure("operator", "smtp_535", "535 wrong password", "smtp")
     transitions.release(connection, MAIL, id_, row["claims"], key, delay_seconds=60)
-    free_held(connection, MAIL, limit=10)
+    release_held(connection, MAIL, limit=10)
 
     assert told(connection, id_)[1:] == [
-        ("put off", "535 wrong password; when is not written down"),
-        ("due", "it is not sent before"),
+        ("deferred", "535 wrong password; time not recorded"),
+        ("due", "earliest send time"),
     ]
 
 
@@ -126,25 +128,25 @@ def test_a_mail_that_waits_for_its_turn_names_the_first_of_its_ordering_key(conn
     )
     connection.execute("UPDATE email_messages SET due_at = '2099-01-24T09:00Z' WHERE id = %s", [reminder])
 
-    step = story(connection, code).events[-1]
+    step = build_timeline(connection, code).events[-1]
 
-    assert (step.what, step.message) == ("waits", reminder)
+    assert (step.what, step.message) == ("waiting", reminder)
     assert step.details == (
         f"behind {reminder}, the first of its ordering key: PENDING, due at 2099-01-24 09:00:00 UTC"
     )
     assert transitions.cancel(connection, MAIL, reminder, reason="sold out")
-    assert told(connection, between)[-1] == ("waits", "its turn in its ordering key has just come")
+    assert told(connection, between)[-1] == ("waiting", "now first in its ordering key")
 
 
 def test_an_archived_mail_says_what_the_archive_does_not_have(connection: Connection, make: Make) -> None:
     id_ = make("FAILED")
-    retain(connection, MAIL, Signals(), status=Status.FAILED, older_than_days=0, batch_size=10, archive=True)
+    apply_retention(connection, MAIL, Signals(), status=Status.FAILED, older_than_days=0, batch_size=10, archive=True)
 
     steps = told(connection, id_)
 
-    assert [what for what, _ in steps] == ["asked for", "claimed", "given up", "archived"]
+    assert [what for what, _ in steps] == ["enqueued", "claimed", "failed", "archived"]
     assert steps[2][1] == "no such user (smtp_550)"
-    assert steps[3][1] == "failed attempts: 1. What was said to them is not kept in the archive"
+    assert steps[3][1] == "failed attempts: 1. Their details are not archived"
 
 
 def test_an_event_by_its_own_id_and_by_that_of_a_delivery(connection: Connection) -> None:
@@ -162,10 +164,10 @@ def test_an_event_by_its_own_id_and_by_that_of_a_delivery(connection: Connection
 
     assert steps == told(connection, delivery, outbox=EVENTS)
     assert [what for what, _ in steps] == ["emitted", "routed", "claimed", "accepted"]
-    assert steps[0][1].startswith("order.paid, number 1 of order:7; it happened at ")
+    assert steps[0][1].startswith("order.paid, number 1 of order:7; occurred at ")
     assert steps[-1][1] == "by finance"
 
 
 def test_a_message_that_is_gone(connection: Connection) -> None:
     with pytest.raises(NotFoundError):
-        story(connection, uuid4())
+        build_timeline(connection, uuid4())

@@ -14,9 +14,9 @@ from outbox_mail.constants import WAITS_FOR_BROKER
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.doctor import Level
-from outbox_mail.operations.health import verdict
+from outbox_mail.operations.health import assess_health
 from outbox_mail.operations.holds.pause_resume import pause, resume
-from outbox_mail.outbox.process_registry import report_progress
+from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import Failure
 from outbox_mail.settings import Settings, load_settings
 from tests.circuits import open_circuit
@@ -27,41 +27,43 @@ Make = Callable[..., UUID]
 
 @pytest.fixture
 def settings(database_url: str, connection: Connection) -> Settings:
-    """Of a service that is at work."""
+    """Of a service that is running."""
     for kind in ("relay", "worker", "beat"):
-        report_progress(connection, kind, "idle", started=True)
+        record_heartbeat(connection, kind, "idle", started=True)
     return load_settings(database_url=database_url)
 
 
 def test_a_service_that_nobody_started_sends_nothing(connection: Connection, database_url: str) -> None:
-    found = verdict(connection, load_settings(database_url=database_url))
-    assert (found.ok, found.sentence) == (False, "No relay, worker or beat is at work.")
+    found = assess_health(connection, load_settings(database_url=database_url))
+    assert (found.ok, found.sentence) == (False, "No relay, worker or beat is running.")
 
 
 def test_a_broker_that_is_silent_is_named(connection: Connection, settings: Settings) -> None:
-    report_progress(connection, "relay", WAITS_FOR_BROKER)
-    assert verdict(connection, settings).sentence == "Redis takes no tasks."
+    record_heartbeat(connection, "relay", WAITS_FOR_BROKER)
+    assert assess_health(connection, settings).sentence == "Redis is not accepting tasks."
 
 
 def test_everything_flows_though_some_address_is_wrong(connection: Connection, settings: Settings, make: Make) -> None:
-    assert verdict(connection, settings).sentence == "Everything flows."
+    assert assess_health(connection, settings).sentence == "The outbox is healthy."
     make("SENT")
     make("FAILED")
-    found = verdict(connection, settings)
+    found = assess_health(connection, settings)
     assert (found.ok, found.level, found.parts) == (True, Level.OK, [])
-    assert found.sentence == "Everything flows; 1 mail failed within an hour."
+    assert found.sentence == "The outbox is healthy; 1 email failed in the last hour."
 
 
 def test_more_failures_than_are_counted_are_told_as_such(
     connection: Connection, settings: Settings, make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("outbox_mail.operations.doctor.delivery._MOST_FAILURES", 12)
+    monkeypatch.setattr("outbox_mail.operations.doctor.delivery._MAX_COUNTED_FAILURES", 12)
     for _ in range(13):
         make("FAILED")
     # What somebody put aside is none of them, however much it is.
     for _ in range(13):
         make("FAILED", code="discarded")
-    assert verdict(connection, settings).sentence.startswith("Over 12 mails failed within an hour, most of them ")
+    assert assess_health(connection, settings).sentence.startswith(
+        "Over 12 emails failed in the last hour, mostly with "
+    )
 
 
 def test_a_provider_that_takes_no_mail_is_named_before_it_is_held(connection: Connection, settings: Settings) -> None:
@@ -72,11 +74,11 @@ def test_a_provider_that_takes_no_mail_is_named_before_it_is_held(connection: Co
     connection.execute(
         "UPDATE outbox_holds SET created_at = now() - interval '2 days', until = now() - interval '1 day'"
     )
-    assert verdict(connection, settings).sentence == (
-        "Provider smtp took no mail within two minutes, and 45 tries failed."
+    assert assess_health(connection, settings).sentence == (
+        "Provider smtp accepted no email in the last two minutes, and 45 attempts failed."
     )
     connection.execute("UPDATE outbox_minutes SET sent = 1")
-    assert verdict(connection, settings).ok
+    assert assess_health(connection, settings).ok
 
 
 def test_a_provider_that_is_down_is_named_with_what_waits(
@@ -87,9 +89,9 @@ def test_a_provider_that_is_down_is_named_with_what_waits(
     for _ in range(2):
         make()
     connection.execute("UPDATE email_messages SET hold_id = (SELECT id FROM outbox_holds)")
-    found = verdict(connection, settings)
+    found = assess_health(connection, settings)
     assert (found.ok, found.level) == (False, Level.PROBLEM)
-    assert found.sentence == "Provider smtp is down (smtp_connect_failed), 2 mails wait for it."
+    assert found.sentence == "Provider smtp is down (smtp_connect_failed), 2 emails waiting."
     # What it answered may be about a person.
     assert [part.found for part in found.parts] == [found.sentence]
 
@@ -103,9 +105,9 @@ def test_late_held_and_failing_mail_is_counted_the_worst_first(
     connection.execute("UPDATE email_messages SET hold_id = %s WHERE id = %s", [hold.id, make()])
     late = [make() for _ in range(3)]
     connection.execute("UPDATE email_messages SET due_at = now() - interval '9 min' WHERE id = ANY (%s)", [late])
-    assert verdict(connection, settings).sentence == (
-        "3 mails are late, the oldest by 9 min; 11 mails failed within an hour, most of them template_error; "
-        "template ORDER is paused, 1 mail waits for it."
+    assert assess_health(connection, settings).sentence == (
+        "3 emails are late, the oldest by 9 min; 11 emails failed in the last hour, mostly with template_error; "
+        "template ORDER is paused, 1 email waiting."
     )
     connection.execute(
         """WITH pace AS (INSERT INTO outbox_holds (scope, value, kind, reason, held_by, rows_per_second, freed_at)
@@ -113,9 +115,9 @@ def test_late_held_and_failing_mail_is_counted_the_worst_first(
             UPDATE email_messages SET hold_id = pace.id FROM pace WHERE email_messages.id = ANY (%s)""",
         [late],
     )
-    (part, *_) = verdict(connection, settings).parts
-    assert part.found == "3 mails are late, the oldest by 9 min, and most wait for the limit of smtp."
-    assert "More workers don't help" in part.advice
+    (part, *_) = assess_health(connection, settings).parts
+    assert part.found == "3 emails are late, the oldest by 9 min, mostly because of the rate limit of smtp."
+    assert "More workers will not help" in part.advice
 
 
 def test_mail_that_waits_for_long_behind_a_scheduled_one_is_told(
@@ -128,18 +130,18 @@ def test_mail_that_waits_for_long_behind_a_scheduled_one_is_told(
             hold_id = CASE id WHEN %s THEN 0 END""",
         [[reminder, code], reminder, code],
     )
-    assert verdict(connection, settings).ok
+    assert assess_health(connection, settings).ok
     connection.execute("UPDATE email_messages SET due_at = due_at - interval '2 hours' WHERE id = %s", [code])
 
-    found = verdict(connection, settings)
+    found = assess_health(connection, settings)
 
     assert (found.ok, found.level) == (False, Level.WARNING)
-    assert found.sentence == "Mail has waited for 3.0 h behind an earlier one of its ordering key."
+    assert found.sentence == "An email has waited for 3.0 h behind an earlier one with the same ordering key."
     assert f"outbox-mail show {reminder}" in found.parts[0].advice
     # What a pause kept back goes in order when it is over, and nobody need act.
     pause(connection, "all", "", by="ayse", reason="new disks")
     resume(connection, "all", "", by="ayse", reason="done")
-    assert verdict(connection, settings).ok
+    assert assess_health(connection, settings).ok
 
 
 def test_events_count_as_mail_does(connection: Connection, settings: Settings) -> None:
@@ -147,15 +149,15 @@ def test_events_count_as_mail_does(connection: Connection, settings: Settings) -
         """INSERT INTO outbox_event_deliveries (event_id, destination, type, created_at)
             VALUES (gen_random_uuid(), 'erp', 'order.placed', now() - interval '1 hour')"""
     )
-    assert verdict(connection, settings).sentence == "1 event waits for destination erp, the oldest for 60 min."
+    assert assess_health(connection, settings).sentence == "1 event waiting for destination erp, the oldest for 60 min."
     # Maintenance is no alarm, neither now nor when it is over.
     pause(connection, "provider", "erp", by="ayse", reason="new disks", until=timedelta(hours=1), outbox=EVENTS)
-    assert verdict(connection, settings).level is Level.WARNING
+    assert assess_health(connection, settings).level is Level.WARNING
     resume(connection, "provider", "erp", outbox=EVENTS)
-    assert verdict(connection, settings).ok
+    assert assess_health(connection, settings).ok
     connection.execute("DELETE FROM outbox_journal")
     connection.execute(
         """INSERT INTO outbox_event_holds (scope, value, kind, reason, held_by, error_code)
             VALUES ('provider', 'erp', 'breaker', 'Gone', 'outbox-mail', 'http_410')"""
     )
-    assert verdict(connection, settings).sentence == "Destination erp is down (http_410), 1 event waits for it."
+    assert assess_health(connection, settings).sentence == "Destination erp is down (http_410), 1 event waiting."

@@ -8,7 +8,7 @@ from tempfile import TemporaryDirectory
 
 from outbox_mail import Attachment
 from outbox_mail.operations.doctor import Level
-from outbox_mail.operations.doctor.configuration import attachment_stores
+from outbox_mail.operations.doctor.configuration import check_attachment_stores
 from outbox_mail.settings import load_settings
 
 NOBODY = 65534
@@ -22,17 +22,17 @@ def test_files_of_another_user_are_told() -> None:
         settings = load_settings(database_url="postgresql://u@127.0.0.1/x", attachment_stores=(store,))
         stored = Attachment.from_bytes(b"x", filename="a.txt", store=store)
         day = Path(stored.storage_ref.removeprefix("file://")).parent
-        assert attachment_stores(settings).level is Level.OK
+        assert check_attachment_stores(settings).level is Level.OK
 
         me = os.geteuid()
         day.chmod(0o555)
         try:
             if me == 0:
                 os.seteuid(NOBODY)
-            found = attachment_stores(settings)
+            found = check_attachment_stores(settings)
         finally:
             os.seteuid(me)
             day.chmod(0o755)
 
         assert (found.level, store in found.found) == (Level.WARNING, True)
-        assert "let them write to the store" in found.advice
+        assert "write access" in found.advice

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_mail.operations.templates.lint_html import MOST_HTML_BYTES, html_flaws
+from outbox_mail.operations.templates.lint_html import MAX_HTML_BYTES, check_html
 
 
 def codes(html: str) -> list[str]:
-    return [flaw.code for flaw in html_flaws(html)]
+    return [flaw.code for flaw in check_html(html)]
 
 
 @pytest.mark.parametrize(
@@ -85,8 +85,8 @@ def test_a_picture_or_link_without_what_it_needs_is_found(html: str, code: str) 
 
 
 def test_html_over_the_limit_of_gmail_is_found_by_its_bytes() -> None:
-    assert codes("ş" * (MOST_HTML_BYTES // 2)) == []
-    assert codes("ş" * (MOST_HTML_BYTES // 2 + 1)) == ["html_too_large"]
+    assert codes("ş" * (MAX_HTML_BYTES // 2)) == []
+    assert codes("ş" * (MAX_HTML_BYTES // 2 + 1)) == ["html_too_large"]
 
 
 @pytest.mark.parametrize("html", ["<" * 50_000, "<a " * 20_000, "<!" * 20_000, "<a href='" * 20_000, "\0<a\0href>"])
