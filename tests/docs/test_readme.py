@@ -1,4 +1,4 @@
-"""What the first page shows of a program runs as it stands."""
+"""Run the README's example."""
 
 from __future__ import annotations
 
@@ -24,26 +24,28 @@ class Order(Base):
     status: Mapped[str]
 
 
-def test_the_examples_ask_for_a_mail_and_tell_other_systems(
+def test_example_commits_the_order_email_and_event(
     root: Path, database_url: str, connection: psycopg.Connection[Any]
 ) -> None:
     engine = create_engine(driver_url(database_url, "psycopg"))
     Base.metadata.create_all(engine)
     connection.execute("ALTER SEQUENCE orders_id_seq RESTART WITH 41")
-    names: dict[str, Any] = {"Session": Session, "engine": engine, "Order": Order}
-    order, cancellation = re.findall(r"```python\n(.*?)```", (root / "README.md").read_text(), re.DOTALL)
+    names: dict[str, Any] = {"Session": Session, "engine": engine}
+    (example,) = re.findall(r"```python\n(.*?)```", (root / "README.md").read_text(), re.DOTALL)
     for name in ("can", "ayse"):
         customer = SimpleNamespace(name=name, email=f"{name}@example.com")
-        exec(order, names | {"customer": customer, "order": Order(status="placed")})
-    exec(cancellation, names)
+        exec(example, names | {"customer": customer, "order": Order(status="placed")})
     engine.dispose()
 
     assert connection.execute("""SELECT "to"[1], idempotency_key, entity_id FROM email_messages""").fetchall() == [
         ("can <can@example.com>", "order-41-confirmed", "41"),
         ("ayse <ayse@example.com>", "order-42-confirmed", "42"),
     ]
-    assert connection.execute("SELECT type, entity_id FROM outbox_events").fetchall() == [("order.cancelled", "42")]
+    assert connection.execute("SELECT type, entity_id FROM outbox_events ORDER BY entity_id").fetchall() == [
+        ("order.placed", "41"),
+        ("order.placed", "42"),
+    ]
     assert connection.execute("SELECT id, status FROM orders").fetchall() == [
         (41, "placed"),
-        (42, "cancelled"),
+        (42, "placed"),
     ]
