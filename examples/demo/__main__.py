@@ -1,4 +1,4 @@
-"""``python -m examples.demo``: see ``--help``, and ``docs/architecture/demo.md``."""
+"""``python -m examples.demo``: see ``--help``, and ``docs/architecture/overview.md#the-demo``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every link between the pages leads somewhere, and every page is reached from the index."""
+"""Check that documentation links resolve and that every page is reachable from the index."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ ROOT = Path(__file__).parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 FOR_DEVELOPERS = [ROOT / "CONTRIBUTING.md", ROOT / "docs/README.md", *sorted((ROOT / "docs/architecture").glob("*.md"))]
 NOT_OURS = {"tasks.py"}
-"""An application's own."""
+"""Files that belong to the user's application."""
 _LINK = re.compile(r"(?<!`)\[[^\]]*\]\(([^)\s]+)\)")
 _CODE = re.compile(r"```.*?```", re.DOTALL)
 
 
 def links(page: Path) -> list[tuple[str, str]]:
-    """Path and anchor of each link to a file of ours."""
+    """Return the path and anchor of each relative link."""
     found = _LINK.findall(_CODE.sub("", page.read_text()))
     return [
         (path, anchor)
@@ -27,13 +27,13 @@ def links(page: Path) -> list[tuple[str, str]]:
 
 
 def anchors(page: Path) -> set[str]:
-    """As GitHub makes them of headings."""
+    """Return the anchors that GitHub generates for the page's headings."""
     headings = re.findall(r"^#+ (.+)$", _CODE.sub("", page.read_text()), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_each_link_leads_somewhere(page: Path) -> None:
+def test_links_resolve(page: Path) -> None:
     for path, anchor in links(page):
         target = (page.parent / path).resolve() if path else page
         assert target.exists(), f"{path} is not there"
@@ -56,14 +56,14 @@ def test_each_page_is_reached_from_the_index() -> None:
 
 @pytest.fixture(scope="module")
 def paths() -> str:
-    """Every file and folder of the source code, a line each."""
+    """List every source file and folder, one per line."""
     folders = ("outbox_mail", "relay", "tasks", "migrations", "tests", "examples", "benchmarks", "docs", "requirements")
     found = [path for folder in folders for path in (ROOT / folder, *(ROOT / folder).rglob("*"))]
     return "".join(f"/{path.relative_to(ROOT)}{'/' * path.is_dir()}\n" for path in (*found, *ROOT.glob("*.py")))
 
 
 @pytest.mark.parametrize("page", FOR_DEVELOPERS, ids=lambda page: str(page.relative_to(ROOT)))
-def test_each_file_that_developers_are_sent_to_is_there(page: Path, paths: str) -> None:
+def test_referenced_source_paths_exist(page: Path, paths: str) -> None:
     """Pages may leave out the beginning of a path."""
     named = re.findall(r"(?<=[`>])((?:\w+/)*(?:\w+/|\w+\.py))(?=[`<\"])", page.read_text())
 

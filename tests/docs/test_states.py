@@ -1,11 +1,11 @@
-"""The diagram of the states in the documentation is the table in status.py."""
+"""Check the documented state diagram against status.py."""
 
 from __future__ import annotations
 
 import re
 from pathlib import Path
 
-from outbox_mail.outbox.status import RETAINED, TRANSITIONS
+from outbox_mail.outbox.status import REMOVABLE_STATUSES, TRANSITIONS
 
 
 def diagram() -> str:
@@ -16,11 +16,11 @@ def diagram() -> str:
         ]
         label = f"{transition.name} ({', '.join(notes)})" if notes else transition.name
         lines += [f"    {source} --> {transition.target}: {label}" for source in sorted(transition.sources)]
-    lines += [f"    {status} --> [*]: retain" for status in sorted(RETAINED)]
+    lines += [f"    {status} --> [*]: retain" for status in sorted(REMOVABLE_STATUSES)]
     return "\n".join(lines)
 
 
-def test_the_diagram_of_the_states_is_the_table(root: Path) -> None:
+def test_state_diagram_matches_the_transitions(root: Path) -> None:
     page = (root / "docs/architecture/states.md").read_text()
     shown = re.search(r"generated from status\.py -->\n```mermaid\n(.*?)\n```", page, re.DOTALL)
     assert shown is not None

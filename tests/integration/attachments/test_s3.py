@@ -47,7 +47,7 @@ def server() -> Iterator[str]:
 
 
 def _configure(monkeypatch: pytest.MonkeyPatch, endpoint: str) -> None:
-    # What FSSPEC_S3 in the environment does, as the architecture page says, for a process that has begun.
+    # What FSSPEC_S3 in the environment does, for a process that has begun.
     options = {
         "endpoint_url": endpoint,
         "key": "test",

@@ -41,7 +41,7 @@ with ApiServer(api) as server:
 def test_a_mail_takes_no_more_than_the_stated_multiple_of_its_attachments(
     office: Office, root: Path, way: str, server: list[str]
 ) -> None:
-    stated = re.search(rf"(\d) MB by {way}", (root / "docs/architecture/attachments.md").read_text())
+    stated = re.search(rf"(\d) MB by {way}", (root / "docs/architecture/compose.md").read_text())
     assert stated is not None
     store = f"file://{office.folder.parent}/files"
     office.template("HELLO", body="A line that starts with a dot is doubled by SMTP:\n.\n")
