@@ -11,8 +11,9 @@ from typing import Final
 import pytest
 
 RELEASE: Final = "0a40a7e53963f7fc2d02b89769eee33b326511c6"
-"""The commit that 0.1.0 is."""
+"""Version 0.1.0."""
 FORMAT_5_RELEASE: Final = "e6c9391a964c8623cf7bee88d47a7229f01d611b"
+"""Version 0.2.0."""
 
 
 @pytest.fixture(scope="session")
@@ -25,6 +26,12 @@ def released(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 def format_5_release(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A checkout of the release with database format 5, which has events but no routes table."""
     return _check_out(root, FORMAT_5_RELEASE, tmp_path_factory)
+
+
+@pytest.fixture(params=["released", "format_5_release"], ids=["0.1.0", "0.2.0"])
+def each_release(request: pytest.FixtureRequest) -> Path:
+    """A checkout of each release in turn."""
+    return request.getfixturevalue(request.param)
 
 
 def _check_out(root: Path, commit: str, tmp_path_factory: pytest.TempPathFactory) -> Path:

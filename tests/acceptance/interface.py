@@ -1,81 +1,109 @@
-"""What dotted names lead to, for programs that are written against it.
+"""Describes the Python API of whichever version of the package is on the import path.
 
-``python interface.py NAME…`` prints it as JSON, by the version that PYTHONPATH leads to.
+Run as a script, it reads a JSON list of dotted names from standard input and prints their description as JSON.
 """
 
 from __future__ import annotations
 
-import importlib
+import dis
 import inspect
 import json
 import sys
+import warnings
+from collections.abc import Iterator
+from contextlib import suppress
+from importlib import import_module
+from inspect import Parameter
 from types import ModuleType
 from typing import Any
 
 Parameters = list[tuple[str, int, bool]]
-"""Name, kind, and whether it may be left out."""
+"""Each parameter's name, its kind, and whether it has a default."""
 
 
-def found(name: str) -> dict[str, Any]:
-    """The object of this name and its public members, by their own dotted names; nothing where there is none."""
+def resolve(name: str) -> Any:
+    """Import a dotted name. Raise ``LookupError`` if it does not exist."""
     parts = name.split(".")
     for count in range(len(parts), 0, -1):
-        try:
-            thing = importlib.import_module(".".join(parts[:count]))
+        with suppress(ImportError, AttributeError):
+            value = import_module(".".join(parts[:count]))
             for part in parts[count:]:
-                thing = getattr(thing, part)
-        except (ImportError, AttributeError):
-            continue
-        return {name: thing} | members(name, thing)
-    return {}
+                value = getattr(value, part)
+            return value
+    raise LookupError(name)
 
 
-def members(name: str, thing: Any) -> dict[str, Any]:
-    """What a module defines or offers, and a class has."""
-    if isinstance(thing, ModuleType):
-        public = getattr(thing, "__all__", None) or [
-            key for key, value in vars(thing).items() if getattr(value, "__module__", None) == thing.__name__
-        ]
-        inside = {f"{name}.{key}": getattr(thing, key) for key in public if not key.startswith(("_", "test_"))}
-        return inside | {
-            key: value
-            for path, part in inside.items()
-            if inspect.isclass(part)
-            for key, value in members(path, part).items()
-        }
-    if not inspect.isclass(thing):
-        return {}
-    annotated = [key for base in thing.__mro__ for key in getattr(base, "__annotations__", ())]
-    return {
-        f"{name}.{key}": getattr(thing, key, None)
-        for key in {*dir(thing), *annotated}
-        if not key.startswith(("_", "test_"))
-    }
+def list_exports(module: ModuleType) -> list[str]:
+    """Return the module's ``__all__``, or else the public classes and functions that it defines."""
+    defined = [key for key, value in vars(module).items() if getattr(value, "__module__", None) == module.__name__]
+    return [key for key in getattr(module, "__all__", defined) if not key.startswith("_")]
 
 
-def parameters(thing: Any) -> Parameters | None:
-    """How it is called, if it can be and Python knows."""
+def list_members(cls: type) -> Iterator[str]:
+    """Yield the class's methods and attributes, including those that its constructor assigns."""
+    yield from dir(cls)
+    for base in cls.__mro__:
+        yield from getattr(base, "__annotations__", ())
+        if inspect.isfunction(constructor := vars(base).get("__init__")):
+            yield from (each.argval for each in dis.get_instructions(constructor) if each.opname == "STORE_ATTR")
+
+
+def list_parameters(value: Any) -> Parameters | None:
+    """Return the parameters of a callable, or None if it has no signature."""
     try:
-        given = inspect.signature(thing).parameters.values()
+        parameters = inspect.signature(value).parameters.values()
     except (TypeError, ValueError):
         return None
-    return [(one.name, int(one.kind), one.default is not one.empty) for one in given]
+    return [(each.name, int(each.kind), each.default is not each.empty) for each in parameters]
 
 
-def takes(thing: Any, known: Parameters) -> bool:
-    """Whether it can be called in each way in which something with these parameters could."""
-    named = [one for one in known if one[1] not in {inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD}]
-    needed = [one for one in named if not one[2]]
+def describe(name: str) -> dict[str, Parameters | None]:
+    """Map a name and its members to their parameters. Class members are written ``Class:member``."""
     try:
-        signature = inspect.signature(thing)
-        for given in (named, needed):
-            for by_place in (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD):
-                places = [name for name, kind, _ in given if kind <= by_place]
-                signature.bind(*places, **{name: name for name, kind, _ in given if kind > by_place})
-    except (TypeError, ValueError):
+        value = resolve(name)
+    except LookupError:
+        return {}
+    description = {name: list_parameters(value)}
+    if isinstance(value, ModuleType):
+        for key in list_exports(value):
+            description |= describe(f"{name}.{key}")
+    elif inspect.isclass(value):
+        members = (key for key in list_members(value) if not key.startswith(("_", "test_")))
+        description |= {f"{name}:{key}": list_parameters(getattr(value, key, None)) for key in members}
+    return description
+
+
+def is_compatible(old: Parameters, new: Parameters | None) -> bool:
+    """Return whether every call that fits ``old`` passes the same values to the same parameters of ``new``."""
+    if new is None:
         return False
+    signature = inspect.Signature(
+        [Parameter(name, kind, default=None if has_default else Parameter.empty) for name, kind, has_default in new]
+    )
+    named = [each for each in old if each[1] not in {Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD}]
+    for passed in (named, [each for each in named if not each[2]]):
+        for last_positional in (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD):
+            positional = [name for name, kind, _ in passed if kind <= last_positional]
+            try:
+                bound = signature.bind(*positional, **{name: name for name, _, _ in passed if name not in positional})
+            except TypeError:
+                return False
+            if any(bound.arguments.get(name, name) != name for name in positional):
+                return False
     return True
 
 
+def main() -> None:
+    names: dict[str, Parameters | None] = {}
+    deprecated = []
+    for name in json.load(sys.stdin):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            names |= describe(name)
+        if any(each.category is DeprecationWarning and each.filename == __file__ for each in caught):
+            deprecated.append(name)
+    print(json.dumps({"names": names, "deprecated": deprecated}))
+
+
 if __name__ == "__main__":
-    print(json.dumps({key: parameters(thing) for name in sys.argv[1:] for key, thing in found(name).items()}))
+    main()

@@ -1,124 +1,117 @@
-"""What the documentation of 0.1.0 names is still there, for programs, scripts and dashboards that use it."""
+"""The settings, metrics, error codes and log events that each release documents still exist."""
 
 from __future__ import annotations
 
-import json
-import os
+import ast
 import re
-import runpy
-import subprocess
-import sys
+from functools import cache
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.outbox.signals import Signal
-from outbox_mail.settings import load_settings
-
-INTERFACE = Path(__file__).with_name("interface.py")
-_BLOCK = re.compile(r"<!-- generated: (\w+) -->\n(.*?)<!-- end -->", re.DOTALL)
-
-
-def names(cell: str) -> set[str]:
-    return set(re.findall(r"`([^`]+)`", cell))
+from outbox_mail.outbox.signals import Published
+from outbox_mail.settings import ENV_PREFIX, Settings, load_settings
+from outbox_mail.telemetry.gauges import GAUGES, GAUGES_OF_EVENTS, GAUGES_OF_MAIL
+from outbox_mail.telemetry.log_signals import LEVELS, event_name
+from outbox_mail.telemetry.metric_definitions import METRICS
+from outbox_mail.telemetry.metrics import Metrics
+from tests.acceptance.releases import read_manual
 
 
-def rows(block: str) -> dict[tuple[str, str], list[str]]:
-    """The cells of a generated block's tables, by the heading above and each name in the first cell."""
-    found, heading = {}, ""
-    for line in block.splitlines():
-        if line.startswith("#"):
-            heading = line.strip("# ")
-            found[heading, ""] = [""]
-        elif line.startswith("| `"):
+def find_code_spans(text: str) -> set[str]:
+    return set(re.findall(r"`([^`\n]+)`", text))
+
+
+def read_rows(release: Path, page: str, prefix: str = "") -> dict[str, list[str]]:
+    """Map each name in the first column of a reference page's tables to the other cells of its row."""
+    rows = {}
+    for line in (release / "docs/reference" / page).read_text().splitlines():
+        if line.startswith(f"| `{prefix}"):
             first, *cells = re.split(r" (?<!\\)\| ?", line.removeprefix("| "))
-            found |= {(heading, name): cells for name in names(first)}
-    return found
+            rows |= dict.fromkeys(find_code_spans(first), cells[:-1])
+    assert rows
+    return rows
 
 
-@pytest.fixture(scope="module")
-def generator(root: Path) -> dict[str, Any]:
-    return runpy.run_path(str(root / "docs/generate.py"))
+@cache
+def read_sources(checkout: Path) -> list[str]:
+    return [file.read_text() for name in ("outbox_mail", "relay", "tasks") for file in (checkout / name).rglob("*.py")]
 
 
-@pytest.mark.parametrize("block", ["commands", "metrics", "gauges", "signals", "exceptions", "error_classes"])
-def test_every_name_in_the_reference_is_still_one(released: Path, generator: dict[str, Any], block: str) -> None:
-    pages = "".join(path.read_text() for path in (released / "docs/reference").glob("*.md"))
-    then, now = rows(dict(_BLOCK.findall(pages))[block]), rows(generator["BLOCKS"][block]())
-
-    assert then
-    assert sorted(then.keys() - now.keys()) == []
-    # Labels of metrics and fields of signals.
-    assert {
-        key: lost for key, cells in then.items() if (lost := names(" ".join(cells[:-1])) - names(" ".join(now[key])))
-    } == {}
-    # An option that must be given now breaks the scripts that don't.
-    required = {key for key, cells in now.items() if cells[0] == "required"}
-    assert [key for key in required if key[0] in dict(then) and then.get(key, [""])[0] != "required"] == []
+@cache
+def find_literals(checkout: Path) -> set[str]:
+    """Return the string literals in the source code, and those in its SQL."""
+    nodes = (node for source in read_sources(checkout) for node in ast.walk(ast.parse(source)))
+    strings = {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
+    return strings | set(re.findall(r"'(\w+)'", " ".join(strings)))
 
 
-def test_every_documented_import_is_there_and_takes_the_same_arguments(released: Path) -> None:
-    pages = [released / "README.md", *sorted((released / "docs").rglob("*.md"))]
-    text = "\n".join(page.read_text() for page in pages)
-    documented = set(re.findall(r"(?<!from )\boutbox_mail(?:\.\w+)*", text))
-    for module, imported in re.findall(r"^\s*from (outbox_mail[\w.]*) import ([\w, ]+)", text, re.MULTILINE):
-        documented |= {f"{module}.{name.strip()}" for name in imported.split(",")}
-    documented |= {f"outbox_mail.errors.{name}" for name in re.findall(r"^\| `(\w+Error)` \|", text, re.MULTILINE)}
-    ran = subprocess.run(
-        [sys.executable, INTERFACE, *documented],
-        cwd=released,
-        env=os.environ | {"PYTHONPATH": str(released)},
-        capture_output=True,
-        text=True,
-        check=True,
-    )
-    then = json.loads(ran.stdout)
-
-    interface = runpy.run_path(str(INTERFACE))
-    now = {name: thing for each in documented for name, thing in interface["found"](each).items()}
-    assert {
-        "outbox_mail.enqueue",
-        "outbox_mail.MessageRequest.send_at",
-        "outbox_mail.testing.sink.Sink.wait_for",
-    } <= then.keys()
-    assert sorted(then.keys() - now.keys()) == []
-    # Programs receive signals and make none.
-    called = {name: known for name, known in then.items() if known is not None and Signal not in bases(now[name])}
-    assert [name for name, known in called.items() if not interface["takes"](now[name], known)] == []
+def find_log_events(checkout: Path) -> set[str]:
+    return set(re.findall(r'\.(?:debug|info|warning|error|exception)\(\s*"(\w+)"', "".join(read_sources(checkout))))
 
 
-def bases(thing: Any) -> tuple[type, ...]:
-    return getattr(thing, "__mro__", ())
+def test_metrics_keep_their_names_and_labels(each_release: Path) -> None:
+    current = {each.name: set(each.labels) for each in (*METRICS, *GAUGES, *GAUGES_OF_MAIL, *GAUGES_OF_EVENTS)}
+
+    for name, (*_, labels, _description) in read_rows(each_release, "metrics.md", "outbox_").items():
+        assert find_code_spans(labels) <= current[name], name
 
 
-def examples(kind: str, default: str) -> set[str]:
-    """Values that a setting takes by the reference: its default, the ends of its range, or each of its choices."""
+def test_event_metrics_keep_their_names(format_5_release: Path) -> None:
+    metrics = Metrics()
+    metrics(Published(channel="events", count=1, seconds=0, oldest_age_seconds=0, republished=0))
+    current = {each.name for each in (*metrics.registry().collect(), *GAUGES_OF_EVENTS)}
+
+    documented = re.findall(r"\b(outbox_events_\w+?)(?:_total)?\b", read_manual(format_5_release))
+    assert documented
+    assert set(documented) - current == set()
+
+
+def test_error_codes_remain_in_the_source(root: Path, each_release: Path) -> None:
+    documented = {*read_rows(each_release, "errors.md")}
+    documented |= find_code_spans((each_release / "docs/reference/providers.md").read_text())
+    codes = {name for name in documented if re.fullmatch(r"[a-z\d_]+", name)} & find_literals(each_release)
+
+    assert {"template_not_found", "poison", "timeout"} <= codes
+    assert codes - find_literals(root) == set()
+
+
+def test_log_events_keep_their_names(root: Path, each_release: Path) -> None:
+    documented = find_log_events(each_release) & set(re.findall(r"\w+_\w+|(?<=`)\w+(?=`)", read_manual(each_release)))
+    for *_, logged_as in read_rows(each_release, "signals.md").values():
+        documented |= find_code_spans(logged_as)
+
+    assert "accepted" in documented
+    assert documented - find_log_events(root) - set(map(event_name, LEVELS)) == set()
+
+
+def list_valid_values(kind: str, default: str) -> set[str]:
+    """Return a setting's documented default, the bounds of its range and each of its choices."""
     bounds = re.findall(r"(?:from|to) ([\d.]+)", kind)
-    return {*bounds, *names(default), *names(kind), *(["true"] if kind == "true or false" else [])} - {"required"}
+    return {*bounds, *find_code_spans(f"{default} {kind}"), *(["true"] if kind == "true or false" else [])} - {
+        "required"
+    }
 
 
-def test_every_setting_still_takes_what_it_took(
-    released: Path, generator: dict[str, Any], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_settings_accept_their_documented_values(
+    each_release: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    block = dict(_BLOCK.findall((released / "docs/reference/settings.md").read_text()))["settings"]
-    then = {name: cells for (_, name), cells in rows(block).items() if name}
-    now = {name for _, name in rows(generator["BLOCKS"]["settings"]())}
+    old = {name: cells for name, cells in read_rows(each_release, "settings.md", ENV_PREFIX).items() if len(cells) > 2}
+    current = {f"{ENV_PREFIX}{name.upper()}" for name in Settings.model_fields}
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", "postgresql://u@127.0.0.1/x")
     monkeypatch.setenv("OUTBOX_MAIL_PROVIDER_URL", "console:")
-    load_settings()
 
-    refused = []
-    for name, (default, kind, *_) in then.items():
-        for value in examples(kind, default):
+    rejected = []
+    for name, (default, kind, *_) in old.items():
+        for value in list_valid_values(kind, default):
             with monkeypatch.context() as patch:
                 patch.setenv(name, value)
                 try:
                     load_settings()
                 except ConfigurationError as error:
-                    # Others may have to change with it.
-                    refused += [str(error)] if name in str(error) else []
-    assert refused == []
-    # What has no effect any more says so, once.
-    assert {name: caplog.text.count(name) for name in then} == {name: int(name not in now) for name in then}
+                    # A value may be valid only together with a change to another setting.
+                    rejected += [str(error)] if name in str(error) else []
+    assert rejected == []
+    # A setting that no longer has an effect logs one warning.
+    assert {name: caplog.text.count(name) for name in old} == {name: int(name not in current) for name in old}

@@ -1,0 +1,256 @@
+"""Prints the commands, routes, JSON keys and task names of whichever version of the package is on the import path.
+
+Standard input is a JSON object with the URL of an empty ``database``, of a ``broker``, and an empty ``folder``.
+Features that the version lacks are skipped.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import re
+import runpy
+import subprocess
+import sys
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stdout, suppress
+from contextvars import copy_context
+from enum import EnumType
+from pathlib import Path
+from typing import Any, get_args, get_type_hints
+from unittest.mock import patch
+
+import psycopg
+import typer
+from starlette.testclient import TestClient
+
+import outbox_mail
+from outbox_mail.cli.app import app
+
+ADDRESS = "ayse@example.com"
+FILES = {
+    "templates/HELLO/subject.txt": "Hello",
+    "templates/HELLO/body.txt": "Hello",
+    "templates/BROKEN/subject.txt": "Hello",
+    "templates/BROKEN/body.txt": "{% if %}",
+    "destinations.toml": '[destinations.erp]\npython = "erp:receive"\nevents = ["order.*"]',
+    "erp.py": """
+from outbox_mail.errors import EventRefusedError
+from outbox_mail.events import consumer
+
+@consumer("erp", database="OUTBOX_MAIL_DATABASE_URL")
+def receive(event, connection):
+    if event.type == "order.invalid":
+        raise EventRefusedError("invalid")
+""",
+}
+# In order. Commands that take --reason or --yes get them, too.
+SCENARIO = """
+migrate --check
+pause template HELLO
+events pause destination erp
+status
+events status
+list
+show {sent} --parameters
+show {failed}
+read {sent}
+providers
+doctor
+health
+preview HELLO
+send-test HELLO --to {address}
+send-test HELLO --to {address} --enqueue
+cancel {scheduled}
+requeue --template HELLO --error-code cancelled --dry-run
+requeue {scheduled} {sent}
+discard {failed}
+encrypt
+events list
+events show {event} --data
+events check
+events discard --entity order:2
+events skip --entity order:3
+events requeue --entity order:4
+events cancel --entity order:4
+events replay erp
+events forget order:1
+events resume destination erp
+resume template HELLO
+templates check
+templates push templates --name HELLO
+templates list
+templates history HELLO
+templates activate HELLO 1
+history
+person {address}
+erase {failed}
+person copy@example.com --erase
+"""
+CLI = typer.main.get_command(app)
+interface: defaultdict[str, set[str]] = defaultdict(set)
+
+
+def list_choices(annotation: Any) -> Iterator[str]:
+    if isinstance(annotation, EnumType):
+        yield from (member.value for member in annotation)
+    for argument in get_args(annotation):
+        yield from list_choices(argument)
+
+
+def record_commands(command: Any, path: str = "") -> None:
+    interface["commands"].add(path)
+    hints = get_type_hints(command.callback) if command.callback else {}
+    arguments = [each for each in command.params if each.param_type_name == "argument"]
+    for parameter in command.params:
+        names = [f"#{arguments.index(parameter)}"] if parameter in arguments else parameter.opts
+        for name in (*names, *parameter.secondary_opts):
+            choices = (f"{path}: {name}={choice}" for choice in list_choices(hints.get(parameter.name)))
+            interface["options"] |= {f"{path}: {name}", *choices}
+            if parameter.required:
+                interface["required"].add(f"{path}: {name}")
+    for name, subcommand in getattr(command, "commands", {}).items():
+        record_commands(subcommand, f"{path} {name}".strip())
+
+
+def list_keys(value: Any, path: str) -> Iterator[str]:
+    """Yield the path of every key in a JSON value."""
+    if isinstance(value, dict):
+        for key, item in value.items():
+            child = f"{path}.{re.sub(r'^[0-9a-f-]{36}$', 'ID', key)}"
+            yield child
+            yield from list_keys(item, child)
+    elif isinstance(value, list):
+        for item in value:
+            yield from list_keys(item, f"{path}[]")
+
+
+def run_command(*arguments: str) -> str:
+    with redirect_stdout(io.TextIOWrapper(io.BytesIO())) as output:
+        # Commands keep the selected channel in a context variable.
+        copy_context().run(CLI.main, list(arguments), standalone_mode=False)
+    output.seek(0)
+    return output.read()
+
+
+def record_json(line: str, **values: object) -> None:
+    arguments = line.format(**values).split()
+    command = " ".join(arguments[: 2 if arguments[0] in {"events", "templates"} else 1])
+    if all(f"{command}: {flag}" in interface["options"] for flag in ["--json", *re.findall(r"--[\w-]+", line)]):
+        for option in (["--reason", "test"], ["--yes"]):
+            if f"{command}: {option[0]}" in interface["options"]:
+                arguments += option
+        output = run_command(*arguments, "--json")
+        interface["json"].update(list_keys(json.loads(output.splitlines()[-1]), f"{line}: "))
+        interface["exercised"].add(f"{command}: --json")
+
+
+@contextmanager
+def open_client(service: str, *arguments: str) -> Iterator[TestClient]:
+    """Start the API or the console, record its routes and return a client for it."""
+    argv = [service, "--port=0", *arguments]
+    with patch("uvicorn.Server") as server, patch("sys.argv", argv), suppress(SystemExit):
+        runpy.run_module(f"outbox_mail.{service}", run_name="__main__")
+    application = server.call_args.args[0].app
+    for route in application.routes:
+        path = re.sub(r"{\w+", "{", route.path)
+        interface["routes"] |= {f"{service}: {method} {path}" for method in route.methods}
+    with TestClient(application, base_url="http://127.0.0.1") as client:
+        yield client
+
+
+def record_request(client: TestClient, path: str, body: Any = None, **values: object) -> None:
+    response = client.request("GET" if body is None else "POST", path.format(**values), json=body)
+    interface["json"].update(list_keys(response.json(), f"{path} {response.status_code}: "))
+
+
+def record_api(ids: dict[str, Any]) -> None:
+    message = {"to": ADDRESS, "template": "HELLO", "idempotency_key": "key"}
+    event = {"type": "stock.moved", "data": {}, "entity": ["stock", 1]}
+    with open_client("api", "--no-tokens") as client:
+        for body in (message, [message], message | {"to": "other@example.com"}, {}):
+            record_request(client, "/messages", body)
+        for body in (event, [event], {}):
+            record_request(client, "/events", body)
+        for path in ("/health", "/messages/{sent}", "/messages/{failed}", "/messages/{scheduled}", "/missing"):
+            record_request(client, path, **ids)
+        for name, schema in client.get("/openapi.json").json()["components"]["schemas"].items():
+            interface["json"] |= {f"OpenAPI: {name}.{key}" for key in schema.get("properties", ())}
+
+
+def create_messages(connection: psycopg.Connection[Any]) -> dict[str, Any]:
+    (tomorrow,) = connection.execute("SELECT now() + interval '1 day'").fetchone()
+    ids = {
+        "sent": outbox_mail.enqueue(
+            connection, to=ADDRESS, template="HELLO", cc="copy@example.com", entity=("order", 1)
+        ),
+        "failed": outbox_mail.enqueue(connection, to=ADDRESS, template="BROKEN"),
+        "scheduled": outbox_mail.enqueue(connection, to=ADDRESS, template="HELLO", send_at=tomorrow),
+        "event": None,
+    }
+    if "events" in interface["commands"]:
+        connection.execute(run_command("events", "inbox"))
+        ids["event"] = outbox_mail.emit(connection, "order.paid", {"order": 1}, entity=("order", 1))
+        for number in (2, 3, 4):
+            outbox_mail.emit(connection, "order.invalid", {}, entity=("order", number))
+    return ids
+
+
+def deliver(connection: psycopg.Connection[Any]) -> None:
+    """Deliver the due messages, then kill the processes, so that their heartbeats stay in the database."""
+    expected = {"email_messages": 2}
+    modules = [["relay"], ["celery", "-A", "tasks", "worker"]]
+    if "events" in interface["commands"]:
+        expected["outbox_event_deliveries"] = 4
+    conditions = [
+        "(SELECT count(DISTINCT kind) FROM outbox_processes WHERE kind IN ('relay', 'worker')) = 2",
+        *(f"(SELECT count(*) FROM {table} WHERE status IN ('SENT', 'FAILED')) = {n}" for table, n in expected.items()),
+    ]
+    processes = [subprocess.Popen([sys.executable, "-m", *module], stdout=sys.stderr) for module in modules]
+    try:
+        poll = f"SELECT {' AND '.join(conditions)} FROM pg_sleep(0.1)"
+        assert any(connection.execute(poll).fetchone()[0] for _ in range(1200)), "Delivery timed out"
+    finally:
+        for process in processes:
+            process.kill()
+            process.wait()
+
+
+def record_tasks() -> None:
+    from celery.app.utils import find_app
+
+    celery = find_app("tasks")
+    celery.loader.import_default_modules()
+    interface["tasks"] |= {*celery.tasks, *(f"queue {name}" for name in celery.amqp.queues)}
+
+
+def main(database: str, broker: str, folder: str) -> None:
+    os.chdir(folder)
+    for name, content in FILES.items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(content)
+    record_commands(CLI)
+    settings = {"DATABASE_URL": database, "BROKER_URL": broker, "PROVIDER_URL": "console:", "TEMPLATES": "templates"}
+    if "events" in interface["commands"]:
+        settings |= {"DESTINATIONS": "destinations.toml", "TEMPLATES": "templates,database:"}
+    os.environ.update({f"OUTBOX_MAIL_{name}": value for name, value in settings.items()})
+
+    record_json("migrate")
+    with psycopg.connect(database, autocommit=True) as connection:
+        ids = create_messages(connection)
+        deliver(connection)
+    if "api" in interface["commands"]:
+        record_api(ids)
+    if "console" in interface["commands"]:
+        with open_client("console") as client:
+            record_request(client, "/status.json")
+    for line in SCENARIO.strip().splitlines():
+        record_json(line, address=ADDRESS, **ids)
+    record_tasks()
+    print(json.dumps(interface, default=sorted))
+
+
+if __name__ == "__main__":
+    main(**json.load(sys.stdin))

@@ -1,0 +1,54 @@
+"""The examples of 0.2.0 run unchanged against the current code."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from outbox_mail.embedded import PostgresServer
+from outbox_mail.testing.dev import libpq_variables
+from outbox_mail.testing.fork_server import python
+
+
+@pytest.fixture(scope="module")
+def checkout(root: Path, format_5_release: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a folder with the released examples beside the current code."""
+    folder = tmp_path_factory.mktemp("examples")
+    shutil.copytree(format_5_release / "examples", folder / "examples")
+    for name in ("outbox_mail", "relay", "tasks", "migrations", "celeryconfig.py", "redis-users.acl"):
+        (folder / name).symlink_to(root / name)
+    return folder
+
+
+def run_module(folder: Path, *arguments: str, **variables: str) -> str:
+    environ = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
+    with (folder / "stdout").open("w+b") as stdout, (folder / "stderr").open("wb") as stderr:
+        process = python("-m", *arguments, files=(stdout, stdout, stderr), environ=environ | variables, folder=folder)
+    try:
+        exit_code = process.wait(280)
+    finally:
+        process.kill()
+    output = (folder / "stdout").read_text()
+    assert exit_code == 0, output + (folder / "stderr").read_text()
+    return output
+
+
+@pytest.mark.parametrize("name", ["django", "fastapi", "flask", "own_celery", "plain_sql"])
+def test_example_passes_its_own_tests(checkout: Path, postgres: PostgresServer, tmp_path: Path, name: str) -> None:
+    options = (f"--basetemp={tmp_path}", "-W", "error:outbox_mail.:DeprecationWarning")
+
+    run_module(checkout / f"examples/with_{name}", "pytest", *options, **libpq_variables(postgres.url))
+
+
+def test_demo_delivers_every_email_and_event(checkout: Path, tmp_path: Path) -> None:
+    options = ("--orders=20", "--exit", "--json", "--deadline=240", f"--folder={tmp_path}")
+
+    # Setting PYTHONPATH also starts a new interpreter, which cannot have imported the current examples.
+    output = run_module(checkout, "examples.demo", *options, PYTHONPATH=str(checkout))
+
+    outcome = json.loads(output.splitlines()[-1])
+    assert (outcome["ok"], outcome["orders"]) == (True, 20)
