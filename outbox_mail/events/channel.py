@@ -15,7 +15,7 @@ from outbox_mail.events.destinations.base import Capabilities
 from outbox_mail.events.event import Outgoing
 from outbox_mail.events.missing_destinations import ERROR_CODE
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.outbox.deliver.channel import Policy
+from outbox_mail.outbox.deliver.channel import DeliveryPolicy
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.provider import Deadline, Provider, SendResult
 from outbox_mail.outbox.records import Outbox
@@ -62,9 +62,9 @@ class EventChannel:
         """None: a receiver knows an event that comes again by its id."""
         return ()
 
-    def policy(self, kind: str) -> Policy:  # noqa: ARG002 - all alike
+    def policy(self, kind: str) -> DeliveryPolicy:  # noqa: ARG002 - all alike
         """As the settings say. A receiver knows copies by their id, and may answer 404 or 502 to one event alone."""
-        return Policy(copies_matter=False, waits_alone=False)
+        return DeliveryPolicy(copies_matter=False, waits_alone=False)
 
     def read(self, row: Mapping[str, Any]) -> EventMessage:
         """The event of a claimed row."""
@@ -92,7 +92,7 @@ class EventChannel:
         except (TypeError, KeyError, ValueError) as error:
             raise DeliveryError("event_unreadable", f"{type(error).__name__} while reading it from its table") from None
 
-    def alike(
+    def find_same_limit(
         self,
         connection: Connection[Any],
         routes: Any,  # noqa: ARG002 - each row names its own

@@ -23,9 +23,9 @@ class DeliveryPolicy:
     expires_after_seconds: float | None = None
     duplicate_rather_than_late: bool = False
     """Whether the message may fail over immediately after an unknown outcome."""
-    duplicates_matter: bool = True
+    copies_matter: bool = True
     """Whether ``max_attempts`` unknown outcomes fail the message, even during a provider outage."""
-    trusts_reach: bool = True
+    waits_alone: bool = True
     """Whether the message waits without using an attempt when its provider reports an outage, even if others succeed.
     """
 

@@ -21,7 +21,7 @@ from outbox_mail.errors import (
     ErrorClass,
     HeldError,
     Reach,
-    cause_of,
+    get_error_name,
 )
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.db.pool import Database
@@ -169,8 +169,8 @@ class Delivery:
             traits={name: fingerprint(value) for name, value in traits.items()},
             urgent=message.priority == Priority.HIGH,
             at_most_once=message.at_most_once,
-            duplicates_matter=policy.duplicates_matter,
-            trusts_reach=policy.trusts_reach,
+            duplicates_matter=policy.copies_matter,
+            trusts_reach=policy.waits_alone,
             history=read_history(message.failure_history, provider),
         )
 
@@ -283,7 +283,7 @@ class Delivery:
         except DatabaseUnavailableError as error:
             _log.warning(
                 "unpublish_failed",
-                extra={"channel": self.channel.outbox.name, "messages": len(ids), "error": cause_of(error)},
+                extra={"channel": self.channel.outbox.name, "messages": len(ids), "error": get_error_name(error)},
             )
 
 
