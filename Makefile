@@ -17,6 +17,7 @@ export CHECKOUT := $(CURDIR)
 
 EXTRAS_demo := service,http,flower,console,embedded
 EXTRAS_dev := dev
+EXTRAS_docs := docs
 # Of the Docker image: all but those of tests, demos and applications.
 EXTRAS_image := service http ses oauth schema flower console api dkim encryption
 
@@ -25,7 +26,7 @@ ifneq ($(shell cat .venv/.checkout 2>/dev/null),$(CURDIR))
 $(shell rm -f .venv/.installed-*)
 endif
 
-.PHONY: help demo check test soak bench lint format lock clean
+.PHONY: help demo check test soak bench lint docs format lock clean
 .DELETE_ON_ERROR:
 
 help:
@@ -35,6 +36,7 @@ help:
 	@echo 'make soak    faults at random while mail and events flow   ARGS="--seconds 60 --seed 7 --json"'
 	@echo 'make bench   measure against named peers   ARGS="relay --json"; names: ARGS=--help'
 	@echo 'make lint    ruff, mypy and the import contracts'
+	@echo 'make docs    build the manual in .state/docs and check its links'
 	@echo 'make format  what ruff can mend by itself'
 	@echo 'make lock    the image'\''s packages by pyproject.toml   ARGS="--upgrade" for the newest'
 	@echo 'make clean   remove .venv, .state and the caches'
@@ -64,6 +66,11 @@ lint: .venv/.installed-dev
 	@$(RUN) -m ruff format --check .
 	@$(RUN) -m mypy
 	@$(RUN) -c 'from importlinter.cli import lint_imports_command; lint_imports_command()' --no-logo
+
+# Any warning, such as a broken link or anchor, fails the build. A cached build would skip unchanged pages.
+docs: .venv/.installed-docs
+	@$(RUN) -m sphinx --quiet --fail-on-warning --fresh-env --conf-dir docs $(ARGS) . .state/docs
+	@echo 'Open .state/docs/index.html'
 
 format: .venv/.installed-dev
 	@$(RUN) -m ruff check --fix-only --quiet .

@@ -1,7 +1,7 @@
-"""Fills what follows from the code into the pages of docs/reference: ``python docs/generate.py``. A test compares them.
+"""Regenerates the parts of docs/reference that derive from the code. Run it with ``python docs/generate.py``.
 
-A page keeps its prose; what stands between ``<!-- generated: NAME -->`` and ``<!-- end -->`` is written here.
-``roles.sql`` is written here as a whole.
+It rewrites ``roles.sql`` and the text between each ``<!-- generated: NAME -->`` and ``<!-- end -->``. A test checks
+that the results are up to date.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import re
 import textwrap
 import types
 import typing
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from enum import Enum, StrEnum
 from functools import partial
@@ -33,7 +34,7 @@ from outbox_mail.mail.providers.http.statuses import STATUSES
 from outbox_mail.mail.providers.registry import capabilities_of, own_schemes
 from outbox_mail.mail.providers.smtp.classify import WORDS, Fault
 from outbox_mail.net.http.response import StatusRule
-from outbox_mail.operations.schema.grants import PARTS, PREFIX, roles_sql
+from outbox_mail.operations.schema.grants import DATABASE_ROLES, PREFIX, roles_sql
 from outbox_mail.settings import ENV_PREFIX, Settings
 from outbox_mail.telemetry.gauges import GAUGES, GAUGES_OF_EVENTS, GAUGES_OF_MAIL, Gauge
 from outbox_mail.telemetry.log_signals import LEVELS, event_name
@@ -42,37 +43,37 @@ from outbox_mail.telemetry.metric_definitions import METRICS
 REFERENCE: Final = Path(__file__).parent / "reference"
 _BLOCK: Final = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 _LOG_LEVELS: Final = {10: "debug", 20: "info", 30: "warning", 40: "error"}
-_KINDS: Final = {bool: "true or false", int: "whole number", float: "number", str: "text"}
-_BOUNDS: Final = {"gt": "above", "ge": "from", "lt": "below", "le": "to"}
-_LONGEST_CALL: Final = 110
-_SETTINGS_FROM: Final = {
-    "database_url": "Servers",
-    "templates": "Mails",
+_TYPE_NAMES: Final = {bool: "boolean", int: "integer", float: "number", str: "string"}
+_BOUNDS: Final = {"gt": ">", "ge": "≥", "lt": "<", "le": "≤"}
+_MAX_SIGNATURE_CHARS: Final = 110
+_SETTINGS_SECTIONS: Final = {
+    "database_url": "Connections",
+    "templates": "Email",
     "redirect_to": "Staging",
     "attachment_stores": "Attachments",
-    "lease_seconds": "Workers that die or hang",
-    "max_attempts": "Retries and providers that fail",
-    "relay_batch_size": "The relay",
+    "lease_seconds": "Leases and timeouts",
+    "max_attempts": "Retries and circuit breaker",
+    "relay_batch_size": "Relay",
     "retention_interval_seconds": "Retention",
     "worker_concurrency": "Processes, metrics and logs",
 }
-"""The headings of the settings' page, by the first setting below each."""
+"""Section headings of the settings page, keyed by each section's first setting."""
 
 
-def filled(page: str) -> str:
-    """``page`` with each of its blocks as the code is now."""
+def regenerate(page: str) -> str:
+    """Return ``page`` with its generated blocks brought up to date."""
     return _BLOCK.sub(lambda found: f"{found[1]}\n{BLOCKS[found[2]]()}\n\n{found[3]}", page)
 
 
-def table(headings: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
-    """A Markdown table."""
+def render_table(headings: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
+    """Render a Markdown table."""
     headings = list(headings)
     lines = [headings, ["---"] * len(headings), *([cell.replace("|", "\\|") for cell in row] for row in rows)]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
-def prose(text: str | None) -> str:
-    """A docstring in Markdown, one line for each paragraph."""
+def render_prose(text: str | None) -> str:
+    """Convert a docstring to Markdown, with one line per paragraph."""
     paragraphs = inspect.cleandoc(text or "").split("\n\n")
     return "\n\n".join(" ".join(paragraph.split()).replace("``", "`") for paragraph in paragraphs)
 
@@ -90,40 +91,55 @@ class Parameter:
 
     @property
     def usage(self) -> str:
-        """As it stands in the usage line."""
+        """The parameter as shown in the usage line."""
         if self.option:
             return f"{self.names[0]} …"
         return self.names[0] if self.required or self.names[0].startswith("[") else f"[{self.names[0]}]"
 
 
-def commands() -> str:
-    """Every command with its arguments and options."""
-    parts = []
-    for command, group in _all_commands():
-        if command.callback is None:
-            continue
-        name = f"{group} {command.name or command.callback.__name__}".strip()
-        parameters = [
-            _parameter(given) for given in inspect.signature(command.callback, eval_str=True).parameters.values()
-        ]
-        needed = [parameter.usage for parameter in parameters if parameter.required or not parameter.option]
-        parts += [f"## `outbox-mail {name}`", prose(command.callback.__doc__)]
-        parts.append(f"```\n{' '.join(['outbox-mail', name, *needed, '[OPTIONS]'])}\n```")
-        if parameters:
-            parts.append(table(("Argument or option", "Default", "Meaning"), map(_row, parameters)))
+def render_commands() -> str:
+    """Render the shared options, then each command with its remaining arguments and options."""
+    callbacks = {
+        f"outbox-mail {group}{command.name or command.callback.__name__}": command.callback
+        for command, group in _list_commands()
+        if command.callback
+    }
+    parameters = {
+        name: [_parse_parameter(each) for each in inspect.signature(callback, eval_str=True).parameters.values()]
+        for name, callback in callbacks.items()
+    }
+    shared = _find_shared_rows(each for group in parameters.values() for each in group)
+    parts = [render_table(("Option", "Default", "Description"), shared)]
+    for name, callback in callbacks.items():
+        parts += [f"## `{name}`", render_prose(callback.__doc__)]
+        if usage := [each.usage for each in parameters[name] if each.required or not each.option]:
+            parts.append(f"Usage: `{name} {' '.join(usage)}`")
+        if rows := [row for row in map(_format_row, parameters[name]) if row not in shared]:
+            parts.append(render_table(("Parameter", "Default", "Description"), rows))
+        if names := [each.names[0] for each in parameters[name] if _format_row(each) in shared]:
+            parts.append(f"[Shared options](#shared-options): {_format_names(names)}.")
     return "\n\n".join(parts)
 
 
-def _all_commands() -> Iterator[tuple[typer.models.CommandInfo, str]]:
+def _find_shared_rows(parameters: Iterable[Parameter]) -> list[tuple[str, str, str]]:
+    """Return the most common description of each option, if several commands use it."""
+    rows: dict[str, tuple[str, str, str]] = {}
+    for row, count in Counter(_format_row(each) for each in parameters if each.option).most_common():
+        if count > 1:
+            rows.setdefault(row[0], row)
+    return sorted(rows.values())
+
+
+def _list_commands() -> Iterator[tuple[typer.models.CommandInfo, str]]:
     for command in app.registered_commands:
         yield command, ""
     for group in app.registered_groups:
         if group.typer_instance is not None:
             for command in group.typer_instance.registered_commands:
-                yield command, str(group.typer_instance.info.name)
+                yield command, f"{group.typer_instance.info.name} "
 
 
-def _parameter(given: inspect.Parameter) -> Parameter:
+def _parse_parameter(given: inspect.Parameter) -> Parameter:
     kind, info = typing.get_args(given.annotation)
     option = isinstance(info, typer.models.OptionInfo)
     name = f"--{given.name.replace('_', '-')}" if option else str(info.metavar or given.name.upper())
@@ -138,33 +154,33 @@ def _parameter(given: inspect.Parameter) -> Parameter:
     )
 
 
-def _row(parameter: Parameter) -> tuple[str, str, str]:
+def _format_row(parameter: Parameter) -> tuple[str, str, str]:
     given = parameter.default not in (None, False, "")
     default = "required" if parameter.required else f"`{parameter.default}`" if given else ""
-    allowed = f" One of {_ticked(parameter.choices)}." if parameter.choices else ""
-    names = _ticked(parameter.names if parameter.option else [parameter.usage])
+    allowed = f" One of {_format_names(parameter.choices)}." if parameter.choices else ""
+    names = _format_names(parameter.names if parameter.option else [parameter.usage])
     return names, default, parameter.meaning + allowed
 
 
-def settings() -> str:
-    """Every setting, under the heading that stands before it."""
+def render_settings() -> str:
+    """Render the settings, grouped into sections."""
     groups: dict[str, list[tuple[str, ...]]] = {}
     heading = ""
     for name, field in Settings.model_fields.items():
-        heading = _SETTINGS_FROM.get(name, heading)
+        heading = _SETTINGS_SECTIONS.get(name, heading)
         groups.setdefault(heading, []).append(
             (
                 f"`{ENV_PREFIX}{name.upper()}`",
-                "required" if field.is_required() else _default(field.default),
-                _kind(field.annotation, field.metadata),
+                "required" if field.is_required() else _format_default(field.default),
+                _format_type(field.annotation, field.metadata),
                 field.description or "",
             )
         )
-    columns = ("Variable", "Default", "Kind", "Meaning")
-    return "\n\n".join(f"## {heading}\n\n{table(columns, rows)}" for heading, rows in groups.items())
+    columns = ("Variable", "Default", "Type", "Description")
+    return "\n\n".join(f"## {heading}\n\n{render_table(columns, rows)}" for heading, rows in groups.items())
 
 
-def _default(value: Any) -> str:
+def _format_default(value: Any) -> str:
     if hasattr(value, "get_secret_value"):
         value = value.get_secret_value()
     if isinstance(value, tuple):
@@ -174,68 +190,70 @@ def _default(value: Any) -> str:
     return f"`{value}`" if value not in (None, "") else ""
 
 
-def _kind(annotation: Any, metadata: Iterable[Any]) -> str:
+def _format_type(annotation: Any, metadata: Iterable[Any]) -> str:
     origin = typing.get_origin(annotation)
     if origin is typing.Literal:
         return " or ".join(f"`{choice}`" for choice in typing.get_args(annotation))
     if origin in {types.UnionType, typing.Union}:
-        return " or ".join(_kind(part, ()) for part in typing.get_args(annotation) if part is not types.NoneType)
+        return " or ".join(_format_type(part, ()) for part in typing.get_args(annotation) if part is not types.NoneType)
     if origin is tuple:
         return "list"
     bounds = (
-        f"{word} {bound:g}"
+        f"{operator} {bound:.15g}"
         for constraint in metadata
-        for attribute, word in _BOUNDS.items()
+        for attribute, operator in _BOUNDS.items()
         if (bound := getattr(constraint, attribute, None)) is not None
     )
-    return " ".join([_KINDS.get(annotation, "secret text"), *bounds])
+    return ", ".join([_TYPE_NAMES.get(annotation, "secret"), *bounds])
 
 
-def rules() -> str:
-    """What the settings' check of each other refuses, in its own words."""
+def render_constraints() -> str:
+    """List the error messages of the validators that compare several settings."""
     tree = ast.parse(textwrap.dedent(inspect.getsource(Settings)))
     functions = (node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef))
-    checks = (node for node in functions if any("model_validator" in ast.dump(how) for how in node.decorator_list))
+    checks = (
+        node for node in functions if any("model_validator" in ast.dump(decorator) for decorator in node.decorator_list)
+    )
     raised = (call for check in checks for call in ast.walk(check) if isinstance(call, ast.Call))
-    texts = ("".join(_literal(call.args[0])) for call in raised if ast.unparse(call.func) == "ValueError")
+    texts = ("".join(_list_literal_parts(call.args[0])) for call in raised if ast.unparse(call.func) == "ValueError")
     return "\n".join(f"- {text.replace(' (…)', '')}" for text in texts)
 
 
-def _literal(node: ast.expr) -> Iterator[str]:
+def _list_literal_parts(node: ast.expr) -> Iterator[str]:
     if isinstance(node, ast.JoinedStr):
         for part in node.values:
-            yield from _literal(part)
+            yield from _list_literal_parts(part)
     else:
         yield str(node.value) if isinstance(node, ast.Constant) else "…"
 
 
-def gauges(listed: Iterable[Gauge]) -> str:
-    """Gauges of the tables."""
-    rows = ((f"`{gauge.name}`", _ticked(gauge.labels), gauge.meaning) for gauge in listed)
-    return table(("Metric", "Labels", "Meaning"), rows)
+def render_gauges(listed: Iterable[Gauge]) -> str:
+    """Render a table of gauges."""
+    rows = ((f"`{gauge.name}`", _format_names(gauge.labels), gauge.meaning) for gauge in listed)
+    return render_table(("Metric", "Labels", "Description"), rows)
 
 
-def metrics() -> str:
-    """What is counted."""
-    return table(
-        ("Metric", "Kind", "Labels", "Meaning"),
-        ((f"`{metric.name}`", metric.kind.value, _ticked(metric.labels), metric.meaning) for metric in METRICS),
+def render_metrics() -> str:
+    """Render the table of counters and histograms."""
+    return render_table(
+        ("Metric", "Type", "Labels", "Description"),
+        ((f"`{metric.name}`", metric.kind.value, _format_names(metric.labels), metric.meaning) for metric in METRICS),
     )
 
 
-def _ticked(names: Iterable[str]) -> str:
+def _format_names(names: Iterable[str]) -> str:
     return ", ".join(f"`{name}`" for name in names)
 
 
-def signal_kinds() -> str:
-    """Every signal."""
-    return table(
-        ("Signal", "When", "Fields", "Logged as"),
+def render_signals() -> str:
+    """Render the table of signals."""
+    return render_table(
+        ("Signal", "Description", "Fields", "Logged as"),
         (
             (
                 f"`{kind.__name__}`",
-                prose(kind.__doc__),
-                _ticked(
+                render_prose(kind.__doc__),
+                _format_names(
                     [
                         *(field.name for field in dataclasses.fields(kind)),
                         *(name for name, _ in inspect.getmembers(kind, lambda member: isinstance(member, property))),
@@ -248,173 +266,191 @@ def signal_kinds() -> str:
     )
 
 
-def error_classes() -> str:
-    """The classes of failure with the words that stand beside them."""
+def render_error_classes() -> str:
+    """Render the error classes with their docstrings."""
     meanings = dict(re.findall(r'(\w+) = "\w+"\n\s+"""(.*?)"""', inspect.getsource(ErrorClass)))
-    return table(("Class", "Meaning"), ((f"`{kind.value}`", meanings[kind.name]) for kind in ErrorClass))
+    return render_table(("Class", "Description"), ((f"`{kind.value}`", meanings[kind.name]) for kind in ErrorClass))
 
 
-def exceptions() -> str:
-    """The one tree of errors."""
+def render_exceptions() -> str:
+    """Render the exception hierarchy."""
     kinds = (kind for kind in vars(errors).values() if inspect.isclass(kind) and issubclass(kind, OutboxMailError))
     rows = (
-        (f"`{kind.__name__}`", f"`{kind.__mro__[1].__name__}`", prose(kind.__doc__).partition("\n\n")[0])
+        (f"`{kind.__name__}`", f"`{kind.__mro__[1].__name__}`", render_prose(kind.__doc__).partition("\n\n")[0])
         for kind in kinds
     )
-    return table(("Exception", "Is a", "Meaning"), rows)
+    return render_table(("Exception", "Base class", "Description"), rows)
 
 
-def capabilities() -> str:
-    """What each provider can carry."""
+def render_capabilities() -> str:
+    """Render the table of provider capabilities."""
     headings = (
-        *("Provider", "Token", "As composed", "Message-ID kept", "Attachments", "Pictures", "Headers", "Bcc alone"),
-        *("Non-ASCII", "Outcome for each", "Recipients", "Bytes", "Batch"),
+        *("Provider", "Idempotency", "Raw MIME", "Message-ID kept", "Attachments", "Images", "Headers", "Bcc only"),
+        *("Non-ASCII", "Per-recipient results", "Recipients", "Bytes", "Batch"),
     )
-    return table(headings, ((f"`{scheme}`", *_carried(capabilities_of(scheme))) for scheme in own_schemes()))
+    return render_table(
+        headings, ((f"`{scheme}`", *_format_capabilities(capabilities_of(scheme))) for scheme in own_schemes())
+    )
 
 
-def _carried(can: Capabilities) -> Iterator[str]:
-    yield f"{can.idempotency_seconds / 3600:g} h" if can.idempotency_seconds else "no"
-    headers = f"but {_ticked(sorted(can.refused_headers))}" if can.headers and can.refused_headers else can.headers
-    for one in (can.raw, can.keeps_message_id, can.attachments, can.inline_images, headers, can.hidden_only):
+def _format_capabilities(supported: Capabilities) -> Iterator[str]:
+    yield f"{supported.idempotency_seconds / 3600:g} h" if supported.idempotency_seconds else "no"
+    headers = (
+        f"except {_format_names(sorted(supported.refused_headers))}"
+        if supported.headers and supported.refused_headers
+        else supported.headers
+    )
+    for one in (
+        supported.raw,
+        supported.keeps_message_id,
+        supported.attachments,
+        supported.inline_images,
+        headers,
+        supported.hidden_only,
+    ):
         yield one if isinstance(one, str) else "yes" if one else "no"
-    yield "yes" if can.utf8_addresses else "no"
-    yield "yes" if can.recipient_outcomes else "no"
-    yield "" if can.max_recipients is None else f"{can.max_recipients:,}"
-    yield "" if can.max_bytes is None else f"{can.max_bytes:,}"
-    yield "" if can.batch == 1 else f"{can.batch:,}"
+    yield "yes" if supported.utf8_addresses else "no"
+    yield "yes" if supported.recipient_outcomes else "no"
+    yield "" if supported.max_recipients is None else f"{supported.max_recipients:,}"
+    yield "" if supported.max_bytes is None else f"{supported.max_bytes:,}"
+    yield "" if supported.batch == 1 else f"{supported.batch:,}"
 
 
-def refusals(provider: type[HttpProvider]) -> str:
-    """What the refusals of an API mean where they say more than their status."""
-    rows = ((_told(rule), rule.error_class.value, rule.meaning) for rule in provider.rules)
-    return table(("Answer", "Class", "Why"), rows)
+def render_error_rules(provider: type[HttpProvider]) -> str:
+    """Render a provider's error classification rules."""
+    rows = ((_format_rule(rule), rule.error_class.value, rule.meaning) for rule in provider.rules)
+    return render_table(("Response", "Class", "Description"), rows)
 
 
-def statuses(rules: Iterable[StatusRule]) -> str:
-    """What a status means where the answer does not say more."""
-    rows = ((rule.statuses.replace(" ", ", "), rule.error_class.value, rule.meaning) for rule in rules)
-    return table(("Status", "Class", "Why"), rows)
+def render_statuses(status_rules: Iterable[StatusRule]) -> str:
+    """Render the default classification of HTTP statuses."""
+    rows = ((rule.statuses.replace(" ", ", "), rule.error_class.value, rule.meaning) for rule in status_rules)
+    return render_table(("Status", "Class", "Description"), rows)
 
 
-def _told(rule: Rule) -> str:
-    words = f'"{rule.words}"' if rule.words else ""
-    return " ".join(filter(None, (str(rule.status or ""), _ticked(rule.codes), words)))
+def _format_rule(rule: Rule) -> str:
+    phrase = f'"{rule.words}"' if rule.words else ""
+    return " ".join(filter(None, (str(rule.status or ""), _format_names(rule.codes), phrase)))
 
 
-def apis() -> dict[str, type[HttpProvider]]:
-    """This library's providers with an HTTP API, by name."""
+def find_http_providers() -> dict[str, type[HttpProvider]]:
+    """Return the built-in HTTP providers that have error rules, by name."""
     for scheme in own_schemes():
         capabilities_of(scheme)
     return {kind.name: kind for kind in HttpProvider.__subclasses__() if kind.rules}
 
 
-_COMES_OF_IT: Final = {
-    Fault.MESSAGE: "The mail ends FAILED; a 4yz is tried again.",
-    Fault.RECIPIENT: "This recipient is refused, and the others get the mail; for a 4yz it is tried again.",
-    Fault.QUOTA: "All mail waits for as long as the server says, or until one gets through. No attempt is counted.",
-    Fault.PACE: "All mail slows down. No attempt is counted.",
-    Fault.CONNECTIONS: "Mail waits for one of the connections that the server allows. No attempt is counted.",
-    Fault.OPERATOR: "The provider is held and an alert fires. Its mail waits, and no attempt is counted.",
-    Fault.RELAY: "An idle provider is held. Otherwise it is treated as an unrecognised rejection.",
+_SMTP_RESULTS: Final = {
+    Fault.MESSAGE: "The email fails, or is retried after a 4xx reply.",
+    Fault.RECIPIENT: "The recipient is refused, or retried after a 4xx reply. Other recipients are unaffected.",
+    Fault.QUOTA: "Delivery waits for the time the server specifies, or until a probe succeeds. No attempt is counted.",
+    Fault.PACE: "Delivery is throttled. No attempt is counted.",
+    Fault.CONNECTIONS: "The email waits for a free connection. No attempt is counted.",
+    Fault.OPERATOR: "The circuit breaker opens and an alert fires. No attempt is counted.",
+    Fault.RELAY: "Opens the circuit breaker of an idle provider. Otherwise treated as an unrecognised rejection.",
 }
 
 
-def smtp_faults() -> str:
-    """What mail servers write, and whose fault that is."""
+def render_smtp_faults() -> str:
+    """Render example SMTP replies with their cause and result."""
     rows = (
-        (words.fault.value, "<br>".join(f"`{example}`" for example in words.examples), _COMES_OF_IT[words.fault])
-        for words in WORDS
+        (phrase.fault.value, "<br>".join(f"`{example}`" for example in phrase.examples), _SMTP_RESULTS[phrase.fault])
+        for phrase in WORDS
     )
-    return table(("Fault of", "Such as", "What comes of it"), rows)
+    return render_table(("Cause", "Examples", "Result"), rows)
 
 
-def python_api() -> str:
-    """What ``outbox_mail`` offers, by its subject."""
+def render_python_api() -> str:
+    """Render the names that ``outbox_mail`` exports, grouped by topic."""
     groups: dict[str, list[str]] = {"mail": [], "events": [], "constants": [], "errors": []}
-    for name in sorted(outbox_mail.__all__, key=_place):
+    for name in sorted(outbox_mail.__all__, key=_get_sort_key):
         found = getattr(outbox_mail, name)
-        written = class_reference(found) if inspect.isclass(found) else function_reference(found)
+        written = render_class(found) if inspect.isclass(found) else render_function(found)
         groups[found.__module__.split(".")[1]].append(f"### `{name}`\n\n{written}")
-    headings = ("Ask for mail", "Emit events", "For both", "Errors")
+    headings = ("Enqueue emails", "Emit events", "Constants", "Errors")
     return "\n\n".join("\n\n".join((f"## {each}", *groups[key])) for each, key in zip(headings, groups, strict=True))
 
 
-def _place(name: str) -> tuple[bool, str, bool]:
-    """Functions before classes, each before its asynchronous form."""
-    is_form = name[0] == "a" and name[1:] in outbox_mail.__all__
-    return inspect.isclass(getattr(outbox_mail, name)), name[is_form:], is_form
+def _get_sort_key(name: str) -> tuple[bool, str, bool]:
+    """Sort functions before classes, and each function before its async variant."""
+    is_async = name[0] == "a" and name[1:] in outbox_mail.__all__
+    return inspect.isclass(getattr(outbox_mail, name)), name[is_async:], is_async
 
 
-def function_reference(function: Callable[..., Any], owner: str = "") -> str:
-    """How it is called, and what its docstring says."""
+def render_function(function: Callable[..., Any], owner: str = "") -> str:
+    """Render a function's signature and docstring."""
     called = f"{'await ' if inspect.iscoroutinefunction(function) else ''}{owner}{function.__name__}"
-    # Annotations are texts in these modules.
+    # Annotations are strings in these modules.
     signature = re.sub(r"Unpack\[(\w+)\]", r"\1", str(inspect.signature(function)).replace("'", ""))
-    if len(called + signature) > _LONGEST_CALL:
+    if len(called + signature) > _MAX_SIGNATURE_CHARS:
         arguments, _, result = signature[1:].rpartition(")")
-        # One a line; commas within brackets belong to a type.
+        # One argument per line. Commas within brackets belong to a type.
         signature = re.sub(r", (?![^\[]*\])", ",\n    ", f"(\n    {arguments}") + f",\n){result}"
-    return f"```python\n{called}{signature}\n```\n\n{explained(function.__doc__)}"
+    return f"```python\n{called}{signature}\n```\n\n{render_docstring(function.__doc__)}"
 
 
-def class_reference(kind: Any) -> str:
-    """What its docstring says, then its keys, its values, or the functions that make one."""
-    parts = [explained(kind.__doc__)]
+def render_class(kind: Any) -> str:
+    """Render a class's docstring, followed by its keys, enum members or class methods."""
+    parts = [render_docstring(kind.__doc__)]
     if typing.is_typeddict(kind):
         given = {name: each.__forward_arg__ for name, each in kind.__annotations__.items()}
-        needed = {
+        required = {
             name for name, text in given.items() if text.startswith("Required[") or name in kind.__required_keys__
         }
         plain = {name: re.sub(r"^Required\[(.*)\]$", r"\1", text) for name, text in given.items()}
         rows = (
-            (f"`{name}`", f"`{plain[name]}`", "yes" if name in needed else "")
-            for name in sorted(plain, key=lambda name: name not in needed)
+            (f"`{name}`", f"`{plain[name]}`", "yes" if name in required else "")
+            for name in sorted(plain, key=lambda name: name not in required)
         )
-        parts.append(table(("Key", "Type", "Needed"), rows))
+        parts.append(render_table(("Key", "Type", "Required"), rows))
     elif issubclass(kind, Enum):
         meanings = re.findall(r'(\w+) = \w+\n(?:\s+"""(.*?)""")?', inspect.getsource(kind))
-        parts.append(table(("Value", "Meaning"), ((f"`{kind.__name__}.{name}`", text) for name, text in meanings)))
-    for name, made_by in inspect.getmembers(kind, inspect.ismethod):
+        parts.append(
+            render_table(("Value", "Description"), ((f"`{kind.__name__}.{name}`", text) for name, text in meanings))
+        )
+    for name, method in inspect.getmembers(kind, inspect.ismethod):
         if not name.startswith("_"):
-            parts.append(f"#### `{kind.__name__}.{name}`\n\n{function_reference(made_by, f'{kind.__name__}.')}")
+            parts.append(f"#### `{kind.__name__}.{name}`\n\n{render_function(method, f'{kind.__name__}.')}")
     return "\n\n".join(parts)
 
 
-def explained(text: str | None) -> str:
-    """A docstring in Markdown; what it defines, each term above its indented meaning, becomes a list."""
+def render_docstring(text: str | None) -> str:
+    """Convert a docstring to Markdown, turning its definition lists into bullet lists."""
     defined = re.sub(r"^(\S.*)\n {4}(?=\S)", r"\n- \1: ", inspect.cleandoc(text or ""), flags=re.MULTILINE)
-    return re.sub(r"\n\n(?=- )", "\n", prose(defined)).replace("\n- ", "\n\n- ", 1)
+    return re.sub(r"\n\n(?=- )", "\n", render_prose(defined)).replace("\n- ", "\n\n- ", 1)
 
 
-def roles() -> str:
-    """Who has a role in PostgreSQL."""
-    rows = ((f"`{PREFIX}{name}`", part.does, part.never[0].upper() + part.never[1:]) for name, part in PARTS.items())
-    return table(("Role", "For", "Limits"), rows)
+def render_roles() -> str:
+    """Render the table of database roles."""
+    rows = (
+        (f"`{PREFIX}{name}`", part.used_by, part.restrictions[0].upper() + part.restrictions[1:])
+        for name, part in DATABASE_ROLES.items()
+    )
+    return render_table(("Role", "Purpose", "Restrictions"), rows)
 
 
 BLOCKS: Final[dict[str, Callable[[], str]]] = {
-    "python_api": python_api,
-    "commands": commands,
-    "settings": settings,
-    "rules": rules,
-    "gauges": partial(gauges, GAUGES),
-    "gauges_of_mail": partial(gauges, GAUGES_OF_MAIL),
-    "gauges_of_events": partial(gauges, GAUGES_OF_EVENTS),
-    "metrics": metrics,
-    "signals": signal_kinds,
-    "error_classes": error_classes,
-    "exceptions": exceptions,
-    "capabilities": capabilities,
-    **{f"refusals_{name}": partial(refusals, provider) for name, provider in apis().items()},
-    "statuses": partial(statuses, STATUSES),
-    "event_statuses": partial(statuses, http.STATUSES),
-    "smtp_faults": smtp_faults,
-    "roles": roles,
+    "python_api": render_python_api,
+    "commands": render_commands,
+    "settings": render_settings,
+    "rules": render_constraints,
+    "gauges": partial(render_gauges, GAUGES),
+    "gauges_of_mail": partial(render_gauges, GAUGES_OF_MAIL),
+    "gauges_of_events": partial(render_gauges, GAUGES_OF_EVENTS),
+    "metrics": render_metrics,
+    "signals": render_signals,
+    "error_classes": render_error_classes,
+    "exceptions": render_exceptions,
+    "capabilities": render_capabilities,
+    **{f"refusals_{name}": partial(render_error_rules, provider) for name, provider in find_http_providers().items()},
+    "statuses": partial(render_statuses, STATUSES),
+    "event_statuses": partial(render_statuses, http.STATUSES),
+    "smtp_faults": render_smtp_faults,
+    "roles": render_roles,
 }
 
 
 if __name__ == "__main__":
     for path in sorted(REFERENCE.rglob("*.md")):
-        path.write_text(filled(path.read_text()))
+        path.write_text(regenerate(path.read_text()))
     (REFERENCE / "roles.sql").write_text(roles_sql())

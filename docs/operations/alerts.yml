@@ -1,8 +1,8 @@
-# Prometheus rules for outbox-mail. Load it with rule_files; the metrics are described in docs/reference/metrics.md.
+# Prometheus alert rules for outbox-mail. Load this file with rule_files. See docs/reference/metrics.md for the metrics.
 #
-# The gauges of the table come from every relay alike: max by (job) makes one of them.
-# While something is in maintenance, OutboxMailMaintenance fires, and Alertmanager mutes the alerts of that template or
-# provider by the rules in docs/operations/alertmanager.yml. Measuring goes on.
+# Every relay reports the same outbox gauges, so the rules deduplicate them with max by (job).
+# During a maintenance window, OutboxMailMaintenance fires and the inhibit rules in docs/operations/alertmanager.yml
+# suppress alerts for that template or provider. Metrics are still collected.
 groups:
   - name: outbox-mail
     rules:
@@ -10,8 +10,8 @@ groups:
         expr: max by (job, scope, template, provider) (outbox_mail_maintenance_active) > 0
         labels: {service: outbox-mail, severity: none}
         annotations:
-          summary: '{{ $labels.scope }} {{ $labels.template }}{{ $labels.provider }} is in maintenance; its alerts are muted.'
-          action: It ends by itself, or by outbox-mail resume.
+          summary: Maintenance is active for {{ $labels.scope }} {{ $labels.template }}{{ $labels.provider }}. Related alerts are suppressed.
+          action: No action is needed. To end it early, run outbox-mail resume.
           runbook_url: runbooks.md#outboxmailmaintenance
 
       - alert: OutboxMailMaintenanceOverdue
@@ -19,8 +19,8 @@ groups:
         for: 4h
         labels: {service: outbox-mail, severity: warning}
         annotations:
-          summary: '{{ $labels.scope }} {{ $labels.template }}{{ $labels.provider }} has been in maintenance for over 4 hours.'
-          action: outbox-mail status shows who began it; outbox-mail resume ends it.
+          summary: Maintenance for {{ $labels.scope }} {{ $labels.template }}{{ $labels.provider }} has lasted over 4 hours.
+          action: Run outbox-mail status to see who started it, and outbox-mail resume to end it.
           runbook_url: runbooks.md#outboxmailmaintenanceoverdue
 
       - alert: OutboxMailWaitsTooLong
@@ -28,8 +28,8 @@ groups:
         for: 2m
         labels: {service: outbox-mail, severity: critical}
         annotations:
-          summary: A message that is due has waited for {{ $value | humanizeDuration }}.
-          action: Run outbox-mail doctor. If it finds nothing, the workers can't keep up; start more.
+          summary: The oldest due email has been waiting for {{ $value | humanizeDuration }}.
+          action: Run outbox-mail doctor. If it finds no problem, add workers.
           runbook_url: runbooks.md#outboxmailwaitstoolong
 
       - alert: OutboxMailStuckSending
@@ -37,8 +37,8 @@ groups:
         for: 2m
         labels: {service: outbox-mail, severity: critical}
         annotations:
-          summary: A claim is {{ $value | humanizeDuration }} old; the reaper should have freed it.
-          action: See that beat runs and a worker takes the queue outbox.upkeep.
+          summary: An email has been SENDING for {{ $value | humanizeDuration }} and the reaper has not recovered it.
+          action: Check that beat is running and that a worker consumes the outbox.upkeep queue.
           runbook_url: runbooks.md#outboxmailstucksending
 
       - alert: OutboxMailUnseen
@@ -46,8 +46,8 @@ groups:
         for: 3m
         labels: {service: outbox-mail, severity: critical}
         annotations:
-          summary: The relay can't ask the database how the outbox stands.
-          action: See whether PostgreSQL is up. Mail waits; nothing is lost.
+          summary: The relay cannot query the database for metrics.
+          action: Check that PostgreSQL is running. Pending emails are not lost.
           runbook_url: runbooks.md#outboxmailunseen
 
       - alert: OutboxMailNotMeasured
@@ -55,8 +55,8 @@ groups:
         for: 5m
         labels: {service: outbox-mail, severity: critical}
         annotations:
-          summary: No relay is scraped.
-          action: Start a relay with OUTBOX_MAIL_RELAY_METRICS_PORT set, and see Prometheus' targets.
+          summary: Prometheus is not receiving metrics from any relay.
+          action: Start a relay with OUTBOX_MAIL_RELAY_METRICS_PORT set, and check the Prometheus targets page.
           runbook_url: runbooks.md#outboxmailnotmeasured
 
       - alert: OutboxMailProcessMissing
@@ -64,8 +64,8 @@ groups:
         for: 3m
         labels: {service: outbox-mail, severity: critical}
         annotations:
-          summary: No {{ $labels.kind }} makes progress.
-          action: See its log and start it; outbox-mail health shows the last progress.
+          summary: No {{ $labels.kind }} process has a recent heartbeat.
+          action: Run outbox-mail health, check the process log, and restart the process.
           runbook_url: runbooks.md#outboxmailprocessmissing
 
       - alert: OutboxMailBrokerUnreachable
@@ -73,16 +73,16 @@ groups:
         for: 5m
         labels: {service: outbox-mail, severity: warning}
         annotations:
-          summary: The relay can't reach the broker.
-          action: Start Redis. Mail waits in the table; publishing resumes by itself.
+          summary: The relay cannot connect to the broker.
+          action: Check that Redis is running. Publishing resumes automatically.
           runbook_url: runbooks.md#outboxmailbrokerunreachable
 
       - alert: OutboxMailBrokerLostContents
         expr: sum by (job) (increase(outbox_mail_broker_lost_total[15m])) > 0
         labels: {service: outbox-mail, severity: warning}
         annotations:
-          summary: The broker lost its contents; what was out is published again.
-          action: Nothing for the mail. See why Redis restarted or was flushed; maxmemory-policy must be noeviction.
+          summary: The broker lost data. The affected messages are being republished.
+          action: Find out why Redis was restarted or flushed, and check that maxmemory-policy is noeviction.
           runbook_url: runbooks.md#outboxmailbrokerlostcontents
 
       - alert: OutboxMailDatabaseErrors
@@ -90,8 +90,8 @@ groups:
         for: 5m
         labels: {service: outbox-mail, severity: warning}
         annotations:
-          summary: A {{ $labels.process }} can't use the database.
-          action: See PostgreSQL's log and its connection limit.
+          summary: A {{ $labels.process }} process cannot use the database.
+          action: Check the PostgreSQL log and connection limit.
           runbook_url: runbooks.md#outboxmaildatabaseerrors
 
       - alert: OutboxMailProviderHeld
@@ -99,8 +99,8 @@ groups:
         for: 1m
         labels: {service: outbox-mail, severity: critical}
         annotations:
-          summary: '{{ $labels.provider }} fails for all mail ({{ $labels.error_class }}); its mail waits.'
-          action: If the class is operator, mend its key, domain or address; else see its status page. outbox-mail doctor says more.
+          summary: The circuit breaker for provider {{ $labels.provider }} is open ({{ $labels.error_class }}).
+          action: Run outbox-mail doctor. For an operator error, fix the key, domain or URL. Otherwise check the provider's status page.
           runbook_url: runbooks.md#outboxmailproviderheld
 
       - alert: OutboxMailOperatorsFault
@@ -108,8 +108,8 @@ groups:
         for: 5m
         labels: {service: outbox-mail, severity: critical}
         annotations:
-          summary: Messages are given back unsent through no fault of theirs ({{ $labels.error_code }}).
-          action: Mend the provider's key, domain or address (outbox-mail doctor). No attempt is used up meanwhile.
+          summary: A configuration problem is blocking some emails ({{ $labels.error_code }}).
+          action: Run outbox-mail doctor and fix the provider's key, domain or URL. Waiting emails do not use attempts.
           runbook_url: runbooks.md#outboxmailoperatorsfault
 
       - alert: OutboxMailManyFailures
@@ -121,32 +121,32 @@ groups:
         for: 5m
         labels: {service: outbox-mail, severity: warning}
         annotations:
-          summary: '{{ $value | humanizePercentage }} of the messages that end, end FAILED.'
-          action: outbox-mail status shows the codes, outbox-mail list --status failed the messages.
+          summary: '{{ $value | humanizePercentage }} of recently finished emails failed.'
+          action: Run outbox-mail status for the error codes and outbox-mail list --status failed for the messages.
           runbook_url: runbooks.md#outboxmailmanyfailures
 
       - alert: OutboxMailTemplateFails
         expr: max by (job, template) (outbox_mail_failed_lately{cause="template"}) > 0
         labels: {service: outbox-mail, severity: warning}
         annotations:
-          summary: Template {{ $labels.template }} can't be rendered.
-          action: Mend the template, then send again what failed by it, as the runbook says.
+          summary: Template {{ $labels.template }} fails to render.
+          action: Fix the template, then requeue the failed messages as described in the runbook.
           runbook_url: runbooks.md#outboxmailtemplatefails
 
       - alert: OutboxMailProducerFails
         expr: max by (job, template) (outbox_mail_failed_lately{cause="producer"}) > 0
         labels: {service: outbox-mail, severity: warning}
         annotations:
-          summary: An application asks for {{ $labels.template }} with wrong parameters, addresses or attachments.
-          action: outbox-mail list --status failed --template {{ $labels.template }} shows what was wrong.
+          summary: An application is enqueuing {{ $labels.template }} with invalid parameters, addresses or attachments.
+          action: Run outbox-mail list --status failed --template {{ $labels.template }} to see the errors.
           runbook_url: runbooks.md#outboxmailproducerfails
 
       - alert: OutboxMailDuplicateSent
         expr: sum by (job, template) (increase(outbox_mail_accepted_again_total[1h])) > 0
         labels: {service: outbox-mail, severity: warning}
         annotations:
-          summary: A message of {{ $labels.template }} went out twice.
-          action: At-least-once allows it after a crash between acceptance and SENT. Often means leases that are too short.
+          summary: An email with template {{ $labels.template }} was sent twice.
+          action: Occasional duplicates are expected after a crash. If they are frequent, check whether the lease is too short.
           runbook_url: runbooks.md#outboxmailduplicatesent
 
       - alert: OutboxMailLeasesRunOut
@@ -154,8 +154,8 @@ groups:
         for: 5m
         labels: {service: outbox-mail, severity: warning}
         annotations:
-          summary: Workers die or hang with claimed messages.
-          action: See the workers' logs and memory. given_up counts messages that ended FAILED because of it.
+          summary: Leases are expiring because workers are crashing or hanging.
+          action: Check the workers' logs and memory use. The given_up result counts messages that failed for this reason.
           runbook_url: runbooks.md#outboxmailleasesrunout
 
       - alert: OutboxMailProviderSlow
@@ -163,8 +163,8 @@ groups:
         for: 10m
         labels: {service: outbox-mail, severity: warning}
         annotations:
-          summary: One call in twenty of {{ $labels.provider }} takes over 20 s.
-          action: See the provider's status page. Calls are cut off at OUTBOX_MAIL_SEND_DEADLINE_SECONDS.
+          summary: The p95 response time of provider {{ $labels.provider }} exceeds 20 seconds.
+          action: Check the provider's status page. Sends time out after OUTBOX_MAIL_SEND_DEADLINE_SECONDS.
           runbook_url: runbooks.md#outboxmailproviderslow
 
       - alert: OutboxMailPausedForLong
@@ -172,11 +172,11 @@ groups:
         for: 1h
         labels: {service: outbox-mail, severity: warning}
         annotations:
-          summary: Something of scope {{ $labels.scope }} has been paused for over an hour.
-          action: outbox-mail status shows who and why; outbox-mail resume lifts it.
+          summary: A pause with scope {{ $labels.scope }} has been active for over an hour.
+          action: Run outbox-mail status to see the reason, and outbox-mail resume to end the pause.
           runbook_url: runbooks.md#outboxmailpausedforlong
 
-  # A destination in planned maintenance raises none of these, and for an hour afterwards none for its backlog.
+  # These alerts do not fire during a destination's maintenance window. The backlog alert stays off for another hour.
   - name: outbox-mail events
     rules:
       - alert: OutboxMailDestinationHeld
@@ -184,8 +184,8 @@ groups:
         for: 1m
         labels: {service: outbox-mail, channel: events, severity: critical}
         annotations:
-          summary: '{{ $labels.destination }} fails for all events, or refuses them; they wait.'
-          action: outbox-mail events status shows its last error. Tell whoever runs it, or mend its address or secret.
+          summary: The circuit breaker for destination {{ $labels.destination }} is open.
+          action: Run outbox-mail events status to see the last error. Fix the URL or secret, or contact the destination's owner.
           runbook_url: runbooks.md#outboxmaildestinationheld
 
       - alert: OutboxMailDestinationLate
@@ -196,8 +196,8 @@ groups:
         for: 5m
         labels: {service: outbox-mail, channel: events, severity: warning}
         annotations:
-          summary: An event has waited for {{ $labels.destination }} for {{ $value | humanizeDuration }}.
-          action: See what it answers (outbox-mail events list --status pending), and how many workers run.
+          summary: The oldest event for {{ $labels.destination }} has been waiting for {{ $value | humanizeDuration }}.
+          action: Run outbox-mail events list --status pending to see the errors, and check that enough workers are running.
           runbook_url: runbooks.md#outboxmaildestinationlate
 
       - alert: OutboxMailEntitiesBlocked
@@ -208,8 +208,8 @@ groups:
         for: 5m
         labels: {service: outbox-mail, channel: events, severity: warning}
         annotations:
-          summary: '{{ $labels.destination }} refused an event of {{ $value }} entities, whose later events wait.'
-          action: outbox-mail events status groups the dead letters. Requeue or skip them.
+          summary: Failed events are blocking {{ $value }} entities at {{ $labels.destination }}.
+          action: Run outbox-mail events status to see the dead letters, then requeue or skip them.
           runbook_url: runbooks.md#outboxmailentitiesblocked
 
       - alert: OutboxMailEventsNotRouted
@@ -217,6 +217,6 @@ groups:
         for: 2m
         labels: {service: outbox-mail, channel: events, severity: critical}
         annotations:
-          summary: No relay has looked at an event for {{ $value | humanizeDuration }}.
-          action: See the relay's log, and that it has OUTBOX_MAIL_DESTINATIONS.
+          summary: An event has been waiting {{ $value | humanizeDuration }} to be routed.
+          action: Check the relay's log and that OUTBOX_MAIL_DESTINATIONS is set.
           runbook_url: runbooks.md#outboxmaileventsnotrouted

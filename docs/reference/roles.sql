@@ -1,9 +1,9 @@
--- Roles for the parts of outbox-mail, each with the rights that its work needs. Run this as the owner of the tables,
--- who must be allowed to create roles when it runs for the first time. Run it again after each upgrade.
+-- Least-privilege roles for the components of outbox-mail. Run this as the owner of the tables, who must be allowed
+-- to create roles on the first run. Run it again after each upgrade.
 --
--- Nobody can log in as these roles. Give each program a login of its own, which is a member:
+-- These roles cannot log in. Give each program its own login role and make that a member:
 --     CREATE ROLE shop LOGIN PASSWORD '…' IN ROLE outbox_producer;
---     GRANT outbox_producer TO shop;    -- if it is there already
+--     GRANT outbox_producer TO shop;    -- if the role already exists
 
 BEGIN;
 
@@ -36,7 +36,7 @@ REVOKE ALL ON email_attempts, email_files_to_remove, email_messages, email_messa
 REVOKE ALL ON SEQUENCE outbox_turns_seq_seq FROM outbox_producer, outbox_api, outbox_relay, outbox_worker, outbox_beat,
     outbox_console, outbox_support, outbox_author;
 
--- outbox_producer reads no parameters and no data of events, and changes no message.
+-- outbox_producer cannot read parameters or event data, or change messages.
 GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, ordering_key, idempotency_key,
     trace_context, "to", cc, bcc, template, parameters, schema_version, attachments, locale, sender, reply_to, headers,
     due_at, ordering_seq) ON email_messages TO outbox_producer;
@@ -49,7 +49,7 @@ GRANT SELECT ON outbox_relay_state TO outbox_producer;
 GRANT USAGE ON SEQUENCE outbox_turns_seq_seq TO outbox_producer;
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_inbox TO outbox_producer;
 
--- outbox_api reads no parameters and no data of events, and changes no message.
+-- outbox_api cannot read parameters or event data, or change messages.
 GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, ordering_key, idempotency_key,
     trace_context, "to", cc, bcc, template, parameters, schema_version, attachments, locale, sender, reply_to, headers,
     due_at, ordering_seq) ON email_messages TO outbox_api;
@@ -88,7 +88,7 @@ GRANT SELECT ON email_attempts, outbox_event_attempts, outbox_holds, outbox_even
 GRANT SELECT ON outbox_event_routes, outbox_alembic_version TO outbox_api;
 GRANT SELECT ON email_template_versions, email_template_files, email_template_activations TO outbox_api;
 
--- outbox_relay reads no addresses, no parameters and no data of events.
+-- outbox_relay cannot read addresses, parameters or event data.
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, template, template_version) ON
@@ -112,7 +112,7 @@ GRANT SELECT ON outbox_minutes, outbox_alembic_version TO outbox_relay;
 GRANT SELECT, INSERT ON outbox_event_routes TO outbox_relay;
 GRANT UPDATE (retired_at, backfill_cursor) ON outbox_event_routes TO outbox_relay;
 
--- outbox_worker writes no message, and changes neither its addresses nor its template.
+-- outbox_worker cannot create messages, or change their addresses or template.
 GRANT SELECT, DELETE ON email_messages, outbox_event_deliveries, outbox_events TO outbox_worker;
 GRANT UPDATE (status, due_at, expires_at, published_at, locked_at, sent_at, failed_at, claims, reap_count,
     attempt_count, at_most_once, error_code, error_message, hold_id, staging, provider, bound_until, failure_history,
@@ -133,10 +133,10 @@ GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_holds, outbox_event_holds, outbox
 GRANT SELECT ON email_template_versions, email_template_files, email_template_activations, outbox_relay_state,
     outbox_alembic_version TO outbox_worker;
 
--- outbox_beat reads no message.
+-- outbox_beat cannot read messages.
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_processes TO outbox_beat;
 
--- outbox_console writes no mail, changes neither its addresses nor its parameters, and stores no template.
+-- outbox_console cannot create emails, change their addresses or parameters, or store templates.
 GRANT SELECT, DELETE ON email_messages, outbox_event_deliveries, email_attempts, outbox_event_attempts,
     email_messages_archive, outbox_event_deliveries_archive, email_search, email_search_progress TO outbox_console;
 GRANT UPDATE (status, due_at, expires_at, published_at, locked_at, sent_at, failed_at, claims, reap_count,
@@ -162,7 +162,7 @@ GRANT SELECT ON email_template_versions, email_template_files, email_template_ac
     outbox_console;
 GRANT INSERT ON email_template_activations TO outbox_console;
 
--- outbox_support reads no parameters and no data of events, and changes nothing.
+-- outbox_support cannot read parameters or event data, or change anything.
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, template, template_version, "to", cc,
@@ -189,7 +189,7 @@ GRANT SELECT ON email_attempts, outbox_event_attempts, outbox_holds, outbox_even
     email_search_progress, outbox_journal, outbox_minutes, outbox_processes, outbox_relay_state TO outbox_support;
 GRANT SELECT ON outbox_event_routes, outbox_alembic_version TO outbox_support;
 
--- outbox_author reads no message, and changes no version that is there.
+-- outbox_author cannot read messages or change existing template versions.
 GRANT SELECT, INSERT ON email_template_versions, email_template_files, email_template_activations, outbox_journal TO
     outbox_author;
 

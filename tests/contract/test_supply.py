@@ -43,7 +43,7 @@ def unmet(requirements: list[str], versions: dict[str, str]) -> list[str]:
 def test_the_image_s_packages_are_those_of_every_extra_but_tests_demos_and_applications() -> None:
     extras = PROJECT["project"]["optional-dependencies"]
     [installed] = re.findall(r"^EXTRAS_image := (.*)$", (ROOT / "Makefile").read_text(), re.MULTILINE)
-    assert set(installed.split()) == extras.keys() - {"embedded", "dev", "django"}
+    assert set(installed.split()) == extras.keys() - {"embedded", "dev", "django", "docs"}
     wanted = [*PROJECT["project"]["dependencies"], *(one for extra in installed.split() for one in extras[extra])]
 
     assert unmet(wanted, locked("image.txt")) == [], "run make lock"

@@ -1,4 +1,4 @@
-"""The alert rules, the muting and the dashboard name only what is measured."""
+"""The alert rules and the dashboard use only metrics and labels that exist."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ TARGET_LABELS = {"job", "instance"}
 
 
 def selectors(node: Any) -> Iterator[Any]:
-    """The vector selectors of an expression."""
+    """Yield the vector selectors of an expression."""
     if isinstance(node, promql_parser.VectorSelector):
         yield node
         return
@@ -46,8 +46,8 @@ def selectors(node: Any) -> Iterator[Any]:
         yield from selectors(child)
 
 
-def measured(expression: str) -> set[str]:
-    """The labels that the metrics of an expression have. Fails for a metric or a label that there is none of."""
+def check_expression(expression: str) -> set[str]:
+    """Check that the expression's metrics and labels exist, and return the labels that it groups by."""
     found = list(selectors(promql_parser.parse(expression)))
     assert len(found) == len(re.findall(r"outbox_(?:mail|events)_\w+", expression))
     known: set[str] = set()
@@ -67,16 +67,16 @@ def rule(request: pytest.FixtureRequest) -> dict[str, Any]:
     return found
 
 
-def test_each_rule_names_what_is_measured_and_says_what_to_do(rule: dict[str, Any]) -> None:
+def test_each_rule_uses_existing_metrics_and_links_its_runbook(rule: dict[str, Any]) -> None:
     shown = set(re.findall(r"\$labels\.(\w+)", str(rule["annotations"])))
-    assert shown <= measured(rule["expr"])
+    assert shown <= check_expression(rule["expr"])
     assert rule["labels"]["service"] == "outbox-mail"
     assert rule["labels"]["severity"] in {"none", "warning", "critical"}
     assert set(rule["annotations"]) == {"summary", "action", "runbook_url"}
     assert rule["annotations"]["runbook_url"] == f"runbooks.md#{rule['alert'].lower()}"
 
 
-def test_no_two_rules_have_one_name() -> None:
+def test_rule_names_are_unique() -> None:
     assert len({rule["alert"] for rule in RULES}) == len(RULES)
 
 
@@ -85,9 +85,9 @@ def panels() -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("panel", panels(), ids=lambda panel: panel["title"])
-def test_each_panel_of_the_dashboard_shows_what_is_measured(panel: dict[str, Any]) -> None:
+def test_each_dashboard_panel_uses_existing_metrics(panel: dict[str, Any]) -> None:
     for target in panel["targets"]:
         expression = target["expr"].replace('job=~"$job"', 'job=~"x"').replace("$__rate_interval", "5m")
         shown = set(re.findall(r"{{\s*(\w+)\s*}}", target["legendFormat"]))
-        assert shown <= measured(expression)
+        assert shown <= check_expression(expression)
         assert target["refId"]

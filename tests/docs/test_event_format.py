@@ -1,4 +1,4 @@
-"""The page for receivers: its request, its attributes, and its receiver as a process of its own."""
+"""The event format page's example request, attribute table and example receiver are correct."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def page(root: Path) -> str:
     return (root / "docs/reference/event-format.md").read_text()
 
 
-def test_the_request_on_the_page_is_one_that_is_sent(page: str) -> None:
+def test_example_request_matches_the_real_format(page: str) -> None:
     [(head, body)] = re.findall(r"```http\n(.*?)\n\n(.*?)\n```", page, re.DOTALL)
     headers = dict(line.split(": ") for line in head.splitlines()[1:])
     assert body.encode() == envelope(EVENT)
@@ -62,7 +62,7 @@ def test_every_attribute_is_listed_and_no_other(page: str) -> None:
 
 @pytest.fixture
 def receiver(page: str, tmp_path: Path) -> Iterator[int]:
-    """The page's receiver; its port."""
+    """Start the example receiver and yield its port."""
     [source] = re.findall(r"<!-- tested: receiver -->\n```python\n(.*?)```", page, re.DOTALL)
     port = ports.pick()
     (tmp_path / "receiver.py").write_text(source.replace("8000", str(port)))
@@ -82,7 +82,7 @@ def _listens(port: int) -> bool:
         return client.connect_ex(("127.0.0.1", port)) == 0
 
 
-def test_the_receiver_works_once_with_each_event_of_a_sender_that_it_knows(receiver: int, tmp_path: Path) -> None:
+def test_example_receiver_verifies_and_deduplicates(receiver: int, tmp_path: Path) -> None:
     def send(*secrets: str) -> None:
         table = {"url": f"http://127.0.0.1:{receiver}/", "secrets": ["env:FIRST"], "allow": ["127.0.0.0/8"]}
         environment = {"FIRST": secrets[0], "SECOND": secrets[-1]}

@@ -15,7 +15,7 @@ from outbox_mail.mail.providers.smtp.transport import Trouble
 from outbox_mail.mail.providers.url import Query, split
 
 HOSTS = {"mailgun": "mg.example.com", "ses": "eu-west-1", "webhook": "example.com"}
-"""What stands behind the key in the URLs of some."""
+"""The host part for the providers whose URLs require one."""
 KEYS = {"ses": "key:secret", "webhook": "a-secret-of-tests"}
 
 
@@ -35,8 +35,8 @@ def test_every_scheme_is_documented(page: str) -> None:
 def test_every_option_is_documented_and_no_other(page: str) -> None:
     with pytest.raises(ConfigurationError) as caught:
         provider_from_url("smtp://host?no_such_option=1")
-    known = set(str(caught.value).partition("Options are: ")[2].split(", "))
-    section = page.partition("## Options of")[2].partition("\n## ")[0]
+    known = set(str(caught.value).rpartition(": ")[2].split(", "))
+    section = page.partition("## SMTP options")[2].partition("\n## ")[0]
     assert _first_cells(section) == known
 
 
@@ -44,8 +44,8 @@ def test_every_option_is_documented_and_no_other(page: str) -> None:
 def test_every_option_of_oauth_is_documented_and_no_other(service: str, page: str) -> None:
     with pytest.raises(ConfigurationError) as caught:
         provider_from_url(f"smtp://shop%40example.com@host?oauth={service}&no_such_option=1")
-    known = set(str(caught.value).partition("Options are: ")[2].split(", "))
-    general = _first_cells(page.partition("## Options of")[2].partition("\n## ")[0])
+    known = set(str(caught.value).rpartition(": ")[2].split(", "))
+    general = _first_cells(page.partition("## SMTP options")[2].partition("\n## ")[0])
     section = page.partition("## OAuth 2 for SMTP")[2].partition("\n## ")[0]
     documented = set(re.findall(rf"^\| `(\w+)` \| (?:all|`{service}`) \|", section, re.MULTILINE))
     assert {re.sub("_(file|variable)$", "", name) for name in known - general} == documented
@@ -66,8 +66,8 @@ def test_every_option_of_the_http_providers_is_documented_and_no_other(page: str
     http_options(query, "https://api.example.com")
     with pytest.raises(ConfigurationError) as caught:
         query.refuse_the_rest()
-    known = set(str(caught.value).partition("Options are: ")[2].split(", "))
-    section = page.partition("## Options of providers with an HTTP API")[2].partition("\n## ")[0]
+    known = set(str(caught.value).rpartition(": ")[2].split(", "))
+    section = page.partition("## HTTP provider options")[2].partition("\n## ")[0]
     assert _first_cells(section) == known
 
 
@@ -79,10 +79,10 @@ def test_every_api_has_a_page_with_its_sources_and_options(scheme: str, page: st
     assert f"(providers/{scheme}.md)" in page
     own = (root / f"docs/reference/providers/{scheme}.md").read_text()
     headings = re.findall(r"^## (.+)$", own, re.MULTILINE)
-    assert headings == ["Set-up", "Limits", "Quirks", "What its answers mean", "Sources"]
+    assert headings == ["Setup", "Limits", "Quirks", "Responses", "Sources"]
     assert re.search(r"https://\S+", own.partition("## Sources")[2])
     with pytest.raises(ConfigurationError) as caught:
         provider_from_url(f"{scheme}://{KEYS.get(scheme, 'key')}@{HOSTS.get(scheme, '')}?no_such_option=1")
-    options = set(str(caught.value).partition("Options are: ")[2].split(", "))
+    options = set(str(caught.value).rpartition(": ")[2].split(", "))
     common = {"api", "ca_file", "proxy", "connect_seconds", "keep_seconds"}
     assert [name for name in sorted(options - common) if f"`{name}`" not in own] == []

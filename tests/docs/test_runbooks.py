@@ -1,4 +1,4 @@
-"""Each alert has its runbook, and what the runbooks tell people to type exists."""
+"""Every alert has a runbook, and the commands and options in the runbooks exist."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_each_alert_has_a_section(alert: str) -> None:
     assert f"\n## {alert}\n" in PAGE
 
 
-def test_no_section_is_of_an_alert_that_is_gone() -> None:
+def test_each_alert_section_has_a_rule() -> None:
     assert set(re.findall(r"^## (OutboxMail\w+)$", PAGE, re.MULTILINE)) == set(ALERTS)
 
 

@@ -71,7 +71,7 @@ def test_guide_commands_pause_and_resume_a_destination(guide: str, database_url:
 
 
 def test_every_key_of_an_http_destination_is_listed_and_no_other(reference: str, read) -> None:
-    section = reference.partition("## Keys of each kind")[2].partition("| `http://`")[0]
+    section = reference.partition("## Transport keys")[2].partition("| `http://`")[0]
     listed = {key for _, key in re.findall(r"^\| (`https://`)? ?\| `(\w+)` \|", section, re.MULTILINE)}
     with pytest.raises(ConfigurationError) as error:
         read('[destinations.erp]\nurl = "https://erp.example/"\nsecrets = []\nevents = "*"\nnonsense = 1\n')

@@ -60,9 +60,9 @@ def test_every_filter_is_listed_and_writes_what_the_page_shows(reference: str, t
         assert [templates.render(name, {}, locale=locale).text for locale in ("en", "tr")] == shown
 
 
-def test_the_bounds_are_those_of_the_code(reference: str) -> None:
+def test_rendering_limits_match_the_code(reference: str) -> None:
     limits = Limits()
-    bounds = reference.split("## Bounds", 1)[1]
+    bounds = reference.split("## Rendering limits", 1)[1]
     for number in (limits.output_chars, limits.work, limits.source_bytes):
         assert f"{number:,}" in bounds
     assert f"| {limits.cpu_seconds:g} s |" in bounds
