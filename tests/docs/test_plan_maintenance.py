@@ -24,7 +24,7 @@ def test_each_command_of_the_page(database_url: str, connection: psycopg.Connect
     connection.execute("UPDATE outbox_holds SET starts_at = now() - interval '1 h', until = now() - interval '9 s'")
     process_expired_holds(connection, MAIL)
     assert "server migration" in run(*afterwards).out
-    assert "and again each Sun 22:00-23:00 Europe/Istanbul" in run(*again).out
+    assert "repeating every Sun 22:00-23:00 Europe/Istanbul" in run(*again).out
     assert "23:30:00 UTC" in run(*change).out
     assert run(*resume).code == 0
     assert connection.execute("SELECT count(*) FROM outbox_holds").fetchone() == (0,)

@@ -75,7 +75,7 @@ def test_every_key_of_an_http_destination_is_listed_and_no_other(reference: str,
     listed = {key for _, key in re.findall(r"^\| (`https://`)? ?\| `(\w+)` \|", section, re.MULTILINE)}
     with pytest.raises(ConfigurationError) as error:
         read('[destinations.erp]\nurl = "https://erp.example/"\nsecrets = []\nevents = "*"\nnonsense = 1\n')
-    assert listed | {"url"} == set(str(error.value).partition("There are: ")[2].split(", "))
+    assert listed | {"url"} == set(str(error.value).rpartition(": ")[2].split(", "))
 
 
 def test_the_windows_in_the_reference_can_be_read(reference: str) -> None:

@@ -37,7 +37,7 @@ def reader(tmp_path: Path, database_url: str) -> Iterator[Reader]:
 @pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
 def test_walkthrough_output_matches(page: str, reader: Reader) -> None:
     port = ports.pick()
-    page = page.replace("run: 0001 Create the outbox\n…", "All migrations were run already.")
+    page = page.replace("applied: 0001 Create the outbox\n…", "No migrations to apply.")
     page = page.replace("```shell\npython -m outbox_mail.embedded", "```sh\n")
     page = page.replace("--no-tokens\n```", f"--no-tokens --port {port}\n```").replace("8901", str(port))
 
