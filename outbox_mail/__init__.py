@@ -1,4 +1,4 @@
-"""A row in your transaction becomes an e-mail in an inbox, or an event that other systems get. Neither is lost."""
+"""A transactional outbox for email and integration events, with at-least-once delivery."""
 
 from outbox_mail.compat import install_aliases
 from outbox_mail.constants import Priority
@@ -31,7 +31,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> str:
-    """``__version__``, which few ask for: the package's description is read then."""
+    """Load ``__version__`` lazily from the package metadata."""
     if name != "__version__":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib.metadata import version  # noqa: PLC0415

@@ -1,6 +1,6 @@
-"""For teams that have an Alembic of their own: it leaves the outbox's tables alone, or makes them in its revisions.
+"""Integration with an application's own Alembic: exclude the outbox tables, or create them in its revisions.
 
-Without a filter, autogenerate takes them for tables whose models are gone, and writes ``drop_table``.
+Without a filter, autogenerate finds no models for these tables and emits ``drop_table``.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ from outbox_mail.mail.tables import metadata as mail
 _Arguments = ParamSpec("_Arguments")
 
 TABLES: Final = frozenset({VERSION_TABLE, *mail.tables, *events.tables, *inbox_metadata.tables})
-"""Every table that ``outbox-mail migrate`` makes."""
+"""Every table that ``outbox-mail migrate`` creates."""
 
 
 def include_name(name: str | None, type_: str, parent_names: Mapping[str, str | None]) -> bool:  # noqa: ARG001
-    """Whether it is none of the outbox's tables; for ``context.configure`` in your ``env.py``."""
+    """Exclude the outbox tables from autogenerate. Pass this to ``context.configure`` in your ``env.py``."""
     return type_ != "table" or name not in TABLES
 
 
 def include_object(object_: object, name: str | None, type_: str, reflected: bool, compare_to: object) -> bool:  # noqa: ARG001
-    """As ``include_name``, also where the ``target_metadata`` has some of these tables."""
+    """Exclude the outbox tables like ``include_name``, even if ``target_metadata`` contains some of them."""
     return type_ != "table" or name not in TABLES
 
 
 def joined(*filters: Callable[_Arguments, bool]) -> Callable[_Arguments, bool]:
-    """One filter of several, such as ``joined(include_name, yours)``. It includes what each of them does."""
+    """Combine filters, as in ``joined(include_name, yours)``. An object is included only if all of them include it."""
 
     def include(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> bool:
         return all(each(*args, **kwargs) for each in filters)
@@ -39,13 +39,13 @@ def joined(*filters: Callable[_Arguments, bool]) -> Callable[_Arguments, bool]:
 
 
 def upgrade(version: str, *, since: str | None = None, schema: str = "") -> None:
-    """Bring the outbox's tables to ``version``, such as ``"0008"``, within the ``upgrade`` of a revision of yours.
+    """Upgrade the outbox tables to ``version``, such as ``"0008"``, from one of your own revisions.
 
-    What the database has already is left out. ``since`` is the version that your revision before this one went up to.
-    It matters for ``alembic upgrade --sql`` alone, which can't ask the database. ``schema`` is one for these tables.
+    Migrations that are already applied are skipped. ``since`` is the version your previous revision reached; it is only
+    needed for ``alembic upgrade --sql``, which cannot query the database. ``schema`` is the schema for the tables.
 
-    Raises ``MigrationError`` for a version that this package does not have, or a database that a newer one migrated.
+    Raises ``MigrationError`` if the version is unknown or a newer release has migrated the database.
     """
-    from outbox_mail.operations.schema.revisions import run_within  # noqa: PLC0415 - the filters need no Alembic
+    from outbox_mail.operations.schema.revisions import run_in_application_revision  # noqa: PLC0415 - the filters need no Alembic
 
-    run_within(version, since=since, schema=schema)
+    run_in_application_revision(version, since=since, schema=schema)

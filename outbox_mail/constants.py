@@ -1,4 +1,4 @@
-"""Names and bounds that producers, relay and workers must agree on, and that none of them may own."""
+"""Names and limits shared by producers, the relay and workers."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from typing import Final
 
 
 class Priority(IntEnum):
-    """How urgent a message is. Lower numbers are published and delivered first; each has a queue of its own."""
+    """Message priority. Lower numbers are published and delivered first, and each has its own queue."""
 
     HIGH = 1
-    """A person is waiting for it: codes, password resets."""
+    """For email that a user is waiting for, such as login codes and password resets."""
     NORMAL = 2
     BULK = 3
-    """May wait behind everything else: reports, newsletters."""
+    """For email that can wait, such as reports and newsletters."""
 
 
 MAX_RECIPIENTS: Final = 500
 MAX_ATTACHMENTS: Final = 50
 MAX_ATTACHMENT_BYTES: Final = 10_000_000
 MAX_MAIL_BYTES: Final = 25_000_000
-"""Of all attachments of a mail together. Both sizes are what the service takes unless its settings say otherwise."""
+"""The total size of an email's attachments. Both size limits are defaults that settings can override."""
 
 QUEUES: Final = {
     Priority.HIGH: "mail.high",
@@ -41,46 +41,46 @@ RETAIN_TASK: Final = "outbox_mail.retain"
 SWEEP_TASK: Final = "outbox_mail.sweep"
 FILL_SEARCH_TASK: Final = "outbox_mail.fill_search"
 FILL_SEARCH_SECONDS: Final = 60.0
-"""Between two of its runs."""
+"""The interval between runs of the search indexing task."""
 
-DOORBELL_CHANNEL: Final = "outbox_mail_doorbell"
+NOTIFY_CHANNEL: Final = "outbox_mail_doorbell"
 """The NOTIFY channel that wakes a sleeping relay."""
 
 WAITS_FOR_BROKER: Final = "waiting for the broker"
-"""What relay and workers report to be doing while Redis takes no tasks, for doctor and status to know."""
+"""The activity that relays and workers report while Redis is unavailable. Read by doctor and status."""
 
 SHARES_BROKER: Final = "shares_broker"
-"""Among a relay's details: another installation uses its Redis database."""
+"""The heartbeat detail set by a relay when another installation uses its Redis database."""
 
 BROKER_MARK_KEY: Final = "outbox_mail:broker_mark"
 """The Redis key whose loss shows that the broker lost its contents."""
 
 SEEN_MARK: Final = "broker_mark"
-"""Among the details of workers and beat: what they find under that key in their Redis database."""
+"""The heartbeat detail in which workers and beat report the value they see at ``BROKER_MARK_KEY``."""
 
 VERSION_TABLE: Final = "outbox_alembic_version"
-"""Which migrations are run. Alembic's own name for it, ``alembic_version``, is left to the application."""
+"""The table of applied migrations. The default name, ``alembic_version``, is left to the application."""
 
-TURN_SEQUENCE: Final = "outbox_turns_seq_seq"
-"""The database sequence that gives ``ordering_seq``."""
+ORDERING_SEQUENCE: Final = "outbox_turns_seq_seq"
+"""The database sequence that generates ``ordering_seq``."""
 
-PLANNER: Final = "file of destinations"
-"""Who holds a destination for the windows of that file; the others are planned by people."""
+HELD_BY_DESTINATIONS_FILE: Final = "file of destinations"
+"""The stored ``held_by`` value of maintenance windows that come from the destinations file."""
 
-ENDED_BY_PEOPLE: Final = ("cancelled", "discarded", "skipped")
-"""Codes of FAILED messages that are nobody's fault: somebody wanted it so."""
+OPERATOR_ACTION_CODES: Final = ("cancelled", "discarded", "skipped")
+"""Error codes of FAILED messages that an operator ended deliberately."""
 
-PRODUCERS_FAULT: Final = "^(parameter|attachment|schema_version|invalid|no_recipient|too_many)_?"
-"""A regular expression for the codes by which an application asked for mail in a wrong way."""
+PRODUCER_ERROR_PATTERN: Final = "^(parameter|attachment|schema_version|invalid|no_recipient|too_many)_?"
+"""A regular expression matching the error codes caused by an invalid request from the application."""
 
-LATELY_MINUTES: Final = 15
-"""What is so old is not just now, for status, doctor and the alerts."""
+RECENT_MINUTES: Final = 15
+"""The period that status, doctor and alerts treat as recent."""
 
-COUNTED_UP_TO: Final = 100_000
-"""Nobody counts more rows of a kind than this to tell a person or a scrape how things stand."""
+MAX_COUNTED_ROWS: Final = 100_000
+"""The maximum number of rows counted for a status display or metrics scrape."""
 
-TURN_HOLD: Final = 0
-"""The ``hold_id`` under which the relay parks a due row until the earlier ones of its ordering key are finished.
+ORDERING_HOLD_ID: Final = 0
+"""The ``hold_id`` of a due row that is waiting for earlier rows with the same ordering key.
 
-Rows of ``outbox_holds`` are numbered from 1.
+It cannot collide with ``outbox_holds``, whose ids start at 1.
 """

@@ -1,4 +1,4 @@
-"""The one tree of errors. Every message says which field or part, what was wrong, and what to do."""
+"""The exception hierarchy. Each message names the field or component, the problem and the remedy."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ if TYPE_CHECKING:
 
 
 class OutboxMailError(Exception):
-    """Base of every error that this library raises on purpose."""
+    """Base class for all errors raised by this library."""
 
 
 class InvalidRequestError(OutboxMailError, ValueError):
-    """A request to ``enqueue`` or ``emit`` that was refused; nothing was written.
+    """``enqueue`` or ``emit`` rejected a request; nothing was written.
 
-    ``field`` names the argument at fault (``to[2]``, ``headers['X-Id']``, ``send_at``).
+    ``field`` names the invalid argument (``to[2]``, ``headers['X-Id']``, ``send_at``).
     """
 
     def __init__(self, field: str, problem: str, advice: str) -> None:
@@ -27,9 +27,9 @@ class InvalidRequestError(OutboxMailError, ValueError):
 
 
 class IdempotencyKeyError(InvalidRequestError):
-    """An idempotency key came back with another request: another template or recipient, another event or entity.
+    """An idempotency key was reused with a different template, recipient, event or entity.
 
-    ``earlier_id`` is what has the key; None if that is in the same call.
+    ``earlier_id`` is the id of the row that has the key, or None if the conflict is within one call.
     """
 
     def __init__(self, field: str, problem: str, advice: str, earlier_id: UUID | None = None) -> None:
@@ -38,17 +38,17 @@ class IdempotencyKeyError(InvalidRequestError):
 
 
 class ConfigurationError(OutboxMailError):
-    """Settings that are missing, malformed or contradict each other; raised at start-up, never while sending."""
+    """Settings are missing, malformed or inconsistent. Raised at startup, never while sending."""
 
 
 class SignatureError(OutboxMailError, ValueError):
-    """A request that tells of an event is not from whom it says, or an old one again; answer it with 401."""
+    """A webhook request has an invalid signature or an expired timestamp. Respond with 401."""
 
 
 class EventFormatError(OutboxMailError, ValueError):
-    """What was received is no event as this library sends them; answer it with 400.
+    """A request does not contain a valid event. Respond with 400.
 
-    ``attribute`` names the attribute of CloudEvents at fault, or is ``body``.
+    ``attribute`` is the name of the invalid CloudEvents attribute, or ``body``.
     """
 
     def __init__(self, attribute: str, problem: str) -> None:
@@ -61,7 +61,7 @@ class EmbeddedError(OutboxMailError):
 
 
 class UsageError(OutboxMailError, ValueError):
-    """An argument of an operation is malformed or does not go with another; nothing was done."""
+    """An operation's arguments are invalid or conflict with each other; nothing was changed."""
 
     def __init__(self, field: str, problem: str, advice: str) -> None:
         super().__init__(f"{field}: {problem}. {advice}")
@@ -69,36 +69,39 @@ class UsageError(OutboxMailError, ValueError):
 
 
 class MigrationError(OutboxMailError):
-    """The migrations could not be run, or the database belongs to a newer version; it is as it was before."""
+    """A migration failed, or the schema belongs to a newer release; the database is unchanged."""
 
 
-RUN_MIGRATE: Final = "The outbox's tables are not there, or not this version's: run outbox-mail migrate"
+RUN_MIGRATE: Final = "The outbox tables are missing or do not match this version: run outbox-mail migrate"
 
 
 def is_not_migrated(error: BaseException) -> bool:
-    """Whether a database says that a table or column is not there, in any driver's words and through any wrapping."""
+    """Return whether a driver error, possibly wrapped, reports a missing table or column."""
     causes = (error, getattr(error, "orig", None), error.__cause__)
     states = {getattr(cause, name, None) for cause in causes for name in ("sqlstate", "pgcode")}
     return not states.isdisjoint({"42P01", "42703"})
 
 
 class DatabaseUnavailableError(OutboxMailError):
-    """The database could not be reached, or broke off, for longer than the caller could wait."""
+    """The database stayed unreachable for longer than the caller's timeout."""
 
 
-def cause_of(error: BaseException) -> str:
-    """What a log may tell of an error: its class, or that of the driver's behind it. Its text may hold parameters."""
+def get_error_name(error: BaseException) -> str:
+    """Return the class name of an error or its underlying driver error.
+
+    Log this instead of the message, which may contain query parameters.
+    """
     while isinstance(error, DatabaseUnavailableError) and error.__cause__ is not None:
         error = error.__cause__
     return type(error).__name__
 
 
 class BusyError(OutboxMailError):
-    """A rate or concurrency limit has no place for a mail within the caller's patience; nothing was taken.
+    """A rate or concurrency limit had no capacity within the caller's timeout; nothing was reserved.
 
-    ``domain`` is the recipient domain whose limit it is, None for the provider's own. There may be a place in
-    ``retry_after_seconds``, and for so many mails like this one in ``pace_per_second``; None: the provider asked for a
-    pause, and what it takes afterwards is not known. ``guessed``: no send has shown the pace yet.
+    ``domain`` is the limited recipient domain, or None for a provider limit. Capacity may be available after
+    ``retry_after_seconds``, at a rate of ``pace_per_second``. The rate is None if the provider requested a pause, and
+    ``guessed`` is true if it has not been measured yet.
     """
 
     def __init__(
@@ -111,7 +114,7 @@ class BusyError(OutboxMailError):
         guessed: bool = False,
     ) -> None:
         limit = f"the recipient domain {domain}" if domain else "the provider"
-        super().__init__(f"{provider}: the limit of {limit} has no place for {retry_after_seconds:.1f} s. Come again")
+        super().__init__(f"{provider}: the limit for {limit} was reached. Retry in {retry_after_seconds:.1f} s")
         self.provider = provider
         self.domain = domain
         self.retry_after_seconds = retry_after_seconds
@@ -120,10 +123,10 @@ class BusyError(OutboxMailError):
 
 
 class HeldError(OutboxMailError):
-    """Every provider that may carry a mail is held, or fails for all mail; the message is not at fault.
+    """Every provider that could send an email is held or failing; the message itself is not at fault.
 
-    ``cause`` is the failure by which that was found out just now, with the wait until somebody tries again; else
-    ``hold_id`` is the hold that was in force before.
+    If a failure was just detected, ``cause`` is that failure and ``retry_after_seconds`` is the delay until the next
+    try. Otherwise ``hold_id`` identifies the existing hold.
     """
 
     def __init__(
@@ -146,36 +149,36 @@ class NotFoundError(OutboxMailError):
 
 
 class RefusedError(OutboxMailError):
-    """What a person asked for is not a legal transition for the row as it stands; nothing was changed."""
+    """The requested action is not allowed in the row's current state; nothing was changed."""
 
 
 class ErrorClass(StrEnum):
-    """What a failure means for the message; it alone decides what happens next."""
+    """The category of a delivery failure, which determines what happens to the message."""
 
     PERMANENT = "permanent"
-    """Trying again can't help: FAILED at once."""
+    """Retrying cannot help. The message becomes FAILED immediately."""
     TRANSIENT = "transient"
-    """May pass: an attempt is counted, and it is tried again. FAILED after the last one if others pass meanwhile."""
+    """Temporary. Counts as an attempt and is retried. FAILED after the last attempt if other messages succeed."""
     UNAVAILABLE = "unavailable"
-    """The server's or the account's fault for now (down, busy, quota spent): waits, and no attempt is counted."""
+    """The server or account is down, busy or over quota. The message waits without using an attempt."""
     OPERATOR = "operator"
-    """Yours to fix (bad key, unverified domain): it waits, no attempt is counted, and an alert fires."""
+    """Needs an operator (bad key, unverified domain). The message waits without using an attempt; an alert fires."""
     UNKNOWN = "unknown"
-    """The provider may have accepted it: an attempt is counted, and it is tried again. FAILED if `at_most_once`."""
+    """The provider may have accepted the message. Counts as an attempt and is retried; FAILED if `at_most_once`."""
 
 
 class Reach(StrEnum):
-    """How many of a provider's mails would fail as this one did."""
+    """The scope of a failure: one email, or all email sent through the provider."""
 
     ONE = "one"
-    """Surely this mail or recipient alone."""
+    """Only this email or recipient is affected."""
     PERHAPS_ALL = "perhaps_all"
-    """It may be about the account: so it is when different mails meet it one after the other and nothing passes."""
+    """Possibly account-wide. Treated as such when different emails fail consecutively and none succeeds."""
     ALL = "all"
-    """It failed before the provider knew anything of the mail, or with words that are meant for all."""
+    """The failure occurred before the provider saw the email, or the response applies to all email."""
 
 
-_REACHES: Final = {
+_DEFAULT_REACH: Final = {
     ErrorClass.PERMANENT: Reach.ONE,
     ErrorClass.TRANSIENT: Reach.PERHAPS_ALL,
     ErrorClass.UNAVAILABLE: Reach.ALL,
@@ -187,14 +190,14 @@ _REACHES: Final = {
 class DeliveryError(OutboxMailError):
     """A message could not be rendered, composed or sent.
 
-    ``code`` is machine-readable (``template_error``, ``smtp_550``), short, and free of personal data; the text is for
-    people. ``retry_after_seconds`` is how long the provider asks this mail to wait, ``pause_seconds`` how long it
-    asks that of all mail. ``reach`` follows from the class unless it is given.
+    ``code`` is a short machine-readable identifier without personal data (``template_error``, ``smtp_550``).
+    ``retry_after_seconds`` is the delay the provider requests for this message, and ``pause_seconds`` the delay for all
+    messages. ``reach`` defaults to a value derived from the error class.
     """
 
     error_class = ErrorClass.PERMANENT
     provider: str | None = None
-    """Whose word it is, by the name that the service knows it under; None: no provider's."""
+    """The configured name of the provider that reported the error, if any."""
     _reach: Reach | None = None
 
     def __init__(
@@ -217,22 +220,21 @@ class DeliveryError(OutboxMailError):
 
     @property
     def reach(self) -> Reach:
-        """How many of the provider's mails would fail alike."""
-        return self._reach or _REACHES[self.error_class]
+        """The scope of the failure."""
+        return self._reach or _DEFAULT_REACH[self.error_class]
 
     @property
     def without_requeue(self) -> str:
-        """The text for whoever tries a template out: there is no message yet that could be requeued."""
+        """The error message without the advice to requeue, for previews and test sends."""
         return str(self).removesuffix(" and requeue the message").removesuffix(",")
 
 
 class TemplateError(DeliveryError):
-    """The template is unknown, broken, or could not be rendered with these parameters. Permanent, unless its
-    file can't be read just now."""
+    """The template is missing, invalid or failed to render. Permanent, unless a file is temporarily unreadable."""
 
 
 class ComposeError(DeliveryError):
-    """Row and rendered template can't be made into a legal mail. Permanent, unless a setting is at fault."""
+    """A valid email cannot be built from the row and its content. Permanent, unless caused by a setting."""
 
 
 class AttachmentError(DeliveryError):
@@ -240,18 +242,18 @@ class AttachmentError(DeliveryError):
 
 
 class ProviderError(DeliveryError):
-    """The provider refused the whole message, could not be reached, or left the outcome open."""
+    """The provider rejected the whole message or was unreachable, or the outcome is unknown."""
 
 
 class EventRefusedError(OutboxMailError):
-    """A consumer raises it for an event that it can never take: the delivery ends FAILED at once.
+    """Raised by a consumer to reject an event permanently. The delivery becomes FAILED immediately.
 
-    Its text is kept for people, so leave personal data out.
+    The message is stored and shown to operators, so omit personal data.
     """
 
 
 class EventVersionError(OutboxMailError):
-    """An event comes in a version that this program can't read; nothing was recorded."""
+    """The event has a schema version that this program cannot read; nothing was recorded."""
 
 
 class TransactionAbortedError(OutboxMailError):

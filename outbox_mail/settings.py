@@ -1,6 +1,6 @@
-"""Every setting of the service: read once from the environment at the edge, checked, and frozen.
+"""Service settings, read from the environment at startup, validated and frozen.
 
-Producers need none of this: ``enqueue`` takes all it needs as arguments.
+Producers do not need them: ``enqueue`` takes its configuration as arguments.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from urllib.parse import parse_qs, urlsplit
 from pydantic import Field, SecretStr, ValidationError, field_validator, model_validator
 from pydantic_settings import BaseSettings, NoDecode, SettingsConfigDict
 
-from outbox_mail.config.environment import PREFIX, as_meant, check_names, is_address_of_kubernetes
-from outbox_mail.config.secret_files import SUFFIX, secret_of
+from outbox_mail.config.environment import PREFIX, check_names, clean_value, is_kubernetes_address
+from outbox_mail.config.secret_files import SUFFIX, read_secret
 from outbox_mail.constants import MAX_ATTACHMENT_BYTES, MAX_MAIL_BYTES
 from outbox_mail.errors import ConfigurationError
 
@@ -24,15 +24,17 @@ ENV_PREFIX: Final = PREFIX
 CommaSeparated = Annotated[tuple[str, ...], NoDecode]
 
 
-_ENCODE: Final = "with special characters in the password percent-encoded (@ is %40, / is %2F, # is %23, % is %25)"
+_ENCODING_HINT: Final = (
+    "with special characters in the password percent-encoded (@ is %40, / is %2F, # is %23, % is %25)"
+)
 
 
-def plain_database_url(url: str) -> str:
-    """``url`` as libpq reads it, without the driver that SQLAlchemy names in the scheme.
+def normalize_database_url(url: str) -> str:
+    """Convert ``url`` to libpq format by removing any SQLAlchemy driver name from the scheme.
 
-    Raises ``ValueError`` for one that can't be read. libpq's own words for that may hold a part of the password.
+    Raises ``ValueError`` if it is invalid. The libpq error is suppressed because it may quote the password.
     """
-    import psycopg  # noqa: PLC0415 - only a service has it
+    import psycopg  # noqa: PLC0415 - only installed with the service extra
     from psycopg.conninfo import conninfo_to_dict  # noqa: PLC0415
 
     scheme, found, rest = url.partition("://")
@@ -41,30 +43,30 @@ def plain_database_url(url: str) -> str:
     plain = f"postgresql://{rest}"
     try:
         parts = conninfo_to_dict(plain)
-        readable = "@" not in str(parts.get("host"))[1:] and re.fullmatch("[0-9,]*", str(parts.get("port", "")))
+        valid = "@" not in str(parts.get("host"))[1:] and re.fullmatch("[0-9,]*", str(parts.get("port", "")))
     except psycopg.Error:
-        readable = None
-    if not readable:
+        valid = None
+    if not valid:
         raise ValueError(
-            f"can't be read. Write postgresql://user:password@host:5432/name, {_ENCODE}, and behind a ? only options "
-            "that libpq knows"
+            f"is not a valid URL. Use postgresql://user:password@host:5432/name, {_ENCODING_HINT}, "
+            "and only query options that libpq supports"
         )
     return plain
 
 
-def _require_readable(url: str) -> None:
-    """What the parser would say itself may hold a part of an unescaped password."""
+def _validate_redis_url(url: str) -> None:
+    """Validate a Redis URL, suppressing the parser's error because it may quote an unescaped password."""
     try:
         parts = urlsplit(url)
-        readable = parts.port != 0 and (parts.scheme == "sentinel" or re.fullmatch(r"/?|/[0-9]{1,5}", parts.path))
+        valid = parts.port != 0 and (parts.scheme == "sentinel" or re.fullmatch(r"/?|/[0-9]{1,5}", parts.path))
     except ValueError:
-        readable = None
-    if not readable:
-        raise ValueError(f"can't be read. Write redis://:password@host:port/0, {_ENCODE}")
+        valid = None
+    if not valid:
+        raise ValueError(f"is not a valid URL. Use redis://:password@host:port/0, {_ENCODING_HINT}")
 
 
-def _verifying(url: str) -> str:
-    """Celery would take any certificate where the URL of a broker with TLS says nothing of them."""
+def _enable_tls_verification(url: str) -> str:
+    """Enable certificate verification for a TLS broker URL, because Celery disables it by default."""
     query = urlsplit(url).query
     if not url.lower().startswith("rediss://") or "ssl_cert_reqs" in parse_qs(query):
         return url
@@ -72,234 +74,219 @@ def _verifying(url: str) -> str:
 
 
 class Settings(BaseSettings):
-    """Read from ``OUTBOX_MAIL_*`` variables. A value that is malformed or contradicts another stops the start-up.
+    """Settings read from ``OUTBOX_MAIL_*`` variables. Invalid or inconsistent values prevent startup.
 
-    Lists are comma-separated. Every duration is in seconds, every size in bytes.
+    Lists are comma-separated. Durations and sizes have their unit in the name.
     """
 
     model_config = SettingsConfigDict(env_prefix=ENV_PREFIX, frozen=True, extra="ignore", hide_input_in_errors=True)
 
-    database_url: SecretStr = Field(description="PostgreSQL: postgresql://user:password@host:port/name")
+    database_url: SecretStr = Field(description="PostgreSQL URL: postgresql://user:password@host:port/name")
     broker_url: SecretStr = Field(
         SecretStr("redis://127.0.0.1:6379/0"),
-        description="Redis, as Celery writes it: redis://:password@host:port/0; with TLS rediss://…/0?ssl_ca_certs=FILE",
+        description="Redis URL: redis://:password@host:port/0, or rediss://…/0?ssl_ca_certs=FILE for TLS",
     )
     broker_master_name: str = Field(
-        "mymaster", min_length=1, description="the Sentinels' name for the master; only with sentinel://"
+        "mymaster", min_length=1, description="Redis Sentinel master name; only used with sentinel://"
     )
-    broker_sentinel_password: SecretStr | None = Field(None, description="the Sentinels' own password, if any")
+    broker_sentinel_password: SecretStr | None = Field(None, description="password for Redis Sentinel itself, if any")
     provider_url: SecretStr = Field(
         SecretStr("console:"),
-        description="What carries mail away: smtp://user:password@host:587, smtps://…, ses://region, "
-        "postmark://token@ and others, console:, folder:///path. Where neither this nor OUTBOX_MAIL_PROVIDERS is set, "
-        "a worker sends events alone, or does not start; in a terminal it asks whether to print the mails there",
+        description="email provider URL, such as smtp://user:password@host:587, smtps://…, ses://region, "
+        "postmark://token@, console: or folder:///path. Without this or OUTBOX_MAIL_PROVIDERS, "
+        "a worker delivers only events or refuses to start; in a terminal, it offers to print emails instead",
     )
-    providers: str = Field(
-        "", description="a TOML file that names several providers and which mail goes by which; instead of the URL"
-    )
-    destinations: str = Field(
-        "", description="a TOML file that says which events go to which other systems; without one none leave"
-    )
+    providers: str = Field("", description="TOML file of providers and routing rules; replaces the provider URL")
+    destinations: str = Field("", description="TOML file of event destinations; required to deliver events")
     transaction_pooler: bool = Field(
         False,
-        description="the database is behind a transaction pooler, such as PgBouncer: no LISTEN, no prepared statements",
+        description="set behind a transaction pooler such as PgBouncer; disables LISTEN and prepared statements",
     )
     database_timeout_seconds: float = Field(
-        10, ge=1, description="how long a worker waits for a connection or an answer of the database"
+        10, ge=1, description="worker timeout for database connections and responses"
     )
-    database_pool_size: int = Field(4, ge=1, le=200, description="connections kept by each process, at most")
+    database_pool_size: int = Field(4, ge=1, le=200, description="maximum pooled connections per process")
 
     templates: CommaSeparated = Field(
         ("templates",),
-        description="places of templates, the first that has one wins: folders, package:shop.mail/templates, database:",
+        description="template sources in lookup order: directories, package:shop.mail/templates, database:",
     )
     default_locale: str = Field(
-        "en", description="how templates write numbers and dates for messages that name no locale: tr, tr-TR"
+        "en", description="locale for numbers and dates when a message has none, such as tr or tr-TR"
     )
     default_sender: str = Field(
-        "Outbox <no-reply@localhost.localdomain>", description="From: where neither row nor template says"
+        "Outbox <no-reply@localhost.localdomain>", description="From address when neither message nor template sets one"
     )
     sender_domains: CommaSeparated = Field(
-        (), description="the only domains that mail may be from; other mail ends FAILED. Empty: any domain"
+        (), description="allowed From domains; other email becomes FAILED. Empty allows any domain"
     )
-    message_id_domain: str = Field("outbox.localdomain", description="right-hand side of every Message-ID")
+    message_id_domain: str = Field("outbox.localdomain", description="domain part of every Message-ID")
     dkim_keys: SecretStr = Field(
         SecretStr(""),
-        description="keys that sign mail: domain:selector:key, comma-separated; key is a path, PEM, or base64:…",
+        description="DKIM signing keys as comma-separated domain:selector:key; key is a path, PEM, or base64:…",
     )
     dkim_without_key: Literal["send", "refuse"] = Field(
-        "send", description="mail of a sender whose domain has no DKIM key: sent unsigned, or refused for good"
+        "send", description="whether email from a domain without a DKIM key is sent unsigned or fails permanently"
     )
     parameter_keys: SecretStr = Field(
         SecretStr(""),
-        description="keys that encrypt sensitive parameters: id:key, comma-separated, the newest first; key is 32 "
-        "bytes in base64. Producers read it, too",
+        description="encryption keys for sensitive parameters as comma-separated id:key, newest first; "
+        "key is 32 bytes in base64. Also read by producers",
     )
-    redirect_to: str = Field("", description="staging: who gets all mail instead of its recipients")
+    redirect_to: str = Field("", description="staging: redirect all email to this address")
     allowed_domains: CommaSeparated = Field(
-        (), description="staging: the only recipient domains that get their mail; others are redirected, or refused"
+        (), description="staging: allowed recipient domains; other recipients are redirected or rejected"
     )
     subject_prefix: str = Field(
         "",
         max_length=100,
         pattern=r"^[^\x00-\x1f\x7f]*$",
-        description="staging: stands before every subject: [staging]",
+        description="staging: prefix for every subject, such as [staging]",
     )
     dry_run: bool = Field(False, description="staging: emails and events are processed, but nothing is sent")
     attachment_stores: CommaSeparated = Field(
-        (), description="the only places that attachments are read from: file:///folder, s3://bucket/prefix"
+        (), description="allowed attachment locations, such as file:///folder or s3://bucket/prefix"
     )
     owned_stores: CommaSeparated = Field(
         (),
-        description="those attachment stores, or folders in them, of which retention removes any file that a message "
-        "calls owned; elsewhere only what the outbox stored itself",
+        description="attachment stores or subdirectories where retention may delete any file marked as owned; "
+        "elsewhere it deletes only files that the outbox stored",
     )
-    max_attachment_bytes: int = Field(MAX_ATTACHMENT_BYTES, ge=1, description="largest single attachment")
-    max_mail_bytes: int = Field(MAX_MAIL_BYTES, ge=1, description="largest sum of a mail's attachments")
+    max_attachment_bytes: int = Field(MAX_ATTACHMENT_BYTES, ge=1, description="maximum size of one attachment")
+    max_mail_bytes: int = Field(MAX_MAIL_BYTES, ge=1, description="maximum total attachment size per email")
 
     lease_seconds: float = Field(
-        120, ge=1, description="how long a worker may hold a message; then the reaper frees it"
+        120, ge=1, description="how long a worker may hold a message before the reaper releases it"
     )
     send_deadline_seconds: float = Field(
-        45, gt=0, description="longest time that a provider has for one mail; at most nine tenths of the lease"
+        45, gt=0, description="timeout for sending one email; at most 90% of the lease"
     )
     reap_interval_seconds: float = Field(15, gt=0, le=3600, description="how often beat runs the reaper")
-    reap_batch_size: int = Field(500, ge=1, le=10_000, description="messages that one statement of the reaper frees")
+    reap_batch_size: int = Field(500, ge=1, le=10_000, description="messages the reaper releases per statement")
     max_reaps: int = Field(
-        5, ge=1, description="a message whose lease ran out this often, and at least twice, ends FAILED as poison"
+        5, ge=1, description="expired leases (at least two) after which a message becomes FAILED as poison"
     )
 
-    max_attempts: int = Field(5, ge=1, le=100, description="failed attempts after which a message ends FAILED")
+    max_attempts: int = Field(5, ge=1, le=100, description="failed attempts after which a message becomes FAILED")
     retry_schedule_seconds: Annotated[tuple[float, ...], NoDecode] = Field(
-        (30, 120, 600, 1800), description="wait after the first, second, … failed attempt; the last repeats"
+        (30, 120, 600, 1800), description="delay after each failed attempt; the last value repeats"
     )
-    retry_jitter: float = Field(0.2, ge=0, le=1, description="waits are longer by a random share, up to this")
-    max_retry_after_seconds: float = Field(
-        3600, gt=0, description="longest pause that a provider may ask for; a longer one is cut to this"
-    )
+    retry_jitter: float = Field(0.2, ge=0, le=1, description="maximum random fraction added to each retry delay")
+    max_retry_after_seconds: float = Field(3600, gt=0, description="upper limit on a delay requested by a provider")
     operator_delay_seconds: float = Field(
         60,
         gt=0,
-        description="wait after a fault that a person must mend and that holds no provider; no attempt is counted",
+        description="retry delay after an operator error that does not hold a provider; no attempt is counted",
     )
     breaker_failures: int = Field(
         5, ge=1, le=10_000, description="consecutive failed messages, across all workers, that open a circuit breaker"
     )
     probe_first_seconds: float = Field(
-        10, gt=0, le=86_400, description="after this long one message tries a provider that is held"
+        10, gt=0, le=86_400, description="delay before the first probe of an open circuit breaker"
     )
     probe_longest_seconds: float = Field(
-        120, gt=0, le=86_400, description="the time until the next try doubles up to this"
+        120, gt=0, le=86_400, description="maximum delay between probes; the delay doubles each time"
     )
     countdown_ceiling_seconds: float = Field(
-        900, ge=0, description="a wait up to this long is a Celery countdown; a longer one stays in the table alone"
+        900, ge=0, description="longest retry delay that uses a Celery countdown; longer delays wait in the database"
     )
     countdowns_outstanding: int = Field(
-        1000, ge=0, description="Celery countdowns of one worker process at once; the others wait in the table"
+        1000, ge=0, description="maximum Celery countdowns per worker process; further retries wait in the database"
     )
     visibility_timeout_seconds: int = Field(
-        3600, ge=60, description="after this long Redis hands an unacknowledged task to another worker"
+        3600, ge=60, description="time after which Redis redelivers an unacknowledged task"
     )
 
-    relay_batch_size: int = Field(2000, ge=1, le=10_000, description="messages that the relay takes at once, at most")
+    relay_batch_size: int = Field(2000, ge=1, le=10_000, description="maximum messages per relay batch")
     relay_window: int = Field(
-        10_000, ge=1, description="messages of each priority that may be with Redis and workers at once"
+        10_000, ge=1, description="maximum in-flight messages per priority, across Redis and workers"
     )
     relay_ids_per_task: int = Field(
-        50, ge=1, le=100, description="messages in one Celery task when many wait; few get a task each"
+        50, ge=1, le=100, description="messages per Celery task under load; at low volume, each gets its own task"
     )
-    relay_poll_seconds: float = Field(1.0, gt=0, description="an idle relay looks at the table at least this often")
-    relay_busy_poll_seconds: float = Field(0.05, gt=0, description="it looks again this soon while its window is full")
+    relay_poll_seconds: float = Field(1.0, gt=0, description="polling interval of an idle relay")
+    relay_busy_poll_seconds: float = Field(0.05, gt=0, description="polling interval while the relay window is full")
     relay_backoff_max_seconds: float = Field(
-        15, gt=0, description="longest pause between its tries while Redis or the database is down"
+        15, gt=0, description="maximum relay backoff while Redis or the database is down"
     )
-    relay_listen: bool = Field(
-        True, description="new messages wake the relay by PostgreSQL's LISTEN; it also looks by itself"
-    )
+    relay_listen: bool = Field(True, description="wake the relay with PostgreSQL LISTEN/NOTIFY, in addition to polling")
     relay_database_timeout_seconds: float = Field(
-        10, ge=1, description="how long the relay waits for a connection or an answer of the database"
+        10, ge=1, description="relay timeout for database connections and responses"
     )
-    republish_seconds: float = Field(
-        300, gt=0, description="a message that no worker has claimed after this long is published again"
-    )
-    broker_timeout_seconds: float = Field(
-        5, gt=0, description="how long anybody waits for a connection or an answer of Redis"
-    )
+    republish_seconds: float = Field(300, gt=0, description="time after which an unclaimed message is published again")
+    broker_timeout_seconds: float = Field(5, gt=0, description="timeout for Redis connections and responses")
 
     retention_interval_seconds: float = Field(
-        3600, gt=0, le=7 * 86_400, description="how often beat runs retention; it also does when it starts"
+        3600, gt=0, le=7 * 86_400, description="interval between retention runs; beat also runs one at startup"
     )
-    retention_sent_days: float = Field(60, gt=0, le=36_500, description="SENT messages are removed after this long")
-    retention_failed_days: float = Field(90, gt=0, le=36_500, description="FAILED messages are removed after this long")
+    retention_sent_days: float = Field(60, gt=0, le=36_500, description="how long SENT messages are kept")
+    retention_failed_days: float = Field(90, gt=0, le=36_500, description="how long FAILED messages are kept")
     retention_secret_days: float = Field(
         7,
         gt=0,
         le=36_500,
-        description="with parameter_keys, FAILED messages can be requeued for so long, or until they expire: then what "
-        "is sensitive leaves them",
+        description="with parameter_keys, how long FAILED messages keep their sensitive parameters "
+        "and can be requeued, unless they expire sooner",
     )
     retention_event_sent_days: float = Field(
-        30, gt=0, le=36_500, description="events are removed so long after all destinations took them"
+        30, gt=0, le=36_500, description="how long events are kept after delivery to all destinations"
     )
     retention_event_failed_days: float = Field(
-        90, gt=0, le=36_500, description="events that a destination refused are removed after this long, once skipped"
+        90, gt=0, le=36_500, description="how long rejected events are kept; they are deleted only once skipped"
     )
     retention_orphan_days: float = Field(
         7,
         ge=0,
         le=36_500,
-        description="attachment files that the system owns and no message names are removed after this long; 0: never",
+        description="how long unreferenced attachment files owned by the outbox are kept; 0 keeps them forever",
     )
     erasure_list: str = Field(
         "",
-        description="file outside the database to which each erasure adds the ids of its messages, so that "
-        "`outbox-mail erase --again` can repeat it after a backup was restored",
+        description="file that records the ids of erased messages, so that "
+        "`outbox-mail erase --again` can reapply erasures after a backup is restored",
     )
-    retention_batch_size: int = Field(1000, ge=1, le=50_000, description="messages that one statement removes")
+    retention_batch_size: int = Field(1000, ge=1, le=50_000, description="messages deleted per statement")
     retention_mode: Literal["delete", "archive"] = Field(
-        "delete", description="archive: messages are moved to email_messages_archive"
+        "delete", description="whether retention deletes messages or moves them to email_messages_archive"
     )
 
-    worker_concurrency: int = Field(48, ge=1, le=1000, description="sends at once in one worker process")
+    worker_concurrency: int = Field(48, ge=1, le=1000, description="concurrent sends per worker process")
     worker_processes: int = Field(
         1,
         ge=1,
         le=256,
-        description="workers that `outbox-mail worker` starts, one for each core; beside several one for urgent mail",
+        description="processes started by `outbox-mail worker`; use one per core. "
+        "Above 1, an extra process handles high-priority email",
     )
     remote_control: Literal["off", "inspect", "all"] = Field(
         "inspect",
-        description="whether workers hear nobody but the relay; answer `celery inspect` and Flower; or also take the "
-        "orders of `celery control` and Flower, such as to stop",
+        description="Celery remote control: off disables it, inspect allows `celery inspect` and Flower monitoring, "
+        "and all also allows `celery control` and Flower commands such as shutdown",
     )
     metrics_host: str = Field("127.0.0.1", description="address that /metrics listens on")
-    relay_metrics_port: int = Field(0, ge=0, le=65535, description="port of the relay's /metrics; 0: none")
+    relay_metrics_port: int = Field(0, ge=0, le=65535, description="port of the relay's /metrics; 0 disables it")
     worker_metrics_port: int = Field(
-        0, ge=0, le=65535, description="port of a worker's /metrics; 0: none. Each of several workers has the next port"
+        0, ge=0, le=65535, description="port of a worker's /metrics; 0 disables it. Processes use consecutive ports"
     )
-    api_metrics_port: int = Field(0, ge=0, le=65535, description="port of the HTTP service's /metrics; 0: none")
-    health_stale_seconds: float = Field(60, gt=0, description="a process without progress for longer is unhealthy")
+    api_metrics_port: int = Field(0, ge=0, le=65535, description="port of the HTTP API's /metrics; 0 disables it")
+    health_stale_seconds: float = Field(60, gt=0, description="heartbeat age at which a process is unhealthy")
     console_password: SecretStr = Field(
         SecretStr(""),
-        description="what the console asks for, for looking alone; without one only this machine can open it",
+        description="shared password for read-only console access; without authentication, access is local only",
     )
-    console_users: str = Field(
-        "", description="a TOML file that says who may use the console, and for what: hashes of their passwords"
-    )
-    api_tokens: str = Field(
-        "", description="a TOML file that says who may use `outbox-mail api`, and for what: hashes of their tokens"
-    )
-    log_level: Literal["DEBUG", "INFO", "WARNING", "ERROR"] = Field("INFO", description="what is logged, at least")
-    log_format: Literal["json", "console"] = Field("json", description="one JSON object a line, or for people")
+    console_users: str = Field("", description="TOML file of console users, with roles and password hashes")
+    api_tokens: str = Field("", description="TOML file of HTTP API clients, with permissions and token hashes")
+    log_level: Literal["DEBUG", "INFO", "WARNING", "ERROR"] = Field("INFO", description="minimum log level")
+    log_format: Literal["json", "console"] = Field("json", description="JSON lines, or human-readable console output")
 
     @model_validator(mode="before")
     @classmethod
-    def _as_meant(cls, values: dict[str, Any]) -> dict[str, Any]:
-        meant = {name: as_meant(value) if isinstance(value, str) else value for name, value in values.items()}
-        if meant.get("provider_url") == "":
-            # Docker Compose can't take a variable of .env from a container. It can only empty it there.
-            del meant["provider_url"]
-        return meant
+    def _clean_values(cls, values: dict[str, Any]) -> dict[str, Any]:
+        cleaned = {name: clean_value(value) if isinstance(value, str) else value for name, value in values.items()}
+        if cleaned.get("provider_url") == "":
+            # Docker Compose cannot unset a variable from .env for one container, only make it empty.
+            del cleaned["provider_url"]
+        return cleaned
 
     @field_validator(
         "templates",
@@ -316,59 +303,59 @@ class Settings(BaseSettings):
 
     @field_validator("log_level", mode="before")
     @classmethod
-    def _in_capitals(cls, value: Any) -> Any:
+    def _uppercase(cls, value: Any) -> Any:
         return value.upper() if isinstance(value, str) else value
 
     @field_validator("relay_metrics_port", "worker_metrics_port", "api_metrics_port", mode="before")
     @classmethod
-    def _not_of_kubernetes(cls, value: Any) -> Any:
-        return 0 if is_address_of_kubernetes(value) else value
+    def _ignore_kubernetes_address(cls, value: Any) -> Any:
+        return 0 if is_kubernetes_address(value) else value
 
     @field_validator("retry_schedule_seconds")
     @classmethod
-    def _positive(cls, value: tuple[float, ...]) -> tuple[float, ...]:
+    def _validate_retry_schedule(cls, value: tuple[float, ...]) -> tuple[float, ...]:
         if not value or any(not 0 < seconds < 30 * 86400 for seconds in value):
-            raise ValueError("give at least one wait, each above 0 and below 30 days")
+            raise ValueError("must contain at least one delay, each above 0 and below 30 days")
         return value
 
     @field_validator("database_url")
     @classmethod
-    def _is_postgresql(cls, value: SecretStr) -> SecretStr:
-        return SecretStr(plain_database_url(value.get_secret_value()))
+    def _validate_database_url(cls, value: SecretStr) -> SecretStr:
+        return SecretStr(normalize_database_url(value.get_secret_value()))
 
     @field_validator("broker_url")
     @classmethod
-    def _is_redis(cls, value: SecretStr) -> SecretStr:
+    def _validate_broker_url(cls, value: SecretStr) -> SecretStr:
         url = value.get_secret_value()
         scheme, parts = url.partition("://")[0].lower(), url.split(";")
         if scheme not in {"redis", "rediss", "sentinel", "redis+socket"}:
             raise ValueError("must start with redis:// or rediss://")
         if len(parts) > 1 and not all(part.startswith("sentinel://") for part in parts):
-            raise ValueError("each of several must start with sentinel://")
+            raise ValueError("every URL in a list must start with sentinel://")
         for part in parts if scheme != "redis+socket" else ():
-            _require_readable(part)
-        return SecretStr(_verifying(url))
+            _validate_redis_url(part)
+        return SecretStr(_enable_tls_verification(url))
 
     @field_validator("message_id_domain")
     @classmethod
-    def _is_domain(cls, value: str) -> str:
+    def _validate_domain(cls, value: str) -> str:
         if len(value) > 200 or not re.fullmatch(r"[A-Za-z0-9](?:[A-Za-z0-9-]*[A-Za-z0-9])?(?:\.[A-Za-z0-9-]+)*", value):
             raise ValueError("must be a domain name in ASCII, such as mail.example.com")
         return value
 
     @property
     def names_provider(self) -> bool:
-        """Whether it says what carries mail away. Where workers alone know, it does not."""
+        """Whether an email provider is configured in this process. It may be set only for workers."""
         return bool(self.providers) or "provider_url" in self.model_fields_set
 
     @property
     def provider_is_missing(self) -> bool:
-        """Whether mail would be printed to a console that nobody chose."""
+        """Whether email would fall back to the console provider because none is configured."""
         return not (self.names_provider or self.dry_run)
 
     @property
     def only_events(self) -> bool:
-        """Whether workers leave mail alone: nothing carries it away, and there are destinations of events."""
+        """Whether workers deliver only events, because there are destinations but no email provider."""
         if self.names_provider or not self.destinations:
             return False
         # A dry run needs no provider, so only templates show that the service has email.
@@ -376,62 +363,60 @@ class Settings(BaseSettings):
 
     @property
     def send_within_seconds(self) -> float:
-        """After so long a claimed mail must be sent; the rest of the lease is for writing down what became of it."""
+        """The time allowed for sending a claimed email. The rest of the lease is reserved for recording the result."""
         return 0.9 * self.lease_seconds
 
     @model_validator(mode="after")
-    def _consistent(self) -> Self:
+    def _check_consistency(self) -> Self:
         if self.send_deadline_seconds > self.send_within_seconds:
             raise ValueError(
-                f"send_deadline_seconds ({self.send_deadline_seconds:g}) must be at most nine tenths of "
-                f"lease_seconds ({self.send_within_seconds:g}): else the reaper frees a mail that is still being sent"
+                f"send_deadline_seconds ({self.send_deadline_seconds:g}) must be at most 90% of "
+                f"lease_seconds ({self.send_within_seconds:g}), or the reaper could release an email during its send"
             )
         longest = self.countdown_ceiling_seconds * (1 + self.retry_jitter)
         if longest >= self.visibility_timeout_seconds:
             raise ValueError(
                 f"countdown_ceiling_seconds with jitter ({longest:g}) must be below visibility_timeout_seconds "
-                f"({self.visibility_timeout_seconds}): else Redis hands waiting tasks out again and again"
+                f"({self.visibility_timeout_seconds}), or Redis will repeatedly redeliver delayed tasks"
             )
         if self.providers and "provider_url" in self.model_fields_set:
-            raise ValueError(
-                "providers and provider_url exclude each other: name all in the file, or set provider_url alone"
-            )
+            raise ValueError("providers and provider_url are mutually exclusive: set only one")
         if self.probe_first_seconds > self.probe_longest_seconds:
-            raise ValueError("probe_first_seconds must not be above probe_longest_seconds")
+            raise ValueError("probe_first_seconds must not exceed probe_longest_seconds")
         if self.relay_busy_poll_seconds > self.relay_poll_seconds:
-            raise ValueError("relay_busy_poll_seconds must not be above relay_poll_seconds")
+            raise ValueError("relay_busy_poll_seconds must not exceed relay_poll_seconds")
         return self
 
 
 SECRETS: Final = frozenset(
     name for name, field in Settings.model_fields.items() if "SecretStr" in str(field.annotation)
 )
-"""Settings that may stand in a file, which ``OUTBOX_MAIL_…_FILE`` names."""
+"""Settings that can also be read from a file named by ``OUTBOX_MAIL_…_FILE``."""
 
 
-def _said(problem: Any) -> str:
+def _format_problem(problem: Any) -> str:
     if problem["type"] == "missing":
-        return f"is not set. Set it: {Settings.model_fields[problem['loc'][0]].description}"
+        return f"is not set. Expected {Settings.model_fields[problem['loc'][0]].description}"
     return str(problem["msg"]).removeprefix("Value error, ")
 
 
 def check_variables(**overrides: Any) -> None:
-    """Raise ``ConfigurationError`` when a setting's name is misspelt in the environment; warn once of unknown ones.
+    """Raise ``ConfigurationError`` for misspelled setting names, and warn once about unknown ones.
 
-    For commands that read a variable or two themselves. ``load_settings`` does it, too.
+    Called by ``load_settings`` and by commands that read individual variables.
     """
     check_names(os.environ, Settings.model_fields, overrides, others=[name + SUFFIX for name in SECRETS])
 
 
 def load_settings(**overrides: Any) -> Settings:
-    """Read the environment, and the files that it names for secrets; ``overrides`` win over both.
+    """Load settings from the environment and secret files. ``overrides`` take precedence over both.
 
-    Raises ``ConfigurationError`` that names each bad or misspelt variable and never shows a value.
+    Raises ``ConfigurationError`` naming each invalid or misspelled variable, without showing its value.
     """
     check_variables(**overrides)
     environment = {name.upper(): value for name, value in os.environ.items()}
     in_files: dict[str, Any] = {
-        name: secret_of(environment, ENV_PREFIX + name.upper())
+        name: read_secret(environment, ENV_PREFIX + name.upper())
         for name in SECRETS - overrides.keys()
         if environment.get(ENV_PREFIX + name.upper() + SUFFIX)
     }
@@ -439,7 +424,7 @@ def load_settings(**overrides: Any) -> Settings:
         return Settings(**in_files, **overrides)
     except ValidationError as error:
         problems = "; ".join(
-            f"{ENV_PREFIX + str(problem['loc'][0]).upper() if problem['loc'] else 'settings'}: {_said(problem)}"
+            f"{ENV_PREFIX + str(problem['loc'][0]).upper() if problem['loc'] else 'settings'}: {_format_problem(problem)}"
             for problem in error.errors(include_input=False, include_url=False)
         )
-        raise ConfigurationError(f"{problems}. Mend the environment and start again.") from None
+        raise ConfigurationError(f"{problems}. Fix the environment and restart.") from None

@@ -1,1 +1,1 @@
-"""The HTTP service, for producers that have no connection to the outbox's database."""
+"""The HTTP API, for producers without access to the outbox database."""

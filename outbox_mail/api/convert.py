@@ -1,4 +1,4 @@
-"""From what a caller wrote to the arguments of ``enqueue`` and ``emit``."""
+"""Convert request payloads to arguments for ``enqueue`` and ``emit``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any, Final, cast
 
 from outbox_mail.api.problem_details import Problem
-from outbox_mail.api.request_models import Event, File, Mailbox, Message, checked
+from outbox_mail.api.request_models import Event, File, Mailbox, Message, validate_request
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.events.destinations.patterns import fits
 from outbox_mail.events.request import EventRequest
@@ -21,86 +21,84 @@ from outbox_mail.operations.auth.api_tokens import Caller
 _ADDRESSES: Final = ("to", "cc", "bcc", "reply_to")
 
 
-def placed(asked: Any, name: str) -> Iterator[tuple[Any, str]]:
-    """Each one that is asked for, and where it stands: ``messages[3]``, or nothing if it is the only one."""
-    if isinstance(asked, list):
-        yield from ((one, f"{name}[{index}]") for index, one in enumerate(asked))
+def iter_items(payload: Any, name: str) -> Iterator[tuple[Any, str]]:
+    """Yield each item with its path for error messages: ``messages[3]`` in a list, otherwise empty."""
+    if isinstance(payload, list):
+        yield from ((item, f"{name}[{index}]") for index, item in enumerate(payload))
     else:
-        yield asked, ""
+        yield payload, ""
 
 
-def message_request(caller: Caller, asked: Any, place: str) -> MessageRequest:
-    """The arguments of ``enqueue``; attached files are written to the caller's store. Raises ``Problem``."""
-    message = checked(Message, asked, place)
+def build_message_request(caller: Caller, payload: Any, path: str) -> MessageRequest:
+    """Build the arguments for ``enqueue`` and save uploads to the caller's store. Raises ``Problem``."""
+    message = validate_request(Message, payload, path)
     if message.template == READY_MADE or not fits(caller.templates, message.template):
-        raise _forbidden(caller, place, "template", message.template, caller.templates)
-    given = _given(message)
+        raise _build_forbidden_problem(caller, path, "template", message.template, caller.templates)
+    arguments = _get_non_null_fields(message)
     for name in _ADDRESSES:
-        if isinstance(given.get(name), Mailbox):
-            given[name] = [given[name]]
-        if isinstance(given.get(name), list):
-            given[name] = [_address(one) for one in given[name]]
-    given["sender"] = _address(message.sender)
-    given["tags"] = [*(message.tags or ()), caller.tag]
-    given["idempotency_key"] = _own_key(caller, message.idempotency_key)
-    given["attachments"] = [
-        _attachment(caller, file, f"{place}.attachments[{index}]".removeprefix("."))
+        if isinstance(arguments.get(name), Mailbox):
+            arguments[name] = [arguments[name]]
+        if isinstance(arguments.get(name), list):
+            arguments[name] = [_convert_address(item) for item in arguments[name]]
+    arguments["sender"] = _convert_address(message.sender)
+    arguments["tags"] = [*(message.tags or ()), caller.tag]
+    arguments["idempotency_key"] = _namespace_key(caller, message.idempotency_key)
+    arguments["attachments"] = [
+        _build_attachment(caller, file, f"{path}.attachments[{index}]".removeprefix("."))
         for index, file in enumerate(message.attachments or ())
     ]
-    return cast("MessageRequest", given)
+    return cast("MessageRequest", arguments)
 
 
-def event_request(caller: Caller, asked: Any, place: str) -> EventRequest:
-    """The arguments of ``emit``. Raises ``Problem``."""
-    event = checked(Event, asked, place)
+def build_event_request(caller: Caller, payload: Any, path: str) -> EventRequest:
+    """Build the arguments for ``emit``. Raises ``Problem``."""
+    event = validate_request(Event, payload, path)
     if not fits(caller.events, event.type):
-        raise _forbidden(caller, place, "type", event.type, caller.events)
-    given = _given(event)
-    given["idempotency_key"] = _own_key(caller, event.idempotency_key)
-    return cast("EventRequest", given)
+        raise _build_forbidden_problem(caller, path, "type", event.type, caller.events)
+    arguments = _get_non_null_fields(event)
+    arguments["idempotency_key"] = _namespace_key(caller, event.idempotency_key)
+    return cast("EventRequest", arguments)
 
 
-def _given(asked: Message | Event) -> dict[str, Any]:
-    """The fields with a value: many clients send null for what they leave out."""
-    return {name: value for name in asked.model_fields_set if (value := getattr(asked, name)) is not None}
+def _get_non_null_fields(payload: Message | Event) -> dict[str, Any]:
+    """Return the non-null fields, because many clients send null for omitted values."""
+    return {name: value for name in payload.model_fields_set if (value := getattr(payload, name)) is not None}
 
 
-def _forbidden(caller: Caller, place: str, name: str, value: str, patterns: tuple[str, ...]) -> Problem:
-    field = f"{place}.{name}".removeprefix(".")
+def _build_forbidden_problem(caller: Caller, path: str, name: str, value: str, patterns: tuple[str, ...]) -> Problem:
+    field = f"{path}.{name}".removeprefix(".")
     allowed = ", ".join(patterns) or "none"
     return Problem(403, f"{field}: the token {caller.name} may not use {value[:100]!r}, only {allowed}", field=field)
 
 
-def _own_key(caller: Caller, key: str | None) -> str | None:
-    """Keys of different callers never meet, nor those of who writes to the database itself."""
+def _namespace_key(caller: Caller, key: str | None) -> str | None:
+    """Prefix an idempotency key so that it cannot collide with those of other callers or direct producers."""
     return None if key is None else f"{caller.tag}:{key}"
 
 
-def _address(value: str | Mailbox | None) -> str | tuple[str | None, str] | None:
+def _convert_address(value: str | Mailbox | None) -> str | tuple[str | None, str] | None:
     return (value.name, value.address) if isinstance(value, Mailbox) else value
 
 
-def _attachment(caller: Caller, file: File, place: str) -> Attachment:
+def _build_attachment(caller: Caller, file: File, path: str) -> Attachment:
     if caller.attachments is None:
-        raise Problem(403, f"{place}: the service has no attachment store for {caller.name}", field=place)
+        raise Problem(403, f"{path}: the service has no attachment store for {caller.name}", field=path)
     if (file.storage_ref is None) == (file.content is None):
-        raise Problem(422, f"{place}: give either storage_ref or content", field=place)
-    about = file.model_dump(include={"filename", "content_type", "content_id"})
+        raise Problem(422, f"{path}: set exactly one of storage_ref and content", field=path)
+    metadata = file.model_dump(include={"filename", "content_type", "content_id"})
     try:
         if file.content is not None:
-            return Attachment.from_bytes(_decoded(file.content), store=caller.attachments, **about)
-        attachment = Attachment.ref(storage_ref=cast("str", file.storage_ref), **about)
-        if StorageRef.parse(attachment.storage_ref).below(StorageRef.parse(caller.attachments)) is None:
-            raise Problem(
-                403, f"{place}.storage_ref: it is not below {caller.attachments}", field=f"{place}.storage_ref"
-            )
+            return Attachment.from_bytes(_decode_base64(file.content), store=caller.attachments, **metadata)
+        attachment = Attachment.ref(storage_ref=cast("str", file.storage_ref), **metadata)
+        if StorageRef.parse(attachment.storage_ref).relative_to(StorageRef.parse(caller.attachments)) is None:
+            raise Problem(403, f"{path}.storage_ref: must be under {caller.attachments}", field=f"{path}.storage_ref")
     except InvalidRequestError as error:
-        raise InvalidRequestError(f"{place}.{error.field}", error.problem, error.advice) from None
+        raise InvalidRequestError(f"{path}.{error.field}", error.problem, error.advice) from None
     return attachment
 
 
-def _decoded(content: str) -> bytes:
+def _decode_base64(content: str) -> bytes:
     try:
         return base64.b64decode(content, validate=True)
     except (binascii.Error, ValueError):
-        raise InvalidRequestError("content", "it is no base64", "Write it without line breaks") from None
+        raise InvalidRequestError("content", "must be valid base64", "Encode it without line breaks") from None

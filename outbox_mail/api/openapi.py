@@ -1,4 +1,4 @@
-"""The service's OpenAPI document, made of the classes that check requests, and the page that shows it."""
+"""The OpenAPI document, generated from the request models, and its HTML reference page."""
 
 from __future__ import annotations
 
@@ -19,91 +19,93 @@ from outbox_mail.api.response_models import Status
 
 
 class Accepted(BaseModel):
-    """It is committed, and can't be lost."""
+    """The message or event was committed to the outbox."""
 
     id: str
 
 
 class AcceptedAll(BaseModel):
-    """All are committed."""
+    """Every item in the batch was committed to the outbox."""
 
-    ids: list[str] = Field(description="In the order of the request.")
+    ids: list[str] = Field(description="The ids, in request order.")
 
 
 class Problem(BaseModel):
-    """What is wrong, as RFC 9457 has it."""
+    """An error in RFC 9457 problem details format."""
 
     title: str
     status: int
-    detail: str = Field(description="What is wrong, and what to do.")
-    field: str | None = Field(None, description="Where: `to[2]`, or `messages[3].to` in a list.")
-    earlier_id: str | None = Field(None, description="What has the idempotency key.")
+    detail: str = Field(description="A description of the error and how to fix it.")
+    field: str | None = Field(None, description="The invalid field: `to[2]`, or `messages[3].to` in a batch.")
+    earlier_id: str | None = Field(None, description="The id of the item that already has the idempotency key.")
 
 
-_REFUSED: Final = {
-    400: "The body is no JSON.",
+_ERROR_DESCRIPTIONS: Final = {
+    400: "The body is not valid JSON.",
     401: "The token is missing or unknown.",
-    403: "The token may not ask for this.",
-    404: "This token asked for no such message, or it was removed by retention.",
+    403: "The token does not permit this request.",
+    404: "The message was not created with this token, or retention has deleted it.",
     408: "The body did not arrive in time.",
     413: f"The body has more than {MAX_BODY_BYTES:,} bytes.",
     415: "The body is not `application/json` in UTF-8.",
-    422: "A field is wrong, or the idempotency key belongs to another request. Nothing was written.",
-    429: "Too many requests. `Retry-After` says when to go on.",
-    500: "The service has a fault. Its log says where.",
-    503: "The database is away. Send the same request again, after `Retry-After`.",
+    422: "A field is invalid, or the idempotency key belongs to another request. Nothing was written.",
+    429: "Too many requests. Retry after the delay in `Retry-After`.",
+    500: "Internal server error. See the service log.",
+    503: "The database is unavailable. Repeat the request after the delay in `Retry-After`.",
 }
 _KEY: Final = {
     "name": "Idempotency-Key",
     "in": "header",
-    "description": "The same request with the same key is written once, and gets the first answer's id again.",
+    "description": "Deduplicates retries: repeating a request with the same key returns the original id.",
     "schema": {"type": "string", "maxLength": 200},
 }
 
 
-def _schema(model: type[BaseModel]) -> dict[str, str]:
+def _build_ref(model: type[BaseModel]) -> dict[str, str]:
     return {"$ref": f"#/components/schemas/{model.__name__}"}
 
 
-def _answers(*statuses: int) -> dict[str, Any]:
-    problem = {"application/problem+json": {"schema": _schema(Problem)}}
-    return {str(status): {"description": _REFUSED[status], "content": problem} for status in statuses}
+def _build_error_responses(*statuses: int) -> dict[str, Any]:
+    problem = {"application/problem+json": {"schema": _build_ref(Problem)}}
+    return {str(status): {"description": _ERROR_DESCRIPTIONS[status], "content": problem} for status in statuses}
 
 
-def _written(summary: str, model: type[BaseModel]) -> dict[str, Any]:
-    either = {"oneOf": [_schema(model), {"type": "array", "items": _schema(model)}]}
-    accepted = {"oneOf": [_schema(Accepted), _schema(AcceptedAll)]}
-    good = {"202": {"description": "It is committed.", "content": {"application/json": {"schema": accepted}}}}
+def _build_post_operation(summary: str, model: type[BaseModel]) -> dict[str, Any]:
+    either = {"oneOf": [_build_ref(model), {"type": "array", "items": _build_ref(model)}]}
+    accepted = {"oneOf": [_build_ref(Accepted), _build_ref(AcceptedAll)]}
+    success = {
+        "202": {"description": "Committed to the outbox.", "content": {"application/json": {"schema": accepted}}}
+    }
     return {
         "summary": summary,
         "parameters": [_KEY],
         "requestBody": {"required": True, "content": {"application/json": {"schema": either}}},
-        "responses": good | _answers(400, 401, 403, 408, 413, 415, 422, 429, 500, 503),
+        "responses": success | _build_error_responses(400, 401, 403, 408, 413, 415, 422, 429, 500, 503),
     }
 
 
 @cache
-def document() -> dict[str, Any]:
-    """OpenAPI 3.1."""
+def build_document() -> dict[str, Any]:
+    """Build the OpenAPI 3.1 document."""
     models = (Accepted, AcceptedAll, Event, Message, Problem, Status)
     _, schemas = models_json_schema(
         [(model, "validation") for model in models], ref_template="#/components/schemas/{model}"
     )
     status = {
-        "200": {"description": "How it stands.", "content": {"application/json": {"schema": _schema(Status)}}},
-        **_answers(401, 403, 404, 429, 500, 503),
+        "200": {"description": "The message status.", "content": {"application/json": {"schema": _build_ref(Status)}}},
+        **_build_error_responses(401, 403, 404, 429, 500, 503),
     }
     id_ = {"name": "id", "in": "path", "required": True, "schema": {"type": "string", "format": "uuid"}}
-    health = {"200": {"description": "Messages can be written."}, **_answers(500, 503)}
+    health = {"200": {"description": "The service can accept messages."}, **_build_error_responses(500, 503)}
     return {
         "openapi": "3.1.0",
-        "info": {"title": "outbox-mail", "version": "1", "description": "Ask for mail, and tell what happened."},
+        "info": {"title": "outbox-mail", "version": "1", "description": "Enqueue emails and emit integration events."},
         "security": [{"token": []}],
         "paths": {
-            "/messages": {"post": _written("Ask for a mail, or for a list of them", Message)},
-            "/messages/{id}": {"get": {"summary": "How a message stands", "parameters": [id_], "responses": status}},
-            "/events": {"post": _written("Emit an event, or a list of them", Event)},
-            "/health": {"get": {"summary": "For load balancers", "security": [], "responses": health}},
+            "/messages": {"post": _build_post_operation("Enqueue an email or a batch of emails", Message)},
+            "/messages/{id}": {"get": {"summary": "Get a message's status", "parameters": [id_], "responses": status}},
+            "/events": {"post": _build_post_operation("Emit an event or a batch of events", Event)},
+            "/health": {"get": {"summary": "Health check for load balancers", "security": [], "responses": health}},
         },
         "components": {
             "schemas": schemas["$defs"],
@@ -113,37 +115,37 @@ def document() -> dict[str, Any]:
 
 
 @cache
-def page() -> str:
-    """The document for people. It loads nothing."""
+def render_reference_page() -> str:
+    """Render the document as an HTML page with no external resources."""
     pages = Environment(
         loader=FileSystemLoader(Path(__file__).parent), autoescape=True, trim_blocks=True, lstrip_blocks=True
     )
-    pages.filters |= {"body": _body, "kind": _kind, "code": _code}
-    schemas = document()["components"]["schemas"]
-    # What is asked for comes first, with what it is made of.
+    pages.filters |= {"body": _format_body_type, "kind": _format_type, "code": _format_code_spans}
+    schemas = build_document()["components"]["schemas"]
+    # List the request models and their parts first.
     first = ("Message", "Mailbox", "File", "Event", "Problem", "Status")
     ordered = {name: schemas[name] for name in (*first, *sorted(schemas.keys() - first))}
-    return pages.get_template("page.html").render(document(), schemas=ordered, refused=_REFUSED)
+    return pages.get_template("page.html").render(build_document(), schemas=ordered, refused=_ERROR_DESCRIPTIONS)
 
 
-def _body(about: Mapping[str, Any] | None) -> Markup:
-    """What a request or an answer holds."""
-    contents = (about or {}).get("content", {}).values()
-    return Markup(" or ").join(_kind(content["schema"]) for content in contents)
+def _format_body_type(body: Mapping[str, Any] | None) -> Markup:
+    """Format the type of a request or response body."""
+    contents = (body or {}).get("content", {}).values()
+    return Markup(" or ").join(_format_type(content["schema"]) for content in contents)
 
 
-def _kind(schema: Mapping[str, Any]) -> Markup:
-    """The type of a value in few words."""
+def _format_type(schema: Mapping[str, Any]) -> Markup:
+    """Format a JSON schema as a short type name."""
     if forms := schema.get("anyOf") or schema.get("oneOf"):
-        return Markup(" or ").join(_kind(form) for form in forms if form.get("type") != "null")
+        return Markup(" or ").join(_format_type(form) for form in forms if form.get("type") != "null")
     if "$ref" in schema:
         name = str(schema["$ref"]).rpartition("/")[2]
         return Markup('<a href="#{0}">{0}</a>').format(name)
     if schema.get("type") == "array":
-        return Markup("list of {}").format(_kind(schema["items"]))
+        return Markup("list of {}").format(_format_type(schema["items"]))
     return escape(schema.get("format") or schema.get("contentEncoding") or schema["type"])
 
 
-def _code(text: str) -> Markup:
-    """Escaped, with what stands between backticks as code."""
+def _format_code_spans(text: str) -> Markup:
+    """Escape text and render backtick spans as code."""
     return Markup(re.sub("`(.*?)`", r"<code>\1</code>", str(escape(text))))  # noqa: S704 - it is escaped

@@ -1,4 +1,4 @@
-"""What the service answers when it can't do what it was asked for, as RFC 9457 has it."""
+"""Error responses in RFC 9457 problem details format."""
 
 from __future__ import annotations
 
@@ -10,12 +10,15 @@ from uuid import UUID
 
 from starlette.responses import Response
 
-_MOST_CHARS: Final = 1000
-"""Names in the request may be as long as the request."""
+_MAX_TEXT_LENGTH: Final = 1000
+"""Errors quote field names from the request, which can be arbitrarily long."""
 
 
-class Problem(Exception):  # noqa: N818 - the word of RFC 9457
-    """Answered with ``status``. ``field`` is the place in the request, ``earlier_id`` what has its idempotency key."""
+class Problem(Exception):  # noqa: N818 - the term used by RFC 9457
+    """An error that is returned to the client with the HTTP status ``status``.
+
+    ``field`` is the path of the invalid value. ``earlier_id`` identifies the row that has the idempotency key.
+    """
 
     def __init__(
         self,
@@ -33,12 +36,12 @@ class Problem(Exception):  # noqa: N818 - the word of RFC 9457
         if retry_after_seconds is not None:
             self.headers["Retry-After"] = str(retry_after_seconds)
 
-    def answer(self) -> Response:
-        """The response."""
-        phrase, detail = HTTPStatus(self.status).phrase, self.detail[:_MOST_CHARS]
-        told: dict[str, Any] = {"title": phrase, "status": self.status, "detail": detail}
+    def to_response(self) -> Response:
+        """Build the ``application/problem+json`` response."""
+        phrase, detail = HTTPStatus(self.status).phrase, self.detail[:_MAX_TEXT_LENGTH]
+        body: dict[str, Any] = {"title": phrase, "status": self.status, "detail": detail}
         if self.field is not None:
-            told["field"] = self.field[:_MOST_CHARS]
+            body["field"] = self.field[:_MAX_TEXT_LENGTH]
         if self.earlier_id is not None:
-            told["earlier_id"] = str(self.earlier_id)
-        return Response(json.dumps(told), self.status, self.headers, media_type="application/problem+json")
+            body["earlier_id"] = str(self.earlier_id)
+        return Response(json.dumps(body), self.status, self.headers, media_type="application/problem+json")

@@ -1,4 +1,4 @@
-"""How fast a caller may ask."""
+"""Per-caller rate limiting."""
 
 from __future__ import annotations
 
@@ -10,28 +10,28 @@ from typing import Final
 from outbox_mail.api.problem_details import Problem
 from outbox_mail.operations.auth.api_tokens import Caller
 
-_AHEAD_SECONDS: Final = 1.0
-"""So much of its rate may come at once."""
+_BURST_SECONDS: Final = 1.0
+"""The allowed burst, in seconds' worth of the caller's rate."""
 
 
-class Pace:
-    """The rates of this process alone. Not safe to use from several threads."""
+class CallerRateLimiter:
+    """A per-process rate limiter for API callers. Not thread-safe."""
 
     def __init__(self) -> None:
         self._free_at: dict[str, float] = defaultdict(float)
 
-    def take(self, caller: Caller) -> None:
-        """One more request. Raises ``Problem`` that says when to come again, if it is one too many."""
-        wait = self._free_at[caller.name] - time.monotonic() - _AHEAD_SECONDS
+    def acquire(self, caller: Caller) -> None:
+        """Count one request, or raise ``Problem`` with a retry delay if the limit is exceeded."""
+        wait = self._free_at[caller.name] - time.monotonic() - _BURST_SECONDS
         if wait > 0:
             raise Problem(
                 429,
-                f"The token {caller.name} may ask for {caller.rate_per_second:g} messages a second. Wait, and go on",
+                f"The token {caller.name} is limited to {caller.rate_per_second:g} messages per second. Retry later",
                 retry_after_seconds=math.ceil(wait),
             )
-        self.took(caller, 1)
+        self.record(caller, 1)
 
-    def took(self, caller: Caller, count: int) -> None:
-        """It got so many messages. A list may be longer than its rate: later requests wait for it."""
+    def record(self, caller: Caller, count: int) -> None:
+        """Count accepted messages. A batch may exceed the rate, in which case later requests must wait."""
         begin = max(time.monotonic(), self._free_at[caller.name])
         self._free_at[caller.name] = begin + count / caller.rate_per_second

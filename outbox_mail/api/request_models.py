@@ -1,7 +1,4 @@
-"""What callers may write: the fields of a message and of an event, with the types that JSON has.
-
-The service's document is made of these classes, and so are its answers to what does not fit them.
-"""
+"""Pydantic models for message and event requests, used for validation and the OpenAPI document."""
 
 from __future__ import annotations
 
@@ -22,54 +19,56 @@ from pydantic import (
 
 from outbox_mail.api.problem_details import Problem
 from outbox_mail.constants import MAX_ATTACHMENTS, MAX_RECIPIENTS
-from outbox_mail.operations.auth.api_tokens import TAG
+from outbox_mail.operations.auth.api_tokens import CALLER_TAG_PREFIX
 from outbox_mail.text import did_you_mean
 
-_MOST_TAGS: Final = 19
-"""One of a row's twenty says who asked."""
-_LONGEST_KEY: Final = 200
-"""In the row the caller's name stands before it."""
-_NO_ID: Final = re.compile(r"undefined|\[object Object\]|(?<![a-zA-Z0-9])(?:null|None)(?![a-zA-Z0-9])")
+_MAX_TAGS: Final = 19
+"""A row allows 20 tags, and one is reserved to identify the caller."""
+_MAX_KEY_LENGTH: Final = 200
+"""Leaves room for the caller's name, which is prefixed to the stored key."""
+_MISSING_ID: Final = re.compile(r"undefined|\[object Object\]|(?<![a-zA-Z0-9])(?:null|None)(?![a-zA-Z0-9])")
 
 
-def _moment(value: object) -> datetime:
+def _parse_timestamp(value: object) -> datetime:
     try:
         moment = datetime.fromisoformat(value if isinstance(value, str) else "")
     except ValueError:
-        raise ValueError("it is no time. Write it as 2026-07-01T09:30:00Z") from None
+        raise ValueError("must be an ISO 8601 timestamp, such as 2026-07-01T09:30:00Z") from None
     if moment.utcoffset() is None:
-        raise ValueError("it has no time zone. Write it as 2026-07-01T09:30:00Z, or with +03:00")
+        raise ValueError("must include a time zone, such as Z or +03:00")
     return moment
 
 
-def _tag(value: object) -> object:
-    if isinstance(value, str) and value.startswith(TAG):
-        raise ValueError(f"tags that begin with {TAG} say who asked, and the service sets them")
+def _validate_tag(value: object) -> object:
+    if isinstance(value, str) and value.startswith(CALLER_TAG_PREFIX):
+        raise ValueError(f"tags that begin with {CALLER_TAG_PREFIX} are reserved for identifying the caller")
     return value
 
 
-def _key(text: str) -> str:
-    # What programs write for an id that is not there: the next customer's mail would have the same key.
-    if found := _NO_ID.search(text):
-        raise ValueError(f"it has {found[0]!r} in it. Pass an id that is there")
+def _validate_key(text: str) -> str:
+    # A stringified missing id would give unrelated emails the same key.
+    if found := _MISSING_ID.search(text):
+        raise ValueError(f"contains {found[0]!r}, which suggests a missing value. Build the key from a real id")
     return text
 
 
-Moment = Annotated[datetime, PlainValidator(_moment), WithJsonSchema({"type": "string", "format": "date-time"})]
+Timestamp = Annotated[
+    datetime, PlainValidator(_parse_timestamp), WithJsonSchema({"type": "string", "format": "date-time"})
+]
 Entity = Annotated[list[str | int], Field(min_length=2, max_length=2)]
 Priority = Annotated[int, Field(ge=1, le=3)]
 Version = Annotated[int, Field(ge=1, le=32767)]
-Key = Annotated[str, Field(min_length=1, max_length=_LONGEST_KEY), AfterValidator(_key)]
+Key = Annotated[str, Field(min_length=1, max_length=_MAX_KEY_LENGTH), AfterValidator(_validate_key)]
 
 
-class _Asked(BaseModel):
-    """A number in quotes is no number, and nothing is passed over."""
+class _StrictModel(BaseModel):
+    """Base model that disables type coercion and rejects unknown fields."""
 
     model_config = ConfigDict(extra="forbid", strict=True)
 
 
-class Mailbox(_Asked):
-    """An address, and the name that stands before it. The name needs no quotes."""
+class Mailbox(_StrictModel):
+    """An email address with an optional display name, which needs no quoting."""
 
     address: str
     name: str | None = None
@@ -77,107 +76,95 @@ class Mailbox(_Asked):
 
 Address = str | Mailbox
 Addresses = str | Mailbox | Annotated[list[str | Mailbox], Field(max_length=MAX_RECIPIENTS)]
-"""Too long a list is refused before each of its values is looked at."""
+"""An oversized list is rejected before its items are validated."""
 
 
-class File(_Asked):
-    """An attachment: either where the file is, or the file itself."""
+class File(_StrictModel):
+    """An attachment, given as a storage reference or as inline content."""
 
     filename: str
-    content_type: str | None = Field(None, description="Without it the file's name tells.")
-    storage_ref: str | None = Field(None, description="Where it is, below the token's attachment store.")
+    content_type: str | None = Field(None, description="The MIME type. Guessed from the file name by default.")
+    storage_ref: str | None = Field(None, description="The file's location within the token's attachment store.")
     content: str | None = Field(
         None, description="The file in base64.", json_schema_extra={"contentEncoding": "base64"}
     )
-    content_id: str | None = Field(None, description="For a picture that the HTML shows as `cid:…`.")
+    content_id: str | None = Field(None, description="The id of an inline image, referenced in HTML as `cid:…`.")
 
 
-class Message(_Asked):
-    """A mail that is wanted."""
+class Message(_StrictModel):
+    """An email to enqueue."""
 
     template: str = Field(description="The template's name.")
     to: Addresses = Field(description="`ayse@example.com`, `Ayşe <ayse@example.com>`, an object, or a list of them.")
     cc: Addresses | None = None
     bcc: Addresses | None = None
-    parameters: dict[str, Any] | None = Field(None, description="What the template needs, by name.")
+    parameters: dict[str, Any] | None = Field(None, description="The template parameters.")
     sensitive: list[str] | None = Field(
-        None, description="Parameters that are secret, by name, beside those that the template calls so."
+        None, description="Names of sensitive parameters, in addition to those that the template declares."
     )
     schema_version: Version | None = Field(
-        None, description="The shape of the parameters, if the template knows several."
+        None, description="The version of the parameter schema, if the template supports several."
     )
-    locale: str | None = Field(None, description="The reader's language: `tr-TR`.")
-    sender: Address | None = Field(None, description="Without it template or service decide.")
+    locale: str | None = Field(None, description="The recipient's locale, such as `tr-TR`.")
+    sender: Address | None = Field(None, description="The From address. Defaults to the template's or the service's.")
     reply_to: Addresses | None = None
-    headers: dict[str, str] | None = Field(None, description="Further header fields, by name.")
+    headers: dict[str, str] | None = Field(None, description="Additional email headers.")
     attachments: Annotated[list[File], Field(max_length=MAX_ATTACHMENTS)] | None = None
-    priority: Priority | None = Field(
-        None, description="1: a person is waiting for it. 2: normal. 3: may wait behind all others."
+    priority: Priority | None = Field(None, description="1: high (a user is waiting). 2: normal. 3: bulk.")
+    send_at: Timestamp | None = Field(None, description="The earliest time to send the email.")
+    expires_at: Timestamp | None = Field(None, description="The time after which the email is no longer sent.")
+    ordering_key: str | None = Field(None, description="Messages with the same key are sent in request order.")
+    tags: Annotated[list[Annotated[str, BeforeValidator(_validate_tag)]], Field(max_length=_MAX_TAGS)] | None = Field(
+        None, description="Labels for searching and filtering."
     )
-    send_at: Moment | None = Field(None, description="Not before this time.")
-    expires_at: Moment | None = Field(None, description="Worthless after this time.")
-    ordering_key: str | None = Field(None, description="Messages with one key go out in the order of their requests.")
-    tags: Annotated[list[Annotated[str, BeforeValidator(_tag)]], Field(max_length=_MOST_TAGS)] | None = Field(
-        None, description="Labels, for people who look for it."
-    )
-    entity: Entity | None = Field(None, description='What it belongs to, as type and id: `["order", 42]`.')
-    idempotency_key: Key | None = Field(None, description="The same as the header `Idempotency-Key`.")
+    entity: Entity | None = Field(None, description='The related business entity, as type and id: `["order", 42]`.')
+    idempotency_key: Key | None = Field(None, description="An alternative to the `Idempotency-Key` header.")
 
 
-class Event(_Asked):
-    """Something that happened."""
+class Event(_StrictModel):
+    """An integration event to emit."""
 
-    type: str = Field(description="What happened: `order.cancelled`.")
-    data: dict[str, Any] = Field(description="What receivers need to know, up to 64 KiB. Name people by their ids.")
-    entity: Entity = Field(description='What it happened to: `["order", 42]`. Its events stay in order.')
-    version: Version | None = Field(None, description="Which schema the data has. Without it 1.")
-    occurred_at: Moment | None = Field(None, description="When it happened, if that was before the request.")
-    priority: Priority | None = Field(None, description="As for messages.")
-    idempotency_key: Key | None = Field(None, description="The same as the header `Idempotency-Key`.")
-
-
-Asked = TypeVar("Asked", Message, Event)
-
-_WORDS: Final = {
-    "missing": "it is missing",
-    "string_type": "it is no text",
-    "int_type": "it is no whole number",
-    "dict_type": "it is no object",
-    "model_type": "it is no object",
-    "list_type": "it is no list",
-    "too_long": "it is too long",
-}
-_SUBJECT: Final = re.compile("^(?:Input|String|List)(?= should)")
-_MOST_FAULTS: Final = 1000
+    type: str = Field(description="The event type, such as `order.cancelled`.")
+    data: dict[str, Any] = Field(description="The payload, up to 64 KiB. Refer to people by id.")
+    entity: Entity = Field(description='The entity, such as `["order", 42]`. Its events are delivered in order.')
+    version: Version | None = Field(None, description="The schema version of the payload. Default: 1.")
+    occurred_at: Timestamp | None = Field(None, description="When the event occurred, if earlier than the request.")
+    priority: Priority | None = Field(None, description="1: high. 2: normal. 3: bulk.")
+    idempotency_key: Key | None = Field(None, description="An alternative to the `Idempotency-Key` header.")
 
 
-def checked(model: type[Asked], value: Any, place: str = "") -> Asked:
-    """``value`` as a ``model``. Raises ``Problem`` that names the field; ``place`` is where the value stands."""
+RequestModel = TypeVar("RequestModel", Message, Event)
+
+_MAX_ERRORS: Final = 1000
+
+
+def validate_request(model: type[RequestModel], value: Any, prefix: str = "") -> RequestModel:
+    """Validate ``value`` against ``model``. Raises ``Problem`` naming the field, with ``prefix`` before its path."""
     try:
         return model.model_validate(value)
     except ValidationError as error:
-        if error.error_count() > _MOST_FAULTS:
-            raise Problem(422, f"{place or 'The body'}: it has {error.error_count()} faults") from None
-        faults = error.errors(include_url=False, include_input=False)
-    paths = [_path(fault["loc"], value, missing=fault["type"] == "missing") for fault in faults]
-    # Of the forms that a value may have, the one that was meant has its fault deepest, or the right type at least.
-    path, fault = max(
-        zip(paths, faults, strict=True), key=lambda found: (len(found[0]), not found[1]["type"].endswith("_type"))
+        if error.error_count() > _MAX_ERRORS:
+            raise Problem(422, f"{prefix or 'The body'}: {error.error_count()} validation errors") from None
+        failures = error.errors(include_url=False, include_input=False)
+    paths = [_resolve_error_path(failure["loc"], value, missing=failure["type"] == "missing") for failure in failures]
+    # For a union, report the likely intended member: the deepest error, preferring one whose type matched.
+    path, failure = max(
+        zip(paths, failures, strict=True), key=lambda found: (len(found[0]), not found[1]["type"].endswith("_type"))
     )
-    field = place + "".join(f"[{part}]" if isinstance(part, int) else f".{part[:100]}" for part in path)
+    field = prefix + "".join(f"[{part}]" if isinstance(part, int) else f".{part[:100]}" for part in path)
     field = field.removeprefix(".")
-    kind = fault["type"]
+    kind = failure["type"]
     if kind == "extra_forbidden":
-        words = _unknown(str(path[-1]), model if len(path) == 1 else None)
+        detail = _describe_unknown_field(str(path[-1]), model if len(path) == 1 else None)
     else:
-        words = _WORDS.get(kind) or _SUBJECT.sub("it", fault["msg"]).removeprefix("Value error, ")
-    if kind.endswith("_type") and len(path) == 1 and (about := model.model_fields[str(path[0])].description):
-        words += f". {about}"
-    raise Problem(422, f"{field or 'The body'}: {words}", field=field or None)
+        detail = failure["msg"].removeprefix("Value error, ")
+    if kind.endswith("_type") and len(path) == 1 and (description := model.model_fields[str(path[0])].description):
+        detail += f". {description}"
+    raise Problem(422, f"{field or 'The body'}: {detail}", field=field or None)
 
 
-def _path(location: tuple[int | str, ...], value: Any, *, missing: bool) -> list[int | str]:
-    """Where it is in ``value``: pydantic also names the form that it tried there."""
+def _resolve_error_path(location: tuple[int | str, ...], value: Any, *, missing: bool) -> list[int | str]:
+    """Return an error's path in ``value``, without the union member names that pydantic adds."""
     path: list[int | str] = []
     for part in location:
         if part in value if isinstance(value, dict) else isinstance(value, list) and isinstance(part, int):
@@ -186,7 +173,7 @@ def _path(location: tuple[int | str, ...], value: Any, *, missing: bool) -> list
     return [*path, location[-1]] if missing else path
 
 
-def _unknown(name: str, model: type[BaseModel] | None) -> str:
+def _describe_unknown_field(name: str, model: type[BaseModel] | None) -> str:
     known = list(model.model_fields) if model else []
-    hint = did_you_mean(name[:100], known) or (known and f"There are: {', '.join(known)}")
+    hint = did_you_mean(name[:100], known) or (known and f"Valid fields: {', '.join(known)}")
     return f"there is no such field. {hint}" if hint else "there is no such field"

@@ -1,4 +1,4 @@
-"""What a caller is told of a message: how it stands, and nothing that the caller did not write."""
+"""Response models for message status. They expose no personal data that the caller did not supply."""
 
 from __future__ import annotations
 
@@ -9,68 +9,72 @@ from uuid import UUID
 
 from pydantic import AfterValidator, BaseModel, Field
 
-from outbox_mail.constants import TURN_HOLD
+from outbox_mail.constants import ORDERING_HOLD_ID
 from outbox_mail.mail.addresses.parse import parse_mailbox
 from outbox_mail.telemetry.redact import redact_text
 
-Words = Annotated[str, AfterValidator(redact_text)]
-"""Of a provider or of a person, who may name anybody."""
+RedactedText = Annotated[str, AfterValidator(redact_text)]
+"""Free text that may contain addresses; redacted on output."""
 
 
 class Outcome(BaseModel):
-    """What became of one address."""
+    """The delivery outcome for one recipient."""
 
     state: str = Field(description="accepted, refused or deferred.")
     code: str = ""
-    text: Words = ""
+    text: RedactedText = ""
 
 
 class Attempt(BaseModel):
-    """One that failed."""
+    """A failed delivery attempt."""
 
     failed_at: datetime
     error_class: str
     error_code: str
-    error_message: Words
+    error_message: RedactedText
 
 
 class Hold(BaseModel):
-    """What it waits for without being at fault."""
+    """A hold that is delaying the message."""
 
-    reason: Words
+    reason: RedactedText
     until: datetime | None = None
 
 
 class Status(BaseModel):
-    """How a message stands."""
+    """The delivery status of a message."""
 
     id: UUID
     status: Literal["PENDING", "SENDING", "SENT", "FAILED"] = Field(
-        description="SENT: the provider took it. FAILED: it was given up, and `error_code` says why."
+        description="SENT: accepted by the provider. FAILED: will not be retried; see `error_code`."
     )
     template: str
     created_at: datetime
     send_at: datetime | None = None
-    due_at: datetime | None = Field(None, description="The next attempt is not before this time.")
+    due_at: datetime | None = Field(None, description="The earliest time of the next attempt.")
     expires_at: datetime | None = None
     sent_at: datetime | None = None
     failed_at: datetime | None = None
-    attempt_count: int = Field(description="Failed attempts.")
+    attempt_count: int = Field(description="The number of failed attempts.")
     error_code: str | None = None
-    error_message: Words | None = None
-    outcomes: dict[str, Outcome] | None = Field(None, description="By address, if not all were accepted at once.")
+    error_message: RedactedText | None = None
+    outcomes: dict[str, Outcome] | None = Field(
+        None, description="Outcomes by recipient, unless all were accepted in one attempt."
+    )
     hold: Hold | None = None
-    attempts: list[Attempt] = Field(description="The failed ones, oldest first.")
+    attempts: list[Attempt] = Field(description="The failed attempts, oldest first.")
 
 
-def told(found: Mapping[str, Any]) -> Status:
-    """Of what ``operations.messages.show`` found."""
-    own = set(_addresses([*found["to"], *found["cc"], *found["bcc"]]))
-    outcomes = {address: each for address, each in (found["outcomes"] or {}).items() if address.lower() in own}
-    in_line = {"reason": "behind an earlier message of its ordering key"} if found["hold_id"] == TURN_HOLD else None
-    return Status.model_validate({**found, "outcomes": outcomes or None, "hold": found["hold"] or in_line})
+def build_status(row: Mapping[str, Any]) -> Status:
+    """Build the response from a row returned by ``fetch_message``."""
+    recipients = set(_extract_addresses([*row["to"], *row["cc"], *row["bcc"]]))
+    outcomes = {address: each for address, each in (row["outcomes"] or {}).items() if address.lower() in recipients}
+    ordering_hold = (
+        {"reason": "behind an earlier message of its ordering key"} if row["hold_id"] == ORDERING_HOLD_ID else None
+    )
+    return Status.model_validate({**row, "outcomes": outcomes or None, "hold": row["hold"] or ordering_hold})
 
 
-def _addresses(mailboxes: Iterable[str]) -> Iterable[str]:
-    # The service took them, so each can be read.
+def _extract_addresses(mailboxes: Iterable[str]) -> Iterable[str]:
+    # These were validated at enqueue time, so parsing cannot fail.
     return (parse_mailbox(text).envelope.lower() for text in mailboxes)

@@ -1,1 +1,1 @@
-"""The command ``outbox-mail``: a thin face on ``outbox_mail.operations``."""
+"""The ``outbox-mail`` command-line interface to ``outbox_mail.operations``."""

@@ -1,4 +1,4 @@
-"""The commands, gathered."""
+"""The Typer application and its command registry."""
 
 from __future__ import annotations
 
@@ -20,16 +20,17 @@ from outbox_mail.cli.commands import (
     templates,
 )
 from outbox_mail.cli.commands.per_channel import COMMANDS
+from outbox_mail.cli.help_groups import HelpGroup
 
 app = typer.Typer(
     name="outbox-mail",
     help=(
-        "Look at the outbox, act on messages, keep the service running.\n\n"
-        "Reads OUTBOX_MAIL_DATABASE_URL; doctor, health, preview, providers, send-test and templates read other "
-        "settings, too. Exit codes: 0 all is well; 1 something is not as it should be (not found, refused, unhealthy, "
-        "database down); 2 the arguments or settings can't be used. With --json standard output is one JSON value and "
-        "nothing else."
+        "Inspect the outbox, manage messages and run the services.\n\n"
+        "Set OUTBOX_MAIL_DATABASE_URL first; doctor, health, preview, providers, send-test and templates also read "
+        "other settings. Exit codes: 0 success; 1 failure (not found, refused, unhealthy, database down); "
+        "2 invalid arguments or settings. With --json, standard output contains exactly one JSON value."
     ),
+    cls=HelpGroup,
     no_args_is_help=True,
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
@@ -46,10 +47,10 @@ def _print_version(value: bool) -> None:
 @app.callback()
 def _main(
     version: Annotated[
-        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and leave.")
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")
     ] = False,
 ) -> None:
-    """Options of no single command."""
+    """Declare the global options."""
 
 
 for name, command in COMMANDS.items():
@@ -63,7 +64,7 @@ app.command()(encrypt.encrypt)
 app.command()(migrate.migrate)
 app.command()(services.run)
 for program in (services.relay, services.worker, services.beat, services.flower):
-    app.command(context_settings=services.PASSED_ON)(program)
+    app.command(context_settings=services.FORWARD_ARGUMENTS)(program)
 app.command()(services.console)
 app.command()(services.api)
 app.command("api-token")(credentials.api_token)

@@ -1,4 +1,4 @@
-"""The entry point: runs the command, and turns errors into one line on standard error and an exit code."""
+"""The CLI entry point. Converts each error to one line on standard error and an exit code."""
 
 from __future__ import annotations
 
@@ -21,88 +21,86 @@ from outbox_mail.errors import (
 )
 
 OK: Final = 0
-NOT_AS_IT_SHOULD_BE: Final = 1
+FAILURE: Final = 1
 USAGE: Final = 2
 TRACEBACK_VARIABLE: Final = "OUTBOX_MAIL_TRACEBACK"
-_FULL: Final = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
+_DISK_FULL_ERRORS: Final = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 
 
 def run() -> None:
-    """The command ``outbox-mail``. Exits with 0 when all is well, 1 when something is not as it should be, 2 when the
-    arguments or settings can't be used.
-    """
-    refusal = stdio.output_refuses()
-    stdio.open_closed()
-    stdio.escape_foreign_letters()
+    """Run ``outbox-mail``. Exit with 0 on success, 1 on failure, or 2 for invalid arguments or settings."""
+    stdout_error = stdio.check_stdout()
+    stdio.reopen_closed_streams()
+    stdio.escape_unencodable_output()
     try:
         from outbox_mail.cli.app import app
-        from outbox_mail.cli.commands.services import PROGRAMS
+        from outbox_mail.cli.commands.services import SERVICE_COMMANDS
     except ModuleNotFoundError as error:
-        sys.exit(_said(f"{error.name} is not installed. Install outbox-mail[service]", USAGE))
-    # Told before anything is changed of which the outcome could not be shown. Services have nothing to show.
-    if refusal and not PROGRAMS.intersection(sys.argv[1:2]):
-        sys.exit(_said(f"standard output can't be written: {refusal}", NOT_AS_IT_SHOULD_BE))
+        sys.exit(_report_error(f"{error.name} is not installed. Install outbox-mail[service]", USAGE))
+    # Fail before making changes whose result could not be printed. Services print no result.
+    if stdout_error and not SERVICE_COMMANDS.intersection(sys.argv[1:2]):
+        sys.exit(_report_error(f"cannot write to standard output: {stdout_error}", FAILURE))
     try:
         try:
-            _only(sys.argv[1:], app)()
+            _select_command(sys.argv[1:], app)()
         finally:
             sys.stdout.flush()
     except BrokenPipeError:
         stdio.drop_output()
-        sys.exit(NOT_AS_IT_SHOULD_BE)
+        sys.exit(FAILURE)
     except Exception as error:
         if os.environ.get(TRACEBACK_VARIABLE):
             raise
-        sys.exit(_explain(error))
+        sys.exit(_report_exception(error))
 
 
-def _only(typed: Sequence[str], app: Any) -> Any:
-    """``app`` with what was typed: Typer makes each command that it knows, which takes longer than most of them do."""
-    if not typed:
+def _select_command(arguments: Sequence[str], app: Any) -> Any:
+    """Reduce ``app`` to the requested command, because building every Typer command dominates the run time."""
+    if not arguments:
         return app
-    name, *others = typed
+    name, *others = arguments
     commands = [info for info in app.registered_commands if name == (info.name or info.callback.__name__)]
     groups = [copy(info) for info in app.registered_groups if name == info.typer_instance.info.name]
     for group in groups:
-        group.typer_instance = _only(others, group.typer_instance)
-    # All are needed for help, and to say which one a mistyped name resembles.
+        group.typer_instance = _select_command(others, group.typer_instance)
+    # Without a match, keep every command for the help page and spelling suggestions.
     if commands or groups:
         app = copy(app)
         app.registered_commands, app.registered_groups = commands, groups
     return app
 
 
-def _explain(error: Exception) -> int:
+def _report_exception(error: Exception) -> int:
     if isinstance(error, UsageError | ConfigurationError):
-        return _said(str(error), USAGE)
+        return _report_error(str(error), USAGE)
     if isinstance(error, OutboxMailError):
-        return _said(error.without_requeue if isinstance(error, DeliveryError) else str(error), NOT_AS_IT_SHOULD_BE)
-    first = str(error).strip().partition("\n")[0]
+        return _report_error(error.without_requeue if isinstance(error, DeliveryError) else str(error), FAILURE)
+    first_line = str(error).strip().partition("\n")[0]
     if (driver := sys.modules.get("psycopg")) is not None and isinstance(error, driver.Error):
-        said = f"{first}. {RUN_MIGRATE}" if is_not_migrated(error) else f"database: {first}"
+        message = f"{first_line}. {RUN_MIGRATE}" if is_not_migrated(error) else f"database: {first_line}"
         if isinstance(error, driver.errors.InsufficientPrivilege):
-            said += f". {_other_login(sys.argv[1:])}, or run again what outbox-mail migrate --roles prints"
-        return _said(said, NOT_AS_IT_SHOULD_BE)
+            message += f". {_suggest_role(sys.argv[1:])}, or reapply the SQL from outbox-mail migrate --roles"
+        return _report_error(message, FAILURE)
     if isinstance(error, ModuleNotFoundError):
-        return _said(f"{error.name} is not installed. Install outbox-mail[service]", USAGE)
-    if isinstance(error, OSError) and error.errno in _FULL:
+        return _report_error(f"{error.name} is not installed. Install outbox-mail[service]", USAGE)
+    if isinstance(error, OSError) and error.errno in _DISK_FULL_ERRORS:
         stdio.drop_output()
-        return _said(f"can't write: {error.strerror}", NOT_AS_IT_SHOULD_BE)
-    return _said(
-        f"unexpected {type(error).__name__}: {first}. Set {TRACEBACK_VARIABLE}=1 to see where, and report it",
-        NOT_AS_IT_SHOULD_BE,
+        return _report_error(f"cannot write output: {error.strerror}", FAILURE)
+    return _report_error(
+        f"unexpected {type(error).__name__}: {first_line}. Set {TRACEBACK_VARIABLE}=1 for a traceback to report",
+        FAILURE,
     )
 
 
-def _other_login(typed: list[str]) -> str:
-    command = next((word for word in typed if not word.startswith("-")), "")
+def _suggest_role(arguments: list[str]) -> str:
+    command = next((word for word in arguments if not word.startswith("-")), "")
     if command == "migrate":
-        return "Use the login of the tables' owner"
-    from outbox_mail.operations.schema.grants import roles_for
+        return "Connect as the owner of the tables"
+    from outbox_mail.operations.schema.grants import describe_required_roles
 
-    return f"Use a login of the role {roles_for(command)}"
+    return f"Connect as a member of the role {describe_required_roles(command)}"
 
 
-def _said(message: str, code: int) -> int:
+def _report_error(message: str, code: int) -> int:
     sys.stderr.write(f"outbox-mail: {safe(message)}\n")
     return code

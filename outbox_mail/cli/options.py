@@ -1,4 +1,4 @@
-"""The options that several commands share."""
+"""Options shared by several commands."""
 
 from __future__ import annotations
 
@@ -6,54 +6,58 @@ from typing import Annotated
 
 import typer
 
-Json = Annotated[bool, typer.Option("--json", help="One JSON value on standard output, for scripts.")]
-Template = Annotated[str | None, typer.Option(help="Only this template.")]
-Tag = Annotated[str | None, typer.Option(help="Only with this tag.")]
+Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
+Template = Annotated[str | None, typer.Option(help="Filter by template.")]
+Tag = Annotated[str | None, typer.Option(help="Filter by tag.")]
 Addresses = Annotated[
     list[str] | None,
     typer.Option(
         "--to",
-        help="Only to this address (to, cc or bcc): ayse@example.com. May be repeated; - reads a "
-        "list from standard input.",
+        help="Filter by recipient address (to, cc or bcc). May be repeated; - reads a list from standard input.",
     ),
 ]
 Recipients = Annotated[
     list[str] | None,
     typer.Option(
         "--to",
-        help="Only to this address, or to part of an address or name: ayse@example.com, ayse, @example.com. May be "
-        "repeated; - reads a list from standard input.",
+        help="Filter by all or part of a recipient's address or name: ayse@example.com, ayse, @example.com. "
+        "May be repeated; - reads a list from standard input.",
     ),
 ]
-Provider = Annotated[str | None, typer.Option(help="Only those that this provider had last.")]
-ErrorCode = Annotated[str | None, typer.Option(help="Only with this error code: smtp_550, expired, …")]
-OrderingKey = Annotated[str | None, typer.Option(help="Only with this ordering key.")]
-Entity = Annotated[str | None, typer.Option("--entity", help="Only of this business entity: order:42.")]
+Provider = Annotated[str | None, typer.Option(help="Filter by the provider of the latest attempt.")]
+ErrorCode = Annotated[str | None, typer.Option(help="Filter by error code, such as smtp_550 or expired.")]
+OrderingKey = Annotated[str | None, typer.Option(help="Filter by ordering key.")]
+Entity = Annotated[str | None, typer.Option("--entity", help="Filter by business entity, such as order:42.")]
 Since = Annotated[
     str | None,
     typer.Option(
-        help="Created since: 15m, 2h, 7d ago; 09:30 on this machine; or 2026-07-01T09:30 (UTC unless it names a zone)."
+        help="Created since this time: an age (15m, 2h, 7d), a local time (09:30), "
+        "or a timestamp (2026-07-01T09:30, UTC by default)."
     ),
 ]
-Until = Annotated[str | None, typer.Option(help="Created before; written like --since.")]
-FailedSince = Annotated[str | None, typer.Option(help="Given up since; written like --since.")]
-FailedUntil = Annotated[str | None, typer.Option(help="Given up before; written like --since.")]
-SentSince = Annotated[str | None, typer.Option(help="Sent since; written like --since.")]
-SentUntil = Annotated[str | None, typer.Option(help="Sent before; written like --since.")]
-By = Annotated[str | None, typer.Option(help="Who does it; kept with the message. Default: your account's name.")]
-Reason = Annotated[str, typer.Option(help="Why; kept with the message and in the journal. Name no customer.")]
-ReasonToAct = Annotated[
+Until = Annotated[str | None, typer.Option(help="Created before this time. Same format as --since.")]
+FailedSince = Annotated[str | None, typer.Option(help="Failed since this time. Same format as --since.")]
+FailedUntil = Annotated[str | None, typer.Option(help="Failed before this time. Same format as --since.")]
+SentSince = Annotated[str | None, typer.Option(help="Sent since this time. Same format as --since.")]
+SentUntil = Annotated[str | None, typer.Option(help="Sent before this time. Same format as --since.")]
+OperatorName = Annotated[str | None, typer.Option(help="The operator name to record. Default: your user name.")]
+Reason = Annotated[
+    str, typer.Option(help="The reason to record on the message and in the audit log. Omit personal data.")
+]
+ActionReason = Annotated[
     str | None,
     typer.Option(
-        "--reason", help="Why; kept with the message and in the journal. Name no customer. Only --dry-run needs none."
+        "--reason",
+        help="The reason to record on the message and in the audit log. Omit personal data. "
+        "Required unless --dry-run is set.",
     ),
 ]
-Why = Annotated[str | None, typer.Option("--reason", help="Why; kept in the journal. Name no customer.")]
-Rate = Annotated[float | None, typer.Option(help="So many a second, at most: 20. Default: as fast as it goes.")]
-DryRun = Annotated[
-    bool, typer.Option("--dry-run", help="Only tell how many it would be, of which kinds and errors, with an example.")
+OptionalReason = Annotated[
+    str | None, typer.Option("--reason", help="The reason to record in the audit log. Omit personal data.")
 ]
-First = Annotated[
-    bool, typer.Option("--first", help="The others only follow when the oldest has got through, within a minute.")
+Rate = Annotated[float | None, typer.Option(help="Maximum messages per second. Default: unlimited.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Summarize the affected messages without changing them.")]
+CanaryFirst = Annotated[
+    bool, typer.Option("--first", help="Try the oldest message first, and continue only if it is sent within a minute.")
 ]
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask.")]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")]

@@ -1,4 +1,4 @@
-"""What reaches a terminal or a script. Rows are written by others: nothing in them may steer the terminal."""
+"""Terminal and JSON output. Row contents are untrusted, so control characters are escaped."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final, Literal
 
-from outbox_mail.operations.formatting import ago, one_line_json, when
+from outbox_mail.operations.formatting import format_age, format_json, format_time
 from outbox_mail.telemetry.escape import safe
 
 if TYPE_CHECKING:
@@ -18,16 +18,16 @@ _PIPE_WIDTH: Final = 200
 
 __all__ = [
     "STYLES",
-    "ago",
     "console",
     "fields",
+    "format_age",
+    "format_json",
+    "format_time",
     "messages",
-    "one_line_json",
     "print_json",
     "safe",
     "table",
     "text",
-    "when",
 ]
 
 STYLES: Final = {
@@ -42,12 +42,12 @@ STYLES: Final = {
 
 
 def print_json(value: object) -> None:
-    """The only thing on standard output of a command with ``--json``."""
-    sys.stdout.write(one_line_json(value) + "\n")
+    """Print ``value`` as one line of JSON. A command run with ``--json`` must print nothing else."""
+    sys.stdout.write(format_json(value) + "\n")
 
 
 def console() -> Console:
-    """A console that takes nothing in its text for markup. Wide when it writes into a pipe."""
+    """Return a Rich console with markup disabled, using a wide layout for pipes."""
     from rich.console import Console
 
     width = None if sys.stdout.isatty() else _PIPE_WIDTH
@@ -55,7 +55,7 @@ def console() -> Console:
 
 
 def text(value: object, style: str = "") -> Text:
-    """Safe text in a style."""
+    """Return styled text with control characters escaped."""
     from rich.text import Text
 
     return Text(safe(value), style=style)
@@ -64,31 +64,31 @@ def text(value: object, style: str = "") -> Text:
 def table(
     columns: Sequence[str], rows: Iterable[Sequence[RenderableType | None]], *, right: Sequence[str] = ()
 ) -> Table:
-    """A plain table; each cell is text that ``text`` made safe, or a plain string, which is made safe here."""
+    """Build a table. String cells are escaped here; build other cells with ``text``."""
     from rich import box
 
     from outbox_mail.cli.tables import ReadableTable
 
-    made = ReadableTable(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False)
+    result = ReadableTable(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False)
     for column in columns:
-        # An id that is broken in two can't be copied.
+        # Never wrap an id, so that it can be copied.
         justify: Literal["left", "right"] = "right" if column in right else "left"
-        made.add_column(column, justify=justify, overflow="fold", no_wrap=column == "id")
+        result.add_column(column, justify=justify, overflow="fold", no_wrap=column == "id")
     for row in rows:
-        made.add_row(*(text(cell) if isinstance(cell, str) else cell for cell in row))
-    return made
+        result.add_row(*(text(cell) if isinstance(cell, str) else cell for cell in row))
+    return result
 
 
 def fields(pairs: Iterable[tuple[str, RenderableType]]) -> Table:
-    """Names and values below each other."""
+    """Build a two-column grid of names and values."""
     from rich.table import Table
 
-    made = Table.grid(padding=(0, 2))
+    result = Table.grid(padding=(0, 2))
     for name, value in pairs:
-        made.add_row(text(name, "bold"), text(value) if isinstance(value, str) else value)
-    return made
+        result.add_row(text(name, "bold"), text(value) if isinstance(value, str) else value)
+    return result
 
 
 def messages(number: int) -> str:
-    """A number of messages in words."""
+    """Format a message count, such as "1 message" or "2 messages"."""
     return "1 message" if number == 1 else f"{number:,} messages"

@@ -1,4 +1,4 @@
-"""Reading what people type: times, durations, entities, names, and the one setting that most commands need."""
+"""Parse command-line values and read individual settings from the environment."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
     from outbox_mail.outbox.records import Outbox
 
 CHANNEL: Final[ContextVar[Outbox]] = ContextVar("channel")
-"""Set by the group of a channel that is not mail."""
+"""The current channel. Set by the command group of any channel other than email."""
 DATABASE_VARIABLE: Final = "OUTBOX_MAIL_DATABASE_URL"
 TEMPLATES_VARIABLE: Final = "OUTBOX_MAIL_TEMPLATES"
 _CONNECT_SECONDS: Final = 10
-ANSWER_SECONDS: Final = 20.0
-"""Longer than the questions of people may take at the server."""
+RESPONSE_TIMEOUT_SECONDS: Final = 20.0
+"""Longer than the server-side statement timeout for interactive queries."""
 _DURATION: Final = re.compile(r"(\d{1,6}) ?([a-z]+)")
 _CLOCK: Final = re.compile(r"(\d{1,2}:\d{2}(?::\d{2})?)(?: ?([A-Za-z+-].*))?")
 _ZONED: Final = re.compile(r"([0-9-]+[ T][0-9:]+) ?([A-Za-z+-].*)")
@@ -44,200 +44,206 @@ _UNITS: Final = {
 }
 
 
-def channel() -> Outbox:
-    """The channel that the command is about."""
+def get_channel() -> Outbox:
+    """Return the channel that the current command operates on."""
     from outbox_mail.mail.outbox import MAIL
 
     return CHANNEL.get(MAIL)
 
 
-def moment(name: str, typed: str | None) -> datetime | timedelta | None:
-    """A duration (``90s``, ``15m``, ``2h``, ``7d``), or an ISO 8601 date or time.
+def parse_time(name: str, raw: str | None) -> datetime | timedelta | None:
+    """Parse a duration (``90s``, ``15m``, ``2h``, ``7d``) or an ISO 8601 date or time.
 
-    Where a date names no zone it is UTC, as in all that the commands show; a machine elsewhere is told so.
-    ``Europe/Istanbul`` may stand behind a time, too. A bare ``09:30`` is the last time that it was that, here.
+    A zone such as ``Europe/Istanbul`` may follow the time. Dates default to UTC, like all command output, with a
+    warning if the local zone differs. A bare ``09:30`` means its most recent occurrence in local time.
     """
-    if typed is None:
+    if raw is None:
         return None
-    if found := _CLOCK.fullmatch(typed.strip()):
-        return _at_clock(name, *found.groups(), after=datetime.now(UTC) - timedelta(days=1))
-    if (found := _DURATION.fullmatch(typed.strip())) and found[2] in _UNITS:
+    if found := _CLOCK.fullmatch(raw.strip()):
+        return _find_next_occurrence(name, *found.groups(), after=datetime.now(UTC) - timedelta(days=1))
+    if (found := _DURATION.fullmatch(raw.strip())) and found[2] in _UNITS:
         return timedelta(**{_UNITS[found[2]]: int(found[1])})
-    zoned = _ZONED.fullmatch(typed.strip())
-    at, zone = zoned.groups() if zoned else (typed.strip(), None)
+    zoned = _ZONED.fullmatch(raw.strip())
+    at, zone = zoned.groups() if zoned else (raw.strip(), None)
     try:
-        read = datetime.fromisoformat(at)
+        parsed = datetime.fromisoformat(at)
     except ValueError:
         raise UsageError(
-            name, f"{typed[:40]!r} is no time", 'Write 2h, 7d, 22:00, 2026-07-01 or "2026-07-01 09:30 Europe/Istanbul"'
+            name,
+            f"{raw[:40]!r} is not a valid time",
+            'Use 2h, 7d, 22:00, 2026-07-01 or "2026-07-01 09:30 Europe/Istanbul"',
         ) from None
     if zone is not None:
-        return read.replace(tzinfo=_zone(name, zone))
-    if read.tzinfo is None:
-        read = read.replace(tzinfo=UTC)
-        _say_utc(name, read)
-    return read
+        return parsed.replace(tzinfo=_parse_zone(name, zone))
+    if parsed.tzinfo is None:
+        parsed = parsed.replace(tzinfo=UTC)
+        _warn_assumed_utc(name, parsed)
+    return parsed
 
 
-def _say_utc(name: str, read: datetime) -> None:
-    """To whoever is at a machine of another time."""
+def _warn_assumed_utc(name: str, parsed: datetime) -> None:
+    """Warn that a time was interpreted as UTC, if the local time zone differs."""
     with suppress(OverflowError):  # 9999-12-31
-        if (here := read.astimezone()).utcoffset():
-            said, offset = f"{read:%Y-%m-%d %H:%M}", here.isoformat()[-6:]
-            sys.stderr.write(f'outbox-mail: {name}: {said} is UTC. For this machine\'s time write "{said} {offset}"\n')
+        if (local := parsed.astimezone()).utcoffset():
+            timestamp, offset = f"{parsed:%Y-%m-%d %H:%M}", local.isoformat()[-6:]
+            sys.stderr.write(f'outbox-mail: {name}: {timestamp} is UTC. For local time, use "{timestamp} {offset}"\n')
 
 
-def coming(name: str, typed: str | None, *, after: datetime | timedelta | None = None) -> datetime | timedelta | None:
-    """``moment`` for what is to come: a bare ``22:00`` is the next time that it is that, after ``after`` or now."""
-    found = _CLOCK.fullmatch(typed.strip()) if typed else None
+def parse_future_time(
+    name: str, raw: str | None, *, after: datetime | timedelta | None = None
+) -> datetime | timedelta | None:
+    """Parse a time like ``parse_time``, but resolve a bare ``22:00`` to its next occurrence after ``after`` or now."""
+    found = _CLOCK.fullmatch(raw.strip()) if raw else None
     if found is None:
-        return moment(name, typed)
+        return parse_time(name, raw)
     if not isinstance(after, datetime):
         after = datetime.now(UTC) + (after or timedelta())
-    return _at_clock(name, *found.groups(), after=after)
+    return _find_next_occurrence(name, *found.groups(), after=after)
 
 
-def is_bare_clock(typed: str | None) -> bool:
-    """Whether it is a time of day in this machine's zone."""
-    found = _CLOCK.fullmatch(typed.strip()) if typed else None
+def is_local_time_of_day(raw: str | None) -> bool:
+    """Return whether the value is a time of day without a time zone."""
+    found = _CLOCK.fullmatch(raw.strip()) if raw else None
     return found is not None and found[2] is None
 
 
-def local_zone() -> str:
-    """This machine's time zone, for people: ``CET (UTC+01:00)``."""
+def format_local_zone() -> str:
+    """Format the local time zone, such as ``CET (UTC+01:00)``."""
     now = datetime.now().astimezone()
     offset = f"UTC{now.isoformat()[-6:]}" if now.utcoffset() else "UTC"
     return offset if now.tzname() in {None, "UTC"} else f"{now.tzname()} ({offset})"
 
 
-def _at_clock(name: str, clock: str, zone: str | None, *, after: datetime) -> datetime:
+def _find_next_occurrence(name: str, clock: str, zone: str | None, *, after: datetime) -> datetime:
     try:
         at = time.fromisoformat(clock if clock[2] == ":" else f"0{clock}")
     except ValueError:
-        raise UsageError(name, f"{clock!r} is no time of day", "Write 00:00 to 23:59") from None
-    first = after.astimezone(_zone(name, zone) if zone else None).date()
+        raise UsageError(name, f"{clock!r} is not a valid time of day", "Use 00:00 to 23:59") from None
+    first = after.astimezone(_parse_zone(name, zone) if zone else None).date()
     for day in (first, first + timedelta(days=1)):
-        # Without a zone it is the machine's, with the summer time of that day.
-        found = datetime.combine(day, at, tzinfo=_zone(name, zone) if zone else None).astimezone()
+        # Default to the local zone, with that day's daylight saving offset.
+        found = datetime.combine(day, at, tzinfo=_parse_zone(name, zone) if zone else None).astimezone()
         if found > after:
             break
     return found
 
 
-def _zone(name: str, zone: str) -> tzinfo:
-    from outbox_mail.config.maintenance_windows import zone_of
+def _parse_zone(name: str, zone: str) -> tzinfo:
+    from outbox_mail.config.maintenance_windows import parse_time_zone
 
     try:
-        return zone_of(zone)
+        return parse_time_zone(zone)
     except ValueError as error:
         problem, _, hint = str(error).partition(". ")
-        raise UsageError(name, problem, hint or "Or leave it out") from None
+        raise UsageError(name, problem, hint or "Correct or omit the time zone") from None
 
 
-def entity(typed: str | None) -> tuple[str, str] | None:
-    """``order:42`` as type and id."""
-    if typed is None:
+def parse_entity(raw: str | None) -> tuple[str, str] | None:
+    """Split a value such as ``order:42`` into entity type and id."""
+    if raw is None:
         return None
-    kind, found, id_ = typed.partition(":")
+    kind, found, id_ = raw.partition(":")
     if not (kind and found and id_):
-        raise UsageError("entity", f"{typed[:40]!r} is no entity", "Write its type and id: order:42")
+        raise UsageError("entity", f"{raw[:40]!r} is not a valid entity", "Use TYPE:ID, such as order:42")
     return kind, id_
 
 
-def recipients(typed: list[str] | None) -> list[str]:
-    """Whom messages are for: each address, and for ``-`` those on standard input."""
-    from outbox_mail.operations.filters import addresses_in
+def parse_recipients(raw: list[str] | None) -> list[str]:
+    """Return the recipient addresses, reading standard input for ``-``."""
+    from outbox_mail.operations.filters import split_addresses
 
     found = []
-    for one in typed or ():
-        text = sys.stdin.read() if one == "-" else one
+    for item in raw or ():
+        text = sys.stdin.read() if item == "-" else item
         if not text.strip():
-            raise UsageError("to", "it is empty", "Give an address, or leave it out")
-        found += addresses_in(text)
+            raise UsageError("to", "must not be empty", "Pass an address or omit the option")
+        found += split_addresses(text)
     return found
 
 
-def who(by: str | None) -> str:
-    """Who acts: what was typed, else the account's name."""
+def get_operator_name(by: str | None) -> str:
+    """Return the value of ``--by``, defaulting to the operating system user name."""
     if by:
         return by
     try:
         return os.environ.get("USER") or getpass.getuser()
     except (KeyError, OSError, ImportError):
-        raise UsageError("by", "this account has no name", "Say who you are: --by ayse") from None
+        raise UsageError("by", "cannot determine your user name", "Pass --by NAME") from None
 
 
-def setting(variable: str) -> str | None:
-    """One variable, in whatever case, so that commands which need nothing else run without the other settings.
+def read_setting(variable: str) -> str | None:
+    """Read one environment variable, ignoring case, without requiring the other settings to be valid.
 
-    Raises ``ConfigurationError`` when the name of any is misspelt.
+    Raises ``ConfigurationError`` if the name of any setting is misspelled.
     """
-    from outbox_mail.config.environment import as_meant
-    from outbox_mail.config.secret_files import secret_of
+    from outbox_mail.config.environment import clean_value
+    from outbox_mail.config.secret_files import read_secret
     from outbox_mail.settings import ENV_PREFIX, SECRETS, check_variables
 
     check_variables()
     environment = {name.upper(): value for name, value in os.environ.items()}
     if variable.removeprefix(ENV_PREFIX).lower() in SECRETS:
-        return secret_of(environment, variable) or None
-    return as_meant(environment[variable]) if variable in environment else None
+        return read_secret(environment, variable) or None
+    return clean_value(environment[variable]) if variable in environment else None
 
 
 def database_url() -> str:
-    """From the environment alone, as ``setting``."""
-    from outbox_mail.settings import plain_database_url
+    """Read and validate the database URL from the environment."""
+    from outbox_mail.settings import normalize_database_url
 
-    typed = (setting(DATABASE_VARIABLE) or "").strip()
-    if not typed:
-        raise ConfigurationError(f"{DATABASE_VARIABLE}: is not set. Set it: postgresql://user:password@host:5432/name")
+    raw = (read_setting(DATABASE_VARIABLE) or "").strip()
+    if not raw:
+        raise ConfigurationError(
+            f"{DATABASE_VARIABLE}: is not set. Use the form postgresql://user:password@host:5432/name"
+        )
     try:
-        return plain_database_url(typed)
+        return normalize_database_url(raw)
     except ValueError as problem:
         raise ConfigurationError(f"{DATABASE_VARIABLE}: {problem}") from None
 
 
-def template_places(*, stored: bool = True, missing: bool = False) -> list[AnyPath]:
-    """The places of templates, from the environment alone, as ``setting``; without the database unless ``stored``.
+def open_template_sources(*, stored: bool = True, missing: bool = False) -> list[AnyPath]:
+    """Open the template sources named in the environment. Include the database only if ``stored`` is true.
 
-    Raises ``ConfigurationError`` for none, or one that is not there; with ``missing`` folders that are not there are
-    left out, and there may be none.
+    Raises ``ConfigurationError`` if there are no sources or one does not exist. With ``missing``, nonexistent
+    directories are skipped and the result may be empty.
     """
     from outbox_mail.mail.templates.database_source import DatabaseShelf
     from outbox_mail.mail.templates.sources import DATABASE, open_places
 
-    places = _places()
+    locations = _read_template_locations()
     if missing:
-        places = [place for place in places if ":" in place or Path(place).is_dir()]
+        locations = [location for location in locations if ":" in location or Path(location).is_dir()]
     if not stored:
-        places = [place for place in places if place != DATABASE]
-    if missing and not places:
+        locations = [location for location in locations if location != DATABASE]
+    if missing and not locations:
         return []
-    if DATABASE in places:
+    if DATABASE in locations:
         database_url()
-    return open_places(places, DatabaseShelf(database))
+    return open_places(locations, DatabaseShelf(connect_database))
 
 
-def _places() -> list[str]:
-    typed = setting(TEMPLATES_VARIABLE)
-    if typed is None:
-        typed = "templates"
-    return [place.strip() for place in typed.split(",") if place.strip()]
+def _read_template_locations() -> list[str]:
+    raw = read_setting(TEMPLATES_VARIABLE)
+    if raw is None:
+        raw = "templates"
+    return [location.strip() for location in raw.split(",") if location.strip()]
 
 
 def default_locale() -> str:
-    """From the environment alone, as ``setting``."""
-    return setting("OUTBOX_MAIL_DEFAULT_LOCALE") or "en"
+    """Read the default locale from the environment."""
+    return read_setting("OUTBOX_MAIL_DEFAULT_LOCALE") or "en"
 
 
 @contextmanager
-def database(*, answer_seconds: float | None = None) -> Iterator[Connection[Any]]:
-    """A connection in autocommit that also works behind a transaction pooler.
+def connect_database(*, response_timeout_seconds: float | None = None) -> Iterator[Connection[Any]]:
+    """Open an autocommit connection that also works behind a transaction pooler.
 
-    A server that falls silent is told after ``answer_seconds``, by default a minute.
+    An unresponsive server causes an error after ``response_timeout_seconds`` (default: one minute).
     """
     from outbox_mail.outbox.db.connections import open_session
 
     with open_session(
-        database_url(), part="", connect_seconds=_CONNECT_SECONDS, answer_seconds=answer_seconds
+        database_url(), part="", connect_seconds=_CONNECT_SECONDS, response_timeout_seconds=response_timeout_seconds
     ) as connection:
         yield connection

@@ -1,4 +1,4 @@
-"""A progress bar for work on many messages, which Ctrl-C stops between two of them."""
+"""A progress bar for bulk actions that Ctrl-C can stop between messages."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ if TYPE_CHECKING:
 
 
 class Progress:
-    """Hand it to ``act_on_all`` as ``on_progress``. The bar is on standard error, if that is a terminal.
+    """An ``on_progress`` callback for bulk actions. Draws a bar if standard error is a terminal.
 
-    The first Ctrl-C ends the work after the message in hand, so that what was done can be told; a second one ends the
+    The first Ctrl-C stops after the current message, so that the result can be reported. A second one aborts the
     command.
     """
 
     def __init__(self, done: str, total: int, *, shown: bool) -> None:
-        self.gone_through = 0
+        self.processed = 0
         self._total = total
         self._stopped = False
-        self._before: Any = None
+        self._previous_handler: Any = None
         self._bar: Bar | None = None
         if shown and total > 1 and sys.stderr.isatty():
             from rich import progress
@@ -38,15 +38,15 @@ class Progress:
             )
             self._task = self._bar.add_task("", total=total)
 
-    def __call__(self, gone_through: int, _total: int) -> bool:
-        """False when it was stopped."""
-        self.gone_through = gone_through
+    def __call__(self, processed: int, _total: int) -> bool:
+        """Update the bar. Return False if the user interrupted the action."""
+        self.processed = processed
         if self._bar is not None:
-            self._bar.update(self._task, completed=gone_through)
+            self._bar.update(self._task, completed=processed)
         return not self._stopped
 
     def __enter__(self) -> Self:
-        self._before = signal.signal(signal.SIGINT, self._stop)
+        self._previous_handler = signal.signal(signal.SIGINT, self._stop)
         if self._bar is not None:
             self._bar.start()
         return self
@@ -56,8 +56,8 @@ class Progress:
     ) -> None:
         if self._bar is not None:
             self._bar.stop()
-        signal.signal(signal.SIGINT, self._before)
+        signal.signal(signal.SIGINT, self._previous_handler)
 
     def _stop(self, _signal: int, _frame: FrameType | None) -> None:
         self._stopped = True
-        signal.signal(signal.SIGINT, self._before)
+        signal.signal(signal.SIGINT, self._previous_handler)

@@ -1,4 +1,4 @@
-"""Standard input, output and error, which whoever starts the command may have closed, or sent to a full disk."""
+"""Handle standard streams that are closed or redirected to a full disk."""
 
 from __future__ import annotations
 
@@ -8,36 +8,36 @@ import os
 import sys
 
 
-def output_refuses() -> str | None:
-    """Why standard output takes nothing, if so."""
+def check_stdout() -> str | None:
+    """Return the reason standard output is not writable, or None."""
     try:
-        # No bytes: what is closed refuses even that. That a disk is full shows with the first byte alone.
+        # An empty write detects a closed stream. A full disk only fails on the first real byte.
         os.write(1, b"")
     except OSError as error:
-        return "it is closed" if error.errno == errno.EBADF else error.strerror
+        return "the stream is closed" if error.errno == errno.EBADF else error.strerror
     return None
 
 
-def open_closed() -> None:
-    """What was closed leads nowhere from now on.
+def reopen_closed_streams() -> None:
+    """Redirect closed standard streams to the null device.
 
-    Otherwise the next file or pipe would take its number, and get what is meant for standard error.
+    Otherwise the next file or pipe opened would reuse the descriptor and receive that stream's output.
     """
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         try:
             os.fstat(number)
         except OSError:
-            # The lowest number that is free: this one.
+            # os.open() returns the lowest free descriptor, which is this one.
             os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)
             setattr(sys, name, os.fdopen(number, "w" if number else "r", closefd=False))
 
 
-def escape_foreign_letters() -> None:
-    """What the terminal's encoding lacks is written as ``\\u015f``, as on standard error; it would end the command."""
+def escape_unencodable_output() -> None:
+    """Escape characters that standard output cannot encode instead of raising an error."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")
 
 
 def drop_output() -> None:
-    """What could not be written is forgotten: Python would try again at its end, and complain in its own words."""
+    """Discard unwritten output, so that Python does not retry at exit and print a second error."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)

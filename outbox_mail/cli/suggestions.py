@@ -1,4 +1,4 @@
-"""A word to whoever mistypes a name."""
+"""Warnings and spelling suggestions for unknown names."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from outbox_mail.cli.output import safe
-from outbox_mail.cli.parsing import channel, template_places
+from outbox_mail.cli.parsing import get_channel, open_template_sources
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.operations.holds.scope import Scope
 
@@ -18,38 +18,38 @@ if TYPE_CHECKING:
     from outbox_mail.operations.filters import Filter
 
 
-def doubt_filter(connection: Connection[Any], wanted: Filter) -> None:
-    """For a filter that found nothing: ``doubt_name`` for each name in it."""
-    from outbox_mail.operations.suggestions import names_in
+def warn_unknown_filter_names(connection: Connection[Any], criteria: Filter) -> None:
+    """Warn about each unknown name in a filter that matched nothing."""
+    from outbox_mail.operations.suggestions import list_filter_names
 
-    for scope, value in names_in(wanted):
-        doubt_name(connection, scope, value)
-
-
-def doubt_name(connection: Connection[Any], scope: str, value: str) -> bool:
-    """Say on standard error that nothing here has this name, if so; returns whether it was said."""
-    from outbox_mail.operations.suggestions import doubt
-
-    if told := doubt(connection, channel(), scope, value, _configured(scope)):
-        sys.stderr.write(f"outbox-mail: {safe(told)}\n")
-    return bool(told)
+    for scope, value in list_filter_names(criteria):
+        warn_unknown_name(connection, scope, value)
 
 
-def _configured(scope: str) -> Collection[str]:
-    """The names that the settings here lead to; none where they are not those of a worker."""
+def warn_unknown_name(connection: Connection[Any], scope: str, value: str) -> bool:
+    """Warn on standard error if the name is unknown. Return whether a warning was printed."""
+    from outbox_mail.operations.suggestions import describe_unknown_name
+
+    if warning := describe_unknown_name(connection, get_channel(), scope, value, _list_configured_names(scope)):
+        sys.stderr.write(f"outbox-mail: {safe(warning)}\n")
+    return bool(warning)
+
+
+def _list_configured_names(scope: str) -> Collection[str]:
+    """Return the configured names for a scope, or none if the worker settings are unavailable."""
     from outbox_mail.events.destinations.config import destinations_of
     from outbox_mail.mail.providers.config import named_providers
     from outbox_mail.mail.templates import Templates
     from outbox_mail.settings import load_settings
 
     try:
-        if channel().name == "events":
+        if get_channel().name == "events":
             return tuple(destinations_of(load_settings()).described) if scope == Scope.PROVIDER else ()
-        if channel().name != "mail":
+        if get_channel().name != "mail":
             return ()
         if scope == Scope.TEMPLATE:
-            places = template_places(missing=True)
-            return Templates(places).names() if places else ()
+            sources = open_template_sources(missing=True)
+            return Templates(sources).names() if sources else ()
         if scope == Scope.PROVIDER:
             settings = load_settings()
             return () if settings.provider_is_missing else tuple(named_providers(settings).urls)

@@ -14,10 +14,10 @@ _UNBOUNDED: Final = 10_000
 
 
 class ReadableTable(Table):
-    """A table, or one value a line where a terminal is too narrow for the words in its columns."""
+    """A table that falls back to one value per line when the terminal is too narrow."""
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        """Called by rich."""
+        """Render the layout that fits the terminal."""
         needed = self.__rich_measure__(console, options.update(width=_UNBOUNDED)).minimum
         if not console.is_terminal or needed <= options.max_width:
             yield from super().__rich_console__(console, options)

@@ -1,4 +1,4 @@
-"""Secrets in files, as Docker and Kubernetes mount them: ``NAME_FILE`` names the file that has what ``NAME`` would."""
+"""Read secrets mounted by Docker or Kubernetes: ``NAME_FILE`` points to a file with the value of ``NAME``."""
 
 from __future__ import annotations
 
@@ -7,45 +7,47 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from outbox_mail.config.environment import as_meant
-from outbox_mail.config.files import content_of, text_of
+from outbox_mail.config.environment import clean_value
+from outbox_mail.config.files import decode_text, read_file
 from outbox_mail.errors import ConfigurationError
 
 SUFFIX: Final = "_FILE"
 
 
-def secret_of(environment: Mapping[str, str], name: str) -> str:
-    """The secret of the variable ``name``, or of the file that ``name_FILE`` names; empty when neither is set.
+def read_secret(environment: Mapping[str, str], name: str) -> str:
+    """Read a secret from the variable ``name`` or the file at ``name_FILE``. Return "" if neither is set.
 
-    Both may be set where they agree: images often have a script that reads such a file into the variable, and this
-    program may have no right to.
+    Both may be set if they agree, because entrypoint scripts often copy a file that this process cannot read into the
+    variable.
 
-    Raises ``ConfigurationError`` when they don't, or when the file has nothing to read. It shows the file's name only
-    if its folder is there: the secret itself may have been written in the place of the name.
+    Raises ``ConfigurationError`` if they differ, or if the file is unreadable or empty. The path is shown only if its
+    directory exists, in case the secret itself was entered as the path.
     """
-    value, file = (as_meant(environment.get(variable, "")) for variable in (name, name + SUFFIX))
+    value, file = (clean_value(environment.get(variable, "")) for variable in (name, name + SUFFIX))
     if not file:
         return value
     try:
-        secret = as_meant(text_of(content_of(Path(file))).replace("\r\n", "\n"))
+        secret = clean_value(decode_text(read_file(Path(file))).replace("\r\n", "\n"))
     except (OSError, ValueError) as error:
         if value:
             return value
-        problem = "is not there" if isinstance(error, FileNotFoundError) else f"can't be read ({type(error).__name__})"
+        problem = (
+            "does not exist" if isinstance(error, FileNotFoundError) else f"can't be read ({type(error).__name__})"
+        )
         raise ConfigurationError(
-            f"{name}{SUFFIX}: {_shown(file)} {problem}. Name one that this program may read"
+            f"{name}{SUFFIX}: {_describe_path(file)} {problem}. Specify a file that this process can read"
         ) from None
     if value and value != secret:
-        raise ConfigurationError(f"{name} and {name}{SUFFIX} are both set, and differ. Take one of them out")
+        raise ConfigurationError(f"{name} and {name}{SUFFIX} are both set, with different values. Unset one of them")
     if not secret.strip():
-        raise ConfigurationError(f"{name}{SUFFIX}: {_shown(file)} is empty. Write the secret into it")
+        raise ConfigurationError(f"{name}{SUFFIX}: {_describe_path(file)} is empty. Write the secret into it")
     return secret
 
 
-def _shown(file: str) -> str:
+def _describe_path(file: str) -> str:
     folder = Path(file).parent
-    # A key in Base64 may begin with a slash, and a password is a name in the current folder.
+    # A base64 key may start with a slash, and a password looks like a relative path.
     with suppress(OSError):
         if folder.name and folder.is_dir():
             return file
-    return "its file"
+    return "the file"

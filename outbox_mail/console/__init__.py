@@ -1,1 +1,1 @@
-"""The web page: a thin face on ``outbox_mail.operations`` that only looks."""
+"""The web console, a browser interface to ``outbox_mail.operations``."""

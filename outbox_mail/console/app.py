@@ -1,4 +1,4 @@
-"""The console over HTTP: its pages, in one application."""
+"""The console's Starlette application."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from outbox_mail.console import charts, destinations, failures, holds, messages, personal_data, templates
-from outbox_mail.console.audit_log import journal
-from outbox_mail.console.auth import Access, Guard
-from outbox_mail.console.errors import problem_of
-from outbox_mail.console.overview import Reader, State
-from outbox_mail.console.pages import FOLDER, Console, Question
+from outbox_mail.console.audit_log import show_audit_log
+from outbox_mail.console.auth import AccessPolicy, AuthMiddleware
+from outbox_mail.console.errors import describe_error
+from outbox_mail.console.overview import OverviewReader, OverviewState
+from outbox_mail.console.pages import FOLDER, Console, PageRequest
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.operations import formatting
 from outbox_mail.outbox.db.pool import Database
@@ -27,47 +27,47 @@ from outbox_mail.settings import Settings
 _FILES: Final = {"/style.css": "text/css", "/page.js": "text/javascript", "/icon.svg": "image/svg+xml"}
 
 
-def application(settings: Settings, database: Database, access: Access) -> Starlette:
-    """All pages; ``/`` and ``/status.json`` tell the same, and have status 503 while the database does not answer."""
-    read = Reader(settings)
+def create_app(settings: Settings, database: Database, access: AccessPolicy) -> Starlette:
+    """Create the application. ``/`` and ``/status.json`` show the same data, or return 503 if the database is down."""
+    read = OverviewReader(settings)
     console = Console(settings, read, database)
 
     def as_json(_request: Request) -> Response:
-        state, problem = _ask(read)
-        told = state.as_json() if state else {"error": problem}
-        return Response(formatting.one_line_json(told), 503 if problem else 200, media_type="application/json")
+        state, problem = _try_read_state(read)
+        body = state.as_json() if state else {"error": problem}
+        return Response(formatting.format_json(body), 503 if problem else 200, media_type="application/json")
 
     return Starlette(
         routes=[
-            console.route("/", _overview),
-            *messages.routes(console),
-            *personal_data.routes(console),
-            *failures.routes(console),
-            *holds.routes(console),
-            *destinations.routes(console),
-            *charts.routes(console),
-            *templates.routes(console),
-            console.route("/journal", journal),
+            console.route("/", _show_overview),
+            *messages.build_routes(console),
+            *personal_data.build_routes(console),
+            *failures.build_routes(console),
+            *holds.build_routes(console),
+            *destinations.build_routes(console),
+            *charts.build_routes(console),
+            *templates.build_routes(console),
+            console.route("/journal", show_audit_log),
             Route("/status.json", as_json),
-            *(Route(path, _file(path, kind)) for path, kind in _FILES.items()),
+            *(Route(path, _make_static_view(path, kind)) for path, kind in _FILES.items()),
         ],
-        middleware=[Middleware(BaseHTTPMiddleware, dispatch=Guard(access))],
+        middleware=[Middleware(BaseHTTPMiddleware, dispatch=AuthMiddleware(access))],
     )
 
 
-def _overview(question: Question) -> Response:
-    state, problem = _ask(question.console.read)
-    return question.page("overview.html", 503 if problem else 200, state=state, problem=problem)
+def _show_overview(request: PageRequest) -> Response:
+    state, problem = _try_read_state(request.console.read)
+    return request.page("overview.html", 503 if problem else 200, state=state, problem=problem)
 
 
-def _ask(read: Reader) -> tuple[State | None, str]:
+def _try_read_state(read: OverviewReader) -> tuple[OverviewState | None, str]:
     try:
         return read(), ""
     except (OutboxMailError, psycopg.Error) as error:
-        return None, problem_of(error)
+        return None, describe_error(error)
 
 
-def _file(path: str, kind: str) -> Callable[[Request], Response]:
+def _make_static_view(path: str, kind: str) -> Callable[[Request], Response]:
     content = (FOLDER / path[1:]).read_bytes()
 
     def file(_request: Request) -> Response:

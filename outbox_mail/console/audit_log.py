@@ -1,22 +1,22 @@
-"""Who did what, when and why."""
+"""The audit log page."""
 
 from __future__ import annotations
 
 from starlette.responses import Response
 
-from outbox_mail.console.pages import Question
-from outbox_mail.operations.audit_log import history
+from outbox_mail.console.pages import PageRequest
+from outbox_mail.operations.audit_log import list_entries
 
 
-def journal(question: Question) -> Response:
-    """The page, the latest first."""
-    chosen = {name: question.query.get(name, "").strip() for name in ("by", "action")}
-    with question.console.database.connection() as connection:
-        page = history(
+def show_audit_log(request: PageRequest) -> Response:
+    """Render the audit log, newest first."""
+    chosen = {name: request.query.get(name, "").strip() for name in ("by", "action")}
+    with request.console.database.connection() as connection:
+        page = list_entries(
             connection,
             by=chosen["by"] or None,
             action=chosen["action"] or None,
-            after=question.query.get("after"),
+            after=request.query.get("after"),
             limit=50,
         )
-    return question.page("journal.html", page=page, chosen=chosen)
+    return request.page("journal.html", page=page, chosen=chosen)

@@ -1,4 +1,4 @@
-"""Work on many messages that goes on in the background while its page shows how far it is."""
+"""Background jobs for bulk actions, with progress reporting."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from uuid import UUID
 
 import psycopg
 
-from outbox_mail.console.errors import problem_of
-from outbox_mail.console.token_store import Kept
+from outbox_mail.console.errors import describe_error
+from outbox_mail.console.token_store import TokenStore
 from outbox_mail.errors import OutboxMailError, RefusedError
 from outbox_mail.operations.filters import Filter
-from outbox_mail.operations.messages.actions import Action, act_on_all
-from outbox_mail.operations.messages.canary import act_after_trial
+from outbox_mail.operations.messages.actions import Action, apply_bulk_action
+from outbox_mail.operations.messages.canary import apply_with_canary
 from outbox_mail.outbox.db.connections import open_session
 
-MOST_AT_ONCE: Final = 3
+MAX_CONCURRENT_JOBS: Final = 3
 _CONNECT_SECONDS: Final = 5
 
 
@@ -28,79 +28,81 @@ class Selection:
 
     action: Action
     description: str
-    wanted: Filter
+    criteria: Filter
     ids: Sequence[UUID]
 
 
 @dataclass(slots=True)
-class Run:
-    """One action on many messages. Its thread writes, its page reads."""
+class BulkJob:
+    """A bulk action in progress. Its thread updates this object and its page reads it."""
 
     action: Action
     about: str
-    """The filter in words."""
-    wanted: Filter
+    """A description of the filter."""
+    criteria: Filter
     ids: Sequence[UUID]
     by: str
     reason: str
     rate: float | None
     trial: bool
-    """The others only follow when the first has got through."""
+    """Whether to wait until the first message is sent before processing the rest."""
     seen: int = 0
     done: int | None = None
-    """To how many it was done; None: it is under way."""
+    """The number of messages changed, or None while the job is running."""
     problem: str = ""
     stopped: threading.Event = field(default_factory=threading.Event)
 
     @property
     def is_over(self) -> bool:
-        """Whether nothing more will happen."""
+        """Whether the job has finished or failed."""
         return self.done is not None or bool(self.problem)
 
 
-class Runs:
-    """Those of this process. When it ends, what they did stays done, and the journal has who began them."""
+class BulkJobRunner:
+    """The bulk jobs of this process. If it exits, completed changes and the audit entries remain."""
 
     def __init__(self, url: str) -> None:
         self._url = url
-        self._running: dict[str, Run] = {}
+        self._running: dict[str, BulkJob] = {}
         self._lock = threading.Lock()
-        self.kept: Kept[Run] = Kept()
+        self.store: TokenStore[BulkJob] = TokenStore()
 
-    def start(self, run: Run) -> str:
-        """Begin, and return the name under which ``kept`` has it. Raises ``RefusedError`` while too many run."""
+    def start(self, run: BulkJob) -> str:
+        """Start a job and return its token in ``store``. Raises ``RefusedError`` if too many are running."""
         with self._lock:
-            others = self.under_way()
-            if len(others) >= MOST_AT_ONCE:
-                raise RefusedError(f"{MOST_AT_ONCE} others run already. Wait for one of them, or stop it")
-            name = self.kept.keep(run)
+            others = self.list_running()
+            if len(others) >= MAX_CONCURRENT_JOBS:
+                raise RefusedError(
+                    f"{MAX_CONCURRENT_JOBS} bulk jobs are already running. Wait for one to finish, or stop one"
+                )
+            name = self.store.put(run)
             self._running = {**others, name: run}
-        threading.Thread(target=self._work, args=[run], name="run", daemon=True).start()
+        threading.Thread(target=self._execute, args=[run], name="run", daemon=True).start()
         return name
 
-    def under_way(self) -> dict[str, Run]:
-        """Those that are not over, by name."""
+    def list_running(self) -> dict[str, BulkJob]:
+        """Return the unfinished jobs by token."""
         return {name: run for name, run in self._running.items() if not run.is_over}
 
-    def _work(self, run: Run) -> None:
-        def go_on(seen: int, _total: int) -> bool:
+    def _execute(self, run: BulkJob) -> None:
+        def on_progress(seen: int, _total: int) -> bool:
             run.seen = seen
             return not run.stopped.is_set()
 
-        do = act_after_trial if run.trial else act_on_all
+        apply = apply_with_canary if run.trial else apply_bulk_action
         try:
             with open_session(self._url, part="console", connect_seconds=_CONNECT_SECONDS) as connection:
-                done = do(
+                done = apply(
                     connection,
                     run.action,
                     run.ids,
                     by=run.by,
                     reason=run.reason,
-                    outbox=run.wanted.outbox,
-                    wanted=run.wanted,
+                    outbox=run.criteria.outbox,
+                    criteria=run.criteria,
                     rate=run.rate,
-                    on_progress=go_on,
+                    on_progress=on_progress,
                 )
             run.done = len(done)
         except (OutboxMailError, psycopg.Error) as error:
-            run.problem = problem_of(error)
+            run.problem = describe_error(error)

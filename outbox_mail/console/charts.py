@@ -1,4 +1,4 @@
-"""Charts of the last hours and days: how much was sent, how much failed, how long mail waited and providers took."""
+"""Charts of throughput, failures, queue wait and provider latency."""
 
 from __future__ import annotations
 
@@ -15,26 +15,26 @@ from pygal.style import Style
 from starlette.responses import Response
 from starlette.routing import Route
 
-from outbox_mail.console.pages import Console, Question
+from outbox_mail.console.pages import Console, PageRequest
 from outbox_mail.errors import NotFoundError
-from outbox_mail.operations.formatting import SHOWN_IN, ago
-from outbox_mail.operations.status.throughput import Minutes, minutes
+from outbox_mail.operations.formatting import DISPLAY_TIMEZONE, format_age
+from outbox_mail.operations.status.throughput import ThroughputBucket, read_throughput
 
-_FRESH_SECONDS: Final = 30.0
-# Of the chart's own text alone; a picture runs nothing and loads nothing.
+_CACHE_SECONDS: Final = 30.0
+# Allow only the SVG's inline styles: no scripts or external resources.
 _POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'"
 
 
 @dataclass(frozen=True, slots=True)
 class Period:
-    """How far back a chart goes."""
+    """The time range of a chart."""
 
     title: str
     length: timedelta
     step: timedelta
-    """What one bar or point is about."""
+    """The interval covered by one bar or point."""
     label: str
-    """How the times below the chart are written."""
+    """The ``strftime`` format of the x-axis labels."""
 
 
 PERIODS: Final = {
@@ -52,106 +52,117 @@ class Chart:
     """One chart; ``series`` has a value for each step of the period, None where nothing was measured."""
 
     title: str
-    series: Callable[[Sequence[Sequence[Minutes]]], Series]
+    series: Callable[[Sequence[Sequence[ThroughputBucket]]], Series]
     bars: bool = False
 
 
-def _numbers(steps: Sequence[Sequence[Minutes]]) -> Series:
-    return {name: [sum(getattr(one, name) for one in step) for step in steps] for name in ("sent", "failed", "retried")}
+def _build_count_series(steps: Sequence[Sequence[ThroughputBucket]]) -> Series:
+    return {
+        name: [sum(getattr(bucket, name) for bucket in step) for step in steps]
+        for name in ("sent", "failed", "retried")
+    }
 
 
-def _waited(steps: Sequence[Sequence[Minutes]]) -> Series:
+def _build_wait_series(steps: Sequence[Sequence[ThroughputBucket]]) -> Series:
     return {"waited": [_average(step, "waited_seconds") for step in steps]}
 
 
-def _took(steps: Sequence[Sequence[Minutes]]) -> Series:
-    names = sorted({one.provider for step in steps for one in step if one.sent})
+def _build_latency_series(steps: Sequence[Sequence[ThroughputBucket]]) -> Series:
+    names = sorted({bucket.provider for step in steps for bucket in step if bucket.sent})
     return {
-        name: [_average([one for one in step if one.provider == name], "send_seconds") for step in steps]
+        name: [_average([bucket for bucket in step if bucket.provider == name], "send_seconds") for step in steps]
         for name in names
     }
 
 
 CHARTS: Final = {
-    "sent": Chart("Mails sent, failed and retried", _numbers, bars=True),
-    "waited": Chart("Seconds from due until a worker had it, pauses included", _waited),
-    "took": Chart("Seconds that each provider took", _took),
+    "sent": Chart("Emails sent, failed and retried", _build_count_series, bars=True),
+    "waited": Chart("Queue wait in seconds, including pauses", _build_wait_series),
+    "took": Chart("Send time in seconds, by provider", _build_latency_series),
 }
 
 
-class Figures:
-    """What the charts are made of: one reading of each period for all who look, half a minute old at most."""
+class ChartDataCache:
+    """Chart data for each period, shared by all users and cached for 30 seconds."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
         self._lock = threading.Lock()
-        self._read: dict[str, tuple[float, list[datetime], list[list[Minutes]]]] = {}
+        self._cache: dict[str, tuple[float, list[datetime], list[list[ThroughputBucket]]]] = {}
 
-    def of(self, name: str) -> tuple[list[datetime], list[list[Minutes]]]:
-        """The beginning of each step of a period, and what happened in it."""
+    def get(self, name: str) -> tuple[list[datetime], list[list[ThroughputBucket]]]:
+        """Return the start time and throughput buckets of each step in a period."""
         if name not in PERIODS:
-            raise NotFoundError(f"There is no such period. There are: {', '.join(PERIODS)}")
+            raise NotFoundError(f"Unknown period. Choose from: {', '.join(PERIODS)}")
         with self._lock:
-            read_at, times, steps = self._read.get(name, (-_FRESH_SECONDS, [], []))
-            if time.monotonic() - read_at >= _FRESH_SECONDS:
-                times, steps = self._ask(PERIODS[name])
-                self._read[name] = (time.monotonic(), times, steps)
+            read_at, times, steps = self._cache.get(name, (-_CACHE_SECONDS, [], []))
+            if time.monotonic() - read_at >= _CACHE_SECONDS:
+                times, steps = self._query(PERIODS[name])
+                self._cache[name] = (time.monotonic(), times, steps)
             return times, steps
 
-    def _ask(self, period: Period) -> tuple[list[datetime], list[list[Minutes]]]:
+    def _query(self, period: Period) -> tuple[list[datetime], list[list[ThroughputBucket]]]:
         step = int(period.step.total_seconds())
         last = datetime.fromtimestamp(time.time() // step * step, UTC)
         times = [last - number * period.step for number in reversed(range(period.length // period.step))]
         with self._console.database.connection() as connection:
-            found = [one for one in minutes(connection, since=times[0], step_seconds=step) if one.channel == "mail"]
-        by_time = {at: list(group) for at, group in groupby(found, key=lambda one: one.at)}
+            found = [
+                bucket
+                for bucket in read_throughput(connection, since=times[0], step_seconds=step)
+                if bucket.channel == "mail"
+            ]
+        by_time = {at: list(group) for at, group in groupby(found, key=lambda bucket: bucket.at)}
         return times, [by_time.get(at, []) for at in times]
 
 
-def routes(console: Console) -> list[Route]:
-    """Its pages."""
-    figures = Figures(console)
+def build_routes(console: Console) -> list[Route]:
+    """Return the routes for the charts page and its images."""
+    cache = ChartDataCache(console)
 
-    def page(question: Question) -> Response:
-        chosen = question.query.get("period", "24h")
-        _, steps = figures.of(chosen)
-        charts = {name: (chart.title, _in_words(chart.series(steps), chart)) for name, chart in CHARTS.items()}
-        return question.page("charts.html", charts=charts, chosen=chosen, periods=PERIODS)
+    def page(request: PageRequest) -> Response:
+        chosen = request.query.get("period", "24h")
+        _, steps = cache.get(chosen)
+        charts = {name: (chart.title, _summarize(chart.series(steps), chart)) for name, chart in CHARTS.items()}
+        return request.page("charts.html", charts=charts, chosen=chosen, periods=PERIODS)
 
-    def picture(question: Question) -> Response:
-        chart, chosen = CHARTS.get(question.path["name"]), question.query.get("period", "24h")
+    def picture(request: PageRequest) -> Response:
+        chart, chosen = CHARTS.get(request.path["name"]), request.query.get("period", "24h")
         if chart is None:
             raise NotFoundError("There is no such chart")
-        times, steps = figures.of(chosen)
-        svg = _drawn(chart, times, steps, PERIODS[chosen].label, question.query)
+        times, steps = cache.get(chosen)
+        svg = _render_svg(chart, times, steps, PERIODS[chosen].label, request.query)
         return Response(svg, media_type="image/svg+xml", headers={"Content-Security-Policy": _POLICY})
 
     return [console.route("/charts", page), console.route("/charts/{name}.svg", picture)]
 
 
-def _average(step: Sequence[Minutes], name: str) -> float | None:
-    sent = sum(one.sent for one in step)
-    return round(sum((getattr(one, name) or 0.0) * one.sent for one in step) / sent, 3) if sent else None
+def _average(step: Sequence[ThroughputBucket], name: str) -> float | None:
+    sent = sum(bucket.sent for bucket in step)
+    return round(sum((getattr(bucket, name) or 0.0) * bucket.sent for bucket in step) / sent, 3) if sent else None
 
 
-def _in_words(series: Series, chart: Chart) -> str:
-    """What somebody knows of a chart who does not see it."""
-    said = []
+def _summarize(series: Series, chart: Chart) -> str:
+    """Summarize a chart for its caption and alt text."""
+    parts = []
     for name, values in series.items():
         known = [value for value in values if value is not None]
         if known:
-            said.append(f"{name} {sum(known):,.0f}" if chart.bars else f"{name} {ago(max(known))} at most")
-    return ", ".join(said) or "nothing was sent"
+            parts.append(f"{name} {sum(known):,.0f}" if chart.bars else f"{name} {format_age(max(known))} at most")
+    return ", ".join(parts) or "nothing was sent"
 
 
-def _drawn(
-    chart: Chart, times: Sequence[datetime], steps: Sequence[Sequence[Minutes]], label: str, look: Collection[str]
+def _render_svg(
+    chart: Chart,
+    times: Sequence[datetime],
+    steps: Sequence[Sequence[ThroughputBucket]],
+    label: str,
+    variants: Collection[str],
 ) -> bytes:
-    """The SVG. ``look``: ``dark``, and ``narrow`` for a phone."""
+    """Render a chart as SVG. ``variants`` may contain ``dark``, and ``narrow`` for phones."""
     options: dict[str, Any] = {
-        "style": _style(chart, dark="dark" in look),
+        "style": _build_style(chart, dark="dark" in variants),
         "js": [],
-        "width": 480 if "narrow" in look else 1100,
+        "width": 480 if "narrow" in variants else 1100,
         "height": 280,
         "legend_at_bottom": True,
         "legend_at_bottom_columns": 3,
@@ -165,18 +176,18 @@ def _drawn(
         "include_x_axis": True,
         "print_values": False,
     }
-    drawn = pygal.StackedBar(**options) if chart.bars else pygal.Line(**options, show_dots=False)
-    labels = [at.astimezone(SHOWN_IN.get()).strftime(label) for at in times]
-    drawn.x_labels = labels
-    drawn.x_labels_major = labels[:: len(labels) // (4 if "narrow" in look else 8)]
+    graph = pygal.StackedBar(**options) if chart.bars else pygal.Line(**options, show_dots=False)
+    labels = [at.astimezone(DISPLAY_TIMEZONE.get()).strftime(label) for at in times]
+    graph.x_labels = labels
+    graph.x_labels_major = labels[:: len(labels) // (4 if "narrow" in variants else 8)]
     for name, values in chart.series(steps).items():
-        drawn.add(name, list(values))
-    return bytes(drawn.render())
+        graph.add(name, list(values))
+    return bytes(graph.render())
 
 
-def _style(chart: Chart, *, dark: bool) -> Style:
+def _build_style(chart: Chart, *, dark: bool) -> Style:
     text, line = ("#a3a9b1", "#34373c") if dark else ("#5a6068", "#e1e4e8")
-    # Green and red are for what went well and what did not.
+    # Green and red are reserved for success and failure.
     if chart.bars:
         colors = ("#7fd8a0", "#ff9d94", "#e3b341") if dark else ("#2f8f57", "#c4372f", "#b8860b")
     else:

@@ -1,4 +1,4 @@
-"""Providers of mail, and destinations of events with the dead letters that keep later events waiting."""
+"""Pages for email providers, event destinations and their dead letters."""
 
 from __future__ import annotations
 
@@ -7,56 +7,58 @@ from typing import Final
 from starlette.responses import Response
 from starlette.routing import Route
 
-from outbox_mail.console.pages import Console, Question
+from outbox_mail.console.pages import Console, PageRequest
 from outbox_mail.errors import UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.auth.console_roles import Role
-from outbox_mail.operations.filters import Filter, message_id
-from outbox_mail.operations.messages.actions import DISMISSED_CODES, REQUEUE, SKIP, act
+from outbox_mail.operations.filters import Filter, parse_message_id
+from outbox_mail.operations.messages.actions import DISMISSED_CODES, REQUEUE, SKIP, apply_action
 from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.outbox.status import Status
 
 _ACTIONS: Final = {action.name: action for action in (REQUEUE, SKIP)}
-_PAGE: Final = 50
+_PAGE_SIZE: Final = 50
 
 
-def routes(console: Console) -> list[Route]:
-    """Its pages."""
+def build_routes(console: Console) -> list[Route]:
+    """Return the routes for providers and destinations."""
     return [
-        console.route("/providers", _providers),
-        console.route("/destinations/{name}", _refused, needs=Role.SUPPORT),
-        console.route("/destinations/{name}", _act, needs=Role.SUPPORT, methods=["POST"], form_on=_refused),
+        console.route("/providers", _show_providers),
+        console.route("/destinations/{name}", _show_dead_letters, needs=Role.SUPPORT),
+        console.route(
+            "/destinations/{name}", _submit_action, needs=Role.SUPPORT, methods=["POST"], form_view=_show_dead_letters
+        ),
     ]
 
 
-def _providers(question: Question) -> Response:
-    return question.page("providers.html", state=question.console.read())
+def _show_providers(request: PageRequest) -> Response:
+    return request.page("providers.html", state=request.console.read())
 
 
-def _refused(question: Question) -> Response:
-    name = question.path["name"]
-    wanted = Filter(status=Status.FAILED, provider=name, outbox=EVENTS)
-    with question.console.database.connection() as connection:
-        page = list_messages(connection, wanted, limit=_PAGE, after=question.query.get("after"))
-    return question.page("destination.html", name=name, page=page, dismissed_codes=DISMISSED_CODES)
+def _show_dead_letters(request: PageRequest) -> Response:
+    name = request.path["name"]
+    criteria = Filter(status=Status.FAILED, provider=name, outbox=EVENTS)
+    with request.console.database.connection() as connection:
+        page = list_messages(connection, criteria, limit=_PAGE_SIZE, after=request.query.get("after"))
+    return request.page("destination.html", name=name, page=page, dismissed_codes=DISMISSED_CODES)
 
 
-def _act(question: Question) -> Response:
-    form = question.form
+def _submit_action(request: PageRequest) -> Response:
+    form = request.form
     action = _ACTIONS.get(form.get("action", ""))
     if action is None:
-        raise UsageError("action", "there is none of this name", f"Give one of {', '.join(_ACTIONS)}")
-    id_ = message_id(form.get("id", ""))
+        raise UsageError("action", "unknown action", f"Use one of {', '.join(_ACTIONS)}")
+    id_ = parse_message_id(form.get("id", ""))
     # The page lists dead letters only. Skipping by id alone would cancel an event that has since been requeued.
-    wanted = Filter(status=Status.FAILED, outbox=EVENTS) if action is SKIP else None
-    with question.console.database.connection() as connection:
-        act(
+    criteria = Filter(status=Status.FAILED, outbox=EVENTS) if action is SKIP else None
+    with request.console.database.connection() as connection:
+        apply_action(
             connection,
             action,
             id_,
-            by=question.asked.user.name,
+            by=request.auth.user.name,
             reason=form.get("reason", ""),
             outbox=EVENTS,
-            wanted=wanted,
+            criteria=criteria,
         )
-    return question.go_to(question.url, f"The event is {action.done}.")
+    return request.redirect(request.url, f"The event was {action.done}.")

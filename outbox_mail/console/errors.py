@@ -1,4 +1,4 @@
-"""What a person is told when something went wrong."""
+"""Convert exceptions to HTTP statuses and user-facing messages."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ from outbox_mail.errors import (
 )
 
 
-def status_of(error: Exception) -> int:
-    """The HTTP status of what went wrong."""
+def get_http_status(error: Exception) -> int:
+    """Return the HTTP status for an exception."""
     for kind, status in ((UsageError, 400), (NotFoundError, 404), (DatabaseUnavailableError, 503), (RefusedError, 409)):
         if isinstance(error, kind):
             return status
     return 503
 
 
-def problem_of(error: Exception) -> str:
-    """What a person reads of it. The driver's own words name hosts and users."""
+def describe_error(error: Exception) -> str:
+    """Return a user-facing message. Driver messages are withheld because they name hosts and users."""
     if isinstance(error, DatabaseUnavailableError | psycopg.OperationalError) and not is_not_migrated(error):
-        return "The database does not answer. See why: outbox-mail doctor"
+        return "The database is not responding. Run outbox-mail doctor for details"
     if isinstance(error, psycopg.Error):
         if is_not_migrated(error):
-            return f"The database has not the tables of this version. {RUN_MIGRATE}"
+            return RUN_MIGRATE
         if isinstance(error, psycopg.errors.InsufficientPrivilege):
-            return "The console's login may not do this. Run again what outbox-mail migrate --roles prints"
-        return f"The database refused the question ({error.sqlstate}). See why: outbox-mail status"
+            return "The console's database role lacks a privilege. Reapply the SQL from outbox-mail migrate --roles"
+        return f"The database rejected the query ({error.sqlstate}). Run outbox-mail status for details"
     return str(error)

@@ -1,4 +1,4 @@
-"""How often one address, and how often all, may be wrong about a user's password."""
+"""Rate limits for failed logins, per client address and per user."""
 
 from __future__ import annotations
 
@@ -6,46 +6,46 @@ import time
 from collections import Counter
 from typing import Final
 
-MOST_WRONG: Final = 10
-MOST_WRONG_FOR_USER: Final = 30
+MAX_FAILURES: Final = 10
+MAX_FAILURES_PER_USER: Final = 30
 PERIOD_SECONDS: Final = 60
-_KEPT_CHARS: Final = 100
+_MAX_NAME_LENGTH: Final = 100
 
 
-class Guesses:
-    """Wrong passwords, forgotten together every minute.
+class LoginThrottle:
+    """Counts failed logins and resets the counts every minute. Per process and not thread-safe.
 
-    Each user's are counted apart, because behind a proxy all have one address. ``shared``: any name will do with one of
-    the passwords, so each guess may be at that one. Of this process alone, and not safe to use from several threads.
+    Users are counted separately, because behind a proxy they share an address. With ``shared``, one password works for
+    any name, so all attempts from an address count together.
     """
 
     def __init__(self, *, shared: bool = False) -> None:
         self._shared = shared
-        self._wrong: Counter[tuple[str, str]] = Counter()
+        self._failures: Counter[tuple[str, str]] = Counter()
         self._since = time.monotonic()
 
     def add(self, address: str, user: str) -> None:
-        """One more that is wrong, or not found to be right yet."""
-        self._wrong.update(self._keys(address, user))
+        """Count an attempt that has failed or is not verified yet."""
+        self._failures.update(self._keys(address, user))
 
-    def take_back(self, address: str, user: str) -> None:
-        """It was right."""
-        self._wrong.subtract(self._keys(address, user))
+    def record_success(self, address: str, user: str) -> None:
+        """Stop counting an attempt that turned out to be successful."""
+        self._failures.subtract(self._keys(address, user))
 
-    def too_many(self, address: str, user: str) -> bool:
-        """Whether the address has to wait for the next minute before it may be this user."""
-        return self._counts(address, user)[0] >= MOST_WRONG
+    def is_address_blocked(self, address: str, user: str) -> bool:
+        """Return whether this address has reached the limit for this user."""
+        return self._counts(address, user)[0] >= MAX_FAILURES
 
-    def too_many_for(self, user: str) -> bool:
-        """Whether so many guessed this user's password, from whatever addresses, that nobody may just now."""
-        return bool(user) and self._counts("", user)[1] >= MOST_WRONG_FOR_USER
+    def is_user_blocked(self, user: str) -> bool:
+        """Return whether this user has reached the limit across all addresses."""
+        return bool(user) and self._counts("", user)[1] >= MAX_FAILURES_PER_USER
 
     def _counts(self, address: str, user: str) -> list[int]:
         if time.monotonic() - self._since >= PERIOD_SECONDS:
-            self._wrong.clear()
+            self._failures.clear()
             self._since = time.monotonic()
-        return [self._wrong[key] for key in self._keys(address, user)]
+        return [self._failures[key] for key in self._keys(address, user)]
 
     def _keys(self, address: str, user: str) -> list[tuple[str, str]]:
-        user = user[:_KEPT_CHARS]
+        user = user[:_MAX_NAME_LENGTH]
         return [(f"from {address}", "" if self._shared else user), ("from all", user)]

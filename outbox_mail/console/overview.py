@@ -1,4 +1,4 @@
-"""What the page tells, in one reading."""
+"""Read and cache the data for the overview page."""
 
 from __future__ import annotations
 
@@ -14,63 +14,63 @@ import psycopg
 from psycopg import Connection
 
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.staging_safeguards import staging_of
-from outbox_mail.operations.health import Verdict, verdict
-from outbox_mail.operations.holds.pause_resume import Hold, unnamed
+from outbox_mail.mail.staging_safeguards import load_staging
+from outbox_mail.operations.health import HealthSummary, assess_health
+from outbox_mail.operations.holds.pause_resume import Hold, redact_hold
 from outbox_mail.operations.messages.actions import DISCARDED
-from outbox_mail.operations.status.overview import Overview, newest_failed, overview
+from outbox_mail.operations.status.overview import Overview, list_recent_failures, read_overview
 from outbox_mail.operations.status.processes import Process
-from outbox_mail.operations.status.providers import NamedProvider, Way, providers
+from outbox_mail.operations.status.providers import ProviderStatus, RouteDescription, describe_providers
 from outbox_mail.outbox.db.connections import open_session
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.settings import Settings
 
-DEAD_LETTERS: Final = 20
-_LOOKED_THROUGH: Final = 200
+MAX_DEAD_LETTERS: Final = 20
+_MAX_FAILURES_SCANNED: Final = 200
 _CONNECT_SECONDS: Final = 5
-_ANSWER_SECONDS: Final = 15
-_FRESH_SECONDS: Final = 2.0
+_RESPONSE_TIMEOUT_SECONDS: Final = 15
+_CACHE_SECONDS: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class Mode:
-    """Whether real people get this mail, by the word of the workers that send it."""
+class DeliveryMode:
+    """Whether the workers report running in production or staging mode."""
 
     production: bool
-    """Some worker at least sends to those whom the mail is for."""
+    """True if at least one worker sends to the real recipients."""
     rules: Sequence[str]
-    """Of the workers that are not in production."""
+    """The staging rules of the other workers."""
     workers: int
-    """Who said so; when nobody is at work, the settings of this process did."""
+    """The number of live workers. If 0, the mode comes from the console's own settings."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
-    """As much of a FAILED message as is nobody's secret."""
+    """The fields of a FAILED message that contain no personal data."""
 
     id: UUID
     template: str
-    """Or the kind of another channel's message."""
+    """The template name, or the message type for other channels."""
     error_code: str
     failed_at: datetime
 
 
 @dataclass(frozen=True, slots=True)
-class State:
-    """One reading."""
+class OverviewState:
+    """A snapshot of the data on the overview page."""
 
-    mode: Mode
-    verdict: Verdict
+    mode: DeliveryMode
+    verdict: HealthSummary
     overview: Overview
-    providers: Sequence[NamedProvider]
-    routes: Sequence[Way]
+    providers: Sequence[ProviderStatus]
+    routes: Sequence[RouteDescription]
     dead_letters: Sequence[DeadLetter]
-    """The newest, without those that somebody discarded."""
+    """The newest dead letters, excluding discarded ones."""
     stale_seconds: float
-    """A process without progress for longer is not at work."""
+    """The heartbeat age above which a process is stale."""
 
     def as_json(self) -> dict[str, Any]:
-        """As ``status`` and ``providers`` tell it, with the mode and the dead letters."""
+        """Return the JSON of the ``status`` and ``providers`` commands, plus the mode and dead letters."""
         return {
             "mode": self.mode,
             "verdict": self.verdict,
@@ -81,35 +81,35 @@ class State:
         }
 
 
-class Reader:
-    """Asks the database for one page at a time, and tells it to all who want it within two seconds.
+class OverviewReader:
+    """Reads the overview one request at a time and caches it for two seconds.
 
-    It keeps its session: a new one plans every question anew, which costs more than the answers.
+    The connection is reused, because planning the queries again costs more than running them.
     """
 
     def __init__(self, settings: Settings, outbox: Outbox = MAIL) -> None:
         self._settings, self._outbox = settings, outbox
         self._lock = threading.Lock()
         self._session: Connection[Any] | None = None
-        self._last: State | Exception | None = None
+        self._last: OverviewState | Exception | None = None
         self._read_at = 0.0
 
-    def __call__(self, within_seconds: float = _FRESH_SECONDS) -> State:
-        """What was read so lately, else what is read now. Raises what the driver raises, or ``OutboxMailError``."""
+    def __call__(self, within_seconds: float = _CACHE_SECONDS) -> OverviewState:
+        """Return the cached state, refreshing it if it is too old. Raises driver errors or ``OutboxMailError``."""
         with self._lock:
             if isinstance(self._last, Exception):
-                within_seconds = min(within_seconds, _FRESH_SECONDS)
+                within_seconds = min(within_seconds, _CACHE_SECONDS)
             if self._last is None or time.monotonic() - self._read_at > within_seconds:
                 try:
-                    self._last = self._ask()
-                except Exception as error:  # noqa: BLE001 - for all who wait, or each would wait anew for a silent server
+                    self._last = self._query()
+                except Exception as error:  # noqa: BLE001 - cached, so that waiting requests do not each time out
                     self._last = error
                 self._read_at = time.monotonic()
             if isinstance(self._last, Exception):
                 raise self._last.with_traceback(None)
             return self._last
 
-    def _ask(self) -> State:
+    def _query(self) -> OverviewState:
         if self._session is not None:
             try:
                 return _read(self._session, self._settings, self._outbox)
@@ -119,41 +119,43 @@ class Reader:
         url = self._settings.database_url.get_secret_value()
         self._session = None
         self._session = open_session(
-            url, part="console", connect_seconds=_CONNECT_SECONDS, answer_seconds=_ANSWER_SECONDS
+            url, part="console", connect_seconds=_CONNECT_SECONDS, response_timeout_seconds=_RESPONSE_TIMEOUT_SECONDS
         )
         return _read(self._session, self._settings, self._outbox)
 
 
-def _read(connection: Connection[Any], settings: Settings, outbox: Outbox) -> State:
-    judged = verdict(connection, settings)
-    found = overview(connection, outbox)
-    found = replace(found, holds=[unnamed(hold, outbox) for hold in without_answers(found.holds)])
-    named, ways = providers(connection, settings) if outbox is MAIL else ([], [])
-    named = [replace(one, holds=without_answers(one.holds)) for one in named]
-    failed = newest_failed(connection, outbox, limit=_LOOKED_THROUGH)
+def _read(connection: Connection[Any], settings: Settings, outbox: Outbox) -> OverviewState:
+    health = assess_health(connection, settings)
+    found = read_overview(connection, outbox)
+    found = replace(found, holds=[redact_hold(hold, outbox) for hold in redact_provider_responses(found.holds)])
+    providers, routes = describe_providers(connection, settings) if outbox is MAIL else ([], [])
+    providers = [replace(provider, holds=redact_provider_responses(provider.holds)) for provider in providers]
+    failed = list_recent_failures(connection, outbox, limit=_MAX_FAILURES_SCANNED)
     letters = [DeadLetter(*letter) for letter in failed if letter.error_code != DISCARDED]
-    return State(
-        _mode(found.processes, settings),
-        judged,
+    return OverviewState(
+        _detect_mode(found.processes, settings),
+        health,
         found,
-        named,
-        ways,
-        letters[:DEAD_LETTERS],
+        providers,
+        routes,
+        letters[:MAX_DEAD_LETTERS],
         settings.health_stale_seconds,
     )
 
 
-def without_answers(holds: Sequence[Hold]) -> list[Hold]:
-    """With the code of a provider's failure alone: its answer may repeat the address that it was about."""
+def redact_provider_responses(holds: Sequence[Hold]) -> list[Hold]:
+    """Replace circuit breaker reasons with error codes, because a provider's response may contain an address."""
     return [replace(hold, reason=hold.error_code or "") if hold.kind == "breaker" else hold for hold in holds]
 
 
-def _mode(processes: Sequence[Process], settings: Settings) -> Mode:
-    at_work = [
+def _detect_mode(processes: Sequence[Process], settings: Settings) -> DeliveryMode:
+    worker_rules = [
         process.staging
         for process in processes
         if process.kind == "worker" and process.idle_seconds <= settings.health_stale_seconds
     ]
-    own = staging_of(settings)
-    said = set(at_work or [own.rule if own else None])
-    return Mode(production=None in said, rules=sorted(rule for rule in said if rule), workers=len(at_work))
+    own = load_staging(settings)
+    rules = set(worker_rules or [own.rule if own else None])
+    return DeliveryMode(
+        production=None in rules, rules=sorted(rule for rule in rules if rule), workers=len(worker_rules)
+    )

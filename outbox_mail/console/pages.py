@@ -1,4 +1,4 @@
-"""How every page is made: who may open it, its frame, and what it says when its question can't be answered."""
+"""Shared page handling: role checks, rendering and error pages."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Route
 
-from outbox_mail.console.auth import Asked
-from outbox_mail.console.bulk_jobs import Runs, Selection
-from outbox_mail.console.errors import problem_of, status_of
-from outbox_mail.console.overview import Mode, Reader
-from outbox_mail.console.token_store import Kept
+from outbox_mail.console.auth import AuthContext
+from outbox_mail.console.bulk_jobs import BulkJobRunner, Selection
+from outbox_mail.console.errors import describe_error, get_http_status
+from outbox_mail.console.overview import DeliveryMode, OverviewReader
+from outbox_mail.console.token_store import TokenStore
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.database_source import DatabaseShelf
@@ -38,14 +38,14 @@ from outbox_mail.telemetry.escape import safe
 REFRESH_SECONDS: Final = 15
 _MODE_SECONDS: Final = 60.0
 _UNAVAILABLE: Final = 503
-_MOST_SHOWN: Final = 100
-_MOST_COUNTED: Final = 30
+_MAX_PREVIEWS: Final = 100
+_MAX_SELECTIONS: Final = 30
 FOLDER: Final = Path(__file__).with_name("pages")
 
 
 @dataclass(frozen=True, slots=True)
-class Link:
-    """A page of the navigation."""
+class NavigationLink:
+    """An entry in the navigation bar."""
 
     path: str
     title: str
@@ -53,200 +53,199 @@ class Link:
 
 
 NAVIGATION: Final = (
-    Link("/", "Overview"),
-    Link("/messages", "Messages", Role.SUPPORT),
-    Link("/failures", "Failures"),
-    Link("/holds", "Pauses"),
-    Link("/providers", "Providers"),
-    Link("/charts", "Charts"),
-    Link("/templates", "Templates"),
-    Link("/journal", "Journal"),
+    NavigationLink("/", "Overview"),
+    NavigationLink("/messages", "Messages", Role.SUPPORT),
+    NavigationLink("/failures", "Failures"),
+    NavigationLink("/holds", "Pauses"),
+    NavigationLink("/providers", "Providers"),
+    NavigationLink("/charts", "Charts"),
+    NavigationLink("/templates", "Templates"),
+    NavigationLink("/journal", "Audit log"),
 )
 
 
 @dataclass(slots=True)
-class Refused:
-    """A form that was not done. Its page is shown again, with the reason and with what was typed."""
+class RejectedForm:
+    """A rejected form submission, used to redisplay the form with its values and the error."""
 
     path: str = ""
     form: dict[str, str] = field(default_factory=dict)
     status: int = 200
     problem: str = ""
-    """Empty: none was refused."""
-    said: bool = False
-    """Whether the form itself tells the problem. It may have gone from its page meanwhile."""
+    """The error message; empty if no form was rejected."""
+    error_shown: bool = False
+    """Whether the error was rendered inside the form, which may no longer be on the page."""
 
-    def typed_into(self, paths: Sequence[str], hidden: Mapping[str, str]) -> Mapping[str, str]:
-        """What was typed into the form that is sent to one of ``paths`` with these ``hidden`` fields.
+    def get_submitted_values(self, paths: Sequence[str], hidden: Mapping[str, str]) -> Mapping[str, str]:
+        """Return the submitted values if the rejected form matches ``paths`` and ``hidden``.
 
-        Nothing, if another one was refused. What is missing is an empty text.
+        Otherwise the mapping is empty. Missing fields read as empty strings.
         """
         if self.path not in paths or not hidden.items() <= self.form.items():
             return defaultdict(str)
-        self.said = bool(self.form)
+        self.error_shown = bool(self.form)
         return defaultdict(str, self.form)
 
 
-class Question:
-    """A request, and all that answering it needs."""
+class PageRequest:
+    """A page request, with its user, form data and response helpers."""
 
-    def __init__(self, console: Console, request: Request) -> None:
+    def __init__(self, console: Console, http_request: Request) -> None:
         self.console = console
-        self.asked: Asked = request.state.asked
-        self.query: Mapping[str, str] = request.query_params
-        self.path: Mapping[str, Any] = request.path_params
-        self.url = request.url.path
+        self.auth: AuthContext = http_request.state.auth
+        self.query: Mapping[str, str] = http_request.query_params
+        self.path: Mapping[str, Any] = http_request.path_params
+        self.url = http_request.url.path
         self.top = "../" * (self.url.count("/") - 1) or "./"
-        """From this page to the overview. All links begin so: the console may stand below a path of another site."""
-        self.refused = Refused()
+        """The relative path to the console root. All links use it, so the console works under any URL prefix."""
+        self.refused = RejectedForm()
 
     @property
     def form(self) -> Mapping[str, str]:
-        """What was typed."""
-        return self.asked.form
+        """The submitted form fields."""
+        return self.auth.form
 
     def refuse(self, status: int, problem: str) -> None:
-        """The page that is shown next has the form that led here."""
-        typed = self.form
-        if not typed:
-            # It was a search, which would fail again.
-            typed = self.console.searches.find(self.query.get("search", "")) or self.query
+        """Record that the form was rejected, so that the next render shows it again."""
+        submitted = self.form
+        if not submitted:
+            # Clear the search query, which would fail again.
+            submitted = self.console.searches.find(self.query.get("search", "")) or self.query
             self.query = {}
-        self.refused = Refused(self.url, dict(typed), status, problem)
+        self.refused = RejectedForm(self.url, dict(submitted), status, problem)
 
     def page(self, template: str, status: int = 200, **values: Any) -> Response:
-        """An HTML page; ``values`` are its template's."""
+        """Render a template with ``values`` as its context."""
         return self.console.render(self, template, status, **values)
 
-    def go_to(self, path: str, told: str = "", **query: str) -> Response:
-        """Open another page, which says first what was done. ``path`` begins with ``/``, as in ``route``."""
-        if told:
-            query["told"] = self.console.told.keep(told)
-        place = self.top + path[1:]
-        return RedirectResponse(f"{place}?{urlencode(query)}" if query else place, 303)
+    def redirect(self, path: str, notice: str = "", **query: str) -> Response:
+        """Redirect to ``path``, which starts with ``/``, and show an optional notice there."""
+        if notice:
+            query["told"] = self.console.notices.put(notice)
+        location = self.top + path[1:]
+        return RedirectResponse(f"{location}?{urlencode(query)}" if query else location, 303)
 
 
-Answer = Callable[[Question], Response]
+View = Callable[[PageRequest], Response]
 
 
 class Console:
-    """What all pages share."""
+    """State and services shared by all pages."""
 
-    def __init__(self, settings: Settings, read: Reader, database: Database) -> None:
+    def __init__(self, settings: Settings, read: OverviewReader, database: Database) -> None:
         self.settings, self.read, self.database = settings, read, database
-        self.told: Kept[str] = Kept()
-        self.searches: Kept[Mapping[str, str]] = Kept()
-        self.shown: Kept[str] = Kept(most=_MOST_SHOWN)
-        """Bodies of mails, for the frames of pages."""
-        self.counted: Kept[Selection] = Kept(most=_MOST_COUNTED)
-        """The messages of a dry run, for acting on these alone."""
-        self.runs = Runs(settings.database_url.get_secret_value())
+        self.notices: TokenStore[str] = TokenStore()
+        self.searches: TokenStore[Mapping[str, str]] = TokenStore()
+        self.previews: TokenStore[str] = TokenStore(max_entries=_MAX_PREVIEWS)
+        """Email bodies for preview iframes."""
+        self.counted: TokenStore[Selection] = TokenStore(max_entries=_MAX_SELECTIONS)
+        """The selections shown on confirmation pages, so that an action affects only those messages."""
+        self.runs = BulkJobRunner(settings.database_url.get_secret_value())
         self._pages = Environment(
             loader=FileSystemLoader(FOLDER),
             autoescape=True,
             undefined=StrictUndefined,
-            # Escaping keeps rows from being markup; this keeps them from turning or hiding the text around them.
+            # Autoescaping blocks markup; this also blocks control characters that reorder or hide text.
             finalize=lambda value: value if isinstance(value, Markup) else safe(value),
             trim_blocks=True,
             lstrip_blocks=True,
         )
-        told = (
-            formatting.ago,
-            formatting.when,
-            formatting.dated,
-            formatting.number,
-            formatting.pending,
-            formatting.counted,
-            formatting.subject,
-            listed,
-            merged,
-        )
-        self._pages.filters |= {word.__name__: word for word in told}
+        self._pages.filters |= {
+            "ago": formatting.format_age,
+            "when": formatting.format_time,
+            "dated": formatting.format_time_with_zone,
+            "number": formatting.format_row_count,
+            "pending": formatting.format_pending_counts,
+            "counted": formatting.format_capped_count,
+            "subject": formatting.format_audit_subject,
+            "listed": format_list,
+            "merged": merge_query,
+        }
 
     @cached_property
     def templates(self) -> Templates:
-        """Those of the settings. Raises ``ConfigurationError`` when a folder is not there."""
+        """The configured templates. Raises ``ConfigurationError`` if a directory does not exist."""
         places = open_places(self.settings.templates, DatabaseShelf(self.database.connection))
         return Templates(places, default_locale=self.settings.default_locale)
 
     def route(
         self,
         path: str,
-        answer: Answer,
+        view: View,
         *,
         needs: Role = Role.VIEWER,
         methods: Sequence[str] = ("GET",),
-        form_on: Answer | None = None,
+        form_view: View | None = None,
     ) -> Route:
-        """``path``, for those whose role is enough. A plain function runs in a thread: the driver waits.
+        """Build a route that requires the role ``needs``. The view runs in a thread because the driver blocks.
 
-        ``form_on`` answers with the page that has the form. It is shown again where the form, or a search, is refused.
+        ``form_view`` renders the page with the form again if a submission or search is rejected.
         """
 
-        def ask(request: Request) -> Response:
-            question = Question(self, request)
-            formatting.SHOWN_IN.set(_zone(request.cookies.get("zone", "")))
-            if not question.asked.user.role.may(needs):
-                problem = f"Your role is {question.asked.user.role}; this needs {needs}."
-                return question.page("problem.html", 403, problem=problem, again={})
+        def endpoint(http_request: Request) -> Response:
+            request = PageRequest(self, http_request)
+            formatting.DISPLAY_TIMEZONE.set(_parse_zone_cookie(http_request.cookies.get("zone", "")))
+            if not request.auth.user.role.includes(needs):
+                problem = f"Your role is {request.auth.user.role}; this page requires {needs}."
+                return request.page("problem.html", 403, problem=problem, again={})
             try:
-                return answer(question)
+                return view(request)
             except (OutboxMailError, psycopg.Error) as error:
-                status, problem = status_of(error), problem_of(error)
-            is_away = status == _UNAVAILABLE
-            if form_on is not None and not is_away:
+                status, problem = get_http_status(error), describe_error(error)
+            is_unavailable = status == _UNAVAILABLE
+            if form_view is not None and not is_unavailable:
                 with suppress(OutboxMailError, psycopg.Error):
-                    question.refuse(status, problem)
-                    return form_on(question)
-                question.refused = Refused()
-            return question.page("problem.html", status, problem=problem, again=question.form if is_away else {})
+                    request.refuse(status, problem)
+                    return form_view(request)
+                request.refused = RejectedForm()
+            return request.page("problem.html", status, problem=problem, again=request.form if is_unavailable else {})
 
-        return Route(path, ask, methods=list(methods))
+        return Route(path, endpoint, methods=list(methods))
 
-    def render(self, question: Question, template: str, status: int, **values: Any) -> Response:
-        """An HTML page with the frame of all."""
-        user = question.asked.user
+    def render(self, request: PageRequest, template: str, status: int, **values: Any) -> Response:
+        """Render a template with the context that the base layout needs."""
+        user = request.auth.user
         html = self._pages.get_template(template).render(
             user=user,
-            csrf=question.asked.csrf,
-            navigation=[link for link in NAVIGATION if user.role.may(link.needs)],
-            here=question.url,
-            top=question.top,
-            told=None if question.refused.problem else self.told.find(question.query.get("told", "")),
-            refused=question.refused,
-            mode=self._mode(),
-            under_way=self.runs.under_way() if user.role.may(Role.OPERATOR) else {},
-            may_support=user.role.may(Role.SUPPORT),
-            may_operate=user.role.may(Role.OPERATOR),
+            csrf=request.auth.csrf,
+            navigation=[link for link in NAVIGATION if user.role.includes(link.needs)],
+            here=request.url,
+            top=request.top,
+            notice=None if request.refused.problem else self.notices.find(request.query.get("told", "")),
+            refused=request.refused,
+            mode=self._read_mode(),
+            under_way=self.runs.list_running() if user.role.includes(Role.OPERATOR) else {},
+            may_support=user.role.includes(Role.SUPPORT),
+            may_operate=user.role.includes(Role.OPERATOR),
             refresh_seconds=REFRESH_SECONDS,
-            zone=formatting.SHOWN_IN.get(),
+            zone=formatting.DISPLAY_TIMEZONE.get(),
             **values,
         )
-        return HTMLResponse(html, question.refused.status if question.refused.problem else status)
+        return HTMLResponse(html, request.refused.status if request.refused.problem else status)
 
-    def _mode(self) -> Mode | None:
-        """Whether real people get this mail, which every page says. None: the database does not answer."""
+    def _read_mode(self) -> DeliveryMode | None:
+        """Return the delivery mode shown on every page, or None if the database is unavailable."""
         try:
             return self.read(_MODE_SECONDS).mode
         except (OutboxMailError, psycopg.Error):
             return None
 
 
-def _zone(name: str) -> tzinfo:
-    """That of the browser, by what ``page.js`` left in a cookie; UTC for a browser without scripts."""
+def _parse_zone_cookie(name: str) -> tzinfo:
+    """Return the browser's time zone from the cookie set by ``page.js``, defaulting to UTC."""
     try:
         return ZoneInfo(name) if name else UTC
     except (ValueError, OSError, ZoneInfoNotFoundError):
         return UTC
 
 
-def listed(value: object) -> str:
-    """Several values for people."""
+def format_list(value: object) -> str:
+    """Format a list or mapping as comma-separated text."""
     if isinstance(value, Mapping):
-        return ", ".join(f"{name} {listed(one)}" for name, one in value.items())
-    return ", ".join(map(listed, value)) if isinstance(value, list | tuple) else str(value)
+        return ", ".join(f"{name} {format_list(item)}" for name, item in value.items())
+    return ", ".join(map(format_list, value)) if isinstance(value, list | tuple) else str(value)
 
 
-def merged(query: Mapping[str, str], **more: str) -> dict[str, str]:
-    """A link's query with something added."""
+def merge_query(query: Mapping[str, str], **more: str) -> dict[str, str]:
+    """Return a copy of ``query`` with additional parameters."""
     return {**query, **more}

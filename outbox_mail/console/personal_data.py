@@ -1,4 +1,4 @@
-"""All that is known of a person: to hand it out, or to erase it."""
+"""Pages for exporting and erasing a person's data."""
 
 from __future__ import annotations
 
@@ -9,79 +9,81 @@ from psycopg import Connection
 from starlette.responses import Response
 from starlette.routing import Route
 
-from outbox_mail.console.pages import Console, Question
-from outbox_mail.console.search_filters import filter_of, kept, typed
+from outbox_mail.console.pages import Console, PageRequest
+from outbox_mail.console.search_filters import build_filter, encode_search, read_search_fields
 from outbox_mail.errors import UsageError
 from outbox_mail.operations.auth.console_roles import Role
-from outbox_mail.operations.formatting import one_line_json
+from outbox_mail.operations.formatting import format_json
 from outbox_mail.operations.privacy import personal_data
-from outbox_mail.operations.privacy.leftover_files import advice
+from outbox_mail.operations.privacy.leftover_files import format_leftover_notice
 from outbox_mail.outbox.db.connections import open_session
 
 
-def routes(console: Console) -> list[Route]:
-    """Its pages."""
+def build_routes(console: Console) -> list[Route]:
+    """Return the routes for personal data search, export and erasure."""
     return [
-        console.route("/person", _person, needs=Role.OPERATOR, form_on=_person),
-        console.route("/person", _search, needs=Role.OPERATOR, methods=["POST"], form_on=_person),
-        console.route("/person/data.{kind}", _data, needs=Role.OPERATOR),
-        console.route("/person/erase", _erase, needs=Role.OPERATOR, methods=["POST"], form_on=_person),
+        console.route("/person", _show_person, needs=Role.OPERATOR, form_view=_show_person),
+        console.route("/person", _search, needs=Role.OPERATOR, methods=["POST"], form_view=_show_person),
+        console.route("/person/data.{kind}", _download_export, needs=Role.OPERATOR),
+        console.route("/person/erase", _erase, needs=Role.OPERATOR, methods=["POST"], form_view=_show_person),
     ]
 
 
-def _session(question: Question) -> Connection[Any]:
-    """One of its own: where upkeep has not made all mail searchable yet, reading all of it takes minutes."""
-    return open_session(question.console.settings.database_url.get_secret_value(), part="console", connect_seconds=5)
+def _open_connection(request: PageRequest) -> Connection[Any]:
+    """Open a dedicated connection, because a search can take minutes while the index is incomplete."""
+    return open_session(request.console.settings.database_url.get_secret_value(), part="console", connect_seconds=5)
 
 
-def _search(question: Question) -> Response:
-    if not question.form.get("to", "").strip():
-        raise UsageError("address", "it is missing", "Write the whole address: ada@example.com")
-    return question.go_to("/person", **kept(question, {name: question.form.get(name, "") for name in ("to", "entity")}))
-
-
-def _person(question: Question) -> Response:
-    fields = typed(question)
-    ids = None
-    if fields:
-        with _session(question) as connection:
-            ids = personal_data.find(connection, fields["to"], filter_of(fields).entity)
-    return question.page(
-        "person.html",
-        fields={"to": "", "entity": ""} | fields | question.refused.form,
-        ids=ids,
-        search=question.query.get("search", ""),
+def _search(request: PageRequest) -> Response:
+    if not request.form.get("to", "").strip():
+        raise UsageError("address", "is required", "Enter a full address, such as ada@example.com")
+    return request.redirect(
+        "/person", **encode_search(request, {name: request.form.get(name, "") for name in ("to", "entity")})
     )
 
 
-def _data(question: Question) -> Response:
-    fields = typed(question)
-    entity = filter_of(fields).entity
-    with _session(question) as connection:
-        ids = personal_data.find(connection, fields["to"], entity)
-        data: Mapping[str, Any] = personal_data.export(
-            connection, fields["to"], ids, question.console.settings, entity=entity
+def _show_person(request: PageRequest) -> Response:
+    fields = read_search_fields(request)
+    ids = None
+    if fields:
+        with _open_connection(request) as connection:
+            ids = personal_data.find_person_messages(connection, fields["to"], build_filter(fields).entity)
+    return request.page(
+        "person.html",
+        fields={"to": "", "entity": ""} | fields | request.refused.form,
+        ids=ids,
+        search=request.query.get("search", ""),
+    )
+
+
+def _download_export(request: PageRequest) -> Response:
+    fields = read_search_fields(request)
+    entity = build_filter(fields).entity
+    with _open_connection(request) as connection:
+        ids = personal_data.find_person_messages(connection, fields["to"], entity)
+        data: Mapping[str, Any] = personal_data.export_personal_data(
+            connection, fields["to"], ids, request.console.settings, entity=entity
         )
-    as_json = question.path["kind"] == "json"
+    as_json = request.path["kind"] == "json"
     return Response(
-        one_line_json(data) if as_json else "\n".join(personal_data.readable(data)) + "\n",
+        format_json(data) if as_json else "\n".join(personal_data.format_export(data)) + "\n",
         media_type="application/json" if as_json else "text/plain",
         headers={"Content-Disposition": f"attachment; filename=person.{'json' if as_json else 'txt'}"},
     )
 
 
-def _erase(question: Question) -> Response:
-    fields = typed(question)
-    entity = filter_of(fields).entity
-    with _session(question) as connection:
-        receipt = personal_data.erase(
+def _erase(request: PageRequest) -> Response:
+    fields = read_search_fields(request)
+    entity = build_filter(fields).entity
+    with _open_connection(request) as connection:
+        receipt = personal_data.erase_personal_data(
             connection,
             fields["to"],
-            personal_data.find(connection, fields["to"], entity),
+            personal_data.find_person_messages(connection, fields["to"], entity),
             entity=entity,
-            by=question.asked.user.name,
-            reason=question.form.get("reason", ""),
-            listed_in=question.console.settings.erasure_list,
-            owned_stores=question.console.settings.owned_stores,
+            by=request.auth.user.name,
+            reason=request.form.get("reason", ""),
+            erasure_log_path=request.console.settings.erasure_list,
+            owned_stores=request.console.settings.owned_stores,
         )
-    return question.page("receipt.html", receipt=receipt, files=advice(receipt.files_left))
+    return request.page("receipt.html", receipt=receipt, files=format_leftover_notice(receipt.files_left))

@@ -1,4 +1,4 @@
-"""Templates: what there is, how it looks, and which version is sent."""
+"""Pages for listing, previewing and activating templates."""
 
 from __future__ import annotations
 
@@ -9,54 +9,56 @@ from psycopg import Connection
 from starlette.responses import Response
 from starlette.routing import Route
 
-from outbox_mail.console.messages import body_of
-from outbox_mail.console.pages import Console, Question
+from outbox_mail.console.messages import store_email_body
+from outbox_mail.console.pages import Console, PageRequest
 from outbox_mail.errors import NotFoundError, TemplateError, UsageError
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.snapshots import read, used_versions
 from outbox_mail.mail.templates.sources import DATABASE, AnyPath, open_places
 from outbox_mail.operations.auth.console_roles import Role
-from outbox_mail.operations.filters import message_id
-from outbox_mail.operations.messages.sent_content import as_kept
-from outbox_mail.operations.preview import standalone_html, wanted_sample
-from outbox_mail.operations.templates.versions import activate, history, list_active, with_version
+from outbox_mail.operations.filters import parse_message_id
+from outbox_mail.operations.messages.sent_content import build_snapshot_templates
+from outbox_mail.operations.preview import build_sample_preview, build_standalone_html
+from outbox_mail.operations.templates.versions import activate, list_active, list_versions, load_with_version
 
 
-def routes(console: Console) -> list[Route]:
-    """Its pages."""
+def build_routes(console: Console) -> list[Route]:
+    """Return the routes for the template pages."""
     return [
-        console.route("/templates", _list),
-        console.route("/templates/{name:path}", _template),
-        console.route("/templates/{name:path}", _activate, needs=Role.OPERATOR, methods=["POST"], form_on=_template),
+        console.route("/templates", _list_templates),
+        console.route("/templates/{name:path}", _show_template),
+        console.route(
+            "/templates/{name:path}", _activate, needs=Role.OPERATOR, methods=["POST"], form_view=_show_template
+        ),
     ]
 
 
-def _list(question: Question) -> Response:
-    with question.console.database.connection() as connection:
+def _list_templates(request: PageRequest) -> Response:
+    with request.console.database.connection() as connection:
         stored = {version.name: version for version in list_active(connection)}
-    return question.page("templates.html", names=question.console.templates.names(), stored=stored)
+    return request.page("templates.html", names=request.console.templates.names(), stored=stored)
 
 
-def _template(question: Question) -> Response:
-    """How it looks: as it is sent, or in another version."""
-    name, console, version = question.path["name"], question.console, question.query.get("version", "")
-    shown = console.templates
+def _show_template(request: PageRequest) -> Response:
+    """Render a preview of the active or requested version of a template."""
+    name, console, version = request.path["name"], request.console, request.query.get("version", "")
+    templates = console.templates
     with console.database.connection() as connection:
         try:
-            versions = history(connection, name)
+            versions = list_versions(connection, name)
         except NotFoundError:
             versions = []
         if version:
-            shown = _in_version(question, connection, name, version)
+            templates = _load_version(request, connection, name, version)
         used = [] if versions else used_versions(connection, name)
-    sample, locale = question.query.get("sample") or None, question.query.get("locale") or None
+    sample, locale = request.query.get("sample") or None, request.query.get("locale") or None
     samples, locales, content, problem = [], [], None, ""
     try:
-        samples, locales = list(shown.manifest(name).samples), list(shown.locales(name))
-        content = wanted_sample(shown, name, sample, locale=locale).rendered(shown)
+        samples, locales = list(templates.manifest(name).samples), list(templates.locales(name))
+        content = build_sample_preview(templates, name, sample, locale=locale).rendered(templates)
     except TemplateError as error:
         problem = error.without_requeue
-    return question.page(
+    return request.page(
         "template.html",
         name=name,
         versions=versions,
@@ -66,50 +68,50 @@ def _template(question: Question) -> Response:
         locales=locales,
         chosen={"sample": sample or "", "locale": locale or ""},
         content=content,
-        frame=body_of(question, standalone_html(content), content.text) if content else None,
+        frame=store_email_body(request, build_standalone_html(content), content.text) if content else None,
         problem=problem,
     )
 
 
-def _in_version(question: Question, connection: Connection[Any], name: str, version: str) -> Templates:
-    """By its number in the database, or by the id of what mails were made of."""
+def _load_version(request: PageRequest, connection: Connection[Any], name: str, version: str) -> Templates:
+    """Load a template by stored version number or by snapshot id."""
     if version.isdecimal():
-        return with_version(
+        return load_with_version(
             connection,
             name,
-            _number(version),
-            default_locale=question.console.settings.default_locale,
-            others=_folders(question),
+            _parse_version(version),
+            default_locale=request.console.settings.default_locale,
+            others=_open_file_sources(request),
         )
-    kept = read(connection, message_id(version))
-    if kept is None or kept.template != name:
-        raise NotFoundError(f"No mail of {name} was sent with this version, or retention has removed it")
-    return as_kept(kept)
+    snapshot = read(connection, parse_message_id(version))
+    if snapshot is None or snapshot.template != name:
+        raise NotFoundError(f"No {name} email was sent with this version, or retention has removed it")
+    return build_snapshot_templates(snapshot)
 
 
-def _activate(question: Question) -> Response:
-    name, form = question.path["name"], question.form
-    version = _number(form.get("version", ""))
-    with question.console.database.connection() as connection:
+def _activate(request: PageRequest) -> Response:
+    name, form = request.path["name"], request.form
+    version = _parse_version(form.get("version", ""))
+    with request.console.database.connection() as connection:
         done = activate(
             connection,
             name,
             version,
-            by=question.asked.user.name,
+            by=request.auth.user.name,
             reason=form.get("reason", ""),
-            others=_folders(question),
+            others=_open_file_sources(request),
         )
-    said = "is sent from now on" if done.changed else "was active already"
-    return question.go_to(question.url, f"Version {version} of {name} {said}.")
+    outcome = "is now active" if done.changed else "was already active"
+    return request.redirect(request.url, f"Version {version} of {name} {outcome}.")
 
 
-def _number(text: str) -> int:
+def _parse_version(text: str) -> int:
     if not (text.isdecimal() and len(text) < 10):
-        raise UsageError("version", "it is no number of one", "Choose one of the list")
+        raise UsageError("version", "must be a version number", "Choose one from the list")
     return int(text)
 
 
-def _folders(question: Question) -> Sequence[AnyPath]:
-    """The places beside the database: layouts may come from there."""
-    folders = [place for place in question.console.settings.templates if place != DATABASE]
+def _open_file_sources(request: PageRequest) -> Sequence[AnyPath]:
+    """Open the template sources other than the database, which may provide layouts."""
+    folders = [location for location in request.console.settings.templates if location != DATABASE]
     return open_places(folders) if folders else ()

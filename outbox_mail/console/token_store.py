@@ -1,4 +1,4 @@
-"""What pages keep for each other, so that nobody's address stands in a URL, a browser's history or a proxy's log."""
+"""Server-side storage that keeps personal data out of URLs, browser history and proxy logs."""
 
 from __future__ import annotations
 
@@ -7,36 +7,36 @@ import threading
 import time
 from typing import Final, Generic, TypeVar
 
-KEPT_SECONDS: Final = 3600
-MOST_KEPT: Final = 1000
+TTL_SECONDS: Final = 3600
+MAX_ENTRIES: Final = 1000
 T = TypeVar("T")
 
 
-class Kept(Generic[T]):
-    """Values under random names: for an hour, and the newest ``most``. Safe for threads."""
+class TokenStore(Generic[T]):
+    """A thread-safe store that keeps the newest ``max_entries`` values under random tokens for an hour."""
 
-    def __init__(self, most: int = MOST_KEPT) -> None:
-        self._most = most
+    def __init__(self, max_entries: int = MAX_ENTRIES) -> None:
+        self._max_entries = max_entries
         self._values: dict[str, tuple[float, T]] = {}
         self._lock = threading.Lock()
 
-    def keep(self, value: T) -> str:
-        """The name under which it is found."""
-        name, now = secrets.token_urlsafe(16), time.monotonic()
+    def put(self, value: T) -> str:
+        """Store a value and return its token."""
+        token, now = secrets.token_urlsafe(16), time.monotonic()
         with self._lock:
-            self._values[name] = (now, value)
-            while len(self._values) > self._most:
+            self._values[token] = (now, value)
+            while len(self._values) > self._max_entries:
                 del self._values[next(iter(self._values))]
-        return name
+        return token
 
-    def find(self, name: str) -> T | None:
-        """None: there is none of that name any more."""
+    def find(self, token: str) -> T | None:
+        """Return the value for a token, or None if it is unknown or has expired."""
         with self._lock:
-            kept_at, value = self._values.get(name, (0.0, None))
-        return value if time.monotonic() - kept_at < KEPT_SECONDS else None
+            stored_at, value = self._values.get(token, (0.0, None))
+        return value if time.monotonic() - stored_at < TTL_SECONDS else None
 
-    def pop(self, name: str) -> T | None:
+    def pop(self, token: str) -> T | None:
         """Remove and return a value, so that only one caller gets it."""
-        value = self.find(name)
+        value = self.find(token)
         with self._lock:
-            return value if self._values.pop(name, None) else None
+            return value if self._values.pop(token, None) else None

@@ -1,4 +1,4 @@
-"""Django's mail goes through the outbox. Needs the extra ``django``."""
+"""Send Django's email through the outbox. Requires the ``django`` extra."""
 
 from typing import TYPE_CHECKING, Any
 
@@ -9,7 +9,7 @@ __all__ = ["EmailBackend"]
 
 
 def __getattr__(name: str) -> Any:
-    """``EmailBackend`` when it is asked for: workers name this package as a place of templates, and have no Django."""
+    """Import ``EmailBackend`` lazily, because workers without Django use this package as a template source."""
     if name != "EmailBackend":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from outbox_mail.django.email_backend import EmailBackend  # noqa: PLC0415

@@ -1,4 +1,4 @@
-"""The app that ``INSTALLED_APPS`` names as ``outbox_mail.django``."""
+"""App configuration. Add ``outbox_mail.django`` to ``INSTALLED_APPS``."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from outbox_mail.django.checks import check_settings
 
 
 class OutboxMailConfig(AppConfig):
-    """Makes the outbox's tables by ``manage.py migrate``."""
+    """The Django app that provides the outbox migrations, admin and system checks."""
 
     name = "outbox_mail.django"
     label = "outbox_mail"
@@ -17,5 +17,5 @@ class OutboxMailConfig(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
-        """Django calls it once, when all apps are loaded."""
+        """Register the system checks."""
         register(check_settings)

@@ -1,4 +1,4 @@
-"""What ``manage.py`` says of a project's settings before a mail meets them."""
+"""Django system checks for the outbox settings."""
 
 from __future__ import annotations
 
@@ -8,49 +8,49 @@ from django.conf import settings
 from django.core import checks
 from django.db import connections
 
-from outbox_mail.django.database import outbox_alias
+from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.attachments.storage_ref import StorageRef
-from outbox_mail.mail.secrets.keys import keys_of_producer
+from outbox_mail.mail.secrets.keys import load_producer_keys
 
 
 def check_settings(**_: Any) -> list[checks.CheckMessage]:
-    """Warnings alone: a project that starts with such settings goes on starting."""
-    return [*_database(), *_attachment_store(), *_keys()]
+    """Check the settings. Problems are reported as warnings, so they never prevent startup."""
+    return [*_check_database(), *_check_attachment_store(), *_check_keys()]
 
 
-def _database() -> list[checks.CheckMessage]:
-    alias = outbox_alias()
+def _check_database() -> list[checks.CheckMessage]:
+    alias = get_outbox_alias()
     if alias not in connections:
-        problem, hint = f"DATABASES has no {alias!r}.", f"There are: {', '.join(connections)}."
+        problem, hint = f"DATABASES has no {alias!r}.", f"Available aliases: {', '.join(connections)}."
         return [checks.Warning(f"OUTBOX_MAIL_DATABASE: {problem}", hint, id="outbox_mail.W001")]
     connection = connections[alias]
-    # Tests have another backend, and may have another database.
+    # Tests use a different email backend and may use a different database.
     if connection.vendor == "postgresql" or settings.EMAIL_BACKEND != "outbox_mail.django.EmailBackend":
         return []
     return [
         checks.Warning(
-            f"No mail can be sent: the outbox lives in PostgreSQL, and {alias!r} is {connection.display_name}.",
-            "Make it a PostgreSQL in DATABASES, or name the alias of one in OUTBOX_MAIL_DATABASE.",
+            f"Cannot send email: the outbox requires PostgreSQL, but {alias!r} is {connection.display_name}.",
+            "Use PostgreSQL for this database, or set OUTBOX_MAIL_DATABASE to a PostgreSQL alias.",
             id="outbox_mail.W002",
         )
     ]
 
 
-def _attachment_store() -> list[checks.CheckMessage]:
+def _check_attachment_store() -> list[checks.CheckMessage]:
     store = getattr(settings, "OUTBOX_MAIL_ATTACHMENT_STORE", None)
     try:
         if store:
             StorageRef.parse(store)
     except ValueError as problem:
-        hint = "Name a folder, such as 'file:///srv/mail-files'."
+        hint = "Use a directory URL, such as 'file:///srv/mail-files'."
         return [checks.Warning(f"OUTBOX_MAIL_ATTACHMENT_STORE: {problem}.", hint, id="outbox_mail.W003")]
     return []
 
 
-def _keys() -> list[checks.CheckMessage]:
+def _check_keys() -> list[checks.CheckMessage]:
     try:
-        keys_of_producer()
+        load_producer_keys()
     except ConfigurationError as problem:
-        return [checks.Warning(f"No mail can be sent: {problem}", id="outbox_mail.W004")]
+        return [checks.Warning(f"Cannot send email: {problem}", id="outbox_mail.W004")]
     return []

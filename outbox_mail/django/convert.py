@@ -1,4 +1,4 @@
-"""From Django's ``EmailMessage`` to a message of the outbox that has the same parts."""
+"""Convert Django's ``EmailMessage`` to an outbox message with the same MIME parts."""
 
 from __future__ import annotations
 
@@ -20,64 +20,66 @@ from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.attachments.reference import Attachment
 from outbox_mail.mail.headers import is_message_id
 from outbox_mail.mail.request import MessageRequest
-from outbox_mail.mail.secrets.keys import keys_of_producer
+from outbox_mail.mail.secrets.keys import load_producer_keys
 from outbox_mail.mail.templates.names import READY_MADE
 
 ROW_BYTES: Final = 900_000
-"""Larger mails stand in files. A row takes 1,000,000 bytes, its addresses and headers among them."""
+"""Larger emails are stored in files. A row holds 1,000,000 bytes, including addresses and headers."""
 
 _BASE64_GROWTH: Final = 4 / 3
 _CONTENT_FIELD: Final = re.compile(rb"^Content-[^:\n]+:[^\n]*\n(?:[ \t][^\n]*\n)*", re.IGNORECASE | re.MULTILINE)
 
 
-def request_of(message: EmailMessage, store: str | None) -> MessageRequest:
-    """What to enqueue for ``message``. A mail that is too large for a row is written into ``store``.
+def convert_email_message(message: EmailMessage, store: str | None) -> MessageRequest:
+    """Build the enqueue request for ``message``, writing it to ``store`` if it is too large for a row.
 
-    Raises ``InvalidRequestError`` that names the field, ``AttachmentError`` when the store can't be written, and
-    whatever Django raises for a mail that it can't compose, such as ``BadHeaderError``.
+    Raises ``InvalidRequestError`` for an invalid field and ``AttachmentError`` if the store is not writable. Django's
+    own errors, such as ``BadHeaderError``, propagate.
     """
-    # First of all: Django's own checks, with its own errors.
-    content = _content(message)
+    # Serialize first, so that Django's own validation errors take precedence.
+    content = _serialize_body(message)
     headers = {str(name): str(value) for name, value in message.extra_headers.items()}
     own = {name.lower(): headers.pop(name) for name in list(headers) if name.lower() in _ARGUMENTS}
     parameters: dict[str, Any] = {"subject": str(message.subject)}
     if "message-id" in own:
         if not is_message_id(own["message-id"].strip()):
             raise InvalidRequestError(
-                "headers['Message-ID']", "it is none", "Write it as email.utils.make_msgid does, or leave it out"
+                "headers['Message-ID']",
+                "is not a valid Message-ID",
+                "Generate it with email.utils.make_msgid, or omit it",
             )
         parameters["message_id"] = own["message-id"].strip()
     request = MessageRequest(
         template=READY_MADE,
         parameters=parameters,
         sender=own.get("from", str(message.from_email)),
-        to=_addresses(message.to),
-        cc=_addresses(message.cc),
-        bcc=_addresses(message.bcc),
-        reply_to=getaddresses([own["reply-to"]]) if "reply-to" in own else _addresses(message.reply_to),
+        to=_convert_addresses(message.to),
+        cc=_convert_addresses(message.cc),
+        bcc=_convert_addresses(message.bcc),
+        reply_to=getaddresses([own["reply-to"]]) if "reply-to" in own else _convert_addresses(message.reply_to),
         headers=headers,
     )
     if len(content) <= ROW_BYTES:
         parameters["content"] = content.decode("ascii")
     else:
-        request["attachments"] = _stored(content, store)
-    if keys_of_producer() is not None:
-        # A link in it may reset a password.
+        request["attachments"] = _store_content(content, store)
+    if load_producer_keys() is not None:
+        # The content may contain secrets, such as a password reset link.
         request["sensitive"] = [name for name in ("subject", "content") if name in parameters]
     return request
 
 
 _ARGUMENTS: Final = frozenset({"from", "reply-to", "message-id"})
-"""Header fields that Django takes among the others and the outbox does not."""
+"""Headers that Django accepts in ``extra_headers`` but the outbox takes as separate arguments."""
 
 
-def _addresses(addresses: Any) -> list[str]:
+def _convert_addresses(addresses: Any) -> list[str]:
     return [str(address) for address in addresses if address]
 
 
-def _content(message: EmailMessage) -> bytes:
-    """Its parts in 7 bits, below their ``Content-…`` fields. The other fields are for the worker to write."""
-    # Parsed anew: Django's own classes would write 8 bits again.
+def _serialize_body(message: EmailMessage) -> bytes:
+    """Serialize the body and its ``Content-*`` headers as 7-bit MIME. The worker adds the other headers."""
+    # Reparse it, because Django's MIME classes would emit 8-bit data again.
     mail = message_from_bytes(message.message().as_bytes())
     for part in mail.walk():
         payload = part.get_payload()
@@ -100,18 +102,18 @@ def _encode(part: Message) -> None:
         part["Content-Transfer-Encoding"] = "quoted-printable"
 
 
-def _stored(content: bytes, store: str | None) -> list[Attachment]:
+def _store_content(content: bytes, store: str | None) -> list[Attachment]:
     if len(content) > MAX_MAIL_BYTES:
         raise InvalidRequestError(
-            "attachments", f"the mail has {len(content)} bytes", f"Use {MAX_MAIL_BYTES} at most, or send links"
+            "attachments", f"the email is {len(content)} bytes", f"Reduce it to {MAX_MAIL_BYTES} bytes, or send links"
         )
     if store is None:
         raise InvalidRequestError(
             "attachments",
-            f"the mail has {len(content)} bytes",
-            f"Use {ROW_BYTES} at most, or name a folder for larger ones in OUTBOX_MAIL_ATTACHMENT_STORE",
+            f"the email is {len(content)} bytes",
+            f"Reduce it to {ROW_BYTES} bytes, or set OUTBOX_MAIL_ATTACHMENT_STORE to a directory for large emails",
         )
-    # A worker takes no larger file, though a larger mail.
+    # Split the content, because the worker's per-file limit is lower than its per-email limit.
     return [
         Attachment.from_bytes(content[start : start + MAX_ATTACHMENT_BYTES], filename="mail.mime", store=store)
         for start in range(0, len(content), MAX_ATTACHMENT_BYTES)

@@ -1,4 +1,4 @@
-"""Which of a project's databases has the outbox, and how other programs reach it."""
+"""Locate the Django database that holds the outbox."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from django.db import DEFAULT_DB_ALIAS, connections
 _LIBPQ: Final = {"HOST": "host", "PORT": "port", "USER": "user", "PASSWORD": "password"}
 
 
-def outbox_alias() -> str:
-    """The alias of the database that has the outbox."""
+def get_outbox_alias() -> str:
+    """Return the alias of the outbox database."""
     return str(getattr(settings, "OUTBOX_MAIL_DATABASE", DEFAULT_DB_ALIAS))
 
 
-def outbox_url() -> str:
-    """That database as ``OUTBOX_MAIL_DATABASE_URL`` wants it, with those of its ``OPTIONS`` that libpq knows."""
+def build_outbox_url() -> str:
+    """Build an ``OUTBOX_MAIL_DATABASE_URL`` from Django's settings, including the ``OPTIONS`` that libpq supports."""
     from psycopg.pq import Conninfo  # noqa: PLC0415 - other drivers need no URL
 
-    described: Mapping[str, Any] = connections[outbox_alias()].settings_dict
+    config: Mapping[str, Any] = connections[get_outbox_alias()].settings_dict
     known = {option.keyword.decode() for option in Conninfo.get_defaults()}
-    options = {name: value for name, value in described.get("OPTIONS", {}).items() if name in known}
-    options |= {theirs: described[ours] for ours, theirs in _LIBPQ.items() if described.get(ours)}
-    return f"postgresql:///{quote(str(described['NAME'] or ''), safe='')}?{urlencode(options, quote_via=quote)}"
+    options = {name: value for name, value in config.get("OPTIONS", {}).items() if name in known}
+    options |= {libpq_key: config[django_key] for django_key, libpq_key in _LIBPQ.items() if config.get(django_key)}
+    return f"postgresql:///{quote(str(config['NAME'] or ''), safe='')}?{urlencode(options, quote_via=quote)}"

@@ -1,4 +1,4 @@
-"""``EMAIL_BACKEND = "outbox_mail.django.EmailBackend"``: what Django sends is written into the outbox."""
+"""The Django email backend. Enable it with ``EMAIL_BACKEND = "outbox_mail.django.EmailBackend"``."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from django.core.mail import EmailMessage
 from django.core.mail.backends.base import BaseEmailBackend
 from django.db import DatabaseError, connections, transaction
 
-from outbox_mail.django.convert import request_of
-from outbox_mail.django.database import outbox_alias
+from outbox_mail.django.convert import convert_email_message
+from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
-from outbox_mail.mail.request import checked_row
+from outbox_mail.mail.request import build_message_row
 from outbox_mail.outbox.write.rows import write_rows
 
 
 class EmailBackend(BaseEmailBackend):
-    """Writes each mail into the outbox, in the current transaction of the database that has it.
+    """Enqueues each email in the current transaction of the outbox database.
 
-    ``using`` is that database's alias, else the setting ``OUTBOX_MAIL_DATABASE``, else ``default``.
-    ``attachment_store`` takes mails that are too large for a row, else the setting ``OUTBOX_MAIL_ATTACHMENT_STORE``.
+    ``using`` is the database alias; it defaults to the ``OUTBOX_MAIL_DATABASE`` setting, then to ``default``.
+    ``attachment_store`` holds emails too large for a row; it defaults to ``OUTBOX_MAIL_ATTACHMENT_STORE``.
     """
 
     def __init__(
@@ -34,24 +34,23 @@ class EmailBackend(BaseEmailBackend):
         attachment_store: str | None = None,
         **kwargs: Any,
     ) -> None:
-        """``kwargs`` are what Django passes to every backend, such as a user name for the mail server."""
+        """Configure the backend. ``kwargs`` accepts Django's generic options, such as an SMTP user name."""
         super().__init__(fail_silently=fail_silently, **kwargs)
-        self.using = using or outbox_alias()
+        self.using = using or get_outbox_alias()
         self.attachment_store = attachment_store or getattr(settings, "OUTBOX_MAIL_ATTACHMENT_STORE", None) or None
 
     def send_messages(self, email_messages: Sequence[EmailMessage]) -> int:
-        """Ask for the mails, all by one statement; returns how many will be sent.
+        """Enqueue the emails in one statement and return how many were enqueued.
 
-        Raises ``InvalidRequestError`` that names the field which the outbox can't take, before anything is written; the
-        database's errors pass through. With ``fail_silently`` such a mail is left out, and the transaction stays usable
-        after an error of the database.
+        An invalid field raises ``InvalidRequestError`` before anything is written, and database errors propagate. With
+        ``fail_silently``, invalid emails are skipped and the transaction stays usable after a database error.
         """
         rows = []
         for message in email_messages:
             if not message.recipients():
                 continue
             try:
-                rows.append(checked_row(request_of(message, self.attachment_store)))
+                rows.append(build_message_row(convert_email_message(message, self.attachment_store)))
             except OutboxMailError:
                 if not self.fail_silently:
                     raise

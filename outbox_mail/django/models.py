@@ -1,7 +1,7 @@
-"""The outbox's tables as Django sees them.
+"""Django models for the outbox tables.
 
-Django migrates them as if they were its own, or ``TransactionTestCase`` would leave their rows to the next test. That
-is also why tables have a model that nobody asks. A model has the columns that people look at, and no others.
+The models are managed, and exist even for tables that are never queried, so that ``TransactionTestCase`` flushes them
+between tests. They declare only the columns needed for display.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ from django.db import models
 
 
 class Message(models.Model):
-    """An e-mail. Write one by ``enqueue`` or Django's own mail functions, never by this model."""
+    """An email. Create one with ``enqueue`` or Django's email functions, never through this model."""
 
     id = models.UUIDField(primary_key=True)
     status = models.TextField()
     template = models.TextField()
-    # An array, and read as a list. Django's field for these would want its app for PostgreSQL installed.
+    # An array column, read as a list. ArrayField would require django.contrib.postgres.
     to = models.TextField()
     priority = models.SmallIntegerField()
     created_at = models.DateTimeField()
@@ -34,7 +34,7 @@ class Message(models.Model):
 
 
 class Attempt(models.Model):
-    """A failed attempt to send an e-mail."""
+    """A failed attempt to send an email."""
 
     class Meta:
         db_table = "email_attempts"
@@ -52,7 +52,7 @@ class Event(models.Model):
 
 
 class EventDelivery(models.Model):
-    """An event on its way to one destination."""
+    """The delivery of an event to one destination."""
 
     id = models.UUIDField(primary_key=True)
 
@@ -70,7 +70,7 @@ class EventAttempt(models.Model):
 
 
 class InboxEntry(models.Model):
-    """An event that a consumer has taken in."""
+    """An event that a consumer has processed."""
 
     event_id = models.TextField(primary_key=True)
 

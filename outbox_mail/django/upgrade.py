@@ -1,4 +1,4 @@
-"""The outbox's own migrations as operations of Django's."""
+"""Run the outbox's Alembic revisions as Django migration operations."""
 
 from __future__ import annotations
 
@@ -11,31 +11,35 @@ from alembic.config import Config
 from django.db.migrations import RunPython
 
 from outbox_mail.constants import VERSION_TABLE
-from outbox_mail.django.database import outbox_alias
+from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.operations.migrate import LOCK_TIMEOUT_SECONDS
-from outbox_mail.operations.schema.revisions import migrations_folder
+from outbox_mail.operations.schema.revisions import find_migrations_folder
 
 _OWN_TRANSACTION: Final = re.compile(r"^(?:BEGIN|COMMIT);$", re.MULTILINE)
 
 
 def upgrade_to(version: str, *, since: str = "base") -> RunPython:
-    """Bring the outbox's tables from the version ``since`` to ``version``, by the SQL of ``outbox-mail migrate``.
+    """Return an irreversible operation that upgrades the outbox tables from ``since`` to ``version``.
 
-    Does nothing where that command has done it, and in databases that don't have the outbox. There is no way back. A
-    change that waits for a table's lock gives up soon, since the producers would queue behind it.
+    It runs the same SQL as ``outbox-mail migrate``, skipping databases that are already upgraded or do not hold the
+    outbox. A short lock timeout keeps producers from queueing behind it.
     """
 
     def run(_apps: Any, schema_editor: Any) -> None:
         connection = schema_editor.connection
-        if connection.alias != outbox_alias() or connection.vendor != "postgresql" or _version(connection) >= version:
+        if (
+            connection.alias != get_outbox_alias()
+            or connection.vendor != "postgresql"
+            or _read_version(connection) >= version
+        ):
             return
         schema_editor.execute(f"SET LOCAL lock_timeout = '{LOCK_TIMEOUT_SECONDS}s'", None)
-        schema_editor.execute(_sql(f"{since}:{version}"), None)
+        schema_editor.execute(_upgrade_sql(f"{since}:{version}"), None)
 
     return RunPython(run)
 
 
-def _version(connection: Any) -> str:
+def _read_version(connection: Any) -> str:
     with connection.cursor() as cursor:
         cursor.execute("SELECT to_regclass(%s)::text", [VERSION_TABLE])
         if cursor.fetchone()[0] is None:
@@ -44,10 +48,10 @@ def _version(connection: Any) -> str:
         return str(cursor.fetchone()[0] or "")
 
 
-def _sql(revisions: str) -> str:
+def _upgrade_sql(revisions: str) -> str:
     output = StringIO()
     config = Config(output_buffer=output)
     # Alembic reads % in options as interpolation.
-    config.set_main_option("script_location", str(migrations_folder()).replace("%", "%%"))
+    config.set_main_option("script_location", str(find_migrations_folder()).replace("%", "%%"))
     command.upgrade(config, revisions, sql=True)
     return _OWN_TRANSACTION.sub("", output.getvalue())

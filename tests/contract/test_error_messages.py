@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
@@ -15,7 +16,7 @@ from outbox_mail.mail.attachments.deserialize import refs_from_json
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.compose import LoadedAttachment, RenderedContent, compose
 from outbox_mail.mail.compose.dkim import Dkim
-from outbox_mail.mail.compose.prerendered import ready_made_content
+from outbox_mail.mail.compose.prerendered import parse_prerendered_content
 from outbox_mail.mail.sender_domains import SenderDomains
 from outbox_mail.mail.templates import Templates
 from outbox_mail.testing.sample_rows import claimed_message
@@ -26,21 +27,9 @@ CLASSES: Final = {
     "invalid_default_sender": ErrorClass.OPERATOR,
     "template_unreadable": ErrorClass.UNAVAILABLE,
 }
-ADVICE: Final = (
-    "requeue",
-    "Mend",
-    "Make ",
-    "Use ",
-    "Write",
-    "Put ",
-    "Send a link",
-    "Add ",
-    "Check",
-    "Start",
-    "Refer",
-    "Look",
-    "Bring",
-    "Copy",
+REMEDY: Final = re.compile(
+    r"\b([Rr]equeue|must|Add|Check|Configure|Copy|Correct|Create|Deploy|Fix|Increase|Install|Make|Move|Pass|Provide|Put"
+    r"|Raise|Reduce|Refer|Remove|Rename|Replace|Restore|Send a link|Set|Shorten|Split|Start|Use|Write)\b"
 )
 
 
@@ -113,11 +102,11 @@ CASES: Final[list[tuple[str, Callable[[Path], object], tuple[str, ...]]]] = [
         ("'ORDER_CONFIRMED'", "2001", "subject.txt"),
     ),
     ("empty_content", composing(RenderedContent("S", None, None)), ("'ORDER_CONFIRMED'", "body.txt", "requeue")),
-    ("invalid_content", lambda _: ready_made_content({"subject": "S"}, ()), ("parameters.content", "requeue")),
+    ("invalid_content", lambda _: parse_prerendered_content({"subject": "S"}, ()), ("parameters.content", "requeue")),
     (
         "invalid_content",
-        lambda _: ready_made_content({"subject": "S", "content": "Bcc: a@x.test\n\nt"}, ()),
-        ("parameters.content", "Content-… fields alone"),
+        lambda _: parse_prerendered_content({"subject": "S", "content": "Bcc: a@x.test\n\nt"}, ()),
+        ("parameters.content", "only Content-… headers"),
     ),
     ("invalid_date", composing(created_at=datetime(2026, 1, 1)), ("created_at, send_at", "zone", "requeue")),  # noqa: DTZ001 - on purpose
     ("dkim_key_missing", composing(dkim=Dkim((), refuse_others=True)), ("sender", "x.test", "OUTBOX_MAIL_DKIM_KEYS")),
@@ -143,7 +132,7 @@ CASES: Final[list[tuple[str, Callable[[Path], object], tuple[str, ...]]]] = [
     ("attachment_missing", loading("b.pdf"), ("'invoice.pdf'", "/files/b.pdf", "requeue")),
     ("attachment_too_large", loading(max_file_bytes=4), ("'invoice.pdf'", "5 bytes", "max_attachment_bytes")),
     ("attachment_too_large", loading(max_mail_bytes=4), ("'invoice.pdf'", "5 bytes", "max_mail_bytes")),
-    ("attachment_store_unavailable", loading(gone=True), ("file://", "files", "folder is not there", "Make it")),
+    ("attachment_store_unavailable", loading(gone=True), ("file://", "files", "folder does not exist", "Create it")),
     ("attachment_store_unavailable", loading(timeout_seconds=0), ("'invoice.pdf'", "/files/a.pdf", "slow store")),
     ("template_not_found", rendering("OTHER"), ("'OTHER'", "subject.txt", "/templates", "requeue")),
     ("template_not_found", rendering("ODRER"), ("'ODRER'", "Did you mean ORDER?")),
@@ -157,7 +146,7 @@ CASES: Final[list[tuple[str, Callable[[Path], object], tuple[str, ...]]]] = [
     ("template_error", rendering(subject_txt="{# #}"), ("'ORDER'", "subject.txt")),
     ("template_error", rendering(subject_txt=""), ("'ORDER'", "subject.txt", "Write one")),
     ("template_error", rendering(body_txt=""), ("'ORDER'", "body.html", "body.txt", "Write one")),
-    ("template_error", rendering(template_toml="x ="), ("'ORDER'", "template.toml", "Mend")),
+    ("template_error", rendering(template_toml="x ="), ("'ORDER'", "template.toml", "Fix")),
     ("template_error", rendering(body_txt="{% include 'no.txt' %}"), ("'ORDER'", "body.txt", "no.txt", "requeue")),
     (
         "parameter_missing",
@@ -187,7 +176,7 @@ def test_an_error_says_where_what_and_what_to_do(
     assert isinstance(error, (ComposeError, AttachmentError, TemplateError))
     text = str(error)
     assert [word for word in words if word not in text] == []
-    assert any(word in text for word in (*ADVICE, "Pass")), text
+    assert REMEDY.search(text), text
     assert text.isprintable()
     assert error.error_class is CLASSES.get(code, ErrorClass.PERMANENT)
 

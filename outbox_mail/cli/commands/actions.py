@@ -11,11 +11,19 @@ import typer
 
 from outbox_mail.cli import options
 from outbox_mail.cli.output import console, messages, print_json, safe, table
-from outbox_mail.cli.parsing import channel, database, entity, moment, recipients, setting, who
+from outbox_mail.cli.parsing import (
+    connect_database,
+    get_channel,
+    get_operator_name,
+    parse_entity,
+    parse_recipients,
+    parse_time,
+    read_setting,
+)
 from outbox_mail.cli.progress import Progress
-from outbox_mail.cli.suggestions import doubt_filter
+from outbox_mail.cli.suggestions import warn_unknown_filter_names
 from outbox_mail.errors import OutboxMailError, UsageError
-from outbox_mail.operations.formatting import counted
+from outbox_mail.operations.formatting import format_capped_count
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -27,15 +35,15 @@ if TYPE_CHECKING:
     from outbox_mail.operations.filters import Filter
     from outbox_mail.operations.messages.actions import Action
 
-Ids = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="Messages by id, instead of a filter.")]
-Most = Annotated[int, typer.Option("--limit", help="How many of those that the filter finds, at most; oldest first.")]
+Ids = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="Message ids. Use either ids or filters.")]
+Limit = Annotated[int, typer.Option("--limit", help="Maximum number of matching messages to change, oldest first.")]
 
 
 def requeue(
     ids: Ids = None,
     *,
-    reason: options.ReasonToAct = None,
-    by: options.By = None,
+    reason: options.ActionReason = None,
+    by: options.OperatorName = None,
     template: options.Template = None,
     tag: options.Tag = None,
     to: options.Addresses = None,
@@ -45,9 +53,9 @@ def requeue(
     since: options.Since = None,
     until: options.Until = None,
     failed_since: options.FailedSince = None,
-    limit: Most = 100,
+    limit: Limit = 100,
     rate: options.Rate = None,
-    first: options.First = False,
+    first: options.CanaryFirst = False,
     dry_run: options.DryRun = False,
     yes: options.Yes = False,
     json: options.Json = False,
@@ -55,13 +63,13 @@ def requeue(
     """Send FAILED messages again, by id or by filter.
 
     Each becomes PENDING with a fresh set of attempts, due now or at its send_at if that is later. Addresses that were
-    accepted are not mailed again.
+    accepted are not sent the email again.
 
     A filter leaves out cancelled, discarded and skipped messages. Select those by id or with --error-code.
     """
     from outbox_mail.operations.messages.actions import REQUEUE
 
-    wanted = filter_of(
+    criteria = build_filter(
         template=template,
         tag=tag,
         to=to,
@@ -72,15 +80,15 @@ def requeue(
         until=until,
         failed_since=failed_since,
     )
-    how = How(limit, rate, first=first, dry_run=dry_run, yes=yes, json=json)
-    do(REQUEUE, ids or [], wanted, how, by=by, reason=reason)
+    bulk_options = BulkOptions(limit, rate, first=first, dry_run=dry_run, yes=yes, json=json)
+    run_action(REQUEUE, ids or [], criteria, bulk_options, by=by, reason=reason)
 
 
 def cancel(
     ids: Ids = None,
     *,
-    reason: options.ReasonToAct = None,
-    by: options.By = None,
+    reason: options.ActionReason = None,
+    by: options.OperatorName = None,
     template: options.Template = None,
     tag: options.Tag = None,
     to: options.Addresses = None,
@@ -89,16 +97,19 @@ def cancel(
     entity_: options.Entity = None,
     since: options.Since = None,
     until: options.Until = None,
-    limit: Most = 100,
+    limit: Limit = 100,
     rate: options.Rate = None,
     dry_run: options.DryRun = False,
     yes: options.Yes = False,
     json: options.Json = False,
 ) -> None:
-    """Don't send PENDING messages: they end FAILED, coded cancelled. What is being sent can't be called back."""
+    """Cancel PENDING messages.
+
+    They become FAILED with the code cancelled. Messages that are already being sent cannot be cancelled.
+    """
     from outbox_mail.operations.messages.actions import CANCEL
 
-    wanted = filter_of(
+    criteria = build_filter(
         template=template,
         tag=tag,
         to=to,
@@ -108,15 +119,15 @@ def cancel(
         since=since,
         until=until,
     )
-    how = How(limit, rate, dry_run=dry_run, yes=yes, json=json)
-    do(CANCEL, ids or [], wanted, how, by=by, reason=reason)
+    bulk_options = BulkOptions(limit, rate, dry_run=dry_run, yes=yes, json=json)
+    run_action(CANCEL, ids or [], criteria, bulk_options, by=by, reason=reason)
 
 
 def discard(
     ids: Ids = None,
     *,
-    reason: options.ReasonToAct = None,
-    by: options.By = None,
+    reason: options.ActionReason = None,
+    by: options.OperatorName = None,
     template: options.Template = None,
     tag: options.Tag = None,
     to: options.Addresses = None,
@@ -126,19 +137,19 @@ def discard(
     since: options.Since = None,
     until: options.Until = None,
     failed_since: options.FailedSince = None,
-    limit: Most = 100,
+    limit: Limit = 100,
     rate: options.Rate = None,
     dry_run: options.DryRun = False,
     yes: options.Yes = False,
     json: options.Json = False,
 ) -> None:
-    """Put FAILED messages aside: seen, and not to be sent.
+    """Mark FAILED messages as reviewed and not to be sent.
 
-    They stay FAILED, coded discarded, with what they failed of behind your reason, until retention removes them.
+    They stay FAILED with the code discarded until retention deletes them. The original error is kept after your reason.
     """
     from outbox_mail.operations.messages.actions import DISCARD
 
-    wanted = filter_of(
+    criteria = build_filter(
         template=template,
         tag=tag,
         to=to,
@@ -149,8 +160,8 @@ def discard(
         until=until,
         failed_since=failed_since,
     )
-    how = How(limit, rate, dry_run=dry_run, yes=yes, json=json)
-    do(DISCARD, ids or [], wanted, how, by=by, reason=reason)
+    bulk_options = BulkOptions(limit, rate, dry_run=dry_run, yes=yes, json=json)
+    run_action(DISCARD, ids or [], criteria, bulk_options, by=by, reason=reason)
 
 
 def erase(
@@ -158,89 +169,99 @@ def erase(
     *,
     to: options.Addresses = None,
     entity_: options.Entity = None,
-    again: Annotated[
-        bool, typer.Option("--again", help="All that was erased and has come back, because a backup was restored.")
-    ] = False,
+    again: Annotated[bool, typer.Option("--again", help="Reapply earlier erasures after restoring a backup.")] = False,
     lists: Annotated[
         list[Path] | None,
-        typer.Option("--list", help="With --again: a list of erasures, or an exported history; may be repeated."),
+        typer.Option("--list", help="With --again: an erasure log or exported audit log. May be repeated."),
     ] = None,
-    by: options.By = None,
-    reason: options.Why = None,
+    by: options.OperatorName = None,
+    reason: options.OptionalReason = None,
     yes: options.Yes = False,
     json: options.Json = False,
 ) -> None:
-    """Remove finished messages for good, with their failed attempts and archived copies, before retention does.
+    """Permanently delete finished messages, for example for a GDPR request.
 
-    For a person who wants their data gone. PENDING and SENDING messages stay, and are told: cancel them first. With
-    --to the whole table is read: seconds for each million messages.
+    Failed attempts and archived copies are deleted too. PENDING and SENDING messages are kept and reported: cancel them
+    first. --to scans the whole table, which takes seconds per million messages.
 
-    --again also cancels and removes PENDING ones. Where an erasure broke off, they stay and are told. It knows of
-    erasures by the journal, by the file that OUTBOX_MAIL_ERASURE_LIST names, and by each --list.
+    --again reads earlier erasures from the audit log, OUTBOX_MAIL_ERASURE_LIST and each --list. It also cancels and
+    deletes PENDING messages, unless the original erasure was interrupted, in which case it reports them.
     """
     if again or lists:
         if ids or to or entity_ or not again:
-            raise UsageError("--again", "it goes with --list, and with no messages of your choice", "See --help")
-        _erase_again(lists or [], by=who(by), yes=yes, json=json)
+            raise UsageError(
+                "--again", "is required by --list and cannot be combined with ids or filters", "See --help"
+            )
+        _erase_again(lists or [], by=get_operator_name(by), yes=yes, json=json)
         return
-    from outbox_mail.operations.filters import message_id
+    from outbox_mail.operations.filters import parse_message_id
     from outbox_mail.operations.privacy import erasure
-    from outbox_mail.operations.privacy.leftover_files import count_left, files_not_stored
+    from outbox_mail.operations.privacy.leftover_files import count_leftover_files, find_leftover_files
 
-    wanted = filter_of(to=to, entity_=entity_)
-    _one_choice(ids, wanted)
-    name = who(by)
-    with database() as connection:
-        found = erasure.find(connection, wanted) if wanted else [message_id(id_) for id_ in ids or ()]
-        if found and wanted and not yes:
-            confirm(f"erase {messages(len(found))}?")
-        files = files_not_stored(connection, found, owned_stores())
-        erased = erasure.erase(
-            connection, found, by=name, reason=reason, wanted=wanted, outbox=channel(), listed_in=_list_of_erasures()
+    criteria = build_filter(to=to, entity_=entity_)
+    _require_ids_or_filter(ids, criteria)
+    name = get_operator_name(by)
+    with connect_database() as connection:
+        found = (
+            erasure.find_messages_to_erase(connection, criteria)
+            if criteria
+            else [parse_message_id(id_) for id_ in ids or ()]
         )
-    # What was found, and is gone by now, went with retention or somebody else's erasure: that is what was asked for.
+        if found and criteria and not yes:
+            confirm(f"erase {messages(len(found))}?")
+        files = find_leftover_files(connection, found, owned_stores())
+        erased = erasure.erase_messages(
+            connection,
+            found,
+            by=name,
+            reason=reason,
+            criteria=criteria,
+            outbox=get_channel(),
+            erasure_log_path=_read_erasure_log_path(),
+        )
+    # A match that retention or another erasure has since deleted is not an error.
     missing = erased.missing if ids else ()
     refused = {**erased.refused, **dict.fromkeys(missing, "there is no such message")}
-    tell_files_left(count_left(files, erased.done))
-    _tell("erase", "erased", erased.done, refused, json=json)
+    warn_leftover_files(count_leftover_files(files, erased.done))
+    _print_result("erase", "erased", erased.done, refused, json=json)
 
 
 def _erase_again(lists: list[Path], *, by: str, yes: bool, json: bool) -> None:
     from outbox_mail.operations.privacy import reapply_erasures
-    from outbox_mail.operations.privacy.leftover_files import count_left, files_not_stored
+    from outbox_mail.operations.privacy.leftover_files import count_leftover_files, find_leftover_files
 
-    kept = _list_of_erasures()
-    lists = [*lists, *([Path(kept)] if kept and Path(kept).exists() else [])]
+    log_path = _read_erasure_log_path()
+    lists = [*lists, *([Path(log_path)] if log_path and Path(log_path).exists() else [])]
     if not lists:
-        sys.stderr.write("outbox-mail: no --list: a restored journal lacks what was erased after the backup\n")
-    with database() as connection:
-        returned = reapply_erasures.find(connection, lists)
-        if (count := len(returned.mail) + len(returned.deliveries) + len(returned.events)) and not yes:
+        sys.stderr.write("outbox-mail: no --list given; a restored audit log lacks erasures made after the backup\n")
+    with connect_database() as connection:
+        restored = reapply_erasures.find_restored_data(connection, lists)
+        if (count := len(restored.mail) + len(restored.deliveries) + len(restored.events)) and not yes:
             confirm(f"erase {messages(count)} again?")
-        files = files_not_stored(connection, returned.mail, owned_stores())
-        erased = reapply_erasures.erase(connection, returned, by=by, listed_in=kept)
-    tell_files_left(count_left(files, erased.done))
-    _tell("erase", "erased again", erased.done, erased.refused, json=json)
+        files = find_leftover_files(connection, restored.mail, owned_stores())
+        erased = reapply_erasures.erase_restored_data(connection, restored, by=by, erasure_log_path=log_path)
+    warn_leftover_files(count_leftover_files(files, erased.done))
+    _print_result("erase", "erased again", erased.done, erased.refused, json=json)
 
 
-def _list_of_erasures() -> str:
-    return setting("OUTBOX_MAIL_ERASURE_LIST") or ""
+def _read_erasure_log_path() -> str:
+    return read_setting("OUTBOX_MAIL_ERASURE_LIST") or ""
 
 
 def owned_stores() -> list[str]:
-    """From the environment alone, as ``setting``."""
-    return [store.strip() for store in (setting("OUTBOX_MAIL_OWNED_STORES") or "").split(",") if store.strip()]
+    """Read the attachment stores that the outbox owns from the environment."""
+    return [store.strip() for store in (read_setting("OUTBOX_MAIL_OWNED_STORES") or "").split(",") if store.strip()]
 
 
-def tell_files_left(files: int) -> None:
-    """Attachment files that stay behind erased messages."""
-    from outbox_mail.operations.privacy.leftover_files import advice
+def warn_leftover_files(files: int) -> None:
+    """Warn about attachment files that remain after their messages were erased."""
+    from outbox_mail.operations.privacy.leftover_files import format_leftover_notice
 
     if files:
-        sys.stderr.write(f"outbox-mail: {advice(files)}\n")
+        sys.stderr.write(f"outbox-mail: {format_leftover_notice(files)}\n")
 
 
-def filter_of(
+def build_filter(
     *,
     entity_: str | None,
     to: list[str] | None = None,
@@ -252,28 +273,28 @@ def filter_of(
     until: str | None = None,
     failed_since: str | None = None,
 ) -> Filter | None:
-    """What was typed; None when that was nothing."""
+    """Build a filter from command options. Return None if none were given."""
     from outbox_mail.operations.filters import Filter
 
-    outbox = channel()
-    wanted = Filter(
+    outbox = get_channel()
+    criteria = Filter(
         kind=template,
         tag=tag,
-        recipient=recipients(to) or None,
+        recipient=parse_recipients(to) or None,
         provider=provider,
         error_code=error_code,
-        entity=entity(entity_),
-        created_since=moment("since", since),
-        created_until=moment("until", until),
-        failed_since=moment("failed-since", failed_since),
+        entity=parse_entity(entity_),
+        created_since=parse_time("since", since),
+        created_until=parse_time("until", until),
+        failed_since=parse_time("failed-since", failed_since),
         outbox=outbox,
     )
-    return None if wanted == Filter(outbox=outbox) else wanted
+    return None if criteria == Filter(outbox=outbox) else criteria
 
 
 @dataclass(frozen=True, slots=True)
-class How:
-    """What a person says of the way in which many messages are changed."""
+class BulkOptions:
+    """Command options that control a bulk action."""
 
     limit: int
     rate: float | None = None
@@ -283,126 +304,151 @@ class How:
     json: bool = False
 
 
-def do(action: Action, ids: list[str], wanted: Filter | None, how: How, *, by: str | None, reason: str | None) -> None:
-    """Do ``action`` to the messages that were named by id or found by the filter, and tell what became of them."""
-    from outbox_mail.operations.filters import message_id
-    from outbox_mail.operations.messages.actions import act_on_all, find, refusal, sort_within_ordering_keys
-    from outbox_mail.operations.messages.canary import act_after_trial
+def run_action(
+    action: Action,
+    ids: list[str],
+    criteria: Filter | None,
+    bulk_options: BulkOptions,
+    *,
+    by: str | None,
+    reason: str | None,
+) -> None:
+    """Apply ``action`` to the messages selected by id or filter, and print the result."""
+    from outbox_mail.operations.filters import parse_message_id
+    from outbox_mail.operations.messages.actions import (
+        apply_bulk_action,
+        build_action_error,
+        find_eligible,
+        sort_within_ordering_keys,
+    )
+    from outbox_mail.operations.messages.canary import apply_with_canary
 
-    _one_choice(ids, wanted)
-    why = "" if how.dry_run else given(reason)
-    name, outbox = who(by), channel()
-    with database() as connection:
-        if how.dry_run:
-            _rehearse(connection, action, [message_id(id_) for id_ in ids], wanted, how)
+    _require_ids_or_filter(ids, criteria)
+    audit_reason = "" if bulk_options.dry_run else require_reason(reason)
+    name, outbox = get_operator_name(by), get_channel()
+    with connect_database() as connection:
+        if bulk_options.dry_run:
+            _print_dry_run(connection, action, [parse_message_id(id_) for id_ in ids], criteria, bulk_options)
             return
-        if wanted:
-            found = find(connection, action, wanted, limit=how.limit)
+        if criteria:
+            found = find_eligible(connection, action, criteria, limit=bulk_options.limit)
             if not found:
-                doubt_filter(connection, wanted)
+                warn_unknown_filter_names(connection, criteria)
         else:
-            found = sort_within_ordering_keys(connection, action, [message_id(id_) for id_ in ids], outbox)
-        if wanted and found and not how.yes:
-            confirm(f"{action.name} {_of_all(connection, action, found, wanted, how)}?")
-        act_on = act_after_trial if how.first else act_on_all
-        with Progress(action.done, len(found), shown=not how.json) as progress:
+            found = sort_within_ordering_keys(connection, action, [parse_message_id(id_) for id_ in ids], outbox)
+        if criteria and found and not bulk_options.yes:
+            confirm(f"{action.name} {_describe_selection(connection, action, found, criteria, bulk_options)}?")
+        act_on = apply_with_canary if bulk_options.first else apply_bulk_action
+        with Progress(action.done, len(found), shown=not bulk_options.json) as progress:
             done = act_on(
                 connection,
                 action,
                 found,
                 by=name,
-                reason=why,
+                reason=audit_reason,
                 outbox=outbox,
-                wanted=wanted,
-                rate=how.rate,
+                criteria=criteria,
+                rate=bulk_options.rate,
                 on_progress=progress,
             )
-        left = found[progress.gone_through :]
+        remaining = found[progress.processed :]
         refused = (
-            {id_: str(refusal(connection, action, id_, outbox)) for id_ in found if id_ not in {*done, *left}}
+            {
+                id_: str(build_action_error(connection, action, id_, outbox))
+                for id_ in found
+                if id_ not in {*done, *remaining}
+            }
             if ids
             else {}
         )
     if ids:
-        _tell(action.name, action.done, done, refused, json=how.json)
-    elif how.json:
+        _print_result(action.name, action.done, done, refused, json=bulk_options.json)
+    elif bulk_options.json:
         print_json({"action": action.name, "found": len(found), "done": done, "refused": []})
     else:
         console().print(f"{messages(len(done))} {action.done}.")
-        if changed := len(found) - len(left) - len(done):
-            console().print(f"{changed} changed meanwhile and were left.")
-        if len(found) == how.limit and not left:
-            console().print("There may be more: run it again, or with a larger --limit.")
-    if left:
-        sys.stderr.write(f"outbox-mail: stopped: {messages(len(left))} left as they were\n")
+        if changed := len(found) - len(remaining) - len(done):
+            console().print(f"{changed} skipped because their status changed.")
+        if len(found) == bulk_options.limit and not remaining:
+            console().print("There may be more matches. Run the command again or increase --limit.")
+    if remaining:
+        sys.stderr.write(f"outbox-mail: stopped: {messages(len(remaining))} left unchanged\n")
         raise typer.Exit(1)
 
 
-def _of_all(connection: Connection[Any], action: Action, found: Sequence[UUID], wanted: Filter, how: How) -> str:
-    """How many there are, and how many match that are more than ``--limit``."""
-    from outbox_mail.operations.messages.actions import count
+def _describe_selection(
+    connection: Connection[Any], action: Action, found: Sequence[UUID], criteria: Filter, bulk_options: BulkOptions
+) -> str:
+    """Format the number of selected messages, adding the total if it exceeds ``--limit``."""
+    from outbox_mail.operations.messages.actions import count_eligible
 
-    if len(found) < how.limit:
+    if len(found) < bulk_options.limit:
         return messages(len(found))
     try:
-        total = count(connection, action, wanted)
+        total = count_eligible(connection, action, criteria)
     except OutboxMailError:
         return f"{messages(len(found))} (more match)"
     if total <= len(found):
         return messages(len(found))
-    return f"{messages(len(found))}, the oldest of {counted(total)} (see --limit)"
+    return f"{messages(len(found))}, the oldest of {format_capped_count(total)} (see --limit)"
 
 
-def _rehearse(
-    connection: Connection[Any], action: Action, ids: Sequence[UUID], wanted: Filter | None, how: How
+def _print_dry_run(
+    connection: Connection[Any], action: Action, ids: Sequence[UUID], criteria: Filter | None, bulk_options: BulkOptions
 ) -> None:
-    """Tell what would be done, and do nothing."""
-    from outbox_mail.operations.messages.actions import MAX_FOUND, find, groups
+    """Print what the action would do without changing anything."""
+    from outbox_mail.operations.messages.actions import MAX_BULK_MESSAGES, find_eligible, group_eligible
 
-    outbox = channel()
-    matching = find(connection, action, wanted, limit=MAX_FOUND) if wanted else ids
-    parts = groups(connection, action, matching, outbox)
-    if wanted and not matching:
-        doubt_filter(connection, wanted)
+    outbox = get_channel()
+    matching = find_eligible(connection, action, criteria, limit=MAX_BULK_MESSAGES) if criteria else ids
+    parts = group_eligible(connection, action, matching, outbox)
+    if criteria and not matching:
+        warn_unknown_filter_names(connection, criteria)
     total = sum(part.messages for part in parts)
-    found = min(total, how.limit) if wanted else total
-    if how.json:
+    found = min(total, bulk_options.limit) if criteria else total
+    if bulk_options.json:
         print_json({"action": action.name, "dry_run": True, "found": found, "matching": total, "groups": parts})
         return
     if parts:
         rows = [(part.kind, part.error_code or "", f"{part.messages:,}", str(part.example)) for part in parts]
-        console().print(table((outbox.kind, "code", "messages", "the oldest of them"), rows, right=("messages",)))
-    rest = f", the oldest. For all of them add --limit {total}" if found < total else ""
+        console().print(table((outbox.kind, "code", "messages", "oldest message"), rows, right=("messages",)))
+    rest = f", oldest first. To include all matches, add --limit {total}" if found < total else ""
     console().print(f"This would {action.name} {messages(found)}{rest}. Nothing was changed.")
 
 
-def _tell(name: str, word: str, done: Sequence[UUID], refused: Mapping[UUID, str], *, json: bool) -> None:
-    """What became of each message; ends the command with 1 when any was refused."""
+def _print_result(name: str, past_tense: str, done: Sequence[UUID], refused: Mapping[UUID, str], *, json: bool) -> None:
+    """Print the outcome of an action. Exit with 1 if any message was refused."""
     if json:
         reasons = [{"id": id_, "reason": reason} for id_, reason in refused.items()]
         print_json({"action": name, "found": len(done) + len(refused), "done": done, "refused": reasons})
     elif done or not refused:
-        console().print(f"{done[0] if len(done) == 1 else messages(len(done))} {word}.")
+        console().print(f"{done[0] if len(done) == 1 else messages(len(done))} {past_tense}.")
     for id_, reason in refused.items():
         sys.stderr.write(f"outbox-mail: {safe(id_)}: {safe(reason)}\n")
     if refused:
         raise typer.Exit(1)
 
 
-def _one_choice(ids: Sequence[str] | None, wanted: Filter | None) -> None:
-    if bool(ids) == bool(wanted):
-        raise UsageError("messages", "both are there" if ids else "none are named", "Give ids or a filter: see --help")
+def _require_ids_or_filter(ids: Sequence[str] | None, criteria: Filter | None) -> None:
+    if bool(ids) == bool(criteria):
+        raise UsageError(
+            "messages",
+            "ids and filters cannot be combined" if ids else "no messages were selected",
+            "Pass ids or a filter; see --help",
+        )
 
 
-def given(reason: str | None) -> str:
-    """The reason, which whoever changes something must give."""
+def require_reason(reason: str | None) -> str:
+    """Return the value of ``--reason``, or raise ``UsageError`` if it is missing."""
     if reason is None:
-        raise UsageError("--reason", "it is missing", 'Say why: --reason "ticket 4711"')
+        raise UsageError("--reason", "is required", 'Pass a reason, such as --reason "ticket 4711"')
     return reason
 
 
 def confirm(question: str) -> None:
-    """Go on only if the person says so."""
+    """Prompt for confirmation and abort if the user declines."""
     if not sys.stdin.isatty():
-        raise UsageError("--yes", "nobody can be asked here", f"Add --yes to {question.rstrip('?')}")
+        raise UsageError(
+            "--yes", "cannot prompt for confirmation without a terminal", f"Add --yes to {question.rstrip('?')}"
+        )
     typer.confirm(question, abort=True, err=True)

@@ -1,4 +1,4 @@
-"""The commands that make an entry for those who may use a service: api-token, console-user."""
+"""The ``api-token`` and ``console-user`` commands, which create credentials."""
 
 from __future__ import annotations
 
@@ -12,46 +12,50 @@ from outbox_mail.operations.auth.console_roles import Role
 
 
 def api_token(
-    name: Annotated[str, typer.Argument(help="Whose it is: shop, billing.")],
+    name: Annotated[str, typer.Argument(help="The client's name, such as shop or billing.")],
     template: Annotated[
-        list[str] | None, typer.Option("--template", help="A template that it may use, or a pattern: 'ORDER_*'.")
+        list[str] | None, typer.Option("--template", help="An allowed template, or a pattern such as 'ORDER_*'.")
     ] = None,
     event: Annotated[
-        list[str] | None, typer.Option("--event", help="A type of events that it may emit, or a pattern: 'order.*'.")
+        list[str] | None, typer.Option("--event", help="An allowed event type, or a pattern such as 'order.*'.")
     ] = None,
 ) -> None:
-    """Make a token for ``outbox-mail api``. Standard output is what the file of tokens needs: append it there.
+    """Create a token for the HTTP API.
 
-    The token itself is shown once, on standard error. The file has its hash alone.
+    Append standard output to the tokens file, which stores only a hash. The token itself is shown once, on standard
+    error.
     """
-    from outbox_mail.operations.auth.api_tokens import hash_of, new_token, table_of
+    from outbox_mail.operations.auth.api_tokens import format_token_entry, generate_token, hash_token
 
     if not template and not event:
-        raise UsageError("api-token", "it may do nothing", "Say what it may: --template 'ORDER_*', --event 'order.*'")
-    token = new_token()
-    sys.stdout.write(table_of(name, hash_of(token), templates=template or (), events=event or ()))
+        raise UsageError(
+            "api-token", "the token needs at least one permission", "Pass --template 'ORDER_*' or --event 'order.*'"
+        )
+    token = generate_token()
+    sys.stdout.write(format_token_entry(name, hash_token(token), templates=template or (), events=event or ()))
     sys.stdout.flush()
-    sys.stderr.write(f"The token of {name}, shown only once: {token}\n")
+    sys.stderr.write(f"Token for {name}, shown only once: {token}\n")
 
 
 def console_user(
-    name: Annotated[str, typer.Argument(help="As it will stand in the journal: ayse.")],
+    name: Annotated[str, typer.Argument(help="The user name, as it will appear in the audit log.")],
     role: Annotated[
         Role,
         typer.Option(
-            help="viewer looks, and sees no address; support also finds messages and acts on one at a time; operator "
-            "does everything."
+            help="viewer: read-only, with addresses hidden. support: can also search and act on single messages. "
+            "operator: full access."
         ),
     ] = Role.VIEWER,
 ) -> None:
-    """Make an entry for a user of ``outbox-mail console``. Standard output is what the file of users needs.
+    """Create a user for the web console.
 
-    Asks for the password, or reads it from standard input. The file has its hash alone.
+    Prompts for the password or reads it from standard input. Append standard output to the users file, which stores
+    only a hash.
     """
-    from outbox_mail.operations.auth.console_users import table_of
+    from outbox_mail.operations.auth.console_users import format_user_entry
 
     if sys.stdin.isatty():
         password = typer.prompt("Password", hide_input=True, confirmation_prompt=True, err=True)
     else:
         password = sys.stdin.readline().rstrip("\r\n")
-    sys.stdout.write(table_of(name, role, password))
+    sys.stdout.write(format_user_entry(name, role, password))

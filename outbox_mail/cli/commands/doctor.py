@@ -1,4 +1,4 @@
-"""Commands that keep the service running: doctor, health, version."""
+"""The ``doctor``, ``health`` and ``version`` commands."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from outbox_mail.cli import options
-from outbox_mail.cli.output import STYLES, ago, console, print_json, safe, table, text
-from outbox_mail.cli.parsing import database
+from outbox_mail.cli.output import STYLES, console, format_age, print_json, safe, table, text
+from outbox_mail.cli.parsing import connect_database
 
 if TYPE_CHECKING:
     from outbox_mail.operations.doctor import Check
 
-_ANSWER_SECONDS: Final = 8.0
-"""For health: containers give up their checks after 15 s, and then nobody reads the cause."""
+_HEALTH_TIMEOUT_SECONDS: Final = 8.0
+"""Shorter than the 15 s timeout of container health checks, so that the cause of a failure is printed."""
 
 
-class Kind(StrEnum):
-    """The kinds of processes."""
+class ProcessKind(StrEnum):
+    """A type of service process."""
 
     RELAY = "relay"
     WORKER = "worker"
@@ -28,14 +28,14 @@ class Kind(StrEnum):
 
 
 def doctor(json: options.Json = False) -> None:
-    """Look at every part that mail needs on its way, and say what to do about what is wrong.
+    """Diagnose the installation and suggest fixes.
 
-    Checks settings, provider, templates, attachment stores, broker, database, migrations, indexes, vacuum, long
-    transactions, what waits, is held or fails, and who is at work. Sends nothing. Exit code 1 when there is a problem:
-    mail that is late or fails in numbers is one, a pause is none.
+    Checks settings, providers, templates, attachment stores, the broker, the database, migrations, indexes, vacuum,
+    long transactions, backlog, holds, failures and processes. Sends nothing. Exits with 1 if there is a problem.
+    Overdue email and frequent failures count as problems; a pause does not.
     """
     from outbox_mail.operations.doctor import Level, examine
-    from outbox_mail.operations.health import judge
+    from outbox_mail.operations.health import summarize_checks
     from outbox_mail.settings import load_settings
 
     settings = load_settings()
@@ -44,10 +44,10 @@ def doctor(json: options.Json = False) -> None:
     for check in examine(settings):
         found.append(check)
         if not json:
-            out.print(_finding(check))
+            out.print(_format_check(check))
     healthy = all(check.level is not Level.PROBLEM for check in found)
-    verdict = judge(found)
-    # With another problem found, nobody may have been asked what flows.
+    verdict = summarize_checks(found)
+    # Another problem may have prevented the delivery checks, so do not report them as healthy.
     sentence = verdict.sentence if healthy or not verdict.ok else ""
     if json:
         print_json({"ok": healthy, "sentence": sentence, "checks": found})
@@ -57,7 +57,7 @@ def doctor(json: options.Json = False) -> None:
     raise typer.Exit(0 if healthy else 1)
 
 
-def _finding(check: Check) -> Any:
+def _format_check(check: Check) -> Any:
     from rich.text import Text
 
     sign = {"ok": "✓", "warning": "!", "problem": "✗"}[check.level]
@@ -69,20 +69,20 @@ def _finding(check: Check) -> Any:
 
 def health(
     kinds: Annotated[
-        list[Kind] | None, typer.Argument(metavar="[relay|worker|beat]...", help="Which must make progress.")
+        list[ProcessKind] | None, typer.Argument(metavar="[relay|worker|beat]...", help="The process types to check.")
     ] = None,
     stale_seconds: Annotated[
         float | None, typer.Option(min=0.1, help="Default: OUTBOX_MAIL_HEALTH_STALE_SECONDS, 60.")
     ] = None,
     here: Annotated[
-        bool, typer.Option("--here", help="Only processes of this machine or container: for its own health check.")
+        bool, typer.Option("--here", help="Check only processes on this host, for container health checks.")
     ] = False,
     json: options.Json = False,
 ) -> None:
-    """Whether at least one process of each kind made progress lately; exit code 1 when not.
+    """Check that each process type has a recent heartbeat.
 
-    Progress is what a process wrote to the database after a round of work, idle rounds included; that it merely
-    runs does not count. Whether mail gets through is for doctor to say.
+    Exits with 1 if one does not. A process records a heartbeat after each work cycle, even an idle one, so a hung
+    process fails the check. Use doctor to check that email is being delivered.
     """
     from outbox_mail.operations.schema.version_check import find_schema_problem
     from outbox_mail.operations.status import processes
@@ -91,12 +91,14 @@ def health(
         from outbox_mail.settings import load_settings
 
         stale_seconds = load_settings().health_stale_seconds
-    wanted = [kind.value for kind in kinds or Kind]
-    with database(answer_seconds=_ANSWER_SECONDS) as connection:
-        found = processes.health(connection, stale_seconds=stale_seconds, host=socket.gethostname() if here else None)
+    required_kinds = [kind.value for kind in kinds or ProcessKind]
+    with connect_database(response_timeout_seconds=_HEALTH_TIMEOUT_SECONDS) as connection:
+        found = processes.read_process_health(
+            connection, stale_seconds=stale_seconds, host=socket.gethostname() if here else None
+        )
         schema_problem = find_schema_problem(connection)
     # Heartbeats of the previous release on this machine must not vouch for a process that waits for a migration.
-    healthy = found.healthy(wanted) and not (here and schema_problem)
+    healthy = found.is_healthy(required_kinds) and not (here and schema_problem)
     if schema_problem:
         typer.echo(schema_problem, err=True)
     if json:
@@ -107,18 +109,16 @@ def health(
                 text(kind, "green" if found.alive.get(kind) else "bold red"),
                 str(len(found.alive.get(kind, ()))),
                 str(len(found.stale.get(kind, ()))),
-                ago(min((p.idle_seconds for p in found.alive.get(kind, ())), default=None)),
+                format_age(min((p.idle_seconds for p in found.alive.get(kind, ())), default=None)),
             )
-            for kind in wanted
+            for kind in required_kinds
         ]
-        console().print(
-            table(("kind", "at work", "without progress", "last progress"), rows, right=("at work", "without progress"))
-        )
+        console().print(table(("kind", "alive", "stale", "last heartbeat"), rows, right=("alive", "stale")))
     raise typer.Exit(0 if healthy else 1)
 
 
 def version() -> None:
-    """This version of outbox-mail."""
+    """Print the installed version."""
     from importlib.metadata import version as installed
 
     console().print(installed("outbox-mail"))

@@ -11,18 +11,18 @@ import typer
 
 from outbox_mail.cli import options
 from outbox_mail.cli.commands import actions
-from outbox_mail.cli.output import console, print_json, safe, table, when
-from outbox_mail.cli.parsing import database, setting, who
+from outbox_mail.cli.output import console, format_time, print_json, safe, table
+from outbox_mail.cli.parsing import connect_database, get_operator_name, read_setting
 
 if TYPE_CHECKING:
     from outbox_mail.events.routes import Route
 
 
 def show_routes(json: options.Json = False) -> None:
-    """List the active routes in the database, and the running processes whose destinations file contains each one."""
+    """List the active routes and the running processes that use them."""
     from outbox_mail.events.routes import list_routes
 
-    with database() as connection:
+    with connect_database() as connection:
         routes = list_routes(connection)
     if json:
         print_json({"routes": routes})
@@ -35,12 +35,12 @@ def show_routes(json: options.Json = False) -> None:
 def retire(
     destination: Annotated[str, typer.Argument(help="The name of the destination.")],
     *,
-    reason: options.ReasonToAct = None,
-    by: options.By = None,
+    reason: options.ActionReason = None,
+    by: options.OperatorName = None,
     yes: options.Yes = False,
     json: options.Json = False,
 ) -> None:
-    """Stop routing new events to a removed destination, or by a version of it that was rolled back.
+    """Stop routing new events to a removed or rolled-back destination.
 
     Routes in the local destinations file, or in that of a running process, stay active. Pending deliveries are kept;
     use events cancel to drop them.
@@ -48,10 +48,10 @@ def retire(
     from outbox_mail.events.destinations.config import read_destinations
     from outbox_mail.operations.events.retire_routes import find_unused_routes, retire_routes
 
-    reason, operator = actions.given(reason), who(by)
-    path = setting("OUTBOX_MAIL_DESTINATIONS")
+    reason, operator = actions.require_reason(reason), get_operator_name(by)
+    path = read_setting("OUTBOX_MAIL_DESTINATIONS")
     configured = read_destinations(Path(path), os.environ).described if path else {}
-    with database() as connection:
+    with connect_database() as connection:
         unused = find_unused_routes(connection, destination, configured)
         if not json:
             _print_routes(unused)
@@ -73,7 +73,7 @@ def _print_routes(routes: Sequence[Route]) -> None:
             ", ".join(route.events),
             route.after_failure,
             ", ".join(route.maintenance),
-            when(route.registered_at),
+            format_time(route.registered_at),
             ", ".join(route.processes) or "no running process",
         )
         for route in routes

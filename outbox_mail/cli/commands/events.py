@@ -14,75 +14,92 @@ import typer
 from outbox_mail.cli import options
 from outbox_mail.cli.commands import actions
 from outbox_mail.cli.commands.event_routes import retire, show_routes
-from outbox_mail.cli.commands.history import decisions_if_gone, decisions_on
-from outbox_mail.cli.commands.per_channel import group, in_words_of
-from outbox_mail.cli.commands.show import LAST, columns, earlier, steps
-from outbox_mail.cli.output import STYLES, console, fields, print_json, safe, table, text, when
-from outbox_mail.cli.parsing import DATABASE_VARIABLE, database, entity, moment, setting, who
-from outbox_mail.cli.suggestions import doubt_name
+from outbox_mail.cli.commands.history import fetch_audit_entries, print_audit_log_if_missing
+from outbox_mail.cli.commands.per_channel import adapt_command, build_channel_group
+from outbox_mail.cli.commands.show import (
+    MAX_ATTEMPTS_SHOWN,
+    build_timeline_table,
+    format_columns,
+    print_omitted_attempts,
+)
+from outbox_mail.cli.output import STYLES, console, fields, format_time, print_json, safe, table, text
+from outbox_mail.cli.parsing import (
+    DATABASE_VARIABLE,
+    connect_database,
+    get_operator_name,
+    parse_entity,
+    parse_time,
+    read_setting,
+)
+from outbox_mail.cli.suggestions import warn_unknown_name
 from outbox_mail.errors import ConfigurationError, OutboxMailError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from outbox_mail.events.destinations.config import Described
-    from outbox_mail.operations.events.check_destinations import CheckedDestination, CheckedFile
+    from outbox_mail.operations.events.check_destinations import DestinationReport, DestinationsFileReport
     from outbox_mail.outbox.records import Outbox
 
 
-def file_of_destinations() -> Path:
-    """From the environment alone, as all that is typed here. Raises ``ConfigurationError`` where it names none."""
-    path = setting("OUTBOX_MAIL_DESTINATIONS")
+def get_destinations_path() -> Path:
+    """Return the path of the destinations file, or raise ``ConfigurationError`` if it is not set."""
+    path = read_setting("OUTBOX_MAIL_DESTINATIONS")
     if not path:
-        raise ConfigurationError("OUTBOX_MAIL_DESTINATIONS: is not set. Name the file that relays and workers read")
+        raise ConfigurationError(
+            "OUTBOX_MAIL_DESTINATIONS: is not set. Set it to the file that relays and workers read"
+        )
     return Path(path)
 
 
 def check(json: options.Json = False) -> None:
-    """Read the file of destinations as workers do: what each gets, when its next maintenance is, and what is wrong.
+    """Validate the destinations file.
 
-    Sends nothing. Connects to nothing but the database, if there is one, to compare the patterns with the types of the
-    newest events. Exit code 1 when a worker would refuse the file.
+    Shows each destination's events and next maintenance window. If a database is configured, compares the patterns with
+    recent event types. Makes no other connections. Exits with 1 if a worker would reject the file.
     """
-    from outbox_mail.operations.events.check_destinations import check as look
+    from outbox_mail.operations.events.check_destinations import check_destinations_file
 
-    path = file_of_destinations()
-    with database() if setting(DATABASE_VARIABLE) else nullcontext() as connection:
+    path = get_destinations_path()
+    with connect_database() if read_setting(DATABASE_VARIABLE) else nullcontext() as connection:
         try:
-            found = look(path, os.environ, connection)
+            found = check_destinations_file(path, os.environ, connection)
         except ConfigurationError as error:
             raise OutboxMailError(str(error)) from None
     if json:
         print_json(found)
     else:
-        _print(found)
-    if any(one.error for one in found.destinations):
+        _print_report(found)
+    if any(item.error for item in found.destinations):
         raise typer.Exit(1)
 
 
-def _print(found: CheckedFile) -> None:
+def _print_report(found: DestinationsFileReport) -> None:
     out = console()
     if not found.destinations:
-        out.print(text("It names no destination. Write [destinations.NAME] with url and events below it", "yellow"))
+        out.print(text("The file defines no destinations. Add [destinations.NAME] with url and events", "yellow"))
         return
-    rows = [(one.name, ", ".join(one.events), ", ".join(one.types), _maintenance(one)) for one in found.destinations]
-    out.print(table(("destination", "events", "types seen of late", "next maintenance"), rows))
-    for one in found.destinations:
-        if one.error:
-            out.print(text(one.error, "red"), soft_wrap=True)
-        if one.unused:
-            out.print(text(f"{one.name}: no event of late fits {', '.join(one.unused)}", "yellow"), soft_wrap=True)
+    rows = [
+        (item.name, ", ".join(item.events), ", ".join(item.types), _format_maintenance(item))
+        for item in found.destinations
+    ]
+    out.print(table(("destination", "events", "recent types", "next maintenance"), rows))
+    for item in found.destinations:
+        if item.error:
+            out.print(text(item.error, "red"), soft_wrap=True)
+        if item.unused:
+            out.print(text(f"{item.name}: no recent event matches {', '.join(item.unused)}", "yellow"), soft_wrap=True)
     if found.unwanted:
-        out.print(text(f"No destination gets {', '.join(found.unwanted)}", "yellow"), soft_wrap=True)
+        out.print(text(f"No destination subscribes to {', '.join(found.unwanted)}", "yellow"), soft_wrap=True)
 
 
-def _maintenance(one: CheckedDestination) -> str:
-    if one.maintenance is None:
+def _format_maintenance(item: DestinationReport) -> str:
+    if item.maintenance is None:
         return "–"
-    return f"{when(one.maintenance.starts_at)} to {when(one.maintenance.until)} UTC ({one.maintenance.reason})"
+    return f"{format_time(item.maintenance.starts_at)} to {format_time(item.maintenance.until)} UTC ({item.maintenance.reason})"
 
 
-def _load() -> Outbox:
+def _load_outbox() -> Outbox:
     from outbox_mail.events.outbox import EVENTS
 
     return EVENTS
@@ -91,8 +108,8 @@ def _load() -> Outbox:
 def skip(
     ids: actions.Ids = None,
     *,
-    reason: options.ReasonToAct = None,
-    by: options.By = None,
+    reason: options.ActionReason = None,
+    by: options.OperatorName = None,
     template: options.Template = None,
     provider: options.Provider = None,
     error_code: options.ErrorCode = None,
@@ -100,20 +117,20 @@ def skip(
     since: options.Since = None,
     until: options.Until = None,
     failed_since: options.FailedSince = None,
-    limit: actions.Most = 100,
+    limit: actions.Limit = 100,
     rate: options.Rate = None,
     dry_run: options.DryRun = False,
     yes: options.Yes = False,
     json: options.Json = False,
 ) -> None:
-    """Let the later events of an entity pass a dead letter that keeps them waiting.
+    """Skip a dead letter that blocks later events of its entity.
 
-    It stays FAILED, coded skipped, and can still be requeued: the destination then gets it late, out of order. Named by
-    its id, an event that waits is skipped, too: it ends FAILED, coded cancelled.
+    The delivery stays FAILED with the code skipped. If you requeue it later, it arrives out of order. A pending
+    delivery can be skipped by id; it becomes FAILED with the code cancelled.
     """
     from outbox_mail.operations.messages.actions import SKIP
 
-    wanted = actions.filter_of(
+    criteria = actions.build_filter(
         template=template,
         provider=provider,
         error_code=error_code,
@@ -122,55 +139,55 @@ def skip(
         until=until,
         failed_since=failed_since,
     )
-    how = actions.How(limit, rate, dry_run=dry_run, yes=yes, json=json)
-    actions.do(SKIP, ids or [], wanted, how, by=by, reason=reason)
+    bulk_options = actions.BulkOptions(limit, rate, dry_run=dry_run, yes=yes, json=json)
+    actions.run_action(SKIP, ids or [], criteria, bulk_options, by=by, reason=reason)
 
 
 def show(
-    id_: Annotated[str, typer.Argument(metavar="ID", help="The event's id, or that of one of its deliveries.")],
-    data: Annotated[bool, typer.Option("--data", help="With what the event says, which may be personal.")] = False,
+    id_: Annotated[str, typer.Argument(metavar="ID", help="An event id or delivery id.")],
+    data: Annotated[bool, typer.Option("--data", help="Include the payload, which may contain personal data.")] = False,
     json: options.Json = False,
 ) -> None:
-    """One event: what became of it at each destination, step by step. Looks into the archive, too.
+    """Show an event and its delivery timeline for each destination.
 
-    Receivers know the event by the same id.
+    Includes archived events. Receivers see the same event id.
     """
     from outbox_mail.operations.events import history
-    from outbox_mail.operations.filters import message_id
-    from outbox_mail.operations.messages.timeline import story
+    from outbox_mail.operations.filters import parse_message_id
+    from outbox_mail.operations.messages.timeline import build_timeline
 
-    id_of = message_id(id_)
-    with database() as connection, decisions_if_gone(connection, id_of, json=json):
-        found = history.show(connection, id_of, data=data)
-        decisions = decisions_on(connection, [found["id"], *(one["id"] for one in found["deliveries"])])
-        told = story(connection, found["id"], _load())
+    event_id = parse_message_id(id_)
+    with connect_database() as connection, print_audit_log_if_missing(connection, event_id, json=json):
+        found = history.fetch_event(connection, event_id, data=data)
+        audit_entries = fetch_audit_entries(connection, [found["id"], *(item["id"] for item in found["deliveries"])])
+        summary = build_timeline(connection, found["id"], _load_outbox())
     if json:
-        print_json(found | {"journal": decisions, "story": [step._asdict() for step in told.events]})
+        print_json(found | {"journal": audit_entries, "story": [step._asdict() for step in summary.events]})
         return
     out = console()
-    out.print(steps(told))
+    out.print(build_timeline_table(summary))
     out.print()
-    out.print(fields(columns({name: value for name, value in found.items() if name != "deliveries"})))
+    out.print(fields(format_columns({name: value for name, value in found.items() if name != "deliveries"})))
     out.print()
     out.print(
         table(
             ("id", "destination", "status", "since", "failed", "error"),
             [
                 (
-                    str(one["id"]),
-                    one["destination"],
-                    text(one["status"], STYLES.get(one["status"], "")),
-                    when(one["sent_at"] or one["failed_at"] or one["locked_at"] or one["created_at"]),
-                    str(one["attempt_count"] or ""),
-                    " ".join(_why(one)),
+                    str(item["id"]),
+                    item["destination"],
+                    text(item["status"], STYLES.get(item["status"], "")),
+                    format_time(item["sent_at"] or item["failed_at"] or item["locked_at"] or item["created_at"]),
+                    str(item["attempt_count"] or ""),
+                    " ".join(_describe_delivery(item)),
                 )
-                for one in found["deliveries"]
+                for item in found["deliveries"]
             ],
             right=("failed",),
         )
     )
     attempts = sorted(
-        ((one["destination"], attempt) for one in found["deliveries"] for attempt in one["attempts"]),
+        ((item["destination"], attempt) for item in found["deliveries"] for attempt in item["attempts"]),
         key=lambda each: each[1]["failed_at"],
     )
     if attempts:
@@ -179,16 +196,22 @@ def show(
             table(
                 ("failed attempt", "destination", "class", "code", "reason"),
                 [
-                    (when(each["failed_at"]), name, each["error_class"], each["error_code"], each["error_message"])
-                    for name, each in attempts[-LAST:]
+                    (
+                        format_time(each["failed_at"]),
+                        name,
+                        each["error_class"],
+                        each["error_code"],
+                        each["error_message"],
+                    )
+                    for name, each in attempts[-MAX_ATTEMPTS_SHOWN:]
                 ],
             )
         )
-        earlier(attempts)
+        print_omitted_attempts(attempts)
 
 
-def _why(delivery: dict[str, Any]) -> Iterator[str]:
-    """What a delivery failed of or waits for, and whether others wait for it."""
+def _describe_delivery(delivery: dict[str, Any]) -> Iterator[str]:
+    """Yield a delivery's error code, why it is waiting, and whether it blocks other deliveries."""
     if delivery["error_code"]:
         yield delivery["error_code"]
     if hold := delivery["hold"]:
@@ -196,39 +219,45 @@ def _why(delivery: dict[str, Any]) -> Iterator[str]:
     elif delivery["hold_id"] is not None:
         yield "behind an earlier event of its entity"
     if delivery["blocks"] and delivery["status"] == "FAILED":
-        yield "(the later events of its entity wait)"
+        yield "(blocks later events of its entity)"
 
 
 def replay(
-    destination: Annotated[str, typer.Argument(help="Who gets them, by its name in the file of destinations.")],
+    destination: Annotated[str, typer.Argument(help="The name of the destination.")],
     *,
-    reason: options.ReasonToAct = None,
-    by: options.By = None,
-    type_: Annotated[str | None, typer.Option("--type", help="Only this type, or a pattern: order.*")] = None,
+    reason: options.ActionReason = None,
+    by: options.OperatorName = None,
+    type_: Annotated[
+        str | None, typer.Option("--type", help="Filter by event type, or by a pattern such as order.*")
+    ] = None,
     entity_: options.Entity = None,
-    since: Annotated[str | None, typer.Option(help="Emitted since; written like the --since of list.")] = None,
-    until: Annotated[str | None, typer.Option(help="Emitted before; written like --since.")] = None,
+    since: Annotated[str | None, typer.Option(help="Emitted since this time. Same format as list --since.")] = None,
+    until: Annotated[str | None, typer.Option(help="Emitted before this time. Same format as --since.")] = None,
     rate: options.Rate = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only tell how many of which type would go.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Count the events by type without replaying them.")
+    ] = False,
     yes: options.Yes = False,
     json: options.Json = False,
 ) -> None:
-    """Replay events to a destination, including those it never received. Warns if any would arrive out of order.
+    """Replay events to a destination, including those it never received.
 
-    Receivers see the same event ids again. One with an inbox lets none take effect twice: to have it work through them
-    anew, it must forget them first. Later events of the same entities wait until these have gone, also with --rate.
+    Warns if any would arrive out of order. Event ids are unchanged, so a receiver with an inbox deduplicates them
+    unless you first delete its inbox entries. Later events of the same entities wait for the replay, even with --rate.
     """
-    from outbox_mail.operations.events.replay import Wanted, chosen, find
+    from outbox_mail.operations.events.replay import ReplayFilter, get_destination, plan_replay
     from outbox_mail.operations.events.replay import replay as send
 
-    why = "" if dry_run else actions.given(reason)
-    described = chosen(_described(), destination)
-    wanted = Wanted(type=type_, entity=entity(entity_), since=moment("since", since), until=moment("until", until))
-    name = who(by)
-    with database() as connection:
-        found = find(connection, described, wanted)
+    audit_reason = "" if dry_run else actions.require_reason(reason)
+    described = get_destination(_load_destinations(), destination)
+    criteria = ReplayFilter(
+        type=type_, entity=parse_entity(entity_), since=parse_time("since", since), until=parse_time("until", until)
+    )
+    name = get_operator_name(by)
+    with connect_database() as connection:
+        found = plan_replay(connection, described, criteria)
         if type_ and not found.ids and "*" not in type_:
-            doubt_name(connection, _load().kind, type_)
+            warn_unknown_name(connection, _load_outbox().kind, type_)
         if not json:
             rows = [(kind, f"{count:,}") for kind, count in sorted(found.by_type.items())]
             console().print(table(("type", "events"), rows, right=("events",)) if rows else "No event matches.")
@@ -242,64 +271,68 @@ def replay(
             minutes = f" in {max(1, round(len(found.ids) / rate / 60)):,} min" if rate else ""
             events = f"{len(found.ids):,} events to {safe(destination)}"
             actions.confirm(f"send {events}{minutes}, ahead of pending events of the same entities?")
-        done = 0 if dry_run else send(connection, described, found.ids, by=name, reason=why, wanted=wanted, rate=rate)
+        done = (
+            0
+            if dry_run
+            else send(connection, described, found.ids, by=name, reason=audit_reason, criteria=criteria, rate=rate)
+        )
     if json:
         print_json(
             {"destination": destination, "found": found.by_type, "replayed": done, "out_of_order": found.out_of_order}
         )
     elif found.ids and not dry_run:
-        events = "1 event goes" if done == 1 else f"{done:,} events go"
-        console().print(f"{events} to {safe(destination)}.", soft_wrap=True)
+        events = "1 event" if done == 1 else f"{done:,} events"
+        console().print(f"{events} will be sent to {safe(destination)}.", soft_wrap=True)
 
 
-def _described() -> Mapping[str, Described]:
-    """From the environment alone, as all that is typed here."""
+def _load_destinations() -> Mapping[str, Described]:
+    """Read the destinations file named in the environment."""
     import os
 
     from outbox_mail.events.destinations.config import read_destinations
 
-    return read_destinations(file_of_destinations(), os.environ).described
+    return read_destinations(get_destinations_path(), os.environ).described
 
 
 def forget(
     entities: Annotated[list[str], typer.Argument(metavar="ENTITY...", help="Type and id: customer:7 order:42")],
-    by: options.By = None,
-    reason: options.Why = None,
+    by: options.OperatorName = None,
+    reason: options.OptionalReason = None,
     yes: options.Yes = False,
     json: options.Json = False,
 ) -> None:
-    """Erase what the events of an entity say, for a person who wants their data gone.
+    """Erase the payloads of an entity's events, for example for a GDPR request.
 
-    Type, number and times stay, so that the entity's order has no gap. Events that still wait for a destination are
-    left, and told: skip them, or let them go, and do it again. What destinations have taken is theirs to erase.
+    Types, sequence numbers and timestamps are kept, so the sequence has no gaps. Undelivered events are kept and
+    reported: skip them or wait for delivery, then run this again. Destinations must erase their own copies.
     """
-    from outbox_mail.operations.privacy.erase_events import forget as erase
+    from outbox_mail.operations.privacy.erase_events import erase_entity_events as erase
 
-    named = [found for typed in entities if (found := entity(typed))]
-    name = who(by)
+    named = [found for raw in entities if (found := parse_entity(raw))]
+    name = get_operator_name(by)
     if not yes:
-        actions.confirm(f"erase what all events of {safe(', '.join(entities))} say?")
-    listed_in = setting("OUTBOX_MAIL_ERASURE_LIST") or ""
-    with database() as connection:
-        done = [erase(connection, one, by=name, reason=reason, listed_in=listed_in) for one in named]
+        actions.confirm(f"erase the payloads of all events of {safe(', '.join(entities))}?")
+    erasure_log_path = read_setting("OUTBOX_MAIL_ERASURE_LIST") or ""
+    with connect_database() as connection:
+        done = [erase(connection, item, by=name, reason=reason, erasure_log_path=erasure_log_path) for item in named]
     if json:
         print_json({"forgotten": done})
-    for one in done:
-        name = safe(":".join(one.entity))
+    for item in done:
+        name = safe(":".join(item.entity))
         if not json:
-            told = f" Taken before by: {safe(', '.join(one.told))}." if one.told else ""
-            console().print(f"{name}: events erased: {one.events:,}.{told}", soft_wrap=True)
-        for destination, count in one.waiting:
-            whom = safe(destination) if destination else "the relay"
-            sys.stderr.write(f"outbox-mail: {name}: left, because they wait for {whom}: {count:,}\n")
-    if any(one.waiting for one in done):
+            summary = f" Already delivered to: {safe(', '.join(item.told))}." if item.told else ""
+            console().print(f"{name}: events erased: {item.events:,}.{summary}", soft_wrap=True)
+        for destination, count in item.waiting:
+            target = safe(destination) if destination else "the relay"
+            sys.stderr.write(f"outbox-mail: {name}: not erased, still waiting for {target}: {count:,}\n")
+    if any(item.waiting for item in done):
         raise typer.Exit(1)
 
 
 def inbox() -> None:
-    """Print the SQL that creates the table outbox_inbox, for the database of a service that receives events.
+    """Print the SQL that creates outbox_inbox in a receiver's database.
 
-    It changes nothing where the table is there already: outbox-mail events inbox | psql "$FINANCE_DATABASE_URL"
+    The SQL is idempotent. Example: outbox-mail events inbox | psql "$FINANCE_DATABASE_URL"
     """
     from outbox_mail.events.inbox_store import table_sql
 
@@ -307,25 +340,25 @@ def inbox() -> None:
 
 
 def secret() -> None:
-    """Make a new secret, with which requests to an HTTP destination are signed. The receiver needs the same one.
+    """Generate a signing secret for an HTTP destination.
 
-    Keep it where the service's other secrets are, in a variable that the file of destinations names.
+    Share it with the receiver, and store it in an environment variable that the destinations file refers to.
     """
     from outbox_mail.events.signing import new_secret
 
     sys.stdout.write(f"{new_secret()}\n")
 
 
-app = group(
+app = build_channel_group(
     "events",
     "type",
-    _load,
+    _load_outbox,
     provider="destination",
-    about="Integration events: what each destination got, what waits for it, and what it refused.",
+    about="Inspect and manage integration events.",
     without=("show", "erase"),
 )
 app.command("show")(show)
-app.command("skip")(in_words_of("type", "destination", skip))
+app.command("skip")(adapt_command("type", "destination", skip))
 app.command("replay")(replay)
 app.command("forget")(forget)
 app.command("inbox")(inbox)

@@ -1,4 +1,4 @@
-"""The command history: who did what, when and why."""
+"""The ``history`` command, which prints the audit log."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from outbox_mail.cli import options
-from outbox_mail.cli.output import console, messages, one_line_json, print_json, safe, table, when
-from outbox_mail.cli.parsing import ANSWER_SECONDS, database, moment
+from outbox_mail.cli.output import console, format_json, format_time, messages, print_json, safe, table
+from outbox_mail.cli.parsing import RESPONSE_TIMEOUT_SECONDS, connect_database, parse_time
 from outbox_mail.errors import NotFoundError
-from outbox_mail.operations.formatting import in_utc, subject
+from outbox_mail.operations.formatting import format_audit_subject, format_iso_utc
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -24,15 +24,15 @@ if TYPE_CHECKING:
     from psycopg import Connection
     from rich.table import Table
 
-    from outbox_mail.operations.audit_log import Entry, Page
+    from outbox_mail.operations.audit_log import AuditEntry, AuditPage
 
 
-_AT_ONCE: Final = 100
-"""Each may bring thousands of ids along."""
+_EXPORT_PAGE_SIZE: Final = 100
+"""Kept small because each entry may contain thousands of ids."""
 
 
-class Format(StrEnum):
-    """What other programs read."""
+class ExportFormat(StrEnum):
+    """A file format for audit log exports."""
 
     CSV = "csv"
     JSONL = "jsonl"
@@ -40,117 +40,123 @@ class Format(StrEnum):
 
 def history(
     *,
-    since: Annotated[str | None, typer.Option(help="Since then; written like the --since of list.")] = None,
+    since: Annotated[
+        str | None, typer.Option(help="Only entries since this time. Same format as list --since.")
+    ] = None,
     action: Annotated[
-        str | None, typer.Option(help="Only this: requeue, cancel, discard, erase, pause, change, resume, end, push, …")
+        str | None,
+        typer.Option(
+            help="Filter by action, such as requeue, cancel, discard, erase, pause, change, resume, end or push."
+        ),
     ] = None,
-    by: Annotated[str | None, typer.Option(help="Only what this person did; outbox-mail: the system itself.")] = None,
-    message: Annotated[str | None, typer.Option(help="Only what was done to this message, by its id.")] = None,
-    limit: Annotated[int, typer.Option(help="How many, at most.")] = 50,
-    after: Annotated[str | None, typer.Option(help="The next page: what the page before told.")] = None,
-    export: Annotated[
-        Format | None, typer.Option(help="All of it, not a page, for a spreadsheet or another program.")
-    ] = None,
+    by: Annotated[str | None, typer.Option(help="Filter by operator. Use outbox-mail for automatic actions.")] = None,
+    message: Annotated[str | None, typer.Option(help="Filter by message id.")] = None,
+    limit: Annotated[int, typer.Option(help="Maximum number of entries.")] = 50,
+    after: Annotated[str | None, typer.Option(help="The cursor printed by the previous page.")] = None,
+    export: Annotated[ExportFormat | None, typer.Option(help="Export all matching entries in this format.")] = None,
     json: options.Json = False,
 ) -> None:
-    """Who did what to mail and events, when and why. The latest first.
+    """Show the audit log, newest first.
 
-    It outlives the messages. Of a filter on an address or an entity it says only that there was one.
+    Entries are kept after their messages are deleted. Addresses and entities used as filters are not recorded.
     """
     from outbox_mail.operations import audit_log
-    from outbox_mail.operations.filters import message_id
-    from outbox_mail.operations.suggestions import doubt_entries
+    from outbox_mail.operations.filters import parse_message_id
+    from outbox_mail.operations.suggestions import describe_unknown_audit_names
     from outbox_mail.outbox.audit_log import MAX_IDS
 
-    id_ = message_id(message) if message else None
-    start = moment("since", since)
-    with database(answer_seconds=ANSWER_SECONDS) as connection:
-        ask = partial(audit_log.history, connection, since=start, action=action, by=by, message=id_)
+    id_ = parse_message_id(message) if message else None
+    start = parse_time("since", since)
+    with connect_database(response_timeout_seconds=RESPONSE_TIMEOUT_SECONDS) as connection:
+        fetch_page = partial(audit_log.list_entries, connection, since=start, action=action, by=by, message=id_)
         if export:
-            _write(export, _pages(partial(ask, limit=_AT_ONCE, ids=MAX_IDS), after))
+            _write_export(export, _iter_entries(partial(fetch_page, limit=_EXPORT_PAGE_SIZE, ids=MAX_IDS), after))
             return
-        found = ask(limit=limit, after=after, ids=MAX_IDS if json else 1)
-        if not found.entries and (told := doubt_entries(connection, action=action, by=by)):
-            sys.stderr.write(f"outbox-mail: {safe(told)}\n")
+        found = fetch_page(limit=limit, after=after, ids=MAX_IDS if json else 1)
+        if not found.entries and (warning := describe_unknown_audit_names(connection, action=action, by=by)):
+            sys.stderr.write(f"outbox-mail: {safe(warning)}\n")
     if json:
         print_json({"entries": found.entries, "next": found.next})
         return
     out = console()
     if not found.entries:
-        out.print("Nothing of that kind was done.")
+        out.print("No audit log entry matches.")
         return
-    out.print(entries(found.entries))
+    out.print(build_audit_table(found.entries))
     if found.next:
         out.print(f"More: --after {found.next}", soft_wrap=True)
 
 
-def decisions_on(connection: Connection[Any], ids: Sequence[UUID]) -> Sequence[Entry]:
-    """The latest that were about one of these messages, without the ids of others."""
-    from outbox_mail.operations.audit_log import history
+def fetch_audit_entries(connection: Connection[Any], ids: Sequence[UUID]) -> Sequence[AuditEntry]:
+    """Return the latest audit entries for these messages, omitting the ids of other messages."""
+    from outbox_mail.operations.audit_log import list_entries
 
-    return history(connection, message=ids, ids=0).entries
+    return list_entries(connection, message=ids, ids=0).entries
 
 
 @contextmanager
-def decisions_if_gone(connection: Connection[Any], id_: UUID, *, json: bool) -> Iterator[None]:
-    """What ends in ``NotFoundError`` in here still tells who did what to the message."""
+def print_audit_log_if_missing(connection: Connection[Any], id_: UUID, *, json: bool) -> Iterator[None]:
+    """Print the message's audit entries if the block raises ``NotFoundError``, then re-raise."""
     try:
         yield
     except NotFoundError:
-        if found := decisions_on(connection, [id_]):
+        if found := fetch_audit_entries(connection, [id_]):
             if json:
                 print_json({"id": id_, "journal": found})
             else:
-                console().print(entries(found))
+                console().print(build_audit_table(found))
         raise
 
 
-def entries(found: Sequence[Entry]) -> Table:
-    """For people."""
+def build_audit_table(found: Sequence[AuditEntry]) -> Table:
+    """Build a table of audit entries."""
     return table(
-        ("when (UTC)", "who", "did", "to", "reason"),
-        [(when(one.noted_at), one.done_by, one.action, "; ".join(_to(one)), one.reason) for one in found],
+        ("when (UTC)", "operator", "action", "target", "reason"),
+        [
+            (format_time(entry.noted_at), entry.done_by, entry.action, "; ".join(_describe_target(entry)), entry.reason)
+            for entry in found
+        ],
     )
 
 
-def _to(entry: Entry) -> Iterator[str]:
+def _describe_target(entry: AuditEntry) -> Iterator[str]:
     if entry.channel != "mail":
         yield entry.channel
     if entry.unfinished:
-        yield "messages; it is under way, or broke off"
+        yield "messages (in progress or interrupted)"
     elif entry.messages == 1 and entry.message_ids:
         yield str(entry.message_ids[0])
     elif entry.messages is not None:
         yield messages(entry.messages)
     if entry.about:
-        yield subject(entry.about)
+        yield format_audit_subject(entry.about)
 
 
-def _pages(ask: Callable[..., Page], after: str | None) -> Iterator[Entry]:
+def _iter_entries(fetch_page: Callable[..., AuditPage], after: str | None) -> Iterator[AuditEntry]:
     while True:
-        found = ask(after=after)
+        found = fetch_page(after=after)
         yield from found.entries
         if not found.next:
             return
         after = found.next
 
 
-def _write(format_: Format, found: Iterator[Entry]) -> None:
-    if format_ is Format.JSONL:
+def _write_export(format_: ExportFormat, found: Iterator[AuditEntry]) -> None:
+    if format_ is ExportFormat.JSONL:
         for entry in found:
             print_json(entry)
         return
     if (sys.stdout.encoding or "").lower().replace("-", "") == "utf8":
-        # By this mark Excel knows the encoding.
+        # Excel needs the byte order mark to detect UTF-8.
         sys.stdout.write("\ufeff")
     writer = csv.writer(sys.stdout)
     writer.writerow(["id", "noted_at", "channel", "action", "done_by", "reason", "about", "messages", "message_ids"])
     for entry in found:
-        who = [entry.channel, entry.action, *map(_no_formula, (entry.done_by, entry.reason))]
-        to = [one_line_json(entry.about), entry.messages, " ".join(map(str, entry.message_ids))]
-        writer.writerow([entry.id, in_utc(entry.noted_at), *who, *to])
+        who = [entry.channel, entry.action, *map(_escape_formula, (entry.done_by, entry.reason))]
+        to = [format_json(entry.about), entry.messages, " ".join(map(str, entry.message_ids))]
+        writer.writerow([entry.id, format_iso_utc(entry.noted_at), *who, *to])
 
 
-def _no_formula(typed: str) -> str:
-    """A spreadsheet would work out what somebody typed behind one of these."""
-    return f"'{typed}" if typed.startswith(("=", "+", "-", "@", "\t", "\r")) else typed
+def _escape_formula(value: str) -> str:
+    """Escape text that a spreadsheet would evaluate as a formula."""
+    return f"'{value}" if value.startswith(("=", "+", "-", "@", "\t", "\r")) else value

@@ -1,4 +1,4 @@
-"""The command that makes the tables."""
+"""The ``migrate`` command."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import typer
 
 from outbox_mail.cli import options
 from outbox_mail.cli.output import console, print_json, safe
-from outbox_mail.cli.parsing import database, database_url, setting
+from outbox_mail.cli.parsing import connect_database, database_url, read_setting
 from outbox_mail.errors import UsageError
 
 if TYPE_CHECKING:
@@ -18,83 +18,81 @@ if TYPE_CHECKING:
 
 
 def migrate(
-    sql: Annotated[
-        bool, typer.Option("--sql", help="Print the SQL for an empty database instead; needs none.")
-    ] = False,
+    sql: Annotated[bool, typer.Option("--sql", help="Print the SQL for an empty database without connecting.")] = False,
     roles: Annotated[
         bool,
-        typer.Option("--roles", help="Print the SQL for roles that may do one part's work alone; needs no database."),
+        typer.Option("--roles", help="Print the SQL for least-privilege database roles without connecting."),
     ] = False,
-    prefix: Annotated[
-        str | None, typer.Option("--prefix", help="What the names of these roles begin with. Default: outbox_")
-    ] = None,
+    prefix: Annotated[str | None, typer.Option("--prefix", help="The prefix for role names. Default: outbox_")] = None,
     check: Annotated[
-        bool, typer.Option("--check", help="Only tell what is not run; exit code 1 when something.")
+        bool, typer.Option("--check", help="List pending migrations and exit with 1 if there are any.")
     ] = False,
     json: options.Json = False,
 ) -> None:
-    """Bring the database's tables to this version. Safe to start twice at once.
+    """Create or upgrade the database tables.
 
-    Gives up, with nothing changed, rather than wait longer than 5 s for a table that others keep locked. An index of a
-    table in use waits for older transactions, such as a pg_dump: it says for which, and gives up after 2 minutes. Where
-    OUTBOX_MAIL_SCHEMA names a schema of the database, the tables are made in it.
+    Safe to run concurrently. Aborts without changes if a table stays locked for 5 s. Building an index on a live table
+    waits up to 2 minutes for older transactions, such as pg_dump, and reports them. Tables are created in
+    OUTBOX_MAIL_SCHEMA if that is set.
     """
     from outbox_mail.operations import migrate as migrations
     from outbox_mail.operations.schema.grants import roles_sql
-    from outbox_mail.operations.schema.revisions import to_run
+    from outbox_mail.operations.schema.revisions import format_upgrade_advice
 
-    schema = setting("OUTBOX_MAIL_SCHEMA") or ""
+    schema = read_setting("OUTBOX_MAIL_SCHEMA") or ""
     if prefix is not None and not roles:
-        raise UsageError("--prefix", "it is for --roles alone", "Leave it out")
+        raise UsageError("--prefix", "requires --roles", "Add --roles or remove --prefix")
     if sql or roles:
         if [sql, roles, check, json].count(True) > 1:
-            raise UsageError("--sql" if sql else "--roles", "it goes with no other option", "Leave the others out")
+            raise UsageError(
+                "--sql" if sql else "--roles", "cannot be combined with other options", "Remove the other options"
+            )
         sys.stdout.write(migrations.migration_sql(schema) if sql else roles_sql(schema, prefix=prefix))
         return
     if check:
-        waiting = migrations.pending(database_url(), schema=schema)
+        pending = migrations.list_pending_migrations(database_url(), schema=schema)
         if json:
-            print_json({"pending": waiting})
+            print_json({"pending": pending})
         else:
-            _tell("not run", waiting, "All migrations are run.")
-            if waiting:
-                with database() as connection:
-                    console().print(f"→ {to_run(migrations.asking(connection), waiting)}")
-        raise typer.Exit(1 if waiting else 0)
-    _run(schema, json=json)
+            _print_revisions("pending", pending, "No pending migrations.")
+            if pending:
+                with connect_database() as connection:
+                    console().print(f"→ {format_upgrade_advice(migrations.make_query_runner(connection), pending)}")
+        raise typer.Exit(1 if pending else 0)
+    _apply_migrations(schema, json=json)
 
 
-def _run(schema: str, *, json: bool) -> None:
+def _apply_migrations(schema: str, *, json: bool) -> None:
     from outbox_mail.operations import migrate as migrations
-    from outbox_mail.operations.schema.revisions import call_for, is_kept_by_revisions
-    from outbox_mail.operations.schema.search_path import identifier, path_to_set
+    from outbox_mail.operations.schema.revisions import format_upgrade_call, is_managed_by_application
+    from outbox_mail.operations.schema.search_path import quote_schema, set_search_path_sql
 
-    done = migrations.migrate(database_url(), schema=schema, on_wait=_tell_wait)
+    done = migrations.migrate(database_url(), schema=schema, on_wait=_print_wait_notice)
     if json:
         print_json({"applied": done})
         return
-    _tell("run", done, "All migrations were run already.")
-    with database() as connection:
-        ask = migrations.asking(connection)
-        if done and is_kept_by_revisions(ask):
-            console().print(f"→ For its other databases, give your own Alembic a revision with {call_for(ask, done)}")
-        if schema and (path := path_to_set(ask, identifier(schema))):
-            console().print(f"→ Now let all roles find the tables there, as the owner of the database:\n    {path};")
-        granted = ask("SELECT 1 FROM pg_class WHERE oid = 'outbox_processes'::regclass AND relacl IS NOT NULL")
-        if done and granted:
+    _print_revisions("applied", done, "No migrations to apply.")
+    with connect_database() as connection:
+        run_query = migrations.make_query_runner(connection)
+        if done and is_managed_by_application(run_query):
             console().print(
-                "→ Roles that may use the older tables need rights on the new ones: outbox-mail migrate --roles"
+                f"→ For your other databases, add an Alembic revision with {format_upgrade_call(run_query, done)}"
             )
-    if migrations.alembic_to_warn(database_url(), Path.cwd(), ran=bool(done)):
-        console().print(f"\n{migrations.KEEP_OUT}")
+        if schema and (path := set_search_path_sql(run_query, quote_schema(schema))):
+            console().print(f"→ As the database owner, add the schema to the search path:\n    {path};")
+        granted = run_query("SELECT 1 FROM pg_class WHERE oid = 'outbox_processes'::regclass AND relacl IS NOT NULL")
+        if done and granted:
+            console().print("→ Grant existing roles privileges on the new tables: outbox-mail migrate --roles")
+    if migrations.needs_alembic_warning(database_url(), Path.cwd(), ran=bool(done)):
+        console().print(f"\n{migrations.ALEMBIC_WARNING}")
 
 
-def _tell_wait(said: str) -> None:
-    sys.stderr.write(f"outbox-mail: {safe(said)}\n")
+def _print_wait_notice(notice: str) -> None:
+    sys.stderr.write(f"outbox-mail: {safe(notice)}\n")
 
 
-def _tell(what: str, revisions: list[Revision], otherwise: str) -> None:
+def _print_revisions(label: str, revisions: list[Revision], empty_text: str) -> None:
     for revision in revisions:
-        console().print(f"{what}: {revision.id} {safe(revision.title)}")
+        console().print(f"{label}: {revision.id} {safe(revision.title)}")
     if not revisions:
-        console().print(otherwise)
+        console().print(empty_text)

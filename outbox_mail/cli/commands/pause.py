@@ -1,4 +1,4 @@
-"""Commands that hold messages back and let them go: pause, resume."""
+"""The ``pause`` and ``resume`` commands."""
 
 from __future__ import annotations
 
@@ -10,11 +10,19 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from outbox_mail.cli import options
-from outbox_mail.cli.output import ago, console, messages, print_json, safe, when
-from outbox_mail.cli.parsing import CHANNEL, channel, coming, database, is_bare_clock, local_zone, who
-from outbox_mail.cli.suggestions import doubt_name
+from outbox_mail.cli.output import console, format_age, format_time, messages, print_json, safe
+from outbox_mail.cli.parsing import (
+    CHANNEL,
+    connect_database,
+    format_local_zone,
+    get_channel,
+    get_operator_name,
+    is_local_time_of_day,
+    parse_future_time,
+)
+from outbox_mail.cli.suggestions import warn_unknown_name
 from outbox_mail.errors import UsageError
-from outbox_mail.operations.formatting import command
+from outbox_mail.operations.formatting import format_command
 from outbox_mail.operations.holds.scope import Scope
 
 if TYPE_CHECKING:
@@ -22,10 +30,10 @@ if TYPE_CHECKING:
 
 ScopeArgument = Annotated[
     Scope,
-    typer.Argument(help="What: everything, or one template, provider, tag, ordering key; or a destination of events."),
+    typer.Argument(help="All messages, or one template, provider, tag, ordering key or event destination."),
 ]
-_LONG: Final = timedelta(hours=12)
-Value = Annotated[str, typer.Argument(help="Which one; none for all.")]
+_LONG_PAUSE: Final = timedelta(hours=12)
+Value = Annotated[str, typer.Argument(help="The name within the scope. Omit for the scope all.")]
 
 
 class HoldKind(StrEnum):
@@ -45,18 +53,16 @@ def pause(
         str | None,
         typer.Option(
             "--from",
-            help="Planned: in 30m, 2h; at 22:00, the next time it is that on this machine; or at "
-            '"2026-07-01 09:30 Europe/Istanbul" (UTC without a place). Default: now.',
+            help="Schedule the start: a delay (30m, 2h), a local time (22:00), or a timestamp "
+            '("2026-07-01 09:30 Europe/Istanbul", UTC by default). Default: now.',
         ),
     ] = None,
     until: Annotated[
-        str | None, typer.Option(help="Lifted by itself: 30m, 2h after its start, or at a time. Default: never.")
+        str | None, typer.Option(help="Resume automatically after a duration (30m, 2h) or at a time. Default: never.")
     ] = None,
     repeat: Annotated[
         str | None,
-        typer.Option(
-            help='Planned again and again, in the place of --from and --until: "Sun 22:00-23:00 Europe/Istanbul".'
-        ),
+        typer.Option(help='A recurring window, instead of --from and --until: "Sun 22:00-23:00 Europe/Istanbul".'),
     ] = None,
     change: Annotated[
         bool,
@@ -64,35 +70,35 @@ def pause(
             "--change", help="Change the reason of an existing hold and, with --until, its end. --from selects a plan."
         ),
     ] = False,
-    by: options.By = None,
+    by: options.OperatorName = None,
     json: options.Json = False,
 ) -> None:
-    """Hold messages back without failing them. Those being sent are finished.
+    """Pause delivery now or schedule a maintenance window.
 
-    What is planned is maintenance, and so is what has a reason that begins with this word. The alerts of that provider
-    or template are muted meanwhile, and no others.
+    Paused messages do not fail, and sends in progress finish. A pause counts as maintenance if it is scheduled or its
+    reason begins with "maintenance". Maintenance mutes only the alerts for that provider or template.
     """
     from outbox_mail.operations.holds import pause_resume
-    from outbox_mail.operations.holds.recurrence import length
+    from outbox_mail.operations.holds.recurrence import describe_long_window
 
-    typed, scope = scope, _of_events(scope)
-    outbox = channel()
-    begins_at = coming("from", starts)
+    raw, scope = scope, _resolve_scope(scope)
+    outbox = get_channel()
+    begins_at = parse_future_time("from", starts)
     if change and repeat is not None:
         raise UsageError(
             "--repeat", "a schedule cannot be changed", "Cancel the plan with resume, then create a new one"
         )
     plan_starts_at = _require_time(begins_at) if change else None
-    with database() as connection:
+    with connect_database() as connection:
         if change:
-            begins_at = plan_starts_at or pause_resume.start(connection, scope, value, outbox)
-        ends_at = coming("until", until, after=begins_at)
+            begins_at = plan_starts_at or pause_resume.get_scheduled_start(connection, scope, value, outbox)
+        ends_at = parse_future_time("until", until, after=begins_at)
         if change:
-            hold = pause_resume.change(
+            hold = pause_resume.change_hold(
                 connection,
                 scope,
                 value,
-                by=who(by),
+                by=get_operator_name(by),
                 reason=reason,
                 until=ends_at,
                 starts_at=plan_starts_at,
@@ -103,23 +109,23 @@ def pause(
                 connection,
                 scope,
                 value,
-                by=who(by),
+                by=get_operator_name(by),
                 reason=reason,
                 starts=begins_at,
                 until=ends_at,
                 repeat=repeat,
                 outbox=outbox,
             )
-        # Afterwards: whoever pauses in an outage must not wait for a look at the table.
-        doubted = doubt_name(connection, scope, value)
+        # Check the name afterwards, so that a slow query cannot delay a pause during an outage.
+        is_unknown = warn_unknown_name(connection, scope, value)
     if json:
         print_json(hold)
         return
-    what = safe(pause_resume.target(scope, value, outbox))
-    back = f" If that is a slip: {command(outbox, 'resume')} {typed} {shlex.quote(safe(value))}" if doubted else ""
-    other_day = _next_day(until, hold) or _open_now(starts, until, hold)
-    doubts = f"{_zone(starts, until)}{other_day}{length(hold.repeats, hold.until)}"
-    console().print(f"{what} is paused {_times(hold)}.{doubts}{back}", soft_wrap=True)
+    target = safe(pause_resume.describe_target(scope, value, outbox))
+    undo_hint = f" To undo: {format_command(outbox, 'resume')} {raw} {shlex.quote(safe(value))}" if is_unknown else ""
+    other_day = _format_next_day_note(until, hold) or _format_missed_start_note(starts, until, hold)
+    notes = f"{_format_zone_note(starts, until)}{other_day}{describe_long_window(hold.repeats, hold.until)}"
+    console().print(f"{target} is paused {_format_period(hold)}.{notes}{undo_hint}", soft_wrap=True)
 
 
 def _require_time(starts: datetime | timedelta | None) -> datetime | None:
@@ -129,37 +135,41 @@ def _require_time(starts: datetime | timedelta | None) -> datetime | None:
     return starts
 
 
-def _times(hold: Hold) -> str:
-    begins = f"from {when(hold.starts_at)} UTC " if hold.starts_at else ""
-    ends = f"until {when(hold.until)} UTC" if hold.until else "until it is resumed"
-    lasts = f" ({ago((hold.until - hold.starts_at).total_seconds())})" if hold.starts_at and hold.until else ""
-    return begins + ends + lasts + (f", and again each {hold.repeats}" if hold.repeats else "")
+def _format_period(hold: Hold) -> str:
+    begins = f"from {format_time(hold.starts_at)} UTC " if hold.starts_at else ""
+    ends = f"until {format_time(hold.until)} UTC" if hold.until else "until it is resumed"
+    lasts = f" ({format_age((hold.until - hold.starts_at).total_seconds())})" if hold.starts_at and hold.until else ""
+    return begins + ends + lasts + (f", repeating every {hold.repeats}" if hold.repeats else "")
 
 
-def _zone(*typed: str | None) -> str:
-    """Which zone a bare ``22:00`` was taken for."""
-    return f" The times you gave are {local_zone()}, this machine's." if any(map(is_bare_clock, typed)) else ""
+def _format_zone_note(*raw: str | None) -> str:
+    """Return a note naming the time zone assumed for a bare time such as ``22:00``."""
+    return (
+        f" Times were interpreted as local time, {format_local_zone()}." if any(map(is_local_time_of_day, raw)) else ""
+    )
 
 
-def _next_day(until: str | None, hold: Hold) -> str:
-    """That a time of day was taken for tomorrow's, where somebody may have meant an hour and typed the wrong one."""
-    if not is_bare_clock(until) or hold.until is None:
+def _format_next_day_note(until: str | None, hold: Hold) -> str:
+    """Return a note if the end time rolled over to the next day, which may indicate a typo."""
+    if not is_local_time_of_day(until) or hold.until is None:
         return ""
     begins_at = hold.starts_at or hold.created_at
     is_next = begins_at.astimezone().date() != hold.until.astimezone().date()
-    return f" {until} is that of the next day." if is_next and hold.until - begins_at > _LONG else ""
+    return f" {until} is on the next day." if is_next and hold.until - begins_at > _LONG_PAUSE else ""
 
 
-def _open_now(starts: str | None, until: str | None, hold: Hold) -> str:
-    """That the times are tomorrow's, where somebody may have meant a window that has begun already."""
-    if not is_bare_clock(starts) or not is_bare_clock(until) or hold.until is None:
+def _format_missed_start_note(starts: str | None, until: str | None, hold: Hold) -> str:
+    """Return a note if the window starts tomorrow although the user may have meant the current one."""
+    if not is_local_time_of_day(starts) or not is_local_time_of_day(until) or hold.until is None:
         return ""
     is_open = hold.until - timedelta(days=1) > hold.created_at
-    return " It would be open now, but begins tomorrow. To pause at once, leave out --from." if is_open else ""
+    return (
+        " Today's start time has passed, so the window begins tomorrow. To pause now, omit --from." if is_open else ""
+    )
 
 
-def _of_events(scope: Scope) -> Scope:
-    """A destination is what the channel of events has for a provider."""
+def _resolve_scope(scope: Scope) -> Scope:
+    """Map the destination scope to the provider scope and switch to the events channel."""
     if scope != Scope.DESTINATION:
         return scope
     from outbox_mail.events.outbox import EVENTS
@@ -176,28 +186,38 @@ def resume(
         str | None, typer.Option("--from", help="Cancel only the planned maintenance that is to begin at this time.")
     ] = None,
     kind: Annotated[HoldKind | None, typer.Option(help="Lift only this kind of hold. Default: every kind.")] = None,
-    by: options.By = None,
-    reason: options.Why = None,
+    by: options.OperatorName = None,
+    reason: options.OptionalReason = None,
     json: options.Json = False,
 ) -> None:
-    """Lift a hold and free the messages that it parked. If nothing is held, cancel what is planned."""
+    """Resume paused delivery.
+
+    Lifts the hold and releases its messages. If no hold is active, cancels scheduled maintenance.
+    """
     from outbox_mail.operations.holds import pause_resume
 
-    scope = _of_events(scope)
-    starts_at, outbox = _require_time(coming("from", starts)), channel()
-    with database() as connection:
-        lifted = pause_resume.lift(
-            connection, scope, value, by=who(by), reason=reason, starts_at=starts_at, kind=kind, outbox=outbox
+    scope = _resolve_scope(scope)
+    starts_at, outbox = _require_time(parse_future_time("from", starts)), get_channel()
+    with connect_database() as connection:
+        lifted = pause_resume.lift_hold(
+            connection,
+            scope,
+            value,
+            by=get_operator_name(by),
+            reason=reason,
+            starts_at=starts_at,
+            kind=kind,
+            outbox=outbox,
         )
     planned = {"cancelled": lifted.cancelled} if lifted.cancelled else {}
     if json:
         print_json({"scope": scope, "value": value, "freed": lifted.freed, **planned})
         return
-    what = safe(pause_resume.target(scope, value, channel()))
+    target = safe(pause_resume.describe_target(scope, value, get_channel()))
     if planned:
-        times = ", ".join(map(when, lifted.cancelled))
+        times = ", ".join(map(format_time, lifted.cancelled))
         state = "is still held" if lifted.still_held else "was not held"
-        console().print(f"{what} {state}. Planned maintenance is cancelled: {times} UTC.", soft_wrap=True)
+        console().print(f"{target} {state}. Planned maintenance is cancelled: {times} UTC.", soft_wrap=True)
         return
-    state = "is still held by another hold" if lifted.still_held else f"goes on; {messages(lifted.freed)} freed"
-    console().print(f"{what} {state}.", soft_wrap=True)
+    state = "is still held by another hold" if lifted.still_held else f"is resumed; {messages(lifted.freed)} released"
+    console().print(f"{target} {state}.", soft_wrap=True)

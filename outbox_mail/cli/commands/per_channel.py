@@ -1,4 +1,4 @@
-"""The commands that each channel has: mail's at the top, another's in its group, as in ``outbox-mail events list``."""
+"""Commands common to all channels: top-level for email, and in a group such as ``events`` for the others."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, cast
 import typer
 
 from outbox_mail.cli.commands import actions, list_messages, pause, show, status
+from outbox_mail.cli.help_groups import HelpGroup
 from outbox_mail.cli.parsing import CHANNEL
 from outbox_mail.operations.holds.scope import Scope
 
@@ -30,7 +31,7 @@ COMMANDS: Final[dict[str, Callable[..., None]]] = {
 }
 
 
-def group(
+def build_channel_group(
     name: str,
     kind: str,
     load: Callable[[], Outbox],
@@ -39,45 +40,45 @@ def group(
     about: str = "",
     without: Collection[str] = (),
 ) -> typer.Typer:
-    """The commands of another channel, but for those that it has none of, or its own.
+    """Build a channel's command group, omitting the commands in ``without``.
 
-    ``kind`` is its word for what mail calls a template, ``provider`` the one for who gets its messages.
-
-    ``load`` gives its tables when a command runs: with them comes the driver, which takes longer than all the rest.
+    ``kind`` and ``provider`` are the channel's terms for template and provider. ``load`` returns its outbox and is
+    called only when a command runs, because importing the database driver is slow.
     """
 
     def choose() -> None:
         CHANNEL.set(load())
 
-    made = typer.Typer(
+    app = typer.Typer(
         name=name,
-        help=about or f"The same for {name}.",
+        help=about or f"Inspect and manage {name}.",
         callback=choose,
+        cls=HelpGroup,
         no_args_is_help=True,
         rich_markup_mode=None,
         pretty_exceptions_enable=False,
     )
     for command_name, command in COMMANDS.items():
         if command_name not in without:
-            made.command(command_name)(in_words_of(kind, provider, command))
-    return made
+            app.command(command_name)(adapt_command(kind, provider, command))
+    return app
 
 
-def in_words_of(kind: str, provider: str, command: Callable[..., None]) -> Callable[..., None]:
-    """``command`` without the options that are mail's alone."""
+def adapt_command(kind: str, provider: str, command: Callable[..., None]) -> Callable[..., None]:
+    """Adapt a command to another channel by renaming options and removing the email-only ones."""
     signature = inspect.signature(command, eval_str=True)
-    given = dict(signature.parameters)
-    given.pop("to", None)
-    words = {Scope.TEMPLATE: kind, Scope.PROVIDER: provider}
-    for scope, word in words.items():
-        if scope in given and word != scope:
-            option = Annotated[str | None, typer.Option(f"--{word}", help=f"Only this {word}.")]
-            given[scope] = given[scope].replace(annotation=option)
-    if "scope" in given:
-        named = [words.get(scope, scope.value) for scope in Scope if scope is not Scope.DESTINATION]
+    parameters = dict(signature.parameters)
+    parameters.pop("to", None)
+    terms = {Scope.TEMPLATE: kind, Scope.PROVIDER: provider}
+    for scope, term in terms.items():
+        if scope in parameters and term != scope:
+            option = Annotated[str | None, typer.Option(f"--{term}", help=f"Filter by {term}.")]
+            parameters[scope] = parameters[scope].replace(annotation=option)
+    if "scope" in parameters:
+        named = [terms.get(scope, scope.value) for scope in Scope if scope is not Scope.DESTINATION]
         scopes = cast("Any", StrEnum)("Scope", named)
-        argument = typer.Argument(help=f"What: everything, or one {kind}, {provider}, tag, ordering key.")
-        given["scope"] = given["scope"].replace(annotation=Annotated[scopes, argument])
+        argument = typer.Argument(help=f"All messages, or one {kind}, {provider}, tag or ordering key.")
+        parameters["scope"] = parameters["scope"].replace(annotation=Annotated[scopes, argument])
 
     @functools.wraps(command)
     def run(**values: Any) -> None:
@@ -85,6 +86,6 @@ def in_words_of(kind: str, provider: str, command: Callable[..., None]) -> Calla
             values["scope"] = Scope.PROVIDER
         command(**values)
 
-    run.__signature__ = signature.replace(parameters=list(given.values()))  # type: ignore[attr-defined]
-    run.__annotations__ = {name: parameter.annotation for name, parameter in given.items()}
+    run.__signature__ = signature.replace(parameters=list(parameters.values()))  # type: ignore[attr-defined]
+    run.__annotations__ = {name: parameter.annotation for name, parameter in parameters.items()}
     return run

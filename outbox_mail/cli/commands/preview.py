@@ -1,4 +1,4 @@
-"""Commands that show a mail: as it was sent (read), or as its template makes it (preview, send-test)."""
+"""The ``read``, ``preview`` and ``send-test`` commands."""
 
 from __future__ import annotations
 
@@ -12,30 +12,36 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from outbox_mail.cli import options
-from outbox_mail.cli.output import console, fields, print_json, safe, when
-from outbox_mail.cli.parsing import DATABASE_VARIABLE, database, default_locale, setting, template_places
-from outbox_mail.config.files import content_of, read_at_most, text_of
+from outbox_mail.cli.output import console, fields, format_time, print_json, safe
+from outbox_mail.cli.parsing import (
+    DATABASE_VARIABLE,
+    connect_database,
+    default_locale,
+    open_template_sources,
+    read_setting,
+)
+from outbox_mail.config.files import decode_text, read_at_most, read_file
 from outbox_mail.errors import ConfigurationError, RefusedError, UsageError
 
 if TYPE_CHECKING:
     from outbox_mail.mail.compose.content import RenderedContent
     from outbox_mail.mail.providers.base import Composed
     from outbox_mail.mail.templates import Templates
-    from outbox_mail.operations.preview import Wanted
+    from outbox_mail.operations.preview import PreviewRequest
     from outbox_mail.settings import Settings
 
 Name = Annotated[str, typer.Argument(metavar="TEMPLATE", help="The template's name.")]
 Parameters = Annotated[
     str | None,
-    typer.Option(help="The parameters as a JSON object, or the name of a file with it; - reads standard input."),
+    typer.Option(help="The parameters, as a JSON object or the path of a JSON file; - reads standard input."),
 ]
 Sample = Annotated[
-    str | None, typer.Option(help="One of the template's samples. Without it and --parameters: its default one.")
+    str | None, typer.Option(help="The sample to render. Without this or --parameters, the default sample is used.")
 ]
-Locale = Annotated[str | None, typer.Option(help="The reader's language: tr-TR.")]
-SchemaVersion = Annotated[int | None, typer.Option(help="Which shape the parameters of --parameters have. Default: 1.")]
+Locale = Annotated[str | None, typer.Option(help="The recipient's locale, such as tr-TR.")]
+SchemaVersion = Annotated[int | None, typer.Option(help="The schema version of --parameters. Default: 1.")]
 
-PREVIEWED_TO = "preview@example.com"
+PREVIEW_RECIPIENT = "preview@example.com"
 _ID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 
 
@@ -43,40 +49,41 @@ def read(
     id_: Annotated[str, typer.Argument(metavar="ID", help="The message's id.")],
     html: Annotated[bool, typer.Option("--html", help="Print only the HTML body.")] = False,
     plain: Annotated[bool, typer.Option("--text", help="Print only the text body.")] = False,
-    eml: Annotated[bool, typer.Option("--eml", help="Print the whole mail, with its attachments.")] = False,
+    eml: Annotated[bool, typer.Option("--eml", help="Print the full MIME message, including attachments.")] = False,
     open_: Annotated[bool, typer.Option("--open", help="Show the HTML body in your browser.")] = False,
     json: options.Json = False,
 ) -> None:
-    """Show a mail as it was sent, even if its template is another by now. Looks into the archive, too.
+    """Show an email as it was sent.
 
-    It says so where something can't be told exactly. What the template calls sensitive is hidden.
+    Works for archived email and after the template has changed. Warns if the content cannot be reconstructed exactly.
+    Sensitive parameters are hidden.
     """
-    from outbox_mail.operations.filters import message_id
-    from outbox_mail.operations.messages.sent_content import as_sent, eml_as_sent
+    from outbox_mail.operations.filters import parse_message_id
+    from outbox_mail.operations.messages.sent_content import reconstruct_content, reconstruct_eml
 
     _require_one(html=html, plain=plain, eml=eml, open_=open_, json=json)
-    wanted = message_id(id_)
-    with database() as connection:
+    requested = parse_message_id(id_)
+    with connect_database() as connection:
         if eml:
-            data, doubt = eml_as_sent(connection, wanted, _settings())
-            _doubt(doubt)
+            data, warning = reconstruct_eml(connection, requested, _load_preview_settings())
+            _print_warning(warning)
             sys.stdout.buffer.write(data)
             return
-        mail = as_sent(connection, wanted, _settings())
+        mail = reconstruct_content(connection, requested, _load_preview_settings())
     if json:
         print_json(mail)
         return
     if mail.subject is None:
         raise RefusedError(mail.doubt)
-    _doubt(mail.doubt)
+    _print_warning(mail.doubt)
     if open_:
-        _open(id_, _body(mail.html, "--open"))
+        _open_in_browser(id_, _require_body(mail.html, "--open"))
     elif html or plain:
-        _print(_body(mail.html if html else mail.text, "--html" if html else "--text"))
+        _print_body(_require_body(mail.html if html else mail.text, "--html" if html else "--text"))
     else:
         out = console()
         known = {
-            "sent": f"{when(mail.sent_at)} UTC" if mail.sent_at else "",
+            "sent": f"{format_time(mail.sent_at)} UTC" if mail.sent_at else "",
             "to": ", ".join(mail.to),
             "subject": mail.subject,
             "attachments": ", ".join(mail.attachments),
@@ -94,167 +101,177 @@ def preview(
     html: Annotated[bool, typer.Option("--html", help="Print only the HTML body.")] = False,
     plain: Annotated[bool, typer.Option("--text", help="Print only the text body.")] = False,
     eml: Annotated[
-        bool, typer.Option("--eml", help="Print the whole mail, as it would be sent, signed if keys are set.")
+        bool, typer.Option("--eml", help="Print the full MIME message, DKIM-signed if keys are configured.")
     ] = False,
     open_: Annotated[bool, typer.Option("--open", help="Show the HTML body in your browser.")] = False,
     version: Annotated[
-        int | None, typer.Option(help="An older version in the database, by its number in templates history.")
+        int | None, typer.Option(help="A stored version number, as listed by templates history.")
     ] = None,
     schema_version: SchemaVersion = None,
     json: options.Json = False,
 ) -> None:
-    """Render a template as it would be sent. Sends nothing.
+    """Render a template without sending it.
 
-    A template needs no database. With the id of a message its own parameters are rendered, stand-ins for those that the
-    template calls sensitive; --eml leaves its attachments out then.
+    Previewing a template needs no database. Given a message id, renders that message's parameters with placeholders for
+    sensitive values; --eml then omits attachments.
     """
     _require_one(html=html, plain=plain, eml=eml, open_=open_, json=json)
-    templates = _templates() if version is None else _with_version(template, version)
+    templates = _load_templates() if version is None else _load_template_version(template, version)
     row = None
     if _ID.fullmatch(template):
         if parameters or sample or schema_version:
             raise UsageError(
-                "--parameters, --sample, --schema-version", "a message has its own", "Give a template's name instead"
+                "--parameters, --sample, --schema-version",
+                "cannot be used with a message id",
+                "Pass a template name instead",
             )
-        row = _row(template)
-    wanted = _wanted(templates, template, parameters, sample, locale, schema_version, row)
-    content = wanted.rendered(templates)
+        row = _fetch_row(template)
+    requested = _build_request(templates, template, parameters, sample, locale, schema_version, row)
+    content = requested.rendered(templates)
     if eml:
-        sys.stdout.buffer.write(_composed(_settings(), content, wanted.template, PREVIEWED_TO, row).data)
+        sys.stdout.buffer.write(
+            _compose_email(_load_preview_settings(), content, requested.template, PREVIEW_RECIPIENT, row).data
+        )
     elif json:
-        print_json(_told(content))
+        print_json(_serialize_content(content))
     elif open_:
-        from outbox_mail.operations.preview import standalone_html
+        from outbox_mail.operations.preview import build_standalone_html
 
-        _open(wanted.template, _body(standalone_html(content), "--open"))
+        _open_in_browser(requested.template, _require_body(build_standalone_html(content), "--open"))
     elif html or plain:
-        _print(_body(content.html if html else content.text, "--html" if html else "--text"))
+        _print_body(_require_body(content.html if html else content.text, "--html" if html else "--text"))
     else:
-        _show(content)
+        _print_content(content)
 
 
 def send_test(
     template: Name,
-    to: Annotated[str, typer.Option("--to", help="Where to: your own address, most often.")],
+    to: Annotated[str, typer.Option("--to", help="The recipient address.")],
     parameters: Parameters = None,
     sample: Sample = None,
     locale: Locale = None,
     schema_version: SchemaVersion = None,
     provider: Annotated[
-        str | None, typer.Option("--provider", help="By which of several providers; else the first in their file.")
+        str | None, typer.Option("--provider", help="The provider to use. Default: the first one configured.")
     ] = None,
     enqueue: Annotated[
-        bool, typer.Option("--enqueue", help="Write a message into the outbox instead, for the workers to send.")
+        bool, typer.Option("--enqueue", help="Enqueue the email for the workers instead of sending it directly.")
     ] = False,
     json: options.Json = False,
 ) -> None:
-    """Send one mail made of a template to an address, now, by the configured provider, and say what it answered.
+    """Send a test email and print the provider's response.
 
-    The mail has the header X-Outbox-Mail-Test. With --enqueue it goes the whole way instead: outbox, relay, worker; the
-    message's id is printed. Exit code 1 when the provider did not take it.
+    The email has an X-Outbox-Mail-Test header. With --enqueue, it passes through the outbox, relay and worker, and its
+    id is printed. Exits with 1 if the provider does not accept it.
     """
-    templates = _templates()
-    wanted = _wanted(templates, template, parameters, sample, locale, schema_version)
-    # Rendered before it is enqueued, too: what can't be must not become a dead letter.
-    content = wanted.rendered(templates)
+    templates = _load_templates()
+    requested = _build_request(templates, template, parameters, sample, locale, schema_version)
+    # Render even with --enqueue, so that a template error does not create a dead letter.
+    content = requested.rendered(templates)
     if enqueue and provider:
-        raise UsageError("--enqueue, --provider", "they exclude each other", "Its route decides what a message goes by")
+        raise UsageError(
+            "--enqueue, --provider", "are mutually exclusive", "Routing rules choose the provider of an enqueued email"
+        )
     if enqueue:
-        _enqueue(wanted, to, json=json)
+        _enqueue(requested, to, json=json)
         return
-    settings = _settings()
-    told = _sent(settings, _composed(settings, content, template, to), provider)
+    settings = _load_preview_settings()
+    report = _send_directly(settings, _compose_email(settings, content, template, to), provider)
     if json:
-        print_json(told)
+        print_json(report)
     else:
-        _say(told, to)
-    raise typer.Exit(0 if told["accepted"] else 1)
+        _print_send_result(report, to)
+    raise typer.Exit(0 if report["accepted"] else 1)
 
 
-def _sent(settings: Settings, mail: Composed, name: str | None) -> dict[str, Any]:
+def _send_directly(settings: Settings, mail: Composed, name: str | None) -> dict[str, Any]:
     from outbox_mail.errors import ProviderError
     from outbox_mail.mail.providers.base import Deadline, State
     from outbox_mail.mail.providers.capability_check import hand_over
     from outbox_mail.mail.providers.config import named_providers
     from outbox_mail.mail.providers.console import NOT_CHOSEN
     from outbox_mail.mail.providers.registry import provider_from_url
-    from outbox_mail.mail.staging_safeguards import Guarded, staging_of
+    from outbox_mail.mail.staging_safeguards import GuardedProvider, load_staging
 
     if settings.provider_is_missing:
         raise ConfigurationError(NOT_CHOSEN)
     urls = named_providers(settings).urls
     name = name or next(iter(urls))
     if name not in urls:
-        raise UsageError("--provider", f"there is no provider {name[:80]!r}", f"There are: {', '.join(urls)}")
+        raise UsageError("--provider", f"there is no provider {name[:80]!r}", f"Choose from: {', '.join(urls)}")
     provider = provider_from_url(urls[name])
-    told: dict[str, Any] = {"provider": name, "message_id": mail.message_id, "provider_message_id": None}
-    if staging := staging_of(settings):
-        provider = Guarded(provider, staging)
+    report: dict[str, Any] = {"provider": name, "message_id": mail.message_id, "provider_message_id": None}
+    if staging := load_staging(settings):
+        provider = GuardedProvider(provider, staging)
         if staging.dry_run:
-            return told | {"accepted": False, "code": "dry_run", "text": "OUTBOX_MAIL_DRY_RUN is set"}
+            return report | {"accepted": False, "code": "dry_run", "text": "OUTBOX_MAIL_DRY_RUN is set"}
     try:
         result = hand_over(provider, mail, Deadline.after(settings.send_deadline_seconds))
     except ProviderError as error:
-        return told | {"accepted": False, "code": error.code, "text": str(error)}
+        return report | {"accepted": False, "code": error.code, "text": str(error)}
     finally:
         provider.close()
     refused = [outcome for outcome in result.outcomes.values() if outcome.state != State.ACCEPTED]
     if refused:
-        return told | {"accepted": False, "code": refused[0].code, "text": "; ".join(one.text for one in refused)}
-    return told | {"accepted": True, "code": "", "text": "", "provider_message_id": result.provider_message_id}
+        return report | {"accepted": False, "code": refused[0].code, "text": "; ".join(one.text for one in refused)}
+    return report | {"accepted": True, "code": "", "text": "", "provider_message_id": result.provider_message_id}
 
 
-def _say(told: dict[str, Any], to: str) -> None:
-    if told["accepted"]:
-        console().print(safe(f"{told['provider']} accepted it for {to} as {told['message_id']}"), soft_wrap=True)
+def _print_send_result(report: dict[str, Any], to: str) -> None:
+    if report["accepted"]:
+        console().print(
+            safe(f"{report['provider']} accepted the email for {to} as {report['message_id']}"), soft_wrap=True
+        )
     else:
-        console().print(safe(f"{told['provider']} did not take it: {told['code']} {told['text']}"), soft_wrap=True)
+        console().print(
+            safe(f"{report['provider']} did not accept the email: {report['code']} {report['text']}"), soft_wrap=True
+        )
 
 
-def _enqueue(wanted: Wanted, to: str, *, json: bool) -> None:
+def _enqueue(requested: PreviewRequest, to: str, *, json: bool) -> None:
     from outbox_mail import enqueue
     from outbox_mail.operations.preview import TEST_HEADER
 
-    with database() as connection:
+    with connect_database() as connection:
         id_ = enqueue(
             connection,
             to=to,
-            template=wanted.template,
-            parameters=dict(wanted.parameters),
-            locale=wanted.locale,
-            schema_version=wanted.schema_version,
+            template=requested.template,
+            parameters=dict(requested.parameters),
+            locale=requested.locale,
+            schema_version=requested.schema_version,
             headers=TEST_HEADER,
             tags=["test"],
         )
     if json:
         print_json({"id": id_})
     else:
-        console().print(f"{id_}\nSee what becomes of it: outbox-mail show {id_}", soft_wrap=True)
+        console().print(f"{id_}\nTrack delivery with: outbox-mail show {id_}", soft_wrap=True)
 
 
-def _templates() -> Templates:
+def _load_templates() -> Templates:
     from outbox_mail.mail.templates import Templates
 
-    return Templates(template_places(), default_locale=default_locale())
+    return Templates(open_template_sources(), default_locale=default_locale())
 
 
-def _with_version(name: str, version: int) -> Templates:
-    from outbox_mail.operations.templates.versions import with_version
+def _load_template_version(name: str, version: int) -> Templates:
+    from outbox_mail.operations.templates.versions import load_with_version
 
-    others = template_places(stored=False, missing=True)
-    with database() as connection:
-        return with_version(connection, name, version, default_locale=default_locale(), others=others)
-
-
-def _row(id_: str) -> dict[str, Any]:
-    from outbox_mail.operations.filters import message_id
-    from outbox_mail.operations.messages.queries import show
-
-    with database() as connection:
-        return show(connection, message_id(id_), parameters=True)
+    others = open_template_sources(stored=False, missing=True)
+    with connect_database() as connection:
+        return load_with_version(connection, name, version, default_locale=default_locale(), others=others)
 
 
-def _wanted(
+def _fetch_row(id_: str) -> dict[str, Any]:
+    from outbox_mail.operations.filters import parse_message_id
+    from outbox_mail.operations.messages.queries import fetch_message
+
+    with connect_database() as connection:
+        return fetch_message(connection, parse_message_id(id_), parameters=True)
+
+
+def _build_request(
     templates: Templates,
     template: str,
     parameters: str | None,
@@ -262,60 +279,67 @@ def _wanted(
     locale: str | None,
     schema_version: int | None,
     row: dict[str, Any] | None = None,
-) -> Wanted:
+) -> PreviewRequest:
     from outbox_mail.mail.templates.names import locale_chain
-    from outbox_mail.operations.preview import Wanted, read_parameters, wanted_message, wanted_sample
+    from outbox_mail.operations.preview import (
+        PreviewRequest,
+        build_message_preview,
+        build_sample_preview,
+        read_parameters,
+    )
 
     if locale is not None and not locale_chain(locale):
-        raise UsageError("--locale", f"{locale[:40]!r} is no language tag", "Write it as tr, tr-TR or pt_BR")
+        raise UsageError(
+            "--locale", f"{locale[:40]!r} is not a valid language tag", "Use a tag such as tr, tr-TR or pt_BR"
+        )
     if row is not None:
-        return wanted_message(templates, row, locale=locale)
+        return build_message_preview(templates, row, locale=locale)
     if parameters is None:
         if schema_version:
-            raise UsageError("--schema-version", "it is that of --parameters", "Give both, or neither")
-        return wanted_sample(templates, template, sample, locale=locale)
+            raise UsageError("--schema-version", "requires --parameters", "Pass both or neither")
+        return build_sample_preview(templates, template, sample, locale=locale)
     if sample:
-        raise UsageError("--parameters, --sample", "they exclude each other", "Give one of them")
-    return Wanted(template, read_parameters(_read(parameters)), locale, schema_version or 1)
+        raise UsageError("--parameters, --sample", "are mutually exclusive", "Pass only one")
+    return PreviewRequest(template, read_parameters(_read_parameters_option(parameters)), locale, schema_version or 1)
 
 
-def _settings() -> Settings:
+def _load_preview_settings() -> Settings:
     from outbox_mail.settings import load_settings
 
-    # Nothing here asks the database, and whoever writes templates may have none.
-    spared = {} if setting(DATABASE_VARIABLE) else {"database_url": "postgresql://nobody@127.0.0.1/nothing"}
-    return load_settings(**spared)
+    # The URL is never used here, and template authors may not have a database.
+    overrides = {} if read_setting(DATABASE_VARIABLE) else {"database_url": "postgresql://nobody@127.0.0.1/nothing"}
+    return load_settings(**overrides)
 
 
-def _composed(
+def _compose_email(
     settings: Settings, content: RenderedContent, template: str, to: str, row: dict[str, Any] | None = None
 ) -> Composed:
-    from outbox_mail.mail.from_address import dkim_of
-    from outbox_mail.operations.preview import composed, composed_message
+    from outbox_mail.mail.from_address import load_dkim
+    from outbox_mail.operations.preview import compose_stored_email, compose_test_email
 
-    dkim = dkim_of(settings)
+    dkim = load_dkim(settings)
     sender, domain = settings.default_sender, settings.message_id_domain
     if row is not None:
-        return composed_message(row, content, default_sender=sender, message_id_domain=domain, dkim=dkim)
-    return composed(content, template, to=to, default_sender=sender, message_id_domain=domain, dkim=dkim)
+        return compose_stored_email(row, content, default_sender=sender, message_id_domain=domain, dkim=dkim)
+    return compose_test_email(content, template, to=to, default_sender=sender, message_id_domain=domain, dkim=dkim)
 
 
-def _read(typed: str) -> str:
-    if typed.lstrip().startswith("{"):
-        return typed
+def _read_parameters_option(raw: str) -> str:
+    if raw.lstrip().startswith("{"):
+        return raw
     from outbox_mail.operations.preview import MAX_PARAMETERS_BYTES
 
     try:
-        if typed == "-":
-            return text_of(read_at_most(sys.stdin.buffer, MAX_PARAMETERS_BYTES))
-        return text_of(content_of(Path(typed), MAX_PARAMETERS_BYTES))
+        if raw == "-":
+            return decode_text(read_at_most(sys.stdin.buffer, MAX_PARAMETERS_BYTES))
+        return decode_text(read_file(Path(raw), MAX_PARAMETERS_BYTES))
     except (OSError, ValueError) as error:
-        why = error.strerror if isinstance(error, OSError) else error
-        raise UsageError("parameters", f"{typed[:60]!r} can't be read ({why})", "Name a JSON file in UTF-8") from None
+        reason = error.strerror if isinstance(error, OSError) else error
+        raise UsageError("parameters", f"{raw[:60]!r} can't be read ({reason})", "Pass a UTF-8 JSON file") from None
 
 
-def _told(content: RenderedContent) -> dict[str, Any]:
-    """All of it but the pictures' bytes."""
+def _serialize_content(content: RenderedContent) -> dict[str, Any]:
+    """Convert rendered content to a JSON object, omitting image data."""
     return {
         "subject": content.subject,
         "text": content.text,
@@ -334,28 +358,28 @@ def _told(content: RenderedContent) -> dict[str, Any]:
     }
 
 
-def _body(body: str | None, option: str) -> str:
+def _require_body(body: str | None, option: str) -> str:
     if body is None:
-        raise UsageError(option, "the template has no such body", "Try the other one")
+        raise UsageError(option, "the template has no such body", "Switch between --html and --text")
     return body
 
 
-def _print(body: str) -> None:
+def _print_body(body: str) -> None:
     sys.stdout.write(body if body.endswith("\n") else f"{body}\n")
 
 
-def _doubt(doubt: str) -> None:
-    if doubt:
-        sys.stderr.write(f"outbox-mail: {safe(doubt)}\n")
+def _print_warning(warning: str) -> None:
+    if warning:
+        sys.stderr.write(f"outbox-mail: {safe(warning)}\n")
 
 
 def _require_one(**given: bool) -> None:
     if sum(given.values()) > 1:
-        raise UsageError("--html, --text, --eml, --open, --json", "they exclude each other", "Give one of them")
+        raise UsageError("--html, --text, --eml, --open, --json", "are mutually exclusive", "Pass only one")
 
 
-def _open(template: str, html: str) -> None:
-    # It must be there when the browser reads it, so nobody here removes it.
+def _open_in_browser(template: str, html: str) -> None:
+    # The file is not deleted, because the browser reads it after this process exits.
     with tempfile.NamedTemporaryFile(
         "w", encoding="utf-8", prefix=f"{template.replace('/', '-')}-", suffix=".html", delete=False
     ) as file:
@@ -364,13 +388,13 @@ def _open(template: str, html: str) -> None:
     webbrowser.open(Path(file.name).as_uri())
 
 
-def _show(content: RenderedContent) -> None:
+def _print_content(content: RenderedContent) -> None:
     out = console()
-    sender = content.sender or setting("OUTBOX_MAIL_DEFAULT_SENDER") or "the default sender"
+    sender = content.sender or read_setting("OUTBOX_MAIL_DEFAULT_SENDER") or "the default sender"
     out.print(fields([("subject", content.subject), ("from", sender)]))
     for body in (content.text, content.html):
         if body is not None:
             out.print()
             out.print("\n".join(safe(line) for line in body.split("\n")), soft_wrap=True)
     if content.text is None and content.html is None:
-        out.print("\nNothing is left to read. Without an attachment the message fails: empty_content", soft_wrap=True)
+        out.print("\nThe body is empty. Without an attachment, the message fails with empty_content", soft_wrap=True)

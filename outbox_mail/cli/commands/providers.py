@@ -1,40 +1,46 @@
-"""The command that shows which mail goes by which provider."""
+"""The ``providers`` command."""
 
 from __future__ import annotations
 
 from outbox_mail.cli import options
 from outbox_mail.cli.output import console, print_json, table, text
-from outbox_mail.cli.parsing import database
+from outbox_mail.cli.parsing import connect_database
 
 
 def providers(json: options.Json = False) -> None:
-    """The providers, how each stands, and which mail goes by which.
+    """Show the email providers, their state and the routing rules.
 
-    Reads the settings as the workers do. A provider that is held gets its mail back when it is resumed, or by itself
-    when it fails no more.
+    Reads the same settings as the workers. A held provider is used again when it is resumed or recovers.
     """
-    from outbox_mail.operations.status.providers import providers as look
+    from outbox_mail.operations.status.providers import describe_providers
     from outbox_mail.settings import load_settings
 
     settings = load_settings()
-    with database() as connection:
-        found, ways = look(connection, settings)
+    with connect_database() as connection:
+        found, routes = describe_providers(connection, settings)
     if json:
-        print_json({"providers": found, "routes": ways})
+        print_json({"providers": found, "routes": routes})
         return
     out = console()
     if not found:
-        out.print("None is set here, and no worker has told of one. Set OUTBOX_MAIL_PROVIDER_URL.", soft_wrap=True)
+        out.print(
+            "No provider is configured here or reported by a worker. Set OUTBOX_MAIL_PROVIDER_URL.", soft_wrap=True
+        )
         return
     out.print(
         table(
-            ("provider", "url", "limit", "standing"),
+            ("provider", "url", "limit", "state"),
             [
-                (one.name, one.url, one.limit, text(one.standing, "yellow") if one.standing else text("free", "green"))
-                for one in found
+                (
+                    provider.name,
+                    provider.url,
+                    provider.limit,
+                    text(provider.hold_summary, "yellow") if provider.hold_summary else text("available", "green"),
+                )
+                for provider in found
             ],
         )
     )
-    if ways:
+    if routes:
         out.print()
-        out.print(table(("mail", "goes by"), [(way.mail, way.providers) for way in ways]))
+        out.print(table(("email", "providers"), [(route.mail, route.providers) for route in routes]))

@@ -1,6 +1,6 @@
-"""Commands that become the service's programs: relay, worker, beat, flower, console, api.
+"""Commands that start a service.
 
-The process is replaced, so signals, exit code and process id are the program's own.
+Each replaces the current process, so the service keeps its process id, receives signals and sets the exit code.
 """
 
 from __future__ import annotations
@@ -16,98 +16,109 @@ import typer
 
 from outbox_mail.errors import ConfigurationError
 
-PASSED_ON: Final = {"ignore_unknown_options": True, "help_option_names": []}
-"""Options, ``--help`` included, are the program's."""
+FORWARD_ARGUMENTS: Final = {"ignore_unknown_options": True, "help_option_names": []}
+"""Forward all options, including ``--help``, to the service."""
 
-Options = Annotated[list[str] | None, typer.Argument(metavar="[ARGUMENT]...", help="Passed on; --help shows them.")]
+Options = Annotated[
+    list[str] | None, typer.Argument(metavar="[ARGUMENT]...", help="Arguments for the service; see --help.")
+]
 
 
 def run() -> None:
-    """Run everything that sends in one process, without Redis and Celery; several may run."""
-    _become("outbox_mail.service.relay.standalone")
+    """Run delivery in a single process, without Redis or Celery.
+
+    Several instances can run at once.
+    """
+    _exec_module("outbox_mail.service.relay.standalone")
 
 
 def relay(options: Options = None) -> None:
-    """Run a relay: it publishes the ids of due messages to the broker."""
-    _become("outbox_mail.service.relay", *(options or ()))
+    """Run a relay, which publishes due message ids to the broker."""
+    _exec_module("outbox_mail.service.relay", *(options or ()))
 
 
 def worker(options: Options = None) -> None:
-    """Run a Celery worker, which sends; as many of them as OUTBOX_MAIL_WORKER_PROCESSES says."""
+    """Run Celery workers, which deliver messages.
+
+    OUTBOX_MAIL_WORKER_PROCESSES sets the number of processes.
+    """
     from outbox_mail.settings import load_settings
 
-    # What is wrong with them is told as every command tells it. Of what is only odd the program itself will warn.
+    # Report invalid settings like any other command. The worker logs warnings itself.
     logging.disable()
     load_settings()
-    _become("outbox_mail.service.tasks.start", *(options or ()))
+    _exec_module("outbox_mail.service.tasks.start", *(options or ()))
 
 
 def beat(options: Options = None) -> None:
-    """Run Celery beat, which asks for upkeep: the reaper, retention. One is enough."""
-    _become("celery", "-A", "outbox_mail.service.tasks", "beat", *(options or ()))
+    """Run Celery beat, which schedules the periodic jobs.
+
+    One instance is enough.
+    """
+    _exec_module("celery", "-A", "outbox_mail.service.tasks", "beat", *(options or ()))
 
 
 def flower(options: Options = None) -> None:
-    """Run Flower, a page that shows the tasks; needs the extra ``flower``.
+    """Run Flower, the Celery monitoring UI.
 
-    Without a password, FLOWER_BASIC_AUTH=name:password, it listens on this machine alone.
+    Requires the flower extra. Listens only on localhost unless FLOWER_BASIC_AUTH=name:password is set.
     """
     if find_spec("flower") is None:
         raise ConfigurationError("flower is not installed. Install outbox-mail[service,flower]")
-    _become("celery", "-A", "outbox_mail.service.tasks", "flower", *(options or ()))
+    _exec_module("celery", "-A", "outbox_mail.service.tasks", "flower", *(options or ()))
 
 
 def console(
-    port: Annotated[int, typer.Option(min=0, max=65_535, help="Where it listens; 0 is any free port.")] = 8900,
+    port: Annotated[int, typer.Option(min=0, max=65_535, help="The port to listen on; 0 picks a free port.")] = 8900,
     host: Annotated[
         str,
         typer.Option(
-            help="The address; another than this machine's own needs OUTBOX_MAIL_CONSOLE_USERS or "
+            help="The address to bind. A non-loopback address requires OUTBOX_MAIL_CONSOLE_USERS or "
             "OUTBOX_MAIL_CONSOLE_PASSWORD."
         ),
     ] = "127.0.0.1",
     act_as: Annotated[
         str,
-        typer.Option(
-            help="Your name, to act without a password: whoever uses this machine may do everything then, in your name."
-        ),
+        typer.Option(help="Give everyone on this machine full access under this name, without a password."),
     ] = "",
 ) -> None:
-    """Serve web pages that show how the outbox stands, find messages and act on them; needs the extra ``console``.
+    """Run the web console.
 
-    The file that OUTBOX_MAIL_CONSOLE_USERS names says who may do what. Without it the pages are for looking alone.
+    Requires the console extra. The OUTBOX_MAIL_CONSOLE_USERS file defines users and roles; without it, the console is
+    read-only.
     """
     if find_spec("starlette") is None or find_spec("uvicorn") is None:
         raise ConfigurationError("the console is not installed. Install outbox-mail[service,console]")
-    _become("outbox_mail.console", f"--host={host}", f"--port={port}", f"--act-as={act_as}")
+    _exec_module("outbox_mail.console", f"--host={host}", f"--port={port}", f"--act-as={act_as}")
 
 
 def api(
-    port: Annotated[int, typer.Option(min=0, max=65_535, help="Where it listens; 0 is any free port.")] = 8901,
-    host: Annotated[str, typer.Option(help="The address; 0.0.0.0 for other machines.")] = "127.0.0.1",
+    port: Annotated[int, typer.Option(min=0, max=65_535, help="The port to listen on; 0 picks a free port.")] = 8901,
+    host: Annotated[str, typer.Option(help="The address to bind. Use 0.0.0.0 to accept remote clients.")] = "127.0.0.1",
     no_tokens: Annotated[
-        bool, typer.Option("--no-tokens", help="Serve all programs of this machine, and no other. For trying it out.")
+        bool, typer.Option("--no-tokens", help="Disable authentication and accept only local clients. For development.")
     ] = False,
 ) -> None:
-    """Take messages and events over HTTP, from producers without a connection to the database; needs the extra ``api``.
+    """Run the HTTP API for producers without database access.
 
-    The file that OUTBOX_MAIL_API_TOKENS names says who may ask for what. Its page, at /, lists all fields.
+    Requires the api extra. The OUTBOX_MAIL_API_TOKENS file defines clients and permissions. The API reference is served
+    at /.
     """
     if find_spec("starlette") is None or find_spec("uvicorn") is None:
         raise ConfigurationError("the HTTP service is not installed. Install outbox-mail[service,api]")
-    _become("outbox_mail.api", f"--host={host}", f"--port={port}", *(["--no-tokens"] if no_tokens else ()))
+    _exec_module("outbox_mail.api", f"--host={host}", f"--port={port}", *(["--no-tokens"] if no_tokens else ()))
 
 
-PROGRAMS: Final = frozenset(program.__name__ for program in (run, relay, worker, beat, flower, console, api))
-"""Their commands."""
+SERVICE_COMMANDS: Final = frozenset(program.__name__ for program in (run, relay, worker, beat, flower, console, api))
+"""The names of the commands that start a service."""
 
 
-def _become(module: str, *arguments: str) -> None:
+def _exec_module(module: str, *arguments: str) -> None:
     # The current folder holds the application's consumers and template packages. -P keeps it behind PYTHONPATH.
     path = [*os.environ.get("PYTHONPATH", "").split(os.pathsep), str(Path.cwd())]
     environment = os.environ | {
         "PYTHONPATH": os.pathsep.join(folder for folder in path if folder),
-        # As -P, for what these programs start themselves, a detached worker for one.
+        # The equivalent of -P for child processes, such as a detached worker.
         "PYTHONSAFEPATH": "1",
     }
     sys.stdout.flush()

@@ -1,4 +1,4 @@
-"""The command that tells all about one message: show."""
+"""The ``show`` command."""
 
 from __future__ import annotations
 
@@ -8,51 +8,55 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from outbox_mail.cli import options
-from outbox_mail.cli.commands.history import decisions_if_gone, decisions_on
-from outbox_mail.cli.output import STYLES, console, fields, print_json, safe, table, text, when
-from outbox_mail.cli.parsing import ANSWER_SECONDS, channel, database, template_places
+from outbox_mail.cli.commands.history import fetch_audit_entries, print_audit_log_if_missing
+from outbox_mail.cli.output import STYLES, console, fields, format_time, print_json, safe, table, text
+from outbox_mail.cli.parsing import RESPONSE_TIMEOUT_SECONDS, connect_database, get_channel, open_template_sources
 from outbox_mail.errors import ConfigurationError, TemplateError
 from outbox_mail.outbox.status import Status
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from outbox_mail.operations.messages.timeline import Story
+    from outbox_mail.operations.messages.timeline import Timeline
 
-LAST: Final = 10
-"""As many failed attempts are listed."""
+MAX_ATTEMPTS_SHOWN: Final = 10
 
 
 def show(
     id_: Annotated[str, typer.Argument(metavar="ID", help="The message's id.")],
     parameters: Annotated[
-        bool, typer.Option("--parameters", help="With the parameters' values, which may be personal.")
+        bool, typer.Option("--parameters", help="Include parameter values, which may contain personal data.")
     ] = False,
     json: options.Json = False,
 ) -> None:
-    """What became of one message, step by step; then its columns, failed attempts, hold. Looks into the archive, too.
+    """Show a message's timeline, fields, failed attempts and hold.
 
-    Who did what is told of a message that is gone, too, with exit code 1. Parameters that its template calls sensitive
-    stay hidden. All do where the template can't be seen: set OUTBOX_MAIL_TEMPLATES.
+    Includes archived messages. For a deleted message, prints its audit entries and exits with 1. Sensitive parameters
+    stay hidden. If the template is unavailable, all parameters are hidden: set OUTBOX_MAIL_TEMPLATES.
     """
-    from outbox_mail.operations.filters import message_id
+    from outbox_mail.operations.filters import parse_message_id
     from outbox_mail.operations.messages import queries
-    from outbox_mail.operations.messages.timeline import story
+    from outbox_mail.operations.messages.timeline import build_timeline
 
-    id_of, outbox = message_id(id_), channel()
-    with database(answer_seconds=ANSWER_SECONDS) as connection, decisions_if_gone(connection, id_of, json=json):
-        found = queries.show(connection, id_of, parameters=parameters, hidden=hidden_of, outbox=outbox)
-        told = story(connection, id_of, outbox)
-        decisions = decisions_on(connection, [id_of]) if json else ()
+    message_id, outbox = parse_message_id(id_), get_channel()
+    with (
+        connect_database(response_timeout_seconds=RESPONSE_TIMEOUT_SECONDS) as connection,
+        print_audit_log_if_missing(connection, message_id, json=json),
+    ):
+        found = queries.fetch_message(
+            connection, message_id, parameters=parameters, hidden=get_hidden_parameters, outbox=outbox
+        )
+        timeline = build_timeline(connection, message_id, outbox)
+        audit_entries = fetch_audit_entries(connection, [message_id]) if json else ()
     if json:
-        print_json(found | {"journal": decisions, "story": [step._asdict() for step in told.events]})
+        print_json(found | {"journal": audit_entries, "story": [step._asdict() for step in timeline.events]})
         return
     out = console()
-    out.print(steps(told))
+    out.print(build_timeline_table(timeline))
     if outbox.made_of and found["status"] == Status.SENT:
-        out.print(f"\nWhat it said: outbox-mail read {found['id']}", soft_wrap=True)
+        out.print(f"\nView the content: outbox-mail read {found['id']}", soft_wrap=True)
     out.print()
-    out.print(fields(columns(found)))
+    out.print(fields(format_columns(found)))
     if found["attempts"]:
         out.print()
         out.print(
@@ -60,35 +64,35 @@ def show(
                 ("failed attempt", "claim", "class", "code", "provider", "reason"),
                 [
                     (
-                        when(attempt["failed_at"]),
+                        format_time(attempt["failed_at"]),
                         str(attempt["claim"]),
                         attempt["error_class"],
                         attempt["error_code"],
                         attempt["provider"] or "",
                         attempt["error_message"],
                     )
-                    for attempt in found["attempts"][-LAST:]
+                    for attempt in found["attempts"][-MAX_ATTEMPTS_SHOWN:]
                 ],
                 right=("claim",),
             )
         )
-        earlier(found["attempts"])
+        print_omitted_attempts(found["attempts"])
 
 
-def earlier(attempts: Sized) -> None:
-    """Say how many are not shown, since a thousand would push all else off the screen."""
-    if len(attempts) > LAST:
-        console().print(f"{len(attempts) - LAST:,} earlier ones: --json", soft_wrap=True)
+def print_omitted_attempts(attempts: Sized) -> None:
+    """Print how many attempts were omitted to keep the output short."""
+    if len(attempts) > MAX_ATTEMPTS_SHOWN:
+        console().print(f"{len(attempts) - MAX_ATTEMPTS_SHOWN:,} earlier attempts omitted; use --json", soft_wrap=True)
 
 
-def steps(told: Story) -> RenderableType:
-    """A story as a table."""
-    rows = [(when(step.at) if step.at else "", step.what, step.details) for step in told.events]
-    return table(("when (UTC)", "what", ""), rows)
+def build_timeline_table(timeline: Timeline) -> RenderableType:
+    """Build a table of timeline events."""
+    rows = [(format_time(step.at) if step.at else "", step.what, step.details) for step in timeline.events]
+    return table(("when (UTC)", "event", ""), rows)
 
 
-def hidden_of(template: str) -> Collection[str] | None:
-    """The parameters that a template calls sensitive; None: all may be, since its manifest can't be seen from here."""
+def get_hidden_parameters(template: str) -> Collection[str] | None:
+    """Return a template's sensitive parameters, or None if its manifest is unavailable and all must be hidden."""
     from outbox_mail.mail.secrets.stored_parameters import SECRETS
     from outbox_mail.mail.templates import Templates
     from outbox_mail.mail.templates.manifest import OF_READY_MADE
@@ -97,41 +101,41 @@ def hidden_of(template: str) -> Collection[str] | None:
     if template == READY_MADE:
         return {*OF_READY_MADE.hidden, SECRETS}
     try:
-        places = template_places(missing=True)
-        return {*Templates(places).manifest(template).hidden, SECRETS} if places else None
+        sources = open_template_sources(missing=True)
+        return {*Templates(sources).manifest(template).hidden, SECRETS} if sources else None
     except (TemplateError, ConfigurationError):
         return None
 
 
-def columns(found: dict[str, Any]) -> Iterator[tuple[str, RenderableType]]:
-    """What a row says, for ``fields``."""
+def format_columns(found: dict[str, Any]) -> Iterator[tuple[str, RenderableType]]:
+    """Yield a row's non-empty columns as name and value pairs for ``fields``."""
     for name, value in found.items():
         if name == "attempts" or value is None or value in ([], {}):
             continue
         if name == "status":
             yield name, text(value, STYLES.get(value, ""))
         elif name.endswith("_at"):
-            yield name, f"{when(value)} UTC"
+            yield name, f"{format_time(value)} UTC"
         elif isinstance(value, list) and all(isinstance(item, str) for item in value):
-            yield name, _lines(value)
+            yield name, _format_lines(value)
         elif isinstance(value, dict | list):
-            yield name, _structure(value)
+            yield name, _format_nested_value(value)
         else:
             yield name, str(value)
 
 
-def _lines(values: list[str]) -> RenderableType:
+def _format_lines(values: list[str]) -> RenderableType:
     from rich.text import Text
 
     return Text("\n".join(safe(value) for value in values))
 
 
-def _structure(value: Any) -> RenderableType:
+def _format_nested_value(value: Any) -> RenderableType:
     import json
 
     from rich.text import Text
 
-    from outbox_mail.cli.output import one_line_json
+    from outbox_mail.cli.output import format_json
 
-    pretty = json.dumps(json.loads(one_line_json(value)), indent=2, ensure_ascii=False)
+    pretty = json.dumps(json.loads(format_json(value)), indent=2, ensure_ascii=False)
     return Text("\n".join(safe(line) for line in pretty.split("\n")))

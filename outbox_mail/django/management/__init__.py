@@ -1,1 +1,1 @@
-"""Commands of ``manage.py``."""
+"""Django management commands."""

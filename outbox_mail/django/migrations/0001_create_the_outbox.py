@@ -1,4 +1,4 @@
-"""As the outbox's own migration of this number."""
+"""Runs the outbox's Alembic revision 0001."""
 
 from django.db import migrations, models
 
@@ -6,12 +6,12 @@ from outbox_mail.django.upgrade import upgrade_to
 
 
 class Migration(migrations.Migration):
-    """Apply."""
+    """Upgrade the outbox's tables to revision 0001."""
 
     dependencies: list[tuple[str, str]] = []
     operations = [
         upgrade_to("0001"),
-        # What the models say of the tables, which are there by now.
+        # The tables already exist, so only update Django's model state.
         migrations.SeparateDatabaseAndState(
             state_operations=[
                 migrations.CreateModel(

@@ -1,4 +1,4 @@
-"""As the outbox's own migration of this number."""
+"""Runs the outbox's Alembic revision 0002."""
 
 from django.db import migrations
 
@@ -6,7 +6,7 @@ from outbox_mail.django.upgrade import upgrade_to
 
 
 class Migration(migrations.Migration):
-    """Apply."""
+    """Upgrade the outbox's tables to revision 0002."""
 
     dependencies = [("outbox_mail", "0001_create_the_outbox")]
     operations = [upgrade_to("0002", since="0001")]

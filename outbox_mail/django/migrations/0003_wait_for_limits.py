@@ -1,4 +1,4 @@
-"""As the outbox's own migration of this number."""
+"""Runs the outbox's Alembic revision 0003."""
 
 from django.db import migrations
 
@@ -6,7 +6,7 @@ from outbox_mail.django.upgrade import upgrade_to
 
 
 class Migration(migrations.Migration):
-    """Apply."""
+    """Upgrade the outbox's tables to revision 0003."""
 
     dependencies = [("outbox_mail", "0002_hold_a_provider_that_fails")]
     operations = [upgrade_to("0003", since="0002")]

@@ -1,4 +1,4 @@
-"""As the outbox's own migration of this number."""
+"""Runs the outbox's Alembic revision 0004."""
 
 from django.db import migrations, models
 
@@ -6,12 +6,12 @@ from outbox_mail.django.upgrade import upgrade_to
 
 
 class Migration(migrations.Migration):
-    """Apply."""
+    """Upgrade the outbox's tables to revision 0004."""
 
     dependencies = [("outbox_mail", "0003_wait_for_limits")]
     operations = [
         upgrade_to("0004", since="0003"),
-        # What the models say of the tables, which are there by now.
+        # The tables already exist, so only update Django's model state.
         migrations.SeparateDatabaseAndState(
             state_operations=[
                 migrations.CreateModel(

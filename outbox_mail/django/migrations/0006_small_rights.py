@@ -1,4 +1,4 @@
-"""As the outbox's own migration of this number."""
+"""Runs the outbox's Alembic revision 0006."""
 
 from django.db import migrations
 
@@ -6,7 +6,7 @@ from outbox_mail.django.upgrade import upgrade_to
 
 
 class Migration(migrations.Migration):
-    """Apply."""
+    """Upgrade the outbox's tables to revision 0006."""
 
     dependencies = [("outbox_mail", "0005_see_and_act")]
     operations = [upgrade_to("0006", since="0005")]

@@ -1,1 +1,1 @@
-"""One for each of the outbox's own migrations, by the same number."""
+"""One Django migration per Alembic revision, with the same number."""

@@ -1,4 +1,4 @@
-"""``manage.py outbox_mail …``: the command ``outbox-mail`` with the project's own database."""
+"""``manage.py outbox_mail``, which runs ``outbox-mail`` against the project's database."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from pathlib import Path
 from django.core.management.base import BaseCommand
 
 from outbox_mail.cli.main import run
-from outbox_mail.django.database import outbox_url
+from outbox_mail.django.database import build_outbox_url
 from outbox_mail.mail.templates.sources import NONE_NEEDED
 
 
 class Command(BaseCommand):
-    """Hands everything behind its name on, options included."""
+    """Forwards all arguments and options to ``outbox-mail``."""
 
     help = "Run outbox-mail with this project's database, such as: manage.py outbox_mail run"
 
     def run_from_argv(self, argv: list[str]) -> None:
-        """``argv`` is that of ``manage.py``."""
+        """Run the CLI with the arguments that follow ``manage.py outbox_mail``."""
         if not os.environ.get("OUTBOX_MAIL_DATABASE_URL_FILE"):
-            os.environ.setdefault("OUTBOX_MAIL_DATABASE_URL", outbox_url())
+            os.environ.setdefault("OUTBOX_MAIL_DATABASE_URL", build_outbox_url())
         if not Path("templates").is_dir():
-            # Else the setting's own default would be missed.
+            # Otherwise the missing default directory would cause an error.
             os.environ.setdefault("OUTBOX_MAIL_TEMPLATES", NONE_NEEDED)
         sys.argv = ["outbox-mail", *argv[2:]]
         run()

@@ -1,0 +1,33 @@
+"""Help pages that list commands in sections, with untruncated summaries."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from typer.core import TyperGroup
+
+SECTIONS: Final = {
+    "Monitoring": ("status", "list", "show", "read", "history", "providers", "doctor", "health"),
+    "Delivery": ("requeue", "cancel", "discard", "pause", "resume", "events"),
+    "Templates": ("templates", "preview", "send-test"),
+    "Personal data": ("person", "erase", "encrypt"),
+    "Services": ("run", "relay", "worker", "beat", "flower", "console", "api"),
+    "Setup": ("migrate", "api-token", "console-user", "version"),
+}
+
+
+class HelpGroup(TyperGroup):
+    """A command group that wraps long summaries. At the top level, it also sorts commands into sections."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        """Write each command with the first paragraph of its help text."""
+        width = max(map(len, self.commands), default=0)
+        rows = {
+            name: (name.ljust(width), " ".join((command.help or "").partition("\n\n")[0].split()))
+            for name, command in self.commands.items()
+        }
+        sections = SECTIONS if ctx.parent is None else {}
+        for title, names in {**sections, "Commands": tuple(rows)}.items():
+            if section := [rows.pop(name) for name in names if name in rows]:
+                with formatter.section(title):
+                    formatter.write_dl(section)
