@@ -12,7 +12,7 @@ from uuid import UUID
 from outbox_mail.errors import UsageError
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.search.terms import ADDRESS, is_address, spellings
+from outbox_mail.mail.search.terms import ADDRESS_SQL, is_address, list_address_variants
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
@@ -156,14 +156,14 @@ class Filter:
 
     def _build_recipient_conditions(self) -> Iterator[tuple[str, dict[str, Any]]]:
         # Lowercase in both locales: the database's may not map I to i (Turkish), and the C locale handles only ASCII.
-        variants = sorted({spelling for address in self.recipients for spelling in spellings(address)})
+        variants = sorted({spelling for address in self.recipients for spelling in list_address_variants(address)})
         if len(variants) <= _MAX_LIKE_PATTERNS:
             yield (
                 f"""lower({_RECIPIENTS_SQL} COLLATE "C") || lower({_RECIPIENTS_SQL}) LIKE ANY (%(recipients_like)s)""",
                 {"recipients_like": [_build_like_pattern(variant) for variant in variants]},
             )
         yield (
-            f"""EXISTS (SELECT FROM unnest(m."to" || m.cc || m.bcc) t, {ADDRESS} a
+            f"""EXISTS (SELECT FROM unnest(m."to" || m.cc || m.bcc) t, {ADDRESS_SQL} a
                 WHERE lower(a COLLATE "C") = ANY (%(recipients)s) OR lower(a) = ANY (%(recipients)s))""",
             {"recipients": variants},
         )

@@ -11,7 +11,7 @@ from dataclasses import asdict, is_dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import TYPE_CHECKING, Any, Final
 
-from outbox_mail.constants import COUNTED_UP_TO
+from outbox_mail.constants import MAX_COUNTED_ROWS
 
 if TYPE_CHECKING:
     from outbox_mail.outbox.records import Outbox
@@ -84,7 +84,7 @@ def format_row_count(count: Count) -> str:
 
 def format_capped_count(rows: int) -> str:
     """Format a row count that was capped at 100,001."""
-    return f"over {COUNTED_UP_TO:,}" if rows > COUNTED_UP_TO else f"{rows:,}"
+    return f"over {MAX_COUNTED_ROWS:,}" if rows > MAX_COUNTED_ROWS else f"{rows:,}"
 
 
 def format_pending_counts(counts: QueueCounts) -> str:

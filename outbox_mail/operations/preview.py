@@ -20,7 +20,7 @@ from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.compose.dkim import Dkim
 from outbox_mail.mail.message import Message, message_from_row
 from outbox_mail.mail.providers.base import Composed
-from outbox_mail.mail.secrets.stored_parameters import SECRETS, names_in
+from outbox_mail.mail.secrets.stored_parameters import SECRETS, get_secret_names
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.manifest import FILE_NAME, Manifest
 from outbox_mail.mail.templates.names import READY_MADE
@@ -98,12 +98,14 @@ def build_message_preview(
     manifest = templates.manifest(row["template"])
     parameters = row["parameters"]
     if isinstance(parameters, Mapping):
-        hidden = {name: name for name in names_in(parameters)} | sensitive_names(manifest, row["schema_version"])
+        hidden = {name: name for name in get_secret_names(parameters)} | sensitive_names(
+            manifest, row["schema_version"]
+        )
         if current_manifest is not None:
             hidden = sensitive_names(current_manifest, row["schema_version"]) | hidden
         declared = manifest.parameters or {}
         # The values of encrypted parameters are not available here.
-        given = {**dict.fromkeys(names_in(parameters), ""), **parameters}
+        given = {**dict.fromkeys(get_secret_names(parameters), ""), **parameters}
         parameters = {
             name: stand_in(value, declared.get(hidden[name])) if name in hidden else value
             for name, value in given.items()

@@ -17,7 +17,7 @@ from outbox_mail.embedded import RedisServer
 from outbox_mail.embedded.binaries import find_redis
 from outbox_mail.embedded.ports import LOOPBACK, pick
 from outbox_mail.embedded.process import spawn
-from outbox_mail.operations.doctor.broker import ask_broker
+from outbox_mail.operations.doctor.broker import probe_broker
 from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.waiting import until
 
@@ -82,9 +82,9 @@ def test_mail_goes_on_when_the_master_dies(deployment: Deployment, tmp_path: Pat
                     "OUTBOX_MAIL_BROKER_MASTER_NAME": MASTER,
                     "OUTBOX_MAIL_BROKER_SENTINEL_PASSWORD": OWN_PASSWORD,
                 }
-                assert ask_broker(url, 5, master_name=MASTER, sentinel_password=OWN_PASSWORD) == "noeviction"
-                with pytest.raises(ValueError, match="knows no master 'other'"):
-                    ask_broker(url, 5, master_name="other", sentinel_password=OWN_PASSWORD)
+                assert probe_broker(url, 5, master_name=MASTER, sentinel_password=OWN_PASSWORD) == "noeviction"
+                with pytest.raises(ValueError, match="no master named 'other'"):
+                    probe_broker(url, 5, master_name="other", sentinel_password=OWN_PASSWORD)
                 deployment.relay()
                 deployment.worker()
                 enqueue_some(deployment)
@@ -94,6 +94,6 @@ def test_mail_goes_on_when_the_master_dies(deployment: Deployment, tmp_path: Pat
                 enqueue_some(deployment)
 
                 deployment.until(deployment.all_sent(2 * MAILS), 90)
-                assert ask_broker(url, 5, master_name=MASTER, sentinel_password=OWN_PASSWORD) == "noeviction"
+                assert probe_broker(url, 5, master_name=MASTER, sentinel_password=OWN_PASSWORD) == "noeviction"
                 deployment.end()
     assert deployment.ledger().lost == 0

@@ -12,18 +12,18 @@ from psycopg import Cursor
 from outbox_mail.events.destination_status import standings
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.search.indexer import fill
+from outbox_mail.mail.search.indexer import update_index
 from outbox_mail.operations.doctor import delivery
 from outbox_mail.operations.filters import Filter
-from outbox_mail.operations.health import verdict
+from outbox_mail.operations.health import assess_health
 from outbox_mail.operations.holds import pause_resume
-from outbox_mail.operations.holds.expiry import look_after
-from outbox_mail.operations.messages.actions import CANCEL, REQUEUE, find
-from outbox_mail.operations.messages.ordering import first_before
+from outbox_mail.operations.holds.expiry import process_expired_holds
+from outbox_mail.operations.messages.actions import CANCEL, REQUEUE, find_eligible
+from outbox_mail.operations.messages.ordering import find_blocking_message
 from outbox_mail.operations.messages.queries import list_messages
-from outbox_mail.operations.status.overview import overview
-from outbox_mail.outbox.db.timeouts import bounded
-from outbox_mail.outbox.stats.queue_counts import count, longest_in_line
+from outbox_mail.operations.status.overview import read_overview
+from outbox_mail.outbox.db.timeouts import read_with_timeout
+from outbox_mail.outbox.stats.queue_counts import count_by_state, find_longest_blocked
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import load_settings
 from outbox_mail.telemetry.gauge_queries import read
@@ -95,7 +95,7 @@ def test_a_list_without_conditions_reads_the_newest(filled: Connection, explaine
 def test_a_search_reads_indexes_only(
     filled: Connection, explained: Explaining, wanted: dict[str, str], status: Status | None
 ) -> None:
-    fill(filled)
+    update_index(filled)
 
     assert list_messages(filled, Filter(status=status, **wanted)).messages == []  # type: ignore[arg-type]
 
@@ -111,25 +111,25 @@ def test_a_search_among_few_reads_no_others(filled: Connection, explained: Expla
 
 
 def test_what_is_to_be_requeued_or_cancelled_is_found_by_indexes(filled: Connection, explained: Explaining) -> None:
-    assert find(filled, REQUEUE, Filter(error_code="smtp_550"), limit=10)
-    assert find(filled, CANCEL, Filter(kind="T"), limit=10)
+    assert find_eligible(filled, REQUEUE, Filter(error_code="smtp_550"), limit=10)
+    assert find_eligible(filled, CANCEL, Filter(kind="T"), limit=10)
 
 
 def test_freeing_what_a_hold_parked_reads_its_index(filled: Connection, explained: Explaining) -> None:
-    pause_resume.free(filled, 7)
+    pause_resume.free_parked_messages(filled, 7)
 
     assert "email_messages_held" in {index for _, _, index in explained.scans}
 
 
 def test_the_overview_reads_indexes_only(filled: Connection, explained: Explaining) -> None:
-    overview(filled)
+    read_overview(filled)
 
 
 def test_whether_all_flows_is_told_by_indexes_only(filled: Connection, explained: Explaining) -> None:
     settings = load_settings(database_url="postgresql://x@127.0.0.1/x")
-    sentence = verdict(filled, settings).sentence
+    sentence = assess_health(filled, settings).sentence
     assert "late" in sentence
-    assert "failed within an hour" in sentence
+    assert "failed in the last hour" in sentence
     for check in delivery.CHECKS:
         check(filled, settings)
 
@@ -141,10 +141,10 @@ def test_who_waits_for_whom_is_told_by_one_entry_of_an_index(filled: Connection,
                 CASE WHEN n > 5 THEN 0 END
             FROM generate_series(1, 5000) n"""
     )
-    waiting = longest_in_line(filled, MAIL)
+    waiting = find_longest_blocked(filled, MAIL)
     assert waiting is not None
     assert waiting.ordering_key == "k0"
-    assert first_before(filled, MAIL, waiting.id, waiting.ordering_key)
+    assert find_blocking_message(filled, MAIL, waiting.id, waiting.ordering_key)
 
     assert [(scan, index) for scan, table, index in explained.scans if table == MAIL.table] == [
         ("Index Scan", f"{MAIL.table}_held"),
@@ -161,13 +161,13 @@ def test_the_end_of_maintenance_counts_what_waited_by_its_index(filled: Connecti
         """INSERT INTO outbox_holds (scope, reason, held_by, kind, starts_at, until)
             VALUES ('all', 'r', 'ayse', 'maintenance', now() - interval '2 h', now() - interval '1 h')"""
     )
-    look_after(filled, MAIL)
+    process_expired_holds(filled, MAIL)
 
 
 def test_the_standing_of_destinations_reads_what_waits_and_not_what_is_done(
     filled: Connection, explained: Explaining
 ) -> None:
-    with bounded(filled, 10, advice=""):
+    with read_with_timeout(filled, 10, advice=""):
         found = {one.destination: (one.waiting, one.blocked_entities) for one in standings(filled)}
 
     assert found == {"crm": (0, 0), "erp": (9310, 200)}
@@ -183,7 +183,7 @@ def test_what_the_statistics_know_to_be_many_is_not_counted(
     sent = f"{MAIL.table}_sent"
     [(known,)] = filled.execute("SELECT reltuples > 200 FROM pg_class WHERE relname = %s", [sent]).fetchall()
 
-    counts = count(filled, MAIL)
+    counts = count_by_state(filled, MAIL)
 
     assert (sent in {index for _, _, index in explained.scans}) is not known
     assert counts.sent.estimated

@@ -13,8 +13,8 @@ from hmac import compare_digest
 from pathlib import Path
 from typing import Any, Final
 
-from outbox_mail.config.files import toml_of
-from outbox_mail.config.toml_table import TomlKeys, within
+from outbox_mail.config.files import read_toml
+from outbox_mail.config.toml_table import TomlKeys, prefix_errors
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destinations.patterns import check_pattern
 from outbox_mail.mail.attachments.stores import Stores
@@ -101,9 +101,9 @@ def read_callers(path: Path, environment: Mapping[str, str], stores: Sequence[st
 
     Raises ``ConfigurationError`` naming the invalid key.
     """
-    table = toml_of(path, "the tokens file")
+    table = read_toml(path, "the tokens file")
     by_hash: dict[str, Caller] = {}
-    with within(f"{path}: "):
+    with prefix_errors(f"{path}: "):
         TomlKeys(table, environment).refuse_the_rest(others=["tokens"])
         entries = table.get("tokens")
         if not isinstance(entries, dict) or not entries:
@@ -125,7 +125,7 @@ def _read_caller(
         raise ConfigurationError(f"{where}: invalid name. Use up to 40 lowercase letters, digits, '-' and '_'")
     if not isinstance(table, dict):
         raise ConfigurationError(f"{where}: must be a table. Add [{where}] with the keys hashes and templates")
-    with within(f"{where}: "):
+    with prefix_errors(f"{where}: "):
         keys = TomlKeys(table, environment)
         hashes = keys.texts("hashes")
         caller = Caller(
@@ -151,7 +151,7 @@ def _read_caller(
 
 def _read_patterns(keys: TomlKeys, key: str) -> tuple[str, ...]:
     patterns = keys.texts(key, ())
-    with within(f"{key}: "):
+    with prefix_errors(f"{key}: "):
         for pattern in patterns:
             check_pattern(pattern)
     return patterns

@@ -16,8 +16,8 @@ from hmac import compare_digest
 from pathlib import Path
 from typing import Any, Final
 
-from outbox_mail.config.files import toml_of
-from outbox_mail.config.toml_table import TomlKeys, within
+from outbox_mail.config.files import read_toml
+from outbox_mail.config.toml_table import TomlKeys, prefix_errors
 from outbox_mail.errors import ConfigurationError, UsageError
 from outbox_mail.operations.auth.console_roles import Role
 
@@ -101,8 +101,8 @@ def format_user_entry(name: str, role: Role, password: str) -> str:
 
 def read_users(path: Path, environment: Mapping[str, str] = os.environ) -> UserRegistry:
     """Read and validate the users file. Raises ``ConfigurationError`` naming the invalid key."""
-    table = toml_of(path, "the console users file")
-    with within(f"{path}: "):
+    table = read_toml(path, "the console users file")
+    with prefix_errors(f"{path}: "):
         TomlKeys(table, environment).refuse_the_rest(others=["users", "proxy"])
         users, proxy = table.get("users", {}), table.get("proxy")
         if not isinstance(users, dict) or not (users or proxy):
@@ -115,7 +115,7 @@ def _read_user(name: str, table: Any, environment: Mapping[str, str]) -> tuple[R
     where = f"users.{name[:80]}"
     if not isinstance(table, dict):
         raise ConfigurationError(f"{where}: must be a table. Add [{where}] with the keys role and password")
-    with within(f"{where}: "):
+    with prefix_errors(f"{where}: "):
         keys = TomlKeys(table, environment)
         role = Role(keys.choice("role", list(Role), Role.VIEWER))
         hash_ = keys.text("password")
@@ -132,7 +132,7 @@ def _read_proxy(table: Any, environment: Mapping[str, str]) -> AuthProxy:
         raise ConfigurationError(
             "proxy: must be a table. Add [proxy] with the keys addresses, user_header and groups_header"
         )
-    with within("proxy: "):
+    with prefix_errors("proxy: "):
         keys = TomlKeys(table, environment)
         networks = []
         for address in keys.texts("addresses"):

@@ -14,11 +14,11 @@ from psycopg import Connection
 from outbox_mail.constants import WAITS_FOR_BROKER
 from outbox_mail.errors import AttachmentError, ConfigurationError, TemplateError
 from outbox_mail.mail.attachments.stores import Stores
-from outbox_mail.mail.compose.dkim_keys import GOOD_RSA_BITS
-from outbox_mail.mail.from_address import dkim_of, sender_domains_of, sender_of
+from outbox_mail.mail.compose.dkim_keys import RECOMMENDED_RSA_BITS
+from outbox_mail.mail.from_address import load_dkim, load_sender_domains, parse_default_sender
 from outbox_mail.mail.providers.config import named_providers
 from outbox_mail.mail.providers.registry import redact_url
-from outbox_mail.mail.staging_safeguards import staging_of
+from outbox_mail.mail.staging_safeguards import load_staging
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.database_source import DatabaseShelf
 from outbox_mail.mail.templates.sources import NONE_NEEDED, open_places
@@ -99,7 +99,7 @@ def _list_worker_providers(settings: Settings) -> list[str]:
 def check_staging(settings: Settings) -> Check | list[Check]:
     """Warn if staging rules keep email from its recipients. Reports nothing in production."""
     try:
-        rules = staging_of(settings)
+        rules = load_staging(settings)
     except ConfigurationError as error:
         return problem("staging", str(error), "Fix the staging settings")
     if rules is None:
@@ -165,7 +165,7 @@ def check_attachment_stores(settings: Settings) -> Check:
     for store in stores.allowed:
         try:
             stored = next(stores.list_owned(store, 0), None)
-            if stored and not stores.lets_remove(stored):
+            if stored and not stores.can_remove(stored):
                 read_only.append(store)
         except AttachmentError as error:
             return problem("attachment stores", str(error), "Emails with attachments are retried until this is fixed")
@@ -184,8 +184,8 @@ def check_attachment_stores(settings: Settings) -> Check:
 def check_sender(settings: Settings) -> Check:
     """Check the default From address, warn about placeholder domains, and report the allowed From domains."""
     try:
-        sender_of(settings)
-        domains = sender_domains_of(settings)
+        parse_default_sender(settings)
+        domains = load_sender_domains(settings)
     except ConfigurationError as error:
         return problem("sender", str(error), "Workers cannot start until this is fixed")
     unset = [
@@ -214,7 +214,7 @@ def describe_missing_keys(settings: Settings, consequence: str) -> str:
 def check_dkim(settings: Settings) -> Check:
     """Check that each DKIM key is readable and suitable. DNS records are not checked."""
     try:
-        signing = dkim_of(settings)
+        signing = load_dkim(settings)
     except ConfigurationError as error:
         return problem("dkim", str(error), "Workers cannot start until this is fixed")
     if signing is None:
@@ -222,12 +222,12 @@ def check_dkim(settings: Settings) -> Check:
         return ok("dkim", describe_missing_keys(settings, unsigned))
     keys = signing.keys
     summary = ", ".join(f"{key.selector}._domainkey.{key.domain} ({key.algorithm})" for key in keys)
-    short = [key.domain for key in keys if key.algorithm == "rsa-sha256" and key.bits < GOOD_RSA_BITS]
+    short = [key.domain for key in keys if key.algorithm == "rsa-sha256" and key.bits < RECOMMENDED_RSA_BITS]
     if short:
         return warning(
             "dkim",
-            f"{summary}; an RSA key of {', '.join(short)} has fewer than {GOOD_RSA_BITS} bits",
-            f"Generate a longer key: openssl genrsa -out dkim.pem {GOOD_RSA_BITS}",
+            f"{summary}; an RSA key of {', '.join(short)} has fewer than {RECOMMENDED_RSA_BITS} bits",
+            f"Generate a longer key: openssl genrsa -out dkim.pem {RECOMMENDED_RSA_BITS}",
         )
     world_readable = [str(key.file) for key in keys if key.file and key.file.stat().st_mode & stat.S_IROTH]
     if world_readable:

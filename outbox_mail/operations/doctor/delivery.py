@@ -9,7 +9,13 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.constants import DOORBELL_CHANNEL, ENDED_BY_PEOPLE, PRODUCERS_FAULT, SHARES_BROKER, WAITS_FOR_BROKER
+from outbox_mail.constants import (
+    NOTIFY_CHANNEL,
+    OPERATOR_ACTION_CODES,
+    PRODUCER_ERROR_PATTERN,
+    SHARES_BROKER,
+    WAITS_FOR_BROKER,
+)
 from outbox_mail.errors import ErrorClass
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.doctor.finding import Check, format_duration, ok, problem, warning
@@ -285,7 +291,7 @@ def check_failures(connection: Connection[Any], _settings: Settings) -> Check:
                         AND error_code <> ALL (%s)
                     ORDER BY failed_at DESC LIMIT {_MAX_COUNTED_FAILURES}) m
                 GROUP BY 1 ORDER BY 2 DESC, 1""",
-            [list(ENDED_BY_PEOPLE)],
+            [list(OPERATOR_ACTION_CODES)],
         ).fetchall()
     )
     failed = sum(by_code.values())
@@ -303,7 +309,7 @@ def check_failures(connection: Connection[Any], _settings: Settings) -> Check:
         return ok("FAILED", found, brief)
     code = next(iter(by_code))
     remedy = "Fix the cause, then resend them"
-    if re.match(PRODUCERS_FAULT, code):
+    if re.match(PRODUCER_ERROR_PATTERN, code):
         remedy = "The application must enqueue them again. If the template is the cause, fix it and resend them"
     return problem(
         "FAILED",
@@ -365,7 +371,7 @@ def check_listen(connection: Connection[Any], settings: Settings) -> Check:
     """Check that LISTEN/NOTIFY works on this connection. It does not work through a transaction pooler."""
     if settings.transaction_pooler or not settings.relay_listen:
         return ok("LISTEN", f"not used; the relay polls every {settings.relay_poll_seconds:g} s")
-    channel = f"{DOORBELL_CHANNEL}_doctor"
+    channel = f"{NOTIFY_CHANNEL}_doctor"
     connection.execute(f"LISTEN {channel}")
     connection.execute(f"NOTIFY {channel}")
     received = any(connection.notifies(timeout=_NOTIFY_SECONDS, stop_after=1))

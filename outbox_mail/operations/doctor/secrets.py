@@ -9,8 +9,8 @@ from psycopg import Connection
 
 from outbox_mail.errors import ConfigurationError, TemplateError
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.secrets.bulk_update import sensitive_manifests
-from outbox_mail.mail.secrets.keys import SETTING, keys_of
+from outbox_mail.mail.secrets.bulk_update import load_sensitive_manifests
+from outbox_mail.mail.secrets.keys import SETTING, parse_keys
 from outbox_mail.mail.secrets.stored_parameters import SECRETS
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.database_source import DatabaseShelf
@@ -28,7 +28,7 @@ def check_secrets(connection: Connection[Any], settings: Settings) -> Check | li
     if settings.only_events:
         return []
     try:
-        keys = keys_of(settings.parameter_keys.get_secret_value())
+        keys = parse_keys(settings.parameter_keys.get_secret_value())
     except ConfigurationError as error:
         return problem("secrets", str(error), "Workers cannot start until this is fixed")
     if keys is None:
@@ -36,7 +36,7 @@ def check_secrets(connection: Connection[Any], settings: Settings) -> Check | li
         return ok("secrets", describe_missing_keys(settings, consequence))
     try:
         sources = open_places(settings.templates, DatabaseShelf(lambda: nullcontext(connection)))
-        names = list(sensitive_manifests(connection, Templates(sources)))
+        names = list(load_sensitive_manifests(connection, Templates(sources)))
     except (ConfigurationError, TemplateError):
         return []  # Reported by the template check.
     unencrypted = connection.execute(

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.constants import PLANNER
+from outbox_mail.constants import HELD_BY_DESTINATIONS_FILE
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destinations.config import Described, read_destinations
 from outbox_mail.events.destinations.patterns import fits
@@ -109,6 +109,6 @@ def _list_scheduled_windows(connection: Connection[Any]) -> dict[str, list[Maint
     """Return the windows scheduled by operators, by destination. Excludes those defined in the file."""
     found: dict[str, list[MaintenancePeriod]] = {}
     for hold in list_holds(connection, EVENTS):
-        if hold.kind == "maintenance" and hold.held_by != PLANNER and hold.starts_at:
+        if hold.kind == "maintenance" and hold.held_by != HELD_BY_DESTINATIONS_FILE and hold.starts_at:
             found.setdefault(hold.value, []).append(MaintenancePeriod(hold.starts_at, hold.until, hold.reason))
     return found

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from psycopg import Connection
 from psycopg.types.json import Jsonb
 
-from outbox_mail.constants import PLANNER
+from outbox_mail.constants import HELD_BY_DESTINATIONS_FILE
 from outbox_mail.operations.holds.pause_resume import redact_target
 from outbox_mail.operations.holds.recurrence import find_next_occurrence
 from outbox_mail.outbox import audit_log
@@ -69,7 +69,7 @@ def _process_hold(connection: Connection[Any], outbox: Outbox, hold: _ExpiredHol
     # recreated.
     connection.execute(
         f"DELETE FROM {outbox.holds} WHERE id = %s"
-        if hold.kind == "maintenance" and hold.held_by != PLANNER
+        if hold.kind == "maintenance" and hold.held_by != HELD_BY_DESTINATIONS_FILE
         else f"UPDATE {outbox.holds} SET freed_at = now() WHERE id = %s",
         [hold.id],
     )

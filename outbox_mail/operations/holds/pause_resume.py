@@ -11,7 +11,7 @@ from typing import Any, Final
 from psycopg import Connection
 from psycopg.rows import class_row
 
-from outbox_mail.constants import PLANNER
+from outbox_mail.constants import HELD_BY_DESTINATIONS_FILE
 from outbox_mail.errors import NotFoundError, OutboxMailError, RefusedError, UsageError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.audit_log import REDACTED_VALUE, redact_tag
@@ -80,7 +80,7 @@ _IS_EXPIRED: Final = "coalesce(h.until <= greatest(now(), h.starts_at), false)"
 _HAS_BEGUN: Final = "coalesce(h.starts_at <= now(), true) AND coalesce(h.until > now(), true)"
 _STARTS_IN_MINUTE: Final = """(%(starts_at)s::timestamptz IS NULL
     OR date_trunc('minute', h.starts_at) = date_trunc('minute', %(starts_at)s::timestamptz))"""
-_IS_CANCELLABLE: Final = f"h.held_by <> '{PLANNER}' AND h.starts_at > now()"
+_IS_CANCELLABLE: Final = f"h.held_by <> '{HELD_BY_DESTINATIONS_FILE}' AND h.starts_at > now()"
 # The id does not identify what an operator saw: rows are reused, and provider holds are renumbered.
 _IS_UNCHANGED: Final = f"""h.created_at = %(created_at)s
     AND h.starts_at IS NOT DISTINCT FROM %(starts_at)s AND ({hold_is_active_sql("h")}) = %(active)s"""
@@ -93,7 +93,8 @@ def list_holds(connection: Connection[Any], outbox: Outbox = MAIL) -> list[Hold]
     with open_tolerant_cursor(connection, class_row(Hold)) as cursor:
         return cursor.execute(
             f"""SELECT {_HOLD_COLUMNS} FROM {outbox.holds} h WHERE {_IS_LISTED} AND NOT EXISTS (
-                    SELECT FROM {outbox.holds} earlier WHERE h.held_by = '{PLANNER}' AND earlier.starts_at < h.starts_at
+                    SELECT FROM {outbox.holds} earlier WHERE h.held_by = '{HELD_BY_DESTINATIONS_FILE}'
+                    AND earlier.starts_at < h.starts_at
                     AND (earlier.value, earlier.reason, earlier.held_by) = (h.value, h.reason, h.held_by)
                     AND earlier.until > now())
                 ORDER BY h.created_at, h.starts_at, h.id"""
@@ -236,7 +237,7 @@ def _operator_hold_sql(outbox: Outbox) -> str:
     """Return a query for the id of an operator's hold on a target: the active one, or else the next one."""
     return f"""SELECT h.id FROM {outbox.holds} h
         WHERE h.scope = %(scope)s AND h.value = %(value)s AND h.kind IN ('pause', 'maintenance')
-            AND h.held_by <> '{PLANNER}' AND NOT {_IS_EXPIRED} AND {_STARTS_IN_MINUTE}
+            AND h.held_by <> '{HELD_BY_DESTINATIONS_FILE}' AND NOT {_IS_EXPIRED} AND {_STARTS_IN_MINUTE}
         ORDER BY h.starts_at NULLS FIRST, h.id LIMIT 1"""
 
 
@@ -319,7 +320,8 @@ def lift_hold(
         # A worker whose statement began before the UPDATE may have parked another row, so delete the hold only if it is
         # empty.
         connection.execute(
-            f"""DELETE FROM {outbox.holds} h WHERE h.id = %(id)s AND h.until <= now() AND h.held_by <> '{PLANNER}'
+            f"""DELETE FROM {outbox.holds} h WHERE h.id = %(id)s AND h.until <= now()
+                AND h.held_by <> '{HELD_BY_DESTINATIONS_FILE}'
                 AND h.repeats IS NULL
                 AND NOT EXISTS (SELECT FROM {outbox.table} m WHERE m.hold_id = %(id)s AND m.hold_id IS NOT NULL)""",
             {"id": id_},

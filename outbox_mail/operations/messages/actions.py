@@ -13,7 +13,7 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.pq import TransactionStatus
 
-from outbox_mail.constants import COUNTED_UP_TO
+from outbox_mail.constants import MAX_COUNTED_ROWS
 from outbox_mail.errors import NotFoundError, OutboxMailError, RefusedError, UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
@@ -203,7 +203,7 @@ def count_eligible(connection: Connection[Any], action: Action, criteria: Filter
     sql, parameters = _matching_ids_sql(action, criteria)
     with read_with_timeout(connection, TIMEOUT_SECONDS, advice="Narrow the filter"):
         [(found,)] = connection.execute(
-            f"SELECT count(*) FROM ({sql}) matching", parameters | {"limit": COUNTED_UP_TO + 1}
+            f"SELECT count(*) FROM ({sql}) matching", parameters | {"limit": MAX_COUNTED_ROWS + 1}
         ).fetchall()
     return int(found)
 

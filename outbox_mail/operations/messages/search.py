@@ -9,8 +9,8 @@ from typing import Any, Final
 from psycopg import Cursor
 
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.search.indexer import LATE_SECONDS, NEWEST
-from outbox_mail.mail.search.terms import WORDS, query
+from outbox_mail.mail.search.indexer import LATE_SECONDS, UNINDEXED_SEARCH_LIMIT
+from outbox_mail.mail.search.terms import TERMS_SQL, build_tsquery
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.messages.pagination import BY_AGE, SortOrder, columns_sql, searchable_columns_sql
 
@@ -29,14 +29,14 @@ def find_page(
 ) -> tuple[Sequence[dict[str, Any]], bool]:
     """Return the first ``limit`` matches after ``position``, and whether the result is known to be complete."""
     conditions, parameters = replace(criteria, recipient=None).to_sql()
-    parameters |= {**position, "limit": limit, "words": query(criteria.recipients, criteria.kind)}
+    parameters |= {**position, "limit": limit, "words": build_tsquery(criteria.recipients, criteria.kind)}
     indexed = [*criteria.indexed_conditions_sql(order.column), *order.after_sql(position)]
     branches = [" AND ".join([branch, *indexed]) for branch in order.branches]
     rows = cursor.execute(_scan_sql(criteria, order, branches, conditions), parameters).fetchall()
     if len(rows) == limit or not cursor.execute(_first_unscanned_sql(order, branches), parameters).fetchall():
         return rows, True
     rows = cursor.execute(_index_search_sql(criteria, order, position, conditions), parameters).fetchall()
-    progress = cursor.execute(_INDEX_COMPLETE_SQL, [NEWEST]).fetchone()
+    progress = cursor.execute(_INDEX_COMPLETE_SQL, [UNINDEXED_SEARCH_LIMIT]).fetchone()
     return rows, progress is None or progress["complete"]
 
 
@@ -44,7 +44,7 @@ def _scan_sql(criteria: Filter, order: SortOrder, branches: Sequence[str], condi
     """Return a query that scans the first ``_SCAN_LIMIT`` rows of each branch for matches."""
     match = ""
     if criteria.recipients:
-        terms = f"coalesce((SELECT s.words FROM email_search s WHERE s.message_id = m.id), {WORDS})"
+        terms = f"coalesce((SELECT s.words FROM email_search s WHERE s.message_id = m.id), {TERMS_SQL})"
         match = f" AND {terms} @@ %(words)s::tsquery"
     parts = (
         f"""(SELECT {columns_sql(MAIL, order)} FROM (
@@ -101,11 +101,11 @@ def _index_search_sql(
             SELECT id FROM {MAIL.table}
             WHERE created_at >= coalesce((SELECT newest_until FROM email_search_progress), '-infinity')
                 - make_interval(secs => {LATE_SECONDS})
-            ORDER BY created_at DESC, id DESC LIMIT {NEWEST}) n
+            ORDER BY created_at DESC, id DESC LIMIT {UNINDEXED_SEARCH_LIMIT}) n
         WHERE (SELECT true FROM email_search s WHERE s.message_id = n.id) IS NULL"""
     parts.append(f"""
         SELECT {columns} FROM {MAIL.table} m
-        WHERE m.id = ANY (ARRAY({newest})) AND {WORDS} @@ %(words)s::tsquery AND {where} OFFSET 0""")
+        WHERE m.id = ANY (ARRAY({newest})) AND {TERMS_SQL} @@ %(words)s::tsquery AND {where} OFFSET 0""")
     return f"""
         WITH found AS (
             SELECT message_id AS id, created_at, sent_at FROM email_search WHERE words @@ %(words)s::tsquery)

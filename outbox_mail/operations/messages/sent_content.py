@@ -20,7 +20,7 @@ from outbox_mail.outbox.status import Status
 
 if TYPE_CHECKING:
     from outbox_mail.mail.attachments.content import LoadedAttachment
-    from outbox_mail.mail.compose.content import RenderedContent, Version
+    from outbox_mail.mail.compose.content import RenderedContent, TemplateSnapshot
     from outbox_mail.mail.message import AttachmentRef
     from outbox_mail.mail.templates import Templates
     from outbox_mail.settings import Settings
@@ -106,7 +106,7 @@ def reconstruct_eml(connection: Connection[Any], id_: UUID, settings: Settings) 
     cannot be shown.
     """
     from outbox_mail.mail.attachments.stores import Stores  # noqa: PLC0415 - as above
-    from outbox_mail.mail.from_address import dkim_of  # noqa: PLC0415
+    from outbox_mail.mail.from_address import load_dkim  # noqa: PLC0415
     from outbox_mail.operations.preview import compose_stored_email  # noqa: PLC0415
 
     row = queries.fetch_message(connection, id_, parameters=True)
@@ -123,7 +123,7 @@ def reconstruct_eml(connection: Connection[Any], id_: UUID, settings: Settings) 
         content,
         default_sender=settings.default_sender,
         message_id_domain=settings.message_id_domain,
-        dkim=dkim_of(settings),
+        dkim=load_dkim(settings),
         attachments=loaded,
     )
     return mail.data, " ".join(caveats)
@@ -154,7 +154,7 @@ def _render(row: Mapping[str, Any], template_cache: TemplateCache) -> tuple[Rend
     return request.rendered(templates), caveats
 
 
-def _list_caveats(row: Mapping[str, Any], version: Version | None) -> Iterator[str]:
+def _list_caveats(row: Mapping[str, Any], version: TemplateSnapshot | None) -> Iterator[str]:
     from outbox_mail.mail.templates.version import programs  # noqa: PLC0415 - as above
 
     if row["status"] != Status.SENT:
@@ -172,14 +172,14 @@ def _list_caveats(row: Mapping[str, Any], version: Version | None) -> Iterator[s
         yield "An earlier attempt may also have been delivered, using the template version of that time."
 
 
-def _load_snapshot(connection: Connection[Any], version: UUID) -> tuple[Version, Templates] | None:
+def _load_snapshot(connection: Connection[Any], version: UUID) -> tuple[TemplateSnapshot, Templates] | None:
     from outbox_mail.mail.templates import snapshots  # noqa: PLC0415 - as above
 
     found = snapshots.read(connection, version)
     return (found, build_snapshot_templates(found)) if found else None
 
 
-def build_snapshot_templates(version: Version) -> Templates:
+def build_snapshot_templates(version: TemplateSnapshot) -> Templates:
     """Build the templates from a stored snapshot, including the layouts of that version."""
     from outbox_mail.mail.templates import Templates  # noqa: PLC0415 - as above
     from outbox_mail.mail.templates.sources import FixedShelf, Tree, TreePath  # noqa: PLC0415

@@ -12,7 +12,7 @@ from uuid import UUID
 
 from psycopg import Connection, Cursor
 
-from outbox_mail.constants import TURN_HOLD
+from outbox_mail.constants import ORDERING_HOLD_ID
 from outbox_mail.errors import NotFoundError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.audit_log import AuditEntry, list_entries
@@ -104,7 +104,7 @@ def build_timeline(connection: Connection[Any], id_: UUID, outbox: Outbox = MAIL
             entries += _describe_row(row, attempts, hold, logged_actions, outbox)
             if hold is None:
                 entries += _describe_past_holds(cursor, row, outbox)
-            if row["hold_id"] == TURN_HOLD:
+            if row["hold_id"] == ORDERING_HOLD_ID:
                 entries.append(_describe_ordering_wait(connection, row, outbox))
     return Timeline([entry.step for entry in sorted(entries, key=lambda entry: entry.at)])
 
@@ -262,7 +262,7 @@ def _describe_pending(
                 None, "held", _join([f"{about} by {hold['held_by']} since {since}{until}: {hold['reason']}"])
             ),
         )
-    elif row["hold_id"] != TURN_HOLD:
+    elif row["hold_id"] != ORDERING_HOLD_ID:
         yield _SortableEntry(FAR_FUTURE, TimelineEntry(row["due_at"], "due", _join([to, "earliest send time"])))
 
 

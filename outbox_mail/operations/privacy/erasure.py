@@ -11,8 +11,8 @@ from psycopg import Connection
 from outbox_mail.errors import UsageError
 from outbox_mail.mail.attachments.cleanup import RECORD_WITH_ROWS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.search.indexer import forget
-from outbox_mail.mail.search.terms import query
+from outbox_mail.mail.search.indexer import remove_from_index
+from outbox_mail.mail.search.terms import build_tsquery
 from outbox_mail.operations.audit_log import redact_filter
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.messages.actions import validate_actor, validate_reason
@@ -61,7 +61,7 @@ def find_messages_to_erase(connection: Connection[Any], criteria: Filter) -> lis
             for source in (candidate_rows_sql(table) if criteria.recipients else (table,))
         )
         rows = connection.execute(
-            f"{' UNION '.join(parts)} ORDER BY id", {**parameters, "words": query(criteria.recipients)}
+            f"{' UNION '.join(parts)} ORDER BY id", {**parameters, "words": build_tsquery(criteria.recipients)}
         ).fetchall()
     if not rows or len(criteria.recipients) > 1:
         criteria.validate_recipients()
@@ -108,7 +108,7 @@ def erase_messages(
                 recorded += [id_ for id_ in batch if id_ not in refused and id_ in erased]
                 missing += [id_ for id_ in batch if id_ not in refused and id_ not in erased]
                 if outbox is MAIL:
-                    forget(connection, batch)
+                    remove_from_index(connection, batch)
         done += recorded
     return ErasureResult(done, refused, missing)
 

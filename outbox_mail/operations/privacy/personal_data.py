@@ -13,7 +13,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.search.terms import spellings
+from outbox_mail.mail.search.terms import list_address_variants
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.formatting import format_json, format_time_with_zone
 from outbox_mail.operations.messages import queries
@@ -69,7 +69,7 @@ def export_personal_data(
     Other recipients are counted but not named, to protect their privacy. ``hidden`` returns the parameters to redact
     for a template, such as login codes, or None to redact all.
     """
-    variants = set(spellings(address))
+    variants = set(list_address_variants(address))
     # Loading a template costs more than rendering an email.
     hidden, templates = cache(hidden), TemplateCache(connection, settings)
     return {
@@ -91,11 +91,15 @@ def _export_message(
     row = queries.fetch_message(connection, id_, parameters=True, hidden=hidden)
     recipient_count = sum(len(row[name]) for name in _RECIPIENTS)
     for name in _RECIPIENTS:
-        row[name] = [mailbox for mailbox in row[name] if variants.intersection(spellings(str(mailbox or "")))]
+        row[name] = [
+            mailbox for mailbox in row[name] if variants.intersection(list_address_variants(str(mailbox or "")))
+        ]
     row["other_recipients"] = recipient_count - sum(len(row[name]) for name in _RECIPIENTS)
     # Outcomes are the provider's responses, keyed by address.
     row["outcomes"] = {
-        to: outcome for to, outcome in (row["outcomes"] or {}).items() if variants.intersection(spellings(to))
+        to: outcome
+        for to, outcome in (row["outcomes"] or {}).items()
+        if variants.intersection(list_address_variants(to))
     }
     if row["other_recipients"]:
         # Error messages start with the refused address, which may be another recipient's.

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from outbox_mail.constants import TURN_SEQUENCE, VERSION_TABLE
+from outbox_mail.constants import ORDERING_SEQUENCE, VERSION_TABLE
 from outbox_mail.errors import UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
@@ -164,7 +164,7 @@ _PRODUCER: Final = (
     Grant(_READ, ("outbox_events",), ("id", "idempotency_key", "type", "entity_type", "entity_id")),
     Grant(_READ_WRITE, ("outbox_event_entities",)),
     Grant(_READ, ("outbox_relay_state",)),
-    Grant("USAGE", (f"SEQUENCE {TURN_SEQUENCE}",)),
+    Grant("USAGE", (f"SEQUENCE {ORDERING_SEQUENCE}",)),
     Grant(_ALL, ("outbox_inbox",)),
 )
 
@@ -326,7 +326,7 @@ def _generate_statements(schema: str, prefix: str) -> Iterator[str]:
     yield _CREATE_ROLES_SQL.format(lock=AdvisoryLock.ROLES, roles=", ".join(f"'{role}'" for role in roles))
     tables = ", ".join(name for name in objects if " " not in name)
     yield _wrap_sql(f"REVOKE ALL ON {tables} FROM {all_roles};")
-    yield _wrap_sql(f"REVOKE ALL ON SEQUENCE {TURN_SEQUENCE} FROM {all_roles};")
+    yield _wrap_sql(f"REVOKE ALL ON SEQUENCE {ORDERING_SEQUENCE} FROM {all_roles};")
     for name, definition in DATABASE_ROLES.items():
         grants = (_grant_sql(grant, f"{prefix}{name}") for grant in definition.grants)
         yield "\n".join([f"-- {prefix}{name} {definition.restrictions}.", *grants])

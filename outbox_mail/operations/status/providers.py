@@ -77,7 +77,7 @@ def describe_providers(
                 name, redact_url(url), limit.rate_per_second, limit.concurrency, _filter_holds(name, active_holds)
             )
         )
-    routes = [RouteDescription(*rule.in_words()) for rule in configured.routes.rules]
+    routes = [RouteDescription(*rule.describe()) for rule in configured.routes.rules]
     if not configured.routes.rules or configured.routes.rules[-1].conditions:
         routes.append(
             RouteDescription("all other email" if routes else "all email", ", then ".join(configured.routes.providers))

@@ -10,7 +10,7 @@ from typing import Any, Final
 from psycopg import Connection
 from psycopg.rows import class_row
 
-from outbox_mail.constants import LATELY_MINUTES
+from outbox_mail.constants import RECENT_MINUTES
 
 _COUNTERS: Final = ("sent", "failed", "retried")
 
@@ -69,7 +69,7 @@ class RecentProviderStats:
 
 def read_recent_stats(connection: Connection[Any], channel: str = "mail") -> Sequence[RecentProviderStats]:
     """Return recent statistics for each provider that was active in the last day, sorted by name."""
-    period = f"interval '{LATELY_MINUTES} min'"
+    period = f"interval '{RECENT_MINUTES} min'"
 
     def average_sql(column: str, period_sql: str) -> str:
         return (

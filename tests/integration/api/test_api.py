@@ -19,9 +19,9 @@ from pydantic import BaseModel
 from outbox_mail import EventRequest, MessageRequest
 from outbox_mail.api.__main__ import main
 from outbox_mail.api.request_models import Event, Message
-from outbox_mail.constants import TURN_HOLD
+from outbox_mail.constants import ORDERING_HOLD_ID
 from outbox_mail.embedded import ports
-from outbox_mail.operations.auth.api_tokens import hash_of
+from outbox_mail.operations.auth.api_tokens import hash_token
 from outbox_mail.operations.doctor import Check, configuration
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import Scope
@@ -308,7 +308,7 @@ def test_a_caller_is_told_what_its_message_waits_for(api: Api, written: Connecti
     held = pause_resume.pause(written, Scope.TAG, str(uuid4()), by="ayse", reason="wrong prices, ask ops@example.com")
     for hold_id, reason in (
         (held.id, "wrong prices, ask ***@example.com"),
-        (TURN_HOLD, "behind an earlier message of its ordering key"),
+        (ORDERING_HOLD_ID, "behind an earlier message of its ordering key"),
     ):
         written.execute("UPDATE email_messages SET hold_id = %s WHERE id = %s", [hold_id, id_])
         assert api("GET", f"/messages/{id_}").json["hold"] == {"reason": reason}
@@ -369,7 +369,7 @@ def test_its_log_has_nothing_that_callers_wrote(api: Api) -> None:
 
 def test_without_its_database_it_says_when_to_come_again(folder: Path, tmp_path: Path) -> None:
     url = f"postgresql://someone:s3cret@127.0.0.1:{ports.pick()}/nowhere"
-    (tmp_path / "tokens.toml").write_text(f'[tokens.shop]\nhashes = ["{hash_of("of shop")}"]\nevents = "*"')
+    (tmp_path / "tokens.toml").write_text(f'[tokens.shop]\nhashes = ["{hash_token("of shop")}"]\nevents = "*"')
     settings = {
         "OUTBOX_MAIL_API_TOKENS": f"{tmp_path}/tokens.toml",
         "OUTBOX_MAIL_TEMPLATES": "/nowhere",  # events need none
@@ -411,10 +411,10 @@ def test_what_was_begun_is_committed_before_it_ends(
     [
         ([], None, "OUTBOX_MAIL_API_TOKENS"),
         (["--no-tokens", "--host=0.0.0.0"], None, "others can reach"),
-        ([], "", "it has no token"),
+        ([], "", "no tokens are defined"),
         ([], "[tokens.shop]\ntemplates = ['*']", "hashes: it is missing"),
-        ([], "[tokens.shop]\nhashes = ['secret']\ntemplates = ['*']", "the token itself must not stand here"),
-        ([], f"[tokens.shop]\nhashes = ['{'0' * 64}']", "it may do nothing"),
+        ([], "[tokens.shop]\nhashes = ['secret']\ntemplates = ['*']", "must contain token hashes"),
+        ([], f"[tokens.shop]\nhashes = ['{'0' * 64}']", "no permissions"),
         ([], f"[tokens.shop]\nhashes = ['{'0' * 64}']\ntemplate = '*'", "Did you mean templates?"),
     ],
 )
@@ -456,9 +456,9 @@ def test_the_doctor_names_who_has_a_token(folder: Path) -> None:
     stores = (f"file://{folder}/files",)
     settings = load_settings(database_url="postgresql://u@127.0.0.1/x", attachment_stores=stores)
 
-    assert configuration.api(settings) == []
+    assert configuration.check_api(settings) == []
     for file, level, found in (("tokens.toml", "ok", "billing, shop, slow"), ("none.toml", "problem", "is not there")):
-        check = configuration.api(settings.model_copy(update={"api_tokens": str(folder / file)}))
+        check = configuration.check_api(settings.model_copy(update={"api_tokens": str(folder / file)}))
         assert isinstance(check, Check)
         assert check.level == level
         assert found in check.found
@@ -478,7 +478,7 @@ def test_a_new_token_is_ready_for_the_file(tmp_path: Path) -> None:
     ("arguments", "words"),
     [
         (["shop"], "api-token: it may do nothing. Say what it may: --template 'ORDER_*', --event 'order.*'"),
-        (["Shop", "--template", "*"], "tokens.Shop: a name has up to 40 lower-case letters, digits, '-' and '_'"),
+        (["Shop", "--template", "*"], "tokens.Shop: invalid name. Use up to 40 lowercase letters, digits, '-' and '_'"),
     ],
 )
 def test_a_token_that_can_t_be_made_says_why(arguments: list[str], words: str) -> None:

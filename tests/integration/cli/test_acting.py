@@ -20,7 +20,7 @@ import pytest
 
 from outbox_mail.cli.app import app
 from outbox_mail.outbox.db import connections
-from outbox_mail.outbox.db.connections import BoundedConnection
+from outbox_mail.outbox.db.connections import TimeoutConnection
 from outbox_mail.testing.command import COMMAND, Command
 from outbox_mail.testing.waiting import until
 
@@ -165,8 +165,8 @@ def test_a_pause_of_what_is_not_there_says_so_and_holds(run: Command, connection
         return run("pause", scope, value, "--reason", "r", **settings).err
 
     assert (said("template", "ORDER_CONFIRMED"), said("provider", "smtp"), said("template", "ELSEWHERE")) == ("",) * 3
-    assert "matches nothing that is known here. Did you mean ORDER_CONFIRMED?" in said("template", "ORDER_CONFRIMED")
-    assert "There are: smtp" in said("provider", "xxxx")
+    assert "does not match any known name. Did you mean ORDER_CONFIRMED?" in said("template", "ORDER_CONFRIMED")
+    assert "Available: smtp" in said("provider", "xxxx")
     assert len(run("status", "--json").json["holds"]) == 5
     refused = run("resume", "template", "ORDER_CONFIRM")
     assert refused.code == 1
@@ -184,7 +184,7 @@ def test_a_mistyped_name_that_finds_nothing_says_so(
     assert told.code == 0
     assert told.json.get("found", 0) == 0
     assert told.err == (
-        "outbox-mail: template 'order_shiped' matches nothing that is known here. Did you mean ORDER_SHIPPED?\n"
+        "outbox-mail: template 'order_shiped' does not match any known name. Did you mean ORDER_SHIPPED?\n"
     )
     # It is known, and has no such message.
     assert run(*command, "--template", "ORDER_SHIPPED", "--until", "1d").err == ""
@@ -208,9 +208,9 @@ def test_a_hold_is_changed_in_place(run: Command) -> None:
 def test_a_mistyped_action_is_no_proof_that_nothing_was_done(run: Command) -> None:
     run("pause", "all", "--reason", "r")
     assert run("history", "--action", "paused").err == (
-        "outbox-mail: the journal knows no 'paused'. Did you mean pause?\n"
+        "outbox-mail: no recent audit log entry matches 'paused'. Did you mean pause?\n"
     )
-    assert "There are: ayse" in run("history", "--by", "jo", "--json").err
+    assert "Available: ayse" in run("history", "--by", "jo", "--json").err
     assert run("history", "--action", "pause", "--by", "ayse").err == ""
 
 
@@ -223,7 +223,7 @@ def test_a_pause_that_has_ended_is_told_as_over(run: Command, connection: Connec
 
 def test_a_plan_that_lasts_nearly_a_day_says_so(run: Command) -> None:
     slip = run("pause", "all", "--repeat", "Sun 23:00-22:00 Europe/Istanbul", "--reason", "r")
-    assert "Each time lasts 23 h, until Mon 22:00." in slip.out
+    assert "Each window lasts 23 h, until Mon 22:00." in slip.out
     run("resume", "all")
     assert "lasts" not in run("pause", "all", "--repeat", "Sun 22:00-23:00 UTC", "--reason", "r").out
 
@@ -244,7 +244,7 @@ def test_what_is_only_planned_is_told_as_planned_and_cancelled_one_by_one(run: C
     latest, before = run("history", "--action", "resume", "--json").json["entries"]
     assert before["about"]["cancelled"] == ["2199-12-25T22:00:00+00:00"]
     assert (len(latest["about"]["cancelled"]), latest["messages"]) == (2, None)
-    assert "cancelled before it began: 2199-12-25 22:00:00" in " ".join(run("history", COLUMNS="300").out.split())
+    assert "cancelled before its start: 2199-12-25 22:00:00" in " ".join(run("history", COLUMNS="300").out.split())
 
 
 @pytest.mark.parametrize(("zone", "name"), [("Europe/Istanbul", "+03 (UTC+03:00)"), ("UTC", "UTC")])
@@ -285,10 +285,10 @@ def test_a_command_ends_when_the_database_falls_silent(
     connection: Connection, database_url: str, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", database_url)
-    monkeypatch.setattr(BoundedConnection, "answer_seconds", 0.3)
+    monkeypatch.setattr(TimeoutConnection, "response_timeout_seconds", 0.3)
     monkeypatch.setattr(connections, "_HOUR_SECONDS", 0.3)
     with connection.transaction():
         # To whoever asks, a server that waits is as silent as one that hangs.
         connection.execute("LOCK email_messages, outbox_holds")
-        with pytest.raises(psycopg.OperationalError, match="no answer within"):
+        with pytest.raises(psycopg.OperationalError, match="no response within"):
             app(command.replace("ID", str(uuid4())).split(), standalone_mode=False)

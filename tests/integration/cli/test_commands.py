@@ -15,7 +15,7 @@ import pytest
 from outbox_mail import enqueue
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates.names import READY_MADE
-from outbox_mail.outbox.process_registry import report_progress
+from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import Failure
 from outbox_mail.testing.command import Command
 from tests.circuits import open_circuit
@@ -52,13 +52,13 @@ def status_of(connection: Connection, id_: UUID) -> tuple[str, str | None, str |
 
 def test_status_counts_for_people_and_for_scripts(run: Command, failed: UUID, connection: Connection) -> None:
     row(connection)
-    report_progress(connection, "relay", "idle", started=True)
+    record_heartbeat(connection, "relay", "idle", started=True)
 
     shown = run("status")
     told = run("status", "--json")
 
     assert shown.code == told.code == 0
-    assert shown.out.startswith("No worker or beat is at work.\nWhat to do: outbox-mail doctor\n")
+    assert shown.out.startswith("No worker or beat is running.\nWhat to do: outbox-mail doctor\n")
     assert told.json["verdict"]["ok"] is False
     assert "smtp_550" in shown.out
     assert "relay@" in shown.out
@@ -136,7 +136,7 @@ def test_what_its_producer_composed_is_shown_to_nobody(run: Command, connection:
     composed = enqueue(connection, to="ayse@example.com", template=READY_MADE, parameters=parameters)
 
     assert "1234" not in run("show", str(composed), "--parameters").out
-    assert "its producer composed it" in run("preview", str(composed), OUTBOX_MAIL_TEMPLATES=str(tmp_path)).err
+    assert "pre-rendered" in run("preview", str(composed), OUTBOX_MAIL_TEMPLATES=str(tmp_path)).err
 
 
 @pytest.mark.parametrize(
@@ -221,7 +221,7 @@ def test_erase_removes_what_is_finished_and_tells_what_is_not(run: Command, conn
     assert done.code == 1
     assert done.json["done"] == [str(sent)]
     assert [entry["id"] for entry in done.json["refused"]] == [str(pending)]
-    assert f"{pending}: it is PENDING: cancel it first" in done.err
+    assert f"{pending}: the message is PENDING: cancel it first" in done.err
     assert status_of(connection, other)[0] == "SENT"
     assert run("erase", str(other)).out == f"{other} erased.\n"
     assert run("erase", "--to", "nobody@example.com").out == "0 messages erased.\n"
@@ -312,14 +312,14 @@ def test_a_destinations_maintenance_is_planned_as_people_type_it(run: Command, t
     (tmp_path / "destinations.toml").write_text('[destinations.erp]\nurl = "https://erp.example/"\nevents = "*"\n')
     named = {"OUTBOX_MAIL_DESTINATIONS": str(tmp_path / "destinations.toml")}
     assert (
-        "destination 'epr' matches nothing that is known here. Did you mean erp?"
+        "destination 'epr' does not match any known name. Did you mean erp?"
         in run("pause", "destination", "epr", "--reason", "r", **named).err
     )
 
 
 def test_health_is_an_exit_code(run: Command, connection: Connection) -> None:
     assert run("health").code == 1
-    report_progress(connection, "relay", "idle", started=True)
+    record_heartbeat(connection, "relay", "idle", started=True)
     assert run("health", "relay").code == 0
     told = run("health", "relay", "worker", "--json")
     assert (told.code, told.json["ok"]) == (1, False)
@@ -330,7 +330,7 @@ def test_a_deployment_that_is_not_production_is_seen_as_such(run: Command, conne
     rule = "redirected to qa@example.org"
     assert rule not in run("list").out
     id_ = row(connection, "SENT", f"claims = 1, sent_at = now(), staging = '{rule}'")
-    report_progress(connection, "worker", "idle", {"staging": rule})
+    record_heartbeat(connection, "worker", "idle", {"staging": rule})
 
     assert rule in run("show", str(id_)).out
     assert rule in run("list").out
@@ -339,7 +339,7 @@ def test_a_deployment_that_is_not_production_is_seen_as_such(run: Command, conne
     checks = run("doctor", "--json", OUTBOX_MAIL_REDIRECT_TO="qa@example.org").json["checks"]
     assert {check["name"]: (check["level"], check["found"]) for check in checks}["staging"] == (
         "warning",
-        f"mail is {rule}",
+        f"email is {rule}",
     )
 
 
@@ -413,8 +413,8 @@ def test_providers_shows_who_carries_what_and_how_each_stands_without_secrets(
     assert told["routes"] == [
         {"mail": "templates PASSWORD_*", "providers": "spare, then ses"},
         {"mail": "priorities bulk", "providers": "75% ses, 25% spare"},
-        {"mail": "all other mail", "providers": "ses, then spare"},
+        {"mail": "all other email", "providers": "ses, then spare"},
     ]
-    report_progress(connection, "worker", "idle", {"providers": ["spare", "ses"]})
+    record_heartbeat(connection, "worker", "idle", {"providers": ["spare", "ses"]})
     untold = run("providers", "--json", OUTBOX_MAIL_PROVIDERS=None).json["providers"]
     assert [(one["name"], one["url"], len(one["holds"])) for one in untold] == [("ses", "", 1), ("spare", "", 0)]

@@ -11,7 +11,7 @@ import psycopg
 import pytest
 
 from outbox_mail import Attachment, emit, enqueue
-from outbox_mail.mail.search.indexer import fill
+from outbox_mail.mail.search.indexer import update_index
 from outbox_mail.operations.privacy import personal_data
 from outbox_mail.settings import Settings
 from outbox_mail.testing.command import Command
@@ -75,7 +75,9 @@ def test_each_template_is_asked_once_what_it_hides(connection: Connection) -> No
         asked.append(template)
         return {"code"} if template == "CODE" else set()
 
-    messages = personal_data.export(connection, ADA, ids, Settings.model_construct(), hidden=hidden)["messages"]
+    messages = personal_data.export_personal_data(connection, ADA, ids, Settings.model_construct(), hidden=hidden)[
+        "messages"
+    ]
 
     assert asked == ["CODE", "ORDER"]
     assert [message["parameters"]["code"] for message in messages] == ["(hidden)", 7, "(hidden)"]
@@ -90,7 +92,7 @@ def test_a_person_is_erased_everywhere_and_the_receipt_names_nobody(run: Command
     archive = f"INSERT INTO email_messages_archive ({columns}) SELECT {columns} FROM email_messages WHERE id = %s"
     connection.execute(archive.encode(), [archived])
     connection.execute("DELETE FROM email_messages WHERE id = %s", [archived])
-    fill(connection)
+    update_index(connection)
     erase = ("person", ADA, "--entity", "customer:7", "--erase")
 
     assert run(*erase, "--dry-run").out == "This would erase 3 messages.\n"
@@ -116,7 +118,7 @@ def test_what_waits_can_not_be_erased_yet_and_is_told(run: Command, connection: 
     done = run("person", ADA, "--erase", "--yes")
 
     assert done.code == 1
-    assert f"{waiting}: it is PENDING: cancel it first" in done.err
+    assert f"{waiting}: the message is PENDING: cancel it first" in done.err
     assert run("person", "ada", "--erase", "--yes").code == 2
 
 

@@ -52,11 +52,11 @@ def asked(run: Command, body: Path) -> Callable[..., Ran]:
 def test_show_tells_when_it_went_out_and_how_to_read_it(asked: Callable[..., Ran], sent: UUID) -> None:
     shown = asked("show", str(sent)).out
 
-    assert "by smtp, which calls it <7@mx>" in shown
-    assert shown.index("asked for") < shown.index("accepted") < shown.index("ada@example.com")
+    assert "by smtp with id <7@mx>" in shown
+    assert shown.index("enqueued") < shown.index("accepted") < shown.index("ada@example.com")
     assert f"outbox-mail read {sent}" in shown
     assert [step["what"] for step in asked("show", str(sent), "--json").json["story"]] == [
-        "asked for",
+        "enqueued",
         "claimed",
         "accepted",
     ]
@@ -83,4 +83,4 @@ def test_read_says_what_it_can_not_tell(
     shown = asked("read", str(sent))
 
     assert shown.out.endswith("Another\n")
-    assert "did not write down which version" in shown.err
+    assert "did not record which template version" in shown.err

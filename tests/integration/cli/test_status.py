@@ -12,7 +12,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox_mail.outbox.process_registry import report_progress
+from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.testing.command import COMMAND, Command
 from outbox_mail.testing.waiting import until
 
@@ -23,10 +23,10 @@ def test_who_watches_sees_what_changes_until_ctrl_c(run: Command, connection: ps
     )
     with watching:
         assert watching.stdout
-        assert json.loads(watching.stdout.readline())["verdict"]["sentence"] == "No relay, worker or beat is at work."
+        assert json.loads(watching.stdout.readline())["verdict"]["sentence"] == "No relay, worker or beat is running."
         for kind in ("relay", "worker", "beat"):
-            report_progress(connection, kind, "idle", started=True)
-        while "Everything flows." not in watching.stdout.readline():
+            record_heartbeat(connection, kind, "idle", started=True)
+        while "The outbox is healthy." not in watching.stdout.readline():
             pass
         watching.send_signal(signal.SIGINT)
     assert watching.returncode == 0
@@ -53,7 +53,7 @@ def test_in_a_terminal_the_sentence_is_on_top_and_the_screen_is_given_back(
         until(lambda: connection.execute(cancel).fetchone())
         # Too slow an answer does not end it.
         shown = b""
-        while b"no answer within" not in shown:
+        while b"no response within" not in shown:
             shown += os.read(leader, 10_000)
     while b"is at work." not in shown:
         shown += os.read(leader, 10_000)

@@ -13,8 +13,8 @@ from urllib.parse import urljoin
 import pytest
 
 from outbox_mail.console import login_throttle
-from outbox_mail.console.auth import Access
-from outbox_mail.console.login_throttle import MOST_WRONG, MOST_WRONG_FOR_USER
+from outbox_mail.console.auth import AccessPolicy
+from outbox_mail.console.login_throttle import MAX_FAILURES, MAX_FAILURES_PER_USER
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.operations.auth import console_users
 from outbox_mail.operations.auth.console_users import read_users
@@ -54,13 +54,15 @@ def easily_guessed(file_of_users: Path, tmp_path: Path, monkeypatch: pytest.Monk
     """The same users, for tests that guess often: a guess takes a tenth of a second otherwise."""
     monkeypatch.setattr(console_users, "_COST", {"n": 2, "r": 8, "p": 1})
     path = tmp_path / "users.toml"
-    path.write_text(re.sub(r"scrypt\$[^\"]+", lambda _: console_users.hash_of(PASSWORD), file_of_users.read_text()))
+    path.write_text(
+        re.sub(r"scrypt\$[^\"]+", lambda _: console_users.hash_password(PASSWORD), file_of_users.read_text())
+    )
     return path
 
 
 @pytest.mark.bounds(cpu_seconds=2, memory_mb=50)
 def test_each_user_has_a_password_and_too_many_guesses_stop_all_who_guess(browse: Browse, easily_guessed: Path) -> None:
-    access = Access(password="shared by all", users=read_users(easily_guessed))
+    access = AccessPolicy(password="shared by all", users=read_users(easily_guessed))
     console = browse(access)
 
     assert console.get("/").status_code == 401
@@ -68,8 +70,8 @@ def test_each_user_has_a_password_and_too_many_guesses_stop_all_who_guess(browse
     assert "vera, viewer" in console.get("/", auth=("vera", PASSWORD)).text
     assert "anybody, viewer" in console.get("/", auth=("anybody", "shared by all")).text
 
-    for number in range(MOST_WRONG_FOR_USER):
-        other = f"192.0.2.{number // (MOST_WRONG - 1)}"
+    for number in range(MAX_FAILURES_PER_USER):
+        other = f"192.0.2.{number // (MAX_FAILURES - 1)}"
         console._transport.client = (other, 1)
         assert console.get("/style.css", auth=("sam", f"{number}")).status_code == 401
     console._transport.client = ("192.0.2.100", 1)
@@ -103,8 +105,8 @@ def test_a_form_without_an_end_is_refused_before_it_is_read(browse: Browse) -> N
 
 
 def test_behind_a_proxy_guesses_at_one_user_stop_nobody_else(browse: Browse, easily_guessed: Path) -> None:
-    proxied = browse(Access(users=read_users(easily_guessed)), client="10.0.0.7")
-    for number in range(MOST_WRONG):
+    proxied = browse(AccessPolicy(users=read_users(easily_guessed)), client="10.0.0.7")
+    for number in range(MAX_FAILURES):
         assert proxied.get("/style.css", auth=("sam", f"{number}")).status_code == 401
 
     assert proxied.get("/style.css", auth=("sam", PASSWORD)).status_code == 429
@@ -112,8 +114,8 @@ def test_behind_a_proxy_guesses_at_one_user_stop_nobody_else(browse: Browse, eas
 
 
 def test_a_browser_may_open_all_its_tabs_at_once(browse: Browse, file_of_users: Path) -> None:
-    tabs = MOST_WRONG + 5
-    with browse(Access(users=read_users(file_of_users))) as console, ThreadPoolExecutor(tabs) as browser:
+    tabs = MAX_FAILURES + 5
+    with browse(AccessPolicy(users=read_users(file_of_users))) as console, ThreadPoolExecutor(tabs) as browser:
         opened = browser.map(lambda _: console.get("/style.css", auth=("vera", PASSWORD)).status_code, range(tabs))
         assert set(opened) == {200}
 
@@ -124,7 +126,7 @@ def test_a_browser_may_open_all_its_tabs_at_once(browse: Browse, file_of_users: 
     ids=lambda headers: next(iter(headers)),
 )
 def test_a_console_without_passwords_serves_nobody_by_a_proxy(browse: Browse, headers: dict[str, str]) -> None:
-    console = browse(Access(acting="ayse"))
+    console = browse(AccessPolicy(acting="ayse"))
 
     refused = console.get("/", headers=headers)
 
@@ -133,7 +135,7 @@ def test_a_console_without_passwords_serves_nobody_by_a_proxy(browse: Browse, he
 
 
 def test_a_proxy_names_users_and_their_groups_and_others_can_t(browse: Browse, file_of_users: Path) -> None:
-    access = Access(users=read_users(file_of_users))
+    access = AccessPolicy(users=read_users(file_of_users))
     ops = {"X-Forwarded-User": "olga", "X-Forwarded-Groups": "staff,mail-ops"}
 
     proxied = browse(access, client="10.0.0.7")
@@ -146,7 +148,7 @@ def test_a_proxy_names_users_and_their_groups_and_others_can_t(browse: Browse, f
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
-        ("", "it names nobody"),
+        ("", "no users are defined"),
         ('[users.vera]\nrole = "boss"\npassword = "x"', "users.vera: role"),
         ('[users.vera]\npassword = "correct horse"', "users.vera: password"),
         ('[proxy]\naddresses = ["proxy"]\nuser_header = "U"\ngroups_header = "G"', "proxy: addresses"),

@@ -13,12 +13,12 @@ from uuid import uuid4
 import psycopg
 import pytest
 
-from outbox_mail.console.auth import Access
+from outbox_mail.console.auth import AccessPolicy
 from outbox_mail.mail.templates.snapshots import write
 from outbox_mail.mail.templates.version import version_of
-from outbox_mail.operations.audit_log import history
+from outbox_mail.operations.audit_log import list_entries
 from outbox_mail.operations.auth.console_roles import Role
-from outbox_mail.operations.auth.console_users import Users, hash_of
+from outbox_mail.operations.auth.console_users import UserRegistry, hash_password
 from outbox_mail.operations.holds.pause_resume import list_holds, pause
 from outbox_mail.operations.holds.scope import Scope
 from outbox_mail.operations.templates.versions import push
@@ -57,7 +57,7 @@ def test_all_failures_of_one_cause_are_sent_again_and_the_journal_says_by_whom(
 
     statuses = dict(connection.execute("SELECT id::text, status FROM email_messages").fetchall())
     assert statuses == {**dict.fromkeys(ids, "PENDING"), other: "FAILED", later: "FAILED"}
-    (entry,) = history(connection).entries
+    (entry,) = list_entries(connection).entries
     assert (entry.done_by, entry.reason, entry.messages) == ("ayse", "the carrier is there", 3)
 
 
@@ -209,8 +209,8 @@ def test_every_form_wants_the_console_s_own_page(browse: Browse) -> None:
 def test_a_role_opens_its_pages_and_no_others(connection: Connection, browse: Browse) -> None:
     id_ = failed(connection)
     pause(connection, "tag", "ada@example.com", by="ayse", reason="a dispute")
-    passwords = {role: (role, hash_of(f"password of {role}")) for role in Role}
-    console = browse(Access(users=Users({str(role): entry for role, entry in passwords.items()})))
+    passwords = {role: (role, hash_password(f"password of {role}")) for role in Role}
+    console = browse(AccessPolicy(users=UserRegistry({str(role): entry for role, entry in passwords.items()})))
     needs = {
         "/": Role.VIEWER,
         "/holds": Role.VIEWER,
@@ -222,7 +222,7 @@ def test_a_role_opens_its_pages_and_no_others(connection: Connection, browse: Br
     for role in Role:
         for path, needed in needs.items():
             answer = console.get(path, auth=(role, f"password of {role}"))
-            assert answer.status_code == (200 if role.may(needed) else 403), (role, path)
+            assert answer.status_code == (200 if role.includes(needed) else 403), (role, path)
             assert role is not Role.VIEWER or "ada@example.com" not in answer.text
 
 
@@ -238,7 +238,7 @@ def test_a_role_opens_its_pages_and_no_others(connection: Connection, browse: Br
 def test_what_can_t_be_answered_says_why(browse: Browse, path: str, status: int) -> None:
     answer = browse().get(path)
     assert answer.status_code == status
-    assert "That did not work" in answer.text
+    assert "Request failed" in answer.text
 
 
 def test_a_refused_event_is_skipped_and_the_later_ones_of_its_entity_go_on(
@@ -263,7 +263,7 @@ def test_a_refused_event_is_skipped_and_the_later_ones_of_its_entity_go_on(
 def test_slips_and_cancelled_plans_are_told(connection: Connection, browse: Browse) -> None:
     console = browse()
     planned = {"scope": "destination", "value": "erp", "repeat": "Sun 23:00-22:00", "zone": "UTC", "reason": "disks"}
-    assert "Each time lasts 23 h, until Mon 22:00." in console.submit("/holds", "/holds", **planned).text
+    assert "Each window lasts 23 h, until Mon 22:00." in console.submit("/holds", "/holds", **planned).text
     assert 'name="scope" value="destination"' in console.get("/holds").text
     lifted = console.submit("/holds", "/holds/resume", scope="destination", value="erp", reason="a slip").text
     assert "Planned maintenance is cancelled" in lifted
@@ -308,9 +308,7 @@ def test_a_refused_form_comes_back_with_its_reason_and_what_was_typed(connection
         answer = console.submit(page, path, **fields, reason=reason)
 
         assert answer.status_code == status, path
-        (form,) = (
-            part for part in re.findall(r"<form.*?</form>", answer.text, re.DOTALL) if "That did not work" in part
-        )
+        (form,) = (part for part in re.findall(r"<form.*?</form>", answer.text, re.DOTALL) if "Request failed" in part)
         values = set(re.findall(r'value="([^"]*)"', form))
         kept = set(fields.values()) - {"cancel", "on", counted}
         assert {*kept, reason.replace("&", "&amp;")} <= values | {"tag"}, path
@@ -324,7 +322,7 @@ def test_a_refused_search_comes_back_too(browse: Browse) -> None:
         answer = console.submit(page, page, **fields)
 
         assert answer.status_code == 400
-        assert "That did not work" in answer.text
+        assert "Request failed" in answer.text
         assert f'value="{next(iter(fields.values()))}"' in answer.text
 
 

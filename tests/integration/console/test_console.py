@@ -17,12 +17,12 @@ from uuid import uuid4
 import psycopg
 import pytest
 
-from outbox_mail.console.login_throttle import MOST_WRONG
+from outbox_mail.console.login_throttle import MAX_FAILURES
 from outbox_mail.embedded import ports
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import Scope
-from outbox_mail.outbox.process_registry import report_progress
+from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import Failure
 from outbox_mail.testing.command import Command
 from outbox_mail.testing.fork_server import python
@@ -105,7 +105,7 @@ def test_the_page_tells_what_an_operator_must_know_and_nobody_s_address(connecti
         "console",
         Failure("operator", "auth_failed", "no such user"),
     )
-    report_progress(connection, "worker", "sending", started=True)
+    record_heartbeat(connection, "worker", "sending", started=True)
     console = start()
 
     page, told = console.get(), console.get("/status.json")
@@ -116,7 +116,7 @@ def test_the_page_tells_what_an_operator_must_know_and_nobody_s_address(connecti
         "wrong prices",
         "template NEWSLETTER",
         "worker@",
-        "next try",
+        "next probe",
         "auth_failed",
     ):
         assert words in page.text
@@ -134,7 +134,7 @@ def test_staging_is_told_by_the_workers_whatever_the_page_s_own_settings_say(
 ) -> None:
     console = start()
     assert "<strong>Production</strong>" in console.get().text
-    name = report_progress(connection, "worker", "sending", {"staging": "dry run, sent to nobody"}, started=True)
+    name = record_heartbeat(connection, "worker", "sending", {"staging": "dry run, sent to nobody"}, started=True)
     page = start().get().text
     assert "<strong>Not production</strong> Mail is dry run, sent to nobody.</p>" in page
 
@@ -143,21 +143,21 @@ def test_staging_is_told_by_the_workers_whatever_the_page_s_own_settings_say(
             SELECT 'worker@other:1', kind, 'other', 1, doing, '{}' FROM outbox_processes WHERE name = %s""",
         [name],
     )
-    assert "<strong>Production and staging at once</strong>" in start().get().text
+    assert "<strong>Mixed production and staging</strong>" in start().get().text
 
 
 def test_without_a_worker_the_settings_say_whether_it_is_staging(start: Start) -> None:
     page = start(OUTBOX_MAIL_REDIRECT_TO="qa@example.com").get().text
 
     assert "<strong>Not production</strong> Mail is redirected to qa@example.com.</p>" in page
-    assert "No worker is at work" in page
+    assert "No worker is running" in page
 
 
 @pytest.mark.bounds(cpu_seconds=8, memory_mb=400)
 def test_rows_can_t_break_out_of_the_page(connection: Connection, start: Start) -> None:
     dead_letter(connection, HOSTILE, "<b>code")
     pause_resume.pause(connection, Scope.TAG, HOSTILE, by="<i>me", reason=HOSTILE.replace("\u202e", ""))
-    report_progress(connection, "worker", HOSTILE, {"staging": HOSTILE}, started=True)
+    record_heartbeat(connection, "worker", HOSTILE, {"staging": HOSTILE}, started=True)
 
     answer = start().get()
 
@@ -182,7 +182,7 @@ def test_destinations_of_events_are_told_and_their_blocked_entities(connection: 
 
     page = console.get().text
 
-    assert "Destinations of events" in page
+    assert "Event destinations" in page
     assert "outbox-mail events status" in page
     assert "<script>alert" not in page
     assert json.loads(console.get("/status.json").text)["destinations"][0]["blocked_entities"] == 1
@@ -231,14 +231,14 @@ def test_with_a_password_nothing_is_told_without_it(start: Start) -> None:
 @pytest.mark.bounds(cpu_seconds=8, memory_mb=400)
 def test_who_guesses_passwords_is_told_nothing_more_for_a_while(start: Start) -> None:
     console = start(OUTBOX_MAIL_CONSOLE_PASSWORD="right")
-    for _ in range(MOST_WRONG + 1):
+    for _ in range(MAX_FAILURES + 1):
         assert console.get("/style.css").status == 401  # a browser that has not asked its user yet
     assert console.get("/style.css", Authorization=basic("ops:right")).status == 200
 
-    wrong = [console.get("/style.css", Authorization=basic(f"ops:{n}")).status for n in range(MOST_WRONG)]
+    wrong = [console.get("/style.css", Authorization=basic(f"ops:{n}")).status for n in range(MAX_FAILURES)]
     answer = console.get("/style.css", Authorization=basic("ops:right"))
 
-    assert wrong == [401] * MOST_WRONG
+    assert wrong == [401] * MAX_FAILURES
     assert (answer.status, answer.headers["Retry-After"]) == (429, "60")
 
 

@@ -20,10 +20,10 @@ from playwright.sync_api import Browser, Page, expect, sync_playwright
 from psycopg.types.json import Jsonb
 
 from outbox_mail.mail.templates import Templates
-from outbox_mail.operations.messages.actions import CANCEL, act
-from outbox_mail.operations.preview import wanted_sample
+from outbox_mail.operations.messages.actions import CANCEL, apply_action
+from outbox_mail.operations.preview import build_sample_preview
 from outbox_mail.operations.templates.versions import push
-from outbox_mail.outbox.process_registry import report_progress
+from outbox_mail.outbox.process_registry import record_heartbeat
 from tests.integration.console.test_console import running
 
 CHROMIUM = shutil.which("chromium")
@@ -101,15 +101,15 @@ def a_day(connection: Connection, root: Path) -> None:
                 "to": to,
                 "template": template,
                 "parameters": Jsonb(
-                    {**wanted_sample(templates, template, None).parameters, "customer": {"name": "Ada Lovelace"}}
+                    {**build_sample_preview(templates, template, None).parameters, "customer": {"name": "Ada Lovelace"}}
                 ),
                 "status": status,
                 "code": "parameter_missing" if template == "ORDER_SHIPPED" else "smtp_550",
             },
         )
-    act(connection, CANCEL, made["cancelled"], by="grace", reason="ordered twice")
+    apply_action(connection, CANCEL, made["cancelled"], by="grace", reason="ordered twice")
     for kind, doing in (("relay", "publishing"), ("worker", "sending"), ("beat", "scheduling")):
-        report_progress(connection, kind, doing, started=True)
+        record_heartbeat(connection, kind, doing, started=True)
 
 
 def test_support_says_when_a_mail_went_out_what_it_said_and_who_cancelled_another_and_erases_a_person(
@@ -118,7 +118,7 @@ def test_support_says_when_a_mail_went_out_what_it_said_and_who_cancelled_anothe
     a_day(connection, root)
     with console(page, database_url, root) as url:
         page.goto(url)
-        expect(page.get_by_role("heading", level=1)).to_contain_text("failed within an hour")
+        expect(page.get_by_role("heading", level=1)).to_contain_text("failed in the last hour")
         looked_at(page, "console")
 
         page.get_by_role("link", name="Messages").click()
@@ -142,15 +142,15 @@ def test_support_says_when_a_mail_went_out_what_it_said_and_who_cancelled_anothe
         page.get_by_role("link", name="a person’s data").click()
         page.get_by_label("Address").fill("ida@example.com")
         page.get_by_role("button", name="Search").click()
-        expect(page.get_by_text("Nothing is kept of this address")).to_be_visible()
+        expect(page.get_by_text("No data is stored for this address")).to_be_visible()
         page.get_by_label("Address").fill("Ada Lovelace <ada@example.com>")
         page.get_by_role("button", name="Search").click()
         with page.expect_download() as download:
-            page.get_by_role("link", name="To read").click()
+            page.get_by_role("link", name="As text").click()
         assert "Thank you, Ada Lovelace!" in download.value.path().read_text()
         looked_at(page)
         page.get_by_label("Reason").fill("she asked for it")
-        page.get_by_role("button", name="Erase for good").click()
+        page.get_by_role("button", name="Erase permanently").click()
         expect(page.get_by_role("heading", name="Erased: 1 message")).to_be_visible()
         looked_at(page)
 
@@ -167,9 +167,9 @@ def test_an_operator_sends_failed_mail_again_pauses_a_template_and_plans_mainten
         expect(page.get_by_role("heading", level=1)).to_have_text("Send again: 3 messages")
         expect(page.get_by_text("Nothing has happened yet")).to_be_visible()
         looked_at(page, "console-act")
-        page.get_by_label("When it failed").select_option("the last hour")
+        page.get_by_label("Failed").select_option("the last hour")
         expect(page.get_by_role("button", name="Send again 3 messages")).to_be_disabled()
-        page.get_by_role("button", name="Count again").click()
+        page.get_by_role("button", name="Update count").click()
         page.get_by_label("Reason").fill("the template is mended")
         page.get_by_role("button", name="Send again 3 messages").click()
         expect(page.get_by_role("heading", name="3 messages requeued")).to_be_visible()
@@ -177,7 +177,7 @@ def test_an_operator_sends_failed_mail_again_pauses_a_template_and_plans_mainten
 
         page.get_by_role("link", name="Pauses").click()
         page.get_by_label("What").select_option("one template")
-        page.get_by_label("Which one").fill("ORDER_CONFIRMED")
+        page.get_by_label("Name").fill("ORDER_CONFIRMED")
         page.get_by_label("Reason", exact=True).fill("wrong prices")
         page.get_by_role("button", name="Pause").click()
         expect(page.get_by_role("status")).to_contain_text("Template 'ORDER_CONFIRMED' waits")
@@ -187,12 +187,12 @@ def test_an_operator_sends_failed_mail_again_pauses_a_template_and_plans_mainten
 
         tomorrow = datetime.now(UTC).date() + timedelta(days=1)
         page.get_by_label("What").select_option("one provider")
-        page.get_by_label("Which one").fill("console")
+        page.get_by_label("Name").fill("console")
         page.get_by_label("Reason", exact=True).fill("maintenance")
         page.get_by_label("From").fill(f"{tomorrow}T22:00")
         page.get_by_label("Until").fill(f"{tomorrow}T21:00")
         page.get_by_role("button", name="Pause").click()
-        expect(page.get_by_role("alert")).to_contain_text("until: it is not after from")
+        expect(page.get_by_role("alert")).to_contain_text("until: must be after the start time")
         expect(page.get_by_role("alert")).to_be_in_viewport()
         looked_at(page)
         # All else that was typed is still there.

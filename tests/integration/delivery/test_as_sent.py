@@ -12,7 +12,7 @@ import pytest
 
 from outbox_mail import Attachment
 from outbox_mail.mail.templates.snapshots import Keeper, forget_unused
-from outbox_mail.operations.messages.sent_content import as_sent, eml_as_sent
+from outbox_mail.operations.messages.sent_content import reconstruct_content, reconstruct_eml
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.testing.waiting import until
 
@@ -75,17 +75,17 @@ def test_a_mail_is_shown_byte_by_byte_after_its_templates_are_gone(office: Offic
     shutil.rmtree(office.folder / "ORDER")
     (office.folder / "_layouts/mail.html").write_text("another")
 
-    shown = as_sent(office.connection, plain, settings)
+    shown = reconstruct_content(office.connection, plain, settings)
     assert (shown.exact, shown.doubt, shown.attachments) == (True, "", ("invoice.txt",))
     assert shown.subject == "Order 7.5"
     assert "data:image/png;base64," in str(shown.html)
-    assert "Dükkân" in str(as_sent(office.connection, turkish, settings).html)
+    assert "Dükkân" in str(reconstruct_content(office.connection, turkish, settings).html)
     for id_, sent in zip((plain, turkish), office.provider.sent, strict=True):
-        assert eml_as_sent(office.connection, id_, settings) == (sent.data, "")
+        assert reconstruct_eml(office.connection, id_, settings) == (sent.data, "")
 
     (office.folder.parent / "files/a.txt").rename(office.folder.parent / "files/b.txt")
-    shown = as_sent(office.connection, plain, settings)
-    assert (shown.exact, shown.doubt) == (False, "The attachment invoice.txt is gone.")
+    shown = reconstruct_content(office.connection, plain, settings)
+    assert (shown.exact, shown.doubt) == (False, "The attachment invoice.txt is missing.")
 
 
 def test_each_set_of_files_is_a_version_and_each_file_is_kept_once(office: Office, settings: Settings) -> None:
@@ -94,7 +94,7 @@ def test_each_set_of_files_is_a_version_and_each_file_is_kept_once(office: Offic
     keeps(office, 2)
 
     assert office.row(without)["template_version"] != office.row(with_gift)["template_version"]
-    assert "with a gift" in str(as_sent(office.connection, with_gift, settings).html)
+    assert "with a gift" in str(reconstruct_content(office.connection, with_gift, settings).html)
     [(files,)] = office.connection.execute("SELECT count(*) FROM email_sent_template_files").fetchall()
     assert files == len(FILES) - 2 + 1  # two are Turkish, one is the picture
 
@@ -104,23 +104,23 @@ def test_what_is_hidden_now_is_hidden_in_older_mails_too(office: Office, setting
     office.deliver(id_)
     keeps(office, 1)
 
-    shown = as_sent(office.connection, id_, settings)
+    shown = reconstruct_content(office.connection, id_, settings)
     assert "s3cret" not in str(shown.html)
-    assert (shown.exact, shown.doubt) == (False, "What its template calls sensitive is hidden here.")
+    assert (shown.exact, shown.doubt) == (False, "Sensitive parameters are hidden.")
 
     manifest = office.folder / "ORDER/template.toml"
     manifest.write_text(manifest.read_text().replace('["code"]', '["total"]'))
-    shown = as_sent(office.connection, id_, settings)
+    shown = reconstruct_content(office.connection, id_, settings)
     assert (shown.subject, "s3cret" in str(shown.html)) == ("Order 0", False)
 
 
 @pytest.mark.parametrize(
     ("change", "doubt"),
     [
-        ("UPDATE email_messages SET template_version = NULL", "did not write down which version"),
-        ("DELETE FROM email_sent_templates", "not kept in the database"),
-        ("DELETE FROM email_sent_template_files", "not kept in the database"),
-        ("UPDATE email_sent_templates SET made_by = 'outbox-mail 0.1'", "made by outbox-mail 0.1"),
+        ("UPDATE email_messages SET template_version = NULL", "did not record which template version"),
+        ("DELETE FROM email_sent_templates", "not stored in the database"),
+        ("DELETE FROM email_sent_template_files", "not stored in the database"),
+        ("UPDATE email_sent_templates SET made_by = 'outbox-mail 0.1'", "rendered by outbox-mail 0.1"),
         ("UPDATE email_messages SET staging = 'redirected to qa@example.com'", "redirected to qa@example.com"),
         ("UPDATE email_messages SET parameters = '{}'", "total is missing"),
     ],
@@ -131,7 +131,7 @@ def test_what_can_t_be_told_exactly_says_so(office: Office, settings: Settings, 
     keeps(office, 1)
     office.connection.execute(change.encode())
 
-    shown = as_sent(office.connection, id_, settings)
+    shown = reconstruct_content(office.connection, id_, settings)
 
     assert not shown.exact
     assert doubt in shown.doubt

@@ -20,7 +20,7 @@ from outbox_mail.events.destinations.config import Described
 from outbox_mail.events.fan_out import route
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.signing import sign, verify
-from outbox_mail.operations.privacy.erase_events import forget_again
+from outbox_mail.operations.privacy.erase_events import erase_events_by_id
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.db.connections import open_session
 from outbox_mail.outbox.db.locks import AdvisoryLock
@@ -92,7 +92,7 @@ def stuck(connection: Connection) -> tuple[UUID, UUID]:
 
 def test_an_event_that_no_relay_has_seen_is_in_the_status(connection: Connection, run: Callable[..., Any]) -> None:
     emitted(connection)
-    assert "1 event waits for a relay" in run("status").out
+    assert "1 event is waiting for a relay" in run("status").out
     routed(connection, "erp")
     assert "for a relay" not in run("status").out
 
@@ -158,7 +158,7 @@ def test_requeuing_many_tries_the_oldest_first(connection: Connection, run: Call
 
     found = run("requeue", "--destination", "erp", *REASON, "--yes", "--first")
 
-    assert (found.code, "it failed again (http_422); the others were left" in found.err) == (1, True)
+    assert (found.code, "failed again (http_422), so the others were not requeued" in found.err) == (1, True)
     waiting = connection.execute(f"SELECT id FROM {EVENTS.table} WHERE status = 'PENDING'").fetchall()
     assert waiting == [(dead[0],)]
 
@@ -230,7 +230,7 @@ def test_a_new_destination_gets_what_happened_before_it_was_there(
 
     assert can_go(connection, old[0])
     refused = run("replay", "epr", *REASON)
-    assert (refused.code, "There are: erp, crm" in refused.err) == (2, True)
+    assert (refused.code, "Available: erp, crm" in refused.err) == (2, True)
 
 
 def test_a_forgotten_entity_keeps_its_numbers_and_nothing_else(connection: Connection, run: Callable[..., Any]) -> None:
@@ -270,11 +270,11 @@ def test_forgetting_waits_for_the_relay_for_longer_than_other_answers_take(
     event = emitted(connection)
     with (
         psycopg.connect(database_url) as relay,
-        open_session(database_url, part="test", connect_seconds=10, answer_seconds=0.5) as own,
+        open_session(database_url, part="test", connect_seconds=10, response_timeout_seconds=0.5) as own,
         ThreadPoolExecutor(1) as pool,
     ):
         relay.execute("SELECT pg_advisory_xact_lock(%s)", [AdvisoryLock.ROUTING])
-        forgotten = pool.submit(forget_again, own, [event], by="ayse", reason="asked", listed_in="")
+        forgotten = pool.submit(erase_events_by_id, own, [event], by="ayse", reason="asked", erasure_log_path="")
         until_blocked(0.8)
         relay.commit()
 

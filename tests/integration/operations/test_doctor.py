@@ -189,7 +189,7 @@ def test_a_provider_that_fails_is_a_problem_with_its_last_words(
     check = findings(settings)["holds"]
 
     assert check.level is Level.PROBLEM
-    assert f"smtp fails ({code}: its words)" in check.found
+    assert f"smtp is failing ({code}: its words)" in check.found
     assert advice in check.advice
     assert "outbox-mail resume provider smtp" in check.advice
 
@@ -202,7 +202,7 @@ def test_a_pause_is_shown_beside_a_provider_that_fails(
     open_circuit(connection, MAIL, "smtp", failure)
 
     fails, paused = (check for check in examine(settings) if check.name == "holds")
-    assert "smtp fails" in fails.found
+    assert "smtp is failing" in fails.found
     assert "tag vip by ayse: why" in paused.found
     assert paused.advice.endswith("outbox-mail resume tag vip")
 

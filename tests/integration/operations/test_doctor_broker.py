@@ -163,7 +163,6 @@ def answering(answer: bytes, tls: ssl.SSLContext | None = None) -> Iterator[int]
         b"$-1\r\n",
         b"$abc\r\n",
         b"\xff\xfe\r\n",
-        b"\r\n",
         b"-\x1b[31mERR\r\n",
     ],
 )
@@ -173,9 +172,11 @@ def test_whoever_is_not_redis_is_refused_in_words(answer: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    "response", [b"", b"x" * 100_000, b"$99999999999\r\n", b"*1000000\r\n"], ids=["empty", "line", "string", "array"]
+    "response",
+    [b"", b"\r\n", b"x" * 100_000, b"$99999999999\r\n", b"*1000000\r\n"],
+    ids=["empty", "blank", "line", "string", "array"],
 )
-def test_an_incomplete_response_times_out(response: bytes) -> None:
+def test_an_incomplete_response_is_a_connection_failure(response: bytes) -> None:
     with answering(response) as port, pytest.raises(OSError):
         probe_broker(f"redis://127.0.0.1:{port}", 0.2)
 

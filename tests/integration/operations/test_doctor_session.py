@@ -109,4 +109,4 @@ def test_who_works_with_more_rights_than_it_needs(database_url: str) -> None:
     with psycopg.connect(database_url, application_name="outbox-mail relay"):
         check = found(database_url)["rights"]
     assert check.level is Level.OK
-    assert check.found.startswith("relay: as the owner")
+    assert check.found.startswith("relay: connected as the owner")

@@ -231,7 +231,7 @@ def test_a_list_of_erasures_outlives_a_full_disk(tmp_path: Path) -> None:
     told = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     resource.setrlimit(resource.RLIMIT_FSIZE, (2000, before[1]))
     try:
-        with pytest.raises(UsageError, match="erasure list: .*writable"):
+        with pytest.raises(UsageError, match=r"erasure list: .*writable"):
             erasure_log.append_entry(str(path), "mail", erasure_log.ERASE, [uuid4() for _ in range(100)])
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)

@@ -107,7 +107,7 @@ def test_a_target_of_mail_has_one_plan_at_a_time(connection: Connection) -> None
     """Workers of version 0.1.0, which may be at work during an upgrade, know one hold of each kind."""
     tonight = {"starts": timedelta(hours=1), "until": timedelta(hours=1)}
     planned = pause(connection, "provider", "smtp", **tonight, **PLAN)
-    with pytest.raises(RefusedError, match="will be"):
+    with pytest.raises(RefusedError, match="scheduled to be"):
         pause(connection, "provider", "smtp", **tonight, **PLAN)
     assert list_holds(connection) == [planned]
 

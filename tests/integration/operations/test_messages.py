@@ -13,7 +13,7 @@ import psycopg
 import pytest
 
 from outbox_mail.errors import NotFoundError, OutboxMailError, UsageError
-from outbox_mail.mail.search.indexer import fill
+from outbox_mail.mail.search.indexer import update_index
 from outbox_mail.mail.tables import email_messages
 from outbox_mail.operations.filters import Filter, parse_message_id
 from outbox_mail.operations.messages import queries
@@ -77,7 +77,7 @@ def test_mail_is_found_by_a_part_of_an_address_or_name_and_by_its_domain(
     ada = make(to="Ada Lovelace <ada.king@Example.com>")
     ozge = make(to="x@example.org", bcc=("Özge Kaya <o_kaya@münchen.example>",))
     if indexed:
-        fill(connection)
+        update_index(connection)
 
     for typed in (
         "ada",

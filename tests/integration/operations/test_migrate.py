@@ -80,7 +80,7 @@ def test_later_tables_follow_into_the_schema_of_the_first(empty_url: str) -> Non
 
     with psycopg.connect(empty_url) as asked:
         assert asked.execute("SELECT DISTINCT schemaname FROM pg_stat_user_tables").fetchall() == [("mail",)]
-    with pytest.raises(MigrationError, match="in the schema mail already"):
+    with pytest.raises(MigrationError, match="already in the schema mail"):
         migrate(url, schema="outbox")
 
 
@@ -182,7 +182,7 @@ def test_who_keeps_an_index_waiting_is_told_and_not_waited_for_without_end(
         with pytest.raises(MigrationError, match="blocked an index build"):
             migrate(empty_url, wait_seconds=2, on_wait=told.append)
 
-        assert f"process {dump.info.backend_pid} of the database (pg_dump), whose transaction began" in told[0]
+        assert f"process {dump.info.backend_pid} (pg_dump), whose transaction began" in told[0]
         assert "secret" not in str(told)
 
     assert list_pending_migrations(empty_url)[0].id == "0003"

@@ -17,16 +17,16 @@ import redis
 from outbox_mail.constants import BROKER_MARK_KEY, QUEUES, SEEN_MARK, Priority
 from outbox_mail.embedded import RedisServer
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.health import verdict
+from outbox_mail.operations.health import assess_health
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.holds.parking import park
-from outbox_mail.outbox.holds.throttle import pace_hold
-from outbox_mail.outbox.process_registry import report_progress
+from outbox_mail.outbox.holds.throttle import upsert_throttle
+from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.relay_queries import BROKER_LOST
 from outbox_mail.outbox.signals import BrokerLost, Published, PublishFailed
 from outbox_mail.testing.waiting import until
-from relay.loop import BROKER_SECONDS
-from relay.recovery import repair
+from relay.loop import BROKER_CHECK_SECONDS
+from relay.recovery import recover_from_broker_loss
 
 Connection = psycopg.Connection[Any]
 
@@ -83,7 +83,7 @@ def test_a_broker_that_is_down_changes_no_row_and_the_relay_resumes(
 def test_a_broker_that_is_down_is_tried_no_sooner_because_rows_become_free(
     own: Any, server: RedisServer, rows: Any, connection: Connection
 ) -> None:
-    park(connection, MAIL, rows.add(500), pace_hold(connection, MAIL, "provider", "ses", 100))
+    park(connection, MAIL, rows.add(500), upsert_throttle(connection, MAIL, "provider", "ses", 100))
     server.kill()
     started = time.monotonic()
     running = own.start(relay_backoff_max_seconds=5, broker_timeout_seconds=0.1)
@@ -194,11 +194,11 @@ def test_two_installations_on_one_redis_are_told_and_fill_it_no_further(
     own.start(relay_ids_per_task=1, database_url=postgres.url_for("another"))
 
     def told() -> str:
-        return verdict(connection, own.settings()).sentence
+        return assess_health(connection, own.settings()).sentence
 
-    until(lambda: "another installation uses this one's Redis database" in told())
+    until(lambda: "another installation uses the same Redis database" in told())
     # They look at the mark each second, and would go on replacing it.
-    time.sleep(2.5 * BROKER_SECONDS)
+    time.sleep(2.5 * BROKER_CHECK_SECONDS)
     assert lost(first) == []
     assert queued(server) == 50
 
@@ -209,16 +209,16 @@ def test_workers_who_have_not_seen_a_new_mark_yet_are_not_said_to_use_another_re
     running = own.start()
     until(lambda: rows.value("SELECT count(broker_mark) FROM outbox_relay_state"))
     seen = {SEEN_MARK: rows.value("SELECT broker_mark FROM outbox_relay_state")}
-    report_progress(connection, "worker", "idle", seen)
+    record_heartbeat(connection, "worker", "idle", seen)
     connection.execute("UPDATE outbox_processes SET pid = pid + 1 WHERE kind = 'relay'")
 
     with redis.Redis.from_url(server.url) as client:
         client.flushall()
     until(lambda: lost(running))
 
-    assert verdict(connection, own.settings()).sentence == "No beat is at work."
-    report_progress(connection, "worker", "idle", seen)
-    assert "another Redis" in verdict(connection, own.settings()).sentence
+    assert assess_health(connection, own.settings()).sentence == "No beat is running."
+    record_heartbeat(connection, "worker", "idle", seen)
+    assert "a different Redis" in assess_health(connection, own.settings()).sentence
 
 
 def test_a_mark_that_somebody_overwrote_with_a_list_is_left_anew(own: Any, server: RedisServer, rows: Any) -> None:
@@ -304,9 +304,9 @@ def test_a_repair_that_the_database_broke_off_is_done_again_by_the_same_relay(
         other.execute("SELECT FROM outbox_relay_state FOR UPDATE")
         connection.execute("SET lock_timeout = '200ms'")
         with pytest.raises(psycopg.errors.LockNotAvailable):
-            repair(connection, [MAIL], relay._broker, lambda outbox: pytest.fail(outbox.name))
+            recover_from_broker_loss(connection, [MAIL], relay._broker, lambda outbox: pytest.fail(outbox.name))
 
-    assert repair(connection, [MAIL], relay._broker, lambda outbox: pytest.fail(outbox.name)) == 10
+    assert recover_from_broker_loss(connection, [MAIL], relay._broker, lambda outbox: pytest.fail(outbox.name)) == 10
 
 
 def test_a_round_under_way_is_not_overlooked_by_another_relays_repair(
@@ -362,7 +362,7 @@ def test_what_a_killed_worker_had_fetched_is_published_again_soon(
     own.once()
     consume(server)
     age(server, connection, 60)
-    report_progress(connection, "worker", "idle")
+    record_heartbeat(connection, "worker", "idle")
     connection.execute("UPDATE outbox_processes SET progress_at = now() - make_interval(secs => %s)", [silent_seconds])
 
     assert own.once() == published
@@ -376,7 +376,7 @@ def test_what_was_on_its_way_when_a_worker_lost_the_broker_is_published_again_so
     own.once()
     consume(server)
     age(server, connection, 60)
-    report_progress(connection, "worker", "idle", {BROKER_LOST: lost_seconds})
+    record_heartbeat(connection, "worker", "idle", {BROKER_LOST: lost_seconds})
 
     assert own.once() == published
 

@@ -12,15 +12,15 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue
-from outbox_mail.console.app import application
-from outbox_mail.console.auth import Access
+from outbox_mail.console.app import create_app
+from outbox_mail.console.auth import AccessPolicy
 from outbox_mail.errors import RefusedError
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.messages import queries
-from outbox_mail.operations.messages.timeline import story
+from outbox_mail.operations.messages.timeline import build_timeline
 from outbox_mail.operations.templates import versions
 from outbox_mail.outbox.signals import Signals
-from outbox_mail.runtime.wiring import compose_database
+from outbox_mail.runtime.wiring import build_database
 from outbox_mail.settings import load_settings
 from tests.integration.console.conftest import Browser
 from tests.integration.roles.conftest import Login
@@ -44,8 +44,8 @@ def console(login: Login, root: Path) -> Iterator[Browser]:
     settings = load_settings(
         database_url=login("console"), provider_url="console:", templates=f"{root}/examples/shop/templates,database:"
     )
-    database = compose_database(settings, Signals(), process="console")
-    app = application(settings, database, Access(acting="ayse"))
+    database = build_database(settings, Signals(), process="console")
+    app = create_app(settings, database, AccessPolicy(acting="ayse"))
     yield Browser(app, base_url="http://127.0.0.1:8900", client=("127.0.0.1", 50000))
     database.close()
 
@@ -54,10 +54,10 @@ def test_support_finds_a_message_and_reads_no_parameter(login: Login, failed: UU
     with psycopg.connect(login("support"), autocommit=True) as support:
         for wanted in (Filter(recipient="ada"), Filter(kind="ORDER_SHIPPED"), Filter(failed_since=timedelta(1))):
             assert [row["id"] for row in queries.list_messages(support, wanted).messages] == [failed]
-        assert story(support, failed).events[-1].what == "given up"
-        found = queries.show(support, failed)
-        with pytest.raises(RefusedError, match="may not read them"):
-            queries.show(support, failed, parameters=True)
+        assert build_timeline(support, failed).events[-1].what == "failed"
+        found = queries.fetch_message(support, failed)
+        with pytest.raises(RefusedError, match="not allowed to read"):
+            queries.fetch_message(support, failed, parameters=True)
 
     assert (found["to"], found["parameters"]) == (["ada@example.com"], queries.HIDDEN)
 

@@ -18,9 +18,9 @@ from celery import Celery
 
 from outbox_mail import MessageRequest, Priority, emit, enqueue, enqueue_many
 from outbox_mail.embedded import RedisServer
-from outbox_mail.operations.health import verdict
-from outbox_mail.operations.status.processes import health, list_processes
-from outbox_mail.outbox.process_registry import providers
+from outbox_mail.operations.health import assess_health
+from outbox_mail.operations.status.processes import list_processes, read_process_health
+from outbox_mail.outbox.process_registry import list_provider_names
 from outbox_mail.outbox.relay_queries import BROKER_LOST
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.deployment import Deployment
@@ -191,7 +191,7 @@ def test_workers_and_beat_write_down_their_progress_and_leave_no_trace(
 ) -> None:
     worker, beat = deployment.worker(), deployment.beat()
     deployment.until(lambda: {each.kind for each in list_processes(connection)} == {"worker", "beat"})
-    assert providers(connection) == ["smtp"]
+    assert list_provider_names(connection) == ["smtp"]
 
     worker.send_signal(signal.SIGTERM)
     beat.send_signal(signal.SIGTERM)
@@ -220,8 +220,8 @@ def test_health_tells_a_worker_and_a_beat_that_hang_from_idle_ones(
 
     def healthy() -> list[bool]:
         # They report every 5 s.
-        now = health(connection, stale_seconds=8)
-        return [now.healthy(["worker"]), now.healthy(["beat"])]
+        now = read_process_health(connection, stale_seconds=8)
+        return [now.is_healthy(["worker"]), now.is_healthy(["beat"])]
 
     deployment.until(lambda: healthy() == [True, True])
     for child in hanging:
@@ -380,7 +380,7 @@ def test_a_task_brings_nothing_that_ours_never_have(deployment: Deployment, conn
     deployment.until(lambda: deployment.statuses() == {"PENDING": 1, "SENT": 1})
 
     said = deployment.log(worker)
-    assert (said.count("task_refused"), "it is compressed" in said) == (3, True)
+    assert (said.count("task_refused"), "compressed tasks" in said) == (3, True)
 
 
 def test_a_worker_answers_questions_and_takes_no_orders(deployment: Deployment) -> None:
@@ -404,9 +404,11 @@ def test_relays_that_publish_where_no_worker_looks_are_told(
     settings = load_settings(database_url=deployment.database_url)
 
     def told() -> str:
-        return verdict(connection, settings).sentence
+        return assess_health(connection, settings).sentence
 
-    deployment.until(lambda: told() == "Relays publish to another Redis database than that of workers and beat.")
+    deployment.until(
+        lambda: told() == "Relays publish to a different Redis database from the one used by workers and beat."
+    )
 
 
 def test_a_worker_and_a_beat_without_a_broker_are_not_missing_and_say_in_a_line_what_they_wait_for(
@@ -417,12 +419,14 @@ def test_a_worker_and_a_beat_without_a_broker_are_not_missing_and_say_in_a_line_
         deployment.environment |= {"OUTBOX_MAIL_BROKER_URL": server.url, "OUTBOX_MAIL_REAP_INTERVAL_SECONDS": "1"}
         server.kill()
         worker, beat = deployment.worker(), deployment.beat()
-        deployment.until(lambda: verdict(connection, settings).sentence == "No relay is at work; Redis takes no tasks.")
+        deployment.until(
+            lambda: assess_health(connection, settings).sentence == "No relay is running; Redis is not accepting tasks."
+        )
 
         server.start()
         deployment.until(lambda: "reap" in deployment.log(beat) and "ready" in deployment.log(worker))
         server.kill()
-        deployment.until(lambda: "job_not_asked_for" in deployment.log(beat))
+        deployment.until(lambda: "job_publish_failed" in deployment.log(beat))
         deployment.until(lambda: "Connection to broker lost" in deployment.log(worker))
 
     assert "Traceback" not in deployment.log(beat)
@@ -439,9 +443,9 @@ def test_queues_that_no_worker_takes_are_told(deployment: Deployment, connection
     settings = load_settings(database_url=deployment.database_url)
 
     def told() -> str:
-        return verdict(connection, settings).sentence
+        return assess_health(connection, settings).sentence
 
-    deployment.until(lambda: told() == "No beat is at work; no worker takes events.normal and mail.normal.")
+    deployment.until(lambda: told() == "No beat is running; no worker consumes events.normal and mail.normal.")
     worker.terminate()
     deployment.worker()
-    deployment.until(lambda: told() == "No beat is at work; no worker takes events.normal.")
+    deployment.until(lambda: told() == "No beat is running; no worker consumes events.normal.")

@@ -20,9 +20,9 @@ from outbox_mail.mail.templates.database_source import DatabaseShelf
 from outbox_mail.mail.templates.file_cache import Timing
 from outbox_mail.mail.templates.sources import TreePath, open_places
 from outbox_mail.operations.templates.read_folder import MAX_TEXT_BYTES
-from outbox_mail.operations.templates.versions import Pushed, activate, history, list_active, push
+from outbox_mail.operations.templates.versions import PushResult, activate, list_active, list_versions, push
 from outbox_mail.outbox.signals import Signals
-from outbox_mail.runtime.wiring import compose_delivery
+from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import load_settings
 
 Connection = psycopg.Connection[Any]
@@ -79,16 +79,16 @@ def templates(line: Line) -> Templates:
 
 
 @pytest.fixture
-def pushed(connection: Connection, folder: Path) -> Callable[[Mapping[str, str | bytes]], list[Pushed]]:
+def pushed(connection: Connection, folder: Path) -> Callable[[Mapping[str, str | bytes]], list[PushResult]]:
     """Writes files and pushes the whole folder."""
     return lambda files: push(connection, put(folder, files), by="ayse", reason="mended")
 
 
-Push = Callable[[Mapping[str, str | bytes]], list[Pushed]]
+Push = Callable[[Mapping[str, str | bytes]], list[PushResult]]
 
 
 def test_what_is_pushed_is_rendered_with_its_layout_locale_and_manifest(templates: Templates, pushed: Push) -> None:
-    assert pushed(FILES) == [Pushed("PAID", 1, True), Pushed("_layouts", 1, True)]
+    assert pushed(FILES) == [PushResult("PAID", 1, True), PushResult("_layouts", 1, True)]
     rendered = templates.render("PAID", {"n": "<1>"}, locale="tr-TR")
     assert (rendered.subject, rendered.html) == ("Ödendi <1>", "<p>&lt;1&gt;</p>")
     assert templates.policy("PAID").max_attempts == 7
@@ -102,12 +102,12 @@ def test_a_push_reaches_the_next_render_and_only_what_changed_is_a_new_version(
     pushed(FILES)
     assert templates.render("PAID", {"n": 1}).html == "<p>1</p>"
     assert pushed({"_layouts/base.html": "<b>{% block b %}{% endblock %}</b>"}) == [
-        Pushed("PAID", 1, False),
-        Pushed("_layouts", 2, True),
+        PushResult("PAID", 1, False),
+        PushResult("_layouts", 2, True),
     ]
     assert templates.render("PAID", {"n": 1}).html == "<b>1</b>"
-    assert pushed({}) == [Pushed("PAID", 1, False), Pushed("_layouts", 2, False)]
-    assert [one.version for one in history(connection, "_layouts")] == [2, 1]
+    assert pushed({}) == [PushResult("PAID", 1, False), PushResult("_layouts", 2, False)]
+    assert [one.version for one in list_versions(connection, "_layouts")] == [2, 1]
 
 
 def test_an_older_version_can_be_made_active_again_by_number_or_by_pushing_it(
@@ -115,9 +115,9 @@ def test_an_older_version_can_be_made_active_again_by_number_or_by_pushing_it(
 ) -> None:
     pushed(FILES)
     pushed({"PAID/subject.txt": "second"})
-    assert activate(connection, "PAID", 1, by="can", reason="second is wrong") == Pushed("PAID", 1, True)
+    assert activate(connection, "PAID", 1, by="can", reason="second is wrong") == PushResult("PAID", 1, True)
     assert templates.render("PAID", {"n": 1}).subject == "Paid 1"
-    newest, oldest = history(connection, "PAID")
+    newest, oldest = list_versions(connection, "PAID")
     assert (newest.version, newest.active, newest.activated_by) == (2, False, "ayse")
     assert (oldest.version, oldest.active, oldest.activated_by, oldest.activation_reason) == (
         1,
@@ -125,8 +125,8 @@ def test_an_older_version_can_be_made_active_again_by_number_or_by_pushing_it(
         "can",
         "second is wrong",
     )
-    assert activate(connection, "PAID", 1, by="can", reason="again") == Pushed("PAID", 1, False)
-    assert Pushed("PAID", 2, True) in pushed({})
+    assert activate(connection, "PAID", 1, by="can", reason="again") == PushResult("PAID", 1, False)
+    assert PushResult("PAID", 2, True) in pushed({})
     assert [(one.name, one.version) for one in list_active(connection)] == [("PAID", 2), ("_layouts", 1)]
 
 
@@ -255,14 +255,14 @@ def test_what_does_not_compile_is_refused_with_its_place_and_nothing_is_stored(
 @pytest.mark.parametrize(
     ("files", "said"),
     [
-        ({"PAID/setup.sh": "rm"}, "no kind of file"),
+        ({"PAID/setup.sh": "rm"}, "unsupported file type"),
         ({"PAID/body.txt": b"\xff"}, "not UTF-8"),
         ({"PAID/body.txt": "x" * (MAX_TEXT_BYTES + 1)}, "larger than"),
         ({"PAID/logo.png": b"\0" * 1_000_001}, "larger than"),
-        ({"PAID/a b.txt": "t"}, "no name"),
-        ({"PAID/türkçe.txt": "t"}, "no name"),
-        ({"PAID/a\nb.txt": "t"}, "no name"),
-        ({"PAID/1/2/3/4/5/6/7.txt": "t"}, "no name"),
+        ({"PAID/a b.txt": "t"}, "not a valid template file name"),
+        ({"PAID/türkçe.txt": "t"}, "not a valid template file name"),
+        ({"PAID/a\nb.txt": "t"}, "not a valid template file name"),
+        ({"PAID/1/2/3/4/5/6/7.txt": "t"}, "not a valid template file name"),
     ],
 )
 def test_files_that_templates_do_not_have_are_refused_by_name(
@@ -278,26 +278,26 @@ def test_links_are_refused(pushed: Push, folder: Path, tmp_path: Path, linked: s
     target = put(tmp_path / "elsewhere", {"subject.txt": "s", "body.txt": "t"})
     (folder / linked).parent.mkdir(parents=True, exist_ok=True)
     (folder / linked).symlink_to(target if linked in {"LINKED", "PAID/tr/x"} else target / "subject.txt")
-    with pytest.raises(UsageError, match="is a link"):
+    with pytest.raises(UsageError, match="symbolic link"):
         pushed({})
 
 
 def test_a_pipe_is_refused_and_not_waited_for(pushed: Push, folder: Path) -> None:
     put(folder, FILES)
     os.mkfifo(folder / "PAID/body.txt")
-    with pytest.raises(UsageError, match="is no file"):
+    with pytest.raises(UsageError, match="not a regular file"):
         pushed({})
 
 
 def test_only_the_named_are_pushed_and_hidden_files_are_left_out(connection: Connection, folder: Path) -> None:
     put(folder, {**FILES, "OTHER/subject.txt": "{{ broken", "PAID/.DS_Store": b"\xff"})
     assert push(connection, folder, ["PAID", "_layouts"], by="a", reason="r") == [
-        Pushed("PAID", 1, True),
-        Pushed("_layouts", 1, True),
+        PushResult("PAID", 1, True),
+        PushResult("_layouts", 1, True),
     ]
     with pytest.raises(NotFoundError, match="NONE"):
         push(connection, folder, ["NONE"], by="a", reason="r")
-    with pytest.raises(NotFoundError, match="not there"):
+    with pytest.raises(NotFoundError, match="does not exist"):
         push(connection, folder / "none", by="a", reason="r")
 
 
@@ -333,7 +333,7 @@ def test_pushes_at_once_wait_for_each_other_and_none_is_lost(
         thread.join()
     assert templates.names() == ("SAME", "T0", "T1", "T2", "T3")
     with psycopg.connect(database_url) as connection:
-        assert [one.version for one in history(connection, "SAME")] == [4, 3, 2, 1]
+        assert [one.version for one in list_versions(connection, "SAME")] == [4, 3, 2, 1]
 
 
 def test_a_delivery_with_one_connection_sends_a_waiting_message_with_what_was_pushed_meanwhile(
@@ -347,7 +347,7 @@ def test_a_delivery_with_one_connection_sends_a_waiting_message_with_what_was_pu
         database_pool_size=1,
         database_timeout_seconds=3,
     )
-    delivery = compose_delivery(settings, Signals(), process="worker")
+    delivery = build_email_delivery(settings, Signals(), process="worker")
     ids = [enqueue(connection, to="a@example.com", template="HELLO", parameters={}) for _ in range(3)]
     try:
         delivery.deliver(ids[0])

@@ -8,7 +8,7 @@ from uuid import UUID
 import psycopg
 import pytest
 
-from outbox_mail.mail.search.indexer import fill
+from outbox_mail.mail.search.indexer import update_index
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.outbox.status import Status
@@ -20,7 +20,7 @@ ADA = Filter(recipient="ada@example.com")
 @pytest.fixture(autouse=True)
 def _only_what_is_indexed(monkeypatch: pytest.MonkeyPatch) -> None:
     """As in a table with millions of newer mails."""
-    monkeypatch.setattr("outbox_mail.operations.messages.search._LOOKED_THROUGH", 0)
+    monkeypatch.setattr("outbox_mail.operations.messages.search._SCAN_LIMIT", 0)
     monkeypatch.setattr("outbox_mail.operations.messages.search.NEWEST", 0)
 
 
@@ -40,11 +40,11 @@ def found(connection: Connection) -> set[UUID]:
 
 
 def test_new_mail_is_found_after_a_run(connection: Connection) -> None:
-    fill(connection)
+    update_index(connection)
     new = insert(connection)
     assert found(connection) == set()
 
-    fill(connection, batch_size=1)
+    update_index(connection, batch_size=1)
 
     assert found(connection) == {new}
 
@@ -65,7 +65,7 @@ def test_a_row_with_odd_recipients_hides_no_other(connection: Connection, recipi
     connection.execute(f"""INSERT INTO email_messages ("to", template) VALUES ({recipients}, 'T')""".encode())
     new = insert(connection)
 
-    fill(connection)
+    update_index(connection)
 
     assert found(connection) == {new}
 
@@ -73,9 +73,9 @@ def test_a_row_with_odd_recipients_hides_no_other(connection: Connection, recipi
 def test_mail_of_before_an_upgrade_is_added_in_batches(connection: Connection) -> None:
     old = {insert(connection, f"{days} days") for days in range(1, 8)}
 
-    fill(connection, batch_size=2, max_seconds=0)
+    update_index(connection, batch_size=2, max_seconds=0)
     assert len(found(connection)) < 7
-    fill(connection, batch_size=2)
+    update_index(connection, batch_size=2)
 
     assert found(connection) == old
 
@@ -85,7 +85,7 @@ def test_sent_mail_comes_by_when_it_was_sent_before_upkeep_added_it_or_after(con
     in_order = [made[number] for number in (2, 0, 3, 1)]
     for number, id_ in enumerate(in_order):
         if number == 2:
-            fill(connection)
+            update_index(connection)
         connection.execute(
             "UPDATE email_messages SET status = 'SENT', sent_at = now() - %s * interval '1 hour' WHERE id = %s",
             [number, id_],
@@ -100,37 +100,37 @@ def test_sent_mail_comes_by_when_it_was_sent_before_upkeep_added_it_or_after(con
 
 
 def test_what_commits_long_after_its_transaction_began_is_found_by_the_next_pass(connection: Connection) -> None:
-    fill(connection)
+    update_index(connection)
     late = insert(connection, "2 hours")
-    fill(connection)
+    update_index(connection)
     assert found(connection) == set()
 
     connection.execute("UPDATE email_search_progress SET complete_at = now() - interval '2 hours'")
-    fill(connection)
+    update_index(connection)
 
     assert found(connection) == {late}
 
 
 def test_the_words_of_a_deleted_message_go_and_those_of_an_archived_one_stay(connection: Connection) -> None:
     deleted, archived = insert(connection), insert(connection, table="email_messages_archive")
-    fill(connection)
+    update_index(connection)
     connection.execute("DELETE FROM email_messages WHERE id = %s", [deleted])
 
     connection.execute("UPDATE email_search_progress SET complete_at = now() - interval '2 hours'")
-    fill(connection)
+    update_index(connection)
 
     assert connection.execute("SELECT message_id FROM email_search").fetchall() == [(archived,)]
 
 
 def test_two_runs_at_once_leave_each_other_alone(connection: Connection, database_url: str) -> None:
     insert(connection)
-    fill(connection)
+    update_index(connection)
     with psycopg.connect(database_url) as other:
         other.execute("SELECT FROM email_search_progress FOR UPDATE")
         insert(connection)
-        fill(connection)
+        update_index(connection)
         assert len(found(connection)) == 1
-    fill(connection)
+    update_index(connection)
     assert len(found(connection)) == 2
 
 
@@ -138,5 +138,5 @@ def test_an_answer_that_may_lack_something_says_so(connection: Connection) -> No
     for _ in range(2):
         insert(connection)
     assert not list_messages(connection, ADA).complete
-    fill(connection)
+    update_index(connection)
     assert list_messages(connection, ADA).complete

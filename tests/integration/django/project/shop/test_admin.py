@@ -86,7 +86,7 @@ class MessagesInTheAdmin(TestCase):
         assert self.statuses() == {self.failed: "FAILED", self.waiting: "FAILED", later: "PENDING"}
 
     def test_the_select_all_limit_counts_eligible_emails_and_is_reported(self) -> None:
-        with patch("outbox_mail.django.admin.MAX_AT_ONCE", 1):
+        with patch("outbox_mail.django.admin.MAX_INTERACTIVE_MESSAGES", 1):
             assert 'class="warning"' not in self.act_on_all_pages("requeue")
             assert self.statuses()[self.failed] == "PENDING"
             assert 'class="warning"' in self.act_on_all_pages("cancel")
