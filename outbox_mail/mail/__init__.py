@@ -1,1 +1,1 @@
-"""What e-mail adds to the outbox: messages, enqueue, templates, composing, providers, attachments, delivery."""
+"""The email channel: enqueueing, templates, attachments, MIME composition, providers and delivery."""

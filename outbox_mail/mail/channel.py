@@ -1,4 +1,4 @@
-"""E-mail as a channel of the outbox: how a row becomes a composed mail."""
+"""The outbox channel that turns a claimed row into a composed email."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.attachments.deserialize import refs_from_json
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.compose import compose
-from outbox_mail.mail.compose.content import Version
+from outbox_mail.mail.compose.content import TemplateSnapshot
 from outbox_mail.mail.compose.dkim import Dkim
-from outbox_mail.mail.compose.prerendered import ready_made_content
+from outbox_mail.mail.compose.prerendered import parse_prerendered_content
 from outbox_mail.mail.message import Message, message_from_row
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import Composed
 from outbox_mail.mail.secrets.bulk_update import remove_sent_secrets
 from outbox_mail.mail.secrets.keys import Keys
-from outbox_mail.mail.secrets.stored_parameters import decrypted, names_in, without_secrets
+from outbox_mail.mail.secrets.stored_parameters import decrypt_parameters, get_secret_names, strip_secrets
 from outbox_mail.mail.sender_domains import SenderDomains
 from outbox_mail.mail.staging_safeguards import Staging
 from outbox_mail.mail.templates import TemplatePolicy, Templates
@@ -33,70 +33,70 @@ from outbox_mail.mail.templates.placeholders import stand_in, stand_ins
 from outbox_mail.outbox.records import Outbox
 
 _NO_POLICY: Final = TemplatePolicy()
-# A message without what may be large.
-_GLANCE: Final = f"""SELECT id, claims, attempt_count, created_at, priority, tags, "to", cc, bcc, template,
+# Loads messages without their potentially large columns.
+_SUMMARY_SQL: Final = f"""SELECT id, claims, attempt_count, created_at, priority, tags, "to", cc, bcc, template,
         schema_version, NULL AS parameters, NULL AS attachments
     FROM {MAIL.table} WHERE id = ANY (%s)"""
 
 
 @dataclass(frozen=True, slots=True)
 class MailChannel:
-    """The parts that make a mail of a row. One instance serves all threads of a process."""
+    """Builds emails from rows. One instance is shared by all threads of a process."""
 
     templates: Templates
     stores: Stores
     default_sender: str
     message_id_domain: str
     load_seconds: float
-    """How long the attachments of one mail may take to load."""
+    """The timeout for loading all attachments of one email."""
     dkim: Dkim | None = None
-    """What signs the mails, if anything."""
+    """The DKIM signer, if configured."""
     staging: Staging | None = None
-    """What keeps mail from its recipients where this is not production."""
-    keep: Callable[[Version], None] = lambda _version: None
-    """Has the version of a template kept, so that its mails can be shown as they were. Returns at once."""
+    """Safeguards that keep a non-production deployment from emailing real recipients."""
+    keep: Callable[[TemplateSnapshot], None] = lambda _version: None
+    """A non-blocking callback that saves a template version, so that emails can later be shown as sent."""
     keys: Keys | None = None
-    """What decrypts sensitive parameters, if they are encrypted."""
+    """The keys for decrypting sensitive parameters."""
     outbox: Outbox = MAIL
     sender_domains: SenderDomains | None = None
-    """The only ones that mail may be from, if there are any."""
+    """The allowed From domains, or None to allow any."""
 
     def at_most_once(self) -> Sequence[str]:
-        """The templates whose mails are never sent a second time."""
+        """Return the names of the templates that use at-most-once delivery."""
         try:
             return self.templates.at_most_once_names()
         except TemplateError as error:
-            # A place of templates can't be read, as the database when it is down: nothing is claimed until it can.
+            # A template source is unreadable (the database may be down). Claim nothing until it recovers.
             raise DatabaseUnavailableError(str(error)) from error
 
     def policy(self, kind: str) -> TemplatePolicy:
-        """What the template says of its mails. One that can't be read says nothing; ``prepare`` tells why."""
+        """Return the template's policy, or the default if it is unreadable (``prepare`` reports the error)."""
         try:
             return self.templates.policy(kind)
         except TemplateError:
             return _NO_POLICY
 
     def read(self, row: Mapping[str, Any]) -> Message:
-        """The message of a claimed row."""
+        """Build the message for a claimed row."""
         return message_from_row(row)
 
     def prepare(self, message: Message) -> Composed:
-        """Render the template, load the attachments, compose and sign the mail."""
+        """Render the template, load the attachments, then compose and sign the email."""
         parameters = message.parameters
-        if encrypted := names_in(parameters):
-            parameters = decrypted(message.id, parameters, self.keys)
+        if encrypted := get_secret_names(parameters):
+            parameters = decrypt_parameters(message.id, parameters, self.keys)
         if message.template == READY_MADE:
-            # Its attachments are pieces of its content.
-            content = ready_made_content(parameters, self._loaded(message))
+            # The attachments of a prerendered email are chunks of its content.
+            content = parse_prerendered_content(parameters, self._load_attachments(message))
             attachments: Sequence[LoadedAttachment] = ()
-            leaving: Mapping[str, Any] = stand_ins(OF_READY_MADE, 1, parameters)
+            placeholders: Mapping[str, Any] = stand_ins(OF_READY_MADE, 1, parameters)
         else:
             content = self.templates.render(
                 message.template, parameters, locale=message.locale, schema_version=message.schema_version
             )
             if content.made_of is not None:
                 self.keep(content.made_of)
-            attachments, leaving = self._loaded(message), content.stand_ins
+            attachments, placeholders = self._load_attachments(message), content.stand_ins
         mail = compose(
             message,
             content,
@@ -108,33 +108,37 @@ class MailChannel:
         )
         if self.sender_domains is not None:
             self.sender_domains.require(mail.envelope_sender)
-        if encrypted or leaving:
-            secret = {name: stand_in(parameters[name]) for name in encrypted} | dict(leaving)
-            mail = replace(mail, remains=without_secrets(parameters, secret))
+        if encrypted or placeholders:
+            secret = {name: stand_in(parameters[name]) for name in encrypted} | dict(placeholders)
+            mail = replace(mail, remains=strip_secrets(parameters, secret))
         return mail
 
     def remove_secrets(self, connection: Connection[Any], ids: Sequence[UUID]) -> None:
         """Remove the sensitive parameters from these SENT rows."""
         remove_sent_secrets(connection, self.templates, ids)
 
-    def _loaded(self, message: Message) -> tuple[LoadedAttachment, ...]:
+    def _load_attachments(self, message: Message) -> tuple[LoadedAttachment, ...]:
         if message.attachments == []:
             return ()
         return self.stores.load(refs_from_json(message.attachments), timeout_seconds=self.load_seconds)
 
-    def alike(
+    def find_same_limit(
         self, connection: Connection[Any], routes: Any, message: Message, busy: BusyError, ids: Collection[UUID]
     ) -> list[UUID]:
-        """Those for the same recipient domain, or by the same providers."""
+        """Return the ids among ``ids`` that share the rate-limited recipient domain or the same providers."""
         with connection.cursor(row_factory=class_row(Message)) as cursor:
-            others = cursor.execute(_GLANCE, [list(ids)]).fetchall()
+            others = cursor.execute(_SUMMARY_SQL, [list(ids)]).fetchall()
         if busy.domain:
-            return [other.id for other in others if busy.domain in _domains(other)]
-        order = routes.order(message, _domains(message))
-        return [other.id for other in others if routes.order(other, _domains(other)) == order]
+            return [other.id for other in others if busy.domain in _get_recipient_domains(other)]
+        order = routes.order(message, _get_recipient_domains(message))
+        return [other.id for other in others if routes.order(other, _get_recipient_domains(other)) == order]
 
 
-def _domains(message: Message) -> list[str]:
-    """As they stand in the row. One in another script than the limit's is not recognised, and is met in its turn."""
+def _get_recipient_domains(message: Message) -> list[str]:
+    """Return the recipient domains as stored in the row.
+
+    A domain written in a different script from its rate limit does not match here. The limit still applies when that
+    message is attempted.
+    """
     texts = (*message.to, *message.cc, *message.bcc)
     return [text.rpartition("@")[2].rstrip("> ").lower() for text in texts]

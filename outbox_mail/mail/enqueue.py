@@ -1,4 +1,4 @@
-"""What producers call: one row in their own transaction, and nothing else."""
+"""The producer API: insert an email into the outbox within the caller's transaction."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from typing import Any, Final, Protocol, Unpack
 from uuid import UUID
 
 from outbox_mail.mail.idempotency import MAIL_IDENTITY
-from outbox_mail.mail.request import MessageRequest, checked_row
-from outbox_mail.outbox.write.options import rows_of
+from outbox_mail.mail.request import MessageRequest, build_message_row
+from outbox_mail.outbox.write.options import build_rows
 from outbox_mail.outbox.write.rows import write_rows, write_rows_async
-from outbox_mail.outbox.write.table_spec import Row, WrittenTable
+from outbox_mail.outbox.write.table_spec import Row, TableSpec
 
-EMAIL_MESSAGES: Final = WrittenTable(
+EMAIL_MESSAGES: Final = TableSpec(
     "email_messages",
     {
         "to": "text[]",
@@ -32,86 +32,91 @@ EMAIL_MESSAGES: Final = WrittenTable(
 )
 
 
-class Completes(Protocol):
-    """What ``manifests`` must do; ``outbox_mail.manifests.Manifests`` does it."""
+class RequestCompleter(Protocol):
+    """The interface of the ``manifests`` argument, implemented by ``outbox_mail.manifests.Manifests``."""
 
     def completed(self, message: MessageRequest) -> MessageRequest:
-        """The message with what its template says and the caller did not; raises ``InvalidRequestError``."""
+        """Return the message with its template's defaults applied, or raise ``InvalidRequestError``."""
 
 
-def enqueue(handle: Any, *, manifests: Completes | None = None, **message: Unpack[MessageRequest]) -> UUID:
-    """Ask for one e-mail in the transaction of ``handle``, and return the message's id.
+def enqueue(handle: Any, *, manifests: RequestCompleter | None = None, **message: Unpack[MessageRequest]) -> UUID:
+    """Enqueue one email in the transaction of ``handle`` and return the message id.
 
-    One INSERT on the connection that is already there. Never commits, never flushes a session's pending objects, never
-    opens a connection, never talks to the broker. Commit, and the mail can't be lost; roll back, and it was never asked
-    for. On a connection in autocommit it is committed when the call returns.
+    This runs one INSERT on the existing connection. It never commits, flushes a session's pending objects, opens a
+    connection or contacts the broker. After a commit the email cannot be lost; a rollback discards it. In autocommit
+    mode it is committed when the call returns.
 
     ``handle`` is a SQLAlchemy ``Session`` or ``Connection``, a psycopg (3 or 2) connection, or a Django connection, to
-    the PostgreSQL database that holds ``email_messages``. The keyword arguments:
+    the PostgreSQL database that contains ``email_messages``. Keyword arguments:
 
     ``to``, ``cc``, ``bcc``
-        An address or a list of them, as text (``ayse@example.com``, ``Ayşe <ayse@example.com>``) or as (name, address).
-        Kept as they are now. One at least must be there.
+        An address or a list of addresses, each a string (``ayse@example.com``, ``Ayşe <ayse@example.com>``) or a (name,
+        address) pair. They are stored at enqueue time. At least one recipient is required.
     ``template``, ``parameters``, ``schema_version=1``, ``locale``
-        The template's name, JSON values for it, which shape they have, and the reader's language (``tr-TR``). Dates,
-        decimals, UUIDs and enums become text. The template is rendered when the mail is sent, not now.
+        The template name, its JSON parameters, their schema version, and the recipient's locale (``tr-TR``). Dates,
+        decimals, UUIDs and enums are converted to strings. The template is rendered at send time.
     ``sensitive``
-        Names of parameters that are secret, such as a login code. They are encrypted in the row, and leave it when the
-        mail is SENT. Needs a key in ``OUTBOX_MAIL_PARAMETER_KEYS``.
+        The names of secret parameters, such as a login code. They are encrypted in the row and removed once the email
+        is SENT. Requires a key in ``OUTBOX_MAIL_PARAMETER_KEYS``.
     ``sender``, ``reply_to``, ``headers``, ``attachments``
-        ``attachments`` is a list of ``Attachment``, ``headers`` are further fields by name. Every mail says
-        ``Auto-Submitted: auto-generated``, so that no holiday note answers it. Pass ``{"Auto-Submitted": "no"}`` where
-        a help desk is to open a ticket: it ignores automatic mail.
+        ``attachments`` is a list of ``Attachment``; ``headers`` maps extra header names to values. Every email has
+        ``Auto-Submitted: auto-generated`` to suppress out-of-office replies. Help desks ignore automated email, so pass
+        ``{"Auto-Submitted": "no"}`` if the email should open a ticket.
     ``priority=Priority.NORMAL``, ``send_at``, ``expires_at``
-        Not before ``send_at``, worthless after ``expires_at``: aware datetimes.
+        The email is not sent before ``send_at`` or after ``expires_at``. Both are aware datetimes.
     ``ordering_key``
-        Messages with one key are sent in the order of their commits, so one with ``send_at`` keeps the later ones
-        waiting. The key's advisory lock is held until the transaction ends.
+        Messages with the same key are sent in commit order, so one with ``send_at`` delays those after it. The key's
+        advisory lock is held until the transaction ends.
     ``idempotency_key``
-        Asking again with the same key writes nothing, and returns the first message's id. If that one has another
-        template, or lacks one of the recipients, ``IdempotencyKeyError`` is raised; its ``earlier_id`` is the first
-        message. A key is unique while the row lives, that is until retention removes it.
+        Enqueueing again with the same key writes nothing and returns the original message id. If the original has a
+        different template or lacks one of the recipients, ``IdempotencyKeyError`` is raised, with the original id in
+        ``earlier_id``. A key stays unique until retention deletes its row.
     ``tags``, ``entity``
-        For people who look for it later: labels, and the business entity it belongs to, as (type, id).
+        Labels, and the related business entity as (type, id), for finding the message later.
 
-    With ``manifests`` (``outbox_mail.manifests.Manifests``) the template must be there, its parameters must be what it
-    declares, and priority, expiry and schema version are the template's where none are given. What it calls
-    sensitive is encrypted, if there is a key.
+    With ``manifests`` (``outbox_mail.manifests.Manifests``), the template must exist and the parameters must match its
+    declarations. Priority, expiry and schema version default to the template's. Parameters that it marks as sensitive
+    are encrypted if a key is configured.
 
-    Raises ``InvalidRequestError`` naming the field, before anything is written. The driver's own errors pass through.
+    Raises ``InvalidRequestError`` naming the field, before anything is written. Database driver errors propagate.
     """
-    return write_rows(handle, EMAIL_MESSAGES, [_row(message, manifests)])[0]
+    return write_rows(handle, EMAIL_MESSAGES, [_build_row(message, manifests)])[0]
 
 
-def enqueue_many(handle: Any, messages: Iterable[MessageRequest], *, manifests: Completes | None = None) -> list[UUID]:
-    """Ask for many e-mails by one statement; returns their ids in the same order.
+def enqueue_many(
+    handle: Any, messages: Iterable[MessageRequest], *, manifests: RequestCompleter | None = None
+) -> list[UUID]:
+    """Enqueue several emails in one statement and return their ids in the same order.
 
-    Each element has the keyword arguments of ``enqueue``, whose promises hold for all of them together: a bad one
-    refuses all, and the error names it (``messages[3].to[0]``). Only if somebody else commits a key at that very
-    moment, the other messages may be written when ``IdempotencyKeyError`` is raised: roll back.
+    Each element holds the keyword arguments of ``enqueue``, whose guarantees apply to the whole batch: one invalid
+    message rejects them all, and the error identifies it (``messages[3].to[0]``). The exception is an idempotency key
+    committed concurrently by another transaction. The other messages may then already be written when
+    ``IdempotencyKeyError`` is raised, so roll back.
 
-    An empty list does nothing. Meant for thousands at a time; the statement's size is the sum of its rows. From 200 on
-    it is a COPY on psycopg and on SQLAlchemy with psycopg, unless some message has ``send_at``, an ordering key or an
-    idempotency key.
+    An empty list does nothing. Batches of thousands are fine; the statement is as large as its rows combined. With
+    psycopg, directly or through SQLAlchemy, 200 or more messages are written with COPY unless one has ``send_at``, an
+    ordering key or an idempotency key.
     """
-    return write_rows(handle, EMAIL_MESSAGES, _rows(messages, manifests))
+    return write_rows(handle, EMAIL_MESSAGES, _build_rows(messages, manifests))
 
 
-async def aenqueue(handle: Any, *, manifests: Completes | None = None, **message: Unpack[MessageRequest]) -> UUID:
-    """``enqueue`` on a SQLAlchemy ``AsyncSession`` or ``AsyncConnection``, or a psycopg ``AsyncConnection``."""
-    return (await write_rows_async(handle, EMAIL_MESSAGES, [_row(message, manifests)]))[0]
+async def aenqueue(
+    handle: Any, *, manifests: RequestCompleter | None = None, **message: Unpack[MessageRequest]
+) -> UUID:
+    """Like ``enqueue``, for a SQLAlchemy ``AsyncSession`` or ``AsyncConnection``, or a psycopg ``AsyncConnection``."""
+    return (await write_rows_async(handle, EMAIL_MESSAGES, [_build_row(message, manifests)]))[0]
 
 
 async def aenqueue_many(
-    handle: Any, messages: Iterable[MessageRequest], *, manifests: Completes | None = None
+    handle: Any, messages: Iterable[MessageRequest], *, manifests: RequestCompleter | None = None
 ) -> list[UUID]:
-    """``enqueue_many`` on the handles of ``aenqueue``."""
-    return await write_rows_async(handle, EMAIL_MESSAGES, _rows(messages, manifests))
+    """Like ``enqueue_many``, for the async handles that ``aenqueue`` accepts."""
+    return await write_rows_async(handle, EMAIL_MESSAGES, _build_rows(messages, manifests))
 
 
-def _row(message: MessageRequest, manifests: Completes | None) -> Row:
-    return checked_row(message if manifests is None else manifests.completed(message))
+def _build_row(message: MessageRequest, manifests: RequestCompleter | None) -> Row:
+    return build_message_row(message if manifests is None else manifests.completed(message))
 
 
-def _rows(messages: Iterable[MessageRequest], manifests: Completes | None) -> list[Row]:
-    return rows_of("messages", messages, "enqueue", lambda message: _row(message, manifests))
+def _build_rows(messages: Iterable[MessageRequest], manifests: RequestCompleter | None) -> list[Row]:
+    return build_rows("messages", messages, "enqueue", lambda message: _build_row(message, manifests))

@@ -1,4 +1,4 @@
-"""Who mail may be from, who it is from where neither row nor template says, and what signs it."""
+"""Load the default From address, the allowed From domains and the DKIM keys from the settings."""
 
 from __future__ import annotations
 
@@ -7,61 +7,60 @@ from typing import TYPE_CHECKING
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.addresses import Mailbox, parse_mailbox
 from outbox_mail.mail.compose.dkim import Dkim
-from outbox_mail.mail.compose.dkim_keys import dkim_keys
+from outbox_mail.mail.compose.dkim_keys import load_dkim_keys
 from outbox_mail.mail.sender_domains import SenderDomains
 
 if TYPE_CHECKING:
     from outbox_mail.settings import Settings
 
 
-def sender_domains_of(settings: Settings) -> SenderDomains | None:
-    """What the settings allow; None: any domain.
+def load_sender_domains(settings: Settings) -> SenderDomains | None:
+    """Return the allowed From domains, or None if any domain is allowed.
 
-    Raises ``ConfigurationError`` for a domain that is none, and when the default sender's is not among them.
+    Raises ``ConfigurationError`` if a domain is invalid or the default sender's domain is not listed.
     """
     if not settings.sender_domains:
         return None
-    # With it comes pydantic, a compiled package, which composing a mail does not need.
+    # Imported lazily because it loads pydantic, a compiled package that composing an email does not need.
     from outbox_mail.outbox.deliver.rate_limits import is_domain  # noqa: PLC0415
 
-    named = frozenset(domain.lower() for domain in settings.sender_domains)
-    if wrong := sorted(domain for domain in named if not is_domain(domain)):
+    configured = frozenset(domain.lower() for domain in settings.sender_domains)
+    if invalid := sorted(domain for domain in configured if not is_domain(domain)):
         raise ConfigurationError(
-            f"OUTBOX_MAIL_SENDER_DOMAINS: {wrong[0][:100]!r} is no domain. Write it as shop.example, with xn-- for "
-            "letters outside ASCII"
+            f"OUTBOX_MAIL_SENDER_DOMAINS: {invalid[0][:100]!r} is not a valid domain. Use the form shop.example, with "
+            "punycode (xn--) for non-ASCII names"
         )
-    domains = SenderDomains(named)
-    if not domains.allow(sender_of(settings).envelope):
+    domains = SenderDomains(configured)
+    if not domains.allow(parse_default_sender(settings).envelope):
         raise ConfigurationError(
-            "OUTBOX_MAIL_SENDER_DOMAINS does not name the domain of OUTBOX_MAIL_DEFAULT_SENDER. Add it, or change the "
-            "sender"
+            "OUTBOX_MAIL_SENDER_DOMAINS does not include the domain of OUTBOX_MAIL_DEFAULT_SENDER. Add the domain or "
+            "change the default sender"
         )
     return domains
 
 
-def sender_of(settings: Settings) -> Mailbox:
-    """The default sender. Raises ``ConfigurationError`` when it is no mailbox."""
+def parse_default_sender(settings: Settings) -> Mailbox:
+    """Return the default From address, or raise ``ConfigurationError`` if it is invalid."""
     try:
         return parse_mailbox(settings.default_sender)
     except ValueError as error:
         raise ConfigurationError(
-            f"OUTBOX_MAIL_DEFAULT_SENDER: {error}. Write it as 'Name <local@example.com>'."
+            f"OUTBOX_MAIL_DEFAULT_SENDER: {error}. Use the form 'Name <local@example.com>'."
         ) from None
 
 
-def dkim_of(settings: Settings) -> Dkim | None:
-    """The DKIM keys, read from their files; None where there are none and mail may go unsigned.
+def load_dkim(settings: Settings) -> Dkim | None:
+    """Load the DKIM key files. Return None if there are no keys and unsigned email is allowed.
 
-    Raises ``ConfigurationError`` for a key that can't be read, and when all mail of the default sender would be refused
-    for want of one.
+    Raises ``ConfigurationError`` if a key is unreadable, or if signing is required and the default sender has no key.
     """
-    keys = dkim_keys(settings.dkim_keys.get_secret_value())
+    keys = load_dkim_keys(settings.dkim_keys.get_secret_value())
     if settings.dkim_without_key != "refuse":
         return Dkim(keys) if keys else None
     dkim = Dkim(keys, refuse_others=True)
-    if not dkim.keys_for(sender_of(settings).ascii_domain):
+    if not dkim.keys_for(parse_default_sender(settings).ascii_domain):
         raise ConfigurationError(
-            "OUTBOX_MAIL_DKIM_WITHOUT_KEY is refuse, and no key of OUTBOX_MAIL_DKIM_KEYS is for the domain of "
-            "OUTBOX_MAIL_DEFAULT_SENDER. Add one, or set it to send."
+            "OUTBOX_MAIL_DKIM_WITHOUT_KEY is refuse, but OUTBOX_MAIL_DKIM_KEYS has no key for the domain of "
+            "OUTBOX_MAIL_DEFAULT_SENDER. Add a key, or change the setting to send."
         )
     return dkim

@@ -1,4 +1,4 @@
-"""When a request for a mail is the one that had its idempotency key first."""
+"""Decide whether an email request duplicates the one that first used its idempotency key."""
 
 from __future__ import annotations
 
@@ -7,43 +7,43 @@ from typing import Any, Final
 
 from outbox_mail.mail.addresses.mailbox import MailboxError
 from outbox_mail.mail.addresses.parse import parse_mailbox
-from outbox_mail.outbox.write.table_spec import Identity
+from outbox_mail.outbox.write.table_spec import RequestIdentity
 
-_SHOWN: Final = 3
+_MAX_LISTED: Final = 3
 
 
-def _difference(earlier: Sequence[Any], asked: Sequence[Any]) -> str | None:
-    """Whether somebody would be left without a mail that the second request asks for.
+def _find_difference(earlier: Sequence[Any], requested: Sequence[Any]) -> str | None:
+    """Return "template" or "recipient" if deduplication would cost a recipient their email, otherwise None.
 
-    Names, capitals, order, and who gets the mail as a copy may differ, and the second may name fewer.
+    Display names, case, order and the choice of to, cc or bcc are ignored. The new request may have fewer recipients.
     """
-    if earlier[0] != asked[0]:
+    if earlier[0] != requested[0]:
         return "template"
-    return None if _addresses(asked) <= _addresses(earlier) else "recipient"
+    return None if _collect_addresses(requested) <= _collect_addresses(earlier) else "recipient"
 
 
-def _addresses(message: Sequence[Any]) -> set[str]:
-    return {_address(text) for field in message[1:] for text in field if text}
+def _collect_addresses(message: Sequence[Any]) -> set[str]:
+    return {_normalize_address(text) for field in message[1:] for text in field if text}
 
 
-def _address(text: str) -> str:
+def _normalize_address(text: str) -> str:
     try:
         return parse_mailbox(text).envelope.lower()
     except MailboxError:
-        return text.lower()  # written by SQL alone, which nobody checks
+        return text.lower()  # Rows inserted with raw SQL are not validated.
 
 
-def _words(message: Sequence[Any]) -> str:
-    return f"{message[0]} to {_hidden(_addresses(message))}"
+def _describe_request(message: Sequence[Any]) -> str:
+    return f"{message[0]} to {_mask_addresses(_collect_addresses(message))}"
 
 
-def _hidden(addresses: Iterable[str]) -> str:
-    """Enough to recognise them by; errors end up in logs, where no address may stand."""
-    listed = [f"***@{address.rpartition('@')[2]}" for address in sorted(addresses)]
-    more = f" and {len(listed) - _SHOWN} more" if len(listed) > _SHOWN else ""
-    return ", ".join(listed[:_SHOWN]) + more
+def _mask_addresses(addresses: Iterable[str]) -> str:
+    """Format addresses with their local parts masked, because error messages end up in logs."""
+    masked = [f"***@{address.rpartition('@')[2]}" for address in sorted(addresses)]
+    more = f" and {len(masked) - _MAX_LISTED} more" if len(masked) > _MAX_LISTED else ""
+    return ", ".join(masked[:_MAX_LISTED]) + more
 
 
-MAIL_IDENTITY: Final = Identity(
-    ("template", "to", "cc", "bcc"), difference=_difference, words=_words, listed="messages"
+MAIL_IDENTITY: Final = RequestIdentity(
+    ("template", "to", "cc", "bcc"), difference=_find_difference, describe=_describe_request, list_argument="messages"
 )

@@ -1,4 +1,4 @@
-"""A claimed row, as delivery sees it."""
+"""The in-memory form of a claimed email row."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 
 @dataclass(frozen=True, slots=True)
 class AttachmentRef:
-    """Where an attachment's bytes are. ``owned``: the file goes when the last row that refers to it is retained."""
+    """The location of an attachment. An ``owned`` file is deleted after the last row that references it."""
 
     filename: str
     content_type: str
@@ -24,7 +24,7 @@ class AttachmentRef:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Message(ClaimedMessage):
-    """One claimed row. Nothing in it is trusted: rows are written by any language through SQL alone."""
+    """A claimed row. All fields are untrusted, because any client can insert rows with raw SQL."""
 
     to: Sequence[str]
     cc: Sequence[str]
@@ -33,7 +33,7 @@ class Message(ClaimedMessage):
     parameters: Mapping[str, Any]
     schema_version: int
     attachments: object
-    """JSON as it is in the row; ``attachments.refs_from_json`` reads it."""
+    """The row's raw JSON, parsed by ``refs_from_json``."""
     created_at: datetime
     send_at: datetime | None = None
     locale: str | None = None
@@ -43,7 +43,7 @@ class Message(ClaimedMessage):
 
     @property
     def kind(self) -> str:
-        """Policies, holds and metrics go by the template."""
+        """The template name, by which policies, holds and metrics are keyed."""
         return self.template
 
     def get_traits(self) -> dict[str, str]:
@@ -52,7 +52,7 @@ class Message(ClaimedMessage):
 
     @property
     def dated_at(self) -> datetime:
-        """What ``Date:`` says: the later of when it was asked for and when it was wanted. The same on every attempt."""
+        """The ``Date`` header value: the later of ``created_at`` and ``send_at``. Stable across attempts."""
         return max(self.created_at, self.send_at) if self.send_at else self.created_at
 
 
@@ -60,9 +60,10 @@ _COLUMNS: Final = tuple(field.name for field in fields(Message))
 
 
 def message_from_row(row: Mapping[str, Any]) -> Message:
-    """The message of a claimed row. JSON of a shape that nobody here writes is read as if it were not there.
+    """Build a message from a claimed row, ignoring malformed ``outcomes``.
 
-    ``attachments``, ``headers`` and ``parameters`` stay as they are: whoever reads them refuses what is wrong, by name.
+    ``attachments``, ``headers`` and ``parameters`` are passed through. They are validated where they are used, so that
+    errors can name the field.
     """
     columns = {name: row[name] for name in _COLUMNS}
     outcomes = columns["outcomes"]

@@ -1,4 +1,4 @@
-"""The mail channel, as the core knows it."""
+"""The definition of the email outbox's tables and columns, as used by the core."""
 
 from __future__ import annotations
 

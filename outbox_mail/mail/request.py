@@ -1,4 +1,4 @@
-"""From the arguments of enqueue to a row: everything is checked here, before anything is written."""
+"""Validate the arguments of ``enqueue`` and convert them to a row, before anything is written."""
 
 from __future__ import annotations
 
@@ -9,20 +9,26 @@ from typing import Any, Final, Required
 from outbox_mail.constants import MAX_ATTACHMENTS, MAX_MAIL_BYTES, MAX_RECIPIENTS
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.addresses import parse_mailbox
-from outbox_mail.mail.addresses.canonical import Address, canonical_mailbox, canonical_mailboxes
+from outbox_mail.mail.addresses.canonical import Address, canonical_mailbox, normalize_mailboxes
 from outbox_mail.mail.attachments.reference import Attachment
-from outbox_mail.mail.headers.fields import checked_headers
-from outbox_mail.mail.secrets.keys import SETTING, keys_of_producer
-from outbox_mail.mail.secrets.stored_parameters import encrypted
-from outbox_mail.mail.sender_domains import sender_domains_of_producer
+from outbox_mail.mail.headers.fields import validate_headers
+from outbox_mail.mail.secrets.keys import SETTING, load_producer_keys
+from outbox_mail.mail.secrets.stored_parameters import encrypt_parameters
+from outbox_mail.mail.sender_domains import get_producer_sender_domains
 from outbox_mail.mail.templates.names import is_template_name, locale_chain
-from outbox_mail.outbox.write.json_object import json_object
-from outbox_mail.outbox.write.options import Steering, given_arguments, steering_row
+from outbox_mail.outbox.write.json_object import encode_json_object
+from outbox_mail.outbox.write.options import DeliveryOptions, build_option_columns, validate_arguments
 from outbox_mail.outbox.write.table_spec import Row
-from outbox_mail.outbox.write.text_encoding import array_text, json_text, line_text, require_room, version_text
+from outbox_mail.outbox.write.text_encoding import (
+    check_row_size,
+    encode_array,
+    encode_json,
+    encode_version,
+    validate_single_line,
+)
 
 
-class MessageRequest(Steering, total=False):
+class MessageRequest(DeliveryOptions, total=False):
     """One message of ``enqueue_many``: the keyword arguments of ``enqueue``."""
 
     to: Required[Address | Iterable[Address]]
@@ -42,69 +48,69 @@ class MessageRequest(Steering, total=False):
 _ARGUMENTS: Final = frozenset(MessageRequest.__annotations__)
 
 
-def checked_row(request: Mapping[str, Any]) -> Row:
-    """The row for one request; raises ``InvalidRequestError`` that names the argument."""
-    given = given_arguments(request, _ARGUMENTS, ("to", "template"))
-    row = steering_row(given)
-    row["template"] = _template(request["template"])
-    row["parameters"] = json_object("parameters", given["parameters"]) if "parameters" in given else "{}"
+def build_message_row(request: Mapping[str, Any]) -> Row:
+    """Build the row for one request, or raise ``InvalidRequestError`` naming the invalid argument."""
+    given = validate_arguments(request, _ARGUMENTS, ("to", "template"))
+    row = build_option_columns(given)
+    row["template"] = _validate_template(request["template"])
+    row["parameters"] = encode_json_object("parameters", given["parameters"]) if "parameters" in given else "{}"
     row["schema_version"] = (
-        version_text("schema_version", given["schema_version"]) if "schema_version" in given else "1"
+        encode_version("schema_version", given["schema_version"]) if "schema_version" in given else "1"
     )
     _add_recipients(row, request)
-    if "reply_to" in given and (reply_to := canonical_mailboxes("reply_to", given["reply_to"])):
-        row["reply_to"] = array_text(reply_to)
+    if "reply_to" in given and (reply_to := normalize_mailboxes("reply_to", given["reply_to"])):
+        row["reply_to"] = encode_array(reply_to)
     if "sender" in given:
-        row["sender"] = _sender(given["sender"])
+        row["sender"] = _validate_sender(given["sender"])
     if "locale" in given:
-        row["locale"] = _locale(given["locale"])
-    if "headers" in given and (headers := checked_headers("headers", given["headers"])):
-        row["headers"] = json_text(headers)
-    if "attachments" in given and (attachments := _attachments(given["attachments"])):
-        row["attachments"] = json_text(attachments)
-    require_room(row, "parameters")
+        row["locale"] = _validate_locale(given["locale"])
+    if "headers" in given and (headers := validate_headers("headers", given["headers"])):
+        row["headers"] = encode_json(headers)
+    if "attachments" in given and (attachments := _serialize_attachments(given["attachments"])):
+        row["attachments"] = encode_json(attachments)
+    check_row_size(row, "parameters")
     if "sensitive" in given:
-        # Last, since what is encrypted takes a third more: a key must not make a message too large.
-        row["parameters"] = _encrypted(row, given["sensitive"])
+        # Encrypt after the size check: ciphertext is a third larger, and a key must not make a message too large.
+        row["parameters"] = _encrypt_sensitive(row, given["sensitive"])
     return row
 
 
-def _encrypted(row: Row, names: object) -> str:
-    """The row's parameters, of which those that are named can be read by workers alone."""
+def _encrypt_sensitive(row: Row, names: object) -> str:
+    """Return the row's parameters as JSON, with those in ``names`` encrypted for the workers."""
     if isinstance(names, (str, bytes)) or not isinstance(names, Iterable):
-        raise InvalidRequestError("sensitive", f"{type(names).__name__} is not a list", 'Pass names: ["code"]')
+        raise InvalidRequestError("sensitive", f"{type(names).__name__} is not a list", 'Pass a list such as ["code"]')
     parameters = json.loads(row["parameters"])
-    listed = list(names)
-    for name in listed:
+    items = list(names)
+    for name in items:
         if name not in parameters:
-            raise InvalidRequestError("sensitive", f"there is no parameter {str(name)[:100]!r}", "Mend the name")
-    if not listed:
+            raise InvalidRequestError("sensitive", f"there is no parameter {str(name)[:100]!r}", "Correct the name")
+    if not items:
         return row["parameters"]
-    keys = keys_of_producer()
+    keys = load_producer_keys()
     if keys is None:
         raise InvalidRequestError(
-            "sensitive", "this process has no key to encrypt with", f"Set {SETTING} here, as for the workers"
+            "sensitive", "this process has no encryption key", f"Set {SETTING} to the value that the workers use"
         )
-    return json_text(encrypted(row["id"], parameters, listed, keys))
+    return encode_json(encrypt_parameters(row["id"], parameters, items, keys))
 
 
-def _template(value: object) -> str:
-    name = line_text("template", value, 200)
+def _validate_template(value: object) -> str:
+    name = validate_single_line("template", value, 200)
     if not is_template_name(name):
         raise InvalidRequestError(
             "template",
-            f"{name!r} is not a template's name",
-            "Use letters, digits, '_', '-', '.', with '/' between folders, six at most",
+            f"{name!r} is not a valid template name",
+            "Use letters, digits, '_', '-' and '.', in at most six segments separated by '/'",
         )
     return name
 
 
-def _sender(value: Any) -> str:
+def _validate_sender(value: Any) -> str:
     sender = canonical_mailbox("sender", value)
-    domains = sender_domains_of_producer()
+    domains = get_producer_sender_domains()
     if domains is not None and not domains.allow(parse_mailbox(sender).envelope):
         raise InvalidRequestError(
-            "sender", "no mail is sent from its domain", f"Use one of {', '.join(sorted(domains.allowed))}"
+            "sender", "the domain is not an allowed From domain", f"Use one of {', '.join(sorted(domains.allowed))}"
         )
     return sender
 
@@ -112,41 +118,43 @@ def _sender(value: Any) -> str:
 def _add_recipients(row: Row, request: Mapping[str, Any]) -> None:
     count = 0
     for name in ("to", "cc", "bcc"):
-        if name in request and (mailboxes := canonical_mailboxes(name, request[name])):
-            row[name] = array_text(mailboxes)
+        if name in request and (mailboxes := normalize_mailboxes(name, request[name])):
+            row[name] = encode_array(mailboxes)
             count += len(mailboxes)
     if count == 0:
-        raise InvalidRequestError("to", "there is no recipient", "Name at least one address in to, cc or bcc")
+        raise InvalidRequestError("to", "there is no recipient", "Pass at least one address in to, cc or bcc")
     if count > MAX_RECIPIENTS:
         raise InvalidRequestError(
-            "to", f"there are {count} recipients", f"Use {MAX_RECIPIENTS} at most, or one message for each"
+            "to", f"there are {count} recipients", f"Use at most {MAX_RECIPIENTS}, or one message per recipient"
         )
 
 
-def _locale(value: object) -> str:
-    locale = line_text("locale", value, 35)
+def _validate_locale(value: object) -> str:
+    locale = validate_single_line("locale", value, 35)
     chain = locale_chain(locale)
     if not chain:
-        raise InvalidRequestError("locale", f"{locale!r} is not a language tag", "Write it as tr, tr-TR or pt_BR")
-    # The form of POSIX, tr_TR.UTF-8, is for nobody who reads the table.
+        raise InvalidRequestError("locale", f"{locale!r} is not a language tag", "Use a tag such as tr, tr-TR or pt_BR")
+    # Normalize POSIX locales such as tr_TR.UTF-8, which readers of the table would not expect.
     return chain[0] if "." in locale or "@" in locale else locale
 
 
-def _attachments(value: Any) -> list[dict[str, Any]]:
+def _serialize_attachments(value: Any) -> list[dict[str, Any]]:
     if isinstance(value, (Attachment, str, bytes, Mapping)) or not isinstance(value, Iterable):
         raise InvalidRequestError("attachments", f"{type(value).__name__} is not a list", "Pass a list of Attachment")
-    listed = list(value)
-    if len(listed) > MAX_ATTACHMENTS:
-        raise InvalidRequestError("attachments", f"there are {len(listed)}", f"Use {MAX_ATTACHMENTS} at most")
-    for index, attachment in enumerate(listed):
+    items = list(value)
+    if len(items) > MAX_ATTACHMENTS:
+        raise InvalidRequestError(
+            "attachments", f"there are {len(items)} attachments", f"Use at most {MAX_ATTACHMENTS}"
+        )
+    for index, attachment in enumerate(items):
         if not isinstance(attachment, Attachment):
             raise InvalidRequestError(
                 f"attachments[{index}]",
                 f"{type(attachment).__name__} is not an Attachment",
-                "Make it by Attachment.ref(…)",
+                "Create one with Attachment.ref(…)",
             )
-    if (size_bytes := sum(attachment.size_bytes or 0 for attachment in listed)) > MAX_MAIL_BYTES:
+    if (size_bytes := sum(attachment.size_bytes or 0 for attachment in items)) > MAX_MAIL_BYTES:
         raise InvalidRequestError(
-            "attachments", f"they have {size_bytes} bytes together", f"Use {MAX_MAIL_BYTES} at most, or pass links"
+            "attachments", f"the total size is {size_bytes} bytes", f"Use at most {MAX_MAIL_BYTES}, or send links"
         )
-    return [attachment.as_json() for attachment in listed]
+    return [attachment.as_json() for attachment in items]

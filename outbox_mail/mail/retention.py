@@ -15,18 +15,18 @@ from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.snapshots import forget_unused
-from outbox_mail.outbox.retention import DAY_SECONDS, MAX_SECONDS, PAUSE_SECONDS, each_batch, retain, sleep
+from outbox_mail.outbox.retention import DAY_SECONDS, MAX_SECONDS, PAUSE_SECONDS, apply_retention, run_batches, sleep
 from outbox_mail.outbox.signals import Retained, Signals
-from outbox_mail.outbox.status import STATUS_STAMPS, Status
+from outbox_mail.outbox.status import STATUS_TIMESTAMPS, Status
 
 _log = logging.getLogger(__name__)
 
 _PROGRESS: Final = "email_template_retention"
 _ARCHIVE: Final = "archive"
 
-# What was looked through is not read again, so a batch is as cheap for a rare template as for a frequent one. The time
-# in the DELETE is empty if somebody requeued the row meanwhile. With the status in its place, the planner might read
-# the whole partial index of that status.
+# Scanned rows are never read again, so a batch costs the same for rare and frequent templates. The DELETE tests the
+# timestamp, which is NULL if the row was requeued concurrently. Testing the status instead could make the planner scan
+# that status's entire partial index.
 _REMOVE: Final[Mapping[Status, str]] = {
     status: f"""
         WITH seen AS MATERIALIZED (
@@ -47,7 +47,7 @@ _REMOVE: Final[Mapping[Status, str]] = {
             WHERE l.ended_at IS NOT NULL
             ON CONFLICT (template, place) DO UPDATE SET passed_at = excluded.passed_at)
         SELECT (SELECT count(*) FROM seen), l.ended_at::text, (SELECT count(*) FROM removed) FROM last l"""
-    for status, stamp in STATUS_STAMPS.items()
+    for status, stamp in STATUS_TIMESTAMPS.items()
     if status in {Status.SENT, Status.FAILED}
 }
 
@@ -74,11 +74,11 @@ _ARCHIVE_PROGRESS: Final = f"""
     WHERE passed_id IS NOT NULL OR passed_at IS NULL OR passed_at < now() - interval '1 day'"""
 
 
-def keep_days_of(templates: Templates) -> dict[str, float]:
-    """The templates that say so, and what they say.
+def collect_keep_days(templates: Templates) -> dict[str, float]:
+    """Return ``keep_days`` for each template that sets it.
 
-    A template whose manifest can't be read is left out, so that its messages stay. Raises ``TemplateError`` when a
-    place of templates can't be read.
+    Templates with an unreadable manifest are omitted, so their messages are kept. Raises ``TemplateError`` if a
+    template source is unreadable.
     """
     found = {}
     for name in templates.names():
@@ -103,47 +103,47 @@ def retain_by_template(
     max_seconds: float = MAX_SECONDS,
     wait: Callable[[float], bool] = sleep,
 ) -> int:
-    """Delete finished messages of these templates that are older than their days; returns how many.
+    """Delete finished messages older than their template's ``keep_days`` and return the number deleted.
 
-    Those that ``ages`` let go earlier are left to ``retain``, which may archive them. The archive is looked through
-    once a day, since nothing there is in the order of time. Without ``keep_days`` nothing is read at all.
+    Messages that expire sooner under ``ages`` are left to ``apply_retention``, which may archive them. The archive is
+    not ordered by time, so it is scanned only once a day. No query runs if ``keep_days`` is empty.
 
-    A batch looks at ``batch_size`` messages of all templates, and the next run goes on where the last one ended.
+    Each batch scans ``batch_size`` messages of any template, and each run resumes where the previous one stopped.
     """
     if not keep_days:
         return 0
-    give_up_at = time.monotonic() + max_seconds
+    deadline = time.monotonic() + max_seconds
     total = 0
 
-    def run(sql: str, given: Mapping[str, Any], after: str) -> int:
-        rows = each_batch(
+    def run(sql: str, parameters: Mapping[str, Any], after: str) -> int:
+        rows = run_batches(
             connection,
             sql,
-            given,
+            parameters,
             after=after,
             batch_size=batch_size,
             pause_seconds=pause_seconds,
-            max_seconds=give_up_at - time.monotonic(),
+            max_seconds=deadline - time.monotonic(),
             wait=wait,
         )
         return sum(row[2] for row in rows)
 
     for status, age in ages.items():
-        passed = dict(
+        scanned_until = dict(
             connection.execute(f"SELECT template, passed_at::text FROM {_PROGRESS} WHERE place = %s", [status])
         )
-        together: dict[tuple[float, str], list[str]] = {}
+        groups: dict[tuple[float, str], list[str]] = {}
         for template, days in sorted(keep_days.items()):
             if days < age:
-                together.setdefault((days, passed.get(template, "-infinity")), []).append(template)
-        for (days, after), templates in together.items():
-            given = {"templates": templates, "older_than_seconds": days * DAY_SECONDS}
-            if removed := run(_REMOVE[status], given, after):
+                groups.setdefault((days, scanned_until.get(template, "-infinity")), []).append(template)
+        for (days, after), templates in groups.items():
+            parameters = {"templates": templates, "older_than_seconds": days * DAY_SECONDS}
+            if removed := run(_REMOVE[status], parameters, after):
                 signals.emit(Retained(status, removed, archived=False, channel=MAIL.name))
                 total += removed
     if (begin := connection.execute(_ARCHIVE_PROGRESS).fetchone()) is not None:
-        given = {"templates": [*keep_days], "seconds": [days * DAY_SECONDS for days in keep_days.values()]}
-        total += run(_REMOVE_ARCHIVED, given, begin[0])
+        parameters = {"templates": [*keep_days], "seconds": [days * DAY_SECONDS for days in keep_days.values()]}
+        total += run(_REMOVE_ARCHIVED, parameters, begin[0])
     return total
 
 
@@ -161,17 +161,15 @@ def retain_mail(
     max_seconds: float = MAX_SECONDS,
     wait: Callable[[float], bool] = sleep,
 ) -> int:
-    """Remove SENT rows, then FAILED rows, then what no row names any more; returns how many rows.
+    """Delete old SENT and FAILED rows, then unreferenced template versions and owned files. Return the row count.
 
-    That is versions of templates, and owned files.
-
-    Each of the three may take ``max_seconds``. Owned files are recorded by the statement that removes their row, also
-    when the row is archived, and removed by a run that comes ``grace_seconds`` later. What is guaranteed is said by
-    ``retain`` and ``remove_files``, which also say what is emitted; the database's errors pass through.
+    Each of the three steps may take ``max_seconds``. The statement that deletes or archives a row also records its
+    owned files, which a run at least ``grace_seconds`` later removes. See ``apply_retention`` and ``remove_files`` for
+    guarantees and signals. Database errors propagate.
     """
     ages = {Status.SENT: sent_days, Status.FAILED: failed_days}
     rows = sum(
-        retain(
+        apply_retention(
             connection,
             MAIL,
             signals,
@@ -182,7 +180,7 @@ def retain_mail(
             pause_seconds=pause_seconds,
             max_seconds=max_seconds,
             wait=wait,
-            along=RECORD_WITH_ROWS,
+            on_delete=RECORD_WITH_ROWS,
         )
         for status, days in ages.items()
     )

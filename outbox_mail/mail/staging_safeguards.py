@@ -1,7 +1,7 @@
-"""What keeps a deployment that is not production from mailing real people.
+"""Safeguards that keep a non-production deployment from emailing real people.
 
-Two locks: ``readers`` writes another address on a mail; ``Guarded`` stands before each provider and lets nobody pass
-who is not allowed, whatever made the mail.
+There are two layers. ``Staging.redirect_recipients`` rewrites an email's recipients, and ``GuardedProvider`` wraps each
+provider to block disallowed recipients, however the email was built.
 """
 
 from __future__ import annotations
@@ -18,24 +18,24 @@ from outbox_mail.mail.providers.capability_check import send_to_others
 if TYPE_CHECKING:
     from outbox_mail.settings import Settings
 
-_SHOWN: Final = 50
+_MAX_LISTED: Final = 50
 
 
 @dataclass(frozen=True, slots=True)
 class Staging:
-    """The rules of a deployment that is not production."""
+    """The delivery restrictions of a non-production deployment."""
 
     redirect_to: Mailbox | None = None
-    """Who gets the mail of everybody that may get none."""
+    """The address that receives email in place of disallowed recipients."""
     allowed_domains: frozenset[str] = frozenset()
-    """Recipient domains, in ASCII, whose mail goes out as it is."""
+    """The ASCII recipient domains that receive email normally."""
     subject_prefix: str = ""
     dry_run: bool = False
-    """Everything is done but the last step: no provider is asked."""
+    """Run every step except the call to the provider."""
 
     @property
     def rule(self) -> str:
-        """All of it in a few words, which every message that is claimed here keeps."""
+        """A short summary of the restrictions, stored on every message claimed here."""
         if self.dry_run:
             return "dry run, sent to nobody"
         domains = ", ".join(sorted(self.allowed_domains))
@@ -44,7 +44,7 @@ class Staging:
         return f"sent to {domains} alone" if domains else f"subject marked {self.subject_prefix}"
 
     def allows(self, address: str) -> bool:
-        """Whether this envelope address may get mail."""
+        """Return whether this envelope address may receive email."""
         if self.redirect_to is None and not self.allowed_domains:
             return True
         if self.redirect_to is not None and address == self.redirect_to.envelope:
@@ -52,37 +52,37 @@ class Staging:
         return address.rpartition("@")[2].lower() in self.allowed_domains
 
     def subject(self, subject: str) -> str:
-        """With the prefix."""
+        """Return the subject with the prefix added."""
         return f"{self.subject_prefix} {subject}" if self.subject_prefix else subject
 
-    def readers(self, *meant: list[Mailbox]) -> tuple[list[list[Mailbox]], dict[str, str]]:
-        """Who gets a mail whose to, cc and bcc are ``meant``, and header fields that name these where they are others.
+    def redirect_recipients(self, *intended: list[Mailbox]) -> tuple[list[list[Mailbox]], dict[str, str]]:
+        """Return the actual to, cc and bcc lists, and headers that record the ``intended`` lists that changed.
 
-        Those who may get mail keep their place; the address for all others stands where the first of them stood.
-        Without such an address everybody stays, and ``Guarded`` refuses them one by one.
+        Allowed recipients stay in their field. The redirect address is added to the first field that had a disallowed
+        recipient. Without a redirect address nothing changes, and ``GuardedProvider`` refuses them individually.
         """
-        if self.redirect_to is None or all(self.allows(mailbox.envelope) for field in meant for mailbox in field):
-            return list(meant), {}
-        instead = [self.redirect_to]
-        readers: list[list[Mailbox]] = []
-        told = {}
-        for name, mailboxes in zip(("To", "Cc", "Bcc"), meant, strict=True):
+        if self.redirect_to is None or all(self.allows(mailbox.envelope) for field in intended for mailbox in field):
+            return list(intended), {}
+        replacement = [self.redirect_to]
+        recipients: list[list[Mailbox]] = []
+        headers = {}
+        for name, mailboxes in zip(("To", "Cc", "Bcc"), intended, strict=True):
             kept = [mailbox for mailbox in mailboxes if self.allows(mailbox.envelope)]
             if len(kept) < len(mailboxes):
-                told[f"X-Outbox-{name}"] = _listed(mailboxes)
-                kept, instead = kept + instead, []
-            readers.append(kept)
-        return readers, told
+                headers[f"X-Outbox-{name}"] = _format_addresses(mailboxes)
+                kept, replacement = kept + replacement, []
+            recipients.append(kept)
+        return recipients, headers
 
 
-def _listed(mailboxes: Sequence[Mailbox]) -> str:
-    shown = ", ".join(mailbox.envelope for mailbox in mailboxes[:_SHOWN])
-    more = len(mailboxes) - _SHOWN
+def _format_addresses(mailboxes: Sequence[Mailbox]) -> str:
+    shown = ", ".join(mailbox.envelope for mailbox in mailboxes[:_MAX_LISTED])
+    more = len(mailboxes) - _MAX_LISTED
     return f"{shown} and {more} more" if more > 0 else shown
 
 
-class Guarded:
-    """A provider that serves only those whom the rules allow, and nobody in a dry run."""
+class GuardedProvider:
+    """A provider wrapper that sends only to allowed recipients, and sends nothing in a dry run."""
 
     def __init__(self, provider: Provider, staging: Staging) -> None:
         self._provider, self._staging = provider, staging
@@ -92,36 +92,36 @@ class Guarded:
         )
 
     def send(self, mail: Composed, deadline: Deadline) -> SendResult:
-        """As the provider's own; who may get no mail is refused for good, coded ``recipient_not_allowed``."""
+        """Send the email, permanently refusing disallowed recipients with the code ``recipient_not_allowed``."""
         refused = {address: self._refused for address in mail.recipients if not self._staging.allows(address)}
         if self._staging.dry_run:
             return send_to_others(refused, mail, lambda others: SendResult.all_accepted(others.recipients))
         return send_to_others(refused, mail, lambda others: self._provider.send(others, deadline))
 
     def close(self) -> None:
-        """As the provider's own."""
+        """Close the wrapped provider."""
         self._provider.close()
 
 
-def staging_of(settings: Settings) -> Staging | None:
-    """The rules that the settings make; None in production, where there are none.
+def load_staging(settings: Settings) -> Staging | None:
+    """Return the configured restrictions, or None if there are none, as in production.
 
-    Raises ``ConfigurationError`` for an address or domain that is none, and for rules that contradict each other.
+    Raises ``ConfigurationError`` for an invalid address or domain, or for conflicting settings.
     """
     if not (settings.redirect_to or settings.allowed_domains or settings.subject_prefix or settings.dry_run):
         return None
-    # With it comes pydantic, a compiled package, which composing a mail does not need.
+    # Imported lazily because it loads pydantic, a compiled package that composing an email does not need.
     from outbox_mail.outbox.deliver.rate_limits import is_domain  # noqa: PLC0415
 
     if settings.dry_run and (settings.redirect_to or settings.allowed_domains):
         raise ConfigurationError(
-            "OUTBOX_MAIL_DRY_RUN sends to nobody, and OUTBOX_MAIL_REDIRECT_TO or OUTBOX_MAIL_ALLOWED_DOMAINS says who "
-            "gets mail. Take out the one or the other"
+            "OUTBOX_MAIL_DRY_RUN sends nothing, so it cannot be combined with OUTBOX_MAIL_REDIRECT_TO or "
+            "OUTBOX_MAIL_ALLOWED_DOMAINS. Unset one or the other"
         )
-    if wrong := [domain for domain in settings.allowed_domains if not is_domain(domain)]:
+    if invalid := [domain for domain in settings.allowed_domains if not is_domain(domain)]:
         raise ConfigurationError(
-            f"OUTBOX_MAIL_ALLOWED_DOMAINS: {wrong[0][:100]!r} is no domain. Write it in lower case, with xn-- for "
-            "other letters"
+            f"OUTBOX_MAIL_ALLOWED_DOMAINS: {invalid[0][:100]!r} is not a valid domain. Use lowercase, with punycode "
+            "(xn--) for non-ASCII names"
         )
     try:
         redirect_to = parse_mailbox(settings.redirect_to) if settings.redirect_to else None

@@ -1,6 +1,6 @@
-"""The tables of the mail outbox, as SQLAlchemy metadata.
+"""SQLAlchemy metadata for the email outbox tables.
 
-``outbox_mail.alembic`` lets a producer's own Alembic make them.
+Use ``outbox_mail.alembic`` to create them from an application's own Alembic migrations.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ from sqlalchemy import (
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB, TSVECTOR
 
 from outbox_mail.outbox.columns import (
-    archive_table,
-    attempts_table,
-    holds_table,
-    journal_table,
-    minutes_table,
-    outbox_table,
-    processes_table,
-    provider_records_table,
-    relay_state_table,
-    stored_with,
-    turns_table,
+    build_storage_options,
+    define_archive_table,
+    define_attempts_table,
+    define_audit_log_table,
+    define_holds_table,
+    define_minute_stats_table,
+    define_ordering_sequence_table,
+    define_outbox_table,
+    define_processes_table,
+    define_provider_records_table,
+    define_relay_state_table,
 )
 
 metadata: Final = MetaData()
@@ -46,22 +46,22 @@ metadata: Final = MetaData()
 _EMPTY_ARRAY: Final = text("'{}'::text[]")
 
 
-def _addresses(name: str, comment: str) -> Column[Any]:
+def _build_address_column(name: str, comment: str) -> Column[Any]:
     return Column(name, ARRAY(Text), nullable=False, server_default=_EMPTY_ARRAY, comment=comment)
 
 
-def _mail_columns() -> list[Column[Any]]:
+def _build_mail_columns() -> list[Column[Any]]:
     return [
-        _addresses("to", "mailboxes as they were at enqueue: name <local@domain>"),
-        _addresses("cc", "likewise"),
-        _addresses("bcc", "likewise; in the envelope only"),
+        _build_address_column("to", "mailboxes as they were at enqueue: name <local@domain>"),
+        _build_address_column("cc", "likewise"),
+        _build_address_column("bcc", "likewise; in the envelope only"),
         Column("template", Text, nullable=False),
         Column("parameters", JSONB, nullable=False, server_default=text("'{}'::jsonb")),
         Column("schema_version", SmallInteger, nullable=False, server_default="1", comment="of the parameters"),
         Column("attachments", JSONB, nullable=False, server_default=text("'[]'::jsonb"), comment="references"),
         Column("locale", Text),
         Column("sender", Text),
-        _addresses("reply_to", "mailboxes"),
+        _build_address_column("reply_to", "mailboxes"),
         Column("headers", JSONB),
         Column("template_version", Uuid, comment="what it was made of when it was SENT; NULL: nobody wrote it down"),
     ]
@@ -69,18 +69,18 @@ def _mail_columns() -> list[Column[Any]]:
 
 _TABLE: Final = "email_messages"
 
-email_messages: Final = outbox_table(
+email_messages: Final = define_outbox_table(
     _TABLE,
     metadata,
-    *_mail_columns(),
+    *_build_mail_columns(),
     CheckConstraint('cardinality("to") + cardinality(cc) + cardinality(bcc) > 0', name=f"{_TABLE}_recipients_check"),
     CheckConstraint("template <> '' AND char_length(template) <= 200", name=f"{_TABLE}_template_check"),
     CheckConstraint("jsonb_typeof(parameters) = 'object'", name=f"{_TABLE}_parameters_check"),
     CheckConstraint("jsonb_typeof(attachments) = 'array'", name=f"{_TABLE}_attachments_check"),
-    # The newest first, for people and for upkeep, which finds by it what ``email_search`` lacks.
+    # Serves newest-first listings, and the indexer's scan for messages missing from ``email_search``.
     Index(f"{_TABLE}_created", "created_at", "id"),
     Index(f"{_TABLE}_errors", "error_code", "created_at", postgresql_where=text("error_code IS NOT NULL")),
-    # Who else uses this file? Asked by retention; only rows with attachments pay for it.
+    # Lets retention find other rows that reference a file. Partial, so rows without attachments cost nothing.
     Index(
         f"{_TABLE}_attachments",
         "attachments",
@@ -90,16 +90,16 @@ email_messages: Final = outbox_table(
     ),
 )
 
-email_attempts: Final = attempts_table("email_attempts", _TABLE, metadata)
+email_attempts: Final = define_attempts_table("email_attempts", _TABLE, metadata)
 
-email_messages_archive: Final = archive_table("email_messages_archive", email_messages, metadata)
-outbox_holds: Final = holds_table("outbox_holds", metadata, "template", "recipient_domain")
-outbox_journal: Final = journal_table(metadata)
-outbox_provider_records: Final = provider_records_table(metadata)
-outbox_minutes: Final = minutes_table(metadata)
-outbox_processes: Final = processes_table(metadata)
-outbox_relay_state: Final = relay_state_table(metadata)
-outbox_turns: Final = turns_table(metadata)
+email_messages_archive: Final = define_archive_table("email_messages_archive", email_messages, metadata)
+outbox_holds: Final = define_holds_table("outbox_holds", metadata, "template", "recipient_domain")
+outbox_journal: Final = define_audit_log_table(metadata)
+outbox_provider_records: Final = define_provider_records_table(metadata)
+outbox_minutes: Final = define_minute_stats_table(metadata)
+outbox_processes: Final = define_processes_table(metadata)
+outbox_relay_state: Final = define_relay_state_table(metadata)
+outbox_turns: Final = define_ordering_sequence_table(metadata)
 
 email_search: Final = Table(
     "email_search",
@@ -108,12 +108,15 @@ email_search: Final = Table(
     Column("created_at", DateTime(timezone=True), nullable=False, comment="the message was"),
     Column("words", TSVECTOR, nullable=False, comment="addresses, their parts and domains, names, the template"),
     Column("sent_at", DateTime(timezone=True), comment="the message was; NULL: not before upkeep added it here"),
-    # A short list of what is not sorted in yet: it takes a third less to add a message, and less to search.
+    # A short GIN pending list makes inserts a third faster and also speeds up searches.
     Index("email_search_words", "words", postgresql_using="gin", postgresql_with={"gin_pending_list_limit": "1024"}),
-    **stored_with(autovacuum_vacuum_scale_factor="0.02", autovacuum_analyze_scale_factor="0.02"),
+    **build_storage_options(autovacuum_vacuum_scale_factor="0.02", autovacuum_analyze_scale_factor="0.02"),
 )
-"""What messages are found by, the archived ones, too. Upkeep adds them: an index on the messages themselves would cost
-producers and senders several times as much. No foreign key: its lock would make others skip the row."""
+"""The search index for live and archived messages.
+
+A periodic job fills it, because indexing the messages table would cost producers and workers several times as much.
+There is no foreign key, since its lock would make other queries skip the message row.
+"""
 
 email_search_progress: Final = Table(
     "email_search_progress",
@@ -124,7 +127,7 @@ email_search_progress: Final = Table(
     Column("complete_at", DateTime(timezone=True), comment="when the last such pass ended; NULL: none has"),
     CheckConstraint("id = 1", name="email_search_progress_one_row_check"),
 )
-"""One row: how far upkeep has filled ``email_search``."""
+"""A single row that tracks the indexer's progress through ``email_search``."""
 
 email_files_to_remove: Final = Table(
     "email_files_to_remove",
@@ -133,7 +136,7 @@ email_files_to_remove: Final = Table(
     Column("recorded_at", DateTime(timezone=True), nullable=False, server_default=func.now()),
     Column("error_code", Text, comment="why the file was left alone when its turn came"),
 )
-"""Owned attachment files whose last row may be gone: recorded with the row's deletion, removed after its commit."""
+"""Owned files that may be unreferenced. Recorded when their row is deleted, and removed after that commits."""
 
 email_template_versions: Final = Table(
     "email_template_versions",
@@ -146,7 +149,7 @@ email_template_versions: Final = Table(
     Column("reason", Text, nullable=False),
     CheckConstraint("version > 0", name="email_template_versions_version_check"),
 )
-"""Templates in the database; a version never changes."""
+"""Immutable versions of the templates stored in the database."""
 
 email_template_files: Final = Table(
     "email_template_files",
@@ -170,7 +173,7 @@ email_template_activations: Final = Table(
     ForeignKeyConstraint(["name", "version"], ["email_template_versions.name", "email_template_versions.version"]),
     Index("email_template_activations_name", "name", "id"),
 )
-"""Which version is active: of each name the newest row. Rows are only added."""
+"""An append-only activation history. The newest row for a name gives its active version."""
 
 email_sent_templates: Final = Table(
     "email_sent_templates",
@@ -182,7 +185,7 @@ email_sent_templates: Final = Table(
     Column("files", JSONB, nullable=False, comment="{path: content_hash}"),
     Column("used_at", DateTime(timezone=True), nullable=False, server_default=func.now()),
 )
-"""What mails were made of, wherever their templates stand. ``used_at`` is renewed while workers send with it."""
+"""Snapshots of the templates used for sent emails, from any source. Workers refresh ``used_at`` during use."""
 
 email_template_retention: Final = Table(
     "email_template_retention",
@@ -192,7 +195,7 @@ email_template_retention: Final = Table(
     Column("passed_at", DateTime(timezone=True), nullable=False, comment="what is older was looked through"),
     Column("passed_id", Uuid, comment="of the archive, which is in no order of time: up to which message"),
 )
-"""How far retention has come with the templates whose messages go earlier than others."""
+"""Retention progress for templates with a shorter retention period than the default."""
 
 email_sent_template_files: Final = Table(
     "email_sent_template_files",
@@ -201,4 +204,4 @@ email_sent_template_files: Final = Table(
     Column("content", LargeBinary, nullable=False),
     Column("used_at", DateTime(timezone=True), nullable=False, server_default=func.now()),
 )
-"""Their files, each once, however many versions have it."""
+"""The files of template snapshots, deduplicated across versions."""

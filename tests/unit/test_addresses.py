@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from outbox_mail.errors import InvalidRequestError
-from outbox_mail.mail.addresses import Mailbox, MailboxError, canonical_mailbox, mailbox_of, parse_mailbox
+from outbox_mail.mail.addresses import Mailbox, MailboxError, build_mailbox, canonical_mailbox, parse_mailbox
 
 
 @pytest.mark.parametrize(
@@ -93,8 +93,8 @@ def test_a_mailbox_is_understood_and_its_stored_text_means_the_same(text: str, e
         ("Ayşe\0 <a@example.com>", r"control character \(U\+0000\)"),
         ("Ayşe\x1b[2J <a@example.com>", r"control character \(U\+001B\)"),
         ("a\0@example.com", r"control character \(U\+0000\)"),
-        ("\u202eesyA <a@example.com>", r"direction of text \(U\+202E\)"),
-        ("A\u2066 <a@example.com>", r"direction of text \(U\+2066\)"),
+        ("\u202eesyA <a@example.com>", r"direction control character \(U\+202E\)"),
+        ("A\u2066 <a@example.com>", r"direction control character \(U\+2066\)"),
         ("\ud800 <a@example.com>", r"lone surrogate \(U\+D800\)"),
         ("=?utf-8?q?a=0D=0ABcc:_b@x.test?= <a@example.com>", "line break"),
         ("=?utf-8?q?a=E2=80=AEb?= <a@example.com>", "direction"),
@@ -162,7 +162,7 @@ def test_what_is_no_mailbox_is_refused_with_the_reason(text: str, problem: str) 
 @pytest.mark.parametrize("text", ["{}ayse@example.com{}", "Ayşe <{}ayse@example.com{}>", "{}Ayşe <ayse@example.com>{}"])
 def test_what_nobody_sees_around_an_address_is_left_away(around: str, text: str) -> None:
     assert parse_mailbox(text.replace("{}", around)).envelope == "ayse@example.com"
-    assert mailbox_of("Ayşe", f"{around}ayse@example.com{around}").envelope == "ayse@example.com"
+    assert build_mailbox("Ayşe", f"{around}ayse@example.com{around}").envelope == "ayse@example.com"
     assert parse_mailbox(text.replace("{}", around)).display_name in {"", "Ayşe"}
 
 
@@ -333,6 +333,6 @@ def test_ordinary_addresses_do_not_load_the_validator() -> None:
 
 
 def test_a_name_that_is_taken_literally_is_checked_as_well() -> None:
-    assert mailbox_of("Yılmaz, Ayşe", "a@example.com").display_name == "Yılmaz, Ayşe"
+    assert build_mailbox("Yılmaz, Ayşe", "a@example.com").display_name == "Yılmaz, Ayşe"
     with pytest.raises(MailboxError, match="line break"):
-        mailbox_of("Ayşe\r\nBcc: x", "a@example.com")
+        build_mailbox("Ayşe\r\nBcc: x", "a@example.com")

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from outbox_mail.errors import InvalidRequestError
-from outbox_mail.mail.headers.fields import MAX_HEADERS, MAX_VALUE, checked_headers
+from outbox_mail.mail.headers.fields import MAX_HEADERS, MAX_VALUE, validate_headers
 
 
 @pytest.mark.parametrize(
@@ -38,14 +38,14 @@ from outbox_mail.mail.headers.fields import MAX_HEADERS, MAX_VALUE, checked_head
     ],
 )
 def test_a_row_holds_the_headers_trimmed(headers: Any, stored: dict[str, str]) -> None:
-    assert checked_headers("headers", headers) == stored
+    assert validate_headers("headers", headers) == stored
 
 
 @pytest.mark.parametrize("name", ["From", "TO", "cc", "Bcc", "bCC", "Subject", "Date", "Message-Id", "MIME-Version"])
 @pytest.mark.parametrize("value", ["x"])
 def test_what_the_composer_writes_can_not_be_set(name: str, value: str) -> None:
-    with pytest.raises(InvalidRequestError, match="can't be set here") as caught:
-        checked_headers("headers", {name: value})
+    with pytest.raises(InvalidRequestError, match="is reserved") as caught:
+        validate_headers("headers", {name: value})
     assert caught.value.field == f"headers[{name!r}]"
 
 
@@ -57,8 +57,8 @@ def test_what_the_composer_writes_can_not_be_set(name: str, value: str) -> None:
         ("Subject", "subject.txt"),
         ("Date", "send_at"),
         ("Apparently-To", "argument bcc"),
-        ("Content-Type", "attachments decide"),
-        ("content-transfer-encoding", "attachments decide"),
+        ("Content-Type", "parameters and attachments"),
+        ("content-transfer-encoding", "parameters and attachments"),
         ("Resent-Bcc", "forwarded"),
         ("Received", "servers"),
         ("Received-SPF", "servers"),
@@ -70,7 +70,7 @@ def test_what_the_composer_writes_can_not_be_set(name: str, value: str) -> None:
 )
 def test_the_error_says_what_to_use_instead(name: str, advice: str) -> None:
     with pytest.raises(InvalidRequestError) as caught:
-        checked_headers("headers", {name: "x"})
+        validate_headers("headers", {name: "x"})
     assert advice in caught.value.advice
 
 
@@ -95,8 +95,8 @@ def test_the_error_says_what_to_use_instead(name: str, advice: str) -> None:
     ],
 )
 def test_a_name_that_is_none_is_refused(name: str) -> None:
-    with pytest.raises(InvalidRequestError, match="not the name of a header field") as caught:
-        checked_headers("headers", {name: "x"})
+    with pytest.raises(InvalidRequestError, match="header name is invalid") as caught:
+        validate_headers("headers", {name: "x"})
     assert caught.value.field.startswith("headers[")
     assert caught.value.field.isprintable()
 
@@ -105,7 +105,7 @@ def test_a_name_that_is_none_is_refused(name: str) -> None:
 def test_a_line_break_or_control_character_of_any_kind_is_refused(bad: str) -> None:
     for value in (f"a{bad}Bcc: b@x.test", f"{bad}a", f"a{bad}"):
         with pytest.raises(InvalidRequestError, match="line break"):
-            checked_headers("headers", {"X-A": value})
+            validate_headers("headers", {"X-A": value})
 
 
 @pytest.mark.parametrize(
@@ -128,7 +128,7 @@ def test_a_line_break_or_control_character_of_any_kind_is_refused(bad: str) -> N
 )
 def test_a_line_break_is_found_behind_an_encoded_word(value: str) -> None:
     with pytest.raises(InvalidRequestError, match="hides a line break") as caught:
-        checked_headers("headers", {"X-A": value})
+        validate_headers("headers", {"X-A": value})
     assert caught.value.field == "headers['X-A']"
 
 
@@ -136,7 +136,7 @@ def test_a_line_break_is_found_behind_an_encoded_word(value: str) -> None:
     "value", ["=?utf-8?q?a_b=3F?=", "=?utf-8?b?a?=", "=?x-unknown?q?a?=", "=?ş?q?a?=", "a =?b? c", "=?utf-8?q?=C5=9F?="]
 )
 def test_a_harmless_look_alike_stays_the_text_it_is(value: str) -> None:
-    assert checked_headers("headers", {"X-A": value}) == {"X-A": value}
+    assert validate_headers("headers", {"X-A": value}) == {"X-A": value}
 
 
 @pytest.mark.parametrize(
@@ -144,12 +144,12 @@ def test_a_harmless_look_alike_stays_the_text_it_is(value: str) -> None:
     [
         ("X-A: b", "str is not a mapping"),
         ([("X-A", "b")], "list is not a mapping"),
-        ({5: "b"}, "a name that is int"),
-        ({None: "b"}, "a name that is NoneType"),
-        ({"X-A": None}, "NoneType is not text"),
-        ({"X-A": 5}, "int is not text"),
-        ({"X-A": ["b"]}, "list is not text"),
-        ({"X-A": b"b"}, "bytes is not text"),
+        ({5: "b"}, "name has type int"),
+        ({None: "b"}, "name has type NoneType"),
+        ({"X-A": None}, "NoneType is not a string"),
+        ({"X-A": 5}, "int is not a string"),
+        ({"X-A": ["b"]}, "list is not a string"),
+        ({"X-A": b"b"}, "bytes is not a string"),
         ({"X-A": ""}, "empty"),
         ({"X-A": " \t"}, "empty"),
         ({"X-A": "a", "x-a": "b"}, "twice"),
@@ -176,6 +176,6 @@ def test_a_harmless_look_alike_stays_the_text_it_is(value: str) -> None:
 )
 def test_what_can_not_be_sent_is_refused_with_the_reason(headers: Any, problem: str) -> None:
     with pytest.raises(InvalidRequestError, match=problem) as caught:
-        checked_headers("headers", headers)
+        validate_headers("headers", headers)
     assert caught.value.field.startswith("headers")
     assert caught.value.advice

@@ -19,7 +19,7 @@ from outbox_mail.constants import MAX_MAIL_BYTES
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.events.request import checked_row as checked_event
 from outbox_mail.mail.attachments.reference import Attachment
-from outbox_mail.mail.request import checked_row
+from outbox_mail.mail.request import build_message_row
 from outbox_mail.outbox.write.json_object import MAX_DEPTH, require_json
 
 GOOD: dict[str, Any] = {"to": "a@example.com", "template": "T"}
@@ -129,7 +129,7 @@ def _nested(depth: int) -> list[Any]:
 )
 def test_a_bad_request_names_its_field(change: dict[str, Any], field: str) -> None:
     with pytest.raises(InvalidRequestError) as caught:
-        checked_row(GOOD | change)
+        build_message_row(GOOD | change)
     assert caught.value.field == field
     assert str(caught.value).startswith(f"{field}: ")
     assert caught.value.advice
@@ -151,30 +151,30 @@ def test_a_bad_request_names_its_field(change: dict[str, Any], field: str) -> No
 )
 def test_a_bad_header_is_named(headers: Any) -> None:
     with pytest.raises(InvalidRequestError) as caught:
-        checked_row(GOOD | {"headers": headers})
+        build_message_row(GOOD | {"headers": headers})
     assert caught.value.field.startswith("headers")
 
 
 def test_parameters_that_contain_themselves_are_refused() -> None:
     with pytest.raises(InvalidRequestError, match="nested deeper"):
-        checked_row(GOOD | {"parameters": circular})
+        build_message_row(GOOD | {"parameters": circular})
 
 
 @pytest.mark.parametrize("missing", ["to", "template"])
 def test_what_every_message_needs_is_asked_for(missing: str) -> None:
     with pytest.raises(InvalidRequestError) as caught:
-        checked_row({name: value for name, value in GOOD.items() if name != missing})
+        build_message_row({name: value for name, value in GOOD.items() if name != missing})
     assert caught.value.field == missing
 
 
 def test_a_lone_surrogate_is_refused() -> None:
     with pytest.raises(InvalidRequestError, match="surrogate"):
-        checked_row(GOOD | {"parameters": {"a": "\ud800"}})
+        build_message_row(GOOD | {"parameters": {"a": "\ud800"}})
 
 
 def test_a_message_that_is_too_large_with_all_that_belongs_to_it_is_refused() -> None:
-    with pytest.raises(InvalidRequestError, match="the message takes 1001"):
-        checked_row(GOOD | {"parameters": {"a": "x" * 999_000}, "headers": {"X-A": "ş" * 1000}})
+    with pytest.raises(InvalidRequestError, match=r"too large \(1001"):
+        build_message_row(GOOD | {"parameters": {"a": "x" * 999_000}, "headers": {"X-A": "ş" * 1000}})
 
 
 json_values = st.recursive(
@@ -190,7 +190,7 @@ json_values = st.recursive(
 
 @given(st.dictionaries(st.text("abğ", min_size=1, max_size=3), json_values, max_size=4))
 def test_any_json_object_is_taken_as_it_is(parameters: dict[str, Any]) -> None:
-    assert json.loads(checked_row(GOOD | {"parameters": parameters})["parameters"]) == parameters
+    assert json.loads(build_message_row(GOOD | {"parameters": parameters})["parameters"]) == parameters
 
 
 _ANYTHING = st.recursive(
@@ -221,12 +221,12 @@ def faults(value: dict[str, Any]) -> tuple[str, str] | None:
 @given(st.dictionaries(st.text("ab", max_size=2), _ANYTHING, max_size=2))
 def test_the_quick_look_at_parameters_finds_fault_exactly_where_the_thorough_one_does(value: dict[str, Any]) -> None:
     if (fault := faults(value)) is None:
-        assert json.loads(checked_row(GOOD | {"parameters": value})["parameters"]) == json.loads(
+        assert json.loads(build_message_row(GOOD | {"parameters": value})["parameters"]) == json.loads(
             json.dumps(value, default=str)
         )
     else:
         with pytest.raises(InvalidRequestError) as caught:
-            checked_row(GOOD | {"parameters": value})
+            build_message_row(GOOD | {"parameters": value})
         assert (caught.value.field, caught.value.problem) == fault
 
 
@@ -242,14 +242,14 @@ def test_the_quick_look_counts_depth_as_the_thorough_one_does(inner: type, besid
         else:
             level.append(deeper)
         level = deeper
-    checked_row(GOOD | {"parameters": parameters})
+    build_message_row(GOOD | {"parameters": parameters})
 
     if isinstance(level, dict):
         level["a"] = {}
     else:
         level.append([])
     with pytest.raises(InvalidRequestError, match="nested deeper"):
-        checked_row(GOOD | {"parameters": parameters})
+        build_message_row(GOOD | {"parameters": parameters})
 
 
 class Size(IntEnum):
@@ -263,37 +263,37 @@ class Colour(StrEnum):
 def test_numbers_and_texts_of_the_producers_own_types_are_taken_as_what_they_are() -> None:
     beside: Any
     for beside in ((), []):
-        row = checked_row(GOOD | {"parameters": {"size": Size.LARGE, Colour.RED: Colour.RED, "beside": beside}})
+        row = build_message_row(GOOD | {"parameters": {"size": Size.LARGE, Colour.RED: Colour.RED, "beside": beside}})
         assert json.loads(row["parameters"]) == {"size": 3, "red": "red", "beside": []}
 
 
 def test_numbers_of_any_size_that_can_be_read_again_are_taken() -> None:
     numbers = [2**63, -(2**63) - 1, 2**64, 10**3999, 0.1, 5e-324, -0.0, 1e22]
-    assert json.loads(checked_row(GOOD | {"parameters": {"a": numbers}})["parameters"]) == {"a": numbers}
+    assert json.loads(build_message_row(GOOD | {"parameters": {"a": numbers}})["parameters"]) == {"a": numbers}
 
 
 @pytest.mark.parametrize(
     ("typed", "kept"), [("tr", "tr"), ("pt_BR", "pt_BR"), ("tr_TR.UTF-8", "tr-TR"), ("tr_TR@euro", "tr-TR")]
 )
 def test_a_locale_may_be_written_as_a_system_writes_it(typed: str, kept: str) -> None:
-    assert checked_row(GOOD | {"locale": typed})["locale"] == kept
+    assert build_message_row(GOOD | {"locale": typed})["locale"] == kept
 
 
 def test_a_customer_without_a_name_gets_mail_too() -> None:
     customer = (None, "ayse@example.com")
-    assert checked_row(GOOD | {"to": customer, "cc": [customer]})["to"] == '{"ayse@example.com"}'
+    assert build_message_row(GOOD | {"to": customer, "cc": [customer]})["to"] == '{"ayse@example.com"}'
 
 
 @pytest.mark.parametrize("to", [("Ayşe", None), [("Ayşe", None)], (None, None)])
 def test_a_customer_without_an_address_is_refused_for_that(to: Any) -> None:
-    with pytest.raises(InvalidRequestError, match=r"to\[0\]: its address is empty"):
-        checked_row(GOOD | {"to": to})
+    with pytest.raises(InvalidRequestError, match=r"to\[0\]: the address is empty"):
+        build_message_row(GOOD | {"to": to})
 
 
 @pytest.mark.parametrize("to", [("ada@example.com", "Ada"), [("ada@example.com", "Ada")], ("ada@example.com", None)])
 def test_a_name_behind_its_address_is_told_its_place(to: Any) -> None:
     with pytest.raises(InvalidRequestError, match=r"to\[0\]: .* Write the name first"):
-        checked_row(GOOD | {"to": to})
+        build_message_row(GOOD | {"to": to})
 
 
 PEOPLES: dict[str, Any] = {
@@ -315,12 +315,12 @@ def test_dates_decimals_and_the_like_are_written_as_django_writes_them(beside: A
     parameters = PEOPLES | {"beside": beside}
     as_django = json.loads(json.dumps(parameters, cls=DjangoJSONEncoder))
 
-    assert json.loads(checked_row(GOOD | {"parameters": parameters})["parameters"]) == as_django
+    assert json.loads(build_message_row(GOOD | {"parameters": parameters})["parameters"]) == as_django
     event = {"type": "order.paid", "data": parameters, "entity": ("order", 1)}
     assert json.loads(checked_event(event)["data"]) == as_django
     # The thorough look writes the same.
     refused_at_first = parameters | {"number": 10**30}
-    assert json.loads(checked_row(GOOD | {"parameters": refused_at_first})["parameters"]) == as_django | {
+    assert json.loads(build_message_row(GOOD | {"parameters": refused_at_first})["parameters"]) == as_django | {
         "number": 10**30
     }
 
@@ -332,20 +332,20 @@ class Status(Enum):
 
 
 def test_a_member_of_an_enum_is_its_value_if_that_is_one_value() -> None:
-    row = checked_row(GOOD | {"parameters": {"status": Status.PAID, "rate": Status.RATE}})
+    row = build_message_row(GOOD | {"parameters": {"status": Status.PAID, "rate": Status.RATE}})
     assert json.loads(row["parameters"]) == {"status": "paid", "rate": "0.5"}
     with pytest.raises(InvalidRequestError, match=r"^parameters\.pair: "):
-        checked_row(GOOD | {"parameters": {"pair": Status.PAIR}})
+        build_message_row(GOOD | {"parameters": {"pair": Status.PAIR}})
 
 
 def test_a_sender_that_the_service_would_refuse_is_refused_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     asked = {"to": "ayse@example.com", "template": "T", "sender": "Boss <ceo@bank.example>"}
-    assert checked_row(asked)["sender"] == "Boss <ceo@bank.example>"
+    assert build_message_row(asked)["sender"] == "Boss <ceo@bank.example>"
 
     monkeypatch.setenv("OUTBOX_MAIL_SENDER_DOMAINS", "Shop.example, xn--rnek-4qa.example")
 
     with pytest.raises(InvalidRequestError, match=r"^sender: .*shop\.example"):
-        checked_row(asked)
+        build_message_row(asked)
     for allowed in ("a@Shop.example", ("Ayşe", "a@örnek.example")):
-        assert "sender" in checked_row(asked | {"sender": allowed})
-    assert "sender" not in checked_row(asked | {"sender": None})
+        assert "sender" in build_message_row(asked | {"sender": allowed})
+    assert "sender" not in build_message_row(asked | {"sender": None})

@@ -1,4 +1,4 @@
-"""Addresses as producers pass them: text, or a pair of name and address."""
+"""Normalize the addresses that producers pass as strings or (name, address) pairs."""
 
 from __future__ import annotations
 
@@ -8,26 +8,26 @@ from typing import Any
 
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.addresses.mailbox import Mailbox, MailboxError
-from outbox_mail.mail.addresses.parse import mailbox_of, parse_mailbox
+from outbox_mail.mail.addresses.parse import build_mailbox, parse_mailbox
 
 Address = str | tuple[str | None, str]
-"""As text (``ayse@example.com``, ``Ayşe <ayse@example.com>``) or as (name, address); name may be None."""
+"""A string (``ayse@example.com``, ``Ayşe <ayse@example.com>``) or a (name, address) pair. The name may be None."""
 
 
-def canonical_mailboxes(field: str, value: Any) -> list[str]:
-    """``canonical_mailbox`` for one address or a list of them."""
+def normalize_mailboxes(field: str, value: Any) -> list[str]:
+    """Apply ``canonical_mailbox`` to one address or a list of addresses."""
     if isinstance(value, str):
         return [canonical_mailbox(field, value)]
     if isinstance(value, (bytes, Mapping)) or not isinstance(value, Iterable):
         raise InvalidRequestError(
             field, f"{type(value).__name__} is not an address or a list", "Pass str or a list of str"
         )
-    listed = [value] if _is_pair(value) else value
-    return [canonical_mailbox(f"{field}[{index}]", each) for index, each in enumerate(listed)]
+    items = [value] if _is_pair(value) else value
+    return [canonical_mailbox(f"{field}[{index}]", item) for index, item in enumerate(items)]
 
 
 def _is_pair(value: object) -> bool:
-    """Whether it is (name, address), or the same the wrong way round, and no list of two addresses."""
+    """Return whether the value is a (name, address) pair, possibly reversed, rather than two addresses."""
     if not isinstance(value, tuple) or len(value) != 2:
         return False
     return _is_name(value[0]) or _is_name(value[1])
@@ -38,24 +38,24 @@ def _is_name(part: object) -> bool:
 
 
 def canonical_mailbox(field: str, value: object) -> str:
-    """The text that a row holds for ``value``: a text, or a pair (name, address) as ``mailbox_of`` takes it.
+    """Return the stored form of ``value``, which is a string or a (name, address) pair as for ``build_mailbox``.
 
-    None in a pair is an empty text, since both may come from columns that can be NULL.
-    A pair of two different addresses is refused: it is more likely a list, whose first would get nothing.
+    None in a pair counts as an empty string, since either part may come from a nullable column. A pair of two different
+    addresses is rejected: it was probably meant as a list, and the first would receive nothing.
 
-    Raises ``InvalidRequestError`` that names ``field``.
+    Raises ``InvalidRequestError`` naming ``field``.
     """
     try:
         if type(value) is str:
-            return _canonical_text(value)
+            return _normalize_text(value)
         if isinstance(value, str):
             return str(parse_mailbox(value))
         if isinstance(value, (tuple, list)) and len(value) == 2:
             name, address = ("" if part is None else part for part in value)
             if isinstance(name, str) and isinstance(address, str):
                 _require_name_first(name, address)
-                mailbox = mailbox_of(name, address)
-                _require_no_recipient(name, mailbox)
+                mailbox = build_mailbox(name, address)
+                _reject_address_as_name(name, mailbox)
                 return str(mailbox)
     except MailboxError as error:
         raise InvalidRequestError(field, error.problem, error.advice) from None
@@ -63,25 +63,26 @@ def canonical_mailbox(field: str, value: object) -> str:
 
 
 @lru_cache(maxsize=2048)
-def _canonical_text(text: str) -> str:
-    # A shop's sender, its own people, and the reader who gets three mails in a row: most texts come again.
+def _normalize_text(text: str) -> str:
+    # Cached because most addresses recur: the From address, staff, a customer who gets several emails in a row.
     return str(parse_mailbox(text))
 
 
 def _require_name_first(name: str, address: str) -> None:
     if "@" in name and "@" not in address:
-        raise MailboxError("the address stands before the name", 'Write the name first: ("Ada", "ada@example.com")')
+        raise MailboxError("the address comes before the name", 'Write the name first: ("Ada", "ada@example.com")')
 
 
-def _require_no_recipient(name: str, mailbox: Mailbox) -> None:
+def _reject_address_as_name(name: str, mailbox: Mailbox) -> None:
     if "@" not in name:
         return
     try:
         other = parse_mailbox(name)
     except MailboxError:
         return
-    # Without a dot it is rather a name, such as "Coffee@Home".
+    # Without a dot it is probably a display name, such as "Coffee@Home".
     if "." in other.domain and other.envelope.lower() != mailbox.envelope.lower():
         raise MailboxError(
-            "it is two addresses", """Pass each as text; if one is the other's name, write '"name@x.com" <address>'"""
+            "the pair contains two addresses",
+            """Pass each as a string. To use one as the display name, write '"name@x.com" <address>'""",
         )

@@ -1,19 +1,18 @@
-"""From text to a mailbox: ``ayse@örnek.example``, ``"Yılmaz, Ayşe" <ayse@example.com>``.
+"""Parse mailboxes such as ``ayse@örnek.example`` and ``"Yılmaz, Ayşe" <ayse@example.com>``.
 
-What is taken, and what is not:
+Accepted input:
 
-- One mailbox a text. Lists and groups are refused with an error that says so; nothing is ever mailed to a part of them.
-- Names are of any script, emoji included. Spaces are trimmed and runs of them become one. A name that is written as
-  encoded words (``email.utils.formataddr`` does) is decoded. Refused: line breaks in any form, control characters, lone
-  surrogates, and the characters that override, embed or isolate the direction of text (U+202A–202E, U+2066–2069), with
-  which one name can look like another. Unquoted names may hold commas, brackets and quotes, as people write them in
-  f-strings, but no ``<`` or ``>``.
-- Addresses are what RFC 5321 §4.1.2 and RFC 6531 allow, quoted local parts included, within the limits of RFC 5321
-  §4.5.3.1 (64 bytes before the ``@``, 254 in all). Letters outside ASCII before the ``@`` are taken; whether the mail
-  server can carry them is known only when it is asked.
-- Domains are host names, also international ones (IDNA 2008). All of them are taken that could exist in somebody's
-  network: ``.test``, ``.local``, names without a dot. Not taken: addresses of machines (``[127.0.0.1]``), comments.
-  Whether a domain receives mail is not asked.
+- One mailbox per string. Lists and groups are rejected with a specific error, never partially delivered.
+- Display names may use any script, including emoji. Spaces are trimmed and collapsed, and encoded words (as produced by
+  ``email.utils.formataddr``) are decoded. Line breaks, control characters, lone surrogates and bidirectional controls
+  (U+202A–202E, U+2066–2069), which allow spoofing, are rejected. Unquoted names may contain commas, brackets and
+  quotes, as f-strings often produce, but not ``<`` or ``>``.
+- Addresses follow RFC 5321 §4.1.2 and RFC 6531, including quoted local parts, within the limits of RFC 5321 §4.5.3.1
+  (64 bytes for the local part, 254 in total). Non-ASCII local parts are accepted; whether the mail server supports them
+  is only known at send time.
+- Domains are host names, including internationalized ones (IDNA 2008) and any that could exist on a private network:
+  ``.test``, ``.local``, names without a dot. IP literals (``[127.0.0.1]``) and comments are rejected. Deliverability is
+  not checked.
 """
 
 from __future__ import annotations
@@ -22,97 +21,95 @@ import re
 import unicodedata
 from typing import Final
 
-from outbox_mail.mail.addresses.domains import doubtful_capital, doubtful_letter, lowered
+from outbox_mail.mail.addresses.domains import find_ambiguous_capital, find_confusable_letter, lowercase_domain
 from outbox_mail.mail.addresses.mailbox import Mailbox, MailboxError
-from outbox_mail.mail.headers.encoded_words import ENCODED_WORD, decoded_words
+from outbox_mail.mail.headers.encoded_words import ENCODED_WORD, decode_words
 
 MAX_NAME: Final = 320
 _MAX_TEXT: Final = 1000
 _MAX_ADDRESS_BYTES: Final = 254
 _MAX_LOCAL_BYTES: Final = 64
 
-# Strictly narrower than what email-validator takes, whose answer for these is always "as it is, domain in lower case".
+# The fast path: a strict subset of what email-validator accepts, for which it would only lowercase the domain.
 _ATOM: Final = r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]+"
 _LABEL: Final = r"(?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
 _PLAIN: Final = re.compile(rf"({_ATOM}(?:\.{_ATOM})*)@((?:[A-Za-z0-9]{_LABEL}\.)*[A-Za-z]{_LABEL})")
 
 _UNSAFE: Final = re.compile("[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
-_AROUND: Final = (
+_INVISIBLE_PADDING: Final = (
     " \t\xad\xa0\u2000\u2001\u2002\u2003\u2004\u2005\u2006\u2007\u2008\u2009\u200a\u202f\u205f\u3000"
     "\u200b\u200e\u200f\u202a\u202c\u2060\ufeff"
 )
-"""What comes along, unseen, with an address that is copied from a web page, a spreadsheet or a dialog of Windows."""
+"""Invisible characters that often surround an address copied from a web page, spreadsheet or Windows dialog."""
 _LINE_BREAKS: Final = "\n\r\v\f\x1c\x1d\x1e\x85\u2028\u2029"
 _SPACES: Final = re.compile(r"[ \t]+")
 _QUOTED_NAME: Final = re.compile(r'"((?:[^"\\]|\\.)*)"[ \t]*<')
 _ESCAPED: Final = re.compile(r"\\(.)")
-# What the resolver takes for an address of IPv4, besides plain names of hosts.
+# Labels that the resolver would treat as part of an IPv4 address rather than a host name.
 _NUMBER: Final = re.compile(r"\d+|0x[0-9a-f]*")
-_ADDRESS_ADVICE: Final = "Pass one such as 'ayse@example.com' or 'Ayşe <ayse@example.com>'"
-_NO_PARTNER: Final = "it has something behind its address, or an angle bracket has no partner"
-_DOMAIN_ADVICE: Final = "Write the domain in lower case, as its owner does"
-_ONE_EACH: Final = "Pass a list with one mailbox for each recipient"
-_PASTED: Final = (
-    (re.compile("mailto:", re.IGNORECASE), "it begins with 'mailto:'"),
-    (re.compile("[\"'\u2018\u201c\u201e\xab].*[\"'\u2019\u201c\u201d\xbb]"), "it is in quotes"),
-    (re.compile(r".*&(?:lt|gt|amp|quot|commat|#\d+|#x[0-9a-f]+);", re.IGNORECASE), "it is escaped for HTML"),
-    (re.compile("[^@]*%40"), "it is escaped for a URL"),
-    (re.compile(r"[^@\s]+@[^@\s]+\s+[^@\s]+@[^@\s]+"), "it looks like several mailboxes"),
+_ADDRESS_ADVICE: Final = "Pass an address such as 'ayse@example.com' or 'Ayşe <ayse@example.com>'"
+_UNMATCHED_BRACKET: Final = "the address has trailing text or an unmatched angle bracket"
+_DOMAIN_ADVICE: Final = "Write the domain in lowercase, as it is registered"
+_LIST_ADVICE: Final = "Pass a list with one mailbox for each recipient"
+_PASTE_MISTAKES: Final = (
+    (re.compile("mailto:", re.IGNORECASE), "the address begins with 'mailto:'"),
+    (re.compile("[\"'\u2018\u201c\u201e\xab].*[\"'\u2019\u201c\u201d\xbb]"), "the address is in quotes"),
+    (re.compile(r".*&(?:lt|gt|amp|quot|commat|#\d+|#x[0-9a-f]+);", re.IGNORECASE), "the address is escaped for HTML"),
+    (re.compile("[^@]*%40"), "the address is escaped for a URL"),
+    (re.compile(r"[^@\s]+@[^@\s]+\s+[^@\s]+@[^@\s]+"), "the value looks like several mailboxes"),
 )
-"""How an address looks that came with something around it. Only asked for what is no address anyway."""
+"""Common copy-and-paste mistakes. Used only to explain an address that is already known to be invalid."""
 
 
 def parse_mailbox(text: str) -> Mailbox:
-    """The mailbox that ``text`` is; see the module for what is taken.
+    """Parse ``text`` as one mailbox. The module docstring describes the accepted syntax.
 
-    Work grows no more than linearly with the text, and texts of more than 1000 characters are refused at once.
-
-    Raises ``MailboxError``.
+    Runs in linear time, and rejects input over 1000 characters immediately. Raises ``MailboxError``.
     """
     if len(text) > _MAX_TEXT:
-        raise MailboxError(f"it has {len(text)} characters", f"Use {_MAX_TEXT} at most")
-    if plain := _plain(text):
+        raise MailboxError(f"the address has {len(text)} characters", f"Use at most {_MAX_TEXT}")
+    if plain := _parse_plain(text):
         return plain
-    text = text.strip(_AROUND)
+    text = text.strip(_INVISIBLE_PADDING)
     if not text:
-        raise MailboxError("it is empty", _ADDRESS_ADVICE)
+        raise MailboxError("the address is empty", _ADDRESS_ADVICE)
     if _UNSAFE.search(text):
         _require_safe(text)
     if not text.endswith(">"):
-        _require_one(text)
-        return _address(text, "")
+        _require_single_address(text)
+        return _parse_address(text, "")
     if text.startswith('"') and (quoted := _QUOTED_NAME.match(text)):
         name, address = _ESCAPED.sub(r"\1", quoted[1]), text[quoted.end() : -1]
     else:
         name, opened, address = text[:-1].partition("<")
         if not opened and '"' not in text:
-            raise MailboxError(_NO_PARTNER, _ADDRESS_ADVICE)
+            raise MailboxError(_UNMATCHED_BRACKET, _ADDRESS_ADVICE)
         if ">" in name or ("@" in name and ("," in name or ";" in name)):
-            raise MailboxError("it looks like several mailboxes", _ONE_EACH)
-    address = address.strip(_AROUND)
+            raise MailboxError("the value looks like several mailboxes", _LIST_ADVICE)
+    address = address.strip(_INVISIBLE_PADDING)
     if ("<" in address or ">" in address) and not address.startswith('"'):
-        raise MailboxError("it looks like several mailboxes", _ONE_EACH)
-    return _address(address, _name(name))
+        raise MailboxError("the value looks like several mailboxes", _LIST_ADVICE)
+    return _parse_address(address, _normalize_name(name))
 
 
-def mailbox_of(name: str, address: str) -> Mailbox:
-    """The mailbox with this name and this bare address; quotes, commas and brackets in the name are part of it.
+def build_mailbox(name: str, address: str) -> Mailbox:
+    """Build a mailbox from a display name and a bare address. Quotes, commas and brackets in the name are literal.
 
     Raises ``MailboxError``.
     """
     if len(name) > _MAX_TEXT or len(address) > _MAX_TEXT:
-        raise MailboxError(f"it has {max(len(name), len(address))} characters", f"Use {_MAX_TEXT} at most")
+        raise MailboxError(f"the address has {max(len(name), len(address))} characters", f"Use at most {_MAX_TEXT}")
     _require_safe(name)
-    address = address.strip(_AROUND)
+    address = address.strip(_INVISIBLE_PADDING)
     if not address:
-        raise MailboxError("its address is empty", _ADDRESS_ADVICE)
+        raise MailboxError("the address is empty", _ADDRESS_ADVICE)
     _require_safe(address)
-    _require_one(address)
-    return _address(address, _name(name))
+    _require_single_address(address)
+    return _parse_address(address, _normalize_name(name))
 
 
-def _plain(address: str, name: str = "") -> Mailbox | None:
-    """The mailbox of an ordinary ASCII address, None for every other: those need a closer look."""
+def _parse_plain(address: str, name: str = "") -> Mailbox | None:
+    """Parse an ordinary ASCII address. Return None for anything that needs full validation."""
     found = _PLAIN.fullmatch(address)
     # "--" may be punycode, which has rules of its own.
     if found is None or len(address) > _MAX_ADDRESS_BYTES:
@@ -123,25 +120,25 @@ def _plain(address: str, name: str = "") -> Mailbox | None:
     return Mailbox(name, local_part, domain.lower())
 
 
-def _address(address: str, name: str) -> Mailbox:
-    return _plain(address, name) or _validated(address, name)
+def _parse_address(address: str, name: str) -> Mailbox:
+    return _parse_plain(address, name) or _validate_address(address, name)
 
 
-def _validated(address: str, name: str) -> Mailbox:
-    # Before it is judged: a Greek question mark becomes a semicolon, which an unquoted local part can't have.
+def _validate_address(address: str, name: str) -> Mailbox:
+    # Normalize first: NFC turns a Greek question mark into a semicolon, which is invalid in an unquoted local part.
     address = unicodedata.normalize("NFC", address)
     if len(address) > _MAX_ADDRESS_BYTES:
-        raise MailboxError(f"its address has {len(address)} characters", f"Use {_MAX_ADDRESS_BYTES} at most")
-    raw, at, typed = address.rpartition("@")
-    if not typed.isascii():
-        _require_meant(doubtful_capital(typed))
-        address = f"{raw}{at}{lowered(typed)}"
+        raise MailboxError(f"the address has {len(address)} characters", f"Use at most {_MAX_ADDRESS_BYTES}")
+    raw, at, raw_domain = address.rpartition("@")
+    if not raw_domain.isascii():
+        _reject_domain_problem(find_ambiguous_capital(raw_domain))
+        address = f"{raw}{at}{lowercase_domain(raw_domain)}"
     import email_validator  # noqa: PLC0415 - compiling its patterns takes 30 ms, and most addresses are plain
 
-    reserved = _reserved_ending(address, email_validator.SPECIAL_USE_DOMAIN_NAMES)
+    reserved = _find_reserved_suffix(address, email_validator.SPECIAL_USE_DOMAIN_NAMES)
     kept = len(address) - len(reserved)
     try:
-        # The validator knows domains that nobody can have, which in somebody's network is not so.
+        # Mask special-use domains, which the validator rejects but which can exist on a private network.
         valid = email_validator.validate_email(
             address[:kept] + "x" * len(reserved),
             allow_smtputf8=True,
@@ -152,44 +149,44 @@ def _validated(address: str, name: str) -> Mailbox:
             globally_deliverable=False,
         )
     except ValueError as error:
-        raise MailboxError(_named(error, address), _ADDRESS_ADVICE) from None
+        raise MailboxError(_describe_error(error, address), _ADDRESS_ADVICE) from None
     domain = valid.domain
     if reserved:
         domain = domain[: -len(reserved)] + reserved
     if _NUMBER.fullmatch(domain.rpartition(".")[2]):
-        raise MailboxError("its domain is a number", "Pass the name of a host or a domain after the @")
+        raise MailboxError("the domain is a number", "Use a host name or domain after the @")
     if not domain.isascii():
-        _require_meant(doubtful_letter(domain))
+        _reject_domain_problem(find_confusable_letter(domain))
     local_part = valid.local_part
     if raw.lower() == local_part:
-        # The validator writes Info@ and its like in lower case; only their server may.
+        # The validator lowercases role names such as Info@, but only the receiving server may ignore case.
         local_part = raw
     if len(local_part.encode()) > _MAX_LOCAL_BYTES:
-        raise MailboxError(f"it has more than {_MAX_LOCAL_BYTES} bytes before the @", "No server must take more")
+        raise MailboxError(f"the address has more than {_MAX_LOCAL_BYTES} bytes before the @", "Use a shorter address")
     if not local_part.isascii() and unicodedata.normalize("NFKC", local_part).isascii():
-        raise MailboxError("it has full-width or ornamental letters before the @", "Write it in plain ones")
+        raise MailboxError("the address has full-width or ornamental letters before the @", "Use plain letters")
     return Mailbox(name, local_part, domain)
 
 
-def _named(error: ValueError, address: str) -> str:
-    """What is wrong with the address: how it was pasted, or else what the validator says."""
-    for pattern, pasted in _PASTED:
+def _describe_error(error: ValueError, address: str) -> str:
+    """Describe the problem as a known copy-and-paste mistake, falling back to the validator's message."""
+    for pattern, pasted in _PASTE_MISTAKES:
         if pattern.match(address):
             return pasted
     problem = str(error)
     if error.__cause__ is not None:
-        # What follows is idna's, and quotes the domain.
+        # Drop the detail added by idna, because it quotes the domain.
         problem = problem.partition(" (")[0]
     problem = problem.rstrip(".")
     return problem[:1].lower() + problem[1:200]
 
 
-def _require_meant(doubt: str | None) -> None:
-    if doubt is not None:
-        raise MailboxError(doubt, _DOMAIN_ADVICE)
+def _reject_domain_problem(problem: str | None) -> None:
+    if problem is not None:
+        raise MailboxError(problem, _DOMAIN_ADVICE)
 
 
-def _reserved_ending(address: str, reserved: list[str]) -> str:
+def _find_reserved_suffix(address: str, reserved: list[str]) -> str:
     for domain in reserved:
         size = len(domain)
         if address[-size:].lower() == domain and address[-size - 1 : -size] in ("@", "."):
@@ -197,26 +194,26 @@ def _reserved_ending(address: str, reserved: list[str]) -> str:
     return ""
 
 
-def _name(name: str) -> str:
-    name = name.strip(_AROUND)
+def _normalize_name(name: str) -> str:
+    name = name.strip(_INVISIBLE_PADDING)
     if "  " in name or "\t" in name:
         name = _SPACES.sub(" ", name)
     if "=?" in name and ENCODED_WORD.search(name):
-        name = _decoded(name)
+        name = _decode_name(name)
     if len(name) > MAX_NAME:
-        raise MailboxError(f"its name has {len(name)} characters", f"Use {MAX_NAME} at most")
+        raise MailboxError(f"the name has {len(name)} characters", f"Use at most {MAX_NAME}")
     return name
 
 
-def _decoded(name: str) -> str:
+def _decode_name(name: str) -> str:
     try:
-        decoded = decoded_words(name)
+        decoded = decode_words(name)
     except ValueError:
-        raise MailboxError("its name is a broken encoded word", "Pass the name as plain Unicode text") from None
+        raise MailboxError("the name is a broken encoded word", "Pass the name as plain Unicode text") from None
     _require_safe(decoded)
     if ENCODED_WORD.search(decoded):
-        raise MailboxError("its name is encoded twice", "Pass the name as plain Unicode text")
-    return _SPACES.sub(" ", decoded).strip(_AROUND)
+        raise MailboxError("the name is encoded twice", "Pass the name as plain Unicode text")
+    return _SPACES.sub(" ", decoded).strip(_INVISIBLE_PADDING)
 
 
 def _require_safe(text: str) -> None:
@@ -228,22 +225,22 @@ def _require_safe(text: str) -> None:
     character = found[0]
     code = f"U+{ord(character):04X}"
     if character in _LINE_BREAKS:
-        raise MailboxError(f"it has a line break ({code})", "Remove it")
+        raise MailboxError(f"the address has a line break ({code})", "Remove it")
     if "\ud800" <= character <= "\udfff":
-        raise MailboxError(f"it has a lone surrogate ({code})", "Pass valid Unicode")
+        raise MailboxError(f"the address has a lone surrogate ({code})", "Pass valid Unicode")
     if character > "\u2000":
-        raise MailboxError(f"it has a character that turns the direction of text ({code})", "Remove it")
-    raise MailboxError(f"it has a control character ({code})", "Remove it")
+        raise MailboxError(f"the address has a text direction control character ({code})", "Remove it")
+    raise MailboxError(f"the address has a control character ({code})", "Remove it")
 
 
-def _require_one(text: str) -> None:
+def _require_single_address(text: str) -> None:
     if text.startswith('"'):
         return
     if text.endswith(";") and ":" in text:
-        raise MailboxError("it is a group", _ONE_EACH)
+        raise MailboxError("the address is a group", _LIST_ADVICE)
     if text.count("@") > 1 and ("," in text or ";" in text):
-        raise MailboxError("it looks like several mailboxes", _ONE_EACH)
+        raise MailboxError("the value looks like several mailboxes", _LIST_ADVICE)
     if "<" in text or ">" in text:
-        raise MailboxError(_NO_PARTNER, _ADDRESS_ADVICE)
+        raise MailboxError(_UNMATCHED_BRACKET, _ADDRESS_ADVICE)
     if "(" in text:
-        raise MailboxError("it has a comment", "Pass the name before the address: 'Ayşe <ayse@example.com>'")
+        raise MailboxError("the address has a comment", "Pass the name before the address: 'Ayşe <ayse@example.com>'")

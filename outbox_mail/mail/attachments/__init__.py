@@ -1,1 +1,1 @@
-"""Attachments by reference: rows say where the bytes are, stores that the settings allow hold them."""
+"""Attachments. Rows hold references to files, whose content lives in the configured stores."""

@@ -1,4 +1,4 @@
-"""An attachment on its way into a mail."""
+"""An attachment loaded into memory for composing an email."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A store is a folder: on this machine, or wherever fsspec reaches. All are read, written and listed the same way."""
+"""The interface shared by local and fsspec-backed attachment stores."""
 
 from __future__ import annotations
 
@@ -9,39 +9,39 @@ from outbox_mail.mail.attachments.storage_ref import StorageRef
 
 
 class Folder(Protocol):
-    """One store. Names are parts below it, already checked by ``StorageRef``.
+    """An attachment store. Files are addressed by relative path segments that ``StorageRef`` has validated.
 
-    Each method raises ``FileNotFoundError`` when the name is not there, ``AttachmentError`` for what is no fault of
-    the store's, and any other exception when the store can't be reached or used just now.
+    Methods raise ``FileNotFoundError`` for a missing file and ``AttachmentError`` for a problem not caused by the
+    store. Any other exception means that the store is temporarily unavailable.
     """
 
     def read(self, parts: tuple[str, ...], max_bytes: int, timeout_seconds: float | None) -> bytes:
-        """The file's bytes; raises ``TooLargeError`` before reading more than ``max_bytes``."""
+        """Return the file's content. Raise ``TooLargeError`` rather than read more than ``max_bytes``."""
         ...
 
     def write(self, parts: tuple[str, ...], stream: BinaryIO) -> None:
-        """Write a new file, durable when the call returns, never visible half-written under its name."""
+        """Write a new file atomically. The file is durable when the call returns."""
         ...
 
     def remove(self, parts: tuple[str, ...]) -> None:
         """Remove the file."""
         ...
 
-    def lets_remove(self, parts: tuple[str, ...]) -> bool:
-        """Whether this process may remove the file, as far as the store tells without trying."""
+    def can_remove(self, parts: tuple[str, ...]) -> bool:
+        """Return whether this process may remove the file, as far as can be known without trying."""
         ...
 
-    def days(self) -> list[str]:
-        """The names directly below the folder that may be days."""
+    def list_days(self) -> list[str]:
+        """List the top-level entries that may be date folders."""
         ...
 
-    def names(self, day: str) -> list[str]:
-        """The names below one day."""
+    def list_files(self, day: str) -> list[str]:
+        """List the files in one date folder."""
         ...
 
 
 class TooLargeError(Exception):
-    """A file has more bytes than are left; ``size_bytes`` when the store told."""
+    """A file exceeds the remaining size limit. ``size_bytes`` is set if the store reported it."""
 
     def __init__(self, size_bytes: int | None) -> None:
         super().__init__()
@@ -49,19 +49,19 @@ class TooLargeError(Exception):
 
 
 class NoFolderError(Exception):
-    """The store's own folder is not there or empty, which is no missing file: a volume may not be mounted yet."""
+    """The store's root folder is missing or empty, possibly because its volume is not mounted yet."""
 
 
-def raise_unavailable(ref: StorageRef, doing: str, error: Exception) -> NoReturn:
-    """The transient error for a store that does not work. The driver's text may hold secrets: only its kind is told."""
-    why = f" ({type(error).__name__}). Check the store and its credentials"
+def raise_unavailable(ref: StorageRef, action: str, error: Exception) -> NoReturn:
+    """Raise a transient store error. Report only the driver error's type, since its message may contain secrets."""
+    reason = f" ({type(error).__name__}). Check the store and its credentials"
     if isinstance(error, (NoFolderError, FileNotFoundError)):
         if str(error) == "empty":
-            why = ": the store's folder is empty. Mount its volume, or put any file there if nothing else belongs there"
+            reason = ": the store's folder is empty. Mount its volume, or add a placeholder file if this is expected"
         else:
-            why = ": the store's folder is not there. Make it, or mount its volume"
+            reason = ": the store's folder does not exist. Create it, or mount its volume"
     raise AttachmentError(
         "attachment_store_unavailable",
-        f"{str(ref)!r} can't be {doing} just now{why}",
+        f"{str(ref)!r} cannot currently be {action}{reason}",
         error_class=ErrorClass.UNAVAILABLE,
     ) from None

@@ -1,6 +1,6 @@
-"""The client for stores on the web: it stays on their server, and reads no more than it asked for.
+"""An HTTP client for attachment stores that blocks cross-origin redirects and bounds response sizes.
 
-A redirect could lead into a network that the workers alone can reach, and whoever writes rows chooses the path.
+Anyone who can insert a row chooses the path, and a redirect could lead into the workers' private network (SSRF).
 """
 
 from __future__ import annotations
@@ -12,47 +12,52 @@ from yarl import URL
 
 from outbox_mail.errors import AttachmentError
 
-_UPGRADE: Final = (80, 443)
-_PIECE_BYTES: Final = 1 << 18
+_HTTPS_UPGRADE_PORTS: Final = (80, 443)
+_CHUNK_BYTES: Final = 1 << 18
 
 
-class _Answer(aiohttp.ClientResponse):
-    """Its file may have grown since its size was asked, or have no end."""
+class _BoundedResponse(aiohttp.ClientResponse):
+    """A response with a bounded body. The file may have grown since its size was checked, or may be endless."""
 
     async def read(self) -> bytes:
-        """The body. If it is longer than the request's ``Range``, only a piece more than that."""
+        """Read the body, stopping at most one chunk past the requested ``Range``."""
         last = self.request_info.headers.get("Range", "").rpartition("-")[2]
         if not last:
             return await super().read()
         received = bytearray()
-        async for piece in self.content.iter_chunked(_PIECE_BYTES):
-            received += piece
+        async for chunk in self.content.iter_chunked(_CHUNK_BYTES):
+            received += chunk
             if len(received) > int(last) + 1:
                 self.close()
                 break
         return bytes(received)
 
 
-async def client_that_stays(*, trace_configs: Any = None, **options: Any) -> aiohttp.ClientSession:
-    """What fsspec reads ``http://`` and ``https://`` with: its own client, but for such redirects and answers."""
-    staying = aiohttp.TraceConfig()
-    staying.on_request_redirect.append(_stay)
-    # Nothing to unpack: a small answer may not become a large one.
+async def create_http_client(*, trace_configs: Any = None, **options: Any) -> aiohttp.ClientSession:
+    """Create the session that fsspec uses for HTTP(S), with restricted redirects and bounded responses."""
+    redirect_guard = aiohttp.TraceConfig()
+    redirect_guard.on_request_redirect.append(_check_redirect)
+    # Disable compression to prevent decompression bombs.
     options["headers"] = {"Accept-Encoding": "identity", **(options.get("headers") or {})}
     return aiohttp.ClientSession(
-        trace_configs=[*(trace_configs or ()), staying], response_class=_Answer, auto_decompress=False, **options
+        trace_configs=[*(trace_configs or ()), redirect_guard],
+        response_class=_BoundedResponse,
+        auto_decompress=False,
+        **options,
     )
 
 
-async def _stay(_session: object, _context: object, asked: aiohttp.TraceRequestRedirectParams) -> None:
-    at = asked.url
-    headers = asked.response.headers
-    # As aiohttp finds it.
-    to = at.join(URL(headers.get("Location") or headers.get("URI", "")))
-    is_same = (to.scheme, to.host, to.port) == (at.scheme, at.host, at.port)
-    if not is_same and not (to.scheme == "https" and to.host == at.host and (at.port, to.port) == _UPGRADE):
+async def _check_redirect(_session: object, _context: object, redirect: aiohttp.TraceRequestRedirectParams) -> None:
+    source = redirect.url
+    headers = redirect.response.headers
+    # Resolve the target the same way aiohttp does.
+    target = source.join(URL(headers.get("Location") or headers.get("URI", "")))
+    is_same = (target.scheme, target.host, target.port) == (source.scheme, source.host, source.port)
+    if not is_same and not (
+        target.scheme == "https" and target.host == source.host and (source.port, target.port) == _HTTPS_UPGRADE_PORTS
+    ):
         raise AttachmentError(
             "attachment_forbidden",
-            f"its server sends the request on to {to.host}, and that is not followed. Copy the file, or refer to it "
-            "there and name the place in OUTBOX_MAIL_ATTACHMENT_STORES",
+            f"the server redirects to {target.host}, and cross-origin redirects are not followed. Copy the file, or "
+            "use its final URL and add that location to OUTBOX_MAIL_ATTACHMENT_STORES",
         )

@@ -1,4 +1,4 @@
-"""Files that the system owns: written under names that tell their age, and found again by these."""
+"""Write and list owned attachment files, whose names encode their creation time."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from outbox_mail.mail.attachments.folder import Folder, raise_unavailable
 from outbox_mail.mail.attachments.schemes import open_folder
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 
-# Day, then a UUIDv7: unique, in order, and its age can be read from the name, which no store can get wrong.
+# A date folder, then a UUIDv7. Names are unique and sortable, and give the age without relying on store metadata.
 _OWNED: Final = re.compile(r"(\d{4}-\d{2}-\d{2})/([0-9a-f]{32})(?:\.[a-z0-9]{1,10})?")
 _SUFFIX: Final = re.compile(r"\.[a-z0-9]{1,10}")
 
 
 def store_owned(folder: StorageRef, stream: BinaryIO, *, filename: str) -> str:
-    """Write ``stream`` under a new unique name in ``folder``; returns the name's reference."""
+    """Write ``stream`` to ``folder`` under a new unique name and return its storage reference."""
     id_ = uuid7()
     suffix = PurePosixPath(filename).suffix.lower()
     day = datetime.fromtimestamp(id_.timestamp / 1000, UTC).date().isoformat()
@@ -41,17 +41,17 @@ def store_owned(folder: StorageRef, stream: BinaryIO, *, filename: str) -> str:
 
 
 def is_owned(ref: StorageRef) -> bool:
-    """Whether ``store_owned`` made this name: nobody else's file has one like it."""
+    """Return whether the name has the distinctive format that ``store_owned`` generates."""
     return _OWNED.fullmatch("/".join(ref.parts[-2:])) is not None
 
 
-def owned_before(ref: StorageRef, folder: Folder, moment: datetime) -> Iterator[str]:
-    """References of the files that ``store_owned`` wrote before ``moment``; never a file of anybody else's."""
-    last_day = moment.astimezone(UTC).date().isoformat()
-    for day in sorted(folder.days()):
+def list_owned_before(ref: StorageRef, folder: Folder, cutoff: datetime) -> Iterator[str]:
+    """Yield references to the files that ``store_owned`` wrote before ``cutoff``, ignoring all other files."""
+    last_day = cutoff.astimezone(UTC).date().isoformat()
+    for day in sorted(folder.list_days()):
         if not re.fullmatch(r"\d{4}-\d{2}-\d{2}", day) or day > last_day:
             continue
-        for name in sorted(folder.names(day)):
+        for name in sorted(folder.list_files(day)):
             match = _OWNED.fullmatch(f"{day}/{name}")
-            if match and int(match[2][:12], 16) / 1000 < moment.timestamp():
+            if match and int(match[2][:12], 16) / 1000 < cutoff.timestamp():
                 yield str(ref.child(day, name))

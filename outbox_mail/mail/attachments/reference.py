@@ -1,4 +1,4 @@
-"""What producers pass to ``enqueue``: a reference to a file, never its bytes."""
+"""The ``Attachment`` file reference that producers pass to ``enqueue``."""
 
 from __future__ import annotations
 
@@ -16,12 +16,13 @@ from outbox_mail.mail.attachments.storage_ref import StorageRef
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Attachment:
-    """A file that goes with the mail. Made by ``ref``, ``from_bytes`` or ``from_file``.
+    """A file to attach to an email. Create one with ``ref``, ``from_bytes`` or ``from_file``.
 
-    ``storage_ref`` says where the bytes are: below one of the stores that the service's ``attachment_stores`` allow,
-    else the message ends FAILED with the code ``attachment_forbidden``. The bytes are read when the mail is sent, so
-    they must stay there until then. ``owned`` files are removed after the last row that refers to them is: those that
-    ``from_bytes`` and ``from_file`` stored, and yours where the service's ``owned_stores`` name their folder.
+    ``storage_ref`` must point inside one of the service's ``attachment_stores``; otherwise the message becomes FAILED
+    with the code ``attachment_forbidden``. The file is read at send time and must exist until then.
+
+    An ``owned`` file is removed after the last row that references it. This applies to files stored by ``from_bytes``
+    and ``from_file``, and to your own files if their folder is in the service's ``owned_stores``.
 
     Raises ``InvalidRequestError`` naming the field: ``filename``, ``content_type``, ``storage_ref``, ``content_id``.
     """
@@ -31,21 +32,24 @@ class Attachment:
     storage_ref: str
     owned: bool = False
     content_id: str | None = None
-    """For an image that the HTML shows as ``<img src="cid:…">``."""
+    """Identifies an inline image that the HTML references as ``<img src="cid:…">``."""
     size_bytes: int | None = None
-    """Known of what ``from_bytes`` and ``from_file`` stored. ``enqueue`` refuses attachments that have more than 25 MB
-    together; where the service's ``max_mail_bytes`` is higher, None leaves the judgement to it."""
+    """Set by ``from_bytes`` and ``from_file``. ``enqueue`` rejects attachments that total more than 25 MB. If the
+    service's ``max_mail_bytes`` is higher, use None to leave the check to the service.
+    """
 
     def __post_init__(self) -> None:
-        filename = _checked(
-            "filename", validation.filename, self.filename, "Pass a plain file name, such as 'invoice.pdf'"
+        filename = _validate_field(
+            "filename", validation.validate_filename, self.filename, "Pass a plain file name, such as 'invoice.pdf'"
         )
         object.__setattr__(self, "filename", filename)
-        content_type = _checked(
-            "content_type", validation.content_type, self.content_type, "Pass one, such as 'application/pdf'"
+        content_type = _validate_field(
+            "content_type", validation.validate_content_type, self.content_type, "Pass a type such as 'application/pdf'"
         )
         object.__setattr__(self, "content_type", content_type)
-        _checked("storage_ref", StorageRef.parse, self.storage_ref, "Pass such as 'file:///folder/a.pdf' or 's3://…'")
+        _validate_field(
+            "storage_ref", StorageRef.parse, self.storage_ref, "Pass a URL such as 'file:///folder/a.pdf' or 's3://…'"
+        )
         if not isinstance(self.owned, bool):
             raise InvalidRequestError("owned", f"{type(self.owned).__name__} is not a bool", "Pass True or False")
         if self.size_bytes is not None and type(self.size_bytes) is not int:
@@ -53,7 +57,12 @@ class Attachment:
                 "size_bytes", f"{type(self.size_bytes).__name__} is not an int", "Pass int or None"
             )
         if self.content_id is not None:
-            _checked("content_id", validation.content_id, self.content_id, "Pass such as 'logo' and write cid:logo")
+            _validate_field(
+                "content_id",
+                validation.validate_content_id,
+                self.content_id,
+                "Pass an id such as 'logo' and reference it as cid:logo",
+            )
 
     @classmethod
     def ref(
@@ -65,13 +74,13 @@ class Attachment:
         owned: bool = False,
         content_id: str | None = None,
     ) -> Self:
-        """Refer to a file that is there already; nothing is read or written.
+        """Reference an existing file without reading or writing it.
 
-        Without ``content_type`` the file's name tells it. ``owned=True`` hands the file over: it is removed after the
-        last row that refers to it is, if the service's ``owned_stores`` name its folder.
+        ``content_type`` is guessed from the filename by default. With ``owned=True``, the file is removed after the
+        last row that references it, provided its folder is in the service's ``owned_stores``.
         """
         if content_type is None and isinstance(filename, str):
-            content_type = validation.guessed_content_type(filename)
+            content_type = validation.guess_content_type(filename)
         return cls(
             filename=filename,
             content_type=content_type,
@@ -91,22 +100,24 @@ class Attachment:
         content_id: str | None = None,
         max_bytes: int = MAX_ATTACHMENT_BYTES,
     ) -> Self:
-        """Write ``data`` into ``store`` as a new owned file, and refer to it.
+        """Write ``data`` to ``store`` as a new owned file and return a reference to it.
 
-        ``store`` is a folder such as ``file:///var/lib/app/mail-files`` or ``s3://bucket/mail``. The file is there when
-        the call returns, so call it before the commit of the row: after a rollback nobody refers to it, and the sweep
-        removes it later. A local folder must exist, and is written without fsspec; every other store needs fsspec
-        and its driver. ``max_bytes`` is the service's default; raise it along with its ``max_attachment_bytes``.
+        ``store`` is a folder such as ``file:///var/lib/app/mail-files`` or ``s3://bucket/mail``. The file is written
+        immediately, so call this before committing the row. After a rollback, the orphan sweep eventually removes it. A
+        local folder must already exist; other stores require fsspec and a driver. ``max_bytes`` matches the service's
+        default ``max_attachment_bytes``, so raise both together.
 
-        Raises ``InvalidRequestError`` naming the field (``data`` when it is larger than ``max_bytes``), and
-        ``AttachmentError`` (transient, ``attachment_store_unavailable``) when the store can't be written.
+        Raises ``InvalidRequestError`` naming the field (``data`` if it exceeds ``max_bytes``), or a transient
+        ``AttachmentError`` (``attachment_store_unavailable``) if the write fails.
         """
         if not isinstance(data, (bytes, bytearray, memoryview)):
             raise InvalidRequestError("data", f"{type(data).__name__} is not bytes", "Pass bytes")
         size_bytes = memoryview(data).nbytes
         if size_bytes > max_bytes:
-            raise InvalidRequestError("data", f"it has {size_bytes} bytes", f"Use {max_bytes} at most, or pass a link")
-        return cls._stored(io.BytesIO(data), size_bytes, filename, store, content_type, content_id)
+            raise InvalidRequestError(
+                "data", f"the data has {size_bytes} bytes", f"Use at most {max_bytes}, or send a link"
+            )
+        return cls._store_stream(io.BytesIO(data), size_bytes, filename, store, content_type, content_id)
 
     @classmethod
     def from_file(
@@ -119,10 +130,10 @@ class Attachment:
         content_id: str | None = None,
         max_bytes: int = MAX_ATTACHMENT_BYTES,
     ) -> Self:
-        """Copy the local file ``path`` into ``store`` as a new owned file, and refer to it.
+        """Copy the local file ``path`` to ``store`` as a new owned file and return a reference to it.
 
-        As ``from_bytes``, in small pieces. Without ``filename`` the reader sees the file's own name. Raises
-        ``InvalidRequestError`` naming ``path`` when it is not a readable file or larger than ``max_bytes``.
+        Like ``from_bytes``, but streams the content. ``filename`` defaults to the file's own name. Raises
+        ``InvalidRequestError`` naming ``path`` if the file is unreadable or exceeds ``max_bytes``.
         """
         source = Path(path)
         try:
@@ -131,21 +142,23 @@ class Attachment:
             size_bytes = source.stat().st_size
             if size_bytes > max_bytes:
                 raise InvalidRequestError(
-                    "path", f"{str(source)!r} has {size_bytes} bytes", f"Use {max_bytes} at most, or pass a link"
+                    "path", f"{str(source)!r} has {size_bytes} bytes", f"Use at most {max_bytes}, or send a link"
                 )
             stream = source.open("rb")
         except (OSError, ValueError) as error:
             if isinstance(error, InvalidRequestError):
                 raise
             raise InvalidRequestError(
-                "path", f"{str(source)!r} can't be read: {type(error).__name__}", "Check that it is there and readable"
+                "path",
+                f"{str(source)!r} can't be read: {type(error).__name__}",
+                "Check that the file exists and is readable",
             ) from None
         with stream:
-            shown = source.name if filename is None else filename
-            return cls._stored(stream, size_bytes, shown, store, content_type, content_id)
+            display_name = source.name if filename is None else filename
+            return cls._store_stream(stream, size_bytes, display_name, store, content_type, content_id)
 
     @classmethod
-    def _stored(
+    def _store_stream(
         cls,
         stream: BinaryIO,
         size_bytes: int,
@@ -155,7 +168,9 @@ class Attachment:
         content_id: str | None,
     ) -> Self:
         # Everything is checked before the first byte is written.
-        folder: StorageRef = _checked("store", StorageRef.parse, store, "Pass a folder, such as 'file:///folder'")
+        folder: StorageRef = _validate_field(
+            "store", StorageRef.parse, store, "Pass a folder, such as 'file:///folder'"
+        )
         draft = cls.ref(
             filename=filename,
             content_type=content_type,
@@ -173,7 +188,7 @@ class Attachment:
         )
 
     def as_json(self) -> dict[str, Any]:
-        """What the row holds."""
+        """Return the JSON object that is stored in the row."""
         row: dict[str, Any] = {
             "filename": self.filename,
             "content_type": self.content_type,
@@ -186,7 +201,7 @@ class Attachment:
         return row
 
 
-def _checked(field: str, check: Any, value: object, advice: str) -> Any:
+def _validate_field(field: str, check: Any, value: object, advice: str) -> Any:
     try:
         return check(value)
     except ValueError as problem:

@@ -1,4 +1,4 @@
-"""Which kind of folder a reference's scheme names."""
+"""Select the store implementation for a storage reference's scheme."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from outbox_mail.mail.attachments.storage_ref import StorageRef
 
 
 def open_folder(ref: StorageRef) -> Folder:
-    """The store that ``ref`` names; nothing is opened yet. Raises ``ImportError`` when its driver is not installed."""
+    """Return the store for ``ref`` without connecting to it. Raise ``ImportError`` if its driver is missing."""
     if ref.scheme == "file":
         from outbox_mail.mail.attachments.local import LocalFolder  # noqa: PLC0415 - only when used
 

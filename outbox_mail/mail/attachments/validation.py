@@ -1,6 +1,6 @@
-"""What an attachment's fields may be: one rule for producers, and for rows that were written by SQL alone.
+"""Validate attachment fields, both for producers and for rows inserted with raw SQL.
 
-Every check returns the value in its canonical form, or raises ``ValueError`` whose text completes "<field>: …".
+Each validator returns the canonical value, or raises ``ValueError`` with a message suitable for "<field>: …".
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 MAX_FILENAME: Final = 200
 DEFAULT_CONTENT_TYPE: Final = "application/octet-stream"
 
-# Besides control characters, those that turn the direction of text: they make "exe" look like "pdf".
+# Control characters, and bidirectional controls, which can disguise "exe" as "pdf".
 _UNSAFE: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 _NAME: Final = r"[A-Za-z0-9!#$&^_.+-]{1,100}"
 _CONTENT_TYPE: Final = re.compile(
@@ -21,57 +21,57 @@ _CONTENT_TYPE: Final = re.compile(
 _CONTENT_ID: Final = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._+@-]{0,198}[A-Za-z0-9])?")
 
 
-def filename(value: object) -> str:
-    """The name that the reader sees: any script, no folders.
+def validate_filename(value: object) -> str:
+    """Validate the filename shown to the recipient, which may use any script but must not include a folder.
 
-    Composed: macOS takes letters apart, and Windows shows such a name with its accents beside the letters.
+    The name is normalized to NFC, because macOS decomposes letters and Windows then shows the accents beside them.
     """
-    value = unicodedata.normalize("NFC", _text(value))
+    value = unicodedata.normalize("NFC", _require_string(value))
     if not value.strip() or value.strip(".") == "":
-        raise ValueError("it is empty")
+        raise ValueError("the filename is empty")
     if len(value) > MAX_FILENAME:
-        raise ValueError(f"it has {len(value)} characters, {MAX_FILENAME} are allowed")
+        raise ValueError(f"the filename has {len(value)} characters; the limit is {MAX_FILENAME}")
     if _UNSAFE.search(value):
-        raise ValueError("it has a line break, a control character or one that turns the direction of text")
+        raise ValueError("the filename has a line break, a control character or a text direction override")
     if "/" in value or "\\" in value:
-        raise ValueError("it has a folder: only the last part of a path is a file's name")
+        raise ValueError("the filename must not include a folder")
     return value
 
 
-def content_type(value: object) -> str:
-    """A media type as in RFC 6838, with plain parameters: ``text/csv; charset=utf-8``, with quotes or without."""
-    value = _text(value)
+def validate_content_type(value: object) -> str:
+    """Validate an RFC 6838 media type with simple, optionally quoted parameters: ``text/csv; charset=utf-8``."""
+    value = _require_string(value)
     if not _CONTENT_TYPE.fullmatch(value):
-        raise ValueError(f"{value[:80]!r} is no media type such as text/csv or application/pdf")
+        raise ValueError(f"{value[:80]!r} is not a media type such as text/csv or application/pdf")
     # RFC 2046 forbids base64 in both, so they can't be carried as bytes.
     if value.lower().startswith(("multipart/", "message/")):
         raise ValueError(f"{value[:80]!r} can't be attached as a file")
     return value.replace('"', "").rstrip("; \t")
 
 
-def content_id(value: object) -> str:
-    """What the HTML refers to as ``cid:…``, without angle brackets."""
-    value = _text(value)
+def validate_content_id(value: object) -> str:
+    """Validate the id that HTML references as ``cid:…``, without angle brackets."""
+    value = _require_string(value)
     if not _CONTENT_ID.fullmatch(value):
-        raise ValueError("it has other characters than letters, digits, '.', '_', '+', '@' and '-'")
+        raise ValueError("the id may contain only letters, digits, '.', '_', '+', '@' and '-'")
     return value
 
 
-def _text(value: object) -> str:
+def _require_string(value: object) -> str:
     if not isinstance(value, str):
-        raise ValueError(f"{type(value).__name__} is not text")  # noqa: TRY004 - one kind of error for callers
+        raise ValueError(f"{type(value).__name__} is not a string")  # noqa: TRY004 - one kind of error for callers
     return value
 
 
-def guessed_content_type(name: str) -> str:
-    """The media type that a file's name tells, the same on every machine."""
-    return _BY_ENDING.get(name.rpartition(".")[2].lower(), DEFAULT_CONTENT_TYPE)
+def guess_content_type(name: str) -> str:
+    """Guess the media type from the file extension, independently of the platform."""
+    return _TYPES_BY_EXTENSION.get(name.rpartition(".")[2].lower(), DEFAULT_CONTENT_TYPE)
 
 
-# Not ``mimetypes``: it reads the machine's own tables and grows with Python, and one row must always give one mail.
+# ``mimetypes`` varies with the host and Python version, but a row must always produce the same email.
 _OFFICE: Final = "application/vnd.openxmlformats-officedocument"
-_OPEN: Final = "application/vnd.oasis.opendocument"
-_BY_ENDING: Final = {
+_OPENDOCUMENT: Final = "application/vnd.oasis.opendocument"
+_TYPES_BY_EXTENSION: Final = {
     "avif": "image/avif",
     "bmp": "image/bmp",
     "csv": "text/csv",
@@ -90,9 +90,9 @@ _BY_ENDING: Final = {
     "mov": "video/quicktime",
     "mp3": "audio/mpeg",
     "mp4": "video/mp4",
-    "odp": f"{_OPEN}.presentation",
-    "ods": f"{_OPEN}.spreadsheet",
-    "odt": f"{_OPEN}.text",
+    "odp": f"{_OPENDOCUMENT}.presentation",
+    "ods": f"{_OPENDOCUMENT}.spreadsheet",
+    "odt": f"{_OPENDOCUMENT}.text",
     "pdf": "application/pdf",
     "pkpass": "application/vnd.apple.pkpass",
     "png": "image/png",

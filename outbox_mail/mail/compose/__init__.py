@@ -1,4 +1,4 @@
-"""From a row and its rendered template to the bytes that go out."""
+"""Compose a MIME message from a row and its rendered template."""
 
 from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.composer import compose

@@ -1,4 +1,4 @@
-"""Attachments and inline images as parts of a mail."""
+"""Build the MIME parts for attachments and inline images."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from outbox_mail.mail.attachments import validation
 from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.base64 import write_base64
 from outbox_mail.mail.compose.mime_tree import Write
-from outbox_mail.mail.compose.text_attachments import asks, described_type
-from outbox_mail.mail.headers.encoded_words import LINE, encoded_words, folded
+from outbox_mail.mail.compose.text_attachments import complete_content_type, is_invitation
+from outbox_mail.mail.headers.encoded_words import MAX_LINE_LENGTH, encode_words, fold_header
 
 _PLAIN_NAME: Final = re.compile(r"[ !#-\[\]-~]*")
 _NAME_COLUMN: Final = len(' name="')
 _BASE64: Final = "Content-Transfer-Encoding: base64\r\n"
 
 
-class File:
-    """A part that is encoded as base64 when it is written and not before."""
+class AttachmentPart:
+    """A MIME part whose data is base64-encoded only as it is written."""
 
     __slots__ = ("_data", "head")
 
@@ -31,103 +31,107 @@ class File:
         self._data = data
 
     def write_body(self, write: Write) -> None:
-        """Write the data."""
+        """Write the data as base64."""
         write_base64(write, self._data)
 
 
 @dataclass(slots=True)
-class Files:
-    """The attachments by their place in the mail, each in its order."""
+class AttachmentParts:
+    """Attachment parts, grouped by their position in the email and kept in their original order."""
 
-    inline: list[File] = field(default_factory=list)
-    """What the HTML shows by ``cid:``."""
-    attached: list[File] = field(default_factory=list)
-    invitation: File | None = None
-    """The first calendar that asks for an answer, as a part of the body. It is among those attached, too."""
+    inline: list[AttachmentPart] = field(default_factory=list)
+    """The parts that the HTML references with ``cid:``."""
+    attached: list[AttachmentPart] = field(default_factory=list)
+    invitation: AttachmentPart | None = None
+    """The first calendar invitation or reply, as a body part. It is also included in ``attached``."""
 
 
-def split_files(attachments: Sequence[LoadedAttachment], html: str | None) -> Files:
-    """The attachments as parts, their types completed by what their data shows (``described_type``).
+def build_attachment_parts(attachments: Sequence[LoadedAttachment], html: str | None) -> AttachmentParts:
+    """Convert attachments to MIME parts, completing their content types with ``complete_content_type``.
 
-    One with a ``content_id`` that the HTML does not show is an ordinary attachment: readers hide what nothing
-    refers to.
+    An attachment whose ``content_id`` the HTML does not reference becomes a regular attachment, because email clients
+    hide unreferenced inline parts.
 
-    Raises ``ComposeError`` (``attachment_invalid``) for a field that can't stand in a mail.
+    Raises ``ComposeError`` (``attachment_invalid``) if a field is invalid.
     """
-    files = Files()
+    files = AttachmentParts()
     ids = set()
     for index, attachment in enumerate(attachments):
         _require_valid(index, attachment)
         content_id = attachment.content_id
         if content_id in ids:
-            raise _invalid(index, "content_id", "another attachment has it")
+            raise _build_error(index, "content_id", "another attachment has the same id")
         if content_id is not None:
             ids.add(content_id)
-        shown = content_id is not None and html is not None and _shows(html, content_id)
-        content_type = described_type(attachment.content_type, attachment.data)
-        file = File(_head(attachment, content_type, inline=shown), attachment.data)
-        (files.inline if shown else files.attached).append(file)
-        if files.invitation is None and asks(content_type):
-            files.invitation = File(folded("Content-Type", _parameters(content_type)) + _BASE64, attachment.data)
+        is_inline = content_id is not None and html is not None and _references_cid(html, content_id)
+        content_type = complete_content_type(attachment.content_type, attachment.data)
+        file = AttachmentPart(_build_headers(attachment, content_type, inline=is_inline), attachment.data)
+        (files.inline if is_inline else files.attached).append(file)
+        if files.invitation is None and is_invitation(content_type):
+            files.invitation = AttachmentPart(
+                fold_header("Content-Type", _tokenize_content_type(content_type)) + _BASE64, attachment.data
+            )
     return files
 
 
 def _require_valid(index: int, attachment: LoadedAttachment) -> None:
     for name, check, value in (
-        ("filename", validation.filename, attachment.filename),
-        ("content_type", validation.content_type, attachment.content_type),
-        ("content_id", validation.content_id, attachment.content_id),
+        ("filename", validation.validate_filename, attachment.filename),
+        ("content_type", validation.validate_content_type, attachment.content_type),
+        ("content_id", validation.validate_content_id, attachment.content_id),
     ):
         if value is None and name == "content_id":
             continue
         try:
             check(value)
         except ValueError as problem:
-            raise _invalid(index, name, str(problem)) from None
+            raise _build_error(index, name, str(problem)) from None
 
 
-def _invalid(index: int, name: str, problem: str) -> ComposeError:
+def _build_error(index: int, name: str, problem: str) -> ComposeError:
     return ComposeError(
-        "attachment_invalid", f"attachments[{index}].{name}: {problem}. Mend the row's attachments and requeue it"
+        "attachment_invalid", f"attachments[{index}].{name}: {problem}. Fix the row's attachments and requeue it"
     )
 
 
-def _shows(html: str, content_id: str) -> bool:
-    either = f"{re.escape(content_id)}|{re.escape(quote(content_id, safe=''))}"
-    return re.search(rf"(?i:cid):(?:{either})(?![A-Za-z0-9._+@%-])", html) is not None
+def _references_cid(html: str, content_id: str) -> bool:
+    pattern = f"{re.escape(content_id)}|{re.escape(quote(content_id, safe=''))}"
+    return re.search(rf"(?i:cid):(?:{pattern})(?![A-Za-z0-9._+@%-])", html) is not None
 
 
-def _head(attachment: LoadedAttachment, content_type: str, *, inline: bool) -> str:
-    """The fields of an attachment.
+def _build_headers(attachment: LoadedAttachment, content_type: str, *, inline: bool) -> str:
+    """Build the headers of an attachment.
 
-    A name outside plain ASCII is given twice: as RFC 2231 says in Content-Disposition, and as encoded words in the
-    ``name`` of Content-Type, which is what older Outlook and Exchange read. Mozilla and nodemailer do the same. A
-    plain ``filename`` beside ``filename*`` would take its place in readers that keep the first or the plain one.
+    A filename that is not plain ASCII appears twice: RFC 2231-encoded in Content-Disposition, and as encoded words in
+    the Content-Type ``name``, which older Outlook and Exchange versions read. Mozilla and nodemailer do the same. There
+    is no plain ``filename`` next to ``filename*``, because some clients would prefer it.
     """
     filename = attachment.filename
-    named = "" if re.search(r";\s*name=", content_type, re.IGNORECASE) else _name(filename)
+    name_parameter = "" if re.search(r";\s*name=", content_type, re.IGNORECASE) else _format_name_parameter(filename)
     lines = [
-        folded("Content-Type", _parameters(content_type, named)),
+        fold_header("Content-Type", _tokenize_content_type(content_type, name_parameter)),
         _BASE64,
-        folded("Content-Disposition", ["inline;" if inline else "attachment;", *_filename(filename)]),
+        fold_header(
+            "Content-Disposition", ["inline;" if inline else "attachment;", *_format_filename_parameter(filename)]
+        ),
     ]
     if attachment.content_id is not None:
         lines.append(f"Content-ID: <{attachment.content_id}>\r\n")
     return "".join(lines)
 
 
-def _parameters(content_type: str, named: str = "") -> list[str]:
-    """The type and its parameters, one piece each. A row may be written with "a/b;c=d" or "a/b; c=d"."""
+def _tokenize_content_type(content_type: str, name_parameter: str = "") -> list[str]:
+    """Split a content type into header tokens, accepting both "a/b;c=d" and "a/b; c=d"."""
     tokens = [part.strip() for part in content_type.split(";")]
-    if named:
-        tokens.append(named)
+    if name_parameter:
+        tokens.append(name_parameter)
     return [f"{token};" for token in tokens[:-1]] + tokens[-1:]
 
 
-def _name(filename: str) -> str:
+def _format_name_parameter(filename: str) -> str:
     if _is_plain(filename):
         return f'name="{filename}"'
-    words = encoded_words(filename, _NAME_COLUMN)
+    words = encode_words(filename, _NAME_COLUMN)
     return f'name="{words[0]}' + "".join(f"\r\n {word}" for word in words[1:]) + '"'
 
 
@@ -135,20 +139,20 @@ def _is_plain(filename: str) -> bool:
     return "=?" not in filename and _PLAIN_NAME.fullmatch(filename) is not None
 
 
-def _filename(filename: str) -> list[str]:
-    """The parameter of Content-Disposition, in pieces of one line each (RFC 2231 §3, §4)."""
+def _format_filename_parameter(filename: str) -> list[str]:
+    """Format the Content-Disposition filename parameter, one token per line (RFC 2231 §3, §4)."""
     if _is_plain(filename):
         return [f'filename="{filename}"']
     start = "filename*=utf-8''"
     whole = quote(filename, safe="")
-    if len(start) + len(whole) < LINE:
+    if len(start) + len(whole) < MAX_LINE_LENGTH:
         return [start + whole]
     pieces = []
     piece = "filename*0*=utf-8''"
     for character in filename:
-        # Characters are not split: some readers decode piece by piece.
+        # Never split a character, because some clients decode each segment separately.
         encoded = quote(character, safe="")
-        if len(piece) + len(encoded) > LINE - 2:
+        if len(piece) + len(encoded) > MAX_LINE_LENGTH - 2:
             pieces.append(f"{piece};")
             piece = f"filename*{len(pieces)}*="
         piece += encoded

@@ -1,4 +1,4 @@
-"""What a mail is made of, besides its attachments: the template's output."""
+"""The output of rendering a template, and the template version that produced it."""
 
 from __future__ import annotations
 
@@ -11,35 +11,35 @@ from outbox_mail.mail.compose.mime_tree import Entity
 
 
 @dataclass(frozen=True, slots=True)
-class Version:
-    """A template at one time. With the parameters, locale and schema version of a row it gives the row's mail again."""
+class TemplateSnapshot:
+    """A template snapshot. With a row's parameters, locale and schema version, it reproduces the email."""
 
     id: str
-    """A UUID that follows from all the rest."""
+    """A UUID derived from the other fields."""
     template: str
     default_locale: str
     made_by: str
     files: Mapping[str, bytes]
-    """By path below the places of templates: the template's own, and what they extend, include, import and show."""
+    """The template's files and all that they extend, include, import or embed, by source-relative path."""
 
 
 @dataclass(frozen=True, slots=True)
 class RenderedContent:
-    """What a template gave for one row. A body with nothing to read in it is None."""
+    """The rendered template for one row. A blank body is None."""
 
     subject: str
     text: str | None
     html: str | None
     sender: str | None = None
-    """The template's own sender, for rows that name none."""
+    """The template's From address, used if the row has none."""
     reply_to: Sequence[str] = ()
     images: Sequence[LoadedAttachment] = ()
-    """The template's own pictures, which its HTML shows by ``cid:``."""
+    """The template's inline images, which its HTML references with ``cid:``."""
     entity: Entity | None = None
-    """All the parts, where the producer made them: then there is neither text nor HTML here."""
+    """The MIME tree of a prerendered email. If set, ``text`` and ``html`` are None."""
     message_id: str | None = None
-    """The producer's own, with its angle brackets; else the row's id gives one."""
-    made_of: Version | None = field(default=None, repr=False, compare=False)
-    """The template as it was then. None: the producer made the mail, or it shows pictures in too many combinations."""
+    """A producer-supplied Message-ID, with angle brackets. By default it is derived from the row id."""
+    made_of: TemplateSnapshot | None = field(default=None, repr=False, compare=False)
+    """The template version used. None for prerendered emails and templates with too many image combinations."""
     stand_ins: Mapping[str, Any] = field(default_factory=dict, repr=False, compare=False)
-    """What the row keeps of its sensitive parameters when it is SENT, by name."""
+    """The placeholders that replace sensitive parameters once the row is SENT, by name."""

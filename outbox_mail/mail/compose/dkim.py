@@ -1,7 +1,6 @@
-"""DKIM (RFC 6376) over a composed mail: relaxed/relaxed, RSA (RFC 8301) and Ed25519 (RFC 8463).
+"""DKIM signing (RFC 6376) with relaxed/relaxed canonicalization, RSA (RFC 8301) and Ed25519 (RFC 8463).
 
-The signature's time is the row's ``Date``, and both algorithms give one signature for one input, so that a row is
-signed to the same bytes on every attempt.
+The timestamp is the email's ``Date`` and both algorithms are deterministic, so every attempt has the same signature.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from typing import Final
 
 from outbox_mail.errors import ComposeError
 from outbox_mail.mail.compose.dkim_keys import DkimKey
-from outbox_mail.mail.headers.encoded_words import folded
+from outbox_mail.mail.headers.encoded_words import fold_header
 
 _OVERSIGNED: Final = (
     "from",
@@ -33,7 +32,7 @@ _OVERSIGNED: Final = (
     "content-type",
     "content-transfer-encoding",
 )
-"""Signed once more than they occur: a second one that somebody adds breaks the signature (RFC 6376 §8.15)."""
+"""Signed one more time than they occur, so that adding another invalidates the signature (RFC 6376 §8.15)."""
 _SIGNED: Final = (
     "sender",
     "auto-submitted",
@@ -46,27 +45,27 @@ _SIGNED: Final = (
     "list-unsubscribe",
     "list-unsubscribe-post",
 )
-"""Signed as often as they occur. Fields for providers (``X-…``) are not: relays take them out."""
+"""Signed once per occurrence. Provider headers (``X-…``) are not signed, because relays strip them."""
 
-_PIECE_BYTES: Final = 1 << 16
+_CHUNK_BYTES: Final = 1 << 16
 _BLANKS: Final = re.compile(rb"[ \t]+")
 _FOLD: Final = re.compile(rb"\r\n(?=[ \t])")
-_CHUNK: Final = 72
+_SIGNATURE_LINE_LENGTH: Final = 72
 _HASH_SIZE: Final = 44
 
 
 @dataclass(frozen=True, slots=True)
 class Dkim:
-    """The keys of a process. Serves all threads."""
+    """The DKIM keys of a process, shared by all threads."""
 
     keys: tuple[DkimKey, ...]
     refuse_others: bool = False
-    """Whether mail from a domain without a key is refused instead of sent unsigned."""
+    """Whether to reject email from a domain without a key, instead of sending it unsigned."""
 
     def keys_for(self, domain: str) -> tuple[DkimKey, ...]:
-        """The keys of ``domain`` (ASCII), or else of the nearest domain above it that has any; maybe none.
+        """Return the keys for the ASCII ``domain`` or its nearest parent that has any. The result may be empty.
 
-        A signature of the domain above is aligned for DMARC unless its policy is strict (RFC 7489 §3.1.1).
+        A parent domain's signature is DMARC-aligned unless the policy is strict (RFC 7489 §3.1.1).
         """
         while domain:
             if found := tuple(key for key in self.keys if key.domain == domain):
@@ -74,57 +73,67 @@ class Dkim:
             domain = domain.partition(".")[2]
         return ()
 
-    def signing(self, domain: str, head: bytes, signed_at: datetime) -> Signing:
-        """The signatures for a mail from ``domain``; ``head`` is all of its header block but for these.
+    def create_signer(self, domain: str, head: bytes, signed_at: datetime) -> MessageSigner:
+        """Create a signer for an email from ``domain``. ``head`` is the header block without signatures.
 
-        Raises ``ComposeError`` (``dkim_key_missing``, permanent) when there is no key and ``refuse_others``.
+        Raises a permanent ``ComposeError`` (``dkim_key_missing``) if there is no key and ``refuse_others`` is set.
         """
         keys = self.keys_for(domain)
         if not keys and self.refuse_others:
             raise ComposeError(
                 "dkim_key_missing",
-                f"sender: no DKIM key is for the domain {domain}, and OUTBOX_MAIL_DKIM_WITHOUT_KEY is refuse. Add a "
-                "key to OUTBOX_MAIL_DKIM_KEYS, or mend the sender of the row or of the template's manifest, and "
+                f"sender: there is no DKIM key for {domain}, and OUTBOX_MAIL_DKIM_WITHOUT_KEY is refuse. Add a "
+                "key to OUTBOX_MAIL_DKIM_KEYS, or fix the sender in the row or the template's manifest, and "
                 "requeue the message",
             )
-        return Signing(keys, head, signed_at)
+        return MessageSigner(keys, head, signed_at)
 
 
-class Signing:
-    """The signatures of one mail: how much room they take, and what they are once the body is there."""
+class MessageSigner:
+    """Computes the signatures of one email. Their size is known before the body is written."""
 
     __slots__ = ("_fields", "_keys", "_names", "_time")
 
     def __init__(self, keys: Sequence[DkimKey], head: bytes, signed_at: datetime) -> None:
         self._keys = keys
-        self._fields = [_relaxed(field) for field in _FOLD.sub(b"", head).split(b"\r\n") if field] if keys else []
+        self._fields = (
+            [_canonicalize_header(field) for field in _FOLD.sub(b"", head).split(b"\r\n") if field] if keys else []
+        )
         self._time = max(0, int(signed_at.timestamp()))
-        self._names = _signed_names(field.partition(b":")[0].decode() for field in self._fields)
+        self._names = _list_signed_names(field.partition(b":")[0].decode() for field in self._fields)
 
     def placeholder(self) -> bytes:
-        """As many bytes as the signatures will have, so that they are written in front of a mail that is there."""
+        """Return filler of the same length as the signatures, to reserve their space at the start of the email."""
         blank = "0" * _HASH_SIZE
-        return b"".join(b"0" * len(self._field(key, blank, b"0" * key.signature_bytes)) for key in self._keys)
+        return b"".join(
+            b"0" * len(self._format_signature(key, blank, b"0" * key.signature_bytes)) for key in self._keys
+        )
 
     def fields(self, body: memoryview) -> bytes:
-        """The fields ``DKIM-Signature``, each with CRLF; ``body`` is all behind the empty line, line ends CRLF."""
+        """Return the CRLF-terminated ``DKIM-Signature`` headers for ``body``, which must use CRLF line endings."""
         if not self._keys:
             return b""
         body_hash = b64encode(relaxed_body_hash(body)).decode()
-        signed = _in_order(self._fields, self._names)
-        made = []
+        signed = _join_signed_headers(self._fields, self._names)
+        headers = []
         for key in self._keys:
-            unsigned = self._field(key, body_hash, b"")
-            made.append(self._field(key, body_hash, key.sign(signed + _relaxed(_FOLD.sub(b"", unsigned)))))
-        return b"".join(made)
+            unsigned = self._format_signature(key, body_hash, b"")
+            headers.append(
+                self._format_signature(
+                    key, body_hash, key.sign(signed + _canonicalize_header(_FOLD.sub(b"", unsigned)))
+                )
+            )
+        return b"".join(headers)
 
-    def _field(self, key: DkimKey, body_hash: str, signature: bytes) -> bytes:
+    def _format_signature(self, key: DkimKey, body_hash: str, signature: bytes) -> bytes:
         encoded = b64encode(signature).decode()
-        chunks = [encoded[at : at + _CHUNK] for at in range(0, len(encoded), _CHUNK)] or [""]
+        chunks = [
+            encoded[at : at + _SIGNATURE_LINE_LENGTH] for at in range(0, len(encoded), _SIGNATURE_LINE_LENGTH)
+        ] or [""]
         names = [f"{name}:" for name in self._names]
         names[0] = f"h={names[0]}"
         names[-1] = f"{names[-1][:-1]};"
-        return folded(
+        return fold_header(
             "DKIM-Signature",
             [
                 "v=1;",
@@ -142,41 +151,41 @@ class Signing:
 
 
 def relaxed_body_hash(body: memoryview) -> bytes:
-    """SHA-256 of ``body`` in relaxed form (RFC 6376 §3.4.4), in pieces: a large mail is not copied.
+    """Return the SHA-256 of ``body`` in relaxed form (RFC 6376 §3.4.4), hashing in chunks to avoid a full copy.
 
-    Runs of blanks count as one space, blanks at a line's end and empty lines at the body's end not at all.
+    Whitespace runs collapse to one space. Trailing whitespace and trailing empty lines are ignored.
     """
-    end = _end_of_content(body)
+    end = _find_content_end(body)
     hasher = sha256()
     start = 0
     while start < end:
-        piece = bytes(body[start : min(start + _PIECE_BYTES, end)])
-        if start + len(piece) < end:
-            # Whole lines, so that no run of blanks is cut in two.
-            piece = piece[: piece.rfind(b"\n") + 1] or _line(body, start, end)
-        start += len(piece)
-        if b"\t" in piece or b"  " in piece or b" \r" in piece:
-            piece = _BLANKS.sub(b" ", piece).replace(b" \r\n", b"\r\n")
-        hasher.update(piece)
+        chunk = bytes(body[start : min(start + _CHUNK_BYTES, end)])
+        if start + len(chunk) < end:
+            # End the chunk at a line boundary, so that no whitespace run is split.
+            chunk = chunk[: chunk.rfind(b"\n") + 1] or _read_line(body, start, end)
+        start += len(chunk)
+        if b"\t" in chunk or b"  " in chunk or b" \r" in chunk:
+            chunk = _BLANKS.sub(b" ", chunk).replace(b" \r\n", b"\r\n")
+        hasher.update(chunk)
     if end:
         hasher.update(b"\r\n")
     return hasher.digest()
 
 
-def _line(body: memoryview, start: int, end: int) -> bytes:
+def _read_line(body: memoryview, start: int, end: int) -> bytes:
     at = start
     while at < end:
-        found = bytes(body[at : min(at + _PIECE_BYTES, end)]).find(b"\n")
+        found = bytes(body[at : min(at + _CHUNK_BYTES, end)]).find(b"\n")
         if found >= 0:
             return bytes(body[start : at + found + 1])
-        at += _PIECE_BYTES
+        at += _CHUNK_BYTES
     return bytes(body[start:end])
 
 
-def _end_of_content(body: memoryview) -> int:
+def _find_content_end(body: memoryview) -> int:
     end = len(body)
     while end:
-        start = max(0, end - _PIECE_BYTES)
+        start = max(0, end - _CHUNK_BYTES)
         kept = len(bytes(body[start:end]).rstrip(b" \t\r\n"))
         if kept:
             return start + kept
@@ -184,20 +193,20 @@ def _end_of_content(body: memoryview) -> int:
     return 0
 
 
-def _relaxed(field: bytes) -> bytes:
-    """One unfolded field in relaxed form (RFC 6376 §3.4.2), without a line end."""
+def _canonicalize_header(field: bytes) -> bytes:
+    """Return an unfolded header in relaxed form (RFC 6376 §3.4.2), without a line ending."""
     name, _, value = field.rstrip(b"\r\n").partition(b":")
     return b"%b:%b" % (name.lower().rstrip(), _BLANKS.sub(b" ", value).strip(b" "))
 
 
-def _signed_names(present: Iterable[str]) -> list[str]:
+def _list_signed_names(present: Iterable[str]) -> list[str]:
     counts = Counter(present)
     names = [name for name in _OVERSIGNED for _ in range(counts[name] + 1)]
     return names + [name for name in _SIGNED for _ in range(counts[name])]
 
 
-def _in_order(fields: Iterable[bytes], names: Iterable[str]) -> bytes:
-    """The fields that ``names`` name, the last of a name first (RFC 6376 §5.4.2); one name too many means none."""
+def _join_signed_headers(fields: Iterable[bytes], names: Iterable[str]) -> bytes:
+    """Join the headers listed in ``names``, last occurrence first (RFC 6376 §5.4.2). Surplus names add nothing."""
     by_name: dict[str, list[bytes]] = {}
     for field in fields:
         by_name.setdefault(field.partition(b":")[0].decode(), []).append(field)

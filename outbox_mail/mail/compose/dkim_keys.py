@@ -1,4 +1,4 @@
-"""DKIM keys, read once at start-up. Nothing of a private key is in an error, a log or a ``repr``."""
+"""Load DKIM keys at startup. Private key material never appears in errors, logs or a ``repr``."""
 
 from __future__ import annotations
 
@@ -18,118 +18,128 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
     from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 
-SHORTEST_RSA_BITS: Final = 1024
-"""RFC 8301 §3.2: verifiers must not take shorter ones."""
-GOOD_RSA_BITS: Final = 2048
+MIN_RSA_BITS: Final = 1024
+"""Verifiers must reject shorter keys (RFC 8301 §3.2)."""
+RECOMMENDED_RSA_BITS: Final = 2048
 _MAX_FILE_BYTES: Final = 65_536
 _SETTING: Final = "OUTBOX_MAIL_DKIM_KEYS"
-_FORM: Final = "Write domain:selector:key, where key is the path of a file, PEM, or base64:…"
+_FORMAT_ADVICE: Final = "Use domain:selector:key, where key is a file path, PEM text, or base64:…"
 _SELECTOR: Final = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?(?:\.[A-Za-z0-9-]{1,63})*")
 _PEM_LINE_ENDS: Final = ("\\r\\n", "\\n")
-"""Two characters each: how a PEM stands in one line of an environment file."""
+"""The literal escape sequences used to fit a PEM on one line of an environment file."""
 _ED25519_SEED_BYTES: Final = 32
 
 
 @dataclass(frozen=True, slots=True)
 class DkimKey:
-    """A private key, and where its public half is published: ``selector._domainkey.domain``."""
+    """A private key whose public key is published at ``selector._domainkey.domain``."""
 
     domain: str
-    """In ASCII and lower case."""
+    """The signing domain, in lowercase ASCII."""
     selector: str
     algorithm: str
-    """As in the tag ``a=``: ``rsa-sha256`` or ``ed25519-sha256``."""
+    """The value of the ``a=`` tag: ``rsa-sha256`` or ``ed25519-sha256``."""
     bits: int
     signature_bytes: int
     sign: Callable[[bytes], bytes] = field(repr=False, compare=False)
-    """The signature of all header data, the same each time."""
+    """Signs the header data deterministically."""
     file: Path | None = None
-    """Where it was read from, if from a file."""
+    """The file that the key was loaded from, if any."""
 
 
-def dkim_keys(text: str) -> tuple[DkimKey, ...]:
-    """The keys that the setting ``dkim_keys`` names: ``domain:selector:key``, comma-separated.
+def load_dkim_keys(text: str) -> tuple[DkimKey, ...]:
+    """Load the keys in the ``dkim_keys`` setting, a comma-separated list of ``domain:selector:key``.
 
-    ``key`` is the path of a file, the PEM itself (its line ends may be written as backslash and n), or ``base64:`` and
-    DER or the 32 bytes of an Ed25519 key. A file holds PEM, or base64 of the same. Two keys of one domain both sign,
-    as RFC 8463 wants it for Ed25519 beside RSA.
+    ``key`` is a file path, PEM text (newlines may be backslash-escaped), or ``base64:`` followed by DER or a 32-byte
+    Ed25519 seed. A file contains PEM or the same base64. If a domain has two keys, both sign, as RFC 8463 recommends
+    for Ed25519 alongside RSA.
 
-    Raises ``ConfigurationError`` that names the entry by its domain and selector, and shows nothing of a key.
+    Raises ``ConfigurationError`` identifying the entry by domain and selector, without revealing the key.
     """
     entries = [entry.strip() for entry in text.split(",")]
-    keys = tuple(_key(number, entry) for number, entry in enumerate(entries, start=1) if entry)
+    keys = tuple(_parse_entry(number, entry) for number, entry in enumerate(entries, start=1) if entry)
     seen = set()
     for key in keys:
         if (key.domain, key.selector) in seen:
             raise ConfigurationError(
-                f"{_SETTING}: {key.domain}:{key.selector} is there twice. Give each key a selector of its own"
+                f"{_SETTING}: {key.domain}:{key.selector} is listed twice. Give each key a unique selector"
             )
         seen.add((key.domain, key.selector))
     return keys
 
 
-def _key(number: int, entry: str) -> DkimKey:
+def _parse_entry(number: int, entry: str) -> DkimKey:
     domain, _, rest = entry.partition(":")
     selector, found, source = rest.partition(":")
     if not found or not source.strip():
-        raise ConfigurationError(f"{_SETTING}: entry {number} has not the form domain:selector:key. {_FORM}")
+        raise ConfigurationError(f"{_SETTING}: entry {number} is malformed. {_FORMAT_ADVICE}")
     try:
         domain = parse_mailbox(f"postmaster@{domain.strip()}").ascii_domain
     except MailboxError as error:
-        raise ConfigurationError(f"{_SETTING}: the domain of entry {number}: {error.problem}. {_FORM}") from None
+        raise ConfigurationError(
+            f"{_SETTING}: the domain of entry {number}: {error.problem}. {_FORMAT_ADVICE}"
+        ) from None
     selector = selector.strip()
     if not _SELECTOR.fullmatch(selector):
         raise ConfigurationError(
-            f"{_SETTING}: the selector of entry {number} ({domain}) is no DNS label. Use letters, digits and hyphens"
+            f"{_SETTING}: the selector of entry {number} ({domain}) is not a DNS label. Use letters, digits and hyphens"
         )
-    place = f"{_SETTING}: {domain}:{selector}"
+    label = f"{_SETTING}: {domain}:{selector}"
     source = source.strip()
     if source.startswith("-----BEGIN"):
-        for written in _PEM_LINE_ENDS:
-            source = source.replace(written, "\n")
-        return _made(place, domain, selector, source.encode(), None)
+        for escape in _PEM_LINE_ENDS:
+            source = source.replace(escape, "\n")
+        return _build_key(label, domain, selector, source.encode(), None)
     if source.startswith("base64:"):
-        return _made(place, domain, selector, source.removeprefix("base64:").encode(), None)
+        return _build_key(label, domain, selector, source.removeprefix("base64:").encode(), None)
     file = Path(source)
-    return _made(f"{place}: {file}", domain, selector, _content(place, file), file)
+    return _build_key(f"{label}: {file}", domain, selector, _read_key_file(label, file), file)
 
 
-def _content(place: str, file: Path) -> bytes:
+def _read_key_file(label: str, file: Path) -> bytes:
     try:
-        # Not a pipe or a device: reading it might never end.
+        # Reject pipes and devices, where a read might never finish.
         if not stat.S_ISREG(file.stat().st_mode):
-            raise ConfigurationError(f"{place}: {file} is no file. {_FORM}")
+            raise ConfigurationError(f"{label}: {file} is not a regular file. {_FORMAT_ADVICE}")
         with file.open("rb") as opened:
             content = opened.read(_MAX_FILE_BYTES + 1)
     except (OSError, ValueError) as error:
-        # A name that can't be one, or is too long, is more likely a key than a path.
+        # Do not echo an invalid or very long path: it is probably the key itself.
         reason = error.strerror if isinstance(error, OSError) else None
-        shown = f"{file} can't be read ({reason})" if reason and len(str(file)) < 200 else "its file can't be read"
-        raise ConfigurationError(f"{place}: {shown}. Mend the path or its rights. {_FORM}") from None
+        problem = (
+            f"{file} can't be read ({reason})" if reason and len(str(file)) < 200 else "the key file can't be read"
+        )
+        raise ConfigurationError(
+            f"{label}: {problem}. Fix the path or the file permissions. {_FORMAT_ADVICE}"
+        ) from None
     if len(content) > _MAX_FILE_BYTES:
-        raise ConfigurationError(f"{place}: {file} is too large for a key. {_FORM}")
+        raise ConfigurationError(f"{label}: {file} is too large for a key. {_FORMAT_ADVICE}")
     return content
 
 
-def _made(place: str, domain: str, selector: str, content: bytes, file: Path | None) -> DkimKey:
+def _build_key(label: str, domain: str, selector: str, content: bytes, file: Path | None) -> DkimKey:
     try:
         from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey  # noqa: PLC0415
         from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey  # noqa: PLC0415
     except ImportError:
-        raise ConfigurationError(f"{_SETTING}: DKIM needs another package. Install outbox-mail[dkim]") from None
-    key = _parsed(place, content)
+        raise ConfigurationError(
+            f"{_SETTING}: DKIM requires the cryptography package. Install outbox-mail[dkim]"
+        ) from None
+    key = _parse_private_key(label, content)
     if isinstance(key, Ed25519PrivateKey):
-        return DkimKey(domain, selector, "ed25519-sha256", 256, 64, _ed25519(key), file)
+        return DkimKey(domain, selector, "ed25519-sha256", 256, 64, _build_ed25519_signer(key), file)
     if isinstance(key, RSAPrivateKey):
-        if key.key_size < SHORTEST_RSA_BITS:
+        if key.key_size < MIN_RSA_BITS:
             raise ConfigurationError(
-                f"{place}: an RSA key of {key.key_size} bits, which no receiver takes. Use {GOOD_RSA_BITS}"
+                f"{label}: the RSA key has only {key.key_size} bits, which receivers reject. Use {RECOMMENDED_RSA_BITS}"
             )
-        return DkimKey(domain, selector, "rsa-sha256", key.key_size, (key.key_size + 7) // 8, _rsa(key), file)
-    raise ConfigurationError(f"{place}: neither RSA nor Ed25519, which are all that DKIM knows. Make another key")
+        return DkimKey(
+            domain, selector, "rsa-sha256", key.key_size, (key.key_size + 7) // 8, _build_rsa_signer(key), file
+        )
+    raise ConfigurationError(f"{label}: the key is neither RSA nor Ed25519. Generate a key of one of these types")
 
 
-def _parsed(place: str, content: bytes) -> Any:
+def _parse_private_key(label: str, content: bytes) -> Any:
     from cryptography.exceptions import UnsupportedAlgorithm  # noqa: PLC0415
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey  # noqa: PLC0415
     from cryptography.hazmat.primitives.serialization import (  # noqa: PLC0415
@@ -146,24 +156,24 @@ def _parsed(place: str, content: bytes) -> Any:
         return load_der_private_key(data, password=None)
     except TypeError:
         raise ConfigurationError(
-            f"{place}: the key is encrypted. Give it without a password: openssl pkey -in KEY -out PLAIN"
+            f"{label}: the key is encrypted. Remove its password: openssl pkey -in KEY -out PLAIN"
         ) from None
     except (ValueError, binascii.Error, UnsupportedAlgorithm):
-        kind = "a public key" if b"PUBLIC KEY-----" in content else "no private key in PEM or base64"
+        kind = "a public key" if b"PUBLIC KEY-----" in content else "not a private key in PEM or base64"
         raise ConfigurationError(
-            f"{place}: it is {kind}. Make one: openssl genrsa -out dkim.pem {GOOD_RSA_BITS}"
+            f"{label}: the value is {kind}. Generate a private key: openssl genrsa -out dkim.pem {RECOMMENDED_RSA_BITS}"
         ) from None
 
 
-def _rsa(key: RSAPrivateKey) -> Callable[[bytes], bytes]:
+def _build_rsa_signer(key: RSAPrivateKey) -> Callable[[bytes], bytes]:
     from cryptography.hazmat.primitives.asymmetric.padding import PKCS1v15  # noqa: PLC0415
     from cryptography.hazmat.primitives.hashes import SHA256  # noqa: PLC0415
 
     return lambda data: key.sign(data, PKCS1v15(), SHA256())
 
 
-def _ed25519(key: Ed25519PrivateKey) -> Callable[[bytes], bytes]:
+def _build_ed25519_signer(key: Ed25519PrivateKey) -> Callable[[bytes], bytes]:
     from hashlib import sha256  # noqa: PLC0415
 
-    # RFC 8463 §3: it signs the hash, not the data.
+    # Ed25519 signs the hash rather than the data (RFC 8463 §3).
     return lambda data: key.sign(sha256(data).digest())

@@ -1,4 +1,4 @@
-"""The header block: fixed order, folded, ASCII unless an address has letters outside ASCII before its ``@``."""
+"""Build the header block: folded, in a fixed order, and ASCII unless an address has a non-ASCII local part."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Final
 
 from outbox_mail.errors import ComposeError
 from outbox_mail.mail.addresses import Mailbox
-from outbox_mail.mail.headers import goes_as_it_is
-from outbox_mail.mail.headers.encoded_words import LINE, encoded_words, folded
+from outbox_mail.mail.headers import can_send_unencoded
+from outbox_mail.mail.headers.encoded_words import MAX_LINE_LENGTH, encode_words, fold_header
 
 _DAYS: Final = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
 _MONTHS: Final = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
@@ -18,7 +18,7 @@ _BLANKS: Final = re.compile(r"[\x00-\x20\x7f-\x9f\u2028\u2029]+")
 _SURROGATES: Final = re.compile(r"[\ud800-\udfff]")
 
 
-def head_of(
+def build_header_block(
     *,
     sender: Mailbox,
     to: Sequence[Mailbox],
@@ -31,75 +31,76 @@ def head_of(
     headers: Mapping[str, str],
     automatic: bool = True,
 ) -> str:
-    """All fields but those of the content. ``headers`` are checked ones; they stand in the order of their names.
+    """Build all headers except the content headers. ``headers`` must be validated, and are sorted by name.
 
-    ``automatic``: it says ``Auto-Submitted: auto-generated``, unless ``headers`` have their own. Without ``to`` and
-    ``cc`` the recipients are undisclosed. ``downgrade``: letters outside ASCII before an ``@`` of ``to`` or ``cc`` are
-    not shown in UTF-8.
+    ``automatic`` adds ``Auto-Submitted: auto-generated`` unless ``headers`` overrides it. Without ``to`` and ``cc``,
+    the recipients are undisclosed. ``downgrade`` encodes non-ASCII local parts in ``to`` and ``cc`` instead of writing
+    them in UTF-8.
 
     Raises ``ComposeError`` (``invalid_date``).
     """
-    lines = [mailbox_field("From", [sender])]
+    lines = [format_address_header("From", [sender])]
     if to:
-        lines.append(mailbox_field("To", to, downgrade=downgrade))
+        lines.append(format_address_header("To", to, downgrade=downgrade))
     elif not cc:
         lines.append("To: undisclosed-recipients:;\r\n")
     if cc:
-        lines.append(mailbox_field("Cc", cc, downgrade=downgrade))
+        lines.append(format_address_header("Cc", cc, downgrade=downgrade))
     if reply_to:
-        lines.append(mailbox_field("Reply-To", reply_to))
-    lines.append(text_field("Subject", _subject(subject)))
-    lines.append(f"Date: {_date(dated_at)}\r\n")
+        lines.append(format_address_header("Reply-To", reply_to))
+    lines.append(format_text_header("Subject", _sanitize_subject(subject)))
+    lines.append(f"Date: {_format_date(dated_at)}\r\n")
     lines.append(f"Message-ID: {message_id}\r\n")
-    own = {name.lower(): (name, value) for name, value in headers.items()}
+    custom = {name.lower(): (name, value) for name, value in headers.items()}
     if automatic:
-        own.setdefault("auto-submitted", ("Auto-Submitted", "auto-generated"))
-    for _, (name, value) in sorted(own.items()):
-        lines.append(folded(name, value.split(" ")) if goes_as_it_is(name, value) else text_field(name, value))
+        custom.setdefault("auto-submitted", ("Auto-Submitted", "auto-generated"))
+    for _, (name, value) in sorted(custom.items()):
+        lines.append(
+            fold_header(name, value.split(" ")) if can_send_unencoded(name, value) else format_text_header(name, value)
+        )
     lines.append("MIME-Version: 1.0\r\n")
     return "".join(lines)
 
 
-def mailbox_field(name: str, mailboxes: Sequence[Mailbox], *, downgrade: bool = False) -> str:
-    """A list of mailboxes, folded between them and within names where it must be.
+def format_address_header(name: str, mailboxes: Sequence[Mailbox], *, downgrade: bool = False) -> str:
+    """Format an address list header, folding between mailboxes and, if necessary, within names.
 
-    ``downgrade``: one with letters outside ASCII before its ``@`` becomes an empty group whose name is what it is for a
-    reader, as RFC 6857 §3 has it.
+    With ``downgrade``, a mailbox with a non-ASCII local part becomes an empty group named after it (RFC 6857 §3).
     """
     tokens: list[str] = []
     column = len(name) + 2
     for mailbox in mailboxes:
         if downgrade and mailbox.needs_smtputf8:
-            tokens += [*encoded_words(str(mailbox), column), ":;"]
+            tokens += [*encode_words(str(mailbox), column), ":;"]
         else:
             tokens += mailbox.header_tokens(column)
         tokens[-1] += ","
         column = 1
     tokens[-1] = tokens[-1][:-1]
-    return folded(name, tokens)
+    return fold_header(name, tokens)
 
 
-def text_field(name: str, value: str) -> str:
-    """Free text on one line, spaces never doubled: as it is where it can be, else as encoded words."""
-    if goes_as_it_is(name, value):
-        if len(name) + len(value) + 2 <= LINE:
+def format_text_header(name: str, value: str) -> str:
+    """Format an unstructured header, encoding it if necessary. ``value`` is one line without repeated spaces."""
+    if can_send_unencoded(name, value):
+        if len(name) + len(value) + 2 <= MAX_LINE_LENGTH:
             return f"{name}: {value}\r\n"
-        return folded(name, value.split(" "))
-    return folded(name, encoded_words(value, len(name) + 2))
+        return fold_header(name, value.split(" "))
+    return fold_header(name, encode_words(value, len(name) + 2))
 
 
-def _subject(subject: str) -> str:
+def _sanitize_subject(subject: str) -> str:
     return _SURROGATES.sub("?", _BLANKS.sub(" ", subject).strip(" "))
 
 
-def _date(moment: datetime) -> str:
+def _format_date(moment: datetime) -> str:
     if moment.utcoffset() is None:
-        raise ComposeError("invalid_date", "created_at, send_at: a time without a zone. Mend the row and requeue it")
+        raise ComposeError("invalid_date", "created_at, send_at: the time zone is missing. Fix the row and requeue it")
     try:
         utc = moment.astimezone(UTC)
     except OverflowError:
         raise ComposeError(
-            "invalid_date", "created_at, send_at: a time that no calendar has. Mend the row and requeue it"
+            "invalid_date", "created_at, send_at: the date is out of range. Fix the row and requeue it"
         ) from None
     day, month = _DAYS[utc.weekday()], _MONTHS[utc.month - 1]
     return f"{day}, {utc.day:02} {month} {utc.year:04} {utc.hour:02}:{utc.minute:02}:{utc.second:02} +0000"

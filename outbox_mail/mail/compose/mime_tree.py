@@ -1,4 +1,4 @@
-"""The parts of a mail as a tree (RFC 2046), written from top to bottom without copies in between."""
+"""The MIME part tree (RFC 2046), written sequentially without intermediate copies."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ Write = Callable[[bytes], Any]
 
 
 class Entity(Protocol):
-    """A part: its own header lines, each with CRLF, and what follows the empty line behind them."""
+    """A MIME part, consisting of CRLF-terminated header lines and a body."""
 
     @property
     def head(self) -> bytes:
-        """The content fields."""
+        """The part's content headers."""
         ...
 
     def write_body(self, write: Write) -> None:
@@ -24,7 +24,7 @@ class Entity(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Leaf:
-    """A part whose encoded body is there already."""
+    """A MIME part whose body is already encoded."""
 
     head: bytes
     body: bytes
@@ -35,7 +35,7 @@ class Leaf:
 
 
 class Multipart:
-    """Parts between boundaries. No part's encoded body may have a line that starts with ``--`` and the boundary."""
+    """A multipart container. No line of a child's encoded body may start with ``--`` followed by the boundary."""
 
     __slots__ = ("_boundary", "_parts", "head")
 
@@ -46,7 +46,7 @@ class Multipart:
         self._parts = parts
 
     def write_body(self, write: Write) -> None:
-        """Write the parts, each behind the boundary, and the closing boundary."""
+        """Write each part preceded by the boundary, then the closing boundary."""
         opening = b"--%b\r\n" % self._boundary
         for part in self._parts:
             write(b"%b%b\r\n" % (opening, part.head))

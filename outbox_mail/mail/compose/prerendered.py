@@ -1,8 +1,8 @@
-"""Mails that the producer composed itself: the row holds their parts, and no template is rendered.
+"""Prerendered emails, whose MIME parts are built by the producer and stored in the row.
 
-The row's ``template`` is ``templates.names.READY_MADE``. Its parameters are ``subject``, ``content``, and
-``message_id`` where the producer gave one. ``content`` is a MIME entity in ASCII: its ``Content-…`` fields, an empty
-line, the body. A large one stands in the row's attachments instead, cut into pieces.
+The row's ``template`` is ``templates.names.PRERENDERED``. Its parameters are ``subject``, ``content`` and optionally
+``message_id``. ``content`` is an ASCII MIME entity: ``Content-…`` headers, an empty line and the body. A large entity
+is instead split into chunks, which are stored as the row's attachments.
 """
 
 from __future__ import annotations
@@ -18,32 +18,32 @@ from outbox_mail.mail.compose.mime_tree import Leaf
 from outbox_mail.mail.headers import is_message_id
 
 _FIELDS: Final = re.compile(rb"(?:Content-[A-Z-]+:[^\n]*\n(?:[ \t][^\n]*\n)*)+", re.IGNORECASE)
-_MEND: Final = "Mend the row and requeue it"
+_FIX_ROW: Final = "Fix the row and requeue it"
 
 
-def ready_made_content(parameters: object, pieces: Sequence[LoadedAttachment]) -> RenderedContent:
-    """What such a row holds, as it goes out. Nothing in it is trusted.
+def parse_prerendered_content(parameters: object, chunks: Sequence[LoadedAttachment]) -> RenderedContent:
+    """Validate and return the untrusted content of a prerendered row.
 
-    Raises ``ComposeError``, permanent: ``invalid_content``.
+    Raises a permanent ``ComposeError`` (``invalid_content``).
     """
-    given: Mapping[str, Any] = parameters if isinstance(parameters, Mapping) else {}
-    subject, content, message_id = (given.get(name) for name in ("subject", "content", "message_id"))
+    values: Mapping[str, Any] = parameters if isinstance(parameters, Mapping) else {}
+    subject, content, message_id = (values.get(name) for name in ("subject", "content", "message_id"))
     if not isinstance(subject, str):
-        raise _invalid("subject", "it is no text")
+        raise _build_error("subject", "must be a string")
     if message_id is not None and not is_message_id(message_id):
-        raise _invalid("message_id", "it is none")
-    if pieces:
-        data = b"".join([piece.data for piece in pieces])
+        raise _build_error("message_id", "must be a message id in angle brackets")
+    if chunks:
+        data = b"".join([chunk.data for chunk in chunks])
     elif isinstance(content, str):
         data = content.encode("utf-8", "replace")
     else:
-        raise _invalid("content", "it is no text")
+        raise _build_error("content", "must be a string")
     if not data.isascii() or b"\0" in data:
-        raise _invalid("content", "it has other characters than those of ASCII")
+        raise _build_error("content", "must be ASCII without NUL characters")
     data = data.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
     fields = _FIELDS.match(data)
     if fields is None or not data.startswith(b"\n", fields.end()):
-        raise _invalid("content", "it does not begin with Content-… fields alone and an empty line")
+        raise _build_error("content", "must start with only Content-… headers, followed by an empty line")
     head, body = fields[0], data[fields.end() + 1 :]
     return RenderedContent(
         subject=subject,
@@ -54,5 +54,5 @@ def ready_made_content(parameters: object, pieces: Sequence[LoadedAttachment]) -
     )
 
 
-def _invalid(name: str, problem: str) -> ComposeError:
-    return ComposeError("invalid_content", f"parameters.{name}: {problem}. {_MEND}")
+def _build_error(name: str, problem: str) -> ComposeError:
+    return ComposeError("invalid_content", f"parameters.{name}: {problem}. {_FIX_ROW}")

@@ -1,4 +1,4 @@
-"""Text and HTML as parts of a mail: line ends, characters that can't travel, the shortest safe transfer encoding."""
+"""Build text and HTML parts: normalize line endings, replace unsafe characters and choose a transfer encoding."""
 
 from __future__ import annotations
 
@@ -10,32 +10,33 @@ from outbox_mail.mail.compose.base64 import base64_size, write_base64
 from outbox_mail.mail.compose.mime_tree import Leaf
 
 _LONGEST_LINE: Final = 998
-# NUL and the other control characters but tab and line ends: clients cut the text there, or show what nobody meant.
+# Control characters other than tab and line endings. Clients truncate the text at them or display garbage.
 _CONTROLS: Final = bytes(byte for byte in range(32) if byte not in b"\t\r\n") + b"\x7f"
 _TO_SPACES: Final = bytes.maketrans(_CONTROLS, b" " * len(_CONTROLS))
 _QP_SAFE: Final = bytes(byte for byte in range(32, 127) if byte != 0x3D) + b"\t\r\n"
 
-# binascii writes 77 characters where a blank at a line's end has to be encoded.
-_ONE_TOO_LONG: Final = re.compile(rb"(?m)^([^\r\n]{74})(=20|=09)(?=\r\n)")
+# binascii emits a 77-character line when it has to encode trailing whitespace.
+_OVERLONG_LINE: Final = re.compile(rb"(?m)^([^\r\n]{74})(=20|=09)(?=\r\n)")
 _FROM_LINE: Final = re.compile(rb"(?m)^From ([^\r\n]*)")
 _LINE: Final = 76
 
 
-def text_leaf(subtype: str, text: str, boundary_stem: bytes) -> Leaf:
-    """``text`` as a part ``text/subtype`` in UTF-8 that ends with a line end, whatever it is.
+def build_text_part(subtype: str, text: str, boundary_stem: bytes) -> Leaf:
+    """Build a UTF-8 ``text/subtype`` part that always ends with a line ending.
 
-    Line ends of all three kinds become CRLF; control characters become spaces, lone surrogates question marks.
-    7bit where the text is ASCII with lines of 998 at most; else quoted-printable or base64, whichever is shorter. Not
-    7bit: a text with ``boundary_stem`` in it, or with a line that starts with ``From `` (mbox files change it).
+    CR and LF become CRLF, control characters become spaces, and lone surrogates become question marks.
+
+    ASCII text with lines of at most 998 characters is sent as 7bit, unless it contains ``boundary_stem`` or a line
+    starting with ``From `` (which mbox files alter). Otherwise the shorter of quoted-printable and base64 is used.
     """
-    # Bytes from here on: one emoji makes each copy of a text four times as large as its bytes.
+    # Work on bytes: a single emoji makes every copy of a str use four bytes per character.
     data = text.encode("utf-8", "replace").translate(_TO_SPACES)
     if b"\r" in data:
         data = data.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
     if not data.endswith(b"\n"):
         data += b"\n"
     data = data.replace(b"\n", b"\r\n")
-    if _can_go_as_it_is(data, boundary_stem):
+    if _is_7bit_safe(data, boundary_stem):
         return Leaf(_HEADS[subtype, "7bit"], data)
     unsafe = len(data.translate(None, _QP_SAFE))
     if base64_size(len(data)) < len(data) + 2 * unsafe:
@@ -43,10 +44,10 @@ def text_leaf(subtype: str, text: str, boundary_stem: bytes) -> Leaf:
         write_base64(parts.append, data)
         parts.append(b"\r\n")
         return Leaf(_HEADS[subtype, "base64"], b"".join(parts))
-    return Leaf(_HEADS[subtype, "quoted-printable"], _quoted_printable(data))
+    return Leaf(_HEADS[subtype, "quoted-printable"], _encode_quoted_printable(data))
 
 
-def _can_go_as_it_is(data: bytes, boundary_stem: bytes) -> bool:
+def _is_7bit_safe(data: bytes, boundary_stem: bytes) -> bool:
     return (
         data.isascii()
         and boundary_stem not in data
@@ -57,7 +58,7 @@ def _can_go_as_it_is(data: bytes, boundary_stem: bytes) -> bool:
 
 
 def _has_long_line(data: bytes) -> bool:
-    # From line end to line end in the longest legal steps: a list of the lines would take many times the text's memory.
+    # Scan in steps of the maximum line length. Splitting into lines would use many times the text's memory.
     longest = _LONGEST_LINE + len(b"\r\n")
     start = 0
     while len(data) - start > longest:
@@ -67,21 +68,24 @@ def _has_long_line(data: bytes) -> bool:
     return False
 
 
-def _quoted_printable(data: bytes) -> bytes:
-    """RFC 2045 §6.7, lines of 76 at most. ``data`` ends with CRLF: from the first line end binascii learns its kind."""
+def _encode_quoted_printable(data: bytes) -> bytes:
+    """Encode in lines of at most 76 characters (RFC 2045 §6.7).
+
+    ``data`` must end with CRLF, because binascii infers the line ending style from the first one it finds.
+    """
     encoded = b2a_qp(data)
     if b" \r\n" in data or b"\t\r\n" in data:
-        encoded = _ONE_TOO_LONG.sub(rb"\1=\r\n\2", encoded)
+        encoded = _OVERLONG_LINE.sub(rb"\1=\r\n\2", encoded)
     if b"From " in encoded:
-        encoded = _FROM_LINE.sub(_without_from, encoded)
+        encoded = _FROM_LINE.sub(_escape_from_line, encoded)
     return encoded
 
 
-def _without_from(found: re.Match[bytes]) -> bytes:
+def _escape_from_line(found: re.Match[bytes]) -> bytes:
     rest = found[1]
     if len(b"=46rom ") + len(rest) <= _LINE:
         return b"=46rom " + rest
-    return b"=46rom =\r\n" + _FROM_LINE.sub(_without_from, rest)
+    return b"=46rom =\r\n" + _FROM_LINE.sub(_escape_from_line, rest)
 
 
 _HEADS: Final = {

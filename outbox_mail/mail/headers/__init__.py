@@ -1,5 +1,11 @@
-"""Header fields: which ones a producer may add, and how text of any script stands in them."""
+"""Validate custom email headers and encode non-ASCII header text."""
 
-from outbox_mail.mail.headers.fields import HeaderError, checked, checked_headers, goes_as_it_is, is_message_id
+from outbox_mail.mail.headers.fields import (
+    HeaderError,
+    can_send_unencoded,
+    is_message_id,
+    normalize_headers,
+    validate_headers,
+)
 
-__all__ = ["HeaderError", "checked", "checked_headers", "goes_as_it_is", "is_message_id"]
+__all__ = ["HeaderError", "can_send_unencoded", "is_message_id", "normalize_headers", "validate_headers"]

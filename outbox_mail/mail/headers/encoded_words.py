@@ -1,4 +1,4 @@
-"""RFC 2047: text of any script in the ASCII of a header field, and the folding of fields (RFC 5322 §2.2.3)."""
+"""RFC 2047 encoding of non-ASCII header text, and header folding (RFC 5322 §2.2.3)."""
 
 from __future__ import annotations
 
@@ -9,120 +9,122 @@ from binascii import b2a_base64
 from collections.abc import Iterable
 from typing import Final
 
-LINE: Final = 76
-"""Where lines of the head are folded when they can be, without their CRLF: RFC 5322 says 78, RFC 2047 §2 says 76."""
-_WORD: Final = 75
-_FRAME: Final = len("=?utf-8?q??=")
+MAX_LINE_LENGTH: Final = 76
+"""The target length of a folded header line, excluding CRLF. RFC 5322 allows 78, but RFC 2047 §2 only 76."""
+_MAX_WORD_LENGTH: Final = 75
+_WORD_OVERHEAD: Final = len("=?utf-8?q??=")
 _LONGEST_CHARACTER: Final = 4 * len("=F0")
 
 ENCODED_WORD: Final = re.compile(r"=\?([^?]*)\?[qQbB]\?.*?\?=")
-"""What some reader takes for one, whether it is well made or not."""
+"""Matches anything an email client might treat as an encoded word, even if malformed."""
 
-_NO_CHARSETS: Final = frozenset({"idna", "punycode", "raw-unicode-escape", "undefined", "unicode-escape"})
-"""Python decodes from these as well, one of them with warnings; no mail is written in them."""
+_NON_CHARSET_CODECS: Final = frozenset({"idna", "punycode", "raw-unicode-escape", "undefined", "unicode-escape"})
+"""Python codecs that are not email charsets. One of them also emits warnings when decoding."""
 
-# RFC 2047 §5 (3): what may stand as it is within a phrase may do so everywhere.
+# Characters allowed unescaped in a phrase (RFC 2047 §5 (3)) are safe in every context.
 _SAFE: Final = (string.ascii_letters + string.digits + "!*+-/ ").encode()
 _Q: Final = ["_" if byte == 0x20 else chr(byte) if byte in _SAFE else f"={byte:02X}" for byte in range(256)]
 
 
-def encoded_words(text: str, column: int) -> list[str]:
-    """``text`` as encoded words of UTF-8, each of 75 characters at most, to be parted by one space or folded.
+def encode_words(text: str, column: int) -> list[str]:
+    """Encode ``text`` as UTF-8 encoded words of at most 75 characters, to be joined by a space or a fold.
 
-    The first fits into a line that has ``column`` characters already, if one character does. No character is
-    split between two words. Base64 or Q, whichever is shorter; of words in Base64 the last alone is padded.
+    The first word is sized to start at ``column``, provided one character fits there. Characters are never split across
+    words. The shorter of Base64 and Q encoding is used, and only the last Base64 word is padded.
     """
     data = text.encode()
-    room = LINE - column
-    room = _WORD if room < _FRAME + _LONGEST_CHARACTER else min(room, _WORD)
+    room = MAX_LINE_LENGTH - column
+    room = _MAX_WORD_LENGTH if room < _WORD_OVERHEAD + _LONGEST_CHARACTER else min(room, _MAX_WORD_LENGTH)
     q_length = 3 * len(data) - 2 * (len(data) - len(data.translate(None, _SAFE)))
     if (len(data) + 2) // 3 * 4 < q_length:
-        return _base64_words(data, room)
-    if q_length + _FRAME <= room:
+        return _encode_base64_words(data, room)
+    if q_length + _WORD_OVERHEAD <= room:
         return [f"=?utf-8?q?{''.join([_Q[byte] for byte in data])}?="]
-    return _q_words(text, room)
+    return _encode_q_words(text, room)
 
 
-def _base64_words(data: bytes, room: int) -> list[str]:
+def _encode_base64_words(data: bytes, room: int) -> list[str]:
     words = []
     start = 0
     while start < len(data):
-        end = start + (room - _FRAME) // 4 * 3
+        end = start + (room - _WORD_OVERHEAD) // 4 * 3
         if end < len(data):
-            # In steps of three: readers that join the words before they decode them stop at the first padding, and drop
-            # the rest (https://github.com/jstedfast/gmime/issues/133, https://github.com/postalsys/postal-mime/issues/68).
-            while _continues(data[end]):
+            # Step by three bytes to avoid padding. Clients that join words before decoding drop everything after the
+            # first padding (https://github.com/jstedfast/gmime/issues/133,
+            # https://github.com/postalsys/postal-mime/issues/68).
+            while _is_continuation_byte(data[end]):
                 end -= 3
         if end > start:
             words.append(f"=?utf-8?b?{b2a_base64(data[start:end], newline=False).decode()}?=")
         else:
-            # "a漢字漢字…" has no such place. Without its first character it has one, and Q needs no padding.
+            # "a漢字漢字…" has no aligned boundary. Q-encode the first character (no padding)
+            # to realign the rest.
             end = start + 1
-            while _continues(data[end]):
+            while _is_continuation_byte(data[end]):
                 end += 1
-            words += _q_words(data[start:end].decode(), room)
+            words += _encode_q_words(data[start:end].decode(), room)
         start = end
-        room = _WORD
+        room = _MAX_WORD_LENGTH
     return words
 
 
-def _continues(byte: int) -> bool:
-    """Whether it is of the form 10xxxxxx: UTF-8's for all bytes of a character but the first."""
+def _is_continuation_byte(byte: int) -> bool:
+    """Return whether this is a UTF-8 continuation byte (10xxxxxx)."""
     return byte & 0xC0 == 0x80
 
 
-def _q_words(text: str, room: int) -> list[str]:
+def _encode_q_words(text: str, room: int) -> list[str]:
     words = []
     pieces: list[str] = []
-    left = room - _FRAME
+    left = room - _WORD_OVERHEAD
     for character in text:
         piece = _Q[ord(character)] if character < "\x80" else "".join([_Q[byte] for byte in character.encode()])
         if len(piece) > left:
             words.append(f"=?utf-8?q?{''.join(pieces)}?=")
             pieces = []
-            left = _WORD - _FRAME
+            left = _MAX_WORD_LENGTH - _WORD_OVERHEAD
         pieces.append(piece)
         left -= len(piece)
     words.append(f"=?utf-8?q?{''.join(pieces)}?=")
     return words
 
 
-def decoded_words(text: str) -> str:
-    """``text`` with its encoded words decoded, as ``email.header`` does.
+def decode_words(text: str) -> str:
+    """Decode the encoded words in ``text``, as ``email.header`` does.
 
-    What comes out may hold anything, line breaks too. Raises ``ValueError`` for a word that is broken, or whose charset
-    is unknown.
+    The result may contain any character, including line breaks. Raises ``ValueError`` for a malformed word or an
+    unknown charset.
     """
-    # Both are loaded only when somebody writes encoded words, which is hardly ever.
+    # Imported lazily because input rarely contains encoded words.
     from email.errors import MessageError  # noqa: PLC0415
     from email.header import decode_header, make_header  # noqa: PLC0415
 
     if not all(_is_charset(word[1]) for word in ENCODED_WORD.finditer(text)):
-        raise ValueError("an encoded word of an unknown charset")
+        raise ValueError("an encoded word uses an unknown charset")
     try:
         return str(make_header(decode_header(text)))
     except (MessageError, LookupError, ValueError):
-        raise ValueError("a broken encoded word") from None
+        raise ValueError("an encoded word is malformed") from None
 
 
 def _is_charset(name: str) -> bool:
     try:
-        return codecs.lookup(name).name not in _NO_CHARSETS
+        return codecs.lookup(name).name not in _NON_CHARSET_CODECS
     except (LookupError, ValueError):
         return False
 
 
-def folded(name: str, tokens: Iterable[str]) -> str:
-    """The field ``name: token token …`` with CRLF at its end, folded between tokens where a line would pass 76.
+def fold_header(name: str, tokens: Iterable[str]) -> str:
+    """Format ``name: token token …`` with a trailing CRLF, folding between tokens at 76 characters.
 
-    Tokens are never broken, and the first stays in the line of the name: software that should know better has taken a
-    name without a value for an empty field.
+    Tokens are never split. The first stays on the same line as the name, because some software otherwise treats the
+    header as empty.
     """
     lines = []
     line = f"{name}:"
     empty = True
     for token in tokens:
-        if len(line) + len(token) >= LINE and not empty:
+        if len(line) + len(token) >= MAX_LINE_LENGTH and not empty:
             lines.append(line)
             line = ""
         line = f"{line} {token}"

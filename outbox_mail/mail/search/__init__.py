@@ -1,4 +1,4 @@
-"""Finds mail among millions: by addresses, parts of them, domains and templates.
+"""Search millions of emails by address, partial address, domain or template.
 
-``terms.py`` says what a message is found by, ``indexer.py`` adds it to ``email_search``.
+``terms.py`` defines a message's search terms, and ``indexer.py`` stores them in ``email_search``.
 """

@@ -1,4 +1,4 @@
-"""Fills ``email_search``: the newest messages within a minute, and whatever else it lacks within an hour."""
+"""Maintain ``email_search``. New messages are indexed within a minute, and any that were missed within an hour."""
 
 from __future__ import annotations
 
@@ -11,25 +11,25 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.search.terms import WORDS
-from outbox_mail.outbox.db.timeouts import BY_INDEX, set_for_transaction
+from outbox_mail.mail.search.terms import TERMS_SQL
+from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_for_transaction
 from outbox_mail.outbox.retention import sleep
 
-NEWEST: Final = 20_000
-"""As many mails are found though they are not in yet."""
+UNINDEXED_SEARCH_LIMIT: Final = 20_000
+"""The number of recent emails that a search can find before they are indexed."""
 MAX_SECONDS: Final = 45.0
 BATCH_SIZE: Final = 10_000
-_PASS_SECONDS: Final = 3600.0
-"""From the end of one pass through all messages to the beginning of the next."""
+_FULL_SCAN_INTERVAL_SECONDS: Final = 3600.0
+"""The interval between the end of one full scan and the start of the next."""
 LATE_SECONDS: Final = 300.0
-"""A row is as old as its transaction. What commits later than this is found by the next pass."""
+"""The allowance for late commits, since a row is dated by its transaction's start. Full scans find later ones."""
 _PAUSE_SHARE: Final = 0.2
 _FIRST_ID: Final = UUID(int=0)
 _LAST_ID: Final = UUID(int=2**128 - 1)
 
 _MISSING: Final = "NOT EXISTS (SELECT FROM email_search s WHERE s.message_id = m.id)"
 _ADD: Final = f"""INSERT INTO email_search (message_id, created_at, sent_at, words)
-    SELECT m.id, m.created_at, m.sent_at, {WORDS} FROM %s m WHERE %s AND {_MISSING} ON CONFLICT DO NOTHING"""
+    SELECT m.id, m.created_at, m.sent_at, {TERMS_SQL} FROM %s m WHERE %s AND {_MISSING} ON CONFLICT DO NOTHING"""
 
 _NEWEST: Final = f"""
     SELECT created_at, id FROM {MAIL.table} WHERE (created_at, id) > (%(at)s, %(id)s)
@@ -48,54 +48,55 @@ _LAST_ID_OF_BATCH: Final = f"SELECT id FROM ({_NEXT_IDS}) next ORDER BY id LIMIT
 _ADD_BATCH: Final = tuple(
     _ADD % (table, "m.id > %(after)s AND m.id <= %(last)s") for table in (MAIL.table, MAIL.archive)
 )
-_GONE: Final = f"""NOT EXISTS (SELECT FROM {MAIL.table} m WHERE m.id = s.message_id)
+_IS_DELETED: Final = f"""NOT EXISTS (SELECT FROM {MAIL.table} m WHERE m.id = s.message_id)
         AND NOT EXISTS (SELECT FROM {MAIL.archive} m WHERE m.id = s.message_id)"""
 _REMOVE_BATCH: Final = f"""
-    DELETE FROM email_search s WHERE s.message_id > %(after)s AND s.message_id <= %(last)s AND {_GONE}"""
+    DELETE FROM email_search s WHERE s.message_id > %(after)s AND s.message_id <= %(last)s AND {_IS_DELETED}"""
 
 
-def fill(
+def update_index(
     connection: Connection[Any],
     *,
     batch_size: int = BATCH_SIZE,
     max_seconds: float = MAX_SECONDS,
     wait: Callable[[float], bool] = sleep,
 ) -> None:
-    """Add the newest messages. Then go on with a pass through all of them, if the last one ended an hour ago.
+    """Index new messages, then start or resume a full scan if the last one ended at least an hour ago.
 
-    A pass adds what is missing: rows that committed late, and those of before an upgrade. It removes the words of
-    messages that retention or a person has deleted. What ``max_seconds`` leave undone is done by the next call. Two
-    at once don't disturb each other. Between batches there is a pause, by ``wait``, whose True ends it.
+    A full scan adds rows that committed late or predate an upgrade, and removes entries for deleted messages. Work left
+    after ``max_seconds`` resumes on the next call. Concurrent calls are safe. ``wait`` pauses between batches, and
+    stops the run by returning True.
     """
     connection.execute("INSERT INTO email_search_progress DEFAULT VALUES ON CONFLICT DO NOTHING")
-    give_up_at = time.monotonic() + max_seconds
-    for steps in (_newest(connection, batch_size), _pass(connection, batch_size)):
-        began_at = time.monotonic()
+    deadline = time.monotonic() + max_seconds
+    for steps in (_index_new_messages(connection, batch_size), _run_full_scan(connection, batch_size)):
+        started_at = time.monotonic()
         for _ in steps:
             now = time.monotonic()
-            if now > give_up_at or wait(_PAUSE_SHARE * (now - began_at)):
+            if now > deadline or wait(_PAUSE_SHARE * (now - started_at)):
                 return
-            began_at = time.monotonic()
+            started_at = time.monotonic()
 
 
-def forget(connection: Connection[Any], ids: Sequence[UUID]) -> None:
-    """Remove the words of these messages where neither the table nor the archive has them any more.
+def remove_from_index(connection: Connection[Any], ids: Sequence[UUID]) -> None:
+    """Remove the index entries of those ``ids`` that are in neither the messages table nor the archive.
 
-    Waits for the batch that upkeep may be adding: it might have read them before they were deleted.
+    Waits for any indexing batch in progress, which may have read the messages before they were deleted.
     """
     with connection.transaction():
         connection.execute("SELECT FROM email_search_progress FOR UPDATE")
-        connection.execute(f"DELETE FROM email_search s WHERE s.message_id = ANY (%s) AND {_GONE}", [list(ids)])
+        connection.execute(f"DELETE FROM email_search s WHERE s.message_id = ANY (%s) AND {_IS_DELETED}", [list(ids)])
 
 
-def _newest(connection: Connection[Any], batch_size: int) -> Iterator[None]:
+def _index_new_messages(connection: Connection[Any], batch_size: int) -> Iterator[None]:
     at, id_, more = None, _FIRST_ID, True
     while more:
         with connection.transaction():
-            set_for_transaction(connection, BY_INDEX)
+            set_for_transaction(connection, INDEX_SCAN_SETTINGS)
             progress = connection.execute(
                 f"""SELECT coalesce(newest_until, (
-                            SELECT created_at FROM {MAIL.table} ORDER BY created_at DESC LIMIT 1 OFFSET {NEWEST}
+                            SELECT created_at FROM {MAIL.table} ORDER BY created_at DESC
+                            LIMIT 1 OFFSET {UNINDEXED_SEARCH_LIMIT}
                         ), now()) - make_interval(secs => %s), now()
                     FROM email_search_progress FOR UPDATE SKIP LOCKED""",
                 [LATE_SECONDS],
@@ -108,34 +109,34 @@ def _newest(connection: Connection[Any], batch_size: int) -> Iterator[None]:
             more = last is not None
             at, id_ = last or (datetime.max.replace(tzinfo=UTC), _LAST_ID)
             connection.execute(_ADD_NEWEST, after | {"last_at": at, "last_id": id_})
-            # By SQL, rows may have been written that were made in the future.
+            # Rows inserted with raw SQL may have a created_at in the future.
             connection.execute("UPDATE email_search_progress SET newest_until = %s", [min(at, now)])
         yield
 
 
-def _pass(connection: Connection[Any], batch_size: int) -> Iterator[None]:
+def _run_full_scan(connection: Connection[Any], batch_size: int) -> Iterator[None]:
     after = _FIRST_ID
     while after != _LAST_ID:
         with connection.transaction():
             progress = connection.execute(
                 """SELECT passed_id, coalesce(complete_at < now() - make_interval(secs => %s), true)
                     FROM email_search_progress FOR UPDATE SKIP LOCKED""",
-                [_PASS_SECONDS],
+                [_FULL_SCAN_INTERVAL_SECONDS],
             ).fetchone()
             if progress is None or (progress[0] is None and not progress[1]):
                 return
-            after = _batch(connection, progress[0] or _FIRST_ID, batch_size)
+            after = _sync_batch(connection, progress[0] or _FIRST_ID, batch_size)
             connection.execute("UPDATE email_search_progress SET passed_id = %s", [after])
             if after == _LAST_ID:
                 connection.execute("UPDATE email_search_progress SET passed_id = NULL, complete_at = now()")
         yield
 
 
-def _batch(connection: Connection[Any], after: UUID, batch_size: int) -> UUID:
-    """Put the words of the next messages in order, by id; returns up to which one."""
-    set_for_transaction(connection, BY_INDEX)
+def _sync_batch(connection: Connection[Any], after: UUID, batch_size: int) -> UUID:
+    """Synchronize the index for the next batch of ids and return the last id covered."""
+    set_for_transaction(connection, INDEX_SCAN_SETTINGS)
     found = connection.execute(_LAST_ID_OF_BATCH, {"after": after, "limit": batch_size}).fetchone()
-    given = {"after": after, "last": found[0] if found else _LAST_ID}
+    bounds = {"after": after, "last": found[0] if found else _LAST_ID}
     for sql in (*_ADD_BATCH, _REMOVE_BATCH):
-        connection.execute(sql, given)
-    return given["last"]
+        connection.execute(sql, bounds)
+    return bounds["last"]

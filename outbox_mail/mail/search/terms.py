@@ -1,4 +1,4 @@
-"""What a message is found by: its addresses, the words in them and in the names beside them, domains, its template."""
+"""A message's search terms: addresses, the words in addresses and display names, domains, and the template."""
 
 from __future__ import annotations
 
@@ -10,74 +10,75 @@ from typing import Final
 from outbox_mail.constants import MAX_RECIPIENTS
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
 
-ADDRESS: Final = r"""btrim(coalesce(substring(t FROM '<("[^"]*"@[^<>]*|[^<"]*)>[ \t]*$'), t), E' \t')"""
-"""SQL: the address of the mailbox ``t``, as it was written."""
+ADDRESS_SQL: Final = r"""btrim(coalesce(substring(t FROM '<("[^"]*"@[^<>]*|[^<"]*)>[ \t]*$'), t), E' \t')"""
+"""SQL that extracts the address from the mailbox ``t``, without normalizing it."""
 
-_MOST_CHARS: Final = 600
-"""Of one word: an index holds no longer ones."""
+_MAX_TERM_CHARS: Final = 600
+"""The maximum length of a term, limited by the size of an index entry."""
 
-_MOST_BYTES: Final = 250_000
-"""Of all recipients. Beyond that, only some are known, and of each its end, which has the address: a ``tsvector`` holds
-1 MB, and one row that has more would end the search for all."""
+_MAX_BYTES: Final = 250_000
+"""The size limit for a message's recipients. Above it, only some are indexed, each by the end that holds its address. A
+``tsvector`` is limited to 1 MB, and one oversized row would break search for all messages.
+"""
 
-# The C locale first: in the database's own, which may be Turkish, the small letter of I may be no i. But the C locale
-# knows no letters outside ASCII.
-WORDS: Final = rf"""array_to_tsvector(array_remove(ARRAY(
+# Lowercase in the C locale first, because a Turkish database locale would not map I to i. The default locale then
+# handles the non-ASCII letters.
+TERMS_SQL: Final = rf"""array_to_tsvector(array_remove(ARRAY(
     SELECT left(unnest(
         regexp_split_to_array(lower(before COLLATE "default") COLLATE "C", '[\x01-/:-@[-`{{-\x7f]+')
         || ARRAY[address, lower(address COLLATE "default") COLLATE "C", '@' || split_part(address, '@', -1)]
-    ), {_MOST_CHARS})
-    FROM (SELECT split_part(lower(t COLLATE "C"), '@', 1) AS before, lower({ADDRESS} COLLATE "C") AS address
+    ), {_MAX_TERM_CHARS})
+    FROM (SELECT split_part(lower(t COLLATE "C"), '@', 1) AS before, lower({ADDRESS_SQL} COLLATE "C") AS address
         FROM (SELECT m."to" || m.cc || m.bcc AS everybody OFFSET 0) r, unnest(everybody[
-            1:CASE WHEN octet_length(everybody::text) > {_MOST_BYTES} THEN 50 ELSE {MAX_RECIPIENTS} END]) whole,
+            1:CASE WHEN octet_length(everybody::text) > {_MAX_BYTES} THEN 50 ELSE {MAX_RECIPIENTS} END]) whole,
             right(whole, 2000) t WHERE t IS NOT NULL OFFSET 0) mailbox) || ('/' || m.template), ''))"""
-"""SQL: the words of the message in row ``m``."""
+"""SQL that computes the search terms of the message row ``m``."""
 
 _SPLIT: Final = re.compile(r"[\x00-/:-@\[-`{-\x7f]+")
 _PART: Final = re.compile(r"\w[\w.+\-', ]*@?")
 _DOMAIN: Final = re.compile(r"@[\w.\-]+")
 
 
-def spellings(recipient: str) -> list[str]:
-    """The forms in which rows may hold this address, which are all one to a mail server."""
+def list_address_variants(recipient: str) -> list[str]:
+    """Return the equivalent forms in which rows may store this address."""
     found = {recipient.strip()}
     with suppress(MailboxError):
         mailbox = parse_mailbox(recipient)
         found |= {f"{mailbox.local_part}@{domain}" for domain in (mailbox.domain, mailbox.ascii_domain)}
-    # As bytes letters outside ASCII stay as they are, as they do in the C locale.
-    return sorted({small for text in found for small in (text.lower(), text.encode().lower().decode())})
+    # bytes.lower() leaves non-ASCII letters unchanged, like the C locale.
+    return sorted({lowercase for text in found for lowercase in (text.lower(), text.encode().lower().decode())})
 
 
 def is_address(recipient: str) -> bool:
-    """Whether it is meant as a whole address, and not as a domain (``@example.com``) or a part (``ada``)."""
+    """Return whether this is a full address, rather than a domain (``@example.com``) or a fragment (``ada``)."""
     text = recipient.strip()
     return _PART.fullmatch(text) is None and _DOMAIN.fullmatch(text) is None
 
 
-def query(recipients: Sequence[str], template: str | None = None) -> str:
-    """What ``words`` must match, as PostgreSQL's ``tsquery``: any of the recipients, and the template."""
-    wanted = [_quoted(f"/{template}")] if template is not None else []
+def build_tsquery(recipients: Sequence[str], template: str | None = None) -> str:
+    """Build a ``tsquery`` for the ``words`` column that matches the template and any of the recipients."""
+    clauses = [_quote(f"/{template}")] if template is not None else []
     if recipients:
-        wanted.append(f"({' | '.join(map(_of_recipient, recipients))})")
-    return " & ".join(wanted)
+        clauses.append(f"({' | '.join(map(_build_recipient_query, recipients))})")
+    return " & ".join(clauses)
 
 
-def _of_recipient(recipient: str) -> str:
+def _build_recipient_query(recipient: str) -> str:
     text = recipient.strip().lower()
     if is_address(recipient):
-        return _any(spellings(recipient))
+        return _join_alternatives(list_address_variants(recipient))
     if text.startswith("@"):
-        # A domain in letters of its own, and as DNS has it.
-        return _any(sorted({f"@{form.rpartition('@')[2]}" for form in spellings(f"x{text}")}))
-    words = [f"{_quoted(word)}:*" for word in _SPLIT.split(text) if word]
-    # Or it is how a domain begins.
-    return f"({' & '.join(words)} | {_quoted('@' + text)}:*)" if words else _quoted(text)
+        # Match both the Unicode and punycode forms of the domain.
+        return _join_alternatives(sorted({f"@{form.rpartition('@')[2]}" for form in list_address_variants(f"x{text}")}))
+    words = [f"{_quote(word)}:*" for word in _SPLIT.split(text) if word]
+    # The fragment may also be the start of a domain.
+    return f"({' & '.join(words)} | {_quote('@' + text)}:*)" if words else _quote(text)
 
 
-def _any(words: list[str]) -> str:
-    return f"({' | '.join(map(_quoted, words))})"
+def _join_alternatives(words: list[str]) -> str:
+    return f"({' | '.join(map(_quote, words))})"
 
 
-def _quoted(word: str) -> str:
-    doubled = word[:_MOST_CHARS].replace("\\", "\\\\").replace("'", "''")
-    return f"'{doubled}'"
+def _quote(word: str) -> str:
+    escaped = word[:_MAX_TERM_CHARS].replace("\\", "\\\\").replace("'", "''")
+    return f"'{escaped}'"

@@ -1,1 +1,1 @@
-"""Parameters that a template or a producer calls sensitive: encrypted while they wait, gone when they end."""
+"""Sensitive parameters, which are encrypted while a message is queued and removed once it is finished."""

@@ -1,6 +1,6 @@
-"""The keys that encrypt sensitive parameters: AES-256 in GCM, each value bound to its row and its name.
+"""Encryption keys for sensitive parameters. AES-256-GCM binds each value to its row and parameter name.
 
-Producers and workers read the same setting. Nothing of a key is in an error, a log or a ``repr``.
+Producers and workers read the same setting. Key material never appears in errors, logs or a ``repr``.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 from uuid import UUID
 
-from outbox_mail.config.secret_files import SUFFIX, secret_of
+from outbox_mail.config.secret_files import SUFFIX, read_secret
 from outbox_mail.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -24,95 +24,99 @@ SETTING: Final = "OUTBOX_MAIL_PARAMETER_KEYS"
 _KEY_BYTES: Final = 32
 _NONCE_BYTES: Final = 12
 _ID: Final = re.compile(r"[A-Za-z0-9._-]{1,40}")
-_FORM: Final = "Write id:key, where key is what openssl rand -base64 32 prints"
+_FORMAT_ADVICE: Final = "Use id:key, and generate the key with openssl rand -base64 32"
 
 
 class UnknownKeyError(LookupError):
-    """The value was encrypted by a key that is not here; the text is the key's id."""
+    """The value was encrypted with a key that is not configured. The message is the key id."""
 
 
 class Keys:
-    """The first one encrypts; each decrypts what it encrypted. One instance serves all threads."""
+    """A thread-safe key ring. The first key encrypts, and each key decrypts its own values."""
 
     def __init__(self, keys: dict[str, bytes]) -> None:
-        """``keys`` by their ids. Raises ``ConfigurationError`` where ``cryptography`` is missing."""
-        self._ciphers: Final[dict[str, AESGCM]] = {id_: _cipher(key) for id_, key in keys.items()}
+        """Set up ciphers for ``keys``, a mapping by id. Raise ``ConfigurationError`` without ``cryptography``."""
+        self._ciphers: Final[dict[str, AESGCM]] = {id_: _create_cipher(key) for id_, key in keys.items()}
         self.ids: Final = tuple(keys)
 
     def encrypt(self, row_id: UUID | str, name: str, text: str) -> str:
-        """``text`` as the row ``row_id`` may keep it under ``name``: the key's id, a colon, base64."""
+        """Encrypt ``text`` for parameter ``name`` of row ``row_id``, and return ``<key id>:<base64>``."""
         id_ = self.ids[0]
         nonce = secrets.token_bytes(_NONCE_BYTES)
-        sealed = nonce + self._ciphers[id_].encrypt(nonce, text.encode(), _place(row_id, name))
-        return f"{id_}:{b64encode(sealed).decode()}"
+        ciphertext = nonce + self._ciphers[id_].encrypt(nonce, text.encode(), _build_associated_data(row_id, name))
+        return f"{id_}:{b64encode(ciphertext).decode()}"
 
-    def decrypt(self, row_id: UUID | str, name: str, sealed: str) -> str:
-        """What ``encrypt`` was given.
+    def decrypt(self, row_id: UUID | str, name: str, ciphertext: str) -> str:
+        """Decrypt a value produced by ``encrypt``.
 
-        Raises ``UnknownKeyError``, and ``ValueError`` when it was changed or stands in another place.
+        Raises ``UnknownKeyError``, or ``ValueError`` if the value was modified or belongs to another row or parameter.
         """
-        id_, colon, encoded = sealed.partition(":")
+        id_, colon, encoded = ciphertext.partition(":")
         if not colon:
-            raise ValueError("it was never encrypted")
+            raise ValueError("the value was never encrypted")
         if id_ not in self._ciphers:
             raise UnknownKeyError(id_[:40])
         from cryptography.exceptions import InvalidTag  # noqa: PLC0415 - few producers need it
 
         data = b64decode(encoded, validate=True)
         try:
-            return self._ciphers[id_].decrypt(data[:_NONCE_BYTES], data[_NONCE_BYTES:], _place(row_id, name)).decode()
+            return (
+                self._ciphers[id_]
+                .decrypt(data[:_NONCE_BYTES], data[_NONCE_BYTES:], _build_associated_data(row_id, name))
+                .decode()
+            )
         except InvalidTag:
-            raise ValueError("it was changed, or belongs to another message") from None
+            raise ValueError("the value was changed, or belongs to another message") from None
 
 
 NO_KEYS: Final = Keys({})
 
 
-def _cipher(key: bytes) -> AESGCM:
+def _create_cipher(key: bytes) -> AESGCM:
     try:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415 - few producers need it
     except ImportError:
         raise ConfigurationError(
-            f"{SETTING}: encryption needs another package. Install outbox-mail[encryption]"
+            f"{SETTING}: encryption requires the cryptography package. Install outbox-mail[encryption]"
         ) from None
     return AESGCM(key)
 
 
-def _place(row_id: UUID | str, name: str) -> bytes:
+def _build_associated_data(row_id: UUID | str, name: str) -> bytes:
     return f"{row_id}/{name}".encode()
 
 
-def keys_of(text: str) -> Keys | None:
-    """The keys that the setting names, ``id:key`` with commas or line ends between them; None: it names none.
+def parse_keys(text: str) -> Keys | None:
+    """Parse ``id:key`` entries separated by commas or newlines. Return None if there are none.
 
-    Raises ``ConfigurationError`` that names the entry by its place or id.
+    Raises ``ConfigurationError`` identifying the invalid entry by position or id.
     """
     keys: dict[str, bytes] = {}
     for number, entry in enumerate(text.replace(",", " ").split(), start=1):
         id_, _, encoded = entry.partition(":")
         if not _ID.fullmatch(id_) or not encoded:
-            raise ConfigurationError(f"{SETTING}: entry {number} has not the form id:key. {_FORM}")
+            raise ConfigurationError(f"{SETTING}: entry {number} is malformed. {_FORMAT_ADVICE}")
         if id_ in keys:
-            raise ConfigurationError(f"{SETTING}: {id_} is there twice. Give each key an id of its own")
-        keys[id_] = _decoded(id_, encoded)
+            raise ConfigurationError(f"{SETTING}: {id_} is listed twice. Give each key a unique id")
+        keys[id_] = _decode_key(id_, encoded)
     return Keys(keys) if keys else None
 
 
-def keys_of_producer() -> Keys | None:
-    """Those of this process's environment, where a producer has no other settings. Raises as ``keys_of``."""
-    return _of_environment(os.environ.get(SETTING, ""), os.environ.get(SETTING + SUFFIX, ""))
+def load_producer_keys() -> Keys | None:
+    """Load the keys from the environment, since producers have no settings object. Raises like ``parse_keys``."""
+    return _load_cached_keys(os.environ.get(SETTING, ""), os.environ.get(SETTING + SUFFIX, ""))
 
 
 @lru_cache(maxsize=8)
-def _of_environment(value: str, file: str) -> Keys | None:
-    return keys_of(secret_of({SETTING: value, SETTING + SUFFIX: file}, SETTING))
+def _load_cached_keys(value: str, file: str) -> Keys | None:
+    return parse_keys(read_secret({SETTING: value, SETTING + SUFFIX: file}, SETTING))
 
 
-def _decoded(id_: str, encoded: str) -> bytes:
+def _decode_key(id_: str, encoded: str) -> bytes:
     try:
         key = b64decode(encoded, validate=True)
     except ValueError:
         key = b""
     if len(key) != _KEY_BYTES:
-        raise ConfigurationError(f"{SETTING}: {id_} is no key of {_KEY_BYTES} bytes in base64. {_FORM}")
+        raise ConfigurationError(f"{SETTING}: {id_} must be {_KEY_BYTES} bytes in base64. {_FORMAT_ADVICE}")
     return key

@@ -1,7 +1,7 @@
-"""Sensitive parameters as a row has them.
+"""The storage format of sensitive parameters.
 
-While its message may still be sent, ``parameters`` has under ``$secrets`` what is encrypted, by name. When they have
-left, each has a stand-in in its own place, and ``$secrets`` names it with null.
+While a message can still be sent, ``parameters["$secrets"]`` maps their names to ciphertexts. After removal, each
+parameter holds a placeholder and its entry in ``$secrets`` is null.
 """
 
 from __future__ import annotations
@@ -13,58 +13,60 @@ from uuid import UUID
 
 from outbox_mail.errors import DeliveryError, ErrorClass
 from outbox_mail.mail.secrets.keys import NO_KEYS, SETTING, Keys, UnknownKeyError
-from outbox_mail.outbox.write.text_encoding import json_text
+from outbox_mail.outbox.write.text_encoding import encode_json
 
 SECRETS: Final = "$secrets"
 """No template can use a parameter of this name."""
 _NONE: Final[frozenset[str]] = frozenset()
 
 
-def encrypted(row_id: UUID | str, parameters: Mapping[str, Any], names: Iterable[str], keys: Keys) -> dict[str, Any]:
-    """``parameters`` of that row, where the values of ``names`` can be read with the keys alone."""
-    hidden = {name: keys.encrypt(row_id, name, json_text(parameters[name])) for name in names}
-    return {name: value for name, value in parameters.items() if name not in hidden} | {SECRETS: hidden}
+def encrypt_parameters(
+    row_id: UUID | str, parameters: Mapping[str, Any], names: Iterable[str], keys: Keys
+) -> dict[str, Any]:
+    """Return the row's ``parameters`` with the values of ``names`` encrypted."""
+    ciphertexts = {name: keys.encrypt(row_id, name, encode_json(parameters[name])) for name in names}
+    return {name: value for name, value in parameters.items() if name not in ciphertexts} | {SECRETS: ciphertexts}
 
 
-def decrypted(row_id: UUID | str, parameters: Mapping[str, Any], keys: Keys | None) -> dict[str, Any]:
-    """All parameters of that row by name, as they were given.
+def decrypt_parameters(row_id: UUID | str, parameters: Mapping[str, Any], keys: Keys | None) -> dict[str, Any]:
+    """Return the row's original parameters, decrypting the sensitive ones.
 
-    Raises ``DeliveryError`` that names the parameter: permanent when it has left the row, or can't be what was written;
-    the operator's fault when its key is not here.
+    Raises ``DeliveryError`` naming the parameter. The error is permanent if the value was removed or tampered with, and
+    an operator error if its key is not configured.
     """
-    given = parameters[SECRETS]
-    found = {name: value for name, value in parameters.items() if name != SECRETS}
-    for name, sealed in given.items() if isinstance(given, dict) else ():
-        if sealed is None:
+    stored = parameters[SECRETS]
+    result = {name: value for name, value in parameters.items() if name != SECRETS}
+    for name, ciphertext in stored.items() if isinstance(stored, dict) else ():
+        if ciphertext is None:
             raise DeliveryError(
                 "parameter_gone",
-                f"parameters.{name}: it is secret, and left the row some time after that had ended. Ask for a new mail",
+                f"parameters.{name}: this secret was removed after the message finished. Enqueue a new email",
             )
         try:
-            found[name] = json.loads((keys or NO_KEYS).decrypt(row_id, name, str(sealed)))
+            result[name] = json.loads((keys or NO_KEYS).decrypt(row_id, name, str(ciphertext)))
         except UnknownKeyError as error:
             raise DeliveryError(
                 "parameter_key_missing",
-                f"parameters.{name}: it was encrypted by the key {error}, which this worker lacks. Add it to {SETTING}",
+                f"parameters.{name}: this worker does not have the encryption key {error}. Add it to {SETTING}",
                 error_class=ErrorClass.OPERATOR,
             ) from None
         except ValueError:
             raise DeliveryError(
                 "parameter_invalid",
-                f"parameters.{name}: it can't be decrypted: it was changed, or belongs to another message. "
-                "Ask for a new mail",
+                f"parameters.{name}: the value can't be decrypted because it was changed or belongs to another "
+                "message. Enqueue a new email",
             ) from None
-    return found
+    return result
 
 
-def without_secrets(parameters: Mapping[str, Any], stand_ins: Mapping[str, Any]) -> dict[str, Any]:
-    """What a row keeps of ``parameters`` when those of ``stand_ins``, and all that is encrypted, leave it."""
-    return {**parameters, **stand_ins, SECRETS: dict.fromkeys([*names_in(parameters), *stand_ins])}
+def strip_secrets(parameters: Mapping[str, Any], placeholders: Mapping[str, Any]) -> dict[str, Any]:
+    """Return ``parameters`` with the placeholders substituted and all ciphertexts removed."""
+    return {**parameters, **placeholders, SECRETS: dict.fromkeys([*get_secret_names(parameters), *placeholders])}
 
 
-def names_in(parameters: Any) -> frozenset[str]:
-    """The parameters that are encrypted in a row, or have left it."""
+def get_secret_names(parameters: Any) -> frozenset[str]:
+    """Return the names of a row's encrypted or removed parameters."""
     if not isinstance(parameters, dict) or SECRETS not in parameters:
         return _NONE
-    given = parameters[SECRETS]
-    return frozenset(given) if isinstance(given, dict) else _NONE
+    stored = parameters[SECRETS]
+    return frozenset(stored) if isinstance(stored, dict) else _NONE

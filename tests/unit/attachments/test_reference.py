@@ -93,13 +93,13 @@ def test_a_plain_storage_ref_stays_as_it_is(text: str) -> None:
     ],
 )
 def test_below_means_within_the_folder_and_not_beside_it(ref: str, folder: str, below: tuple[str, ...] | None) -> None:
-    assert StorageRef.parse(ref).below(StorageRef.parse(folder)) == below
+    assert StorageRef.parse(ref).relative_to(StorageRef.parse(folder)) == below
 
 
 @pytest.mark.parametrize("crooked", ["a/b{}x", "a/b;{}x=", "a/b; c=d{};{}x"])
 def test_a_type_with_a_million_blanks_keeps_nobody_waiting(crooked: str) -> None:
     # Of uploads, whoever sends them names the type.
-    with pytest.raises(InvalidRequestError, match="is no media type"):
+    with pytest.raises(InvalidRequestError, match="is not a media type"):
         Attachment(filename="a", content_type=crooked.replace("{}", " " * 1_000_000), storage_ref="file:///files/a")
 
 
@@ -164,7 +164,7 @@ def test_attachments_of_another_shape_are_refused(value: Any) -> None:
 
 @pytest.mark.parametrize("field", ["filename", "storage_ref"])
 def test_a_missing_field_is_named(field: str) -> None:
-    with pytest.raises(AttachmentError, match=rf"attachments\[0\]\.{field}: it is missing"):
+    with pytest.raises(AttachmentError, match=rf"attachments\[0\]\.{field}: the field is missing"):
         refs_from_json([{key: value for key, value in PLAIN.items() if key != field}])
 
 
