@@ -371,13 +371,13 @@ class Settings(BaseSettings):
         if self.send_deadline_seconds > self.send_within_seconds:
             raise ValueError(
                 f"send_deadline_seconds ({self.send_deadline_seconds:g}) must be at most 90% of "
-                f"lease_seconds ({self.send_within_seconds:g}), or the reaper could release an email during its send"
+                f"lease_seconds ({self.send_within_seconds:g}), or a lease could expire during a send"
             )
         longest = self.countdown_ceiling_seconds * (1 + self.retry_jitter)
         if longest >= self.visibility_timeout_seconds:
             raise ValueError(
                 f"countdown_ceiling_seconds with jitter ({longest:g}) must be below visibility_timeout_seconds "
-                f"({self.visibility_timeout_seconds}), or Redis will repeatedly redeliver delayed tasks"
+                f"({self.visibility_timeout_seconds}), or Redis will keep redelivering tasks"
             )
         if self.providers and "provider_url" in self.model_fields_set:
             raise ValueError("providers and provider_url are mutually exclusive: set only one")
@@ -394,7 +394,7 @@ SECRETS: Final = frozenset(
 """Settings that can also be read from a file named by ``OUTBOX_MAIL_…_FILE``."""
 
 
-def _format_problem(problem: Any) -> str:
+def _describe(problem: Any) -> str:
     if problem["type"] == "missing":
         return f"is not set. Expected {Settings.model_fields[problem['loc'][0]].description}"
     return str(problem["msg"]).removeprefix("Value error, ")
@@ -424,7 +424,7 @@ def load_settings(**overrides: Any) -> Settings:
         return Settings(**in_files, **overrides)
     except ValidationError as error:
         problems = "; ".join(
-            f"{ENV_PREFIX + str(problem['loc'][0]).upper() if problem['loc'] else 'settings'}: {_format_problem(problem)}"
+            f"{ENV_PREFIX + str(problem['loc'][0]).upper() if problem['loc'] else 'settings'}: {_describe(problem)}"
             for problem in error.errors(include_input=False, include_url=False)
         )
         raise ConfigurationError(f"{problems}. Fix the environment and restart.") from None

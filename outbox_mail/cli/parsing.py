@@ -208,8 +208,8 @@ def open_template_sources(*, stored: bool = True, missing: bool = False) -> list
     Raises ``ConfigurationError`` if there are no sources or one does not exist. With ``missing``, nonexistent
     directories are skipped and the result may be empty.
     """
-    from outbox_mail.mail.templates.database_source import DatabaseShelf
-    from outbox_mail.mail.templates.sources import DATABASE, open_places
+    from outbox_mail.mail.templates.database_source import DatabaseSource
+    from outbox_mail.mail.templates.sources import DATABASE, open_sources
 
     locations = _read_template_locations()
     if missing:
@@ -220,7 +220,7 @@ def open_template_sources(*, stored: bool = True, missing: bool = False) -> list
         return []
     if DATABASE in locations:
         database_url()
-    return open_places(locations, DatabaseShelf(connect_database))
+    return open_sources(locations, DatabaseSource(connect_database))
 
 
 def _read_template_locations() -> list[str]:

@@ -11,7 +11,7 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.config.maintenance_windows import MaintenanceWindow, read_window
-from outbox_mail.constants import PLANNER
+from outbox_mail.constants import HELD_BY_DESTINATIONS_FILE
 from outbox_mail.errors import ConfigurationError
 
 _log = logging.getLogger(__name__)
@@ -28,12 +28,14 @@ _PLAN: Final = f"""
             AS p (value, starts_at, until, reason)),
     past AS (
         DELETE FROM outbox_event_holds h
-        WHERE h.kind = 'maintenance' AND h.held_by = '{PLANNER}' AND (h.freed_at IS NOT NULL OR h.until > now())
+        WHERE h.kind = 'maintenance' AND h.held_by = '{HELD_BY_DESTINATIONS_FILE}'
+            AND (h.freed_at IS NOT NULL OR h.until > now())
             AND (h.value, h.starts_at, h.reason) NOT IN (SELECT p.value, p.starts_at, p.reason FROM planned p))
     INSERT INTO outbox_event_holds (scope, value, kind, reason, held_by, starts_at, until)
-    SELECT 'provider', p.value, 'maintenance', p.reason, '{PLANNER}', p.starts_at, p.until
+    SELECT 'provider', p.value, 'maintenance', p.reason, '{HELD_BY_DESTINATIONS_FILE}', p.starts_at, p.until
     FROM planned p ORDER BY p.value, p.starts_at, p.reason
-    ON CONFLICT (value, starts_at, reason) WHERE kind = 'maintenance' AND held_by = '{PLANNER}' DO NOTHING"""
+    ON CONFLICT (value, starts_at, reason) WHERE kind = 'maintenance' AND held_by = '{HELD_BY_DESTINATIONS_FILE}'
+    DO NOTHING"""
 
 
 class Planner:

@@ -179,7 +179,7 @@ def test_the_standing_of_destinations_reads_what_waits_and_not_what_is_done(
 def test_what_the_statistics_know_to_be_many_is_not_counted(
     filled: Connection, explained: Explaining, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("outbox_mail.outbox.stats.queue_counts.COUNTED_UP_TO", 100)
+    monkeypatch.setattr("outbox_mail.outbox.stats.queue_counts.MAX_COUNTED_ROWS", 100)
     sent = f"{MAIL.table}_sent"
     [(known,)] = filled.execute("SELECT reltuples > 200 FROM pg_class WHERE relname = %s", [sent]).fetchall()
 

@@ -50,30 +50,30 @@ def test_windows_are_read_as_people_type_them(text, expected) -> None:
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("Sun 02:00-04:00", "it names no time zone, such as Europe/Istanbul or UTC"),
-        ("Sun 02:00-04:00 Istanbul", "there is no time zone 'Istanbul'. Did you mean Europe/Istanbul?"),
+        ("Sun 02:00-04:00", "a time zone is required, such as Europe/Istanbul or UTC"),
+        ("Sun 02:00-04:00 Istanbul", "unknown time zone 'Istanbul'. Did you mean Europe/Istanbul?"),
         ("Sun 02:00-04:00 New York", "Did you mean America/New_York?"),
-        ("Sun 02:00-04:00 CEST", "there is no time zone 'CEST'"),
-        ("Sun 02:00-04:00 UTC+30", "there is no time zone 'UTC+30'"),
-        ("Sun 02:00-04:00 nowhere", "there is no time zone 'nowhere'. Name a place, such as Europe/Istanbul"),
-        ("Sun 2-4 UTC", "it can't be read"),
-        ("Sun 02:00-25:00 UTC", "there is no time 25:00"),
-        ("Sun 02:60-04:00 UTC", "there is no time 02:60"),
-        ("Sun 24:00-25:00 UTC", "there is no time 25:00"),
-        ("Sun 24:00-04:00 UTC", "24:00 ends a day and starts none"),
-        ("Sun 02:00-02:00 UTC", "it ends before it has begun; a whole day is 00:00-24:00"),
-        ("Sat-Sun 02:00 - Mon 04:00 UTC", "a window that ends on another day starts on one day only"),
-        ("2026-12-25 18:00 - 2026-12-24 06:00 UTC", "it ends before it has begun"),
+        ("Sun 02:00-04:00 CEST", "unknown time zone 'CEST'"),
+        ("Sun 02:00-04:00 UTC+30", "unknown time zone 'UTC+30'"),
+        ("Sun 02:00-04:00 nowhere", "unknown time zone 'nowhere'. Use an IANA name, such as Europe/Istanbul"),
+        ("Sun 2-4 UTC", "unrecognized format"),
+        ("Sun 02:00-25:00 UTC", "invalid time 25:00"),
+        ("Sun 02:60-04:00 UTC", "invalid time 02:60"),
+        ("Sun 24:00-25:00 UTC", "invalid time 25:00"),
+        ("Sun 24:00-04:00 UTC", "24:00 is only valid as an end time"),
+        ("Sun 02:00-02:00 UTC", "the end must be after the start; a whole day is 00:00-24:00"),
+        ("Sat-Sun 02:00 - Mon 04:00 UTC", "exactly one start day"),
+        ("2026-12-25 18:00 - 2026-12-24 06:00 UTC", "the end must be after the start"),
         ("2026-02-30 18:00-19:00 UTC", "day "),
-        ("Son 02:00-04:00 UTC", "it can't be read"),
-        ("Sun, " * 100_000 + "Sun 02:00-04:00 UTC", "it can't be read"),
+        ("Son 02:00-04:00 UTC", "unrecognized format"),
+        ("Sun, " * 100_000 + "Sun 02:00-04:00 UTC", "unrecognized format"),
     ],
 )
 def test_what_cannot_be_a_window_is_told_with_an_example(text, said) -> None:
     with pytest.raises(ConfigurationError) as error:
         read_window(text)
     assert said in str(error.value)
-    assert 'Write it like "Sun 02:00-04:00 Europe/Istanbul"' in str(error.value)
+    assert 'such as "Sun 02:00-04:00 Europe/Istanbul"' in str(error.value)
 
 
 # In Berlin 02:00 becomes 03:00 on 29 March 2026, and 03:00 becomes 02:00 on 25 October.

@@ -66,7 +66,7 @@ def test_a_secret_that_stands_twice_or_nowhere_stops_the_start(write: Write, mon
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", f"{URL}2")
     for read in (load_settings, database_url):
         with pytest.raises(
-            ConfigurationError, match="OUTBOX_MAIL_DATABASE_URL_FILE are both set, and differ"
+            ConfigurationError, match="OUTBOX_MAIL_DATABASE_URL_FILE are both set, with different"
         ) as caught:
             read()
         assert "hunter2" not in str(caught.value)
@@ -77,12 +77,12 @@ def test_a_secret_that_stands_twice_or_nowhere_stops_the_start(write: Write, mon
     with pytest.raises(ConfigurationError, match=f"OUTBOX_MAIL_DATABASE_URL_FILE: {path} is empty"):
         load_settings()
     path.unlink()
-    with pytest.raises(ConfigurationError, match=f"OUTBOX_MAIL_DATABASE_URL_FILE: {path} is not there"):
+    with pytest.raises(ConfigurationError, match=f"OUTBOX_MAIL_DATABASE_URL_FILE: {path} does not exist"):
         load_settings()
     # The secret itself, in the place of its file.
     for secret in (URL, "hunter2", "/hunter2", "/hunter2/3==", f"/{'hunter2' * 100}/3=="):
         monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL_FILE", secret)
-        with pytest.raises(ConfigurationError, match="FILE: its file ") as caught:
+        with pytest.raises(ConfigurationError, match="FILE: the file ") as caught:
             load_settings()
         assert "hunter2" not in str(caught.value)
 

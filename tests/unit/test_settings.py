@@ -125,7 +125,7 @@ def test_one_provider_and_a_file_of_several_exclude_each_other(monkeypatch: pyte
     monkeypatch.setenv("OUTBOX_MAIL_PROVIDER_URL", "")
     assert load_settings().providers == "providers.toml"
     monkeypatch.setenv("OUTBOX_MAIL_PROVIDER_URL", "memory:")
-    with pytest.raises(ConfigurationError, match="exclude each other"):
+    with pytest.raises(ConfigurationError, match="mutually exclusive"):
         load_settings()
 
 

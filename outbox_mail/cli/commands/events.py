@@ -96,7 +96,8 @@ def _print_report(found: DestinationsFileReport) -> None:
 def _format_maintenance(item: DestinationReport) -> str:
     if item.maintenance is None:
         return "–"
-    return f"{format_time(item.maintenance.starts_at)} to {format_time(item.maintenance.until)} UTC ({item.maintenance.reason})"
+    window = item.maintenance
+    return f"{format_time(window.starts_at)} to {format_time(window.until)} UTC ({window.reason})"
 
 
 def _load_outbox() -> Outbox:

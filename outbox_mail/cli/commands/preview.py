@@ -280,7 +280,7 @@ def _build_request(
     schema_version: int | None,
     row: dict[str, Any] | None = None,
 ) -> PreviewRequest:
-    from outbox_mail.mail.templates.names import locale_chain
+    from outbox_mail.mail.templates.names import build_locale_chain
     from outbox_mail.operations.preview import (
         PreviewRequest,
         build_message_preview,
@@ -288,7 +288,7 @@ def _build_request(
         read_parameters,
     )
 
-    if locale is not None and not locale_chain(locale):
+    if locale is not None and not build_locale_chain(locale):
         raise UsageError(
             "--locale", f"{locale[:40]!r} is not a valid language tag", "Use a tag such as tr, tr-TR or pt_BR"
         )

@@ -95,11 +95,11 @@ def get_hidden_parameters(template: str) -> Collection[str] | None:
     """Return a template's sensitive parameters, or None if its manifest is unavailable and all must be hidden."""
     from outbox_mail.mail.secrets.stored_parameters import SECRETS
     from outbox_mail.mail.templates import Templates
-    from outbox_mail.mail.templates.manifest import OF_READY_MADE
-    from outbox_mail.mail.templates.names import READY_MADE
+    from outbox_mail.mail.templates.manifest import PRERENDERED_MANIFEST
+    from outbox_mail.mail.templates.names import PRERENDERED
 
-    if template == READY_MADE:
-        return {*OF_READY_MADE.hidden, SECRETS}
+    if template == PRERENDERED:
+        return {*PRERENDERED_MANIFEST.hidden, SECRETS}
     try:
         sources = open_template_sources(missing=True)
         return {*Templates(sources).manifest(template).hidden, SECRETS} if sources else None

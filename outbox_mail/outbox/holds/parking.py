@@ -9,7 +9,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.constants import TURN_HOLD, Priority
+from outbox_mail.constants import ORDERING_HOLD_ID, Priority
 from outbox_mail.outbox.claim_conditions import first_unfinished_sql, hold_is_active_sql, is_first_in_order_sql
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
@@ -38,7 +38,7 @@ def _release_held_sql(outbox: Outbox) -> str:
     )
     return f"""
         WITH RECURSIVE holds(id) AS (
-            (SELECT m.hold_id FROM {outbox.table} m WHERE m.hold_id > {TURN_HOLD} ORDER BY m.hold_id LIMIT 1)
+            (SELECT m.hold_id FROM {outbox.table} m WHERE m.hold_id > {ORDERING_HOLD_ID} ORDER BY m.hold_id LIMIT 1)
             UNION ALL
             SELECT (SELECT m.hold_id FROM {outbox.table} m WHERE m.hold_id > holds.id ORDER BY m.hold_id LIMIT 1)
             FROM holds WHERE holds.id IS NOT NULL)
@@ -65,9 +65,10 @@ def release_held(connection: Connection[Any], outbox: Outbox, *, limit: int) -> 
 @cache
 def _release_unblocked_sql(outbox: Outbox) -> str:
     first = f"""SELECT m.id, m.ordering_key, m.ordering_seq FROM {outbox.table} m
-        WHERE m.hold_id = {TURN_HOLD} AND m.ordering_key > {{after}} ORDER BY m.ordering_key, m.ordering_seq LIMIT 1"""
+        WHERE m.hold_id = {ORDERING_HOLD_ID} AND m.ordering_key > {{after}}
+        ORDER BY m.ordering_key, m.ordering_seq LIMIT 1"""
     # With "=", the planner might scan all parked rows instead of using the primary key.
-    still_parked = f"{{}}.hold_id IS NOT DISTINCT FROM {TURN_HOLD}"
+    still_parked = f"{{}}.hold_id IS NOT DISTINCT FROM {ORDERING_HOLD_ID}"
     return f"""
         WITH RECURSIVE waiting(id, ordering_key, ordering_seq, number) AS (
             SELECT f.*, 1 FROM ({first.format(after="%(after)s")}) f
@@ -106,7 +107,8 @@ def release_unblocked(
 def _reserve_next_in_order_sql(outbox: Outbox) -> str:
     return f"""
         UPDATE {outbox.table} m SET hold_id = NULL, published_at = now()
-        WHERE m.status = '{Status.PENDING}' AND m.due_at <= now() AND coalesce(m.hold_id, {TURN_HOLD}) = {TURN_HOLD}
+        WHERE m.status = '{Status.PENDING}' AND m.due_at <= now()
+            AND coalesce(m.hold_id, {ORDERING_HOLD_ID}) = {ORDERING_HOLD_ID}
           AND m.id = ANY (ARRAY(
             SELECT n.id FROM unnest(%(keys)s::text[]) k(key)
             CROSS JOIN LATERAL ({first_unfinished_sql(outbox, "k.key")}) f

@@ -11,7 +11,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.constants import COUNTED_UP_TO, TURN_HOLD, Priority
+from outbox_mail.constants import MAX_COUNTED_ROWS, ORDERING_HOLD_ID, Priority
 from outbox_mail.outbox.audit_log import END, RESUME
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
@@ -95,9 +95,9 @@ def _define_buckets(outbox: Outbox) -> dict[str, tuple[str, str]]:
         "scheduled": (f"{_UNPUBLISHED} AND m.priority IN ({_PRIORITIES}) AND m.due_at > now()", "due"),
         "out": (f"{_PENDING} AND m.published_at IS NOT NULL AND m.due_at <= now()", "out"),
         "countdown": (f"{_PENDING} AND m.published_at IS NOT NULL AND m.due_at > now()", "out"),
-        "in_line": (f"m.hold_id = {TURN_HOLD}", "held"),
-        "limited": (f"m.hold_id > {TURN_HOLD} AND m.hold_id = ANY ({throttles})", "held"),
-        "held": (f"m.hold_id > {TURN_HOLD} AND m.hold_id <> ALL ({throttles})", "held"),
+        "in_line": (f"m.hold_id = {ORDERING_HOLD_ID}", "held"),
+        "limited": (f"m.hold_id > {ORDERING_HOLD_ID} AND m.hold_id = ANY ({throttles})", "held"),
+        "held": (f"m.hold_id > {ORDERING_HOLD_ID} AND m.hold_id <> ALL ({throttles})", "held"),
         "sending": (f"m.status = '{Status.SENDING}'", "locked"),
         "sent": (f"m.status = '{Status.SENT}'", "sent"),
         "failed": (f"m.status = '{Status.FAILED}'", "failed"),
@@ -105,14 +105,14 @@ def _define_buckets(outbox: Outbox) -> dict[str, tuple[str, str]]:
 
 
 def count_by_state(connection: Connection[Any], outbox: Outbox) -> QueueCounts:
-    """Count the rows in each state. Counts above ``COUNTED_UP_TO`` are estimated."""
+    """Count the rows in each state. Counts above ``MAX_COUNTED_ROWS`` are estimated."""
     buckets, entries = _define_buckets(outbox), _estimate_index_entries(connection, outbox)
     buckets_per_index = Counter(index for _, index in buckets.values())
     columns = ", ".join(
         # Skip the expensive count if the result would be an estimate anyway.
-        str(COUNTED_UP_TO + 1)
-        if buckets_per_index[index] == 1 and entries.get(index, 0) > 2 * COUNTED_UP_TO
-        else f"(SELECT count(*) FROM (SELECT FROM {outbox.table} m WHERE {condition} LIMIT {COUNTED_UP_TO + 1}) b)"
+        str(MAX_COUNTED_ROWS + 1)
+        if buckets_per_index[index] == 1 and entries.get(index, 0) > 2 * MAX_COUNTED_ROWS
+        else f"(SELECT count(*) FROM (SELECT FROM {outbox.table} m WHERE {condition} LIMIT {MAX_COUNTED_ROWS + 1}) b)"
         for condition, index in buckets.values()
     )
     row = connection.execute(f"SELECT {columns}").fetchone() or (0,) * len(buckets)
@@ -120,7 +120,7 @@ def count_by_state(connection: Connection[Any], outbox: Outbox) -> QueueCounts:
     counted = {}
     for name, (_, index) in buckets.items():
         rows = exact[name]
-        if rows > COUNTED_UP_TO:
+        if rows > MAX_COUNTED_ROWS:
             siblings = sum(exact[other] for other, (_, used) in buckets.items() if used == index and other != name)
             counted[name] = Count(max(rows, entries.get(index, 0) - siblings), estimated=True)
         else:
@@ -136,11 +136,11 @@ def count_overdue(connection: Connection[Any], outbox: Outbox, *, seconds: float
     buckets = _define_buckets(outbox)
     waiting = " UNION ALL ".join(
         f"(SELECT 1 FROM {outbox.table} m WHERE {buckets[name][0]} AND m.due_at < now() - make_interval(secs => %(s)s)"
-        f" LIMIT {COUNTED_UP_TO + 1})"
+        f" LIMIT {MAX_COUNTED_ROWS + 1})"
         for name in ("due", "out", "limited")
     )
     [(rows,)] = connection.execute(
-        f"SELECT count(*) FROM (SELECT FROM ({waiting}) w LIMIT {COUNTED_UP_TO + 1}) b", {"s": seconds}
+        f"SELECT count(*) FROM (SELECT FROM ({waiting}) w LIMIT {MAX_COUNTED_ROWS + 1}) b", {"s": seconds}
     ).fetchall()
     return int(rows)
 
@@ -149,7 +149,7 @@ def count_parked(connection: Connection[Any], outbox: Outbox, holds: Sequence[in
     """Count the messages parked under each hold, up to the counting limit plus one."""
     rows = connection.execute(
         f"""SELECT h.id, (SELECT count(*) FROM (SELECT FROM {outbox.table} m
-                WHERE m.hold_id = h.id LIMIT {COUNTED_UP_TO + 1}) b) FROM unnest(%s::bigint[]) h(id)""",
+                WHERE m.hold_id = h.id LIMIT {MAX_COUNTED_ROWS + 1}) b) FROM unnest(%s::bigint[]) h(id)""",
         [list(holds)],
     ).fetchall()
     return dict(rows)
@@ -201,7 +201,7 @@ def find_longest_blocked(connection: Connection[Any], outbox: Outbox) -> Blocked
                 extract(epoch FROM now() - greatest(o.due_at, '0001-01-01', ({_LAST_HOLD_END})))::float8
             FROM (VALUES {_EACH_PRIORITY}) p(priority) CROSS JOIN LATERAL (
                 SELECT m.id, m.ordering_key, m.due_at FROM {outbox.table} m
-                WHERE m.hold_id = {TURN_HOLD} AND m.priority = p.priority ORDER BY m.due_at LIMIT 1) o
+                WHERE m.hold_id = {ORDERING_HOLD_ID} AND m.priority = p.priority ORDER BY m.due_at LIMIT 1) o
             ORDER BY o.due_at LIMIT 1""",
         {"channel": outbox.name},
     ).fetchone()

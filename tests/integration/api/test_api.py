@@ -145,7 +145,7 @@ def test_what_is_wrong_is_named(api: Api, fields: dict[str, Any], field: str) ->
 def test_a_value_of_another_type_is_answered_with_what_the_field_means(api: Api) -> None:
     refused = api.mail(priority="high")
 
-    assert refused.json["detail"].startswith("priority: it is no whole number. 1: a person is waiting for it.")
+    assert refused.json["detail"].startswith("priority: Input should be a valid integer. 1: high")
 
 
 @pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
@@ -158,9 +158,9 @@ def test_a_value_of_another_type_is_answered_with_what_the_field_means(api: Api)
         (b'{"parameters": {"a": NaN}}', "NaN is not JSON"),
         (b'{"parameters": {"a": 1e999}}', "1e999 is too large"),
         (b'{"parameters": {"a": ' + b"1" * 5000 + b"}}", "5000 digits"),
-        (b'{"to": "a@example.com", "to": "b@example.com"}', "to: one object has it twice"),
+        (b'{"to": "a@example.com", "to": "b@example.com"}', "to: the key appears twice"),
         (b'{"parameters": ' + b"[" * 100_000, "nested too deep"),
-        (b'"hello"', "it is no object"),
+        (b'"hello"', "valid dictionary"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
@@ -410,9 +410,9 @@ def test_what_was_begun_is_committed_before_it_ends(
     ("arguments", "file", "words"),
     [
         ([], None, "OUTBOX_MAIL_API_TOKENS"),
-        (["--no-tokens", "--host=0.0.0.0"], None, "others can reach"),
+        (["--no-tokens", "--host=0.0.0.0"], None, "non-loopback"),
         ([], "", "no tokens are defined"),
-        ([], "[tokens.shop]\ntemplates = ['*']", "hashes: it is missing"),
+        ([], "[tokens.shop]\ntemplates = ['*']", "hashes: is required"),
         ([], "[tokens.shop]\nhashes = ['secret']\ntemplates = ['*']", "must contain token hashes"),
         ([], f"[tokens.shop]\nhashes = ['{'0' * 64}']", "no permissions"),
         ([], f"[tokens.shop]\nhashes = ['{'0' * 64}']\ntemplate = '*'", "Did you mean templates?"),
@@ -457,7 +457,7 @@ def test_the_doctor_names_who_has_a_token(folder: Path) -> None:
     settings = load_settings(database_url="postgresql://u@127.0.0.1/x", attachment_stores=stores)
 
     assert configuration.check_api(settings) == []
-    for file, level, found in (("tokens.toml", "ok", "billing, shop, slow"), ("none.toml", "problem", "is not there")):
+    for file, level, found in (("tokens.toml", "ok", "billing, shop, slow"), ("none.toml", "problem", "not exist")):
         check = configuration.check_api(settings.model_copy(update={"api_tokens": str(folder / file)}))
         assert isinstance(check, Check)
         assert check.level == level
@@ -477,7 +477,10 @@ def test_a_new_token_is_ready_for_the_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (["shop"], "api-token: it may do nothing. Say what it may: --template 'ORDER_*', --event 'order.*'"),
+        (
+            ["shop"],
+            "api-token: the token needs at least one permission. Pass --template 'ORDER_*' or --event 'order.*'",
+        ),
         (["Shop", "--template", "*"], "tokens.Shop: invalid name. Use up to 40 lowercase letters, digits, '-' and '_'"),
     ],
 )

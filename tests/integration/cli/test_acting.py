@@ -60,12 +60,15 @@ def test_a_dry_run_tells_what_would_be_done_and_does_nothing(run: Command, conne
         ("smtp_550", 2),
     ]
     assert told["groups"][0]["example"] == str(oldest)
-    assert "This would requeue 2 messages, the oldest. For all of them add --limit 5. Nothing was changed." in shown
+    assert (
+        "This would requeue 2 messages, oldest first. To include all matches, add --limit 5. Nothing was changed."
+        in shown
+    )
     assert str(oldest) in shown
     assert run("requeue", str(oldest), str(uuid4()), "--dry-run", "--json").json["found"] == 1
     assert run("requeue", str(oldest)).code == 2
     assert count(connection, "FAILED") == 6
-    assert run("history").out == "Nothing of that kind was done.\n"
+    assert run("history").out == "No audit log entry matches.\n"
 
 
 def test_what_failed_before_the_fault_is_left_alone(run: Command, connection: Connection) -> None:
@@ -103,7 +106,7 @@ def test_a_person_at_a_terminal_hears_the_total_sees_it_go_and_can_stop_it(
     done = count(connection, "PENDING")
     assert "/100" in written
     assert f"{done} messages requeued." in written
-    assert f"stopped: {100 - done} messages left as they were" in written
+    assert f"stopped: {100 - done} messages left unchanged" in written
     assert (code, 2 <= done < 100) == (1, True)
     [entry] = run("history", "--json").json["entries"]
     assert (entry["messages"], len(entry["message_ids"]), entry["about"]) == (done, done, {"template": "ORDER"})
@@ -259,10 +262,10 @@ def test_times_of_day_are_the_next_ones_on_this_machine(run: Command, zone: str,
     assert ends - starts == timedelta(hours=3.5)
     assert timedelta(0) < starts - datetime.fromisoformat(made["created_at"]) <= timedelta(days=1)
     assert f"{starts:%H:%M}" == ("19:00" if zone == "Europe/Istanbul" else "22:00")
-    assert f"{name}, this machine's" in shown
+    assert f"{name}." in shown
     assert "next day" not in shown
     run("resume", "all")
-    assert "21:00 is that of the next day" in run(*typed[:5], "21:00", "--reason", "r", TZ=zone).out
+    assert "21:00 is on the next day" in run(*typed[:5], "21:00", "--reason", "r", TZ=zone).out
     dated = run("list", "--since", "2026-07-01 09:30", TZ=zone).err
     assert dated == (
         ""
@@ -270,11 +273,11 @@ def test_times_of_day_are_the_next_ones_on_this_machine(run: Command, zone: str,
         else 'outbox-mail: since: 2026-07-01 09:30 is UTC. For this machine\'s time write "2026-07-01 09:30 +03:00"\n'
     )
     assert run("list", "--since", "2026-07-01 09:30 +03:00", TZ=zone).err == ""
-    assert "no time of day" in run("pause", "all", "--from", "25:00", "--reason", "r").err
+    assert "not a valid time of day" in run("pause", "all", "--from", "25:00", "--reason", "r").err
     run("resume", "all")
     now = datetime.now(ZoneInfo(zone))
     open_now = ("--from", f"{now - timedelta(minutes=5):%H:%M}", "--until", f"{now + timedelta(hours=1):%H:%M}")
-    assert "To pause at once, leave out --from" in run("pause", "all", *open_now, "--reason", "r", TZ=zone).out
+    assert "To pause now, omit --from" in run("pause", "all", *open_now, "--reason", "r", TZ=zone).out
 
 
 @pytest.mark.parametrize(

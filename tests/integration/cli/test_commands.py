@@ -14,7 +14,7 @@ import pytest
 
 from outbox_mail import enqueue
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.templates.names import READY_MADE
+from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import Failure
 from outbox_mail.testing.command import Command
@@ -58,7 +58,7 @@ def test_status_counts_for_people_and_for_scripts(run: Command, failed: UUID, co
     told = run("status", "--json")
 
     assert shown.code == told.code == 0
-    assert shown.out.startswith("No worker or beat is running.\nWhat to do: outbox-mail doctor\n")
+    assert shown.out.startswith("No worker or beat is running.\nFor suggested fixes, run outbox-mail doctor\n")
     assert told.json["verdict"]["ok"] is False
     assert "smtp_550" in shown.out
     assert "relay@" in shown.out
@@ -115,7 +115,7 @@ def test_show_lists_the_latest_attempts(run: Command, failed: UUID, connection: 
     listed = run("show", str(failed)).out.rpartition("failed attempt")[2]
 
     assert ("code_102" in listed, "code_103" in listed) == (False, True)
-    assert "earlier ones: --json" in listed
+    assert "earlier attempts omitted; use --json" in listed
 
 
 def test_show_hides_parameters_until_asked(run: Command, failed: UUID, tmp_path: Path) -> None:
@@ -133,7 +133,7 @@ def test_show_hides_parameters_until_asked(run: Command, failed: UUID, tmp_path:
 
 def test_what_its_producer_composed_is_shown_to_nobody(run: Command, connection: Connection, tmp_path: Path) -> None:
     parameters = {"subject": "Reset", "content": "Content-Type: text/plain\n\nhttps://example.com/reset/1234"}
-    composed = enqueue(connection, to="ayse@example.com", template=READY_MADE, parameters=parameters)
+    composed = enqueue(connection, to="ayse@example.com", template=PRERENDERED, parameters=parameters)
 
     assert "1234" not in run("show", str(composed), "--parameters").out
     assert "pre-rendered" in run("preview", str(composed), OUTBOX_MAIL_TEMPLATES=str(tmp_path)).err
@@ -365,7 +365,7 @@ def test_migrate_needs_the_database_s_url_and_nothing_else(run: Command, postgre
     assert run("migrate", "--check", **url).code == 1
     assert [revision["id"] for revision in run("migrate", "--json", **url).json["applied"]][:1] == ["0001"]
     assert run("migrate", "--check", "--json", **url).json == {"pending": []}
-    assert run("migrate", **url).out == "All migrations were run already.\n"
+    assert run("migrate", **url).out == "No migrations to apply.\n"
 
 
 def test_the_sql_of_the_migrations_needs_no_database(run: Command) -> None:

@@ -24,7 +24,7 @@ def test_encrypt_tells_what_it_did_and_takes_out_secrets_without_a_key(
     given = {"OUTBOX_MAIL_TEMPLATES": str(hello), "OUTBOX_MAIL_DATABASE_URL": url_of("worker", database_url)}
 
     without_key = run("encrypt", **given)
-    assert "1 message freed of secrets" in without_key.out
+    assert "secrets removed from 1 message" in without_key.out
     assert "OUTBOX_MAIL_PARAMETER_KEYS is not set" in without_key.out
     assert run("encrypt", "--json", **given).json == {"encrypted": 0, "taken_out": 0, "key": None}
     assert str(connection.execute("SELECT parameters FROM email_messages").fetchall()).count("s3cret") == 1
@@ -32,7 +32,7 @@ def test_encrypt_tells_what_it_did_and_takes_out_secrets_without_a_key(
 
     assert run("encrypt", "--json", **given).json == {"encrypted": 1, "taken_out": 0, "key": "a"}
     assert "s3cret" not in str(connection.execute("SELECT parameters FROM email_messages").fetchall())
-    assert "0 messages encrypted by the key a" in run("encrypt", **given).out
+    assert "0 messages encrypted with key a" in run("encrypt", **given).out
 
     given["OUTBOX_MAIL_DATABASE_URL"] = url_of("relay", database_url)
-    assert "Use a login of the role outbox_worker" in run("encrypt", **given).err
+    assert "Connect as a member of the role outbox_worker" in run("encrypt", **given).err

@@ -194,7 +194,11 @@ def in_shell(run: Command, script: str) -> tuple[int, str]:
 
 @pytest.mark.parametrize(
     ("output", "reason"),
-    [(">&-", "it is closed"), ("1</dev/null", "it is closed"), (">/dev/full", "No space left on device")],
+    [
+        (">&-", "the stream is closed"),
+        ("1</dev/null", "the stream is closed"),
+        (">/dev/full", "No space left on device"),
+    ],
 )
 def test_a_command_whose_output_can_not_be_written_says_so_and_changes_nothing(
     run: Command, connection: Connection, output: str, reason: str
@@ -206,7 +210,7 @@ def test_a_command_whose_output_can_not_be_written_says_so_and_changes_nothing(
 
     for command in ("version", "list --json", "erase --to a@example.com --yes --json"):
         told = in_shell(run, f'exec "$0" {command} {output}')
-        assert told == (1, f"outbox-mail: standard output can't be written: {reason}\n")
+        assert told == (1, f"outbox-mail: cannot write to standard output: {reason}\n")
 
     assert connection.execute("SELECT count(*) FROM email_messages").fetchone() == (1,)
     assert in_shell(run, f'exec "$0" version {output} <&- 2>&-') == (1, "")
@@ -218,7 +222,7 @@ def test_a_disk_that_is_full_before_all_is_written_is_one_line_of_error(
 ) -> None:
     told = in_shell(run, f'ulimit -f 0; exec "$0" {command} >{tmp_path}/out')
 
-    assert told == (1, "outbox-mail: can't write: File too large\n")
+    assert told == (1, "outbox-mail: cannot write output: File too large\n")
 
 
 def test_a_service_starts_though_its_output_is_closed(run: Command) -> None:

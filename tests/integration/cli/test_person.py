@@ -153,7 +153,7 @@ def test_a_misspelt_address_gets_no_receipt(run: Command, connection: Connection
     done = run("person", ADA.replace("ada", "adda"), "--erase", "--yes")
 
     assert (done.code, done.out) == (1, "")
-    assert "nothing is kept of it" in done.err
+    assert "no data is stored" in done.err
 
 
 def test_events_of_a_person_go_along(run: Command, connection: Connection) -> None:
@@ -164,7 +164,7 @@ def test_events_of_a_person_go_along(run: Command, connection: Connection) -> No
 
     assert "Elm" in run("person", ADA, "--entity", "customer:7").out
     left = run("person", ADA, "--entity", "customer:7", "--erase", "--yes")
-    assert "1 events still wait" in left.err
+    assert "1 events are still awaiting" in left.err
 
     connection.execute("UPDATE outbox_events SET routed_at = now()")
     done = run("person", ADA, "--entity", "customer:7", "--erase", "--yes", "--json")
@@ -207,7 +207,7 @@ def test_what_was_erased_does_not_stay_when_a_backup_brings_it_back(
     done = run("erase", "--again", "--yes", "--json", *(() if by_list else ("--list", str(file))), **environment)
 
     assert unlisted.out == "0 messages erased again.\n"
-    assert "lacks what was erased after the backup" in unlisted.err
+    assert "lacks erasures made after the backup" in unlisted.err
     assert (done.code, len(done.json["done"])) == (0, 3), done.err
     assert connection.execute("SELECT id FROM email_messages").fetchall() == [(others,)]
     assert connection.execute("SELECT data FROM outbox_events").fetchall() == [(None,)]

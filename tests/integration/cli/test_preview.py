@@ -138,7 +138,7 @@ def test_preview_says_that_nothing_is_left_to_read(command: Preview, templates: 
 
     ran = command("preview", "HELLO", "--parameters", "-", stdin=NAME)
 
-    assert (ran.code, "Nothing is left to read" in ran.out) == (0, True)
+    assert (ran.code, "empty_content" in ran.out) == (0, True)
 
 
 def test_preview_as_json_has_all_parts(command: Preview) -> None:
@@ -217,7 +217,7 @@ def test_send_test_hands_the_mail_to_the_provider_and_says_what_it_answered(comm
     assert "SINK" in done.json["provider_message_id"]
     assert mail.recipients == ("me@example.com",)
     assert b"\r\nX-Outbox-Mail-Test: yes\r\n" in mail.data
-    assert "accepted it for me@example.com" in command("send-test", "PLAIN", "--to", "me@example.com").out
+    assert "accepted the email for me@example.com" in command("send-test", "PLAIN", "--to", "me@example.com").out
 
 
 @pytest.mark.parametrize("to", ["refused@example.com", "deferred@example.com"])
@@ -227,7 +227,7 @@ def test_send_test_says_why_it_was_not_taken(command: Preview, to: str) -> None:
     assert done.code == 1
     assert done.json["accepted"] is False
     assert done.json["code"] in {"550", "451"}
-    assert "did not take it" in command("send-test", "PLAIN", "--to", to).out
+    assert "did not accept" in command("send-test", "PLAIN", "--to", to).out
 
 
 def test_send_test_says_that_the_server_is_away(command: Preview, sink: Sink) -> None:
@@ -236,7 +236,7 @@ def test_send_test_says_that_the_server_is_away(command: Preview, sink: Sink) ->
     done = command("send-test", "PLAIN", "--to", "me@example.com")
 
     assert done.code == 1
-    assert "did not take it" in done.out
+    assert "did not accept" in done.out
 
 
 def test_send_test_does_not_call_a_mail_accepted_that_no_provider_takes(run: Command, templates: Path) -> None:
@@ -247,7 +247,7 @@ def test_send_test_does_not_call_a_mail_accepted_that_no_provider_takes(run: Com
     assert refused.code == 2
     assert "OUTBOX_MAIL_PROVIDER_URL: is not set" in refused.err
     printed = run("send-test", "PLAIN", "--to", "me@example.com", **here | {"OUTBOX_MAIL_PROVIDER_URL": "console:"})
-    assert "accepted it for me@example.com" in printed.out
+    assert "accepted the email for me@example.com" in printed.out
 
 
 def test_send_test_enqueues_a_message_for_the_workers(command: Preview, sink: Sink, database_url: str) -> None:

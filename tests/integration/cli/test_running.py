@@ -83,7 +83,7 @@ def test_a_program_has_its_standard_streams_though_they_were_closed(tmp_path: Pa
     become = (
         "from outbox_mail.cli import app, main\n"
         "from outbox_mail.cli.commands import services\n"
-        "app.app.command('probe')(lambda: services._become('probe'))\n"
+        "app.app.command('probe')(lambda: services._exec_module('probe'))\n"
         "main.run()"
     )
 

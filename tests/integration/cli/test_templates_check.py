@@ -228,7 +228,7 @@ def test_only_the_named_templates_are_checked_and_a_name_that_is_none_is_refused
     assert check("GOOD").code == 0
     assert check().code == 1
     itself = Command(OUTBOX_MAIL_TEMPLATES=str(tmp_path / "GOOD"))("templates", "check")
-    assert (itself.code, "Name the folder above it" in itself.err) == (2, True)
+    assert (itself.code, "Use its parent directory" in itself.err) == (2, True)
     refused = check("GOOD", "../GOOD")
     assert (refused.code, refused.out, refused.err.count("\n")) == (1, "", 1)
     assert "BAD, GOOD" in refused.err

@@ -17,7 +17,7 @@ def test_push_list_history_and_activate(run: Command, hello: Path) -> None:
     assert (done.code, done.json) == (0, [{"name": "HELLO", "version": 1, "changed": True}])
     (hello / "HELLO/subject.txt").write_text("Good day {{ name }}")
     assert "HELLO: version 2 is active" in run("templates", "push", str(hello), "--by", "can", "--reason", "b").out
-    assert "active already" in run("templates", "push", str(hello), "--reason", "again").out
+    assert "already active" in run("templates", "push", str(hello), "--reason", "again").out
     listed = run("templates", "list", "--json").json
     assert [(one["name"], one["version"], one["created_by"]) for one in listed] == [("HELLO", 2, "can")]
     done = run("templates", "activate", "HELLO", "1", "--reason", "back")

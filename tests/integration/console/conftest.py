@@ -11,10 +11,10 @@ import pytest
 from starlette.testclient import TestClient
 from starlette.types import Receive, Scope, Send
 
-from outbox_mail.console.app import application
-from outbox_mail.console.auth import Access
+from outbox_mail.console.app import create_app
+from outbox_mail.console.auth import AccessPolicy
 from outbox_mail.outbox.signals import Signals
-from outbox_mail.runtime.wiring import compose_database
+from outbox_mail.runtime.wiring import build_database
 from outbox_mail.settings import load_settings
 from tests.logins import url_of
 
@@ -44,10 +44,10 @@ def browse(database_url: str, root: Path) -> Iterator[Callable[..., Browser]]:
         provider_url="console:",
         templates=f"{root}/examples/shop/templates,database:",
     )
-    database = compose_database(settings, Signals(), process="console")
+    database = build_database(settings, Signals(), process="console")
 
-    def start(access: Access | None = None, client: str = "127.0.0.1", below: str = "") -> Browser:
-        app = application(settings, database, access or Access(acting="ayse"))
+    def start(access: AccessPolicy | None = None, client: str = "127.0.0.1", below: str = "") -> Browser:
+        app = create_app(settings, database, access or AccessPolicy(acting="ayse"))
 
         async def proxy(scope: Scope, receive: Receive, send: Send) -> None:
             assert scope["path"].startswith(f"{below}/"), f"{scope['path']} is another site's"

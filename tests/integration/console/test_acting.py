@@ -14,8 +14,8 @@ import psycopg
 import pytest
 
 from outbox_mail.console.auth import AccessPolicy
-from outbox_mail.mail.templates.snapshots import write
-from outbox_mail.mail.templates.version import version_of
+from outbox_mail.mail.templates.snapshots import save_snapshot
+from outbox_mail.mail.templates.version import build_snapshot
 from outbox_mail.operations.audit_log import list_entries
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.auth.console_users import UserRegistry, hash_password
@@ -95,8 +95,8 @@ def test_what_mail_was_made_of_can_be_looked_at_though_its_folder_has_changed(
     connection: Connection, browse: Browse
 ) -> None:
     files = {"ORDER_SHIPPED/subject.txt": b"On its way", "ORDER_SHIPPED/body.txt": b"Text"}
-    sent = version_of("ORDER_SHIPPED", "en", files)
-    write(connection, sent)
+    sent = build_snapshot("ORDER_SHIPPED", "en", files)
+    save_snapshot(connection, sent)
     console = browse()
 
     assert f"?version={sent.id}" in console.get("/templates/ORDER_SHIPPED").text
@@ -114,7 +114,7 @@ def test_times_are_told_and_read_in_the_zone_of_the_browser(connection: Connecti
 
     assert "2026-07-02 01:00:00" in console.get(f"/messages/{id_}").text
     planned = console.submit("/holds", "/holds", scope="all", reason="x", **{"from": "2100-07-01T22:00"}).text
-    assert "waits from 2100-07-01 22:00:00 Europe/Istanbul" in planned
+    assert "is paused from 2100-07-01 22:00:00 Europe/Istanbul" in planned
     assert list_holds(connection)[0].starts_at == datetime(2100, 7, 1, 19, tzinfo=UTC)
 
     console.cookies.set("zone", "../Nowhere")
@@ -190,7 +190,7 @@ def test_a_form_of_another_site_does_nothing(connection: Connection, browse: Bro
         assert console.post("/holds", data=sent, headers=headers).status_code == 403
     assert not list_holds(connection)
 
-    assert "Everything waits" in console.post("/holds", data=fields | {"csrf": token}).text
+    assert "Everything is paused" in console.post("/holds", data=fields | {"csrf": token}).text
     assert [hold.held_by for hold in list_holds(connection)] == ["ayse"]
 
 
@@ -203,7 +203,7 @@ def test_every_form_wants_the_console_s_own_page(browse: Browse) -> None:
     for route in routes:
         path = re.sub(r"{[^}]+}", "x", route.path)
         for headers, sent in (({}, {}), ({"Sec-Fetch-Site": "same-site"}, {"csrf": token})):
-            assert "form is not of this page" in console.post(path, data=sent, headers=headers).text, path
+            assert "came from another site" in console.post(path, data=sent, headers=headers).text, path
 
 
 def test_a_role_opens_its_pages_and_no_others(connection: Connection, browse: Browse) -> None:
@@ -254,7 +254,7 @@ def test_a_refused_event_is_skipped_and_the_later_ones_of_its_entity_go_on(
     (id_,) = re.findall(r'name="id" value="([^"]+)"', console.get("/destinations/erp").text)
 
     assert (
-        "The event is skipped."
+        "The event was skipped."
         in console.submit("/destinations/erp", "/destinations/erp", id=id_, action="skip", reason="sent by hand").text
     )
     assert connection.execute("SELECT blocks FROM outbox_event_deliveries").fetchone() == (False,)
@@ -279,7 +279,7 @@ def test_a_pause_gets_another_end_and_what_it_parked_stays(connection: Connectio
     fields = {"scope": "template", "value": "ORDER_SHIPPED", "reason": "new prices at ten", "zone": "Europe/Istanbul"}
     said = console.submit("/holds", "/holds/change", **fields, until="2999-01-01T22:00").text
 
-    assert "waits until 2999-01-01 19:00:00 UTC: new prices at ten" in said
+    assert "is paused until 2999-01-01 19:00:00 UTC: new prices at ten" in said
     (hold,) = list_holds(connection)
     assert (hold.reason, hold.active) == ("new prices at ten", True)
 
@@ -335,5 +335,5 @@ def test_what_was_typed_outlives_an_outage(connection: Connection, browse: Brows
 
     assert answer.status_code == 503
     again = dict(re.findall(r'type="hidden" name="([^"]+)" value="([^"]*)"', answer.text))
-    assert "Everything waits" in console.post("/holds", data=again).text
+    assert "Everything is paused" in console.post("/holds", data=again).text
     assert [hold.reason for hold in list_holds(connection)] == ["the shop is down"]

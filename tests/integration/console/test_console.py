@@ -136,7 +136,7 @@ def test_staging_is_told_by_the_workers_whatever_the_page_s_own_settings_say(
     assert "<strong>Production</strong>" in console.get().text
     name = record_heartbeat(connection, "worker", "sending", {"staging": "dry run, sent to nobody"}, started=True)
     page = start().get().text
-    assert "<strong>Not production</strong> Mail is dry run, sent to nobody.</p>" in page
+    assert "<strong>Not production</strong> Email is dry run, sent to nobody.</p>" in page
 
     connection.execute(
         """INSERT INTO outbox_processes (name, kind, host, pid, doing, details)
@@ -149,7 +149,7 @@ def test_staging_is_told_by_the_workers_whatever_the_page_s_own_settings_say(
 def test_without_a_worker_the_settings_say_whether_it_is_staging(start: Start) -> None:
     page = start(OUTBOX_MAIL_REDIRECT_TO="qa@example.com").get().text
 
-    assert "<strong>Not production</strong> Mail is redirected to qa@example.com.</p>" in page
+    assert "<strong>Not production</strong> Email is redirected to qa@example.com.</p>" in page
     assert "No worker is running" in page
 
 
@@ -224,7 +224,7 @@ def test_with_a_password_nothing_is_told_without_it(start: Start) -> None:
         basic("ops:şifre:12"),
     ):
         answer = console.get("/status.json", Authorization=wrong.encode().decode("latin-1"))
-        assert (answer.status, answer.text) == (401, "A password is needed.\n")
+        assert (answer.status, answer.text) == (401, "Authentication required.\n")
     assert console.get("/status.json", Authorization=basic("ops:şifre:1"), Host="mail.example.com").status == 200
 
 
@@ -254,7 +254,7 @@ def test_without_its_database_the_page_says_so() -> None:
         page, told = console.get(), console.get("/status.json")
 
     assert page.status == told.status == 503
-    assert "The database does not answer" in page.text
-    assert "does not answer" in json.loads(told.text)["error"]
+    assert "The database is not responding" in page.text
+    assert "is not responding" in json.loads(told.text)["error"]
     assert "s3cret" not in page.text + told.text
     assert "someone" not in page.text + told.text

@@ -12,12 +12,12 @@ from uuid import UUID
 import psycopg
 import pytest
 
-from outbox_mail.constants import PLANNER
+from outbox_mail.constants import HELD_BY_DESTINATIONS_FILE
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.audit_log import history
+from outbox_mail.operations.audit_log import list_entries
 from outbox_mail.operations.holds.pause_resume import list_holds, pause
-from outbox_mail.operations.messages.actions import REQUEUE, act
+from outbox_mail.operations.messages.actions import REQUEUE, apply_action
 from outbox_mail.testing.waiting import until
 from tests.integration.console.conftest import Browser
 from tests.integration.operations.test_selection import AUDIT, insert_failed_delivery
@@ -63,7 +63,7 @@ def confirm(console: Browser, connection: Connection, html: str) -> tuple[str, s
     [form] = find_forms(html, "/act")
     url = submit(console, form).url
     until(lambda: 'data-refresh="1"' not in console.get(url).text, what="the bulk action to finish")
-    entry = history(connection).entries[0]
+    entry = list_entries(connection).entries[0]
     return entry.action, set(entry.message_ids)
 
 
@@ -130,7 +130,7 @@ def test_a_confirmation_is_valid_once_and_for_one_action(connection: Connection,
 
 def test_skip_on_a_stale_page_does_not_cancel_a_requeued_event(connection: Connection, console: Browser) -> None:
     id_ = insert_failed_delivery(connection)
-    act(connection, REQUEUE, id_, outbox=EVENTS, **AUDIT)
+    apply_action(connection, REQUEUE, id_, outbox=EVENTS, **AUDIT)
 
     response = console.submit("/holds", "/destinations/erp", id=str(id_), action="skip", reason="ticket 12")
 
@@ -182,7 +182,15 @@ def test_a_stale_button_does_not_lift_a_newer_pause(connection: Connection, cons
 
 
 def test_a_window_from_the_destinations_file_has_no_cancel_button(connection: Connection, console: Browser) -> None:
-    pause(connection, "provider", "erp", starts=timedelta(days=1), by=PLANNER, reason="weekly", outbox=EVENTS)
+    pause(
+        connection,
+        "provider",
+        "erp",
+        starts=timedelta(days=1),
+        by=HELD_BY_DESTINATIONS_FILE,
+        reason="weekly",
+        outbox=EVENTS,
+    )
 
     assert find_forms(console.get("/holds").text, "/holds/resume") == []
 

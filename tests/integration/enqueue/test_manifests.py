@@ -180,7 +180,7 @@ def test_a_changed_manifest_is_read_again_and_a_broken_one_is_named(folder: Path
 
 def test_folders_that_are_not_there_are_named(tmp_path: Path) -> None:
     for folders in ((), (tmp_path / "none",)):
-        with pytest.raises(ConfigurationError, match="is not there"):
+        with pytest.raises(ConfigurationError, match="does not exist"):
             Manifests(*folders)
 
 

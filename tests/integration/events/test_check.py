@@ -49,8 +49,8 @@ def test_it_says_what_each_gets_and_when_its_next_maintenance_is(connection, dat
     assert (crm["types"], crm["maintenance"]) == (["order.placed"], None)
     assert found.json["unwanted"] == ["stock.moved"]
     told = check(OUTBOX_MAIL_DATABASE_URL=database_url, ERP_SECRET=SECRET).out
-    assert "erp: no event of late fits stok.moved" in told
-    assert "No destination gets stock.moved" in told
+    assert "erp: no recent event matches stok.moved" in told
+    assert "No destination subscribes to stock.moved" in told
 
 
 def test_what_a_person_has_planned_comes_first_where_it_is_sooner(connection, database_url, check) -> None:

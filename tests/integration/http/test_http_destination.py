@@ -320,12 +320,12 @@ class TestAddresses:
         ({"url": "https://müşteri.example"}, "url: it can't be read"),
         ({"url": "https://a:b@erp.example"}, "url: it has a name or password"),
         ({"url": "https://erp.example/#x"}, "url: it has a #"),
-        ({"secrets": ["whsec_abc"]}, "secrets: a secret must not stand in the file"),
+        ({"secrets": ["whsec_abc"]}, "secrets: secrets must not be stored in the file"),
         ({"secrets": ["env:TOKEN"]}, "secrets: it must be whsec_"),
         ({"secrets": ["env:NONE"]}, "secrets: the variable NONE is not set"),
         ({"headers": {"Webhook-Id": "1"}}, "headers.Webhook-Id: this header"),
         ({"headers": {"X-A": "a\nb"}}, "headers.X-A: it has a control"),
-        ({"headers": ["X-A"]}, "headers: it is no table"),
+        ({"headers": ["X-A"]}, "headers: must be a table"),
         ({"allow": ["10.0.0.1/8"]}, "allow: '10.0.0.1/8' is no network"),
         ({"allow": ["other.example"]}, "allow: 'other.example' is neither"),
         ({"ca_file": "/no/such/file"}, "ca_file"),
@@ -340,5 +340,5 @@ def test_a_mistake_in_the_file_is_named(keys: dict[str, Any], words: str) -> Non
 
 
 def test_secrets_are_not_forgotten_by_accident() -> None:
-    with pytest.raises(ConfigurationError, match="secrets: it is missing"):
+    with pytest.raises(ConfigurationError, match="secrets: is required"):
         HttpDestination.from_table("erp", {"url": "https://erp.example"}, {})

@@ -69,7 +69,7 @@ def test_a_due_time_of_minus_infinity_is_survived(connection: Connection, make: 
 def test_large_numbers_are_estimated_from_the_index(
     connection: Connection, make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(queue_counts, "COUNTED_UP_TO", 10)
+    monkeypatch.setattr(queue_counts, "MAX_COUNTED_ROWS", 10)
     for _ in range(30):
         make("SENT")
     make("FAILED")
@@ -87,7 +87,7 @@ def test_large_numbers_are_estimated_from_the_index(
 def test_an_estimate_without_statistics_is_at_least_what_was_counted(
     connection: Connection, make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(queue_counts, "COUNTED_UP_TO", 10)
+    monkeypatch.setattr(queue_counts, "MAX_COUNTED_ROWS", 10)
     for _ in range(30):
         make("SENT")
 

@@ -6,28 +6,28 @@ import time
 
 import pytest
 
-from outbox_mail.console.login_throttle import MOST_WRONG, PERIOD_SECONDS, Guesses
+from outbox_mail.console.login_throttle import MAX_FAILURES, PERIOD_SECONDS, LoginThrottle
 
 
 def test_who_guesses_waits_for_the_next_minute_and_others_do_not(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 1000.0
     monkeypatch.setattr(time, "monotonic", lambda: now)
-    counted = Guesses()
-    for _ in range(MOST_WRONG):
-        assert not counted.too_many("192.0.2.1", "ayse")
+    counted = LoginThrottle()
+    for _ in range(MAX_FAILURES):
+        assert not counted.is_address_blocked("192.0.2.1", "ayse")
         counted.add("192.0.2.1", "ayse")
 
-    assert counted.too_many("192.0.2.1", "ayse")
-    assert not counted.too_many("192.0.2.1", "ada")
-    assert not counted.too_many("192.0.2.2", "ayse")
+    assert counted.is_address_blocked("192.0.2.1", "ayse")
+    assert not counted.is_address_blocked("192.0.2.1", "ada")
+    assert not counted.is_address_blocked("192.0.2.2", "ayse")
 
     now += PERIOD_SECONDS
-    assert not counted.too_many("192.0.2.1", "ayse")
+    assert not counted.is_address_blocked("192.0.2.1", "ayse")
 
 
 def test_where_any_name_will_do_another_name_is_no_new_chance() -> None:
-    counted = Guesses(shared=True)
-    for number in range(MOST_WRONG):
+    counted = LoginThrottle(shared=True)
+    for number in range(MAX_FAILURES):
         counted.add("192.0.2.1", f"name {number}")
 
-    assert counted.too_many("192.0.2.1", "another")
+    assert counted.is_address_blocked("192.0.2.1", "another")

@@ -34,16 +34,16 @@ def test_a_broker_is_described_by_a_few_keys(table: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     ("table", "words"),
     [
-        ({"url": "amqp://shop@rabbit/", "password": "s3cret"}, "password: a secret must not stand in the file"),
+        ({"url": "amqp://shop@rabbit/", "password": "s3cret"}, "password: secrets must not be stored in the file"),
         ({"url": "amqp://shop@rabbit/", "password": "env:NOTHING"}, "password: the variable NOTHING is not set"),
         ({"url": "amqp://shop@rabbit/?heartbeat=5"}, "url: write amqp://user@host:port/"),
         ({"url": "amqp:///"}, "url: write amqp://user@host:port/"),
         ({"url": "amqp://rabbit:port/"}, "url: it can't be read"),
         ({"url": "amqp://rabbit/", "exchnge": "orders"}, "exchnge: there is no such key. Did you mean exchange?"),
         ({"url": "amqps://rabbit/", "ca_file": "/nowhere/ca.pem"}, "ca_file: /nowhere/ca.pem can't be read"),
-        ({"url": "redis://redis/"}, "stream: it is missing"),
+        ({"url": "redis://redis/"}, "stream: is required"),
         ({"url": "redis://redis/orders", "stream": "orders"}, "url: behind host and port stands the number"),
-        ({"url": "redis://redis/", "stream": "orders", "max_length": "1000"}, "max_length: it must be a number"),
+        ({"url": "redis://redis/", "stream": "orders", "max_length": "1000"}, "max_length: must be a number"),
     ],
 )
 def test_a_slip_is_named_and_no_secret_shown(table: dict[str, Any], words: str) -> None:

@@ -96,16 +96,16 @@ def test_weights_share_mail_out_and_a_message_keeps_its_order() -> None:
         ("weights = { ses = 0 }", "all are 0"),
         ("weights = {}", "routes[1].weights"),
         ("providers = []", "routes[1].providers"),
-        ('providers = ["ses", "ses"]', "routes[1].providers: something stands there twice"),
-        ('templates = ["A"]', "routes[1].providers: name them"),
-        ('providers = ["ses"]\nweights = { ses = 1 }', "one of the two"),
-        ('template = ["A"]\nproviders = ["ses"]', "routes[1].template: there is no such key"),
-        ('templates = "A"\nproviders = ["ses"]', "routes[1].templates: it is no list"),
-        ('templates = ["A B"]\nproviders = ["ses"]', "routes[1].templates: 'A B' can match nothing"),
+        ('providers = ["ses", "ses"]', "routes[1].providers: a value is listed twice"),
+        ('templates = ["A"]', "routes[1].providers: set exactly one"),
+        ('providers = ["ses"]\nweights = { ses = 1 }', "set exactly one"),
+        ('template = ["A"]\nproviders = ["ses"]', "routes[1].template: unknown key"),
+        ('templates = "A"\nproviders = ["ses"]', "routes[1].templates: must be a non-empty list"),
+        ('templates = ["A B"]\nproviders = ["ses"]', "routes[1].templates: 'A B' can never match"),
         ('priorities = ["urgent"]\nproviders = ["ses"]', "Use high, normal, bulk"),
-        ('recipient_domains = ["Example.com"]\nproviders = ["ses"]', "lower case"),
-        ('recipient_domains = ["@example.com"]\nproviders = ["ses"]', "can match nothing"),
-        ('tags = [""]\nproviders = ["ses"]', "can match nothing"),
+        ('recipient_domains = ["Example.com"]\nproviders = ["ses"]', "lowercase"),
+        ('recipient_domains = ["@example.com"]\nproviders = ["ses"]', "can never match"),
+        ('tags = [""]\nproviders = ["ses"]', "can never match"),
     ],
 )
 def test_a_mistake_in_a_route_is_named(toml: str, words: str) -> None:
@@ -132,7 +132,7 @@ def test_a_route_behind_one_that_takes_all_of_its_mail_stops_the_start_up(
     if not covered:
         assert len(routes(toml).rules) == 2
         return
-    with pytest.raises(ConfigurationError, match=r"routes\[2\]: it can match nothing, since routes\[1\]"):
+    with pytest.raises(ConfigurationError, match=r"routes\[2\]: the route is unreachable because routes\[1\]"):
         routes(toml)
 
 
@@ -188,8 +188,8 @@ def test_microsofts_limits_hold_for_a_single_provider_too() -> None:
         ("[providers.a]\nurl = 'memory:'\nrate = 5", "providers.a.rate: there is no such key"),
         ("[providers.a]\nurl_variable = 'NOWHERE'", "NOWHERE is not set"),
         ("[providers.'A b']\nurl = 'memory:'", "providers.A b: a name has"),
-        ("routes = 5\n[providers.a]\nurl = 'memory:'", "routes: write [[routes]]"),
-        ("[providers.a\n", "it is no TOML"),
+        ("routes = 5\n[providers.a]\nurl = 'memory:'", "Start each route with [[routes]]"),
+        ("[providers.a\n", "invalid TOML"),
         ("[providers.a]\nurl = 'smtq://user:s3cr3t@host'", "providers.a: provider URL: there is no provider 'smtq'"),
     ],
 )
@@ -211,5 +211,5 @@ def test_a_mistake_in_the_one_provider_s_url_is_told_with_its_setting() -> None:
 
 
 def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
-    with pytest.raises(ConfigurationError, match=r"nothing\.toml: it is not there"):
+    with pytest.raises(ConfigurationError, match=r"nothing\.toml: the file does not exist"):
         read_providers(tmp_path / "nothing.toml", {})
