@@ -35,7 +35,7 @@ T = TypeVar("T")
 Endpoint = Callable[[Request], Awaitable[Response]]
 
 _QUEUE_SECONDS: Final = 10
-"""How long a request waits for a free thread."""
+"""The maximum time a request waits for a free thread."""
 _HEALTH_CACHE_SECONDS: Final = 1.0
 _MAX_BATCH_SIZE: Final = 1000
 _QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])*)"')

@@ -10,7 +10,7 @@ import pytest
 
 from outbox_mail.cli.parsing import database_url
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.mail.providers.config import named_providers
+from outbox_mail.mail.providers.config import load_provider_config
 from outbox_mail.settings import SECRETS, load_settings
 
 URL = "postgresql://u:hunter2@127.0.0.1/x"
@@ -56,7 +56,7 @@ def test_every_secret_setting_may_stand_in_a_file(write: Write) -> None:
     settings = load_settings()
     assert {name: getattr(settings, name).get_secret_value() for name in written} == written
     assert "hunter2" not in f"{settings} {settings!r} {settings.model_dump()} {settings.model_dump_json()}"
-    assert "hunter2" not in repr(named_providers(settings))
+    assert "hunter2" not in repr(load_provider_config(settings))
 
 
 def test_a_secret_that_stands_twice_or_nowhere_stops_the_start(write: Write, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -91,5 +91,5 @@ def test_the_url_of_a_named_provider_may_stand_in_a_file(write: Write, tmp_path:
     file = tmp_path / "providers.toml"
     file.write_text('[providers.main]\nurl_variable = "OUTBOX_MAIL_PROVIDER_MAIN_URL"')
     write("OUTBOX_MAIL_PROVIDER_MAIN_URL", b"smtp://u:hunter2@127.0.0.1:587\n")
-    named = named_providers(load_settings(database_url=URL, providers=str(file)))
+    named = load_provider_config(load_settings(database_url=URL, providers=str(file)))
     assert named.urls == {"main": "smtp://u:hunter2@127.0.0.1:587"}

@@ -8,7 +8,7 @@ import pytest
 
 from outbox_mail.cli.parsing import database_url
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.mail.providers.config import named_providers
+from outbox_mail.mail.providers.config import load_provider_config
 from outbox_mail.settings import load_settings
 
 
@@ -150,7 +150,7 @@ def test_what_stands_around_a_value_is_no_part_of_it(
     assert settings.database_url.get_secret_value() == "postgresql://u@127.0.0.1/x"
     assert settings.console_password.get_secret_value() == "secret"
     assert settings.dry_run
-    assert named_providers(settings).urls == {"main": "memory:"}
+    assert load_provider_config(settings).urls == {"main": "memory:"}
 
 
 @pytest.mark.parametrize("value", ['"Yılmaz, Ayşe" <ayse@example.com>', "Ayşe 'the shop' <ayse@example.com>", '"'])

@@ -101,7 +101,7 @@ def test_parameters_are_read_as_windows_saves_them(command: Preview, tmp_path: P
 
 @pytest.mark.parametrize(
     ("content", "reason"),
-    [('{"name": "Ayşe"}'.encode("cp1254"), "it is not UTF-8 (line 1, byte 12)"), (b"\r\n", "must not be empty")],
+    [('{"name": "Ayşe"}'.encode("cp1254"), "not UTF-8 (line 1, byte 12)"), (b"\r\n", "must not be empty")],
 )
 def test_parameters_that_can_not_be_read_are_refused_with_the_reason(
     command: Preview, tmp_path: Path, content: bytes, reason: str

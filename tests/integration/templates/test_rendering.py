@@ -288,11 +288,11 @@ def test_a_name_that_may_be_missing_can_be_tested_or_defaulted(write: Write) -> 
         ("{% include '_no/such.html' %}", "_no/such.html"),
         ("{% extends '../T/subject.txt' %}", "../T/subject.txt"),
         ("{% include '/etc/passwd' %}", "/etc/passwd"),
-        ("{% include x %}", "a file that it includes is not there"),
+        ("{% include x %}", "an included file does not exist"),
         ("{{ 1 / 0 }}", "ZeroDivisionError"),
         ("{{ x + 1 }}", "TypeError"),
         ("{{ x.upper }}", "parentheses"),
-        ("{{ x() }}", "not open"),
+        ("{{ x() }}", "not allowed"),
         ("{{ 'a'.encode() }}", "encode"),
     ],
 )
@@ -348,8 +348,8 @@ def test_no_cause_with_a_value_hangs_on_the_error(write: Write) -> None:
 def test_files_that_are_not_utf8_or_too_large_are_named(write: Write, folder: Path) -> None:
     templates = write({"T/subject.txt": "s", "L/subject.txt": "s", "L/body.txt": "x" * 300_000})
     (folder / "T/body.txt").write_bytes(b"caf\xe9")
-    assert "T/body.txt: it is not UTF-8 (line 1, byte 3). Save it as UTF-8" in str(failure(templates, "T"))
-    assert "L/body.txt: it is larger than 256000 bytes" in str(failure(templates, "L"))
+    assert "T/body.txt: the file is not UTF-8 (line 1, byte 3). Save it as UTF-8" in str(failure(templates, "T"))
+    assert "L/body.txt: the file is larger than 256000 bytes" in str(failure(templates, "L"))
 
 
 def test_a_byte_order_mark_is_not_part_of_the_text(write: Write, folder: Path) -> None:
@@ -361,7 +361,7 @@ def test_a_byte_order_mark_is_not_part_of_the_text(write: Write, folder: Path) -
 @pytest.mark.parametrize("parameters", [None, [], "x", 7])
 def test_parameters_that_are_no_object_are_a_permanent_error(write: Write, parameters: Any) -> None:
     templates = write({"T/subject.txt": "s", "T/body.txt": "t"})
-    with pytest.raises(TemplateError, match="no object"):
+    with pytest.raises(TemplateError, match="must be a JSON object"):
         templates.render("T", parameters)
 
 
@@ -414,7 +414,7 @@ def test_an_id_in_a_minified_style_begins_no_comment_and_a_comment_is_one(write:
 def test_any_number_of_names_and_locales_from_rows_leaves_memory_bounded(
     write: Write, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(library, "_MOST_KEPT", 20)
+    monkeypatch.setattr(library, "_MAX_CACHED", 20)
     templates = write({"T/subject.txt": "s", "T/body.txt": "t"})
     for number in range(50):
         with pytest.raises(TemplateError):

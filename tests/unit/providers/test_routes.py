@@ -12,7 +12,7 @@ from pydantic import SecretStr
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.mail.providers.config import named_providers, read_providers
+from outbox_mail.mail.providers.config import load_provider_config, read_providers
 from outbox_mail.mail.routes import Routes, routes_from_toml
 from outbox_mail.outbox.deliver.rate_limits import Limit, RateLimits
 from outbox_mail.settings import Settings, load_settings
@@ -170,7 +170,9 @@ def test_microsofts_limits_hold_unless_others_are_stated(tmp_path: Path, stated:
 
 def test_microsofts_limits_hold_for_a_single_provider_too() -> None:
     def limits(url: str) -> RateLimits:
-        return named_providers(Settings(database_url=SecretStr("postgresql://"), provider_url=SecretStr(url))).limits
+        return load_provider_config(
+            Settings(database_url=SecretStr("postgresql://"), provider_url=SecretStr(url))
+        ).limits
 
     assert limits("smtp://user:password@smtp.office365.com:587") == RateLimits({"smtp": Limit(0.48, 3)})
     assert limits("smtp://mail.example.com") == limits("memory:") == RateLimits()
@@ -207,7 +209,7 @@ def test_a_mistake_in_the_one_provider_s_url_is_told_with_its_setting() -> None:
     settings = load_settings(database_url="postgresql://u@127.0.0.1/x", provider_url="smtq://user:s3cr3t@host")
 
     with pytest.raises(ConfigurationError, match=r"^OUTBOX_MAIL_PROVIDER_URL: there is no provider 'smtq'"):
-        named_providers(settings)
+        load_provider_config(settings)
 
 
 def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
