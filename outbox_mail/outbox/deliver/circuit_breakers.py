@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, TypeVar
 from uuid import UUID
 
@@ -15,13 +15,17 @@ from outbox_mail.errors import DeliveryError, ErrorClass
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
+from outbox_mail.outbox.deliver.group_commit import GroupCommit
 from outbox_mail.outbox.holds import circuit_breaker, provider_records
+from outbox_mail.outbox.holds.locked_record import LockedRecord
 from outbox_mail.outbox.policy.failures import FailurePolicy, record_success
-from outbox_mail.outbox.policy.model import Attempt, Decision, ProbePolicy, ProviderRecord, Response, Update
+from outbox_mail.outbox.policy.model import Attempt, Decision, ProbePolicy, Response, Update
 from outbox_mail.outbox.records import Failure, Outbox
-from outbox_mail.outbox.signals import ProviderHeld, ProviderRecovered, Signals
+from outbox_mail.outbox.signals import ProviderRecovered, Signals
 
 T = TypeVar("T")
+_Change = Callable[[LockedRecord], Any]
+_Result = tuple[Any, int | None]
 
 _DATABASE_TIMEOUT_SECONDS: Final = 900.0
 """As long as for recording the outcome, which cannot happen before the decision."""
@@ -36,48 +40,42 @@ class CircuitBreakers:
     ) -> None:
         self._database, self._outbox, self._signals = database, outbox, signals.of(outbox.name)
         self._policy = FailurePolicy(policy, failures)
-        self._locks: dict[str, threading.Lock] = {}
+        self._groups: dict[str, GroupCommit[_Change, _Result]] = {}
         self._reported: dict[str, str | None] = {}
         """By provider, the latest failure after which this process has reported a success."""
 
     def admit(self, provider: str, attempt: Attempt) -> bool:
         """Return whether the message may probe a provider whose circuit is open."""
 
-        def apply(connection: Connection[Any], record: ProviderRecord, now: float) -> bool:
-            admitted = self._policy.admit(attempt, record, now)
-            if admitted and admitted.circuit and admitted != record:
-                provider_records.save_record(connection, self._outbox, provider, admitted)
-                circuit_breaker.save_circuit(connection, self._outbox, provider, admitted.circuit)
+        def change(locked: LockedRecord) -> bool:
+            admitted = self._policy.admit(attempt, locked.record, locked.now)
+            if admitted:
+                locked.apply(attempt.message_id, Update(admitted))
             return admitted is not None
 
-        return self._run_locked(provider, apply)
+        try:
+            return self._submit(provider, change)[0]
+        except Exception as error:
+            # Nothing has been sent, so this must not be reported as an unknown outcome.
+            text = f"{type(error).__name__} while checking the circuit breaker of {provider}. Run outbox-mail doctor"
+            raise DeliveryError("internal_error", text, error_class=ErrorClass.UNAVAILABLE) from error
 
     def record_failure(
         self, provider: str, attempt: Attempt, response: Response, error: DeliveryError
     ) -> tuple[Decision, int | None]:
         """Record a failure. Return the decision, and the id of the hold if the circuit is open."""
-        outbox, id_, cause = self._outbox, UUID(attempt.message_id), _describe_cause(error, provider)
+        if response.error_class is ErrorClass.UNKNOWN:
+            id_ = UUID(attempt.message_id)
+            count = self._run(lambda connection: provider_records.count_unknown_outcomes(connection, self._outbox, id_))
+            attempt = replace(attempt, unknown_outcomes=count)
+        cause = _describe_cause(error, provider)
 
-        def apply(
-            connection: Connection[Any], record: ProviderRecord, now: float
-        ) -> tuple[Decision, int | None, ProviderHeld | None]:
-            unknown = response.error_class is ErrorClass.UNKNOWN
-            count = provider_records.count_unknown_outcomes(connection, outbox, id_) if unknown else 0
-            decision, update = self._policy.decide(response, replace(attempt, unknown_outcomes=count), record, now)
-            self._save(connection, provider, update)
-            if update.history:
-                provider_records.save_history(connection, outbox, id_, provider, update.history)
-            if (circuit := update.record.circuit) is None:
-                return decision, None, None
-            if record.circuit:
-                return decision, circuit_breaker.save_circuit(connection, outbox, provider, circuit, cause), None
-            opened = ProviderHeld(provider, cause.code, cause.error_class, round(circuit.probe_at - now, 3))
-            return decision, circuit_breaker.open_circuit(connection, outbox, provider, circuit, cause), opened
+        def change(locked: LockedRecord) -> Decision:
+            decision, update = self._policy.decide(response, attempt, locked.record, locked.now)
+            locked.apply(attempt.message_id, update, cause)
+            return decision
 
-        decision, hold_id, signal = self._run_locked(provider, apply)
-        if signal:
-            self._signals.emit(signal)
-        return decision, hold_id
+        return self._submit(provider, change)
 
     def should_report_success(self, provider: str, message: ClaimedMessage) -> bool:
         """Return whether the message's success could change the provider's record. True once for each failure."""
@@ -90,17 +88,10 @@ class CircuitBreakers:
     def record_success(self, provider: str, attempt: Attempt) -> None:
         """Record that the provider accepted a message. Call it after the message's outcome is stored."""
 
-        def apply(connection: Connection[Any], record: ProviderRecord, now: float) -> float | None:
-            update = record_success(attempt, record, now)
-            self._save(connection, provider, update)
-            if record.circuit is None or update.record.circuit:
-                return None
-            circuit_breaker.close_circuit(connection, self._outbox, provider, now - record.circuit.opened_at)
-            return now - record.circuit.opened_at
+        def change(locked: LockedRecord) -> None:
+            locked.apply(attempt.message_id, record_success(attempt, locked.record, locked.now))
 
-        if (open_seconds := self._run_locked(provider, apply)) is not None:
-            self._signals.emit(ProviderRecovered(provider, open_seconds))
-            self.reroute_parked()
+        self._submit(provider, change)
 
     def reroute_parked(self) -> None:
         """Let messages that are parked for one provider try their other providers again."""
@@ -111,21 +102,23 @@ class CircuitBreakers:
         """Apply a refund that another worker granted before this message's failure was stored."""
         self._run(lambda connection: transitions.refund_attempts(connection, self._outbox, provider, [message_id]))
 
-    def _save(self, connection: Connection[Any], provider: str, update: Update) -> None:
-        provider_records.save_record(connection, self._outbox, provider, update.record)
-        if update.refund:
-            provider_records.refund(connection, self._outbox, provider, update.refund)
-        if update.wake:
-            provider_records.wake(connection, self._outbox, provider, update.wake)
+    def _submit(self, provider: str, change: Callable[[LockedRecord], T]) -> tuple[T, int | None]:
+        return self._groups.setdefault(provider, GroupCommit(partial(self._write, provider))).submit(change)
 
-    def _run_locked(self, provider: str, apply: Callable[[Connection[Any], ProviderRecord, float], T]) -> T:
-        def run(connection: Connection[Any]) -> T:
+    def _write(self, provider: str, changes: Sequence[_Change]) -> list[_Result]:
+        def run(connection: Connection[Any]) -> tuple[LockedRecord, list[_Result]]:
             with connection.transaction():
-                return apply(connection, *provider_records.lock_record(connection, self._outbox, provider))
+                locked = LockedRecord(connection, self._outbox, provider)
+                values = [change(locked) for change in changes]
+                hold_id = locked.flush()
+            return locked, [(value, hold_id) for value in values]
 
-        # Threads queue here rather than in the database, where they would occupy the whole connection pool.
-        with self._locks.setdefault(provider, threading.Lock()):
-            return self._run(run)
+        locked, results = self._run(run)
+        for signal in locked.signals:
+            self._signals.emit(signal)
+            if isinstance(signal, ProviderRecovered):
+                self.reroute_parked()
+        return results
 
     def _run(self, operation: Callable[[Connection[Any]], T]) -> T:
         return self._database.run_with_retries(

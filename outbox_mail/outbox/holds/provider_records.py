@@ -64,13 +64,16 @@ def read_history(failure_history: object, provider: str) -> History | None:
     return None
 
 
-def save_history(connection: Connection[Any], outbox: Outbox, id_: UUID, provider: str, history: History) -> None:
-    """Replace a provider's entry in a message's ``failure_history``."""
+def save_histories(
+    connection: Connection[Any], outbox: Outbox, provider: str, histories: Mapping[str, History]
+) -> None:
+    """Replace a provider's entry in the ``failure_history`` of each message, given by id."""
     connection.execute(
         f"""UPDATE {outbox.table} SET failure_history =
-                CASE jsonb_typeof(failure_history) WHEN 'object' THEN failure_history ELSE '{{}}' END || %s
-            WHERE id = %s""",
-        [Jsonb({provider: history}), id_],
+                CASE jsonb_typeof(failure_history) WHEN 'object' THEN failure_history ELSE '{{}}' END
+                || (%s::jsonb -> id::text)
+            WHERE id = ANY (%s::uuid[])""",
+        [Jsonb({id_: {provider: history} for id_, history in histories.items()}), list(histories)],
     )
 
 

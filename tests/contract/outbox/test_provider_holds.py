@@ -11,18 +11,19 @@ from uuid import UUID, uuid4
 import psycopg
 import pytest
 
-from outbox_mail.errors import ErrorClass, ProviderError, Reach
+from outbox_mail.errors import DeliveryError, ErrorClass, ProviderError, Reach
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.deliver.circuit_breakers import Breakers
+from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.classify import classify
 from outbox_mail.outbox.holds import parking
-from outbox_mail.outbox.holds.circuit_breaker import let_probes_go
+from outbox_mail.outbox.holds.circuit_breaker import release_due_probes
 from outbox_mail.outbox.holds.provider_records import count_unknown_outcomes, lock_record
 from outbox_mail.outbox.policy.model import Action, Decision, History
 from outbox_mail.outbox.records import Failure, Outbox
 from outbox_mail.outbox.signals import ProviderHeld, Signal, Signals
 from outbox_mail.outbox.status import Status
+from outbox_mail.testing.waiting import until
 from tests.circuits import age_failures, make_attempt, open_breakers, open_circuit, pass_probe
 from tests.contract.outbox.channels import CLAIMS, insert, row
 
@@ -49,7 +50,7 @@ def all_at_once(connections: list[Any], act: Callable[[Any], object]) -> list[An
 
 
 @pytest.fixture
-def breakers(database_url: str, outbox: Outbox) -> Iterator[Breakers]:
+def breakers(database_url: str, outbox: Outbox) -> Iterator[CircuitBreakers]:
     with open_breakers(database_url, outbox) as made:
         yield made
 
@@ -60,18 +61,20 @@ def emitted() -> list[Signal]:
 
 
 @pytest.fixture
-def workers(database_url: str, outbox: Outbox, emitted: list[Signal]) -> Iterator[list[Breakers]]:
+def workers(database_url: str, outbox: Outbox, emitted: list[Signal]) -> Iterator[list[CircuitBreakers]]:
     signals = Signals()
     signals.subscribe(emitted.append)
     with ExitStack() as stack:
         yield [stack.enter_context(open_breakers(database_url, outbox, signals)) for _ in range(AT_ONCE)]
 
 
-def report(breakers: Breakers, error: ProviderError, id_: UUID | None = None, **attempt: Any) -> Decision:
+def report(breakers: CircuitBreakers, error: ProviderError, id_: UUID | None = None, **attempt: Any) -> Decision:
     return breakers.record_failure("smtp", make_attempt(id_, claim=CLAIMS, **attempt), classify(error), error)[0]
 
 
-def reject(connection: Connection, outbox: Outbox, breakers: Breakers, error: ProviderError, **attempt: Any) -> UUID:
+def reject(
+    connection: Connection, outbox: Outbox, breakers: CircuitBreakers, error: ProviderError, **attempt: Any
+) -> UUID:
     """Insert a message and store a failure that costs it an attempt."""
     id_ = insert(connection, outbox, Status.SENDING)
     failure = Failure(error.error_class, error.code, str(error), "smtp")
@@ -97,7 +100,7 @@ def due(connection: Connection, outbox: Outbox) -> None:
     connection.execute(f"UPDATE {outbox.holds} SET probe_at = now()")
 
 
-def test_concurrent_failures_open_one_circuit(workers: list[Breakers], emitted: list[Signal]) -> None:
+def test_concurrent_failures_open_one_circuit(workers: list[CircuitBreakers], emitted: list[Signal]) -> None:
     decisions = all_at_once(workers, lambda worker: report(worker, UNREACHABLE))
 
     assert sum(isinstance(signal, ProviderHeld) for signal in emitted) == 1
@@ -106,7 +109,7 @@ def test_concurrent_failures_open_one_circuit(workers: list[Breakers], emitted: 
 
 
 def test_one_message_is_admitted_once_the_probe_is_due(
-    connection: Connection, workers: list[Breakers], outbox: Outbox
+    connection: Connection, workers: list[CircuitBreakers], outbox: Outbox
 ) -> None:
     open_circuit(connection, outbox, "smtp", FAILURE)
     assert not workers[0].admit("smtp", make_attempt())
@@ -119,19 +122,19 @@ def test_many_relays_free_one_parked_message_for_it(connections: list[Connection
     connection = connections[0]
     open_circuit(connection, outbox, "smtp", FAILURE)
     parked_rows(connection, outbox, 20)
-    assert let_probes_go(connection, outbox) == 0
+    assert release_due_probes(connection, outbox) == 0
     due(connection, outbox)
 
-    assert sum(all_at_once(connections, lambda each: let_probes_go(each, outbox))) == 1
+    assert sum(all_at_once(connections, lambda each: release_due_probes(each, outbox))) == 1
     assert connection.execute(f"SELECT count(*) FROM {outbox.table} WHERE hold_id IS NULL").fetchone() == (1,)
-    assert let_probes_go(connection, outbox) == 0
+    assert release_due_probes(connection, outbox) == 0
 
 
 def test_the_hold_lets_its_probe_pass_and_no_other(connection: Connection, outbox: Outbox) -> None:
     open_circuit(connection, outbox, "smtp", FAILURE)
     ids = parked_rows(connection, outbox, 3)
     due(connection, outbox)
-    let_probes_go(connection, outbox)
+    release_due_probes(connection, outbox)
     connection.execute(f"UPDATE {outbox.table} SET hold_id = NULL")
 
     claimed = [id_ for id_ in ids if transitions.claim(connection, outbox, id_, provider="smtp")]
@@ -140,7 +143,7 @@ def test_the_hold_lets_its_probe_pass_and_no_other(connection: Connection, outbo
 
 
 def test_the_probe_interval_doubles_up_to_its_limit_and_honours_a_pause(
-    connection: Connection, outbox: Outbox, breakers: Breakers
+    connection: Connection, outbox: Outbox, breakers: CircuitBreakers
 ) -> None:
     open_circuit(connection, outbox, "smtp", FAILURE)
     waits = []
@@ -155,7 +158,7 @@ def test_the_probe_interval_doubles_up_to_its_limit_and_honours_a_pause(
 
 
 def test_the_probe_interval_keeps_doubling_only_if_the_circuit_reopens_soon(
-    connection: Connection, database_url: str, outbox: Outbox, breakers: Breakers
+    connection: Connection, database_url: str, outbox: Outbox, breakers: CircuitBreakers
 ) -> None:
     report(breakers, UNREACHABLE)
     for closed_seconds, probe_seconds in ((5, 20), (3600, 10)):
@@ -182,7 +185,7 @@ def test_a_message_parked_under_a_hold_that_was_lifted_meanwhile_comes_back(
 
     transitions.release(connection, outbox, id_, row["claims"], FAILURE, delay_seconds=None, hold_id=hold_id)
 
-    assert parking.free_held(connection, outbox, limit=10) == 1
+    assert parking.release_held(connection, outbox, limit=10) == 1
 
 
 def test_what_a_provider_took_of_late_speaks_for_it(connection: Connection, outbox: Outbox) -> None:
@@ -203,7 +206,7 @@ def test_what_it_took_counts_however_much_others_took_since(connection: Connecti
 
 
 def test_only_messages_with_the_shared_rejection_are_refunded(
-    connection: Connection, outbox: Outbox, breakers: Breakers
+    connection: Connection, outbox: Outbox, breakers: CircuitBreakers
 ) -> None:
     shared = reject(connection, outbox, breakers, REJECTED)
     other = reject(connection, outbox, breakers, ProviderError("smtp_550", "spam", reach=Reach.PERHAPS_ALL))
@@ -214,7 +217,7 @@ def test_only_messages_with_the_shared_rejection_are_refunded(
     assert [get_state(connection, outbox, id_) for id_ in (shared, other)] == [("PENDING", 0), ("FAILED", 1)]
 
 
-def test_a_rate_limited_message_backs_off_further_only_if_nothing_is_accepted(breakers: Breakers) -> None:
+def test_a_rate_limited_message_backs_off_further_only_if_nothing_is_accepted(breakers: CircuitBreakers) -> None:
     history = History(classify(DEFERRED).signature, failed_at=1.0, round_at=1.0, failures=7, repeats=6)
     recovered = make_attempt(history=history)
     breakers.record_success("smtp", recovered)
@@ -224,7 +227,9 @@ def test_a_rate_limited_message_backs_off_further_only_if_nothing_is_accepted(br
     assert report(breakers, DEFERRED, history=history)[:2] == (Action.WAIT, 256)
 
 
-def test_an_unknown_outcome_is_never_refunded(connection: Connection, outbox: Outbox, breakers: Breakers) -> None:
+def test_an_unknown_outcome_is_never_refunded(
+    connection: Connection, outbox: Outbox, breakers: CircuitBreakers
+) -> None:
     lost = ProviderError("outcome_unknown", "no response", error_class=ErrorClass.UNKNOWN)
     ids = [reject(connection, outbox, breakers, lost, at_most_once=True) for _ in range(6)]
 
@@ -233,7 +238,7 @@ def test_an_unknown_outcome_is_never_refunded(connection: Connection, outbox: Ou
 
 
 def test_cancelled_expired_and_reclaimed_messages_are_not_refunded(
-    connection: Connection, outbox: Outbox, breakers: Breakers
+    connection: Connection, outbox: Outbox, breakers: CircuitBreakers
 ) -> None:
     cancelled, expired, claimed, waiting = (reject(connection, outbox, breakers, DEFERRED) for _ in range(4))
     connection.execute(
@@ -255,3 +260,27 @@ def test_attempts_of_which_nobody_knows_the_outcome_are_counted(connection: Conn
     transitions.retry(connection, outbox, id_, CLAIMS, doubtful, delay_seconds=0, countdown=False)
 
     assert count_unknown_outcomes(connection, outbox, id_) == 1
+
+
+def test_simultaneous_failures_share_a_transaction(connection, outbox, breakers):
+    ids = [insert(connection, outbox, Status.SENDING) for _ in range(48)]
+    report(breakers, UNREACHABLE)
+
+    with ThreadPoolExecutor(len(ids)) as pool, connection.transaction():
+        connection.execute("SELECT FROM outbox_provider_records FOR UPDATE")
+        decisions = [pool.submit(report, breakers, UNREACHABLE, id_) for id_ in ids]
+        until(lambda: len(breakers._groups["smtp"]._waiting) == len(ids) - 1, 30, "all threads wait")
+
+    assert {decision.result().action for decision in decisions} == {Action.PARK}
+    written = connection.execute(f"SELECT count(failure_history), count(DISTINCT xmin::text) FROM {outbox.table}")
+    assert written.fetchone() == (48, 2)
+
+
+def test_an_error_while_admitting_a_probe_is_not_an_unknown_outcome(connection, outbox, breakers):
+    report(breakers, UNREACHABLE)
+    connection.execute("""UPDATE outbox_provider_records SET state = '{"failures": 1}'""")
+
+    with pytest.raises(DeliveryError) as caught:
+        breakers.admit("smtp", make_attempt(None))
+
+    assert caught.value.error_class is ErrorClass.UNAVAILABLE

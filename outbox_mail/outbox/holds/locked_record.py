@@ -1,0 +1,65 @@
+"""Collects changes to a locked provider record and writes them together."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from psycopg import Connection
+
+from outbox_mail.outbox.holds import circuit_breaker, provider_records
+from outbox_mail.outbox.policy.model import History, RecentFailure, Update
+from outbox_mail.outbox.records import Failure, Outbox
+from outbox_mail.outbox.signals import ProviderHeld, ProviderRecovered
+
+_TICK_SECONDS: Final = 1e-6
+
+
+class LockedRecord:
+    """A provider's record, locked for the current transaction.
+
+    In an outage every thread of every worker needs this lock, so the number of statements must not grow with the number
+    of changes. Otherwise leases could expire in the queue.
+    """
+
+    def __init__(self, connection: Connection[Any], outbox: Outbox, provider: str) -> None:
+        self._target = (connection, outbox, provider)
+        self.record, self.now = provider_records.lock_record(*self._target)
+        self.signals: list[ProviderHeld | ProviderRecovered] = []
+        """To be emitted after the commit."""
+        self._original = self.record
+        self._cause: Failure | None = None
+        self._histories: dict[str, History] = {}
+        self._refund: list[RecentFailure] = []
+        self._wake: list[RecentFailure] = []
+
+    def apply(self, message_id: str, update: Update, cause: Failure | None = None) -> None:
+        """Apply the policy's update for one message. ``cause`` is its error, if it failed."""
+        before, after, provider = self.record.circuit, update.record.circuit, self._target[2]
+        if after and cause and not before:
+            circuit_breaker.open_circuit(*self._target, after, cause)
+            wait_seconds = round(after.probe_at - self.now, 3)
+            self.signals.append(ProviderHeld(provider, cause.code, cause.error_class, wait_seconds))
+        elif before and not after:
+            circuit_breaker.close_circuit(*self._target, self.now - before.opened_at)
+            self.signals.append(ProviderRecovered(provider, self.now - before.opened_at))
+        self.record, self._cause = update.record, cause or self._cause
+        if update.history:
+            self._histories[message_id] = update.history
+        self._refund += update.refund
+        self._wake += update.wake
+        # The policy orders results by time.
+        self.now += _TICK_SECONDS
+
+    def flush(self) -> int | None:
+        """Write the changes, if any. Return the id of the hold if they leave the circuit open."""
+        if self.record == self._original:
+            return None
+        provider_records.save_record(*self._target, self.record)
+        if self._histories:
+            provider_records.save_histories(*self._target, self._histories)
+        if self._refund:
+            provider_records.refund(*self._target, self._refund)
+        if self._wake:
+            provider_records.wake(*self._target, self._wake)
+        circuit = self.record.circuit
+        return circuit_breaker.save_circuit(*self._target, circuit, self._cause) if circuit else None
