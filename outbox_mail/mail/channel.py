@@ -27,9 +27,9 @@ from outbox_mail.mail.secrets.stored_parameters import decrypt_parameters, get_s
 from outbox_mail.mail.sender_domains import SenderDomains
 from outbox_mail.mail.staging_safeguards import Staging
 from outbox_mail.mail.templates import TemplatePolicy, Templates
-from outbox_mail.mail.templates.manifest import OF_READY_MADE
-from outbox_mail.mail.templates.names import READY_MADE
-from outbox_mail.mail.templates.placeholders import stand_in, stand_ins
+from outbox_mail.mail.templates.manifest import PRERENDERED_MANIFEST
+from outbox_mail.mail.templates.names import PRERENDERED
+from outbox_mail.mail.templates.placeholders import build_placeholder, build_placeholders
 from outbox_mail.outbox.records import Outbox
 
 _NO_POLICY: Final = TemplatePolicy()
@@ -85,11 +85,11 @@ class MailChannel:
         parameters = message.parameters
         if encrypted := get_secret_names(parameters):
             parameters = decrypt_parameters(message.id, parameters, self.keys)
-        if message.template == READY_MADE:
+        if message.template == PRERENDERED:
             # The attachments of a prerendered email are chunks of its content.
             content = parse_prerendered_content(parameters, self._load_attachments(message))
             attachments: Sequence[LoadedAttachment] = ()
-            placeholders: Mapping[str, Any] = stand_ins(OF_READY_MADE, 1, parameters)
+            placeholders: Mapping[str, Any] = build_placeholders(PRERENDERED_MANIFEST, 1, parameters)
         else:
             content = self.templates.render(
                 message.template, parameters, locale=message.locale, schema_version=message.schema_version
@@ -109,7 +109,7 @@ class MailChannel:
         if self.sender_domains is not None:
             self.sender_domains.require(mail.envelope_sender)
         if encrypted or placeholders:
-            secret = {name: stand_in(parameters[name]) for name in encrypted} | dict(placeholders)
+            secret = {name: build_placeholder(parameters[name]) for name in encrypted} | dict(placeholders)
             mail = replace(mail, remains=strip_secrets(parameters, secret))
         return mail
 

@@ -15,7 +15,7 @@ from outbox_mail.mail.headers.fields import validate_headers
 from outbox_mail.mail.secrets.keys import SETTING, load_producer_keys
 from outbox_mail.mail.secrets.stored_parameters import encrypt_parameters
 from outbox_mail.mail.sender_domains import get_producer_sender_domains
-from outbox_mail.mail.templates.names import is_template_name, locale_chain
+from outbox_mail.mail.templates.names import build_locale_chain, is_template_name
 from outbox_mail.outbox.write.json_object import encode_json_object
 from outbox_mail.outbox.write.options import DeliveryOptions, build_option_columns, validate_arguments
 from outbox_mail.outbox.write.table_spec import Row
@@ -131,7 +131,7 @@ def _add_recipients(row: Row, request: Mapping[str, Any]) -> None:
 
 def _validate_locale(value: object) -> str:
     locale = validate_single_line("locale", value, 35)
-    chain = locale_chain(locale)
+    chain = build_locale_chain(locale)
     if not chain:
         raise InvalidRequestError("locale", f"{locale!r} is not a language tag", "Use a tag such as tr, tr-TR or pt_BR")
     # Normalize POSIX locales such as tr_TR.UTF-8, which readers of the table would not expect.

@@ -14,7 +14,7 @@ from outbox_mail.mail.attachments.cleanup import GRACE_SECONDS, RECORD_WITH_ROWS
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.snapshots import forget_unused
+from outbox_mail.mail.templates.snapshots import delete_unused_snapshots
 from outbox_mail.outbox.retention import DAY_SECONDS, MAX_SECONDS, PAUSE_SECONDS, apply_retention, run_batches, sleep
 from outbox_mail.outbox.signals import Retained, Signals
 from outbox_mail.outbox.status import STATUS_TIMESTAMPS, Status
@@ -184,6 +184,6 @@ def retain_mail(
         )
         for status, days in ages.items()
     )
-    forget_unused(connection)
+    delete_unused_snapshots(connection)
     remove_files(connection, stores, signals, grace_seconds=grace_seconds, max_seconds=max_seconds, wait=wait)
     return rows

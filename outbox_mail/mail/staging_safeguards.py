@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.addresses import Mailbox, MailboxError, parse_mailbox
 from outbox_mail.mail.providers.base import Composed, Deadline, Provider, RecipientOutcome, SendResult, State
-from outbox_mail.mail.providers.capability_check import send_to_others
+from outbox_mail.mail.providers.capability_check import send_to_remaining
 
 if TYPE_CHECKING:
     from outbox_mail.settings import Settings
@@ -95,8 +95,8 @@ class GuardedProvider:
         """Send the email, permanently refusing disallowed recipients with the code ``recipient_not_allowed``."""
         refused = {address: self._refused for address in mail.recipients if not self._staging.allows(address)}
         if self._staging.dry_run:
-            return send_to_others(refused, mail, lambda others: SendResult.all_accepted(others.recipients))
-        return send_to_others(refused, mail, lambda others: self._provider.send(others, deadline))
+            return send_to_remaining(refused, mail, lambda others: SendResult.all_accepted(others.recipients))
+        return send_to_remaining(refused, mail, lambda others: self._provider.send(others, deadline))
 
     def close(self) -> None:
         """Close the wrapped provider."""

@@ -24,10 +24,10 @@ from outbox_mail.mail.secrets.stored_parameters import (
     strip_secrets,
 )
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.manifest import OF_READY_MADE, Manifest
-from outbox_mail.mail.templates.names import READY_MADE
-from outbox_mail.mail.templates.placeholders import sensitive_names, stand_in, stand_ins
-from outbox_mail.mail.templates.snapshots import last_manifests
+from outbox_mail.mail.templates.manifest import PRERENDERED_MANIFEST, Manifest
+from outbox_mail.mail.templates.names import PRERENDERED
+from outbox_mail.mail.templates.placeholders import build_placeholder, build_placeholders, map_sensitive_names
+from outbox_mail.mail.templates.snapshots import load_last_manifests
 from outbox_mail.outbox.db.json import from_json
 from outbox_mail.outbox.retention import DAY_SECONDS, PAUSE_SECONDS, sleep
 from outbox_mail.outbox.status import STATUS_TIMESTAMPS, Status
@@ -62,13 +62,13 @@ def load_sensitive_manifests(connection: Connection[Any], templates: Templates) 
 
     For a missing or broken template, use the manifest stored when it was last rendered.
     """
-    found = {READY_MADE: OF_READY_MADE}
+    found = {PRERENDERED: PRERENDERED_MANIFEST}
     for name in templates.names():
         try:
             found[name] = templates.manifest(name)
         except TemplateError:
             continue  # The doctor command reports broken templates.
-    found |= last_manifests(connection, besides=found)
+    found |= load_last_manifests(connection, exclude=found)
     return {name: manifest for name, manifest in found.items() if manifest.sensitive}
 
 
@@ -82,7 +82,7 @@ def remove_sent_secrets(connection: Connection[Any], templates: Templates | None
         with suppress(TemplateError):
             manifests = load_sensitive_manifests(connection, templates)
     if manifests is None:
-        manifests = last_manifests(connection, besides=()) | {READY_MADE: OF_READY_MADE}
+        manifests = load_last_manifests(connection, exclude=()) | {PRERENDERED: PRERENDERED_MANIFEST}
     _rewrite(connection, MAIL.table, ids, Status.SENT, _build_remover(manifests))
 
 
@@ -202,9 +202,9 @@ def _build_remover(manifests: Manifests) -> _Change:
             return None
         # Encrypted values are not decrypted here, so they get a string placeholder.
         values = {**dict.fromkeys(still_encrypted, ""), **{name: row.parameters[name] for name in plaintext}}
-        placeholders = {name: stand_in(value) for name, value in values.items()}
+        placeholders = {name: build_placeholder(value) for name, value in values.items()}
         if row.template in manifests:
-            placeholders |= stand_ins(manifests[row.template], row.schema_version, values)
+            placeholders |= build_placeholders(manifests[row.template], row.schema_version, values)
         return strip_secrets(row.parameters, placeholders)
 
     return change
@@ -231,4 +231,4 @@ def _build_encryptor(manifests: Manifests, keys: Keys) -> _Change:
 
 def _find_plaintext_names(manifests: Manifests, row: _Row, parameters: Mapping[str, Any]) -> set[str]:
     manifest = manifests.get(row.template)
-    return sensitive_names(manifest, row.schema_version).keys() & parameters.keys() if manifest else set()
+    return map_sensitive_names(manifest, row.schema_version).keys() & parameters.keys() if manifest else set()

@@ -1,6 +1,6 @@
-"""Templates in folders, rendered at send time in a sandbox whose every render is bounded.
+"""Email templates, rendered at send time in a resource-limited sandbox.
 
-What a manifest says can be read without Jinja2, which producers don't install: the rest is loaded when it is asked for.
+The exports are imported lazily, so that producers can read manifests without installing Jinja2.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""What templates may see and do: everything that is not listed here is forbidden.
+"""The types and attributes that templates may access. Anything not listed is forbidden.
 
-Parameters come from JSON, so the list is short. Jinja2's own sandbox goes the other way: it forbids names that start
-with an underscore, and a few dangerous ones.
+Parameters come from JSON, so a short allowlist is enough. Jinja2's own sandbox uses a denylist instead, which blocks
+only underscore-prefixed names and a few dangerous ones.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from jinja2.runtime import BlockReference, LoopContext, Macro, Undefined
 from jinja2.utils import Cycler, Namespace, missing
 from markupsafe import Markup
 
-DATA: Final = (str, int, float, list, tuple, dict, range, Undefined, type(None))
-"""What can be shown, and passed to filters."""
+DATA_TYPES: Final = (str, int, float, list, tuple, dict, range, Undefined, type(None))
+"""The types that can be rendered and passed to filters."""
 
 _SEQUENCE_METHODS: Final = frozenset({"count", "index"})
-# Without those that search from the end: CPython needs time with the square of the length for them.
+# Methods that search from the end are excluded, because they can take quadratic time in CPython.
 _TEXT_METHODS: Final = frozenset(
     """
     capitalize casefold center count endswith find format index isalnum isalpha isascii isdecimal isdigit islower
@@ -47,8 +47,8 @@ _ATTRIBUTES: Final[Mapping[type, frozenset[str]]] = {
 _GROUP: Final = frozenset({"grouper", "list"})
 
 
-def may_reach(obj: object, attribute: str) -> bool:
-    """Whether ``obj.attribute`` is listed; of namespaces and imported templates, what templates put there is."""
+def is_attribute_allowed(obj: object, attribute: str) -> bool:
+    """Return whether ``obj.attribute`` is allowed. Public names of namespaces and imported templates always are."""
     if attribute.startswith("_"):
         return False
     kind = type(obj)
@@ -59,24 +59,24 @@ def may_reach(obj: object, attribute: str) -> bool:
     return isinstance(obj, Namespace) or kind.__name__ == "TemplateModule"
 
 
-class MissingError(UndefinedError):
-    """Something that is not there was used. ``name`` is what was looked up."""
+class UndefinedNameError(UndefinedError):
+    """A template used the undefined value ``name``."""
 
     def __init__(self, name: object, message: str | None = None) -> None:
         super().__init__(message)
         self.name = name
 
 
-class UnfitError(TemplateRuntimeError):
-    """A filter can't read what it was ``given``."""
+class FilterValueError(TemplateRuntimeError):
+    """A filter received the invalid value ``given``."""
 
     def __init__(self, message: str, given: object) -> None:
         super().__init__(message)
         self.given = given
 
 
-class Missing(StrictUndefined):
-    """What a name that is not there gives: it may be tested and given a default, and nothing else."""
+class NamedUndefined(StrictUndefined):
+    """An undefined value, which a template may only test or replace with a default."""
 
     __slots__ = ()
 
@@ -89,18 +89,18 @@ class Missing(StrictUndefined):
     ) -> None:
         super().__init__(hint, obj, name, exc)
         if exc is UndefinedError:
-            self._undefined_exception = cast("type[TemplateRuntimeError]", partial(MissingError, name))
+            self._undefined_exception = cast("type[TemplateRuntimeError]", partial(UndefinedNameError, name))
 
 
 class OpaqueNamespace(Namespace):
-    """Jinja2's ``namespace``, which would write out everything in it, over and over, when shown."""
+    """A Jinja2 ``namespace`` with a fixed ``repr``. The default one expands its contents without limit."""
 
     def __repr__(self) -> str:
         return "<namespace>"
 
 
 class CheckedMethod:
-    """A method of text whose arguments are checked before it runs."""
+    """A string method whose arguments are checked before the call."""
 
     def __init__(self, function: Callable[..., str]) -> None:
         self._function = function

@@ -1,4 +1,4 @@
-"""What a template's files say, without rendering them: which parameters they use and which files they name."""
+"""Static analysis of templates: find the parameters and files they reference, without rendering."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from typing import Final
 from jinja2 import Environment, TemplateNotFound, nodes
 from jinja2.meta import find_undeclared_variables
 
-from outbox_mail.mail.templates.expressions import Names, own_names, path_of
-from outbox_mail.mail.templates.lookup import LocaleLoader, OtherFileError
+from outbox_mail.mail.templates.expressions import NameResolver, extract_path, find_defined_names
+from outbox_mail.mail.templates.lookup import DisallowedFileError, LocaleLoader
 from outbox_mail.mail.templates.names import is_html
-from outbox_mail.mail.templates.unsafe_html import Link, Unsafe, unsafe_attributes
+from outbox_mail.mail.templates.unsafe_html import DynamicLink, UnsafeAttribute, find_unsafe_attributes
 
-_MOST_FILES: Final = 500
+_MAX_FILES: Final = 500
 _REFERENCES: Final = (nodes.Extends, nodes.Include, nodes.Import, nodes.FromImport)
 
 
 @dataclass(frozen=True, slots=True)
-class Used:
-    """A parameter, or a field of one (``customer.name``), where the template names it for the first time."""
+class ParameterUse:
+    """The first use of a parameter, or of one of its fields (``customer.name``)."""
 
     path: tuple[str, ...]
     file: str
@@ -28,96 +28,100 @@ class Used:
 
 
 @dataclass(frozen=True, slots=True)
-class Absent:
-    """A file that a template extends, includes or imports, and that is not there."""
+class MissingFile:
+    """A file that a template extends, includes or imports, but that cannot be found."""
 
     name: str
     file: str
     line: int
-    is_other: bool = False
-    """It may be there, but its name's ending is none of a template."""
+    has_disallowed_type: bool = False
+    """The file may exist, but its extension is not allowed for templates."""
 
 
 @dataclass(frozen=True, slots=True)
-class Examined:
-    """One template in one locale."""
+class TemplateAnalysis:
+    """The result of analyzing one template in one locale."""
 
     files: Mapping[str, str]
-    """The text of each file that it may be made of, by name."""
-    used: tuple[Used, ...]
-    absent: tuple[Absent, ...]
-    unsafe: tuple[Unsafe, ...]
-    links: tuple[Used, ...]
-    """Parameters that the address of a link begins with, so that they choose its scheme."""
-    passed_on: frozenset[str]
-    """Names that one of the files sets for the others. There may be a parameter that is called so, too."""
+    """The source of every file that the template may use, by name."""
+    used: tuple[ParameterUse, ...]
+    absent: tuple[MissingFile, ...]
+    unsafe: tuple[UnsafeAttribute, ...]
+    links: tuple[ParameterUse, ...]
+    """Parameters that start a link's URL and therefore control its scheme."""
+    shared_variables: frozenset[str]
+    """Variables that one file sets for the others. A parameter may have the same name."""
 
 
-def examine(environment: Environment, loader: LocaleLoader) -> Examined:
-    """Follow every file that is named by a fixed text, whatever condition it stands under.
+def analyze_template(environment: Environment, loader: LocaleLoader) -> TemplateAnalysis:
+    """Analyze a template and every file that it references by a literal name, in any conditional branch.
 
-    ``loader`` has loaded the template's own files. Raises what the compiler raises for a file that is broken.
+    ``loader`` must already hold the template's own files. Compiler errors propagate.
     """
-    absent: list[Absent] = []
+    absent: list[MissingFile] = []
     includes: dict[str, set[str]] = {}
-    used: dict[tuple[str, ...], Used] = {}
+    used: dict[tuple[str, ...], ParameterUse] = {}
     done: set[str] = set()
-    names = Names()
-    while left := [name for name in loader.sources if name not in done][:_MOST_FILES]:
-        for file in left:
+    names = NameResolver()
+    while pending := [name for name in loader.sources if name not in done][:_MAX_FILES]:
+        for file in pending:
             done.add(file)
             tree = environment.parse(loader.sources[file])
-            for found in _used(tree, file):
+            for found in _find_parameter_uses(tree, file):
                 used.setdefault(found.path, found)
             names.read(tree)
-            for name, line in _named(tree):
+            for name, line in _find_referenced_files(tree):
                 try:
                     includes.setdefault(file, set()).add(str(loader.load(environment, name).filename))
-                except (TemplateNotFound, OtherFileError) as error:
-                    absent.append(Absent(name, file, line, is_other=isinstance(error, OtherFileError)))
-        if len(done) > _MOST_FILES:
+                except (TemplateNotFound, DisallowedFileError) as error:
+                    absent.append(
+                        MissingFile(name, file, line, has_disallowed_type=isinstance(error, DisallowedFileError))
+                    )
+        if len(done) > _MAX_FILES:
             break
     found_in = {
-        file: list(unsafe_attributes(environment, file, loader.sources[file]))
-        for file in _written_as_html(done, includes)
+        file: list(find_unsafe_attributes(environment, file, loader.sources[file]))
+        for file in _find_html_files(done, includes)
     }
-    return Examined(
+    return TemplateAnalysis(
         dict(loader.sources),
         tuple(used.values()),
         tuple(absent),
-        unsafe=tuple(one for found in found_in.values() for one in found if isinstance(one, Unsafe)),
-        links=tuple(
-            Used(path, file, one.line)
-            for file, found in found_in.items()
-            for one in found
-            if isinstance(one, Link) and (path := names.parameter(environment, one.expression))
+        unsafe=tuple(
+            finding for found in found_in.values() for finding in found if isinstance(finding, UnsafeAttribute)
         ),
-        passed_on=frozenset(names.passed_on),
+        links=tuple(
+            ParameterUse(path, file, finding.line)
+            for file, found in found_in.items()
+            for finding in found
+            if isinstance(finding, DynamicLink) and (path := names.parameter(environment, finding.expression))
+        ),
+        shared_variables=frozenset(names.shared_variables),
     )
 
 
-def _written_as_html(files: Collection[str], includes: Mapping[str, Collection[str]]) -> list[str]:
-    """The HTML among them, and all that it includes."""
+def _find_html_files(files: Collection[str], includes: Mapping[str, Collection[str]]) -> list[str]:
+    """Return the HTML files and everything they include."""
     found = {file for file in files if is_html(file)}
     while more := {name for file in found for name in includes.get(file, ())} - found:
         found |= more
     return sorted(found)
 
 
-def _named(tree: nodes.Template) -> Iterator[tuple[str, int]]:
+def _find_referenced_files(tree: nodes.Template) -> Iterator[tuple[str, int]]:
     for node in tree.find_all(_REFERENCES):
-        named = getattr(node, "template", None)
-        # A list names alternatives, and "ignore missing" says that it may be away.
-        if isinstance(named, nodes.Const) and isinstance(named.value, str) and not getattr(node, "ignore_missing", 0):
-            yield named.value, node.lineno
+        target = getattr(node, "template", None)
+        # Skip optional files: lists of alternatives, and includes marked "ignore missing".
+        if isinstance(target, nodes.Const) and isinstance(target.value, str) and not getattr(node, "ignore_missing", 0):
+            yield target.value, node.lineno
 
 
-def _used(tree: nodes.Template, file: str) -> Iterator[Used]:
-    free = find_undeclared_variables(tree) - set(own_names(tree))
+def _find_parameter_uses(tree: nodes.Template, file: str) -> Iterator[ParameterUse]:
+    free = find_undeclared_variables(tree) - set(find_defined_names(tree))
     for node in tree.find_all(nodes.Name):
         if node.ctx == "load" and node.name in free:
-            yield Used((node.name,), file, node.lineno)
+            yield ParameterUse((node.name,), file, node.lineno)
     for attribute in tree.find_all((nodes.Getattr, nodes.Getitem)):
-        path = path_of(attribute)
+        path = extract_path(attribute)
         if path and path[0] in free:
-            yield Used(path, file, attribute.lineno)
+            yield ParameterUse(path, file, attribute.lineno)

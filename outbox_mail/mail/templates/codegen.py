@@ -1,8 +1,8 @@
-"""Jinja2's compiler, with a call of the meter wherever a template could go on for ever or make something huge.
+"""A Jinja2 code generator that meters every operation that could run forever or build a huge value.
 
-What the compiler of Jinja2 3.1 writes for a template is Python: a generator for the body and for each block, plain
-``for`` loops, closures for macros. Filters, tests, calls and attributes go through the environment, which can count
-them; loops, literals, ``~``, slices and comparisons don't, so they are sent there too.
+Jinja2 3.1 compiles a template to Python: generators for the body and blocks, plain ``for`` loops, and closures for
+macros. Filters, tests, calls and attribute lookups already pass through the environment, which meters them. This
+generator routes loops, literals, ``~``, slices and comparisons through it as well.
 """
 
 from __future__ import annotations
@@ -14,50 +14,50 @@ from jinja2 import nodes
 from jinja2.compiler import CodeGenerator, Frame
 
 CALLED: Final = "called"
-"""``ctx`` of the ``Getattr`` in ``x.items()``, as against that in ``x.items``."""
+"""The ``ctx`` that distinguishes the ``Getattr`` in ``x.items()`` from the one in ``x.items``."""
 
 _LOOP_STEP: Final = "slow()"
 _VALUE: Final = "value"
 _KIND: Final = "kind"
-"""Variables of the compiled code, and none of a template's: those have a prefix there."""
+"""Temporaries in the generated code. They cannot collide with template variables, which are prefixed."""
 
 
 class MeteredCodeGenerator(CodeGenerator):
-    """Writes ``environment.tick`` and its like into the code."""
+    """Inserts metering calls such as ``environment.tick`` into the generated code."""
 
     def blockvisit(self, nodes: Iterable[nodes.Node], frame: Frame) -> None:
-        """Every body (template, block, loop, branch, macro) takes its number of pieces before it runs.
+        """Charge each body (template, block, loop, branch, macro) for its fragments before it runs.
 
-        The pieces count, and not only the body: each may put something into a buffer.
+        Fragments are counted individually, because each may append to a buffer.
         """
         body = list(nodes)
-        self.writeline(f"environment.tick({1 + sum(_pieces(node) for node in body)})")
+        self.writeline(f"environment.tick({1 + sum(_count_fragments(node) for node in body)})")
         super().blockvisit(body, frame)
 
     def visit_For(self, node: nodes.For, frame: Frame) -> None:  # noqa: N802 - named by Jinja2
-        """The condition of ``for … if …`` runs also for items that the body never sees."""
+        """Meter the condition of ``for … if …``, which also runs for items that never reach the body."""
         if node.test is not None:
             node.test = nodes.And(nodes.EnvironmentAttribute(_LOOP_STEP), node.test, lineno=node.test.lineno)
         if frame.buffer is not None:
             super().visit_For(node, frame)
             return
-        # As in a macro: a loop's pieces go into a list, which takes half the time of yielding each.
+        # Buffer the loop's output in a list, as macros do. That is twice as fast as yielding each fragment.
         self.buffer(frame)
         super().visit_For(node, frame)
         self.writeline(f"yield concat({frame.buffer})")
         frame.buffer = None
 
     def visit_Compare(self, node: nodes.Compare, frame: Frame) -> None:  # noqa: N802 - named by Jinja2
-        """Comparing two lists takes as long as they are large."""
+        """Meter comparisons, whose cost grows with the size of the operands."""
         if len(node.ops) > 8:
-            self.fail("too many comparisons in one", node.lineno)
+            self.fail("too many comparisons in one expression", node.lineno)
         self.write("(environment.slow() and ")
         super().visit_Compare(node, frame)
         self.write(")")
 
     def visit_Concat(self, node: nodes.Concat, frame: Frame) -> None:  # noqa: N802 - named by Jinja2
-        """``~``, which Jinja2 joins without asking the environment."""
-        # By the place in the file, as for what is shown: a macro may be called where it is otherwise.
+        """Meter ``~``, which Jinja2 normally evaluates without the environment."""
+        # Decide escaping lexically, as for output: a macro's caller may have a different autoescape setting.
         escapes = "context.eval_ctx.autoescape" if frame.eval_ctx.volatile else frame.eval_ctx.autoescape
         self.write(f"environment.concatenate({escapes}, (")
         for part in node.nodes:
@@ -66,39 +66,41 @@ class MeteredCodeGenerator(CodeGenerator):
         self.write("))")
 
     def visit_Getitem(self, node: nodes.Getitem, frame: Frame) -> None:  # noqa: N802 - named by Jinja2
-        """A slice is a copy, and is made without asking the environment."""
+        """Meter slices, which copy data without going through the environment."""
         sliced = isinstance(node.arg, nodes.Slice)
         if sliced:
-            self.write("environment.measured(")
+            self.write("environment.measure(")
         super().visit_Getitem(node, frame)
         if sliced:
             self.write(")")
 
     def visit_List(self, node: nodes.List, frame: Frame) -> None:  # noqa: N802 - named by Jinja2
-        """A list may hold another many times."""
-        self._literal(node.items, super().visit_List, node, frame)
+        """Measure list literals, which can contain the same large value many times."""
+        self._visit_literal(node.items, super().visit_List, node, frame)
 
     def visit_Tuple(self, node: nodes.Tuple, frame: Frame) -> None:  # noqa: N802 - named by Jinja2
-        """As a list; but not where it is the target of an assignment."""
+        """Measure tuple literals, except for assignment targets."""
         if node.ctx == "load":
-            self._literal(node.items, super().visit_Tuple, node, frame)
+            self._visit_literal(node.items, super().visit_Tuple, node, frame)
         else:
             super().visit_Tuple(node, frame)
 
     def visit_Dict(self, node: nodes.Dict, frame: Frame) -> None:  # noqa: N802 - named by Jinja2
-        """As a list."""
-        self._literal([part for pair in node.items for part in (pair.key, pair.value)], super().visit_Dict, node, frame)
+        """Measure dict literals."""
+        self._visit_literal(
+            [part for pair in node.items for part in (pair.key, pair.value)], super().visit_Dict, node, frame
+        )
 
     def visit_Call(self, node: nodes.Call, frame: Frame, forward_caller: bool = False) -> None:  # noqa: N802 - named by Jinja2
-        """Tell ``order.items()`` from ``order.items``: only the first means the method."""
+        """Mark called attributes, so that ``order.items()`` is a method while ``order.items`` is data."""
         if isinstance(node.node, nodes.Getattr):
             node.node.ctx = CALLED
         super().visit_Call(node, frame, forward_caller=forward_caller)
 
     def visit_Getattr(self, node: nodes.Getattr, frame: Frame) -> None:  # noqa: N802 - named by Jinja2
-        """An attribute that is called is a method; any other is data before it is a method.
+        """Resolve a called attribute as a method. For any other, prefer a dict key.
 
-        What an object from JSON holds is fetched on the spot: nearly every attribute is that.
+        The dict lookup is inlined, because nearly all attributes are keys of JSON objects.
         """
         if node.ctx == CALLED:
             self.write("environment.getmethod(")
@@ -110,17 +112,17 @@ class MeteredCodeGenerator(CodeGenerator):
         self.visit(node.node, frame)
         self.write(f") is dict and {key} in {_VALUE} else environment.getattr({_VALUE}, {key}))")
 
-    def _literal(self, parts: Iterable[nodes.Expr], visit: Any, node: nodes.Expr, frame: Frame) -> None:
+    def _visit_literal(self, parts: Iterable[nodes.Expr], visit: Any, node: nodes.Expr, frame: Frame) -> None:
         if all(isinstance(part, nodes.Const) for part in parts):
             visit(node, frame)
             return
-        self.write("environment.measured(")
+        self.write("environment.measure(")
         visit(node, frame)
         self.write(")")
 
     def _output_child_pre(self, node: nodes.Expr, frame: Frame, finalize: Any) -> None:
-        # Text that needs no escaping and whole numbers are written on the spot: they cost nothing until the pieces are
-        # joined, which counts them.
+        # Inline the output of integers and of strings that need no escaping. They are charged when fragments are
+        # joined.
         if frame.eval_ctx.volatile:
             super()._output_child_pre(node, frame, finalize)
         else:
@@ -135,14 +137,14 @@ class MeteredCodeGenerator(CodeGenerator):
             self.write(f")) is str and environment.escaped({_VALUE}) is {_VALUE} {number}")
             self.write(f" else environment.as_html({_VALUE}))")
         else:
-            self.write(f")) is str {number} else str(environment.shown({_VALUE})))")
+            self.write(f")) is str {number} else str(environment.meter_output({_VALUE})))")
 
     def _output_child_to_const(self, node: nodes.Expr, frame: Frame, finalize: Any) -> str:
-        # What can be computed while compiling is computed without a meter, so nothing is.
+        # Disable constant folding, because compile-time evaluation is not metered.
         if not isinstance(node, nodes.TemplateData):
             raise nodes.Impossible
         return super()._output_child_to_const(node, frame, finalize)
 
 
-def _pieces(node: nodes.Node) -> int:
+def _count_fragments(node: nodes.Node) -> int:
     return len(node.nodes) if isinstance(node, nodes.Output) else 1

@@ -1,8 +1,8 @@
-"""Templates in the database: which version is active, followed by one small look a second.
+"""A template source backed by the database, polled for changes with one cheap query per second.
 
-A unit is a template's folder, or a folder of layouts (``_layouts``). Its versions never change; one of them is active:
-the one that the newest row of ``email_template_activations`` names. One writes there at a time, so that rows appear in
-the order of their ids and the highest id tells whether anything is new.
+A unit is a template folder or a layout folder (``_layouts``). Its versions are immutable, and the newest row in
+``email_template_activations`` identifies the active one. Writes to that table are serialized, so rows appear in id
+order and the highest id reveals any change.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from typing import Any, Final
 import psycopg
 from psycopg import Connection
 
-from outbox_mail.errors import DatabaseUnavailableError, ErrorClass, TemplateError, cause_of
-from outbox_mail.mail.templates.file_cache import PATIENCE_SECONDS
+from outbox_mail.errors import DatabaseUnavailableError, ErrorClass, TemplateError, get_error_name
+from outbox_mail.mail.templates.file_cache import REFRESH_TIMEOUT_SECONDS
 from outbox_mail.mail.templates.sources import DATABASE, Tree
 
 logger = logging.getLogger(__name__)
 
 Unit = tuple[str, int]
-"""Name and version."""
+"""A unit's name and version."""
 
 _NEWEST: Final = "SELECT max(id) FROM email_template_activations"
 _ACTIVE: Final = "SELECT DISTINCT ON (name) name, version FROM email_template_activations ORDER BY name, id DESC"
@@ -32,85 +32,85 @@ _FILES: Final = """SELECT f.name, f.version, f.path, f.content FROM email_templa
     JOIN unnest(%s::text[], %s::int[]) AS wanted (name, version) USING (name, version)"""
 
 
-class DatabaseShelf:
-    """The active versions. Makes no connection before it is asked, and holds none between two looks; safe for threads.
+class DatabaseSource:
+    """A thread-safe source of the active template versions. It holds a connection only while polling.
 
-    ``connect`` gives a connection for a block. In steady use threads go on with what is known while another looks. When
-    the database is away, the last known versions go on serving, and it is tried again every ``retry_seconds``.
+    ``connect`` returns a connection context manager. Under steady load, threads use the cache while another polls. If
+    the database is unavailable, the cached versions stay in use and the poll is retried every ``retry_seconds``.
     """
 
     def __init__(
         self,
         connect: Callable[[], AbstractContextManager[Connection[Any]]],
         *,
-        look_seconds: float = 1.0,
+        poll_seconds: float = 1.0,
         retry_seconds: float = 5.0,
     ) -> None:
         self.label = DATABASE
         self._connect = connect
-        self._look_seconds = look_seconds
+        self._poll_seconds = poll_seconds
         self._retry_seconds = retry_seconds
         self._lock = threading.Lock()
-        self._look_at = 0.0
+        self._poll_at = 0.0
         self._tree: Tree | None = None
         self._newest: int | None = None
         self._units: dict[Unit, dict[str, bytes]] = {}
-        self._failed = ""
+        self._failure = ""
 
     def tree(self) -> Tree:
-        """The active files, as they were ``look_seconds`` ago at most.
+        """Return the active files, cached for at most ``poll_seconds``.
 
-        Raises ``TemplateError``, transient, when they were never read and the database can't be asked.
+        Raises a transient ``TemplateError`` if nothing is cached and the database is unavailable.
         """
         known = self._tree
-        late_seconds = time.monotonic() - self._look_at
+        late_seconds = time.monotonic() - self._poll_at
         if known is not None and late_seconds < 0:
             return known
-        # As for files: after a pause nobody goes on with an old version.
-        patience = 0 if late_seconds < self._look_seconds else PATIENCE_SECONDS
-        if not self._lock.acquire(timeout=-1 if known is None else patience):
-            assert known is not None  # noqa: S101 - else the lock was waited for
+        # After an idle period, wait for the refresh rather than use a stale version, as the file cache does.
+        timeout_seconds = 0 if late_seconds < self._poll_seconds else REFRESH_TIMEOUT_SECONDS
+        if not self._lock.acquire(timeout=-1 if known is None else timeout_seconds):
+            assert known is not None  # noqa: S101 - otherwise acquire() has no timeout
             return known
         try:
-            if time.monotonic() >= self._look_at:
-                self._look()
+            if time.monotonic() >= self._poll_at:
+                self._poll()
             if self._tree is None:
                 raise TemplateError(
                     "template_unreadable",
-                    f"the templates in the database can't be read ({self._failed}). See whether it is up and migrated",
+                    f"the templates in the database can't be read ({self._failure}). Check that it is up and migrated",
                     error_class=ErrorClass.UNAVAILABLE,
                 )
             return self._tree
         finally:
             self._lock.release()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         try:
             with self._connect() as connection:
-                newest = _one(connection)
+                newest = _fetch_latest_activation_id(connection)
                 if self._tree is None or newest != self._newest:
-                    units = active_units(connection, self._units)
-                    self._tree = Tree(tree_files(units))
+                    units = fetch_active_units(connection, self._units)
+                    self._tree = Tree(flatten_units(units))
                     self._units, self._newest = units, newest
         except (psycopg.Error, DatabaseUnavailableError) as error:
-            if not self._failed:
-                logger.warning("templates_database_unavailable", extra={"error": cause_of(error)})
-            self._failed = cause_of(error)
-            self._look_at = time.monotonic() + self._retry_seconds
+            if not self._failure:
+                logger.warning("templates_database_unavailable", extra={"error": get_error_name(error)})
+            self._failure = get_error_name(error)
+            self._poll_at = time.monotonic() + self._retry_seconds
             return
-        self._failed = ""
-        self._look_at = time.monotonic() + self._look_seconds
+        self._failure = ""
+        self._poll_at = time.monotonic() + self._poll_seconds
 
 
-def _one(connection: Connection[Any]) -> int | None:
+def _fetch_latest_activation_id(connection: Connection[Any]) -> int | None:
     row = connection.execute(_NEWEST).fetchone()
     return None if row is None else row[0]
 
 
-def active_units(
+def fetch_active_units(
     connection: Connection[Any], known: dict[Unit, dict[str, bytes]] | None = None
 ) -> dict[Unit, dict[str, bytes]]:
-    """The active versions with their files by path; those in ``known`` are not fetched again."""
+    """Return the files of each active version by path, reusing those already in ``known``."""
     known = known or {}
     active: list[Unit] = [(name, version) for name, version in connection.execute(_ACTIVE)]
     missing = [unit for unit in active if unit not in known]
@@ -122,6 +122,6 @@ def active_units(
     return {unit: fetched[unit] if unit in fetched else known[unit] for unit in active}
 
 
-def tree_files(units: dict[Unit, dict[str, bytes]]) -> dict[str, bytes]:
-    """Their files by path below the place."""
+def flatten_units(units: dict[Unit, dict[str, bytes]]) -> dict[str, bytes]:
+    """Return the files of all units, keyed by source-relative path."""
     return {f"{name}/{path}": content for (name, _), files in units.items() for path, content in files.items()}

@@ -1,4 +1,4 @@
-"""What the names in a template's expressions stand for, without rendering it."""
+"""Statically resolve the names in template expressions to parameters."""
 
 from __future__ import annotations
 
@@ -8,47 +8,51 @@ from typing import Final
 from jinja2 import Environment, nodes
 
 ITEM: Final = "[]"
-"""In a path: any item of a list."""
-_KEEPING: Final = frozenset({"d", "default", "e", "escape", "forceescape", "lower", "safe", "string", "trim"})
-"""Filters whose result begins as the value does."""
+"""The path segment that denotes any item of a list."""
+_PREFIX_PRESERVING_FILTERS: Final = frozenset(
+    {"d", "default", "e", "escape", "forceescape", "lower", "safe", "string", "trim"}
+)
+"""Filters that preserve the start of their input."""
 
 
-class Names:
-    """Those of all files that a template is made of: a layout also sees what the template sets."""
+class NameResolver:
+    """Tracks names across all files of a template, since a layout also sees the variables that the template sets."""
 
     def __init__(self) -> None:
-        self._own: set[str] = set()
+        self._defined: set[str] = set()
         self._loops: dict[str, tuple[str, ...]] = {}
-        self.passed_on: set[str] = set()
-        """What a file sets outside of its blocks: its layout and what it includes see that."""
+        self.shared_variables: set[str] = set()
+        """Variables set outside blocks, which are visible to the file's layout and includes."""
 
     def read(self, tree: nodes.Template) -> None:
-        """Add those of one file."""
-        self._own.update(own_names(tree), (name.name for name in tree.find_all(nodes.Name) if name.ctx != "load"))
+        """Add the names defined in one file."""
+        self._defined.update(
+            find_defined_names(tree), (name.name for name in tree.find_all(nodes.Name) if name.ctx != "load")
+        )
         for node in tree.body:
             if isinstance(node, (nodes.Assign, nodes.AssignBlock)):
-                self.passed_on.update(own_names(nodes.Template([node])))
+                self.shared_variables.update(find_defined_names(nodes.Template([node])))
         for loop in tree.find_all(nodes.For):
-            if isinstance(loop.target, nodes.Name) and (path := path_of(loop.iter)):
+            if isinstance(loop.target, nodes.Name) and (path := extract_path(loop.iter)):
                 self._loops[loop.target.name] = (*path, ITEM)
 
     def parameter(self, environment: Environment, expression: str) -> tuple[str, ...]:
-        """The parameter that the expression's text begins with; empty when it is a constant, or computed.
+        """Return the path of the parameter that starts the expression's output, or () if it is constant or computed.
 
-        ``line.url`` within ``for line in lines`` is ``lines``, ``ITEM``, ``url``.
+        For ``line.url`` inside ``for line in lines``, the path is ``lines``, ``ITEM``, ``url``.
         """
-        path = path_of(_first(environment, expression))
+        path = extract_path(_find_leading_node(environment, expression))
         loops = dict(self._loops)
         while path and (items := loops.pop(path[0], None)):
             path = (*items, *path[1:])
-        return path if path and path[0] not in self._own else ()
+        return path if path and path[0] not in self._defined else ()
 
 
-def _first(environment: Environment, expression: str) -> nodes.Node:
+def _find_leading_node(environment: Environment, expression: str) -> nodes.Node:
     tree = environment.parse(f"{environment.variable_start_string}{expression}{environment.variable_end_string}")
     node: nodes.Node = next(tree.find_all(nodes.Output)).nodes[0]
     while True:
-        if isinstance(node, nodes.Filter) and node.name in _KEEPING and node.node is not None:
+        if isinstance(node, nodes.Filter) and node.name in _PREFIX_PRESERVING_FILTERS and node.node is not None:
             node = node.node
         elif isinstance(node, nodes.Concat):
             node = node.nodes[0]
@@ -60,8 +64,8 @@ def _first(environment: Environment, expression: str) -> nodes.Node:
             return node
 
 
-def own_names(tree: nodes.Template) -> Iterator[str]:
-    """What the file imports, defines and sets: its blocks see that, and Jinja2's analysis of a block does not."""
+def find_defined_names(tree: nodes.Template) -> Iterator[str]:
+    """Yield the names that a file imports, defines or sets. Its blocks see them, but Jinja2's analysis misses that."""
     for node in tree.find_all((nodes.Import, nodes.FromImport, nodes.Macro, nodes.Assign, nodes.AssignBlock)):
         if isinstance(node, nodes.Import):
             yield node.target
@@ -75,8 +79,8 @@ def own_names(tree: nodes.Template) -> Iterator[str]:
                 yield node.target.name
 
 
-def path_of(node: nodes.Node) -> tuple[str, ...]:
-    """``order.customer["name"]`` as its names; empty when it does not begin with a name, or an index is computed."""
+def extract_path(node: nodes.Node) -> tuple[str, ...]:
+    """Split ``order.customer["name"]`` into names. Return () if the root is not a name or an index is computed."""
     names: list[str] = []
     while isinstance(node, (nodes.Getattr, nodes.Getitem)):
         if isinstance(node, nodes.Getattr):

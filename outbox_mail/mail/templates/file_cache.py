@@ -1,4 +1,4 @@
-"""Template files as they are now, and values made from them that follow their changes."""
+"""Cache values built from template files, and rebuild them when the files change."""
 
 from __future__ import annotations
 
@@ -13,72 +13,73 @@ from pathlib import Path
 from typing import Final, Generic, TypeVar
 
 from outbox_mail.errors import ErrorClass, TemplateError
-from outbox_mail.mail.templates.encoding import source_text
-from outbox_mail.mail.templates.sources import AnyPath, TreePath, live
+from outbox_mail.mail.templates.encoding import decode_source
+from outbox_mail.mail.templates.sources import AnyPath, TreePath, unpin
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
 Signature = tuple[int, int, int] | str
-"""Modification time (ns), size and inode: the inode tells a file that was replaced within one tick of the clock. A hash
-of what is not on the disk."""
+"""Modification time (ns), size and inode, or a content hash for files that are not on disk. The inode reveals a file
+that was replaced within one clock tick.
+"""
 
-_READS: Final = 3
-PATIENCE_SECONDS: Final = 2.0
-"""So long a thread waits for another's look, if the last one was too long ago. A disk may hang."""
+_MAX_READ_ATTEMPTS: Final = 3
+REFRESH_TIMEOUT_SECONDS: Final = 2.0
+"""How long a thread with a stale value waits for another thread's refresh. Bounded because a disk may hang."""
 
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """When changes are looked for and taken over."""
+    """Intervals for detecting and applying template changes."""
 
     check_seconds: float = 1.0
-    """The files of one template are looked at this often at most."""
+    """The minimum interval between checks of one template's files."""
     settle_seconds: float = 0.5
-    """A file that changed less than this ago may still be being written: what was good before is used until then."""
+    """A file modified more recently than this may be half-written, so the last good version stays in use."""
     grace_seconds: float = 5.0
-    """How long a change that does not even compile leaves the version before it in use."""
+    """How long the previous version stays in use after a change that fails to compile."""
 
 
 @dataclass(slots=True)
-class Watch:
-    """The files that something was made from, as they were then; None for one that was looked for and not there."""
+class FileWatch:
+    """The signatures of the files that a value was built from. None marks a file that did not exist."""
 
     seen: dict[AnyPath, Signature | None] = field(default_factory=dict)
 
-    def look(self, path: AnyPath) -> bool:
-        """Whether the file is there, remembered."""
-        signature = signature_of(path)
-        self.seen[live(path)] = signature
+    def track(self, path: AnyPath) -> bool:
+        """Record the file's signature and return whether the file exists."""
+        signature = read_signature(path)
+        self.seen[unpin(path)] = signature
         return signature is not None
 
     def read(self, path: AnyPath, max_bytes: int) -> str | None:
-        """The file's text, or None when it is not there; remembered.
+        """Record the file's signature and return its text, or None if it does not exist.
 
-        The signature is the one from before the reading: if the file changes meanwhile, the next look sees it.
+        The signature is taken before reading, so the next check detects a concurrent change.
         """
-        for _ in range(_READS):
-            before = signature_of(path)
-            self.seen[live(path)] = before
+        for _ in range(_MAX_READ_ATTEMPTS):
+            before = read_signature(path)
+            self.seen[unpin(path)] = before
             if before is None:
                 return None
             data = _read(path, max_bytes)
-            if data is not None and signature_of(path) == before:
+            if data is not None and read_signature(path) == before:
                 break
         if data is None:
             return None
         if len(data) > max_bytes:
-            raise ValueError(f"it is larger than {max_bytes} bytes")
-        return source_text(data, path.name)
+            raise ValueError(f"the file is larger than {max_bytes} bytes")
+        return decode_source(data, path.name)
 
     def changed(self) -> list[AnyPath]:
-        """The files that are not as they were."""
-        return [path for path, signature in list(self.seen.items()) if signature_of(path) != signature]
+        """Return the files that have changed since they were recorded."""
+        return [path for path, signature in list(self.seen.items()) if read_signature(path) != signature]
 
 
-def signature_of(path: AnyPath) -> Signature | None:
-    """The file's signature; None when it is not there or no file. Raises ``TemplateError`` (transient) otherwise."""
+def read_signature(path: AnyPath) -> Signature | None:
+    """Return the file's signature, or None if there is no such file. I/O errors raise a transient ``TemplateError``."""
     if isinstance(path, TreePath):
         return path.signature()
     try:
@@ -86,12 +87,12 @@ def signature_of(path: AnyPath) -> Signature | None:
     except (FileNotFoundError, NotADirectoryError):
         return None
     except OSError as error:
-        raise unreadable(path, error) from None
+        raise build_unreadable_error(path, error) from None
     return None if stat.S_ISDIR(status.st_mode) else (status.st_mtime_ns, status.st_size, status.st_ino)
 
 
-def unreadable(path: Path, error: OSError) -> TemplateError:
-    """The disk's fault, or its permissions': the message is not to blame."""
+def build_unreadable_error(path: Path, error: OSError) -> TemplateError:
+    """Build the error for a disk or permission problem, which does not count against the message."""
     return TemplateError(
         "template_unreadable",
         f"{str(path)!r} can't be read ({type(error).__name__}). Check the folder and its permissions",
@@ -108,85 +109,86 @@ def _read(path: AnyPath, max_bytes: int) -> bytes | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise unreadable(path, error) from None
+        raise build_unreadable_error(path, error) from None
 
 
 @dataclass(slots=True)
-class _Made(Generic[T]):
-    watch: Watch
+class _CacheEntry(Generic[T]):
+    watch: FileWatch
     value: T | None
     error: TemplateError | None
 
     def result(self) -> T:
         if self.error is not None:
-            # A new one each time: a raised exception gathers the frames of every thread that it passes.
+            # Raise a new instance, because a shared one would accumulate traceback frames from every thread.
             raise TemplateError(self.error.code, str(self.error), error_class=self.error.error_class)
-        assert self.value is not None  # noqa: S101 - one of both is there
+        assert self.value is not None  # noqa: S101 - either value or error is set
         return self.value
 
 
-class Following(Generic[T]):
-    """A value made from files, made again after they change. Safe for threads, which hardly wait for each other."""
+class ReloadingValue(Generic[T]):
+    """A value that is rebuilt when its files change. Thread-safe, and readers rarely block."""
 
-    def __init__(self, make: Callable[[Watch], T], timing: Timing) -> None:
+    def __init__(self, make: Callable[[FileWatch], T], timing: Timing) -> None:
         self._make = make
         self._timing = timing
         self._lock = threading.Lock()
-        self._made: _Made[T] | None = None
+        self._entry: _CacheEntry[T] | None = None
         self._check_at = 0.0
         self._failing_since: float | None = None
 
     def get(self) -> T:
-        """The value as the files have it, at most ``check_seconds`` ago; raises the error that making it raised.
+        """Return the value, checked within the last ``check_seconds``, or raise the error from building it.
 
-        A broken change leaves what was there before in use for ``grace_seconds``, then its error is raised, until the
-        next change.
+        After a broken change, the previous value is returned for ``grace_seconds``. The error is then raised until the
+        files change again.
         """
-        made = self._made
+        entry = self._entry
         late_seconds = time.monotonic() - self._check_at
-        if made is not None and late_seconds < 0:
-            return made.result()
-        # After a pause, the old files may be long out of date: mail that is sent again would fail by what was mended.
-        patience = 0 if late_seconds < self._timing.check_seconds else PATIENCE_SECONDS
-        if not self._lock.acquire(timeout=-1 if made is None else patience):
-            assert made is not None  # noqa: S101 - else the lock was waited for
-            return made.result()
+        if entry is not None and late_seconds < 0:
+            return entry.result()
+        # After an idle period, wait for the refresh. Otherwise a requeued email could fail on an already fixed
+        # template.
+        timeout_seconds = 0 if late_seconds < self._timing.check_seconds else REFRESH_TIMEOUT_SECONDS
+        if not self._lock.acquire(timeout=-1 if entry is None else timeout_seconds):
+            assert entry is not None  # noqa: S101 - otherwise acquire() has no timeout
+            return entry.result()
         try:
-            if time.monotonic() >= self._check_at or self._made is None:
+            if time.monotonic() >= self._check_at or self._entry is None:
                 self._refresh()
                 self._check_at = time.monotonic() + self._timing.check_seconds
-            assert self._made is not None  # noqa: S101 - made by _refresh, or it raised
-            return self._made.result()
+            assert self._entry is not None  # noqa: S101 - _refresh sets it or raises
+            return self._entry.result()
         finally:
             self._lock.release()
 
     def _refresh(self) -> None:
-        before = self._made
+        before = self._entry
         if before is not None:
             changed = before.watch.changed()
-            if not changed or (before.error is None and self._settling(changed)):
+            if not changed or (before.error is None and self._is_settling(changed)):
                 return
-        watch = Watch()
+        watch = FileWatch()
         try:
-            made = _Made(watch, self._make(watch), None)
+            entry = _CacheEntry(watch, self._make(watch), None)
         except TemplateError as error:
             if error.error_class is not ErrorClass.PERMANENT:
                 raise
-            made = _Made(watch, None, error)
-        if made.error is not None and before is not None and before.error is None:
+            entry = _CacheEntry(watch, None, error)
+        if entry.error is not None and before is not None and before.error is None:
             now = time.monotonic()
             if self._failing_since is None:
                 self._failing_since = now
-                logger.warning("template_reload_failed", extra={"code": made.error.code})
+                logger.warning("template_reload_failed", extra={"code": entry.error.code})
             if now - self._failing_since < self._timing.grace_seconds:
                 return
         self._failing_since = None
-        self._made = made
+        self._entry = entry
 
-    def _settling(self, changed: list[AnyPath]) -> bool:
+    def _is_settling(self, changed: list[AnyPath]) -> bool:
         now = time.time()
         for path in changed:
-            signature = signature_of(path)
+            signature = read_signature(path)
             if isinstance(signature, tuple) and 0 <= now - signature[0] / 1e9 < self._timing.settle_seconds:
                 return True
         return False

@@ -1,7 +1,7 @@
-"""Where tags, styles and declarations stand in HTML, by the rules of the standard's tokenizer.
+"""Locate tags, styles and declarations in HTML, following the standard's tokenizer rules.
 
-For changing single places of a mail and leaving the rest as its author wrote it. The parsers that the project has
-(lxml, css-inline) tell no positions, and write the whole anew. https://html.spec.whatwg.org/multipage/parsing.html
+This allows targeted edits that leave the rest of an email untouched. lxml and css-inline report no offsets and
+reserialize the whole document. See https://html.spec.whatwg.org/multipage/parsing.html
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _NAME: Final = r"[^ \t\r\n\f/>][^ \t\r\n\f/>=]*+"
 _VALUE: Final = r"""(?:"[^"]*+"?|'[^']*+'?|[^ \t\r\n\f>]*+)"""
 _ATTRIBUTE: Final = re.compile(rf"({_NAME})(?:{_BLANK}={_BLANK}({_VALUE}))?")
 _ATTRIBUTES: Final = rf"(?:[ \t\r\n\f/]*+{_NAME}(?:{_BLANK}={_BLANK}{_VALUE})?)*[ \t\r\n\f/]*+"
-# No alternative can fail once it has begun, so no text is read twice. The last group that took part tells which it was.
+# No alternative can fail once started, so there is no backtracking. ``lastindex`` identifies the one that matched.
 _MARKUP: Final = re.compile(
     rf"<(?:(!--)|((?:[!?]|/(?![A-Za-z]))[^>]*+>?)|([A-Za-z][^ \t\r\n\f/>]*+)({_ATTRIBUTES})(>)?)"
 )
@@ -26,66 +26,67 @@ _RAW: Final = {
     name: re.compile(f"</{name}", re.IGNORECASE)
     for name in ("iframe", "noembed", "noframes", "script", "style", "textarea", "title", "xmp")
 }
-"""What stands in these is text, whatever it looks like."""
+"""Raw text elements, whose content is never parsed as markup."""
 
 
-class Piece(NamedTuple):
-    """A part of the HTML from ``start`` to ``end``."""
+class HtmlToken(NamedTuple):
+    """A span of the HTML from ``start`` to ``end``."""
 
     kind: str
-    """A tag's name in lower case, whose attributes it is; ``#style`` for what stands in a ``<style>``; ``#declaration``
-    for a whole ``<!…>`` or ``<?…>``."""
+    """The lowercase tag name for a span of attributes, ``#style`` for the content of a ``<style>``, or ``#declaration``
+    for a whole ``<!…>`` or ``<?…>``.
+    """
     start: int
     end: int
 
 
-def pieces(html: str) -> Iterator[Piece]:
-    """Each tag that opens, style and declaration, in time that grows with the length.
+def tokenize_html(html: str) -> Iterator[HtmlToken]:
+    """Yield every start tag, style block and declaration, in linear time.
 
-    What Outlook alone reads (``<!--[if mso]>…<![endif]-->``) is mark-up like the rest, but for its declarations.
+    Outlook conditional comments (``<!--[if mso]>…<![endif]-->``) are tokenized too, except for their declarations.
     """
-    return _pieces(html, 0, len(html), in_comment=False)
+    return _tokenize(html, 0, len(html), in_comment=False)
 
 
-def _pieces(html: str, start: int, end: int, *, in_comment: bool) -> Iterator[Piece]:
+def _tokenize(html: str, start: int, end: int, *, in_comment: bool) -> Iterator[HtmlToken]:
     while start < end:
         for found in _MARKUP.finditer(html, start, end):
-            what = found.lastindex
-            if what == _TAG:
+            group = found.lastindex
+            if group == _TAG:
                 name = found[3].lower()
-                yield Piece(name, *found.span(4))
+                yield HtmlToken(name, *found.span(4))
                 if name not in _RAW:
                     continue
-                begins = found.end()
-                closes = _RAW[name].search(html, begins, end)
-                start = end if closes is None else closes.start()
+                content_start = found.end()
+                closing = _RAW[name].search(html, content_start, end)
+                start = end if closing is None else closing.start()
                 if name == "style":
-                    yield Piece("#style", begins, start)
+                    yield HtmlToken("#style", content_start, start)
                 break
-            if what == _COMMENT:
-                start = _comment_end(html, found.end(), end)
+            if group == _COMMENT:
+                start = _find_comment_end(html, found.end(), end)
                 condition = None if in_comment else _CONDITION.match(html, found.end(), start)
                 if condition is not None:
-                    yield from _pieces(html, condition.end(), start, in_comment=True)
+                    yield from _tokenize(html, condition.end(), start, in_comment=True)
                 break
-            if what != _DECLARATION:
-                return  # A tag that never ends is none, nor is anything behind it.
+            if group != _DECLARATION:
+                return  # An unterminated tag consumes the rest of the input.
             if not in_comment:
-                yield Piece("#declaration", *found.span())
+                yield HtmlToken("#declaration", *found.span())
         else:
             return
 
 
-def _comment_end(html: str, start: int, end: int) -> int:
+def _find_comment_end(html: str, start: int, end: int) -> int:
     for empty in (">", "->"):
         if html.startswith(empty, start, end):
             return start + len(empty)
-    closes = _COMMENT_ENDS.search(html, start, end)
-    return end if closes is None else closes.end()
+    closing = _COMMENT_ENDS.search(html, start, end)
+    return end if closing is None else closing.end()
 
 
-def attributes(html: str, tag: Piece) -> Iterator[tuple[str, int, int]]:
-    """The name of each attribute in lower case, and where its value stands; of several with one name the first."""
+def iter_attributes(html: str, tag: HtmlToken) -> Iterator[tuple[str, int, int]]:
+    """Yield each attribute's lowercase name and value offsets. Only the first of duplicate attributes counts."""
     seen = set()
     for found in _ATTRIBUTE.finditer(html, tag.start, tag.end):
         name = found[1].lower()

@@ -1,4 +1,4 @@
-"""Pictures that a template's HTML shows by a path beside it: ``<img src="images/logo.png">``."""
+"""Embed the images that a template references by relative path: ``<img src="images/logo.png">``."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from outbox_mail.mail.attachments.content import LoadedAttachment
-from outbox_mail.mail.templates.file_cache import signature_of
-from outbox_mail.mail.templates.html_tokenizer import attributes, pieces
-from outbox_mail.mail.templates.names import is_picture_name
+from outbox_mail.mail.templates.file_cache import read_signature
+from outbox_mail.mail.templates.html_tokenizer import iter_attributes, tokenize_html
+from outbox_mail.mail.templates.names import is_image_name
 from outbox_mail.mail.templates.render_limits import LimitError
 from outbox_mail.mail.templates.sources import AnyPath
 
-MOST_IMAGES: Final = 20
-MOST_IMAGE_BYTES: Final = 1_000_000
-MOST_BYTES: Final = 5_000_000
-"""Of one mail's pictures together."""
+MAX_IMAGES: Final = 20
+MAX_IMAGE_BYTES: Final = 1_000_000
+MAX_TOTAL_BYTES: Final = 5_000_000
+"""The limit on the total size of one email's images."""
 
 _TYPES: Final = {
     ".gif": "image/gif",
@@ -31,160 +31,159 @@ _TYPES: Final = {
     ".png": "image/png",
     ".webp": "image/webp",
 }
-# Nearly no mail has a path, and a few looks tell: first for a word, then for what makes it one. A pattern for each, in
-# small letters, is many times as quick as one for all in any.
-_NO_ADDRESS: Final = rb"""[ \t\r\n\f]*+["']?(?!["']|https?:|cid:|data:)"""
+# A fast precheck, since few emails have relative paths: search for a keyword, then for its pattern. Separate patterns
+# on lowercased text are many times faster than one case-insensitive pattern.
+_NOT_A_URL: Final = rb"""[ \t\r\n\f]*+["']?(?!["']|https?:|cid:|data:)"""
 _PATHS: Final = {
-    b"src": [re.compile(rb"srcset[ \t\r\n\f]*+="), re.compile(rb"src[ \t\r\n\f]*+=" + _NO_ADDRESS)],
-    b"background": [re.compile(rb"background[ \t\r\n\f]*+=" + _NO_ADDRESS)],
-    b"url(": [re.compile(rb"url\(" + _NO_ADDRESS)],
+    b"src": [re.compile(rb"srcset[ \t\r\n\f]*+="), re.compile(rb"src[ \t\r\n\f]*+=" + _NOT_A_URL)],
+    b"background": [re.compile(rb"background[ \t\r\n\f]*+=" + _NOT_A_URL)],
+    b"url(": [re.compile(rb"url\(" + _NOT_A_URL)],
 }
-SHOWING: Final = tuple(word.decode() for word in _PATHS)
-"""HTML without any of these, in small letters, shows no picture."""
+IMAGE_KEYWORDS: Final = tuple(word.decode() for word in _PATHS)
+"""Lowercased HTML that contains none of these references no image."""
 _NAMES: Final = re.compile(r"src|background|url\(", re.IGNORECASE | re.ASCII)
 _CSS_URL: Final = re.compile(r"""url\([ \t\r\n\f]*+(?:["']|&quot;|&#39;)?([^"'()&]+)""", re.IGNORECASE | re.ASCII)
 _CANDIDATE: Final = re.compile(r"([^ \t\r\n\f,]+)[^,]*+")
-"""One of ``srcset``: an address, and often its width or density."""
-_SHOWING: Final = frozenset({"img", "input", "v:fill", "v:image", "v:imagedata"})
-_MOST_KEPT: Final = 100
-_MOST_LOOKED_FOR: Final = 100
+"""One ``srcset`` candidate: a URL, optionally followed by a width or density."""
+_IMAGE_TAGS: Final = frozenset({"img", "input", "v:fill", "v:image", "v:imagedata"})
+_MAX_CACHED: Final = 100
+_MAX_LOOKUPS: Final = 100
 
 
 class ImageError(LimitError):
-    """A picture that a template shows can't go with the mail."""
+    """An image referenced by a template cannot be embedded."""
 
 
-class Images:
-    """Reads pictures, and keeps them while their files stay as they are. Safe for threads."""
+class ImageEmbedder:
+    """Loads images and caches them until their files change. Thread-safe."""
 
     def __init__(self, require_inside: Callable[[AnyPath], None] = lambda _path: None) -> None:
-        """``require_inside`` raises where a file is a link that leads out of the templates' folders."""
+        """``require_inside`` must raise for a symbolic link that points outside the template folders."""
         self._require_inside = require_inside
-        self._kept: dict[AnyPath, tuple[object, bytes]] = {}
+        self._cache: dict[AnyPath, tuple[object, bytes]] = {}
         self._lock = threading.Lock()
 
     def embed(self, html: str, folders: Sequence[AnyPath]) -> tuple[str, Mapping[str, LoadedAttachment]]:
-        """``html`` with paths replaced by ``cid:``, and the pictures that it shows so, by path.
+        """Return ``html`` with relative paths replaced by ``cid:`` URLs, and the embedded images by path.
 
-        A path means the file in the first of ``folders`` that has it; addresses of all other kinds (``https:``,
-        ``cid:``, ``data:``, ``/…``) stay. Content ids follow from what the files hold.
+        A path resolves to the first of ``folders`` that has the file. Other URLs (``https:``, ``cid:``, ``data:``,
+        ``/…``) are unchanged. Content ids are derived from the file contents.
 
-        What an ``<img>`` shows must be there: raises ``ImageError`` that names the path as the template has it. A
-        background, another resolution (``srcset``) or what Outlook alone shows stays as it is when there is no such
-        file, or no room for it.
+        An ``<img>`` source must exist, or ``ImageError`` is raised with the path as written. Backgrounds, ``srcset``
+        candidates and Outlook-only images are left unchanged if they are missing or would exceed the limits.
         """
         lowered = html.encode("utf-8", "replace").lower()
-        # In bytes, which are never fewer than the characters before it.
+        # ``last`` is a byte offset, which is a safe upper bound for the character offset.
         kinds = [kind for word, kinds in _PATHS.items() if word in lowered for kind in kinds]
         last = max((path.end() for kind in kinds for path in kind.finditer(lowered)), default=0)
         if not last:
             return html, {}
-        places = list(_places(html, last))
+        spans = list(_find_path_spans(html, last))
         found: dict[str, LoadedAttachment | None] = {}
-        for start, end, required in sorted(places, key=lambda place: not place.required):
+        for start, end, required in sorted(spans, key=lambda span: not span.required):
             if (source := html[start:end]) in found:
                 continue
             if required:
-                found[source] = self._loaded(source, folders)
-                if problem := _excess(found.values()):
+                found[source] = self._load(source, folders)
+                if problem := _describe_exceeded_limit(found.values()):
                     raise ImageError(problem)
-            elif len(found) < _MOST_LOOKED_FOR:
-                found[source] = self._if_there(source, folders, beside=found.values())
-        written: list[str] = []
+            elif len(found) < _MAX_LOOKUPS:
+                found[source] = self._load_optional(source, folders, others=found.values())
+        output: list[str] = []
         end = 0
-        for place in sorted(places):
-            if (image := found.get(html[place.start : place.end])) is not None:
-                written += [html[end : place.start], f"cid:{image.content_id}"]
-                end = place.end
-        shown = {_path(source): image for source, image in found.items() if image is not None}
-        return "".join([*written, html[end:]]), shown
+        for span in sorted(spans):
+            if (image := found.get(html[span.start : span.end])) is not None:
+                output += [html[end : span.start], f"cid:{image.content_id}"]
+                end = span.end
+        embedded = {_normalize_path(source): image for source, image in found.items() if image is not None}
+        return "".join([*output, html[end:]]), embedded
 
-    def _if_there(
-        self, source: str, folders: Sequence[AnyPath], beside: Iterable[LoadedAttachment | None]
+    def _load_optional(
+        self, source: str, folders: Sequence[AnyPath], others: Iterable[LoadedAttachment | None]
     ) -> LoadedAttachment | None:
         try:
-            image = self._loaded(source, folders)
+            image = self._load(source, folders)
         except ImageError:
             return None
-        return None if _excess([*beside, image]) else image
+        return None if _describe_exceeded_limit([*others, image]) else image
 
-    def _loaded(self, source: str, folders: Sequence[AnyPath]) -> LoadedAttachment:
-        path = _path(source)
-        if not is_picture_name(path):
-            raise ImageError(f"the picture {source[:100]!r} is no plain path below the template's folder")
+    def _load(self, source: str, folders: Sequence[AnyPath]) -> LoadedAttachment:
+        path = _normalize_path(source)
+        if not is_image_name(path):
+            raise ImageError(f"the image {source[:100]!r} must be a plain path inside the template's folder")
         kind = _TYPES.get(f".{path.rpartition('.')[2].lower()}")
         if kind is None:
-            raise ImageError(f"the picture {source[:100]!r} is none of {', '.join(sorted(_TYPES))}")
-        # Files that come from macOS may have the accents beside their letters.
+            raise ImageError(f"the image {source[:100]!r} must be one of {', '.join(sorted(_TYPES))}")
+        # Filenames from macOS may be in decomposed form (NFD).
         forms = dict.fromkeys((path, unicodedata.normalize("NFD", path)))
         for file in [folder / form for folder in folders for form in forms]:
             if (data := self._read(file)) is not None:
-                if len(data) > MOST_IMAGE_BYTES:
-                    raise ImageError(f"the picture {source[:100]!r} has more than {MOST_IMAGE_BYTES} bytes")
+                if len(data) > MAX_IMAGE_BYTES:
+                    raise ImageError(f"the image {source[:100]!r} has more than {MAX_IMAGE_BYTES} bytes")
                 content_id = f"{hashlib.sha256(data).hexdigest()[:32]}@template"
                 return LoadedAttachment(path.rpartition("/")[2], kind, data, content_id)
         raise ImageError(
-            f"the picture {source[:100]!r} is neither in the template's folder nor below that of all templates"
+            f"the image {source[:100]!r} is neither in the template's folder nor in the root template folder"
         )
 
     def _read(self, path: AnyPath) -> bytes | None:
-        signature = signature_of(path)
+        signature = read_signature(path)
         if signature is None:
             return None
-        kept = self._kept.get(path)
-        if kept is not None and kept[0] == signature:
-            return kept[1]
+        cached = self._cache.get(path)
+        if cached is not None and cached[0] == signature:
+            return cached[1]
         self._require_inside(path)
-        data = _bytes_of(path)
-        if data is not None and len(data) <= MOST_IMAGE_BYTES:
+        data = _read_bytes(path)
+        if data is not None and len(data) <= MAX_IMAGE_BYTES:
             with self._lock:
-                while len(self._kept) >= _MOST_KEPT:
-                    del self._kept[next(iter(self._kept))]
-                self._kept[path] = (signature, data)
+                while len(self._cache) >= _MAX_CACHED:
+                    del self._cache[next(iter(self._cache))]
+                self._cache[path] = (signature, data)
         return data
 
 
-def _bytes_of(path: AnyPath) -> bytes | None:
+def _read_bytes(path: AnyPath) -> bytes | None:
     if not isinstance(path, Path):
         return path.read_bytes()
     try:
         with path.open("rb") as file:
-            return file.read(MOST_IMAGE_BYTES + 1)
+            return file.read(MAX_IMAGE_BYTES + 1)
     except OSError:
         return None
 
 
-class _Place(NamedTuple):
-    """Where a picture's path stands."""
+class _PathSpan(NamedTuple):
+    """The position of an image path in the HTML."""
 
     start: int
     end: int
     required: bool
 
 
-def _places(html: str, last: int) -> Iterator[_Place]:
-    for piece in pieces(html):
-        if piece.start > last:
+def _find_path_spans(html: str, last: int) -> Iterator[_PathSpan]:
+    for token in tokenize_html(html):
+        if token.start > last:
             return
-        if piece.kind == "#style":
-            yield from _found(_CSS_URL, html, piece.start, piece.end)
+        if token.kind == "#style":
+            yield from _match_paths(_CSS_URL, html, token.start, token.end)
             continue
-        if piece.kind.startswith("#") or _NAMES.search(html, piece.start, piece.end) is None:
+        if token.kind.startswith("#") or _NAMES.search(html, token.start, token.end) is None:
             continue
-        for name, start, end in attributes(html, piece):
-            if name == "background" or (name == "src" and piece.kind in _SHOWING):
+        for name, start, end in iter_attributes(html, token):
+            if name == "background" or (name == "src" and token.kind in _IMAGE_TAGS):
                 if _is_path(html[start:end]):
-                    yield _Place(start, end, required=piece.kind == "img")
+                    yield _PathSpan(start, end, required=token.kind == "img")
             elif name == "srcset":
-                yield from _found(_CANDIDATE, html, start, end)
+                yield from _match_paths(_CANDIDATE, html, start, end)
             elif name == "style":
-                yield from _found(_CSS_URL, html, start, end)
+                yield from _match_paths(_CSS_URL, html, start, end)
 
 
-def _found(pattern: re.Pattern[str], html: str, start: int, end: int) -> Iterator[_Place]:
+def _match_paths(pattern: re.Pattern[str], html: str, start: int, end: int) -> Iterator[_PathSpan]:
     for found in pattern.finditer(html, start, end):
         if _is_path(found[1]):
-            yield _Place(*found.span(1), required=False)
+            yield _PathSpan(*found.span(1), required=False)
 
 
 def _is_path(source: str) -> bool:
@@ -192,14 +191,14 @@ def _is_path(source: str) -> bool:
     return bool(source) and ":" not in source and source[0] not in "/#?\\"
 
 
-def _path(source: str) -> str:
-    """What a browser would ask for."""
+def _normalize_path(source: str) -> str:
+    """Return the path that a browser would request."""
     path = unquote(re.split("[?#]", unescape(source).strip(), maxsplit=1)[0])
     return unicodedata.normalize("NFC", path).removeprefix("./")
 
 
-def _excess(images: Iterable[LoadedAttachment | None]) -> str | None:
+def _describe_exceeded_limit(images: Iterable[LoadedAttachment | None]) -> str | None:
     sizes = [len(image.data) for image in images if image is not None]
-    if len(sizes) > MOST_IMAGES:
-        return f"it shows more than {MOST_IMAGES} pictures of its own"
-    return f"its pictures have more than {MOST_BYTES} bytes together" if sum(sizes) > MOST_BYTES else None
+    if len(sizes) > MAX_IMAGES:
+        return f"the template embeds more than {MAX_IMAGES} images"
+    return f"the images total more than {MAX_TOTAL_BYTES} bytes" if sum(sizes) > MAX_TOTAL_BYTES else None

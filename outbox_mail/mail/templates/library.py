@@ -1,4 +1,4 @@
-"""The templates of a service: rendering, and what each says about its delivery."""
+"""The template library, which renders templates and provides their delivery policies."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from jinja2 import Template
 
 from outbox_mail.errors import ConfigurationError, TemplateError
 from outbox_mail.mail.attachments.content import LoadedAttachment
-from outbox_mail.mail.compose.content import RenderedContent, Version
-from outbox_mail.mail.templates.analysis import Examined, examine
-from outbox_mail.mail.templates.file_cache import Following, Timing, Watch
-from outbox_mail.mail.templates.filters import add_filters, install
-from outbox_mail.mail.templates.images import SHOWING, ImageError, Images
+from outbox_mail.mail.compose.content import RenderedContent, TemplateSnapshot
+from outbox_mail.mail.templates.analysis import TemplateAnalysis, analyze_template
+from outbox_mail.mail.templates.file_cache import FileWatch, ReloadingValue, Timing
+from outbox_mail.mail.templates.filters import add_filters, install_metered_filters
+from outbox_mail.mail.templates.images import IMAGE_KEYWORDS, ImageEmbedder, ImageError
 from outbox_mail.mail.templates.inline_css import inline_css
-from outbox_mail.mail.templates.locale_filters import DEFAULT_LOCALE, LocaleFilters, is_known, known_locale
+from outbox_mail.mail.templates.locale_filters import DEFAULT_LOCALE, LocaleFilters, is_known_locale, resolve_locale
 from outbox_mail.mail.templates.lookup import (
     HTML,
     SUBJECT,
@@ -29,83 +29,83 @@ from outbox_mail.mail.templates.lookup import (
     CodeCache,
     Folders,
     LocaleLoader,
-    locales_below,
-    mails_below,
+    list_content_folders,
+    list_locales,
 )
-from outbox_mail.mail.templates.manifest import FILE_NAME, OF_READY_MADE, Manifest, parse_manifest
-from outbox_mail.mail.templates.names import READY_MADE, is_html, is_template_name, locale_chain
+from outbox_mail.mail.templates.manifest import FILE_NAME, PRERENDERED_MANIFEST, Manifest, parse_manifest
+from outbox_mail.mail.templates.names import PRERENDERED, build_locale_chain, is_html, is_template_name
 from outbox_mail.mail.templates.parameters import read_parameters
-from outbox_mail.mail.templates.placeholders import stand_ins
-from outbox_mail.mail.templates.render_errors import explain, mend
+from outbox_mail.mail.templates.placeholders import build_placeholders
+from outbox_mail.mail.templates.render_errors import convert_render_error, suggest_fix
 from outbox_mail.mail.templates.render_limits import LimitError, Limits
 from outbox_mail.mail.templates.sandbox import BoundedEnvironment
-from outbox_mail.mail.templates.sources import AnyPath, TreePath, open_places
-from outbox_mail.mail.templates.text_from_html import is_blank, read_html, shows_nothing
-from outbox_mail.mail.templates.version import version_of
-from outbox_mail.outbox.deliver.channel import Policy
+from outbox_mail.mail.templates.sources import AnyPath, TreePath, open_sources
+from outbox_mail.mail.templates.text_from_html import is_blank, is_blank_html, read_html
+from outbox_mail.mail.templates.version import build_snapshot
+from outbox_mail.outbox.deliver.channel import DeliveryPolicy
 
 logger = logging.getLogger(__name__)
 
 K = TypeVar("K")
 V = TypeVar("V")
 
-_MOST_KEPT: Final = 1000
-_MOST_VERSIONS: Final = 100
-"""Of one template and locale, while its files stay as they are."""
+_MAX_CACHED: Final = 1000
+_MAX_SNAPSHOTS: Final = 100
+"""The maximum number of snapshots per template and locale, until its files change."""
 _NAMES_SECONDS: Final = 5.0
-# Every control character, and what Unicode takes for a line break; a no-break space stays.
+# Spaces, control characters and Unicode line breaks. No-break spaces are preserved.
 _ONE_LINE: Final = re.compile(r"[\x00-\x20\x7f-\x9f\u2028\u2029]+")
 
 
 @dataclass(frozen=True, slots=True)
-class TemplatePolicy(Policy):
-    """What a template's manifest says about its delivery."""
+class TemplatePolicy(DeliveryPolicy):
+    """The delivery policy from a template's manifest."""
 
     at_most_once: bool = False
-    """An unknown outcome ends FAILED for a person to judge, instead of being tried again."""
+    """Mark a message with an unknown outcome as FAILED for manual review, instead of retrying it."""
     sensitive: frozenset[str] = frozenset()
-    """Parameters that nobody is shown who only looks."""
+    """The parameters that are masked when a message is viewed."""
 
 
 @dataclass(slots=True)
-class _Loaded:
+class _LoadedTemplate:
     name: str
     loader: LocaleLoader
     manifest: Manifest
     subject: Template
     text: Template | None
     html: Template | None
-    picture_folders: tuple[AnyPath, ...]
-    """Where a picture's path may lead, the most special first."""
+    image_folders: tuple[AnyPath, ...]
+    """The folders searched for images, most specific first."""
     manifest_text: str
-    versions: dict[object, Version] = field(default_factory=dict)
+    versions: dict[object, TemplateSnapshot] = field(default_factory=dict)
 
     @property
     def html_file(self) -> str:
-        """The HTML's name below the place, its locale included."""
+        """The source-relative path of the HTML body, including its locale folder."""
         return str(self.html.filename) if self.html is not None else HTML
 
     @property
-    def is_subject_alone(self) -> bool:
-        """Whether somebody made an empty file the only body: for mail of which the subject or the files are all."""
+    def is_subject_only(self) -> bool:
+        """Whether the only body is a deliberately empty file, for emails with just a subject or attachments."""
         text = self.text
         return text is not None and self.html is None and is_blank(self.loader.sources[str(text.filename)])
 
 
 class Templates:
-    """Templates in folders, followed as their files change. One instance serves all threads of a process.
+    """A template library that reloads files as they change. One instance is shared by all threads of a process.
 
-    A template is a folder with ``subject.txt``, and ``body.html`` or ``body.txt`` or both; ``template.toml`` beside
-    them is optional. ``tr-TR/`` and ``tr/`` in it hold the same files for a locale. The subject is the first that the
-    chain ``tr-TR``, ``tr``, default has; so are the bodies, both from one locale, so that a mail never speaks two
-    languages. Files may extend, include and import others by their path below the folders
-    (``{% extends "_layouts/base.html" %}``), which have locales in the same way.
+    A template is a folder with ``subject.txt``, one or both of ``body.html`` and ``body.txt``, and an optional
+    ``template.toml``. Subfolders such as ``tr-TR/`` and ``tr/`` hold localized files. Lookup falls back from ``tr-TR``
+    to ``tr`` to the default. Both bodies always come from the same locale, so that they never differ in language. Files
+    can extend, include and import others by root-relative path (``{% extends "_layouts/base.html" %}``), and these are
+    localized in the same way.
 
-    Without ``body.txt`` the text is made of the HTML. Styles of the HTML go into ``style`` attributes, unless the
-    manifest says ``inline_css = false``.
+    Without ``body.txt``, the text body is generated from the HTML. CSS is inlined into ``style`` attributes unless the
+    manifest sets ``inline_css = false``.
 
-    HTML files are autoescaped, others are not. A name that is missing is an error unless the template tests it or
-    gives it a default. ``schema_version`` is there for templates that read parameters of several shapes.
+    Only HTML files are autoescaped. An undefined name is an error unless the template tests it or supplies a default.
+    The ``schema_version`` variable lets a template support several parameter schemas.
     """
 
     def __init__(
@@ -116,26 +116,27 @@ class Templates:
         timing: Timing | None = None,
         default_locale: str = DEFAULT_LOCALE,
     ) -> None:
-        """``folders``, or ``package:`` places, in their order: the first that has a template wins. ``default_locale``
-        decides how numbers and dates are written for messages that name no locale, or none that is known.
+        """Open ``folders``, which may include ``package:`` sources. The first source that has a template wins.
 
-        Raises ``ConfigurationError`` when one is not there, or the default is no language.
+        ``default_locale`` formats numbers and dates for messages with a missing or unknown locale.
+
+        Raises ``ConfigurationError`` if a source does not exist or the default locale is unknown.
         """
-        if default_locale and not is_known(default_locale):
+        if default_locale and not is_known_locale(default_locale):
             raise ConfigurationError(
-                f"OUTBOX_MAIL_DEFAULT_LOCALE: {default_locale[:40]!r} names no language that is known. Write it as tr "
+                f"OUTBOX_MAIL_DEFAULT_LOCALE: {default_locale[:40]!r} is not a known language. Use a tag such as tr "
                 "or tr-TR"
             )
-        self._folders = Folders(open_places(folders))
+        self._folders = Folders(open_sources(folders))
         self._limits = limits or Limits()
         self._timing = timing or Timing()
         self._default_locale = default_locale
-        self._codes = CodeCache()
-        self._images = Images(self._folders.require_inside)
+        self._code_cache = CodeCache()
+        self._images = ImageEmbedder(self._folders.require_inside)
         self._environment = BoundedEnvironment(self._limits, autoescape=is_html, auto_reload=False)
-        install(self._environment)
-        self._loaded: dict[tuple[str, tuple[str, ...]], Following[_Loaded]] = {}
-        self._manifests: dict[str, Following[Manifest]] = {}
+        install_metered_filters(self._environment)
+        self._loaded: dict[tuple[str, tuple[str, ...]], ReloadingValue[_LoadedTemplate]] = {}
+        self._manifests: dict[str, ReloadingValue[Manifest]] = {}
         self._policies: dict[str, tuple[Manifest, TemplatePolicy]] = {}
         self._lock = threading.Lock()
         self._at_most_once: tuple[float, tuple[str, ...]] = (0.0, ())
@@ -149,31 +150,33 @@ class Templates:
         locale: str | None = None,
         schema_version: int = 1,
     ) -> RenderedContent:
-        """One row's content. The same files, parameters, locale and version always give the same.
+        """Render a template. The same files, parameters, locale and schema version always give the same output.
 
-        Files are looked at once a second at most; see ``Timing``. A render takes no more than ``Limits`` allow.
+        Files are checked for changes at most once a second (see ``Timing``), and ``Limits`` bounds each render.
 
-        Raises ``TemplateError``, whose text names template, file, line and parameter, and never a value. Permanent:
-        ``template_not_found``, ``parameter_missing``, ``parameter_invalid`` (not of its declared type),
-        ``template_error`` (broken, or a value does not fit),
-        ``template_forbidden`` (beyond the sandbox), ``template_limit`` (too much work or output),
-        ``schema_version_unknown`` (the parameters are newer than the template). Transient: ``template_unreadable``.
+        Raises ``TemplateError``, naming the template, file, line and parameter but never a value. The permanent codes
+        are ``template_not_found``, ``parameter_missing``, ``parameter_invalid`` (wrong type), ``template_error``
+        (broken template or unsuitable value), ``template_forbidden`` (sandbox violation), ``template_limit`` (too much
+        work or output) and ``schema_version_unknown`` (parameters newer than the template). The transient code is
+        ``template_unreadable``.
         """
-        chain = locale_chain(locale)
-        following = self._loaded.get((name, chain))
-        if following is None:
+        chain = build_locale_chain(locale)
+        reloading = self._loaded.get((name, chain))
+        if reloading is None:
             self._require_name(name)
-            following = self._follow(self._loaded, (name, chain), lambda watch: self._load(name, chain, watch))
-        loaded = following.get()
+            reloading = self._get_or_load(self._loaded, (name, chain), lambda watch: self._load(name, chain, watch))
+        loaded = reloading.get()
         newest = loaded.manifest.schema_version
         if newest is not None and schema_version > newest:
             raise TemplateError(
                 "schema_version_unknown",
-                f"template {name!r}: the parameters have version {schema_version}, the template reads up to {newest}. "
-                "Bring the newer template here and requeue the message",
+                f"template {name!r}: the parameters have version {schema_version}, but the template supports up to "
+                f"{newest}. Deploy the newer template and requeue the message",
             )
         if not isinstance(parameters, Mapping):
-            raise TemplateError("template_error", f"template {name!r}: the parameters are no object. Mend the row")
+            raise TemplateError(
+                "template_error", f"template {name!r}: the parameters must be a JSON object. Fix the row"
+            )
         manifest = loaded.manifest
         read, problem = read_parameters(
             manifest.parameters, manifest.upgrades, parameters, version=schema_version, newest=newest
@@ -181,35 +184,35 @@ class Templates:
         if problem is not None:
             raise TemplateError(
                 "parameter_missing" if problem.missing else "parameter_invalid",
-                f"template {name!r}: {problem.path} {problem.problem}. Mend it, or what {FILE_NAME} says of it, "
-                "and requeue the message",
+                f"template {name!r}: {problem.path} {problem.problem}. Fix the parameter or its declaration in "
+                f"{FILE_NAME}, and requeue the message",
             )
         values = {"schema_version": schema_version, **read}
         self._environment.meter.start()
-        subject = _ONE_LINE.sub(" ", self._written(loaded, loaded.subject, values)).strip()
+        subject = _ONE_LINE.sub(" ", self._render_file(loaded, loaded.subject, values)).strip()
         if not subject:
-            raise TemplateError("template_error", f"template {name!r}: its subject is empty. Write one in {SUBJECT}")
-        text = None if loaded.text is None else self._written(loaded, loaded.text, values)
-        html = None if loaded.html is None else self._written(loaded, loaded.html, values)
+            raise TemplateError("template_error", f"template {name!r}: the subject is empty. Write one in {SUBJECT}")
+        text = None if loaded.text is None else self._render_file(loaded, loaded.text, values)
+        html = None if loaded.html is None else self._render_file(loaded, loaded.html, values)
         images: Mapping[str, LoadedAttachment] = {}
-        if text is not None and is_blank(text) and not loaded.is_subject_alone:
+        if text is not None and is_blank(text) and not loaded.is_subject_only:
             text = None
         if html is not None:
-            text, html, images = self._finished(loaded, text, html)
+            text, html, images = self._postprocess(loaded, text, html)
         return RenderedContent(
             subject=subject,
             text=text,
             html=html,
             sender=loaded.manifest.sender,
             reply_to=loaded.manifest.reply_to,
-            # One file may be shown by several names.
+            # Deduplicate, since several paths may refer to the same image.
             images=list({image.content_id: image for image in images.values()}.values()) if images else (),
-            made_of=self._made_of(loaded, images),
-            stand_ins=stand_ins(manifest, schema_version, parameters) if manifest.sensitive else {},
+            made_of=self._get_snapshot(loaded, images),
+            stand_ins=build_placeholders(manifest, schema_version, parameters) if manifest.sensitive else {},
         )
 
     def policy(self, name: str) -> TemplatePolicy:
-        """What the template's manifest says; raises ``TemplateError`` when there is none, or it is broken."""
+        """Return the template's delivery policy. Raise ``TemplateError`` if the template is missing or broken."""
         manifest = self._manifest(name)
         known = self._policies.get(name)
         if known is not None and known[0] is manifest:
@@ -225,18 +228,18 @@ class Templates:
         return policy
 
     def manifest(self, name: str) -> Manifest:
-        """All that the template says about itself; raises as ``policy``."""
+        """Return the template's manifest. Raise ``TemplateError`` if the template is missing or broken."""
         return self._manifest(name)
 
     def at_most_once_names(self) -> tuple[str, ...]:
-        """The templates whose unknown outcomes must not be tried again, sorted; looked for every five seconds.
+        """Return the sorted names of the at-most-once templates, cached for five seconds.
 
-        A template whose manifest is broken keeps what it said last. If this process has never read it whole it counts
-        as one: a person can send a mail again, nobody can take a second one back. Raises ``TemplateError`` when a place
-        was never read and can't be.
+        A template with a broken manifest keeps its last known setting. Without one it counts as at-most-once, because
+        an operator can resend an email but cannot recall a duplicate. Raises ``TemplateError`` if a source is
+        unreadable and has never been read.
         """
-        looked_at, names = self._at_most_once
-        if looked_at and time.monotonic() - looked_at < _NAMES_SECONDS:
+        checked_at, names = self._at_most_once
+        if checked_at and time.monotonic() - checked_at < _NAMES_SECONDS:
             return names
         found = []
         for name in self._folders.names():
@@ -251,94 +254,100 @@ class Templates:
         return names
 
     def names(self) -> tuple[str, ...]:
-        """Every template's name, sorted. Walks the folders at each call."""
+        """Return all template names, sorted. Each call scans the folders."""
         return tuple(sorted(self._folders.names()))
 
     def locales(self, name: str) -> tuple[str, ...]:
-        """The locales that the template has files of its own for, sorted; raises ``TemplateError`` as ``policy``."""
+        """Return the sorted locales that the template has files for. Raise ``TemplateError`` if it is missing."""
         self._require_name(name)
-        return locales_below(self._folders.of_template(name, Watch()))
+        return list_locales(self._folders.find_template_folder(name, FileWatch()))
 
     def unread_languages(self, name: str) -> dict[str, str]:
-        """The template's folders with a mail in them that no message gets, and the locale that each should be called.
+        """Map each misnamed, and therefore unused, locale folder of the template to its correct name.
 
-        Empty where the folder names no language. Raises as ``locales``.
+        The value is empty if the folder name is not a known language. Raises the same errors as ``locales``.
         """
         self._require_name(name)
-        found = mails_below(self._folders.of_template(name, Watch()))
-        meant = {folder: locale_chain(folder)[0] if is_known(folder) else "" for folder in found if folder[0] != "_"}
-        return {folder: locale for folder, locale in meant.items() if folder != locale}
+        found = list_content_folders(self._folders.find_template_folder(name, FileWatch()))
+        expected = {
+            folder: build_locale_chain(folder)[0] if is_known_locale(folder) else ""
+            for folder in found
+            if folder[0] != "_"
+        }
+        return {folder: locale for folder, locale in expected.items() if folder != locale}
 
-    def examine(self, name: str, locale: str | None = None) -> Examined:
-        """What the template's files say without being rendered, as they are now.
+    def examine(self, name: str, locale: str | None = None) -> TemplateAnalysis:
+        """Analyze the template's current files without rendering them.
 
-        Raises ``TemplateError`` as ``render``.
+        Raises ``TemplateError`` as ``render`` does.
         """
         self._require_name(name)
-        loaded = self._load(name, locale_chain(locale), Watch())
+        loaded = self._load(name, build_locale_chain(locale), FileWatch())
         try:
-            return examine(loaded.subject.environment, loaded.loader)
+            return analyze_template(loaded.subject.environment, loaded.loader)
         except TemplateError:
             raise
-        except Exception as error:  # noqa: BLE001 - the compiler raises whatever Python's does
-            raise explain(error, name, loaded.loader.sources) from None
+        except Exception as error:  # noqa: BLE001 - compilation can raise any Python error
+            raise convert_render_error(error, name, loaded.loader.sources) from None
 
     @staticmethod
     def _require_name(name: object) -> None:
         if not isinstance(name, str) or not is_template_name(name):
             raise TemplateError(
                 "template_not_found",
-                f"{str(name)[:80]!r} is not a template's name. Use letters, digits, '_', '-' and '.', "
+                f"{str(name)[:80]!r} is not a valid template name. Use letters, digits, '_', '-' and '.', "
                 "with '/' between folders",
             )
 
-    def _follow(self, kept: dict[K, Following[V]], key: K, make: Callable[[Watch], V]) -> Following[V]:
-        if (found := kept.get(key)) is not None:
+    def _get_or_load(
+        self, cache: dict[K, ReloadingValue[V]], key: K, make: Callable[[FileWatch], V]
+    ) -> ReloadingValue[V]:
+        if (found := cache.get(key)) is not None:
             return found
-        following = Following(make, self._timing)
-        # Kept only once it was made: rows may ask for any number of names that are not there.
-        following.get()
+        reloading = ReloadingValue(make, self._timing)
+        # Cache only after a successful load, because rows can name any number of nonexistent templates.
+        reloading.get()
         with self._lock:
-            while len(kept) >= _MOST_KEPT:
-                del kept[next(iter(kept))]
-            return kept.setdefault(key, following)
+            while len(cache) >= _MAX_CACHED:
+                del cache[next(iter(cache))]
+            return cache.setdefault(key, reloading)
 
     def _manifest(self, name: str) -> Manifest:
-        if (following := self._manifests.get(name)) is not None:
-            return following.get()
-        if name == READY_MADE:
-            return OF_READY_MADE
+        if (reloading := self._manifests.get(name)) is not None:
+            return reloading.get()
+        if name == PRERENDERED:
+            return PRERENDERED_MANIFEST
         self._require_name(name)
-        return self._follow(
+        return self._get_or_load(
             self._manifests, name, lambda watch: self._read_manifest(name, watch, self._folders.pinned(watch))[0]
         ).get()
 
-    def _read_manifest(self, name: str, watch: Watch, folders: Folders) -> tuple[Manifest, str]:
-        path = folders.of_template(name, watch) / FILE_NAME
+    def _read_manifest(self, name: str, watch: FileWatch, folders: Folders) -> tuple[Manifest, str]:
+        path = folders.find_template_folder(name, watch) / FILE_NAME
         folders.require_inside(path)
         try:
             text = watch.read(path, self._limits.source_bytes) or ""
             return parse_manifest(text), text
         except ValueError as problem:
             raise TemplateError(
-                "template_error", f"template {name!r}, {path}: {problem}. {mend(str(problem))}"
+                "template_error", f"template {name!r}, {path}: {problem}. {suggest_fix(str(problem))}"
             ) from None
 
-    def _load(self, name: str, chain: tuple[str, ...], watch: Watch) -> _Loaded:
+    def _load(self, name: str, chain: tuple[str, ...], watch: FileWatch) -> _LoadedTemplate:
         folders = self._folders.pinned(watch)
         manifest, manifest_text = self._read_manifest(name, watch, folders)
-        root = folders.of_template(name, watch)
+        root = folders.find_template_folder(name, watch)
         for _ in name.split("/"):
             root = root.parent
-        loader = LocaleLoader(folders, chain, self._codes, self._limits.source_bytes)
-        # What is included later, at the first render, is watched too.
+        loader = LocaleLoader(folders, chain, self._code_cache, self._limits.source_bytes)
+        # Also watch the files that are included lazily during rendering.
         loader.watch = watch
         loader.own = root
         environment = self._environment.overlay(loader=loader)
-        if chain and not is_known(chain[0]):
-            # "Turkish", for one. A mail in the default language is better than none, but somebody should know.
+        if chain and not is_known_locale(chain[0]):
+            # For example "Turkish". Sending in the default language is better than failing, but deserves a warning.
             logger.warning("template_locale_unknown", extra={"template": name, "locale": chain[0]})
-        own = known_locale(chain[0] if chain else None, self._default_locale)
+        own = resolve_locale(chain[0] if chain else None, self._default_locale)
         add_filters(environment, LocaleFilters(own).by_name())
         environment.meter.start()
         subject = text = html = None
@@ -351,63 +360,63 @@ class Templates:
                     html = loader.load_from(environment, root, f"{name}/{HTML}", locale, watch)
         except TemplateError:
             raise
-        except Exception as error:  # noqa: BLE001 - the compiler raises whatever Python's does
-            raise explain(error, name, loader.sources) from None
+        except Exception as error:  # noqa: BLE001 - compilation can raise any Python error
+            raise convert_render_error(error, name, loader.sources) from None
         if subject is None:
-            raise TemplateError("template_error", f"template {name!r}: it has no {SUBJECT}. Write one")
+            raise TemplateError("template_error", f"template {name!r}: there is no {SUBJECT}. Add one")
         if text is None and html is None:
-            raise TemplateError("template_error", f"template {name!r}: it has no {HTML} and no {TEXT}. Write one")
-        pictures = (*(root / f"{name}/{locale}" for locale in chain), root / name, root)
-        return _Loaded(name, loader, manifest, subject, text, html, pictures, manifest_text)
+            raise TemplateError("template_error", f"template {name!r}: there is no {HTML} and no {TEXT}. Add one")
+        image_folders = (*(root / f"{name}/{locale}" for locale in chain), root / name, root)
+        return _LoadedTemplate(name, loader, manifest, subject, text, html, image_folders, manifest_text)
 
-    def _written(self, loaded: _Loaded, template: Template, values: dict[str, Any]) -> str:
+    def _render_file(self, loaded: _LoadedTemplate, template: Template, values: dict[str, Any]) -> str:
         try:
-            return self._environment.meter.joined(list(template.root_render_func(template.new_context(values))))
+            return self._environment.meter.join(list(template.root_render_func(template.new_context(values))))
         except (TemplateError, MemoryError):
             raise
         except Exception as error:  # noqa: BLE001 - a template may raise anything
-            raise explain(error, loaded.name, loaded.loader.sources) from None
+            raise convert_render_error(error, loaded.name, loaded.loader.sources) from None
 
-    def _finished(
-        self, loaded: _Loaded, text: str | None, html: str
+    def _postprocess(
+        self, loaded: _LoadedTemplate, text: str | None, html: str
     ) -> tuple[str | None, str | None, Mapping[str, LoadedAttachment]]:
-        """Text, HTML and its pictures as they go out. What a reader would see nothing of is left out."""
-        inlines = loaded.manifest.inline_css and loaded.loader.may_write("<style")
-        # What is hidden is known by its styles.
-        styled = inline_css(html, most_chars=self._limits.output_chars) if inlines or text is None else html
+        """Return the final text, HTML and images, omitting a body with no visible content."""
+        inlines = loaded.manifest.inline_css and loaded.loader.may_contain("<style")
+        # Hidden elements can be detected only after their styles are inlined.
+        styled = inline_css(html, max_chars=self._limits.output_chars) if inlines or text is None else html
         try:
             if text is None:
-                made, is_nothing = read_html(styled)
-                text = None if is_nothing or is_blank(made) else made
+                generated, is_empty = read_html(styled)
+                text = None if is_empty or is_blank(generated) else generated
             else:
-                is_nothing = shows_nothing(styled)
-            if is_nothing:
+                is_empty = is_blank_html(styled)
+            if is_empty:
                 return text, None, {}
             if inlines:
                 html = styled
             images: Mapping[str, LoadedAttachment] = {}
-            if loaded.loader.may_write(*SHOWING):
-                html, images = self._images.embed(html, loaded.picture_folders)
+            if loaded.loader.may_contain(*IMAGE_KEYWORDS):
+                html, images = self._images.embed(html, loaded.image_folders)
         except LimitError as error:
             code = "template_error" if isinstance(error, ImageError) else "template_limit"
             raise TemplateError(
                 code,
-                f"template {loaded.name!r}, {loaded.html_file}: {error}. Mend the template and requeue the message",
+                f"template {loaded.name!r}, {loaded.html_file}: {error}. Fix the template and requeue the message",
             ) from None
         return text, html, images
 
-    def _made_of(self, loaded: _Loaded, images: Mapping[str, LoadedAttachment]) -> Version | None:
-        """What was just rendered, hashed once for each set of files."""
-        # What is included is loaded when it is first needed, and stays: their number tells which there are.
+    def _get_snapshot(self, loaded: _LoadedTemplate, images: Mapping[str, LoadedAttachment]) -> TemplateSnapshot | None:
+        """Return a snapshot of the files just rendered, hashing each distinct set only once."""
+        # Included files are loaded lazily and never dropped, so their count identifies the set.
         sources = loaded.loader.sources
         key: object = len(sources)
         if images:
             key = (key, *((path, image.content_id) for path, image in images.items()))
         if (known := loaded.versions.get(key)) is not None:
             return known
-        if len(loaded.versions) >= _MOST_VERSIONS:
+        if len(loaded.versions) >= _MAX_SNAPSHOTS:
             return None
         files = {path: source.encode() for path, source in dict(sources).items()}
         files[f"{loaded.name}/{FILE_NAME}"] = loaded.manifest_text.encode()
         files |= {f"{loaded.name}/{path}": image.data for path, image in images.items()}
-        return loaded.versions.setdefault(key, version_of(loaded.name, self._default_locale, files))
+        return loaded.versions.setdefault(key, build_snapshot(loaded.name, self._default_locale, files))

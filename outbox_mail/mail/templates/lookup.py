@@ -1,4 +1,4 @@
-"""Where a template's files are: the first folder that has it, and in it the most special locale."""
+"""Find template files, using the first source that has the template and its most specific locale."""
 
 from __future__ import annotations
 
@@ -14,122 +14,124 @@ from jinja2 import BaseLoader, Environment, Template, TemplateNotFound
 from jinja2.exceptions import TemplateRuntimeError
 
 from outbox_mail.errors import ErrorClass, TemplateError
-from outbox_mail.mail.templates.file_cache import Signature, Watch
+from outbox_mail.mail.templates.file_cache import FileWatch, Signature
 from outbox_mail.mail.templates.manifest import FILE_NAME
 from outbox_mail.mail.templates.names import (
     IN_HTML,
+    build_locale_chain,
     is_file_name,
     is_html,
     is_included_type,
     is_template_name,
-    locale_chain,
 )
 from outbox_mail.mail.templates.render_limits import LimitError
-from outbox_mail.mail.templates.sources import AnyPath, TreePath, live
+from outbox_mail.mail.templates.sources import AnyPath, TreePath, unpin
 from outbox_mail.text import did_you_mean
 
 SUBJECT: Final = "subject.txt"
 TEXT: Final = "body.txt"
 HTML: Final = "body.html"
-_MARKS: Final = (SUBJECT, TEXT, HTML, FILE_NAME)
-_MOST_WATCHED: Final = 500
+_MARKER_FILES: Final = (SUBJECT, TEXT, HTML, FILE_NAME)
+_MAX_WATCHED: Final = 500
 _UNESCAPED: Final = re.compile(r"\b(?:safe|xmlattr|autoescape)\b|style\s*=\s*[\"'][^\"'<>]*\{\{", re.IGNORECASE)
-"""With one of these a parameter may write tags, attributes or styles."""
-TOO_DEEP: Final = (RecursionError, MemoryError, SyntaxError)
-"""What Python answers when what it compiles is nested deeply."""
+"""Constructs that let a parameter produce tags, attributes or styles."""
+NESTING_ERRORS: Final = (RecursionError, MemoryError, SyntaxError)
+"""The exceptions that Python raises when compiling deeply nested code."""
 
 
 class Folders:
-    """The folders of templates; of two templates with one name the one in the earlier folder counts."""
+    """The template search path. If two folders have a template of the same name, the earlier one wins."""
 
     def __init__(self, roots: Sequence[AnyPath]) -> None:
         self.roots = tuple(roots)
 
-    def pinned(self, watch: Watch) -> Folders:
-        """The same, with what is not on the disk as it is at this moment, all of it remembered.
+    def pinned(self, watch: FileWatch) -> Folders:
+        """Return a copy with in-memory sources pinned to their current revision, and record them in ``watch``.
 
-        So a template, its locales and its layouts are of one version even when another becomes active meanwhile.
+        This keeps a template, its locales and its layouts consistent if another version is activated during loading.
         """
         roots: list[AnyPath] = []
         for root in self.roots:
             pinned = root.pinned() if isinstance(root, TreePath) else root
             if isinstance(pinned, TreePath):
-                watch.look(pinned)
+                watch.track(pinned)
             roots.append(pinned)
         return Folders(roots)
 
-    def of_template(self, name: str, watch: Watch) -> AnyPath:
-        """The folder of a template.
+    def find_template_folder(self, name: str, watch: FileWatch) -> AnyPath:
+        """Return the folder of a template.
 
-        Raises ``TemplateError``: permanent with ``template_not_found``, unavailable when a root is not there or
-        nothing is in any (a volume that is not mounted).
+        Raises ``TemplateError``. The error is permanent (``template_not_found``) unless a root is missing or all are
+        empty, which suggests an unmounted volume.
         """
         for root in self.roots:
-            if any(watch.look(root / name / mark) for mark in _MARKS):
-                if any((root / above / mark).is_file() for above in _above(name) for mark in _MARKS):
+            if any(watch.track(root / name / marker) for marker in _MARKER_FILES):
+                if any(
+                    (root / parent / marker).is_file() for parent in _iter_parents(name) for marker in _MARKER_FILES
+                ):
                     break
                 return root / name
         for root in self.roots:
             if not root.is_dir():
                 raise TemplateError(
                     "template_unreadable",
-                    f"the folder of templates {str(root)!r} is not there. Check that it is mounted",
+                    f"the template folder {str(root)!r} does not exist. Check that it is mounted",
                     error_class=ErrorClass.UNAVAILABLE,
                 )
         if next(self.names(), None) is None:
-            # Where a volume is not mounted, its folder is there and empty.
-            advice = "Check that it is the right folder, and mounted"
+            # The mount point of an unmounted volume exists but is empty.
+            advice = "Check that the path is correct and the volume is mounted"
             if any((root / SUBJECT).is_file() for root in self.roots):
-                advice = "It is one itself: name the folder above it"
+                advice = "The folder is itself a template. Use its parent folder"
             raise TemplateError(
                 "template_unreadable",
-                f"there is no template at all in {' or '.join(str(root) for root in self.roots)}. {advice}",
+                f"there are no templates in {' or '.join(str(root) for root in self.roots)}. {advice}",
                 error_class=ErrorClass.UNAVAILABLE,
             )
-        close = did_you_mean(name, self.names())
+        suggestion = did_you_mean(name, self.names())
         raise TemplateError(
             "template_not_found",
-            f"there is no template {name!r}. {f'{close} If not, make' if close else 'Make'} a folder of that name with "
-            f"{SUBJECT} and {HTML} or {TEXT} in it below {' or '.join(str(root) for root in self.roots)} and requeue "
-            "the message",
+            f"there is no template {name!r}. {f'{suggestion} If not, create' if suggestion else 'Create'} a folder of that name "
+            f"in {' or '.join(str(root) for root in self.roots)}, containing {SUBJECT} and {HTML} or {TEXT}, and "
+            "requeue the message",
         )
 
     def require_inside(self, path: AnyPath) -> None:
-        """Links may lead from place to place, as those of a mounted ConfigMap do, and no further.
+        """Raise a transient ``TemplateError`` if the path resolves outside the template folders.
 
-        Raises ``TemplateError`` (unavailable).
+        Links within and between the folders are allowed, as in a mounted ConfigMap.
         """
         if isinstance(path, TreePath):
             return
-        # A second look, as the link of a whole folder may be switched during the first.
+        # Try twice, because a folder's symbolic link may be swapped during the first check.
         for _ in range(2):
             real = path.resolve()
             if any(real.is_relative_to(root.resolve()) for root in self.roots if isinstance(root, Path)):
                 return
         raise TemplateError(
             "template_unreadable",
-            f"{str(path)!r} is a link that leads out of the templates' folders. Copy the file, or name its folder in "
-            "OUTBOX_MAIL_TEMPLATES, too",
+            f"{str(path)!r} is a link that points outside the template folders. Copy the file, or add its "
+            "folder to OUTBOX_MAIL_TEMPLATES",
             error_class=ErrorClass.UNAVAILABLE,
         )
 
     def names(self) -> Iterator[str]:
-        """Every template's name, in no order, each once."""
+        """Yield each template name once, in no particular order."""
         seen: set[str] = set()
         for root in self.roots:
-            for name in _names_below(root, ""):
+            for name in _iter_template_names(root, ""):
                 if name not in seen:
                     seen.add(name)
                     yield name
 
 
-def _above(name: str) -> Iterator[str]:
+def _iter_parents(name: str) -> Iterator[str]:
     parts = name.split("/")
     for depth in range(1, len(parts)):
         yield "/".join(parts[:depth])
 
 
-def _names_below(folder: AnyPath, prefix: str) -> Iterator[str]:
+def _iter_template_names(folder: AnyPath, prefix: str) -> Iterator[str]:
     try:
         entries = sorted(entry for entry in folder.iterdir() if entry.is_dir())
     except OSError:
@@ -138,29 +140,29 @@ def _names_below(folder: AnyPath, prefix: str) -> Iterator[str]:
         name = prefix + entry.name
         if not is_template_name(name):
             continue
-        if any((entry / mark).is_file() for mark in _MARKS):
+        if any((entry / marker).is_file() for marker in _MARKER_FILES):
             yield name
         else:
-            yield from _names_below(entry, f"{name}/")
+            yield from _iter_template_names(entry, f"{name}/")
 
 
-def locales_below(folder: AnyPath) -> tuple[str, ...]:
-    """The locales that a template's folder has files for, sorted."""
-    return tuple(name for name in mails_below(folder) if locale_chain(name)[:1] == (name,))
+def list_locales(folder: AnyPath) -> tuple[str, ...]:
+    """Return the sorted locales that a template folder has files for."""
+    return tuple(name for name in list_content_folders(folder) if build_locale_chain(name)[:1] == (name,))
 
 
-def mails_below(folder: AnyPath) -> list[str]:
-    """The folders in a template's that have a subject or a body, sorted. Only those with a locale's name are read."""
+def list_content_folders(folder: AnyPath) -> list[str]:
+    """Return the sorted subfolders that contain a subject or body. Only those named after a locale are rendered."""
     return sorted(
         entry.name
         for entry in folder.iterdir()
-        if entry.is_dir() and any((entry / mark).is_file() for mark in (SUBJECT, TEXT, HTML))
+        if entry.is_dir() and any((entry / marker).is_file() for marker in (SUBJECT, TEXT, HTML))
     )
 
 
 @dataclass(frozen=True, slots=True)
-class Compiled:
-    """A file's code, for as long as the file is as it was."""
+class CompiledFile:
+    """The compiled code of a file, valid while its signature is unchanged."""
 
     signature: Signature | None
     code: CodeType
@@ -168,78 +170,81 @@ class Compiled:
 
 
 class CodeCache:
-    """Compiled files, shared by all templates that include them.
+    """A cache of compiled files, shared by all templates that include them.
 
-    At most two entries for each file on the disk: one ``escapes`` the values that it shows.
+    Each file has at most two entries: one with autoescaping and one without.
     """
 
     def __init__(self) -> None:
-        self._entries: dict[tuple[AnyPath, bool], Compiled] = {}
+        self._entries: dict[tuple[AnyPath, bool], CompiledFile] = {}
         self._lock = threading.Lock()
 
-    def get(self, path: AnyPath, signature: Signature | None, *, escapes: bool) -> Compiled | None:
-        """The code of the file as it is now, if it was compiled."""
+    def get(self, path: AnyPath, signature: Signature | None, *, escapes: bool) -> CompiledFile | None:
+        """Return the cached code if it matches the file's current signature."""
         found = self._entries.get((path, escapes))
         return found if found is not None and found.signature == signature else None
 
-    def put(self, path: AnyPath, compiled: Compiled, *, escapes: bool) -> None:
-        """Keep it."""
+    def put(self, path: AnyPath, compiled: CompiledFile, *, escapes: bool) -> None:
+        """Cache the compiled file."""
         with self._lock:
-            self._entries[live(path), escapes] = compiled
+            self._entries[unpin(path), escapes] = compiled
 
 
 class LocaleLoader(BaseLoader):
-    """Loads the files of one template in one locale, and remembers them in its watch.
+    """Loads the files of one template in one locale, and records them in ``watch``.
 
-    A name ``folder/file.html`` means, for the locale ``tr-TR``, the first of ``folder/tr-TR/file.html``,
-    ``folder/tr/file.html`` and ``folder/file.html``, in the first root that has any of them. So layouts and includes
-    have locales like templates. The template's own root comes first: what was checked together is sent together, and
-    no other place changes it unseen.
+    For the locale ``tr-TR``, ``folder/file.html`` resolves to ``folder/tr-TR/file.html``, ``folder/tr/file.html`` or
+    ``folder/file.html``, in the first root that has any of them. Layouts and includes are thus localized like
+    templates. The template's own root is searched first, so another source cannot silently override files that were
+    validated together.
     """
 
     def __init__(self, folders: Folders, locales: tuple[str, ...], codes: CodeCache, max_bytes: int) -> None:
         self._folders = folders
         self._locales = locales
-        self._codes = codes
+        self._code_cache = codes
         self._max_bytes = max_bytes
         self.own: AnyPath | None = None
-        """The place that the template is in."""
-        self.watch = Watch()
+        """The root of the source that contains the template."""
+        self.watch = FileWatch()
         self.sources: dict[str, str] = {}
-        """By the name that errors show."""
+        """The text of each loaded file, keyed by the name shown in errors."""
         self._may_write: dict[tuple[int, tuple[str, ...]], bool] = {}
 
     def load(self, environment: Environment, name: object, globals: Any = None) -> Any:  # noqa: A002 - as in Jinja2
-        """What a template includes, imports or extends, compiled.
+        """Load and compile a file that a template includes, imports or extends.
 
-        Raises ``TemplateNotFound``, ``OtherFileError``, ``UnreadableFileError``, ``TemplateError`` or what the compiler
-        raises.
+        Raises ``TemplateNotFound``, ``DisallowedFileError``, ``UnreadableFileError``, ``TemplateError`` or a compiler
+        error.
         """
         file = str(name).removesuffix(IN_HTML)
         if not isinstance(name, str) or not is_file_name(file):
-            raise TemplateNotFound(file[:200], message="it is no plain path below the template folders")
-        missed = Watch()
+            raise TemplateNotFound(file[:200], message="the name must be a plain path inside the template folders")
+        missed = FileWatch()
         roots = self._folders.roots
         if not is_included_type(file):
-            if any(missed.look(root / _shown(file, locale)) for root in roots for locale in (*self._locales, "")):
-                raise OtherFileError(file)
+            if any(
+                missed.track(root / _localize_path(file, locale)) for root in roots for locale in (*self._locales, "")
+            ):
+                raise DisallowedFileError(file)
             raise TemplateNotFound(file)
         for root in roots if self.own is None else (self.own, *(root for root in roots if root != self.own)):
             for locale in (*self._locales, ""):
                 found = self.load_from(environment, root, name, locale, missed, globals)
                 if found is not None:
-                    # Those before it would be taken if they appeared. Of a name that is nowhere nothing is remembered:
-                    # names made from parameters could be any number, and the next render looks again anyway.
+                    # Watch the earlier candidates, which would take precedence if created. Names with no match are not
+                    # watched: parameters could generate any number of them, and the next render searches again anyway.
                     self.watch.seen.update(missed.seen)
-                    if len(self.watch.seen) > _MOST_WATCHED:
-                        raise TemplateRuntimeError(f"it includes more than {_MOST_WATCHED} files")
+                    if len(self.watch.seen) > _MAX_WATCHED:
+                        raise TemplateRuntimeError(f"the template includes more than {_MAX_WATCHED} files")
                     return found
         raise TemplateNotFound(file)
 
-    def may_write(self, *words: str) -> bool:
-        """Whether HTML made of these files may have one of ``words``, in small letters, outside of escaped text.
+    def may_contain(self, *words: str) -> bool:
+        """Return whether the rendered HTML could contain one of the lowercase ``words`` outside escaped text.
 
-        Looked for once, and again when a file was included for the first time: a mail's HTML is longer than its files.
+        This searches the source files, which are shorter than the output, and caches the result until another is
+        loaded.
         """
         # Files are only ever added.
         key = len(self.sources), words
@@ -257,49 +262,49 @@ class LocaleLoader(BaseLoader):
         root: AnyPath,
         name: str,
         locale: str,
-        watch: Watch,
+        watch: FileWatch,
         globals: Any = None,  # noqa: A002 - as in Jinja2
     ) -> Template | None:
-        """The compiled file of one root and locale; None when it is not there. Remembered in ``watch``."""
-        shown = _shown(name.removesuffix(IN_HTML), locale)
-        path = root / shown
-        if not watch.look(path):
+        """Return the compiled file for one root and locale, or None if it is missing. Record it in ``watch``."""
+        relative_path = _localize_path(name.removesuffix(IN_HTML), locale)
+        path = root / relative_path
+        if not watch.track(path):
             return None
-        found = self._codes.get(path, watch.seen[path], escapes=is_html(name))
+        found = self._code_cache.get(path, watch.seen[path], escapes=is_html(name))
         if found is None:
             self._folders.require_inside(path)
             try:
                 source = watch.read(path, self._max_bytes)
             except ValueError as problem:
-                raise UnreadableFileError(shown, str(problem)) from None
+                raise UnreadableFileError(relative_path, str(problem)) from None
             if source is None:
                 return None
-            self.sources[shown] = source
+            self.sources[relative_path] = source
             try:
-                code = environment.compile(source, name, shown)
-            except TOO_DEEP:
-                raise TooComplexError(shown, "it is nested too deeply") from None
+                code = environment.compile(source, name, relative_path)
+            except NESTING_ERRORS:
+                raise TooComplexError(relative_path, "the template is nested too deeply") from None
             except LimitError as error:
-                raise TooComplexError(shown, str(error)) from None
-            found = Compiled(watch.seen[path], code, source)
-            self._codes.put(path, found, escapes=is_html(name))
-        self.sources[shown] = found.source
+                raise TooComplexError(relative_path, str(error)) from None
+            found = CompiledFile(watch.seen[path], code, source)
+            self._code_cache.put(path, found, escapes=is_html(name))
+        self.sources[relative_path] = found.source
         if globals is None:
             # A plain dict, as it is copied for each render.
             globals = dict(environment.globals)  # noqa: A001 - as in Jinja2
         return environment.template_class.from_code(environment, found.code, globals, None)
 
 
-def _shown(name: str, locale: str) -> str:
-    """The file's path below a place, in the folder of its locale."""
+def _localize_path(name: str, locale: str) -> str:
+    """Return the source-relative path of a file inside its locale folder."""
     folder, _, file = name.rpartition("/")
     return "/".join(part for part in (folder, locale, file) if part)
 
 
-class OtherFileError(TemplateRuntimeError):
-    """A template includes a file that is there, and is none of a template.
+class DisallowedFileError(TemplateRuntimeError):
+    """A template includes an existing file whose type is not allowed.
 
-    It is no ``TemplateNotFound``: ``ignore missing`` would send the mail without it.
+    This is not a ``TemplateNotFound``, because ``ignore missing`` would then send the email without the file.
     """
 
     def __init__(self, name: str) -> None:
@@ -308,7 +313,7 @@ class OtherFileError(TemplateRuntimeError):
 
 
 class TooComplexError(LimitError):
-    """A file of a template can't be compiled within bounds."""
+    """A template file exceeds the compilation limits."""
 
     def __init__(self, file: str, problem: str) -> None:
         super().__init__(problem)
@@ -316,7 +321,7 @@ class TooComplexError(LimitError):
 
 
 class UnreadableFileError(TemplateRuntimeError):
-    """A file of a template is too large or not UTF-8."""
+    """A template file is too large or is not UTF-8."""
 
     def __init__(self, file: str, problem: str) -> None:
         super().__init__(problem)

@@ -1,4 +1,4 @@
-"""What a template says about itself, in ``template.toml`` beside its files."""
+"""Parse ``template.toml``, the manifest in a template's folder."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from datetime import date, time
 from typing import Any, Final
 
-from outbox_mail.config.files import values_of_toml
+from outbox_mail.config.files import parse_toml
 from outbox_mail.constants import Priority
-from outbox_mail.mail.templates.parameters import Kind, Upgrade, kinds_from_toml, upgrades_from_toml
+from outbox_mail.mail.templates.parameters import ParameterSpec, Upgrade, parse_parameter_specs, upgrades_from_toml
 
 FILE_NAME: Final = "template.toml"
 
@@ -19,55 +19,55 @@ _LINE_BREAK: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """A template's own settings; what is not there is left to the service's settings."""
+    """Per-template settings. Omitted values fall back to the service's settings."""
 
     at_most_once: bool = False
-    """``delivery = "at_most_once"``: an unknown outcome ends FAILED instead of being tried again."""
+    """Set by ``delivery = "at_most_once"``: a message with an unknown outcome becomes FAILED and is not retried."""
     max_attempts: int | None = None
     sender: str | None = None
     reply_to: tuple[str, ...] = ()
     schema_version: int | None = None
-    """The newest shape of parameters that the template reads."""
+    """The newest parameter schema version that the template supports."""
     inline_css: bool = True
     """Whether the styles of body.html go into ``style`` attributes."""
     description: str = ""
     priority: Priority | None = None
     expires_after_seconds: float | None = None
-    """Worthless so long after it was asked for, or wanted (``send_at``)."""
+    """A message expires this long after it was enqueued, or after ``send_at`` if that is later."""
     keep_days: float | None = None
-    """Finished messages go after so long, if retention does not remove them earlier; archived copies, too."""
+    """Finished and archived messages are deleted after this many days, unless retention removes them sooner."""
     duplicate_rather_than_late: bool = False
-    """An unknown outcome at one provider does not keep it from the others."""
+    """Allow failover to another provider after an unknown outcome, at the risk of a duplicate."""
     sensitive: frozenset[str] = frozenset()
-    """Parameters that nobody is shown who only looks."""
-    parameters: Mapping[str, Kind] | None = None
-    """What is declared; None: nothing is, and anything goes."""
+    """The parameters that are masked when a message is viewed."""
+    parameters: Mapping[str, ParameterSpec] | None = None
+    """The declared parameters, or None to accept any."""
     upgrades: Mapping[int, Upgrade] = field(default_factory=dict)
     samples: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
     @property
     def hidden(self) -> frozenset[str]:
-        """The sensitive parameters by every name that a row of any version may have them under."""
+        """The names of the sensitive parameters in all schema versions."""
         names = set(self.sensitive)
         for version in sorted(self.upgrades, reverse=True):
             names |= {old for old, new in self.upgrades[version].rename.items() if new in names}
         return frozenset(names)
 
 
-OF_READY_MADE: Final = Manifest(sensitive=frozenset({"subject", "content"}))
-"""Of mails that their producers composed: a link in them may reset a password."""
+PRERENDERED_MANIFEST: Final = Manifest(sensitive=frozenset({"subject", "content"}))
+"""The manifest for prerendered emails. Their content is sensitive, as it may contain a password reset link."""
 
 
 def parse_manifest(text: str) -> Manifest:
-    """Raises ``ValueError`` that names the key, or the line where the TOML is broken."""
+    """Parse a manifest. Raise ``ValueError`` naming the invalid key, or the line of a TOML syntax error."""
     try:
-        table = values_of_toml(text)
+        table = parse_toml(text)
     except ValueError as error:
-        raise ValueError(f"it is not TOML: {error}") from None
+        raise ValueError(f"invalid TOML: {error}") from None
     values: dict[str, Any] = {}
     for key, value in table.items():
         if key not in _KEYS:
-            raise ValueError(f"there is no key {key!r}. Use {', '.join(sorted(_KEYS))}")
+            raise ValueError(f"unknown key {key!r}. Use {', '.join(sorted(_KEYS))}")
         field, check = _KEYS[key]
         try:
             values[field] = check(value)
@@ -76,50 +76,50 @@ def parse_manifest(text: str) -> Manifest:
     return Manifest(**values)
 
 
-def _delivery(value: object) -> bool:
+def _parse_delivery(value: object) -> bool:
     if not isinstance(value, str) or value not in {"at_most_once", "at_least_once"}:
-        raise ValueError("it is neither 'at_most_once' nor 'at_least_once'")
+        raise ValueError("must be 'at_most_once' or 'at_least_once'")
     return value == "at_most_once"
 
 
-def _text(value: object) -> str:
+def _parse_text(value: object) -> str:
     if not isinstance(value, str) or len(value) > 1000:
-        raise ValueError("it is no text of 1000 characters at most")
+        raise ValueError("must be a string of at most 1000 characters")
     return value
 
 
-def _priority(value: object) -> Priority:
+def _parse_priority(value: object) -> Priority:
     if not isinstance(value, str) or value.upper() not in Priority.__members__:
-        raise ValueError("it is none of 'high', 'normal' and 'bulk'")
+        raise ValueError("must be 'high', 'normal' or 'bulk'")
     return Priority[value.upper()]
 
 
-def _seconds(value: object) -> float:
+def _parse_seconds(value: object) -> float:
     if isinstance(value, bool) or not isinstance(value, (int, float)) or not 1 <= value <= 366 * 86_400:
-        raise ValueError("it is no number of seconds from 1 to a year")
+        raise ValueError("must be a number of seconds, from 1 second to 1 year")
     return float(value)
 
 
-def _days(value: object) -> float:
+def _parse_days(value: object) -> float:
     if isinstance(value, bool) or not isinstance(value, (int, float)) or not 0 < value <= 36_500:
-        raise ValueError("it is no number of days above 0, and 36500 at most")
+        raise ValueError("must be a number of days above 0 and at most 36500")
     return float(value)
 
 
-def _sensitive(value: object) -> frozenset[str]:
+def _parse_sensitive(value: object) -> frozenset[str]:
     if not isinstance(value, list) or not all(isinstance(name, str) for name in value):
-        raise ValueError('it is no list of names. Write ["code"]')
+        raise ValueError('must be a list of names, such as ["code"]')
     return frozenset(value)
 
 
-def _samples(value: object) -> dict[str, dict[str, Any]]:
+def _parse_samples(value: object) -> dict[str, dict[str, Any]]:
     if not isinstance(value, dict) or not all(isinstance(sample, dict) for sample in value.values()):
-        raise ValueError("write [samples.default] with the parameters below it")
+        raise ValueError("each sample must be a table of parameters, such as [samples.default]")
     return {name: {key: _as_json(item) for key, item in sample.items()} for name, sample in value.items()}
 
 
 def _as_json(value: Any) -> Any:
-    """As a row would hold it: TOML has dates, JSON has not."""
+    """Convert TOML dates and times to the strings that a row's JSON would hold."""
     if isinstance(value, dict):
         return {key: _as_json(item) for key, item in value.items()}
     if isinstance(value, list):
@@ -127,45 +127,45 @@ def _as_json(value: Any) -> Any:
     return value.isoformat() if isinstance(value, (date, time)) else value
 
 
-def _switch(value: object) -> bool:
+def _parse_bool(value: object) -> bool:
     if value is True or value is False:
         return value
-    raise ValueError("it is neither true nor false")
+    raise ValueError("must be true or false")
 
 
-def _whole(most: int) -> Callable[[object], int]:
+def _build_int_parser(maximum: int) -> Callable[[object], int]:
     def check(value: object) -> int:
-        if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= most:
-            raise ValueError(f"it is not a whole number from 1 to {most}")
+        if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= maximum:
+            raise ValueError(f"must be an integer from 1 to {maximum}")
         return value
 
     return check
 
 
-def _address(value: object) -> str:
+def _parse_address(value: object) -> str:
     if not isinstance(value, str) or "@" not in value or len(value) > 500 or _LINE_BREAK.search(value):
-        raise ValueError("it is not an address such as 'Shop <shop@example.com>'")
+        raise ValueError("must be an address such as 'Shop <shop@example.com>'")
     return value.strip()
 
 
-def _addresses(value: object) -> tuple[str, ...]:
-    return tuple(_address(item) for item in (value if isinstance(value, list) else [value]))
+def _parse_addresses(value: object) -> tuple[str, ...]:
+    return tuple(_parse_address(item) for item in (value if isinstance(value, list) else [value]))
 
 
 _KEYS: Final[Mapping[str, tuple[str, Callable[[object], Any]]]] = {
-    "delivery": ("at_most_once", _delivery),
-    "description": ("description", _text),
-    "duplicate_rather_than_late": ("duplicate_rather_than_late", _switch),
-    "expires_after_seconds": ("expires_after_seconds", _seconds),
-    "inline_css": ("inline_css", _switch),
-    "keep_days": ("keep_days", _days),
-    "max_attempts": ("max_attempts", _whole(100)),
-    "parameters": ("parameters", lambda value: kinds_from_toml(value, "parameters")),
-    "priority": ("priority", _priority),
-    "sender": ("sender", _address),
-    "reply_to": ("reply_to", _addresses),
-    "samples": ("samples", _samples),
-    "schema_version": ("schema_version", _whole(32767)),
-    "sensitive": ("sensitive", _sensitive),
+    "delivery": ("at_most_once", _parse_delivery),
+    "description": ("description", _parse_text),
+    "duplicate_rather_than_late": ("duplicate_rather_than_late", _parse_bool),
+    "expires_after_seconds": ("expires_after_seconds", _parse_seconds),
+    "inline_css": ("inline_css", _parse_bool),
+    "keep_days": ("keep_days", _parse_days),
+    "max_attempts": ("max_attempts", _build_int_parser(100)),
+    "parameters": ("parameters", lambda value: parse_parameter_specs(value, "parameters")),
+    "priority": ("priority", _parse_priority),
+    "sender": ("sender", _parse_address),
+    "reply_to": ("reply_to", _parse_addresses),
+    "samples": ("samples", _parse_samples),
+    "schema_version": ("schema_version", _build_int_parser(32767)),
+    "sensitive": ("sensitive", _parse_sensitive),
     "upgrade": ("upgrades", upgrades_from_toml),
 }

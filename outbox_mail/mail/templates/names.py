@@ -1,4 +1,4 @@
-"""Names of templates, of the files they include, and of locales. They come from rows, so they are never trusted."""
+"""Validate template names, included file names and locales, all of which can come from untrusted rows."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import re
 from functools import lru_cache
 from typing import Final
 
-READY_MADE: Final = "outbox_mail/ready_made"
-"""The name under which the table has mails that their producers composed. No template has it."""
+PRERENDERED: Final = "outbox_mail/ready_made"
+"""The reserved template name for emails composed by the producer."""
 MAX_LENGTH: Final = 200
-_DEEPEST: Final = 6
+_MAX_DEPTH: Final = 6
 
 _TEMPLATE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*(?:/[A-Za-z0-9][A-Za-z0-9_.-]*)*")
 _FILE: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]*(?:/[A-Za-z0-9_][A-Za-z0-9_.-]*)*")
@@ -17,63 +17,63 @@ _INCLUDED: Final = frozenset(
     "html htm xhtml xml svg css txt text md mjml inc tpl tmpl j2 jinja jinja2 liquid mustache hbs json ics".split()  # noqa: SIM905 - one line
 )
 IN_HTML: Final = "!html"
-"""What the name of a file ends in for Jinja2 where HTML includes it. No file's own name has such an ending."""
-_PICTURE: Final = re.compile(r"[\w(][\w (),.&+@'~-]*(?:/[\w(][\w (),.&+@'~-]*)*")
-# With what POSIX adds to it: tr_TR.UTF-8, sr_RS@latin.
+"""The suffix that marks a file as included from HTML, so that Jinja2 escapes it. No real file name can have it."""
+_IMAGE: Final = re.compile(r"[\w(][\w (),.&+@'~-]*(?:/[\w(][\w (),.&+@'~-]*)*")
+# Also accepts POSIX suffixes: tr_TR.UTF-8, sr_RS@latin.
 _LOCALE: Final = re.compile(r"([A-Za-z]{2,8}(?:[-_][A-Za-z0-9]{1,8})*)(?:\.[A-Za-z0-9-]+)?(?:@([A-Za-z]+))?")
 _SCRIPTS: Final = {"latin": "Latn", "cyrillic": "Cyrl"}
 _LOCALE_LENGTH: Final = 35
 
 
 def is_template_name(name: object) -> bool:
-    """Whether a row may ask for it: ``ORDER_CONFIRMED``, ``shop/ORDER_CONFIRMED``.
+    """Return whether this is a valid template name, such as ``ORDER_CONFIRMED`` or ``shop/ORDER_CONFIRMED``.
 
-    No part starts with a dot or an underscore (folders of layouts do), so none is ``..``.
+    No segment may start with a dot, which excludes ``..``, or with an underscore, which marks layout folders.
     """
     return isinstance(name, str) and _is_path(name, _TEMPLATE)
 
 
 def is_file_name(name: object) -> bool:
-    """Whether a template may have a file of this name: a plain relative path below the template folders."""
+    """Return whether this is a plain relative path inside the template folders."""
     return isinstance(name, str) and _is_path(name, _FILE)
 
 
 def is_html(name: str | None) -> bool:
-    """Whether the values that a file of this name shows are escaped."""
+    """Return whether a file with this name is autoescaped."""
     return name is not None and name.endswith((".html", ".htm", ".xml", IN_HTML))
 
 
-def included_name(name: str, including: str) -> str:
-    """``name`` as Jinja2 knows it: what HTML includes is HTML, whatever it is called."""
+def resolve_include_name(name: str, including: str) -> str:
+    """Return the name to give Jinja2. A file included from HTML is treated as HTML, whatever its extension."""
     return name + IN_HTML if is_html(including) and not is_html(name) else name
 
 
 def is_included_type(name: str) -> bool:
-    """Whether a template may include it: other files beside templates, such as keys and settings, are not for mails."""
+    """Return whether this file type may be included. This keeps nearby keys and settings files out of emails."""
     file = name.rpartition("/")[2]
     return "." not in file or file.rpartition(".")[2].lower() in _INCLUDED
 
 
-def is_picture_name(name: object) -> bool:
-    """Whether a template may show it: as ``is_file_name``, and people's own letters, spaces and brackets."""
-    return isinstance(name, str) and _is_path(name, _PICTURE)
+def is_image_name(name: object) -> bool:
+    """Return whether this is a valid image path: like ``is_file_name``, but allowing Unicode, spaces and brackets."""
+    return isinstance(name, str) and _is_path(name, _IMAGE)
 
 
 def _is_path(name: str, pattern: re.Pattern[str]) -> bool:
     return (
         len(name) <= MAX_LENGTH
-        and name.count("/") < _DEEPEST
+        and name.count("/") < _MAX_DEPTH
         and ".." not in name
         and pattern.fullmatch(name) is not None
     )
 
 
 @lru_cache(maxsize=1024)
-def locale_chain(locale: str | None) -> tuple[str, ...]:
-    """Which folders are looked into, the most special first: ``tr_tr`` and ``tr_TR.UTF-8`` give ``tr-TR`` and ``tr``.
+def build_locale_chain(locale: str | None) -> tuple[str, ...]:
+    """Return the locale folders to search, most specific first: ``tr_tr`` and ``tr_TR.UTF-8`` give ``tr-TR``, ``tr``.
 
-    Case as BCP 47 (RFC 5646, 2.1.1) recommends. What is not a locale gives none, which means the default: a mail in
-    the default language is better than none.
+    Case follows BCP 47 (RFC 5646, 2.1.1). An invalid locale gives an empty chain, because sending in the default
+    language is better than failing.
     """
     if not isinstance(locale, str) or len(locale) > _LOCALE_LENGTH or not (found := _LOCALE.fullmatch(locale)):
         return ()

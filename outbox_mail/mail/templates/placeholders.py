@@ -1,4 +1,4 @@
-"""What is shown, and kept, in the place of a sensitive parameter."""
+"""Placeholders that are displayed and stored instead of sensitive parameters."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from outbox_mail.mail.templates.manifest import Manifest
-from outbox_mail.mail.templates.parameters import Kind
+from outbox_mail.mail.templates.parameters import ParameterSpec
 
 HIDDEN: Final = "(hidden)"
 
-_STAND_INS: Final[Mapping[str, Any]] = {
+_PLACEHOLDERS: Final[Mapping[str, Any]] = {
     "url": "https://hidden.invalid/",
     "email": "hidden@hidden.invalid",
     "date": "2000-01-01",
@@ -20,8 +20,8 @@ _STAND_INS: Final[Mapping[str, Any]] = {
 }
 
 
-def sensitive_names(manifest: Manifest, version: int) -> dict[str, str]:
-    """Each sensitive name, and what it was called in rows from ``version`` on, with its name now."""
+def map_sensitive_names(manifest: Manifest, version: int) -> dict[str, str]:
+    """Map every name that a sensitive parameter has had since ``version`` to its current name."""
     names = {name: name for name in manifest.sensitive}
     for step in sorted(manifest.upgrades, reverse=True):
         if step >= version:
@@ -29,20 +29,20 @@ def sensitive_names(manifest: Manifest, version: int) -> dict[str, str]:
     return names
 
 
-def stand_ins(manifest: Manifest, version: int, parameters: Mapping[str, Any]) -> dict[str, Any]:
-    """For each of ``parameters`` that the template calls sensitive, something that tells nothing of it."""
+def build_placeholders(manifest: Manifest, version: int, parameters: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a placeholder for each of ``parameters`` that the manifest marks as sensitive."""
     declared = manifest.parameters or {}
     return {
-        name: stand_in(parameters[name], declared.get(known))
-        for name, known in sensitive_names(manifest, version).items()
+        name: build_placeholder(parameters[name], declared.get(current_name))
+        for name, current_name in map_sensitive_names(manifest, version).items()
         if name in parameters
     }
 
 
-def stand_in(value: Any, kind: Kind | None = None) -> Any:
-    """Something of the same type that tells nothing of the value, so that the template still renders."""
-    if kind is not None and kind.type in _STAND_INS:
-        return _STAND_INS[kind.type]
+def build_placeholder(value: Any, spec: ParameterSpec | None = None) -> Any:
+    """Return a placeholder that reveals nothing but has the value's type, so that the template still renders."""
+    if spec is not None and spec.type in _PLACEHOLDERS:
+        return _PLACEHOLDERS[spec.type]
     if isinstance(value, bool) or value is None:
         return None if value is None else False
     if isinstance(value, (int, float)):
@@ -50,8 +50,11 @@ def stand_in(value: Any, kind: Kind | None = None) -> Any:
     if isinstance(value, str):
         return HIDDEN
     if isinstance(value, Mapping):
-        # Names that nobody declared may be the secrets themselves, such as codes.
-        fields = kind.fields or {} if kind is not None else {}
-        return {name if name in fields else HIDDEN: stand_in(item, fields.get(name)) for name, item in value.items()}
-    items = kind.items if kind is not None else None
-    return [stand_in(item, items) for item in value[:1]]
+        # Mask undeclared keys too, since they may themselves be secrets such as codes.
+        fields = spec.fields or {} if spec is not None else {}
+        return {
+            name if name in fields else HIDDEN: build_placeholder(item, fields.get(name))
+            for name, item in value.items()
+        }
+    items = spec.items if spec is not None else None
+    return [build_placeholder(item, items) for item in value[:1]]

@@ -1,4 +1,4 @@
-"""From whatever a template raised to an error that says which template, file, line and name, and never a value."""
+"""Convert rendering exceptions to errors that identify the template, file, line and name, but never a value."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from jinja2.exceptions import (
 )
 
 from outbox_mail.errors import ErrorClass, TemplateError
-from outbox_mail.mail.templates.allowlist import MissingError, UnfitError
-from outbox_mail.mail.templates.lookup import OtherFileError, TooComplexError, UnreadableFileError
+from outbox_mail.mail.templates.allowlist import FilterValueError, UndefinedNameError
+from outbox_mail.mail.templates.lookup import DisallowedFileError, TooComplexError, UnreadableFileError
 from outbox_mail.mail.templates.render_limits import LimitError
 
 _QUOTED: Final = re.compile(r"'([^']*)'")
@@ -24,71 +24,74 @@ _CURLY_QUOTE: Final = re.compile(r"unexpected char '[\u2018-\u201f\u00ab\u00bb]'
 _ATTRIBUTE: Final = re.compile(r"access to attribute '([^']*)'")
 
 
-def explain(error: Exception, template: str, sources: Mapping[str, str]) -> TemplateError:
-    """The ``TemplateError`` for ``error``; ``sources`` are the texts of the files by their shown names.
+def convert_render_error(error: Exception, template: str, sources: Mapping[str, str]) -> TemplateError:
+    """Convert ``error`` to a ``TemplateError``. ``sources`` maps displayed file names to their text.
 
-    Permanent, but for a file that templates may not include: its mail waits for the mend.
+    The error is permanent, except for a disallowed include, where the email waits for the template to be fixed.
 
-    Names that are not in the template's text were computed from parameters, so they are left out; so are the messages
-    of Python's own exceptions, which may quote a value.
+    Names absent from the template text were computed from parameters and are omitted. So are the messages of built-in
+    exceptions, which may quote a value.
     """
-    file, line = _place(error)
+    file, line = _locate_error(error)
     source = sources.get(file or "", "")
-    where = f"template {template!r}"
+    location = f"template {template!r}"
     if file is not None:
-        where += f", {file}"
+        location += f", {file}"
     if line is not None:
-        where += f" line {line}"
+        location += f" line {line}"
     if isinstance(error, UndefinedError):
-        name = error.name if isinstance(error, MissingError) else None
-        shown = _as_written(name, source, line) if isinstance(name, str) and name else None
+        name = error.name if isinstance(error, UndefinedNameError) else None
+        shown = _find_written_name(name, source, line) if isinstance(name, str) and name else None
         missing = f"{shown!r} is missing" if shown else "a value that is looked up is missing"
         return TemplateError(
             "parameter_missing",
-            f"{where}: {missing}. Pass it in parameters, or give it a default in the template",
+            f"{location}: {missing}. Pass it in parameters, or give it a default in the template",
         )
-    if isinstance(error, OtherFileError):
+    if isinstance(error, DisallowedFileError):
         known = f"{error.name!r}" if error.name in source else "that it includes"
         return TemplateError(
             "template_unreadable",
-            f"{where}: the file {known} is no template's. Give it the ending of one, such as .html, in both places",
+            f"{location}: the file {known} is not a template file. Use an extension such as .html in its name and "
+            "in the include",
             error_class=ErrorClass.UNAVAILABLE,
         )
-    if isinstance(error, UnfitError) and not _is_written(error.given, source):
+    if isinstance(error, FilterValueError) and not _is_literal(error.given, source):
         return TemplateError(
             "parameter_invalid",
-            f"{where}: {error.message}. Have the application pass such a value; if template.toml declares its type, "
-            "enqueue can refuse others",
+            f"{location}: {error.message}. Pass a valid value from the application. Declare its type in template.toml "
+            "so that enqueue can reject invalid values",
         )
-    problem = _problem(error, source)
-    return TemplateError(_code(error), f"{where}: {problem}. {mend(problem)} and requeue the message")
+    problem = _describe_problem(error, source)
+    return TemplateError(
+        _get_error_code(error), f"{location}: {problem}. {suggest_fix(problem)} and requeue the message"
+    )
 
 
-def mend(problem: str) -> str:
-    """What its author does about a broken file of a template."""
+def suggest_fix(problem: str) -> str:
+    """Return the remedy to suggest for a broken template file."""
     if "not UTF-8" in problem:
         return "Save it as UTF-8"
-    # Word processors and chats write them.
-    return "Write straight quotes" if _CURLY_QUOTE.search(problem) else "Mend the template"
+    # Word processors and chat apps insert curly quotes.
+    return "Write straight quotes" if _CURLY_QUOTE.search(problem) else "Fix the template"
 
 
-def _code(error: Exception) -> str:
+def _get_error_code(error: Exception) -> str:
     if isinstance(error, (LimitError, RecursionError)):
         return "template_limit"
     return "template_forbidden" if isinstance(error, SecurityError) else "template_error"
 
 
-def _problem(error: Exception, source: str) -> str:
-    problem = f"a value does not fit what is done with it ({type(error).__name__})"
+def _describe_problem(error: Exception, source: str) -> str:
+    problem = f"a value is not valid for the operation applied to it ({type(error).__name__})"
     if isinstance(error, RecursionError):
-        problem = "it is nested too deeply, or includes itself"
+        problem = "the template is nested too deeply, or includes itself"
     elif isinstance(error, TemplateNotFound):
         known = isinstance(error.name, str) and error.name in source
-        problem = f"the file {error.name!r} is not there" if known else "a file that it includes is not there"
+        problem = f"the file {error.name!r} does not exist" if known else "an included file does not exist"
     elif isinstance(error, SecurityError):
         match = _ATTRIBUTE.search(str(error))
-        what = f"the attribute {match[1]!r}" if match and match[1] in source else "something that it uses"
-        problem = f"{what} is not open to templates"
+        subject = f"the attribute {match[1]!r}" if match and match[1] in source else "an operation used here"
+        problem = f"{subject} is not allowed in templates"
     elif isinstance(error, (LimitError, TemplateSyntaxError, UnreadableFileError)) or (
         isinstance(error, TemplateRuntimeError) and all(part in source for part in _QUOTED.findall(str(error)))
     ):
@@ -96,9 +99,9 @@ def _problem(error: Exception, source: str) -> str:
     return problem
 
 
-def _place(error: Exception) -> tuple[str | None, int | None]:
+def _locate_error(error: Exception) -> tuple[str | None, int | None]:
     if isinstance(error, TemplateSyntaxError):
-        # Where a mark has no end, Jinja2 3.1 passes the file as the name.
+        # For an unclosed delimiter, Jinja2 3.1 reports the file in ``name``.
         return error.filename or error.name, error.lineno
     if isinstance(error, (TooComplexError, UnreadableFileError)):
         return error.file, None
@@ -112,17 +115,17 @@ def _place(error: Exception) -> tuple[str | None, int | None]:
     return file, line
 
 
-def _is_written(given: object, source: str) -> bool:
-    """Whether the template's text has it. All else was made from parameters."""
+def _is_literal(given: object, source: str) -> bool:
+    """Return whether the value appears literally in the template. Any other value came from parameters."""
     text = str(given)
-    return any(each in source for each in ((f"'{text}'", f'"{text}"') if isinstance(given, str) else (text,)))
+    return any(literal in source for literal in ((f"'{text}'", f'"{text}"') if isinstance(given, str) else (text,)))
 
 
-def _as_written(name: str, source: str, line: int | None) -> str | None:
-    """``order.total`` for ``total``, as the line has it; None when the template's text does not have the name."""
+def _find_written_name(name: str, source: str, line: int | None) -> str | None:
+    """Return the name as written on the line (``order.total`` for ``total``), or None if the source lacks it."""
     word = re.compile(rf"(?:\b[A-Za-z_][\w.]{{0,60}}\.)?\b{re.escape(name)}\b")
     lines = source.splitlines()
     if line is not None and line <= len(lines) and (match := word.search(lines[line - 1])):
         return match[0]
-    # An expression over several lines is reported by its first.
+    # A multiline expression is reported at its first line.
     return name if word.search(source) else None

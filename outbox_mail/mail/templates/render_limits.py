@@ -1,4 +1,4 @@
-"""How much one render may cost. Worker threads can't be interrupted, so the render itself counts what it does."""
+"""Resource limits for rendering. Worker threads cannot be interrupted, so each render meters its own work."""
 
 from __future__ import annotations
 
@@ -14,67 +14,67 @@ from jinja2.utils import Cycler, Joiner, Namespace
 from markupsafe import Markup, escape
 
 try:
-    # What ``escape`` does to text, without the ``Markup`` that it makes of it: that costs five times as much.
+    # Escapes like ``escape`` but skips creating a ``Markup`` object, which costs five times as much.
     from markupsafe._speedups import _escape_inner as escaped
-except ImportError:  # MarkupSafe 2, or one without its C part
+except ImportError:  # MarkupSafe 2, or a build without the C extension
     from markupsafe import escape as escaped
 
-_LOOK_AT_THE_CLOCK_EVERY: Final = 2000
-_SLOW: Final = 100
+_CLOCK_CHECK_INTERVAL: Final = 2000
+_SLOW_OPERATION_WEIGHT: Final = 100
 _SCALAR_COST: Final = 8
 _SCALARS: Final = frozenset({int, float, bool, type(None)})
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Bounds of one render.
+    """The resource limits for one render.
 
-    With these, each single operation is bounded (nothing larger than ``output_chars`` is ever made), and their number
-    and sum are.
+    They bound each operation (no value may exceed ``output_chars``), as well as the number and total cost of
+    operations.
     """
 
     output_chars: int = 1_000_000
-    """Largest subject, body, or value that a template makes on its way."""
+    """The maximum size of a subject, body or intermediate value."""
     work: int = 10_000_000
-    """Characters written or made, values put into lists, steps of loops, calls: one unit each."""
+    """The work budget. Each character produced, list item, loop iteration and call costs one unit."""
     cpu_seconds: float = 2.0
-    """Processor time of the thread, not wall time: a worker that was stopped or starved must not fail its message."""
+    """The thread's CPU time limit. Wall time would fail messages on a suspended or starved worker."""
     source_bytes: int = 256_000
-    """Largest template file."""
+    """The maximum size of a template file."""
     nodes: int = 20_000
-    """Names, operators, calls, tags, … of one file: compiling takes some kilobytes of memory for each."""
+    """The maximum number of syntax nodes per file. Each takes a few kilobytes of memory to compile."""
     items: int = 10_000
-    """Longest ``range``, and the like."""
+    """The maximum length of a ``range`` or similar sequence."""
 
 
 class LimitError(TemplateRuntimeError):
-    """A render went beyond its bounds."""
+    """A render exceeded its limits."""
 
 
 class Budget:
-    """What is left of one render. Costs are taken by ``Meter``."""
+    """The remaining work and CPU time of one render, charged by ``Meter``."""
 
     __slots__ = ("check_at", "cpu_at", "left")
 
     def __init__(self, limits: Limits) -> None:
         self.left = limits.work
-        self.check_at = max(0, limits.work - _LOOK_AT_THE_CLOCK_EVERY)
+        self.check_at = max(0, limits.work - _CLOCK_CHECK_INTERVAL)
         self.cpu_at = time.thread_time() + limits.cpu_seconds
 
     def check(self) -> None:
-        """Raise when work or time has run out; else look again after some more work."""
+        """Raise ``LimitError`` if the work or time budget is exhausted; otherwise schedule the next check."""
         if self.left < 0:
-            raise LimitError("it does too much work: a loop without end, or far too much output")
+            raise LimitError("rendering does too much work, probably because of an infinite loop or excessive output")
         if time.thread_time() > self.cpu_at:
-            raise LimitError("it takes too long: a loop without end, or far too much output")
-        self.check_at = max(0, self.left - _LOOK_AT_THE_CLOCK_EVERY)
+            raise LimitError("rendering takes too long, probably because of an infinite loop or excessive output")
+        self.check_at = max(0, self.left - _CLOCK_CHECK_INTERVAL)
 
 
 class Meter:
-    """Takes costs from the budget of the render that runs in this thread."""
+    """Charges costs to the budget of the current thread's render."""
 
     escaped = staticmethod(escaped)
-    """Text as HTML; the same object when there is nothing to escape."""
+    """Escapes text for HTML, returning the same object if nothing needs escaping."""
 
     def __init__(self, limits: Limits) -> None:
         self.limits = limits
@@ -88,7 +88,7 @@ class Meter:
     def _make_ticks(self) -> tuple[Callable[..., bool], Callable[[], bool]]:
         local = self._local
 
-        # Closures: they run for every step of every loop.
+        # These are closures for speed, since they run on every loop iteration.
         def tick(cost: int = 1) -> bool:
             budget = local.budget
             budget.left -= cost
@@ -96,23 +96,23 @@ class Meter:
                 budget.check()
             return True
 
-        # For what may take milliseconds once (comparing two long lists): the clock is looked at sooner.
+        # For operations that can take milliseconds, such as comparing long lists: check the clock sooner.
         def slow() -> bool:
             budget = local.budget
             budget.left -= 1
-            budget.check_at += _SLOW
+            budget.check_at += _SLOW_OPERATION_WEIGHT
             if budget.left < budget.check_at:
                 budget.check()
             return True
 
         return tick, slow
 
-    def counting(self, otherwise: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """A function that takes the cost of text that is about to be written, and hands what is no text on."""
+    def build_output_meter(self, otherwise: Callable[[Any], Any]) -> Callable[[Any], Any]:
+        """Return a function that charges for an output value, passing non-scalar values to ``otherwise``."""
         local = self._local
 
-        # A closure: it runs for every value that a template shows.
-        def shown(value: Any) -> Any:
+        # A closure for speed, since it runs for every output value.
+        def meter_output(value: Any) -> Any:
             kind = type(value)
             budget = local.budget
             if kind is str or kind is Markup:
@@ -125,19 +125,19 @@ class Meter:
                 budget.check()
             return value
 
-        return shown
+        return meter_output
 
-    def escaping(self, shown: Callable[[Any], Any]) -> Callable[[Any], str]:
-        """A function that takes the cost of a value and gives it as HTML; what is no plain text goes by ``shown``."""
+    def build_html_escaper(self, meter_output: Callable[[Any], Any]) -> Callable[[Any], str]:
+        """Return a function that charges for a value and escapes it. Non-strings go through ``meter_output``."""
         local = self._local
 
-        # A closure, and all in one: it runs for every value that a template shows in HTML.
+        # A single closure for speed, since it runs for every value written to HTML.
         def as_html(value: Any) -> str:
             kind = type(value)
             if kind is not str:
-                return str(shown(value)) if kind in _SCALARS else escape(shown(value))
+                return str(meter_output(value)) if kind in _SCALARS else escape(meter_output(value))
             text = escaped(value)
-            # What needs no escaping is the value itself, and costs nothing until the pieces are joined.
+            # Text that needs no escaping is not copied, so it is charged only when the fragments are joined.
             if text is not value:
                 budget = local.budget
                 budget.left -= len(text)
@@ -147,51 +147,53 @@ class Meter:
 
         return as_html
 
-    def fits(self, size: int) -> None:
-        """Raise when something of ``size`` is about to be made, and that is too much; take its cost."""
+    def reserve(self, size: int) -> None:
+        """Charge for a value of ``size`` before it is built, raising ``LimitError`` if it is too large."""
         if size > self.limits.output_chars:
-            raise LimitError(f"it makes a value larger than {self.limits.output_chars} characters")
+            raise LimitError(f"the template creates a value larger than {self.limits.output_chars} characters")
         self.tick(size)
 
-    def weigh(self, value: Any) -> None:
-        """Take the cost of everything in ``value``; raise when it is too large.
+    def charge_value(self, value: Any) -> None:
+        """Charge for everything in ``value``, raising ``LimitError`` if it is too large.
 
-        A list may hold another many times over, so that a few lines of template make one that would take years to
-        write or compare: what counts is the size when written out.
+        The fully expanded size counts. By nesting repeated references, a few template lines can build a list that would
+        take years to print or compare.
         """
-        most = self.limits.output_chars
+        limit = self.limits.output_chars
         total = 0
-        rest = [value]
-        while rest:
-            item = rest.pop()
+        pending = [value]
+        while pending:
+            item = pending.pop()
             kind = type(item)
             if kind is str or kind is Markup:
                 total += len(item) + 1
             elif kind is dict:
                 total += 2 * len(item) + 1
-                rest.extend(item)
-                rest.extend(item.values())
+                pending.extend(item)
+                pending.extend(item.values())
             elif isinstance(item, (list, tuple)):
                 total += len(item) + 1
-                rest.extend(item)
+                pending.extend(item)
             else:
                 if kind not in _SCALARS:
                     self._require_opaque(item)
                 total += _SCALAR_COST
-            if total > most:
-                raise LimitError(f"it makes a value larger than {most} characters")
+            if total > limit:
+                raise LimitError(f"the template creates a value larger than {limit} characters")
         self.tick(total)
 
     @staticmethod
     def _require_opaque(item: Any) -> None:
         if isinstance(item, Undefined):
             str(item)  # raises the error of a missing parameter
-        # Each of them shows as a few fixed characters, whatever it holds.
+        # These types render as a few characters, regardless of their content.
         if not isinstance(item, (int, float, range, Macro, Namespace, Cycler, Joiner)):
-            raise TemplateRuntimeError(f"a {type(item).__name__} is no data: its parentheses may be missing")
+            raise TemplateRuntimeError(
+                f"a {type(item).__name__} cannot be used as data: its parentheses may be missing"
+            )
 
-    def joined(self, parts: Iterable[str]) -> str:
-        """The parts as one text, when that is not too large."""
+    def join(self, parts: Iterable[str]) -> str:
+        """Join the parts, raising ``LimitError`` if the result would be too large."""
         pieces = parts if isinstance(parts, list) else list(parts)
-        self.fits(sum(map(len, pieces)))
+        self.reserve(sum(map(len, pieces)))
         return "".join(pieces)

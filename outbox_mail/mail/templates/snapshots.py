@@ -1,4 +1,4 @@
-"""The versions of templates that mails were made of, each kept once in the database."""
+"""Store deduplicated snapshots of the template versions used to render emails."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ import psycopg
 from psycopg import Connection
 from psycopg.types.json import Jsonb
 
-from outbox_mail.errors import DatabaseUnavailableError, cause_of
-from outbox_mail.mail.compose.content import Version
+from outbox_mail.errors import DatabaseUnavailableError, get_error_name
+from outbox_mail.mail.compose.content import TemplateSnapshot
 from outbox_mail.mail.templates.manifest import FILE_NAME, Manifest, parse_manifest
 from outbox_mail.outbox.status import Status
 
@@ -27,25 +27,25 @@ logger = logging.getLogger(__name__)
 RENEW_SECONDS: Final = 3600.0
 _RETRY_SECONDS: Final = 60.0
 _MARGIN: Final = "interval '1 day'"
-"""Far longer than a worker that sends with a version takes to renew it, the database's outages included."""
+"""Far longer than a worker takes to renew a version that is in use, even with database outages."""
 
 
-class Keeper:
-    """Writes down what mails are made of, in a thread of its own that ends when there is nothing to write.
+class SnapshotWriter:
+    """Saves template snapshots in a background thread that exits when idle.
 
-    No mail waits for it, and none fails when it can't write: it tries again with a later mail. ``connect`` gives a
-    connection in autocommit for a block. Make it after any fork.
+    Delivery never waits for a write or fails because of one; a later email triggers a retry. ``connect`` returns a
+    context manager for an autocommit connection. Create the instance after forking.
     """
 
     def __init__(self, connect: Callable[[], AbstractContextManager[Connection[Any]]]) -> None:
         self._connect = connect
         self._lock = threading.Lock()
         self._renew_at: dict[str, float] = {}
-        self._waiting: deque[Version] = deque()
-        self._writes = False
+        self._waiting: deque[TemplateSnapshot] = deque()
+        self._is_writing = False
 
-    def keep(self, version: Version) -> None:
-        """Have it written, once an hour while mails are made of it. Returns at once."""
+    def keep(self, version: TemplateSnapshot) -> None:
+        """Queue the snapshot for saving, at most once an hour. Does not block."""
         now = time.monotonic()
         if now < self._renew_at.get(version.id, 0.0):
             return
@@ -54,27 +54,27 @@ class Keeper:
                 return
             self._renew_at[version.id] = now + RENEW_SECONDS
             self._waiting.append(version)
-            begins, self._writes = not self._writes, True
-        if begins:
+            should_start, self._is_writing = not self._is_writing, True
+        if should_start:
             threading.Thread(target=self._write, name="template versions", daemon=True).start()
 
     def _write(self) -> None:
         while True:
             with self._lock:
                 if not self._waiting:
-                    self._writes = False
+                    self._is_writing = False
                     return
                 version = self._waiting.popleft()
             try:
                 with self._connect() as connection:
-                    write(connection, version)
+                    save_snapshot(connection, version)
             except (psycopg.Error, DatabaseUnavailableError) as error:
-                logger.warning("template_version_not_kept", extra={"error": cause_of(error)})
+                logger.warning("template_version_not_kept", extra={"error": get_error_name(error)})
                 self._renew_at[version.id] = time.monotonic() + _RETRY_SECONDS
 
 
-def write(connection: Connection[Any], version: Version) -> None:
-    """Keep a version, or say that it is still in use. Each file is a transaction of its own, so nobody waits long."""
+def save_snapshot(connection: Connection[Any], version: TemplateSnapshot) -> None:
+    """Save a snapshot or mark it as still in use. Each file has its own transaction, to keep locks short."""
     hashes = {path: hashlib.sha256(content).hexdigest() for path, content in version.files.items()}
     for path, hash_ in hashes.items():
         renewed = connection.execute(
@@ -93,8 +93,8 @@ def write(connection: Connection[Any], version: Version) -> None:
     )
 
 
-def read(connection: Connection[Any], id_: UUID) -> Version | None:
-    """A version as it was kept; None when it, or a file of it, is not there."""
+def load_snapshot(connection: Connection[Any], id_: UUID) -> TemplateSnapshot | None:
+    """Load a snapshot, or return None if it or any of its files is missing."""
     found = connection.execute(
         "SELECT template, default_locale, made_by, files FROM email_sent_templates WHERE version = %s", [id_]
     ).fetchone()
@@ -110,36 +110,36 @@ def read(connection: Connection[Any], id_: UUID) -> Version | None:
     if not contents.keys() >= set(hashes.values()):
         return None
     files = {path: bytes(contents[hash_]) for path, hash_ in hashes.items()}
-    return Version(str(id_), template, default_locale, made_by, files)
+    return TemplateSnapshot(str(id_), template, default_locale, made_by, files)
 
 
-def last_manifests(connection: Connection[Any], *, besides: Collection[str]) -> dict[str, Manifest]:
-    """What other templates than ``besides`` said of themselves when mails were last made of them."""
+def load_last_manifests(connection: Connection[Any], *, exclude: Collection[str]) -> dict[str, Manifest]:
+    """Return the manifest from each template's most recently used snapshot, except for those in ``exclude``."""
     found = connection.execute(
         """SELECT DISTINCT ON (v.template) v.template, f.content FROM email_sent_templates v
             JOIN email_sent_template_files f ON f.content_hash = v.files ->> (v.template || %s)
             WHERE v.template <> ALL (%s) ORDER BY v.template, v.used_at DESC""",
-        [f"/{FILE_NAME}", list(besides)],
+        [f"/{FILE_NAME}", list(exclude)],
     ).fetchall()
     manifests = {}
     for template, content in found:
-        with suppress(ValueError):  # a newer version of the program wrote it
+        with suppress(ValueError):  # Written by a newer release.
             manifests[template] = parse_manifest(bytes(content).decode())
     return manifests
 
 
-def used_versions(connection: Connection[Any], template: str) -> list[tuple[UUID, datetime]]:
-    """The newest 50 versions that mails of a template were made of, and until when, an hour more or less."""
+def list_used_versions(connection: Connection[Any], template: str) -> list[tuple[UUID, datetime]]:
+    """Return a template's 50 most recently used versions, with their last use accurate to about an hour."""
     return connection.execute(
         "SELECT version, used_at FROM email_sent_templates WHERE template = %s ORDER BY used_at DESC LIMIT 50",
         [template],
     ).fetchall()
 
 
-def forget_unused(connection: Connection[Any]) -> None:
-    """Remove the versions that no message names: no SENT one is as old as their last use.
+def delete_unused_snapshots(connection: Connection[Any]) -> None:
+    """Delete the snapshots that were last used before the oldest SENT message, and so are unreferenced.
 
-    While the archive has messages, all stay. To know which they name, each of them would have to be read.
+    Nothing is deleted while the archive has messages, because finding their versions would need a full scan.
     """
     for table in ("email_sent_templates", "email_sent_template_files"):
         connection.execute(

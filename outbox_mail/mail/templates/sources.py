@@ -1,4 +1,4 @@
-"""Where templates may be beside folders of the disk: a Python package, or the database. Needs no Jinja2."""
+"""Template sources other than folders on disk: Python packages and the database. Does not require Jinja2."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from outbox_mail.errors import ConfigurationError
 
 PACKAGE: Final = "package:"
 DATABASE: Final = "database:"
-NONE_NEEDED: Final = f"{PACKAGE}outbox_mail.django"
-"""A place without templates, for a Django project whose mail is all written by Django."""
+EMPTY_SOURCE: Final = f"{PACKAGE}outbox_mail.django"
+"""An empty source, for Django projects that render all their email with Django."""
 
 _PACKAGE: Final = re.compile(
     r"(?P<package>[A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*)(?P<folder>(?:/[A-Za-z0-9_][A-Za-z0-9_.-]*)*)"
 )
-_MOST_FILES: Final = 5000
-_MOST_BYTES: Final = 100_000_000
-_DEEPEST: Final = 12
+_MAX_FILES: Final = 5000
+_MAX_BYTES: Final = 100_000_000
+_MAX_DEPTH: Final = 12
 
 
 class Tree:
-    """Files in memory by their path below the place; never changes."""
+    """An immutable in-memory file tree, keyed by source-relative path."""
 
     def __init__(self, files: Mapping[str, bytes]) -> None:
         self.files: Final = dict(files)
@@ -42,7 +42,7 @@ class Tree:
 
 
 def content_hash(files: Mapping[str, bytes]) -> str:
-    """SHA-256 over paths and contents, in hex: equal for equal files, whatever their order."""
+    """Return the hex SHA-256 of the paths and contents, independent of their order."""
     digest = hashlib.sha256()
     for path, data in sorted(files.items()):
         digest.update(f"{len(path.encode())} {len(data)} {path}".encode())
@@ -50,84 +50,83 @@ def content_hash(files: Mapping[str, bytes]) -> str:
     return digest.hexdigest()
 
 
-class Shelf(Protocol):
-    """What has a tree of files, another one after each change."""
+class TemplateSource(Protocol):
+    """A provider of template files, which returns a new tree after each change."""
 
     @property
     def label(self) -> str:
-        """What people call it."""
+        """The display name of the source."""
 
     def tree(self) -> Tree:
-        """The files now. Raises ``TemplateError``, transient, when they were never read and can't be."""
+        """Return the current files. Raise a transient ``TemplateError`` if they are unreadable and not cached."""
 
 
-class FixedShelf:
-    """Files that stay as they are."""
+class StaticSource:
+    """A template source whose files never change."""
 
     def __init__(self, label: str, tree: Tree) -> None:
         self.label = label
         self._tree = tree
 
     def tree(self) -> Tree:
-        """Always the same."""
+        """Return the fixed tree."""
         return self._tree
 
 
 @dataclass(frozen=True, slots=True)
 class TreePath:
-    """A file or folder of a shelf, with as much of ``pathlib.Path`` as templates need.
+    """A path in a template source, with the subset of ``pathlib.Path`` that templates need.
 
-    Pinned, it stays in the tree that was there then: what is read through it is of one moment. Equal to the one that is
-    not pinned.
+    A pinned path keeps reading from the same tree, which gives a consistent view. Pinning does not affect equality.
     """
 
-    shelf: Shelf
+    source: TemplateSource
     path: str = ""
     _pinned: Tree | None = field(default=None, compare=False, repr=False)
 
     def __truediv__(self, below: str) -> TreePath:
-        return TreePath(self.shelf, f"{self.path}/{below}" if self.path else below, self._pinned)
+        return TreePath(self.source, f"{self.path}/{below}" if self.path else below, self._pinned)
 
     def __str__(self) -> str:
-        return f"{self.shelf.label}{self.path}"
+        return f"{self.source.label}{self.path}"
 
     @property
     def name(self) -> str:
-        """The last part."""
+        """The final path segment."""
         return self.path.rpartition("/")[2]
 
     @property
     def parent(self) -> TreePath:
-        """The folder that it is in."""
-        return TreePath(self.shelf, self.path.rpartition("/")[0], self._pinned)
+        """The parent folder."""
+        return TreePath(self.source, self.path.rpartition("/")[0], self._pinned)
 
     def pinned(self) -> TreePath:
-        """The same in the tree of this moment. Raises as ``Shelf.tree``."""
-        return TreePath(self.shelf, self.path, self.shelf.tree())
+        """Return this path pinned to the current tree. Errors from ``TemplateSource.tree`` propagate."""
+        return TreePath(self.source, self.path, self.source.tree())
 
     def live(self) -> TreePath:
-        """The same in whatever tree is there when it is asked."""
-        return TreePath(self.shelf, self.path) if self._pinned else self
+        """Return this path unpinned, so that it follows the current tree."""
+        return TreePath(self.source, self.path) if self._pinned else self
 
     def signature(self) -> str | None:
-        """Of a file its hash, of the whole place one that changes with any file; None when it is not there."""
+        """Return the file's hash, the whole tree's hash for the root, or None if there is no such file."""
         tree = self._tree()
         return tree.signatures.get(self.path) if self.path else tree.revision
 
     def read_bytes(self) -> bytes | None:
-        """The file's content; None when it is not there."""
+        """Return the file's content, or None if it does not exist."""
         return self._tree().files.get(self.path)
 
     def is_file(self) -> bool:
-        """As ``Path``."""
+        """Return whether the path is a file."""
         return self.path in self._tree().files
 
     def is_dir(self) -> bool:
-        """As ``Path``; the place itself is always there."""
+        """Return whether the path is a folder. The root always is."""
         return self.path in self._tree().below
 
     def iterdir(self) -> Iterator[TreePath]:
-        """As ``Path``, sorted; nothing when it is not there."""
+        """Yield the folder's entries in sorted order, or nothing if it does not exist."""
         for name in sorted(self._tree().below.get(self.path, ())):
             yield self / name
 
@@ -135,110 +134,114 @@ class TreePath:
         return self.path < other.path
 
     def _tree(self) -> Tree:
-        return self._pinned or self.shelf.tree()
+        return self._pinned or self.source.tree()
 
 
 AnyPath = Path | TreePath
 
 
-def live(path: AnyPath) -> AnyPath:
-    """The path without the tree that it may be pinned to."""
+def unpin(path: AnyPath) -> AnyPath:
+    """Return the unpinned form of a path."""
     return path.live() if isinstance(path, TreePath) else path
 
 
-def open_places(typed: Sequence[str | Path | TreePath], database: Shelf | None = None) -> list[AnyPath]:
-    """The places that settings name: a folder, ``package:shop.mail``, ``package:shop.mail/templates``, ``database:``.
+def open_sources(configured: Sequence[str | Path | TreePath], database: TemplateSource | None = None) -> list[AnyPath]:
+    """Open template sources: a folder, ``package:shop.mail``, ``package:shop.mail/templates`` or ``database:``.
 
-    Raises ``ConfigurationError`` for none at all, for a folder or package that is not there, and for ``database:``
-    without ``database``.
+    Raises ``ConfigurationError`` if there are none, if a folder or package does not exist, or if ``database:`` is
+    listed without a ``database``.
     """
-    if not typed:
+    if not configured:
         raise ConfigurationError(
-            "templates: no place is named, so that every mail would fail. Name a folder in OUTBOX_MAIL_TEMPLATES"
+            "templates: no source is configured, so every email would fail. Set OUTBOX_MAIL_TEMPLATES to a folder"
         )
-    opened = [_opened(place, database) for place in typed]
-    for place in opened:
-        if isinstance(place, Path) and not place.is_dir():
+    opened = [_open_source(root, database) for root in configured]
+    for root in opened:
+        if isinstance(root, Path) and not root.is_dir():
             raise ConfigurationError(
-                f"templates: the folder {str(place.absolute())!r} is not there. "
-                "Make it, or name another in OUTBOX_MAIL_TEMPLATES"
+                f"templates: the folder {str(root.absolute())!r} does not exist. "
+                "Create it, or change OUTBOX_MAIL_TEMPLATES"
             )
     return opened
 
 
-def _opened(typed: str | Path | TreePath, database: Shelf | None) -> AnyPath:
-    if isinstance(typed, TreePath):
-        return typed
-    text = str(typed)
+def _open_source(configured: str | Path | TreePath, database: TemplateSource | None) -> AnyPath:
+    if isinstance(configured, TreePath):
+        return configured
+    text = str(configured)
     if text.startswith(PACKAGE):
-        return package_place(text)
+        return open_package_source(text)
     if text.startswith(DATABASE):
         if text != DATABASE:
-            raise ConfigurationError(f"templates: {text!r}: nothing may follow {DATABASE!r}. It is the service's own")
+            raise ConfigurationError(
+                f"templates: {text!r}: nothing may follow {DATABASE!r}, which always uses the service's database"
+            )
         if database is None:
-            raise ConfigurationError(f"templates: there is no database here for {DATABASE!r}. Name a folder or package")
+            raise ConfigurationError(f"templates: no database is available for {DATABASE!r}. Use a folder or package")
         return TreePath(database)
-    return Path(typed)
+    return Path(configured)
 
 
-def package_place(typed: str) -> AnyPath:
-    """The templates inside a package. In a zip, or installed as links, they are read once: they don't change.
+def open_package_source(configured: str) -> AnyPath:
+    """Import a package and open its templates. Zipped or symlinked packages do not change, so they are read once.
 
-    Imports the package. Raises ``ConfigurationError`` when it or its folder is not there, when it is a namespace
-    package (several folders, so that which file counts is nobody's decision), or beyond 5,000 files or 100 MB.
+    Raises ``ConfigurationError`` if the package or folder is missing, if it is a namespace package (whose multiple
+    folders make precedence ambiguous), or if it exceeds 5,000 files or 100 MB.
     """
-    parsed = _PACKAGE.fullmatch(typed.removeprefix(PACKAGE))
-    if parsed is None or ".." in typed:
+    parsed = _PACKAGE.fullmatch(configured.removeprefix(PACKAGE))
+    if parsed is None or ".." in configured:
         raise ConfigurationError(
-            f"templates: {typed[:200]!r} names no package. Write package:shop.mail or package:shop.mail/templates"
+            f"templates: {configured[:200]!r} is malformed. Use package:shop.mail or package:shop.mail/templates"
         )
     package, folder = parsed["package"], parsed["folder"].strip("/")
     try:
         module = importlib.import_module(package)
     except ModuleNotFoundError as error:
-        raise ConfigurationError(f"templates: {typed!r}: {error}. Install it, or mend its name") from None
+        raise ConfigurationError(f"templates: {configured!r}: {error}. Install it, or fix its name") from None
     except Exception as error:
         raise ConfigurationError(
-            f"templates: {typed!r}: importing {package} failed ({type(error).__name__}). Mend the package"
+            f"templates: {configured!r}: importing {package} failed ({type(error).__name__}). Fix the package"
         ) from error
     if not getattr(module, "__file__", None) or not hasattr(module, "__path__"):
         raise ConfigurationError(
-            f"templates: {typed!r}: {package} is no regular package. Give its folder an __init__.py, "
-            "or name a folder of templates"
+            f"templates: {configured!r}: {package} is not a regular package. Give its folder an __init__.py, "
+            "or use a template folder"
         )
-    place: Traversable = importlib.resources.files(module)
+    root: Traversable = importlib.resources.files(module)
     for part in folder.split("/") if folder else ():
-        place = place.joinpath(part)
-    if not place.is_dir():
-        raise ConfigurationError(f"templates: {typed!r}: the package has no folder {folder!r}. Is it in its wheel?")
-    if isinstance(place, Path) and not _is_linked(place):
-        return place
+        root = root.joinpath(part)
+    if not root.is_dir():
+        raise ConfigurationError(
+            f"templates: {configured!r}: the package has no folder {folder!r}. Check that the wheel includes it"
+        )
+    if isinstance(root, Path) and not _is_linked(root):
+        return root
     files: dict[str, bytes] = {}
     size = 0
-    for path, file in _files_below(place, "", 0):
+    for path, file in _walk_files(root, "", 0):
         files[path] = file.read_bytes()
         size += len(files[path])
-        if len(files) > _MOST_FILES or size > _MOST_BYTES:
+        if len(files) > _MAX_FILES or size > _MAX_BYTES:
             raise ConfigurationError(
-                f"templates: {typed!r}: it has more than {_MOST_FILES} files or {_MOST_BYTES} bytes. "
-                "Name the folder that has the templates alone"
+                f"templates: {configured!r}: the package has more than {_MAX_FILES} files or {_MAX_BYTES} bytes. "
+                "Use the subfolder that contains only the templates"
             )
-    return TreePath(FixedShelf(f"{typed}/", Tree(files)))
+    return TreePath(StaticSource(f"{configured}/", Tree(files)))
 
 
 def _is_linked(folder: Path) -> bool:
-    """Whether an installer made links of a package's files, which lead out of its folder."""
+    """Return whether the package was installed as symbolic links that point outside its folder."""
     real = folder.resolve()
     return any(not file.resolve().is_relative_to(real) for file in folder.rglob("*"))
 
 
-def _files_below(folder: Traversable, prefix: str, depth: int) -> Iterator[tuple[str, Traversable]]:
-    if depth > _DEEPEST:
+def _walk_files(folder: Traversable, prefix: str, depth: int) -> Iterator[tuple[str, Traversable]]:
+    if depth > _MAX_DEPTH:
         return
     for entry in folder.iterdir():
         if entry.name.endswith((".py", ".pyc")) or entry.name in {"__pycache__", ""}:
             continue
         if entry.is_dir():
-            yield from _files_below(entry, f"{prefix}{entry.name}/", depth + 1)
+            yield from _walk_files(entry, f"{prefix}{entry.name}/", depth + 1)
         else:
             yield f"{prefix}{entry.name}", entry

@@ -1,7 +1,7 @@
-"""What a reader sees of a mail's HTML: the text of a mail whose template has HTML alone, and whether it is blank.
+"""Extract the visible text of HTML, to generate a text body and to detect blank emails.
 
-By a walk over libxml2's tree, in time and space that grow with the input. Of the libraries for this, inscriptis lays
-out a table in memory that grows with the square of it (4 GB for 280 KB), and html2text's licence is not ours.
+This walks the libxml2 tree in linear time and space. Existing libraries are unsuitable: inscriptis needs quadratic
+memory for tables (4 GB for 280 KB), and html2text has an incompatible license.
 """
 
 from __future__ import annotations
@@ -15,25 +15,26 @@ from lxml import etree
 from outbox_mail.mail.templates.render_limits import LimitError
 
 _SPACE: Final = re.compile(r"[ \t\r\n\f\u00a0]+")
-_UNSEEN: Final = "".join(
+_INVISIBLE: Final = "".join(
     map(chr, (9, 10, 11, 12, 13, 32, 0xA0, 0xAD, 0x34F, 0x180E, *range(0x2000, 0x2010), 0x2060, 0x2800, 0x3164, 0xFEFF))
 )
-"""Blanks of all widths, and what preheaders are filled up with."""
+"""Whitespace of all widths, and the invisible characters used to pad preheaders."""
 _WORDS: Final = re.compile(r"(?:^|>)(?:&[#\w]+;|[^\w<>&])*\w")
 _NO_TEXT_ENDS: Final = ("-->", "</style", "</script", "</title", "<body")
 _ENDS_CHARS: Final = (250, 1000)
-"""Nearly every mail shows some text in its last so many characters: they are searched first."""
-_MOST_HIDDEN: Final = 2
-"""A preheader is one piece of text, seldom two."""
+"""The suffix lengths to search first, since nearly every email has visible text near its end."""
+_MAX_HIDDEN_RUNS: Final = 2
+"""The number of text runs that may be hidden. A preheader has one, or rarely two."""
 _MAY_HIDE: Final = re.compile("none|hidden|collapse|max-height", re.IGNORECASE)
 _HIDING: Final = {
     "display": re.compile("none"),
     "visibility": re.compile("hidden|collapse"),
     "max-height": re.compile(r"0?\.?0+(?:px|pt|em|rem|%)?"),
 }
-"""Not ``font-size: 0``, which takes the gaps out of layouts, nor ``mso-hide: all``, which hides from Outlook alone, nor
-``opacity: 0``, with which things fade in."""
-_OTHER_PICTURES: Final = frozenset({"input", "video"})
+"""Styles that hide an element. Excludes ``font-size: 0`` (used to close layout gaps), ``mso-hide: all`` (Outlook only)
+and ``opacity: 0`` (used for fade-ins).
+"""
+_OTHER_IMAGE_TAGS: Final = frozenset({"input", "video"})
 _DRAWINGS: Final = frozenset({"object", "svg"})
 _PIXELS: Final = frozenset({"0", "1", "0px", "1px"})
 _LINKS: Final = ("http:", "https:", "mailto:", "tel:")
@@ -67,58 +68,58 @@ _LINES: Final = _PARAGRAPHS | frozenset(
     }
 )
 _CELLS: Final = frozenset({"td", "th"})
-_DEEPEST: Final = 250
-"""libxml2 drops what is nested deeper than 255 without a word."""
-_MOST_PARTS: Final = 5_000
-"""Attributes of one tag, about: libxml2 compares each with all others."""
+_MAX_DEPTH: Final = 250
+"""libxml2 silently drops content nested deeper than 255 levels."""
+_MAX_TAG_PARTS: Final = 5_000
+"""The approximate limit on attributes per tag, which libxml2 processes in quadratic time."""
 _PARTS: Final = re.compile(r"[\s=/]")
 _RULE: Final = "-" * 20
 
 
 def is_blank(text: str) -> bool:
-    """Whether a reader sees nothing in it."""
-    return not text.strip(_UNSEEN)
+    """Return whether the text has no visible characters."""
+    return not text.strip(_INVISIBLE)
 
 
-class Seen(NamedTuple):
-    """What a reader sees of some HTML."""
+class VisibleContent(NamedTuple):
+    """The visible content of an HTML document."""
 
     text: str
-    is_nothing: bool
-    """Neither text nor pictures."""
+    is_empty: bool
+    """True if neither text nor images are visible."""
 
 
-def read_html(html: str) -> Seen:
-    """As a person would read it: paragraphs, lists, cells in a row, links with their addresses, pictures by ``alt``.
+def read_html(html: str) -> VisibleContent:
+    """Convert HTML to plain text, keeping paragraphs, lists, table rows, link URLs and image ``alt`` text.
 
-    What is hidden is left out; styles count where they stand in attributes. The same input gives the same output.
-    Raises ``LimitError`` when the HTML is nested too deeply to be read, or a tag has thousands of attributes.
+    Hidden elements are omitted, considering only inline styles. The output is deterministic. Raises ``LimitError`` if
+    the HTML is nested too deeply or a tag has thousands of attributes.
     """
     _require_short_tags(html)
     parser = etree.HTMLParser(encoding="utf-8", no_network=True, remove_comments=True, remove_pis=True)
     parser.feed(html.replace("\0", "").encode("utf-8", "replace"))
     try:
         root: etree._Element | None = parser.close()
-    except etree.XMLSyntaxError:  # there is nothing in it
+    except etree.XMLSyntaxError:  # The document is empty.
         root = None
-    written = _Text()
-    text = "" if root is None else written.of(root)
-    return Seen(text, is_nothing=not written.shows_something)
+    builder = _TextBuilder()
+    text = "" if root is None else builder.build(root)
+    return VisibleContent(text, is_empty=not builder.has_content)
 
 
-def shows_nothing(html: str) -> bool:
-    """``read_html(html).is_nothing``, known at once for nearly every mail. What can't be read shows something."""
-    # A few words tell, if they are neither in the head nor in a comment.
+def is_blank_html(html: str) -> bool:
+    """Return whether the HTML has no visible content, usually without parsing. Unparsable HTML counts as visible."""
+    # A few text runs outside the head and comments are enough to decide.
     shown = 0
     for start in (*(max(0, len(html) - chars) for chars in _ENDS_CHARS), 0):
         begins = max(start, *(html.rfind(mark, start) for mark in _NO_TEXT_ENDS))
-        shown = sum(1 for _ in islice(_WORDS.finditer(html, begins), _MOST_HIDDEN + 1))
-        if shown > _MOST_HIDDEN:
+        shown = sum(1 for _ in islice(_WORDS.finditer(html, begins), _MAX_HIDDEN_RUNS + 1))
+        if shown > _MAX_HIDDEN_RUNS:
             return False
     if shown and _MAY_HIDE.search(html) is None:
         return False
     try:
-        return read_html(html).is_nothing
+        return read_html(html).is_empty
     except LimitError:
         return False
 
@@ -127,32 +128,32 @@ def _require_short_tags(html: str) -> None:
     for piece in html.split("<")[1:]:
         end = piece.find(">")
         head = piece if end < 0 else piece[:end]
-        if len(head) > _MOST_PARTS and head[:1].isalpha() and len(_PARTS.findall(head)) > _MOST_PARTS:
+        if len(head) > _MAX_TAG_PARTS and head[:1].isalpha() and len(_PARTS.findall(head)) > _MAX_TAG_PARTS:
             raise LimitError("a tag has thousands of attributes: write body.txt, or leave them out")
 
 
-class _Text:
-    """Text that grows by words and line breaks; blank space is never doubled."""
+class _TextBuilder:
+    """Builds plain text from words and line breaks, collapsing whitespace."""
 
     def __init__(self) -> None:
-        self.shows_something = False
-        """Words of its own or a picture: not the line of an ``<hr>``, nor the bullet of an empty item."""
+        self.has_content = False
+        """Whether real text or an image was found. An ``<hr>`` or the bullet of an empty item does not count."""
         self._parts: list[str] = []
         self._breaks = 0
         self._space = False
         self._lists: list[int] = []
         self._preformatted = 0
-        self._link_begins = 0
+        self._link_start = 0
         self._beside_bullet = False
 
-    def of(self, root: etree._Element) -> str:
-        """Walk the tree without recursion."""
+    def build(self, root: etree._Element) -> str:
+        """Return the text of the tree, walking it without recursion."""
         skip_until: etree._Element | None = None
         depth = 0
         for event, element in etree.iterwalk(root, events=("start", "end")):
             depth += 1 if event == "start" else -1
-            if depth > _DEEPEST:
-                raise LimitError(f"its tags are nested deeper than {_DEEPEST}: write body.txt, or flatten it")
+            if depth > _MAX_DEPTH:
+                raise LimitError(f"the tags are nested deeper than {_MAX_DEPTH}: write body.txt, or flatten the HTML")
             if skip_until is not None:
                 if event == "end" and element is skip_until:
                     skip_until = None
@@ -162,14 +163,14 @@ class _Text:
                 self._read(element.tail)
             elif _is_hidden(element):
                 skip_until = element
-                self.shows_something = self.shows_something or element.tag in _DRAWINGS
+                self.has_content = self.has_content or element.tag in _DRAWINGS
             elif element.get("aria-hidden") == "true":
-                # For those who see: a decoration, or what is said in other words beside it.
+                # Visible, but decorative or redundant, so it is omitted from the text.
                 skip_until = element
-                self.shows_something = True
+                self.has_content = True
             else:
-                if not self.shows_something:
-                    self.shows_something = _is_picture(element)
+                if not self.has_content:
+                    self.has_content = _is_image(element)
                 self._open(element)
                 self._read(element.text)
         return "\n".join(line.rstrip() for line in "".join(self._parts).split("\n")).strip("\n")
@@ -177,11 +178,11 @@ class _Text:
     def _open(self, element: etree._Element) -> None:
         name = str(element.tag)
         if name in _LINES and not _is_cell_text(element):
-            self._break(self._lines(name))
+            self._break(self._count_breaks(name))
         if name in ("ul", "ol"):
             self._lists.append(0)
         elif name == "li":
-            self._bullet(element)
+            self._write_bullet(element)
         elif name == "br":
             self._breaks = min(self._breaks + 1, 2)
             self._space = False
@@ -195,13 +196,13 @@ class _Text:
         elif name == "pre":
             self._preformatted += 1
         elif name == "a":
-            self._link_begins = len(self._parts)
+            self._link_start = len(self._parts)
 
     def _close(self, element: etree._Element) -> None:
         name = str(element.tag)
         if name == "a":
-            self._address(element.get("href") or "", "".join(self._parts[self._link_begins :]))
-            self._link_begins = len(self._parts)
+            self._write_url(element.get("href") or "", "".join(self._parts[self._link_start :]))
+            self._link_start = len(self._parts)
         elif name in ("ul", "ol") and self._lists:
             self._lists.pop()
         elif name == "pre":
@@ -209,13 +210,13 @@ class _Text:
         if name == "li":
             self._beside_bullet = False
         if name in _LINES and not _is_cell_text(element):
-            self._break(self._lines(name))
+            self._break(self._count_breaks(name))
 
-    def _lines(self, name: str) -> int:
-        """How many line breaks stand around such an element; a list within a list is no paragraph of its own."""
+    def _count_breaks(self, name: str) -> int:
+        """Return the number of line breaks around an element. A nested list does not start a new paragraph."""
         return 2 if name in _PARAGRAPHS and not (self._lists and name in ("ol", "p", "ul")) else 1
 
-    def _bullet(self, element: etree._Element) -> None:
+    def _write_bullet(self, element: etree._Element) -> None:
         parent = element.getparent()
         if parent is not None and parent.tag == "ol" and self._lists:
             self._lists[-1] += 1
@@ -224,10 +225,10 @@ class _Text:
             bullet = "-"
         self._write(bullet)
         self._parts[-1] = "  " * (len(self._lists) - 1) + bullet
-        # What comes next stands beside it, a paragraph too.
+        # Keep the next content on the bullet's line, even if it is a paragraph.
         self._beside_bullet = self._space = True
 
-    def _address(self, href: str, shown: str) -> None:
+    def _write_url(self, href: str, shown: str) -> None:
         href = _SPACE.sub("", href)
         if href.lower().startswith(_LINKS) and href.partition(":")[2].lstrip("/") not in shown:
             self._space = True
@@ -241,8 +242,8 @@ class _Text:
         self._space = False
 
     def _read(self, text: str | None) -> None:
-        if text and not self.shows_something:
-            self.shows_something = not is_blank(text)
+        if text and not self.has_content:
+            self.has_content = not is_blank(text)
         self._write(text)
 
     def _write(self, text: str | None) -> None:
@@ -268,7 +269,7 @@ class _Text:
 
 
 def _is_cell_text(element: etree._Element) -> bool:
-    """Whether it is all that one of several cells holds: editors write a paragraph into each."""
+    """Return whether this paragraph is the only child of one of several cells, as HTML editors often generate."""
     cell = element.getparent() if element.tag == "p" else None
     return (
         cell is not None
@@ -278,12 +279,12 @@ def _is_cell_text(element: etree._Element) -> bool:
     )
 
 
-def _is_picture(element: etree._Element) -> bool:
+def _is_image(element: etree._Element) -> bool:
     if element.tag == "img":
-        # One of a single pixel counts readers.
+        # Ignore tracking pixels.
         return not (element.get("width") in _PIXELS and element.get("height") in _PIXELS)
     return (
-        element.tag in _OTHER_PICTURES
+        element.tag in _OTHER_IMAGE_TAGS
         or element.get("background") is not None
         or "url(" in (element.get("style") or "").lower()
     )

@@ -1,4 +1,4 @@
-"""What a template's own HTML gives away: links that run code, and parameters that could end their attribute."""
+"""Detect unsafe template HTML: script URLs, and parameters that could break out of an attribute."""
 
 from __future__ import annotations
 
@@ -11,66 +11,72 @@ from typing import Final
 
 from jinja2 import Environment
 
-from outbox_mail.mail.templates.html_tokenizer import attributes, pieces
+from outbox_mail.mail.templates.html_tokenizer import iter_attributes, tokenize_html
 
-# Stand-ins from Unicode's private use area: for a value that is put in, and for a statement, which writes nothing.
+# Private-use placeholders for an interpolated value and for a statement, which produces no output.
 _VALUE: Final = "\ue000"
 _STATEMENT: Final = "\ue001"
 _ENDS: Final = {"variable_begin": "variable_end", "block_begin": "block_end", "comment_begin": "comment_end"}
 _LINKS: Final = frozenset({"href", "xlink:href", "action", "formaction"})
-_LOADED: Final = frozenset({"src", "background"})
-_RUN: Final = ("javascript:", "vbscript:")
-_UNSEEN: Final = re.compile(r"[\x00-\x20\x7f-\x9f\ue001]+")
+_RESOURCE_ATTRIBUTES: Final = frozenset({"src", "background"})
+_SCRIPT_SCHEMES: Final = ("javascript:", "vbscript:")
+_INVISIBLE: Final = re.compile(r"[\x00-\x20\x7f-\x9f\ue001]+")
 
 
 @dataclass(frozen=True, slots=True)
-class Unsafe:
-    """An attribute in a template's file."""
+class UnsafeAttribute:
+    """An unsafe attribute in a template file."""
 
     file: str
     line: int
     name: str
     scheme: str | None = None
-    """What its address begins with, and must not; None: a value is put in without quotes around it."""
+    """The forbidden URL scheme, or None if the problem is an unquoted interpolated value."""
 
 
 @dataclass(frozen=True, slots=True)
-class Link:
-    """An attribute whose address begins with what a template puts in."""
+class DynamicLink:
+    """A link attribute whose URL starts with an interpolated value."""
 
     line: int
     name: str
     expression: str
-    """As Jinja2 reads it."""
+    """The Jinja2 source of the interpolated expression."""
 
 
-def unsafe_attributes(environment: Environment, file: str, source: str) -> Iterator[Unsafe | Link]:
-    """Each such attribute of an HTML file, whatever condition it stands under."""
-    html, starts, lines, expressions = _skeleton(environment, source)
-    for tag in pieces(html):
+def find_unsafe_attributes(environment: Environment, file: str, source: str) -> Iterator[UnsafeAttribute | DynamicLink]:
+    """Yield the unsafe attributes and dynamic links of an HTML file, in all conditional branches."""
+    html, starts, lines, expressions = _build_skeleton(environment, source)
+    for tag in tokenize_html(html):
         if tag.kind.startswith("#"):
             continue
-        for shown, start, end in attributes(html, tag):
-            name, value = shown.strip(_STATEMENT), html[start:end]
+        for raw_name, start, end in iter_attributes(html, tag):
+            name, value = raw_name.strip(_STATEMENT), html[start:end]
             token = bisect_right(starts, start) - 1
             line = lines[token] + html.count("\n", starts[token], start)
             if _VALUE in value and html[start - 1] not in "\"'":
-                yield Unsafe(file, line, name)
-            # Programs that show mail pass over what nobody sees in the scheme.
-            address = _UNSEEN.sub("", unescape(value)).lower()
-            forbidden = (*_RUN, "data:") if name in _LINKS else _RUN if name in _LOADED else ()
-            if address.startswith(forbidden):
-                yield Unsafe(file, line, name, address.partition(":")[0])
-            elif name in _LINKS and address.startswith(_VALUE):
-                yield Link(line, name, expressions[html.index(_VALUE, start)])
+                yield UnsafeAttribute(file, line, name)
+            # Email clients ignore invisible characters in the scheme.
+            url = _INVISIBLE.sub("", unescape(value)).lower()
+            forbidden = (
+                (*_SCRIPT_SCHEMES, "data:")
+                if name in _LINKS
+                else _SCRIPT_SCHEMES
+                if name in _RESOURCE_ATTRIBUTES
+                else ()
+            )
+            if url.startswith(forbidden):
+                yield UnsafeAttribute(file, line, name, url.partition(":")[0])
+            elif name in _LINKS and url.startswith(_VALUE):
+                yield DynamicLink(line, name, expressions[html.index(_VALUE, start)])
 
 
-def _skeleton(environment: Environment, source: str) -> tuple[str, list[int], list[int], dict[int, str]]:
-    """The file with a stand-in for each thing that Jinja2 does; where each piece begins in it, and in which line.
+def _build_skeleton(environment: Environment, source: str) -> tuple[str, list[int], list[int], dict[int, str]]:
+    """Replace each Jinja2 construct with a placeholder.
 
-    Then what each value is made of, by where it stands.
+    Returns the resulting HTML, each token's offset, each token's line number, and the expressions by offset.
     """
-    made: list[str] = []
+    output: list[str] = []
     starts: list[int] = []
     lines: list[int] = []
     expressions: dict[int, str] = {}
@@ -86,6 +92,6 @@ def _skeleton(environment: Environment, source: str) -> tuple[str, list[int], li
         piece = _VALUE if kind == "variable_begin" else text if kind == "data" else _STATEMENT
         starts.append(length)
         lines.append(line)
-        made.append(piece)
+        output.append(piece)
         length += len(piece)
-    return "".join(made), starts, lines, expressions
+    return "".join(output), starts, lines, expressions

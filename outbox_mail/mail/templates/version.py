@@ -1,4 +1,4 @@
-"""The version of a template: a hash of its files as they are, and of the programs that render them."""
+"""Identify a template version by hashing its files and the versions of the rendering libraries."""
 
 from __future__ import annotations
 
@@ -11,28 +11,28 @@ from importlib.metadata import version as installed
 from typing import Final
 from uuid import UUID
 
-from outbox_mail.mail.compose.content import Version
+from outbox_mail.mail.compose.content import TemplateSnapshot
 from outbox_mail.mail.templates.sources import content_hash
 
-_PROGRAMS: Final = ("outbox-mail", "Jinja2", "Babel", "lxml", "css-inline")
-"""Another version of one of them may write another mail."""
+_RENDERING_PACKAGES: Final = ("outbox-mail", "Jinja2", "Babel", "lxml", "css-inline")
+"""The packages whose versions can affect the rendered output."""
 
 
-def version_of(template: str, default_locale: str, files: Mapping[str, bytes]) -> Version:
-    """The version that these files make with the programs of this process."""
-    told = json.dumps([template, default_locale, programs(), content_hash(files)])
-    id_ = str(UUID(bytes=hashlib.sha256(told.encode()).digest()[:16]))
-    return Version(id_, template, default_locale, programs(), files)
+def build_snapshot(template: str, default_locale: str, files: Mapping[str, bytes]) -> TemplateSnapshot:
+    """Build the snapshot of these files for the installed rendering libraries."""
+    identity = json.dumps([template, default_locale, describe_renderers(), content_hash(files)])
+    id_ = str(UUID(bytes=hashlib.sha256(identity.encode()).digest()[:16]))
+    return TemplateSnapshot(id_, template, default_locale, describe_renderers(), files)
 
 
 @cache
-def programs() -> str:
-    """Those that render here, with their versions."""
-    return ", ".join(f"{name} {_installed(name)}" for name in _PROGRAMS)
+def describe_renderers() -> str:
+    """Return the names and versions of the installed rendering libraries."""
+    return ", ".join(f"{name} {_get_installed_version(name)}" for name in _RENDERING_PACKAGES)
 
 
-def _installed(name: str) -> str:
+def _get_installed_version(name: str) -> str:
     try:
         return installed(name)
-    except PackageNotFoundError:  # it runs from a folder
+    except PackageNotFoundError:  # Running from a source checkout.
         return "of an unknown version"

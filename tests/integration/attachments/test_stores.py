@@ -138,7 +138,7 @@ def test_a_store_that_cannot_be_written_is_no_mails_fault_and_one_without_driver
     with pytest.raises(AttachmentError) as caught:
         Attachment.from_bytes(b"x", filename="a", store=f"file://{tmp_path}/not-mounted")
     assert (caught.value.code, caught.value.error_class) == ("attachment_store_unavailable", ErrorClass.UNAVAILABLE)
-    assert "folder is not there. Make it" in str(caught.value)
+    assert "folder does not exist. Create it" in str(caught.value)
     assert not (tmp_path / "not-mounted").exists()
     for unknown in ("nosuchstore://x", "zip://x", "simplecache://x"):
         with pytest.raises(AttachmentError, match=unknown.partition(":")[0]) as caught:

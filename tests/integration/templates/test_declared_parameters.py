@@ -37,7 +37,7 @@ def test_defaults_are_there_and_older_rows_are_read(write: Write) -> None:
     ("parameters", "code", "words"),
     [
         ({}, "parameter_missing", "parameters.name is missing"),
-        ({"name": ["a secret"]}, "parameter_invalid", "parameters.name is not text"),
+        ({"name": ["a secret"]}, "parameter_invalid", "parameters.name is not a string"),
     ],
 )
 def test_what_does_not_fit_is_permanent_and_names_template_and_parameter(

@@ -67,7 +67,7 @@ def test_html_with_nothing_to_see_is_left_out_or_fails_the_mail(write: Write, ht
     beside = write({"T/body.txt": "Hello"}).render("T", {"vip": False})
 
     assert (alone.text, alone.html) == (None, None)
-    with pytest.raises(ComposeError, match=r"'ORDER_CONFIRMED': it gave nothing to read") as caught:
+    with pytest.raises(ComposeError, match=r"'ORDER_CONFIRMED': both the text and HTML bodies are empty") as caught:
         compose(claimed_message(), alone, (), default_sender="a@x.com", message_id_domain="x.com")
     assert (caught.value.code, caught.value.error_class) == ("empty_content", ErrorClass.PERMANENT)
     assert (beside.text, beside.html) == ("Hello", None)
@@ -117,7 +117,7 @@ def test_text_whose_conditions_leave_nothing_fails_the_mail_unless_it_has_a_file
     content = write({"T/subject.txt": "s", "T/body.txt": "{% if vip %}Welcome{% endif %}"}).render("T", {"vip": False})
     invoice = LoadedAttachment("invoice.pdf", "application/pdf", b"%PDF")
 
-    with pytest.raises(ComposeError, match="nothing to read"):
+    with pytest.raises(ComposeError, match="bodies are empty"):
         _types(content)
     assert _types(content, invoice) == ["text/plain", "application/pdf"]
 
@@ -180,7 +180,7 @@ def test_what_can_not_be_finished_is_a_permanent_error_that_names_template_and_f
     deep = "{% for _ in range(2000) %}<div>{% endfor %}"
     templates = write({"T/subject.txt": "s", "T/body.html": style + deep})
 
-    with pytest.raises(TemplateError, match=r"template 'T', T/body\.html: .*nested.*Mend the template") as caught:
+    with pytest.raises(TemplateError, match=r"template 'T', T/body\.html: .*nested.*Fix the template") as caught:
         templates.render("T", {})
 
     assert (caught.value.code, caught.value.error_class) == ("template_limit", ErrorClass.PERMANENT)

@@ -14,7 +14,7 @@ import pytest
 from outbox_mail.errors import ErrorClass, TemplateError
 from outbox_mail.mail.compose import compose
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.images import MOST_IMAGES
+from outbox_mail.mail.templates.images import MAX_IMAGES
 from outbox_mail.testing.sample_rows import claimed_message
 
 Write = Callable[[Mapping[str, str]], Templates]
@@ -163,7 +163,7 @@ def test_a_background_that_is_not_there_or_has_no_room_costs_no_mail(write: Writ
 
     content = templates.render("T", {})
 
-    assert len(content.images) == MOST_IMAGES
+    assert len(content.images) == MAX_IMAGES
     assert "background='gone.png'" in str(content.html)
     assert "background='29.png'" in str(content.html)
     assert "logo.png" not in str(content.html)
@@ -199,14 +199,14 @@ def test_other_addresses_stay_as_they_are(write: Write, html: str) -> None:
     ("source", "words"),
     [
         ("gone.png", "'gone.png' is neither in the template's folder"),
-        ("../U/a.png", "no plain path"),
-        ("a/../../a.png", "no plain path"),
-        (".hidden.png", "no plain path"),
-        ("template.toml", "is none of"),
-        ("body.html", "is none of"),
-        ("logo.svg", "is none of"),
+        ("../U/a.png", "must be a plain path"),
+        ("a/../../a.png", "must be a plain path"),
+        (".hidden.png", "must be a plain path"),
+        ("template.toml", "must be one of"),
+        ("body.html", "must be one of"),
+        ("logo.svg", "must be one of"),
         ("big.png", "more than 1000000 bytes"),
-        ("a.png\\", "no plain path"),
+        ("a.png\\", "must be a plain path"),
     ],
 )
 def test_a_picture_that_can_not_go_is_a_permanent_error_that_names_it(
@@ -227,13 +227,13 @@ def test_the_number_and_the_sum_of_pictures_are_bounded(write: Write, folder: Pa
     many = "{% for n in range(30) %}<img src='{{ n }}.png'>{% endfor %}"
     templates = write({"T/subject.txt": "s", "T/body.html": many, "U/subject.txt": "s", "U/body.html": many})
     put(folder, *(f"T/{n}.png" for n in range(30)))
-    with pytest.raises(TemplateError, match=f"more than {MOST_IMAGES} pictures"):
+    with pytest.raises(TemplateError, match=f"more than {MAX_IMAGES} images"):
         templates.render("T", {})
 
     for n in range(6):
         put(folder, f"V/{n}.png", data=bytes([n]) * 999_999)
     large = write({"V/subject.txt": "s", "V/body.html": many.replace("30", "6")})
-    with pytest.raises(TemplateError, match="bytes together"):
+    with pytest.raises(TemplateError, match="images total more than"):
         large.render("V", {})
 
 

@@ -10,7 +10,7 @@ from babel import Locale
 
 from outbox_mail.errors import ConfigurationError, ErrorClass, TemplateError
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.locale_filters import known_locale
+from outbox_mail.mail.templates.locale_filters import resolve_locale
 
 Write = Callable[[Mapping[str, str]], Templates]
 Render = Callable[..., str]
@@ -108,8 +108,8 @@ def test_one_file_is_written_for_each_locale_that_includes_it(write: Write) -> N
     ],
 )
 def test_a_locale_that_is_not_known_falls_back(locale: str | None, default: str, language: str) -> None:
-    assert known_locale(locale, default).language == language
-    assert isinstance(known_locale(locale, default), Locale)
+    assert resolve_locale(locale, default).language == language
+    assert isinstance(resolve_locale(locale, default), Locale)
 
 
 def test_the_services_default_is_for_messages_that_name_none(write: Write, folder: Any) -> None:
@@ -129,23 +129,23 @@ def test_a_default_that_is_no_language_is_refused(folder: Any, default: str) -> 
 @pytest.mark.parametrize(
     ("expression", "words"),
     [
-        ("'1.250,50' | money('TRY')", "money: the value is no number, such as 1250.50"),
-        ("x | money('TRY')", "money: the value is no number"),
-        ("1 | money", "money: it needs a currency"),
-        ("1 | money('T/Y')", "money: it needs a currency"),
+        ("'1.250,50' | money('TRY')", "money: the value must be a number, such as 1250.50"),
+        ("x | money('TRY')", "money: the value must be a number"),
+        ("1 | money", "money: a three-letter currency"),
+        ("1 | money('T/Y')", "money: a three-letter currency"),
         ("'1e999999999' | decimal", "decimal: the value has more"),
         ("'NaN' | decimal", "decimal: the value has more"),
-        ("('1' * 5000) | decimal", "decimal: the value is no number"),
+        ("('1' * 5000) | decimal", "decimal: the value must be a number"),
         ("1 | decimal(digits=99999999)", "digits"),
         ("'1234567890123456789012345678901234567890' | money('TRY')", "money: the value has more"),
         ("'0.1234567890123456789012345678901' | decimal", "decimal: the value has more"),
-        ("'2026-07-01' | time(timezone='posixrules')", "time: timezone is no name"),
+        ("'2026-07-01' | time(timezone='posixrules')", "time: timezone must be a name"),
         ("1 | percent(digits=-1)", "digits"),
-        ("'yesterday' | date", "date: the value is no date"),
+        ("'yesterday' | date", "date: the value must be an ISO 8601 date"),
         ("'2026-07-01' | date('%Y' * 1000)", "date: format"),
         ("'0001-01-01T00:00:00' | datetime(timezone='America/New_York')", "datetime: the value"),
-        ("'2026-07-01' | time(timezone='../../etc/passwd')", "time: timezone is no name"),
-        ("'2026-07-01' | time(timezone='/etc/localtime')", "time: timezone is no name"),
+        ("'2026-07-01' | time(timezone='../../etc/passwd')", "time: timezone must be a name"),
+        ("'2026-07-01' | time(timezone='/etc/localtime')", "time: timezone must be a name"),
         ("1 | plural(one='a')", "plural"),
         ("1 | plural(other='a', dozens='b')", "plural"),
         ("1 | plural(other='#' * 3000)", "plural: a form"),
@@ -161,7 +161,7 @@ def test_what_does_not_fit_is_a_permanent_error_that_names_the_filter(
         templates.render("T", {"x": "a secret value"})
 
     assert caught.value.error_class is ErrorClass.PERMANENT
-    assert words in str(caught.value) or "does not fit" in str(caught.value)
+    assert words in str(caught.value) or "not valid for the operation" in str(caught.value)
     assert "secret" not in str(caught.value)
 
 
@@ -178,7 +178,7 @@ def test_what_does_not_fit_is_a_permanent_error_that_names_the_filter(
 def test_what_the_application_passed_is_no_fault_of_the_template(write: Write, expression: str) -> None:
     templates = write({"T/subject.txt": "s", "T/body.txt": "{{ " + expression + " }}"})
 
-    with pytest.raises(TemplateError, match="Have the application pass") as caught:
+    with pytest.raises(TemplateError, match="Pass a valid value") as caught:
         templates.render("T", {"total": "12,50"})
 
     assert caught.value.code == "parameter_invalid"

@@ -103,18 +103,18 @@ def test_a_layout_that_a_place_does_not_have_is_taken_from_the_others(
 @pytest.mark.parametrize(
     ("place", "said"),
     [
-        ("package:", "names no package"),
+        ("package:", "is malformed"),
         ("package:no.such.package", "Install it"),
-        ("package:../etc", "names no package"),
-        ("package:json/../../etc", "names no package"),
-        ("package:json//etc", "names no package"),
+        ("package:../etc", "is malformed"),
+        ("package:json/../../etc", "is malformed"),
+        ("package:json//etc", "is malformed"),
         ("package:json/nothing", "no folder 'nothing'"),
-        ("package:colorsys", "no regular package"),
-        ("package:sys", "no regular package"),
-        ("package:os;x", "names no package"),
-        ("database:", "no database here"),
+        ("package:colorsys", "not a regular package"),
+        ("package:sys", "not a regular package"),
+        ("package:os;x", "is malformed"),
+        ("database:", "no database is available"),
         ("database:other", "nothing may follow"),
-        ("/no/such/folder", "is not there"),
+        ("/no/such/folder", "does not exist"),
     ],
 )
 def test_a_place_that_can_not_be_used_is_refused_at_the_start(place: str, said: str) -> None:

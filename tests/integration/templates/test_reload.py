@@ -15,7 +15,7 @@ import pytest
 
 from outbox_mail.errors import ErrorClass, TemplateError
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.file_cache import Following, Timing, Watch
+from outbox_mail.mail.templates.file_cache import FileWatch, ReloadingValue, Timing
 from outbox_mail.testing.waiting import until
 
 QUICK = Timing(check_seconds=0.02, settle_seconds=0, grace_seconds=0.3)
@@ -135,14 +135,14 @@ def test_what_was_mended_while_nobody_asked_reaches_all_threads_at_once(tmp_path
     file.write_text("broken")
     reads, read_on = threading.Event(), threading.Event()
 
-    def make(watch: Watch) -> str:
+    def make(watch: FileWatch) -> str:
         text = watch.read(file, 100) or ""
         if text == "mended":
             reads.set()
             read_on.wait(10)
         return text
 
-    following = Following(make, QUICK)
+    following = ReloadingValue(make, QUICK)
     assert following.get() == "broken"
     file.write_text("mended")
     time.sleep(3 * QUICK.check_seconds)

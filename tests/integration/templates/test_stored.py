@@ -16,9 +16,9 @@ import pytest
 from outbox_mail import enqueue
 from outbox_mail.errors import ErrorClass, NotFoundError, RefusedError, TemplateError, UsageError
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.database_source import DatabaseShelf
+from outbox_mail.mail.templates.database_source import DatabaseSource
 from outbox_mail.mail.templates.file_cache import Timing
-from outbox_mail.mail.templates.sources import TreePath, open_places
+from outbox_mail.mail.templates.sources import TreePath, open_sources
 from outbox_mail.operations.templates.read_folder import MAX_TEXT_BYTES
 from outbox_mail.operations.templates.versions import PushResult, activate, list_active, list_versions, push
 from outbox_mail.outbox.signals import Signals
@@ -75,7 +75,7 @@ def line(database_url: str) -> Iterator[Line]:
 @pytest.fixture
 def templates(line: Line) -> Templates:
     """What a worker has; it looks at each render."""
-    return Templates([TreePath(DatabaseShelf(line, look_seconds=0, retry_seconds=0))], timing=AT_ONCE)
+    return Templates([TreePath(DatabaseSource(line, poll_seconds=0, retry_seconds=0))], timing=AT_ONCE)
 
 
 @pytest.fixture
@@ -174,7 +174,7 @@ def test_tables_that_are_not_there_are_a_no_mails_fault_error(templates: Templat
 
 def test_renders_ask_once_a_second_at_most_and_nobody_asks_between(pushed: Push, line: Line) -> None:
     pushed(FILES)
-    templates = Templates([TreePath(DatabaseShelf(line, look_seconds=60))], timing=AT_ONCE)
+    templates = Templates([TreePath(DatabaseSource(line, poll_seconds=60))], timing=AT_ONCE)
     assert line.taken == 0
     for n in range(50):
         templates.render("PAID", {"n": n}, locale="tr" if n % 2 else None)
@@ -223,11 +223,11 @@ def test_an_earlier_folder_wins_a_name_but_does_not_change_a_stored_layout(
     other = put(
         tmp_path / "other", {"_layouts/base.html": "from the folder", "OWN/subject.txt": "s", "OWN/body.txt": "t"}
     )
-    templates = Templates(open_places([other, "database:"], DatabaseShelf(line)))
+    templates = Templates(open_sources([other, "database:"], DatabaseSource(line)))
     assert templates.render("PAID", {"n": 1}).html == "<p>1</p>"
     assert templates.names() == ("OWN", "PAID")
     put(other, {"PAID/subject.txt": "mine", "PAID/body.txt": "t"})
-    templates = Templates(open_places([other, "database:"], DatabaseShelf(line)))
+    templates = Templates(open_sources([other, "database:"], DatabaseSource(line)))
     assert templates.render("PAID", {"n": 1}).subject == "mine"
 
 

@@ -27,7 +27,7 @@ from hypothesis import strategies as st
 from outbox_mail.errors import ComposeError, ErrorClass
 from outbox_mail.mail.compose import LoadedAttachment, RenderedContent, compose
 from outbox_mail.mail.compose.dkim import Dkim, relaxed_body_hash
-from outbox_mail.mail.compose.dkim_keys import dkim_keys
+from outbox_mail.mail.compose.dkim_keys import load_dkim_keys
 from outbox_mail.mail.providers.base import Composed
 from outbox_mail.testing.sample_rows import claimed_message
 
@@ -41,7 +41,7 @@ def entry(domain: str, selector: str, key: Any) -> str:
     return f"{domain}:{selector}:base64:{b64encode(der).decode()}"
 
 
-KEYS: Final = dkim_keys(",".join([entry("x.test", "rsa1", RSA), entry("x.test", "ed1", ED25519)]))
+KEYS: Final = load_dkim_keys(",".join([entry("x.test", "rsa1", RSA), entry("x.test", "ed1", ED25519)]))
 RECORDS: Final = {
     b"rsa1._domainkey.x.test.": b"v=DKIM1; k=rsa; p="
     + b64encode(RSA.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)),
@@ -159,7 +159,9 @@ def test_the_same_row_is_signed_to_the_same_bytes_and_its_time_is_the_date(monke
 
 
 def test_the_domain_of_the_sender_chooses_the_keys() -> None:
-    keys = dkim_keys(",".join(entry(domain, "s", ED25519) for domain in ("x.test", "mail.x.test", "xn--rnek-4qa.test")))
+    keys = load_dkim_keys(
+        ",".join(entry(domain, "s", ED25519) for domain in ("x.test", "mail.x.test", "xn--rnek-4qa.test"))
+    )
     signer = Dkim(keys)
     for sender, domain in (
         ("a@x.test", "x.test"),

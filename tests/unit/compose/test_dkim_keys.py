@@ -24,10 +24,10 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.mail.compose.dkim_keys import dkim_keys
-from outbox_mail.mail.from_address import dkim_of
+from outbox_mail.mail.compose.dkim_keys import load_dkim_keys
+from outbox_mail.mail.from_address import load_dkim
 from outbox_mail.outbox.signals import Signals
-from outbox_mail.runtime.wiring import compose_delivery
+from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import Settings, load_settings
 
 RSA: Final = generate_private_key(65537, 2048)
@@ -59,7 +59,7 @@ def settings(**changes: Any) -> Settings:
 def test_a_key_is_read_from_a_file(content: bytes, algorithm: str, tmp_path: Path) -> None:
     file = tmp_path / "dkim.pem"
     file.write_bytes(content)
-    [key] = dkim_keys(f" Example.COM : s1 : {file} ")
+    [key] = load_dkim_keys(f" Example.COM : s1 : {file} ")
     assert (key.domain, key.selector, key.algorithm, key.file) == ("example.com", "s1", algorithm, file)
 
 
@@ -73,7 +73,7 @@ def test_a_key_is_read_from_a_file(content: bytes, algorithm: str, tmp_path: Pat
     ids=["pem", "pem on one line", "seed"],
 )
 def test_a_key_is_read_from_a_value(value: str) -> None:
-    keys = dkim_keys(f"example.com:s1:{value},örnek.example:s2.mail:{value},")
+    keys = load_dkim_keys(f"example.com:s1:{value},örnek.example:s2.mail:{value},")
     assert [(key.domain, key.selector) for key in keys] == [("example.com", "s1"), ("xn--rnek-4qa.example", "s2.mail")]
 
 
@@ -81,22 +81,22 @@ def test_a_key_is_read_from_a_value(value: str) -> None:
 @pytest.mark.parametrize(
     ("entry", "words"),
     [
-        ("example.com", "entry 1 has not the form domain:selector:key"),
-        ("example.com:s1", "entry 1 has not the form"),
-        ("example.com:s1: ", "entry 1 has not the form"),
+        ("example.com", "entry 1 is malformed. Use domain:selector:key"),
+        ("example.com:s1", "entry 1 is malformed"),
+        ("example.com:s1: ", "entry 1 is malformed"),
         ("exa mple.com:s1:/k", "the domain of entry 1"),
         ("example.com:s 1:/k", "the selector of entry 1 (example.com)"),
         ("example.com:s1;b=:/k", "the selector of entry 1"),
         ("example.com:s1:/nowhere/dkim.pem", "/nowhere/dkim.pem can't be read (No such file or directory)"),
-        ("example.com:s1:/", "is no file"),
-        ("example.com:s1:/dev/zero", "is no file"),
-        ("example.com:s1:base64:????", "no private key in PEM or base64"),
-        ("example.com:s1:a\0b", "its file can't be read"),
+        ("example.com:s1:/", "is not a regular file"),
+        ("example.com:s1:/dev/zero", "is not a regular file"),
+        ("example.com:s1:base64:????", "not a private key in PEM or base64"),
+        ("example.com:s1:a\0b", "the key file can't be read"),
     ],
 )
 def test_an_entry_that_is_none_is_named(entry: str, words: str) -> None:
     with pytest.raises(ConfigurationError) as caught:
-        dkim_keys(entry)
+        load_dkim_keys(entry)
     assert words in str(caught.value)
     assert str(caught.value).startswith("OUTBOX_MAIL_DKIM_KEYS: ")
 
@@ -108,13 +108,13 @@ def test_an_entry_that_is_none_is_named(entry: str, words: str) -> None:
         (lambda: pem(RSA, encryption=BestAvailableEncryption(b"p")), "is encrypted"),
         (
             lambda: RSA.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo),
-            "it is a public key",
+            "is a public key",
         ),
         (lambda: pem(generate_ec_key(SECP256R1())), "neither RSA nor Ed25519"),
-        (lambda: pem(RSA)[:-200], "no private key"),
-        (lambda: b"", "no private key"),
+        (lambda: pem(RSA)[:-200], "not a private key"),
+        (lambda: b"", "not a private key"),
         (lambda: b"x" * 70_000, "too large for a key"),
-        (lambda: os.urandom(500), "no private key"),
+        (lambda: os.urandom(500), "not a private key"),
     ],
     ids=["encrypted", "public", "ec", "cut off", "empty", "large", "random"],
 )
@@ -125,7 +125,7 @@ def test_a_file_that_holds_no_usable_key_is_named_and_not_shown(
     file = tmp_path / "dkim.pem"
     file.write_bytes(content)
     with pytest.raises(ConfigurationError) as caught:
-        dkim_keys(f"example.com:s1:{file}")
+        load_dkim_keys(f"example.com:s1:{file}")
     text = str(caught.value)
     assert words in text
     assert f"example.com:s1: {file}" in text
@@ -137,29 +137,29 @@ def test_a_file_that_holds_no_usable_key_is_named_and_not_shown(
 def test_a_key_that_was_pasted_without_base64_is_not_shown() -> None:
     pasted = b64encode(pem(RSA)).decode()
     with pytest.raises(ConfigurationError) as caught:
-        dkim_keys(f"example.com:s1:{pasted}")
+        load_dkim_keys(f"example.com:s1:{pasted}")
     assert pasted[:40] not in str(caught.value)
 
 
 def test_one_selector_holds_one_key() -> None:
     value = f"example.com:s1:base64:{b64encode(ED25519.private_bytes_raw()).decode()}"
-    with pytest.raises(ConfigurationError, match="s1 is there twice"):
-        dkim_keys(f"{value},{value}")
+    with pytest.raises(ConfigurationError, match="s1 is listed twice"):
+        load_dkim_keys(f"{value},{value}")
 
 
 def test_settings_hide_the_keys_and_make_the_signer(tmp_path: Path) -> None:
     seed = b64encode(ED25519.private_bytes_raw()).decode()
     given = settings(dkim_keys=f"example.com:s1:base64:{seed}")
     assert seed not in repr(given)
-    made = dkim_of(given)
+    made = load_dkim(given)
     assert made is not None
     assert made.keys[0].domain == "example.com"
-    assert dkim_of(settings()) is None
+    assert load_dkim(settings()) is None
 
 
 def test_a_default_sender_that_would_always_be_refused_stops_the_start_up(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match="OUTBOX_MAIL_DEFAULT_SENDER"):
-        compose_delivery(
+        build_email_delivery(
             settings(dkim_without_key="refuse", templates=str(tmp_path), default_sender="shop@example.com"),
             Signals(),
             process="test",

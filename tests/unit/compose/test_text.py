@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from outbox_mail.mail.compose.base64 import base64_size, write_base64
 from outbox_mail.mail.compose.mime_tree import Leaf
-from outbox_mail.mail.compose.text_parts import text_leaf
+from outbox_mail.mail.compose.text_parts import build_text_part
 
 STEM: Final = b"=_0198f0a12b3c7d4e8f5061728394a5b6"
 
@@ -58,7 +58,7 @@ def decoded(leaf: Leaf) -> str:
     ],
 )
 def test_the_encoding_fits_the_text(text: str, encoding: str) -> None:
-    leaf = text_leaf("plain", text, STEM)
+    leaf = build_text_part("plain", text, STEM)
     assert encoding_of(leaf) == encoding
     assert decoded(leaf) == (text if text.endswith("\n") else f"{text}\n")
     assert leaf.body.isascii()
@@ -79,11 +79,11 @@ def test_the_encoding_fits_the_text(text: str, encoding: str) -> None:
     ],
 )
 def test_what_can_not_travel_is_mended(text: str, arrives: str) -> None:
-    assert decoded(text_leaf("html", text, STEM)) == arrives
+    assert decoded(build_text_part("html", text, STEM)) == arrives
 
 
 def test_the_head_says_what_the_part_is() -> None:
-    assert text_leaf("html", "é", STEM).head == (
+    assert build_text_part("html", "é", STEM).head == (
         b"Content-Type: text/html; charset=utf-8\r\nContent-Transfer-Encoding: quoted-printable\r\n"
     )
 
@@ -106,7 +106,7 @@ _AWKWARD = st.lists(
 @example("é\nFrom " + "x" * 70)
 @example("é" + "x" * 70 + "From From x")
 def test_any_text_comes_out_as_it_went_in(text: str) -> None:
-    leaf = text_leaf("plain", text, STEM)
+    leaf = build_text_part("plain", text, STEM)
     expected = text.replace("\r\n", "\n").replace("\r", "\n")
     expected = re.sub(r"[\x00-\x08\x0b-\x1f\x7f]", " ", expected)
     assert decoded(leaf) == (expected if expected.endswith("\n") else f"{expected}\n")
@@ -121,7 +121,7 @@ def test_any_text_comes_out_as_it_went_in(text: str) -> None:
 @settings(max_examples=300)
 @given(st.lists(st.integers(0, 40) | st.integers(995, 1002) | st.integers(1990, 2010), min_size=1, max_size=12))
 def test_a_line_that_is_too_long_is_found_wherever_it_stands(lengths: list[int]) -> None:
-    leaf = text_leaf("plain", "\n".join(["x" * length for length in lengths]), STEM)
+    leaf = build_text_part("plain", "\n".join(["x" * length for length in lengths]), STEM)
     assert (encoding_of(leaf) == "7bit") == (max(lengths) <= 998)
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from outbox_mail.mail.attachments.deserialize import refs_from_json
 from outbox_mail.mail.compose import LoadedAttachment, RenderedContent, compose
-from outbox_mail.mail.providers.parts import parts_of
+from outbox_mail.mail.providers.parts import split_email
 from outbox_mail.testing.sample_rows import claimed_message
 
 TERMS: Final = "İade koşulları: 14 gün\r\n"
@@ -154,5 +154,5 @@ def test_an_api_gets_an_invitation_once_with_its_method() -> None:
         default_sender="s@x.test",
         message_id_domain="mail.x.test",
     )
-    [file] = parts_of(made).files
+    [file] = split_email(made).files
     assert (file.filename, file.content_type) == ("invite.ics", "text/calendar; charset=utf-8; method=REQUEST")

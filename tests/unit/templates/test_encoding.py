@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_mail.mail.templates.encoding import source_text
+from outbox_mail.mail.templates.encoding import decode_source
 
 TEXT = "Merhaba Ayşe,\r\nİstanbul'dan ağır bir kış: “ılık” çay 12 €\r\n"
 
@@ -31,7 +31,7 @@ TEXT = "Merhaba Ayşe,\r\nİstanbul'dan ağır bir kış: “ılık” çay 12 �
 def test_html_is_read_as_it_declares_and_then_declares_what_is_sent(meta: str, encoding: str, label: str) -> None:
     page = f"<html>\n<!-- saved -->\n<head>{meta}</head><body>{TEXT}charset=koi8-r</body></html>"
 
-    read = source_text(page.replace("{}", label).encode(encoding), "body.html")
+    read = decode_source(page.replace("{}", label).encode(encoding), "body.html")
 
     assert read.lower() == page.replace("{}", "utf-8").lower()
 
@@ -49,18 +49,18 @@ def test_html_is_read_as_it_declares_and_then_declares_what_is_sent(meta: str, e
 )
 def test_a_code_page_is_never_guessed(data: bytes, problem: str) -> None:
     with pytest.raises(ValueError, match=problem):
-        source_text(data, "body.html")
+        decode_source(data, "body.html")
 
 
 def test_a_text_declares_nothing() -> None:
     said = "<meta charset=windows-1254>"
 
-    assert source_text(said.encode(), "body.txt") == said
+    assert decode_source(said.encode(), "body.txt") == said
     with pytest.raises(ValueError, match="not UTF-8"):
-        source_text(f"{said}ş".encode("cp1254"), "body.txt")
+        decode_source(f"{said}ş".encode("cp1254"), "body.txt")
 
 
 def test_looking_for_the_declaration_does_not_grow_with_the_file() -> None:
     page = "<meta " * 200_000
 
-    assert source_text(page.encode(), "body.html") == page
+    assert decode_source(page.encode(), "body.html") == page

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_mail.mail.templates.inline_css import inline_css, why_not_inlined
+from outbox_mail.mail.templates.inline_css import find_inlining_obstacle, inline_css
 
 MOST = 2_000_000
 
@@ -17,17 +17,17 @@ def test_rules_go_into_attributes_and_what_can_not_stays() -> None:
         "</style></head><body><p style='padding: 1px'>Ayşe&nbsp;😀</p></body></html>"
     )
 
-    inlined = inline_css(html, most_chars=MOST)
+    inlined = inline_css(html, max_chars=MOST)
 
     assert '<p style="margin: 0;padding: 1px">Ayşe&nbsp;😀</p>' in inlined
     assert "a:hover" in inlined
     assert "@media (max-width: 600px)" in inlined
-    assert inline_css(html, most_chars=MOST) == inlined
+    assert inline_css(html, max_chars=MOST) == inlined
 
 
 @pytest.mark.parametrize("html", ["<p>no style</p>", "", "text & <b>more", "<p style='x'>&#8226;\r\n</p>"])
 def test_html_without_style_stays_as_it_is(html: str) -> None:
-    assert inline_css(html, most_chars=MOST) is html
+    assert inline_css(html, max_chars=MOST) is html
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_html_without_style_stays_as_it_is(html: str) -> None:
 def test_what_only_some_programs_read_stays_as_written(written: str) -> None:
     head = "<html><head><style>i{color:red}</style></head><body><i>y</i>"
 
-    inlined = inline_css(f"{head}{written}</body></html>", most_chars=MOST)
+    inlined = inline_css(f"{head}{written}</body></html>", max_chars=MOST)
 
     assert '<i style="color: red;">y</i>' in inlined
     assert f"{written}</body>" in inlined
@@ -63,7 +63,7 @@ def test_what_only_some_programs_read_stays_as_written(written: str) -> None:
     ],
 )
 def test_the_doctype_stays_as_written(doctype: str) -> None:
-    inlined = inline_css(f"{doctype}\n<style>i{{color:red}}</style><i>y</i>", most_chars=MOST)
+    inlined = inline_css(f"{doctype}\n<style>i{{color:red}}</style><i>y</i>", max_chars=MOST)
 
     assert inlined.startswith(f"{doctype}<html>")
 
@@ -74,7 +74,7 @@ def test_nothing_is_fetched(tmp_path: Path) -> None:
     html = "".join(f"<link rel='stylesheet' href='{href}'>" for href in (sheet, sheet.as_uri(), "http://127.0.0.1:1/x"))
 
     inlined = inline_css(
-        f"<style>@import url('{sheet.as_uri()}'); b {{ top: 0 }}</style>{html}<p>x</p>", most_chars=MOST
+        f"<style>@import url('{sheet.as_uri()}'); b {{ top: 0 }}</style>{html}<p>x</p>", max_chars=MOST
     )
 
     assert "green" not in inlined
@@ -83,5 +83,5 @@ def test_nothing_is_fetched(tmp_path: Path) -> None:
 def test_an_output_that_grows_too_much_stays_as_it_is() -> None:
     html = "<style>" + "".join(f"p{{--v{n}:1}}" for n in range(200)) + "</style>" + "<p>x</p>" * 100
 
-    assert why_not_inlined(html) is None
-    assert inline_css(html, most_chars=10_000) is html
+    assert find_inlining_obstacle(html) is None
+    assert inline_css(html, max_chars=10_000) is html

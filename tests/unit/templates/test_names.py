@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_mail.mail.templates.names import is_file_name, is_picture_name, is_template_name, locale_chain
+from outbox_mail.mail.templates.names import build_locale_chain, is_file_name, is_image_name, is_template_name
 
 
 @pytest.mark.parametrize("name", ["ORDER_CONFIRMED", "order-confirmed.v2", "shop/ORDER_CONFIRMED", "a/b/c", "1"])
@@ -86,18 +86,18 @@ def test_layouts_may_be_included_and_not_asked_for() -> None:
 def test_a_locale_is_looked_for_from_special_to_general_and_what_is_none_means_the_default(
     locale: str | None, chain: tuple[str, ...]
 ) -> None:
-    assert locale_chain(locale) == chain
+    assert build_locale_chain(locale) == chain
 
 
 @pytest.mark.parametrize(
     "name", ["images/logo.png", "Bülten_dosyaları/image001.png", "Ekran Resmi (1).png", "R&D.png", "logo@2x.png"]
 )
 def test_pictures_are_named_as_people_name_them(name: str) -> None:
-    assert is_picture_name(name)
+    assert is_image_name(name)
 
 
 @pytest.mark.parametrize(
     "name", ["", "../a.png", "a/../b.png", "/a.png", ".a.png", "a/.b.png", "a\\b.png", "C:a.png", "a\n.png", "a\0.png"]
 )
 def test_a_picture_is_never_outside_its_folder(name: str) -> None:
-    assert not is_picture_name(name)
+    assert not is_image_name(name)
