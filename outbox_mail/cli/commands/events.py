@@ -37,7 +37,7 @@ from outbox_mail.errors import ConfigurationError, OutboxMailError
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from outbox_mail.events.destinations.config import Described
+    from outbox_mail.events.destinations.config import DestinationConfig
     from outbox_mail.operations.events.check_destinations import DestinationReport, DestinationsFileReport
     from outbox_mail.outbox.records import Outbox
 
@@ -163,7 +163,7 @@ def show(
         audit_entries = fetch_audit_entries(connection, [found["id"], *(item["id"] for item in found["deliveries"])])
         summary = build_timeline(connection, found["id"], _load_outbox())
     if json:
-        print_json(found | {"journal": audit_entries, "story": [step._asdict() for step in summary.events]})
+        print_json(found | {"journal": audit_entries, "story": [step.as_json() for step in summary.events]})
         return
     out = console()
     out.print(build_timeline_table(summary))
@@ -286,7 +286,7 @@ def replay(
         console().print(f"{events} will be sent to {safe(destination)}.", soft_wrap=True)
 
 
-def _load_destinations() -> Mapping[str, Described]:
+def _load_destinations() -> Mapping[str, DestinationConfig]:
     """Read the destinations file named in the environment."""
     import os
 

@@ -49,7 +49,7 @@ def show(
         timeline = build_timeline(connection, message_id, outbox)
         audit_entries = fetch_audit_entries(connection, [message_id]) if json else ()
     if json:
-        print_json(found | {"journal": audit_entries, "story": [step._asdict() for step in timeline.events]})
+        print_json(found | {"journal": audit_entries, "story": [step.as_json() for step in timeline.events]})
         return
     out = console()
     out.print(build_timeline_table(timeline))

@@ -37,6 +37,15 @@ _HOLD_LABELS: Final = {
     "hold": "provider held",
     "lift": "provider recovered",
 }
+_JSON_LABELS: Final = {
+    "enqueued": "asked for",
+    "failed": "given up",
+    "deferred": "put off",
+    "waiting": "waits",
+    "pause ended": "pause over",
+    "provider recovered": "provider works",
+}
+"""Scripts compare the labels in JSON output, so those keep their released spelling."""
 _MIN_HOLD_DELAY: Final = timedelta(minutes=1)
 """Holds are not listed for a message that finished within this time."""
 _TIME_UNKNOWN: Final = "time not recorded"
@@ -55,6 +64,10 @@ class TimelineEntry(NamedTuple):
     """Free text, including the server's response. May be empty or contain addresses."""
     message: UUID | None = None
     """The id of another message that the entry refers to."""
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the entry for ``--json`` output."""
+        return self._asdict() | {"what": _JSON_LABELS.get(self.what, self.what)}
 
 
 @dataclass(frozen=True, slots=True)
