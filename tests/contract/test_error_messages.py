@@ -144,8 +144,8 @@ CASES: Final[list[tuple[str, Callable[[Path], object], tuple[str, ...]]]] = [
         ("Write straight quotes",),
     ),
     ("template_error", rendering(subject_txt="{# #}"), ("'ORDER'", "subject.txt")),
-    ("template_error", rendering(subject_txt=""), ("'ORDER'", "subject.txt", "Write one")),
-    ("template_error", rendering(body_txt=""), ("'ORDER'", "body.html", "body.txt", "Write one")),
+    ("template_error", rendering(subject_txt=""), ("'ORDER'", "subject.txt", "Add one")),
+    ("template_error", rendering(body_txt=""), ("'ORDER'", "body.html", "body.txt", "Add one")),
     ("template_error", rendering(template_toml="x ="), ("'ORDER'", "template.toml", "Fix")),
     ("template_error", rendering(body_txt="{% include 'no.txt' %}"), ("'ORDER'", "body.txt", "no.txt", "requeue")),
     (

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from outbox_mail.cli.commands.preview import _read as parameters_in
-from outbox_mail.config.files import toml_of, values_of_toml
-from outbox_mail.config.secret_files import secret_of
+from outbox_mail.cli.commands.preview import _read_parameters_option as parameters_in
+from outbox_mail.config.files import parse_toml, read_toml
+from outbox_mail.config.secret_files import read_secret
 from outbox_mail.errors import ConfigurationError, UsageError
 from outbox_mail.mail.providers.url import Secret
 from outbox_mail.mail.templates.manifest import parse_manifest
@@ -24,8 +24,8 @@ ENDLESS = Path("/dev/zero")
 @pytest.mark.parametrize(
     "read",
     [
-        lambda: toml_of(ENDLESS, "the file of providers"),
-        lambda: secret_of({"X_FILE": str(ENDLESS)}, "X"),
+        lambda: read_toml(ENDLESS, "the file of providers"),
+        lambda: read_secret({"X_FILE": str(ENDLESS)}, "X"),
         lambda: Secret("password", path=ENDLESS).read(),
         lambda: parameters_in(str(ENDLESS)),
     ],
@@ -61,7 +61,7 @@ def test_a_manifest_without_an_end_is_refused(tmp_path: Path) -> None:
     ids=["lists", "tables", "a key", "a header", "empty keys", "quoted keys", "a number", "quotes", "comments"],
 )
 def test_a_manifest_that_would_take_long_is_refused(text: str) -> None:
-    with pytest.raises(ValueError, match="it is not TOML"):
+    with pytest.raises(ValueError, match="invalid TOML"):
         parse_manifest(text)
 
 
@@ -69,4 +69,4 @@ def test_long_keys_and_long_texts_are_read() -> None:
     text = "One. Two. three.four " * 10_000
     key = ".".join("a" * 100)
 
-    assert values_of_toml(f'{key} = 1\nb = "{text}"\nc = "{"a" * 200_000}"')["b"] == text
+    assert parse_toml(f'{key} = 1\nb = "{text}"\nc = "{"a" * 200_000}"')["b"] == text

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.images import Images
-from outbox_mail.mail.templates.inline_css import DEEPEST, inline_css, why_not_inlined
+from outbox_mail.mail.templates.images import ImageEmbedder
+from outbox_mail.mail.templates.inline_css import MAX_DEPTH, find_inlining_obstacle, inline_css
 from outbox_mail.mail.templates.render_limits import LimitError
 from outbox_mail.mail.templates.text_from_html import read_html
 
@@ -43,7 +43,7 @@ def test_much_of_anything_goes_out_beside_a_text(tmp_path: Path, style: str) -> 
 def test_looking_for_pictures_takes_time_with_the_length_alone(piece: str) -> None:
     html = f"<p background='x'>{piece * (200_000 // len(piece))}"
 
-    assert Images().embed(html, []) == (html, {})
+    assert ImageEmbedder().embed(html, []) == (html, {})
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def test_looking_for_pictures_takes_time_with_the_length_alone(piece: str) -> No
         ("<style>p:has(b) ~ p{color:red}</style><p>x</p>", ":has"),
         (r"<style>p:h\61 s(b){color:red}</style><p>x</p>", ":has"),
         (r"<style>p:\HaS(b){color:red}</style><p>x</p>", ":has"),
-        ("<STYLE>p{color:red}" + "<div>" * (DEEPEST + 1), "nested deeper"),
+        ("<STYLE>p{color:red}" + "<div>" * (MAX_DEPTH + 1), "nested deeper"),
         (RULE + "<b>" * 2000 + "</i>" * 2000, "nested deeper"),
         (RULE + "<div></x>" * 2000, "nested deeper"),
         (RULE + "<div>" * 30_000, "30001 tags"),
@@ -66,13 +66,13 @@ def test_looking_for_pictures_takes_time_with_the_length_alone(piece: str) -> No
     ],
 )
 def test_styles_that_would_take_too_much_stay_as_they_are(html: str, words: str) -> None:
-    assert words in str(why_not_inlined(html))
-    assert inline_css(html, most_chars=MOST) is html
+    assert words in str(find_inlining_obstacle(html))
+    assert inline_css(html, max_chars=MOST) is html
 
 
 @pytest.mark.parametrize("piece", ["<!doctype ", "<![if ", "<![if x]>", "<!--[if x]>", "<? ", "<!--\x1a"])
 def test_conditions_take_time_with_the_length_alone(piece: str) -> None:
-    assert "x" in inline_css(f"<style>p{{top:0}}</style>x{piece * 50_000}", most_chars=MOST)
+    assert "x" in inline_css(f"<style>p{{top:0}}</style>x{piece * 50_000}", max_chars=MOST)
 
 
 @pytest.mark.parametrize(
@@ -80,20 +80,20 @@ def test_conditions_take_time_with_the_length_alone(piece: str) -> None:
     ["p{color:red;;;}}}{{{ @media", ":is(" * 300 + "p" + ")" * 300 + "{top:0}", "@media x{" * 300, "\0", "p{color:\\"],
 )
 def test_broken_styles_do_not_matter(style: str) -> None:
-    assert "<p" in inline_css(f"<style>{style}</style><p>x</p>", most_chars=MOST)
+    assert "<p" in inline_css(f"<style>{style}</style><p>x</p>", max_chars=MOST)
 
 
 def test_the_most_that_is_let_through_does_not_end_the_process_nor_a_thread_with_a_small_stack() -> None:
     program = """
 import threading
-from outbox_mail.mail.templates.inline_css import DEEPEST, MOST_TAGS, inline_css
+from outbox_mail.mail.templates.inline_css import MAX_DEPTH, MAX_TAGS, inline_css
 
 style = "<style>b b{color:red}</style>"
 for piece in "<div><!--</div>-->", "<div a='</div>'>", "<td>", "<div></x>", "<p>":
-    assert inline_css(f"{style}<svg>{piece * (MOST_TAGS - 10)}", most_chars=10**7)
+    assert inline_css(f"{style}<svg>{piece * (MAX_TAGS - 10)}", max_chars=10**7)
 threading.stack_size(256 * 1024)
-html = style + "<b>" * (DEEPEST - 1) + "<p>" * 500 + "x"
-thread = threading.Thread(target=lambda: print(len(inline_css(html, most_chars=10**7)) > 0))
+html = style + "<b>" * (MAX_DEPTH - 1) + "<p>" * 500 + "x"
+thread = threading.Thread(target=lambda: print(len(inline_css(html, max_chars=10**7)) > 0))
 thread.start()
 thread.join()
 """

@@ -106,7 +106,7 @@ def test_no_more_is_read_than_the_store_said_that_there_is(web: list[Web], path:
     stores = Stores([f"{web[0].url}/files"])
 
     # Not MemoryError.
-    with pytest.raises(AttachmentError, match=r"can't be read just now \(OSError\)") as caught:
+    with pytest.raises(AttachmentError, match=r"cannot currently be read \(OSError\)") as caught:
         stores.load([AttachmentRef("a.txt", "text/plain", f"{web[0].url}{path}")])
 
     assert caught.value.code == "attachment_store_unavailable"
@@ -118,7 +118,7 @@ def test_only_a_file_that_the_server_does_not_have_is_gone(web: list[Web], monke
     gone, down = f"{web[0].url}/gone", f"{web[0].url}/down"
 
     assert Stores([gone]).remove(f"{gone}/{name}") is False
-    monkeypatch.setattr(remote, "ANSWER_SECONDS", 0.2)
+    monkeypatch.setattr(remote, "REQUEST_TIMEOUT_SECONDS", 0.2)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         for store in (down, f"http://127.0.0.1:{silent.getsockname()[1]}"):
             ref = f"{store}/{name}"

@@ -22,10 +22,10 @@ def files(included: str) -> dict[str, str]:
 @pytest.mark.parametrize("name", ["T/template.toml", "settings.env", "_keys/mail.pem", "_parts/a.yaml"])
 def test_a_file_that_is_no_templates_is_not_included(write: Write, folder: Path, name: str) -> None:
     templates = write(files(name) | {name: "sender = 'a@example.com'"})
-    require_waiting(templates, "T", because=f"T/body.txt line 1: the file '{name}' is no template's")
+    require_waiting(templates, "T", because=f"T/body.txt line 1: the file '{name}' is not a template file")
     # A mail without what it should say is no way out.
     write({"T/body.txt": f"Hello {{% include '{name}' ignore missing %}}"})
-    require_waiting(Templates([folder]), "T", because="is no template's")
+    require_waiting(Templates([folder]), "T", because="is not a template file")
 
 
 @pytest.mark.parametrize(

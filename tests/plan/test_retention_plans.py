@@ -13,7 +13,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.retention import _REMOVE
 from outbox_mail.mail.secrets import bulk_update
 from outbox_mail.outbox import retention
-from outbox_mail.outbox.status import RETAINED, STATUS_STAMPS, Status
+from outbox_mail.outbox.status import REMOVABLE_STATUSES, STATUS_TIMESTAMPS, Status
 
 Connection = psycopg.Connection[Any]
 
@@ -48,10 +48,10 @@ def with_files(filled: Connection) -> Connection:
 
 
 @pytest.mark.parametrize("archive", [False, True])
-@pytest.mark.parametrize("status", sorted(RETAINED))
+@pytest.mark.parametrize("status", sorted(REMOVABLE_STATUSES))
 def test_a_batch_reads_as_many_rows_as_it_removes(with_files: Connection, status: Status, archive: bool) -> None:
     parameters = {"after": "-infinity", "older_than_seconds": 60, "limit": BATCH}
-    archived = retention._columns_to_archive(with_files, MAIL) if archive else None
+    archived = retention._list_archive_columns(with_files, MAIL) if archive else None
     sql = retention._remove_sql(MAIL, status, archived, cleanup.RECORD_WITH_ROWS)
 
     found = ran(with_files, sql, parameters)
@@ -60,13 +60,13 @@ def test_a_batch_reads_as_many_rows_as_it_removes(with_files: Connection, status
     indexes = {
         node["Index Name"] for node in found if "Index Name" in node and node["Index Name"].startswith(MAIL.table)
     }
-    assert f"{MAIL.table}_{STATUS_STAMPS[status].removesuffix('_at')}" in indexes
+    assert f"{MAIL.table}_{STATUS_TIMESTAMPS[status].removesuffix('_at')}" in indexes
     assert indexes <= {f"{MAIL.table}_sent", f"{MAIL.table}_failed", f"{MAIL.table}_pkey", f"{MAIL.table}_archive_pkey"}
     assert [node["Actual Rows"] for node in scans] == [BATCH, BATCH]
     assert sum(node.get("Rows Removed by Filter", 0) for node in found) == 0
 
 
-@pytest.mark.parametrize("status", sorted(RETAINED))
+@pytest.mark.parametrize("status", sorted(REMOVABLE_STATUSES))
 def test_a_template_s_own_age_reads_as_many_rows_as_a_batch_has(with_files: Connection, status: Status) -> None:
     template = with_files.execute("SELECT max(template) FROM email_messages").fetchone()
     parameters = {"after": "-infinity", "older_than_seconds": 60, "limit": BATCH, "templates": list(template or ())}
@@ -75,20 +75,22 @@ def test_a_template_s_own_age_reads_as_many_rows_as_a_batch_has(with_files: Conn
 
     scans = [node for node in found if node.get("Relation Name") == MAIL.table and "Scan" in node["Node Type"]]
     assert {node["Index Name"] for node in scans if "Index Name" in node} <= {
-        f"{MAIL.table}_{STATUS_STAMPS[status].removesuffix('_at')}",
+        f"{MAIL.table}_{STATUS_TIMESTAMPS[status].removesuffix('_at')}",
         f"{MAIL.table}_pkey",
     }
     # One more: whether it ended at the same time as the last.
     assert max(node["Actual Rows"] for node in scans) <= BATCH + 1
 
 
-@pytest.mark.parametrize("worthless", [False, True])
-def test_secrets_are_looked_for_in_pages(with_files: Connection, worthless: bool) -> None:
+@pytest.mark.parametrize("include_expired", [False, True])
+def test_secrets_are_looked_for_in_pages(with_files: Connection, include_expired: bool) -> None:
     # As in every session of the service.
     with_files.execute("SET enable_seqscan = off")
-    parameters = {"after": "-infinity", "older_than_seconds": 60, "templates": ["T"], "worth_seconds": [None]}
+    parameters = {"after": "-infinity", "older_than_seconds": 60, "templates": ["T"], "ttl_seconds": [None]}
 
-    found = ran(with_files, bulk_update._over_sql(Status.FAILED, worthless=worthless), parameters)
+    found = ran(
+        with_files, bulk_update._build_removable_sql(Status.FAILED, include_expired=include_expired), parameters
+    )
 
     assert {node["Index Name"] for node in found if "Index Name" in node} == {f"{MAIL.table}_failed"}
 
@@ -97,7 +99,7 @@ def test_who_else_names_a_file_is_asked_of_its_index(with_files: Connection) -> 
     # As in every session of the service.
     with_files.execute("SET enable_seqscan = off")
     for ref in ("file:///s/logo", "file:///s/gone"):
-        found = ran(with_files, f"SELECT {cleanup._NAMED % '%(ref)s::text'}", {"ref": ref})
+        found = ran(with_files, f"SELECT {cleanup._IS_REFERENCED_SQL % '%(ref)s::text'}", {"ref": ref})
 
         assert {node["Index Name"] for node in found if "Index Name" in node} == {f"{MAIL.table}_attachments"}
 

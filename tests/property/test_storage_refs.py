@@ -37,7 +37,7 @@ def test_a_reference_below_a_folder_stays_below_it_however_paths_are_read(text: 
     except ValueError:
         return
     assert str(ref) == text
-    parts = ref.below(FOLDER)
+    parts = ref.relative_to(FOLDER)
     if parts is not None:
         path = "/srv/files/" + "/".join(parts)
         assert os.path.normpath(path) == path

@@ -91,7 +91,8 @@ class Folders:
         suggestion = did_you_mean(name, self.names())
         raise TemplateError(
             "template_not_found",
-            f"there is no template {name!r}. {f'{suggestion} If not, create' if suggestion else 'Create'} a folder of that name "
+            f"there is no template {name!r}. {f'{suggestion} If not, create' if suggestion else 'Create'} "
+            "a folder of that name "
             f"in {' or '.join(str(root) for root in self.roots)}, containing {SUBJECT} and {HTML} or {TEXT}, and "
             "requeue the message",
         )

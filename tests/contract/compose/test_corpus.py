@@ -12,7 +12,7 @@ import pytest
 
 from outbox_mail.mail.compose import LoadedAttachment, RenderedContent, compose
 from outbox_mail.mail.compose.dkim import Dkim
-from outbox_mail.mail.compose.dkim_keys import dkim_keys
+from outbox_mail.mail.compose.dkim_keys import load_dkim_keys
 from outbox_mail.mail.providers.base import Deadline, Provider
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.testing.sample_rows import claimed_message
@@ -21,7 +21,9 @@ from tests.support.random_mails import RandomMail, differences
 
 FILES: Final = sorted((Path(__file__).parent / "corpus").glob("*.toml"))
 SIGNER: Final = Dkim(
-    dkim_keys(",".join(f"{d}:s1:base64:{b64encode(bytes(32)).decode()}" for d in ("example.com", "müller.example")))
+    load_dkim_keys(
+        ",".join(f"{d}:s1:base64:{b64encode(bytes(32)).decode()}" for d in ("example.com", "müller.example"))
+    )
 )
 
 

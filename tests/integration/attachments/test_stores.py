@@ -302,7 +302,7 @@ def test_a_store_whose_folder_is_gone_or_empty_is_no_mails_fault(tmp_path: Path,
     for name in ("a.txt", "2026/a.txt"):
         error = failure(stores, f"{store}/{name}")
         assert (error.code, error.error_class) == ("attachment_store_unavailable", ErrorClass.UNAVAILABLE)
-        assert f"the store's folder is {'empty' if there else 'not there'}" in str(error)
+        assert f"the store's folder {'is empty' if there else 'does not exist'}" in str(error)
     if there:  # an application may have tidied up
         (tmp_path / "volume/any").touch()
         assert not stores.remove(f"{store}/2026/a.txt"), "it was gone"

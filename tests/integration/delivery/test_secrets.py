@@ -16,18 +16,18 @@ from outbox_mail import InvalidRequestError
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.secrets.bulk_update import encrypt_all, sensitive_manifests, take_out
-from outbox_mail.mail.secrets.keys import SETTING, Keys, keys_of
+from outbox_mail.mail.secrets.bulk_update import encrypt_all, load_sensitive_manifests, remove_old_secrets
+from outbox_mail.mail.secrets.keys import SETTING, Keys, parse_keys
 from outbox_mail.mail.secrets.stored_parameters import SECRETS
 from outbox_mail.mail.templates import Templates, snapshots
-from outbox_mail.mail.templates.names import READY_MADE
+from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.manifests import Manifests
-from outbox_mail.operations.messages.queries import show
+from outbox_mail.operations.messages.queries import fetch_message
 from outbox_mail.outbox.records import Acceptance
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
 from outbox_mail.outbox.transitions import accept_all, requeue
-from outbox_mail.runtime.periodic_jobs import Upkeep
+from outbox_mail.runtime.periodic_jobs import PeriodicJobs
 from outbox_mail.settings import load_settings
 
 Office = Any
@@ -70,7 +70,7 @@ def test_what_is_sent_at_the_same_moment_keeps_its_own_parameters(office: Office
 
 def test_what_its_producer_composed_leaves_the_row_with_sent(office: Office) -> None:
     parameters = {"subject": "Reset", "content": f"Content-Type: text/plain\n\nhttps://example.com/reset/{CODE}"}
-    id_ = office.enqueue(template=READY_MADE, parameters=parameters)
+    id_ = office.enqueue(template=PRERENDERED, parameters=parameters)
     office.deliver(id_)
 
     assert CODE.encode() in office.provider.sent[0].data
@@ -84,7 +84,7 @@ def keys(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], Keys]:
     def have(names: str) -> Keys:
         text = ",".join(f"{name}:{b64encode(name.ljust(32).encode()).decode()}" for name in names.split(","))
         monkeypatch.setenv(SETTING, text)
-        found = keys_of(text)
+        found = parse_keys(text)
         assert found
         return found
 
@@ -145,16 +145,16 @@ def test_what_was_copied_from_another_row_is_refused(office: Office, keys: Any) 
 
 
 def test_a_producer_without_a_key_says_so_at_once(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(InvalidRequestError, match=f"sensitive: this process has no key to encrypt with. Set {SETTING}"):
+    with pytest.raises(InvalidRequestError, match=f"sensitive: this process has no encryption key. Set {SETTING}"):
         office.enqueue(parameters={"name": CODE}, sensitive=["name"])
     monkeypatch.setenv(SETTING, f"a:{CODE}")
-    with pytest.raises(ConfigurationError, match=f"{SETTING}: a is no key") as refused:
+    with pytest.raises(ConfigurationError, match=f"{SETTING}: a must be 32 bytes") as refused:
         office.enqueue(parameters={"name": CODE}, sensitive=["name"])
     assert CODE not in str(refused.value)
 
 
 def test_old_secrets_are_encrypted_by_the_newest_key_or_taken_out(office: Office, keys: Any) -> None:
-    manifests = sensitive_manifests(office.connection, Templates([office.folder]))
+    manifests = load_sensitive_manifests(office.connection, Templates([office.folder]))
     sent, waits = (office.enqueue(template="CODE", parameters={"name": "Ada", "code": CODE}) for _ in range(2))
     office.deliver(sent)
     # As a version without this wrote it.
@@ -175,7 +175,7 @@ def test_old_secrets_are_encrypted_by_the_newest_key_or_taken_out(office: Office
 
 def test_a_failed_code_can_be_requeued_until_it_is_worthless(office: Office, keys: Any) -> None:
     office.mail(keys=keys("a"))
-    manifests = sensitive_manifests(office.connection, Templates([office.folder]))
+    manifests = load_sensitive_manifests(office.connection, Templates([office.folder]))
     later = datetime.now(UTC) + timedelta(hours=1)
     soon, old = (
         office.enqueue(template="CODE", parameters={"code": CODE}, sensitive=["code"], expires_at=later)
@@ -186,7 +186,8 @@ def test_a_failed_code_can_be_requeued_until_it_is_worthless(office: Office, key
     office.connection.execute("UPDATE email_messages SET expires_at = now() WHERE id = %s", [old])
 
     taken_out = [
-        take_out(office.connection, manifests, status=Status.FAILED, older_than_days=7, worthless=True) for _ in "12"
+        remove_old_secrets(office.connection, manifests, status=Status.FAILED, older_than_days=7, include_expired=True)
+        for _ in "12"
     ]
 
     assert taken_out == [1, 0]
@@ -208,7 +209,7 @@ def retain(office: Office, database_url: str) -> Callable[..., dict[UUID, Any]]:
             templates=(str(office.folder),),
             retention_mode="archive",
         )
-        Upkeep(settings, office.delivery.database, Stores(()), Signals(), wait).retain()
+        PeriodicJobs(settings, office.delivery.database, Stores(()), Signals(), wait).retain()
         return dict(office.connection.execute("SELECT id, parameters FROM email_messages_archive").fetchall())
 
     return run
@@ -221,14 +222,14 @@ def test_parameters_that_python_can_not_hold_end_no_retention(
     strange, plain = old_code(office), old_code(office)
     parameters = f"""('{{"code": "{CODE}", "odd": ' || {odd} || '}}')::jsonb"""
     office.connection.execute(f"UPDATE email_messages SET parameters = {parameters} WHERE id = %s".encode(), [strange])
-    hidden = show(office.connection, strange, parameters=True, hidden=lambda _template: {"code"})
+    hidden = fetch_message(office.connection, strange, parameters=True, hidden=lambda _template: {"code"})
     assert CODE not in str(hidden)
 
     assert retain() == {strange: {}, plain: {"code": "(hidden)", SECRETS: {"code": None}}}
 
     waits = office.enqueue(template="CODE", parameters={"code": CODE})
     office.connection.execute(f"UPDATE email_messages SET parameters = {parameters}".encode())
-    manifests = sensitive_manifests(office.connection, Templates([office.folder]))
+    manifests = load_sensitive_manifests(office.connection, Templates([office.folder]))
     assert encrypt_all(office.connection, manifests, keys("a")) == (0, 0)
     office.deliver(waits)
     assert office.connection.execute("SELECT status FROM email_messages").fetchall() == [("FAILED",)]
@@ -266,7 +267,7 @@ def test_the_archive_gets_no_secrets_of_templates_that_are_gone_or_broken(
 ) -> None:
     made_of = Templates([office.folder]).render("CODE", {"name": "Ada", "code": CODE}).made_of
     assert made_of
-    snapshots.write(office.connection, made_of)
+    snapshots.save_snapshot(office.connection, made_of)
     id_ = old_code(office)
     if gone:
         shutil.rmtree(office.folder / "CODE")

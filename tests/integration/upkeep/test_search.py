@@ -21,7 +21,7 @@ ADA = Filter(recipient="ada@example.com")
 def _only_what_is_indexed(monkeypatch: pytest.MonkeyPatch) -> None:
     """As in a table with millions of newer mails."""
     monkeypatch.setattr("outbox_mail.operations.messages.search._SCAN_LIMIT", 0)
-    monkeypatch.setattr("outbox_mail.operations.messages.search.NEWEST", 0)
+    monkeypatch.setattr("outbox_mail.operations.messages.search.UNINDEXED_SEARCH_LIMIT", 0)
 
 
 def insert(connection: Connection, age: str = "1 minute", table: str = "email_messages") -> UUID:
