@@ -21,9 +21,9 @@ from psycopg import Connection
 
 from outbox_mail.constants import FILL_SEARCH_SECONDS, Priority
 from outbox_mail.errors import DatabaseUnavailableError, OutboxMailError
-from outbox_mail.events.destinations.config import destinations_of
+from outbox_mail.events.destinations.config import load_destinations
 from outbox_mail.events.routes import announce_routes
-from outbox_mail.mail.providers.startup_check import require_choice, say_what_is_left
+from outbox_mail.mail.providers.startup_check import require_configured_provider, warn_if_email_disabled
 from outbox_mail.operations.schema.version_check import wait_for_schema
 from outbox_mail.outbox.deliver.delivery import Delivery
 from outbox_mail.outbox.deliver.lock_monitor import start_lock_monitors
@@ -96,7 +96,7 @@ def main() -> int:
     signals, stopping = Signals(), threading.Event()
     try:
         settings = load_settings()
-        require_choice(settings)
+        require_configured_provider(settings)
         mail = (
             None
             if settings.only_events
@@ -109,7 +109,7 @@ def main() -> int:
         broker = InProcessBroker(thread_pool, deliveries, database.shared_connection)
         relay = build_relay(settings, signals, broker, mail=mail is not None)
         observe(settings, signals, port=settings.worker_metrics_port or settings.relay_metrics_port, table=True)
-        say_what_is_left(settings)
+        warn_if_email_disabled(settings)
         tune_interpreter()
     except OutboxMailError as error:
         print(f"run: {error}", file=sys.stderr)  # noqa: T201 - the command's output
@@ -171,7 +171,7 @@ def _get_seconds_until_sweep() -> float:
 def _start_heartbeats(settings: Settings, thread_pool: DeliveryThreadPool) -> list[HeartbeatThread]:
     """Start the worker and beat heartbeats, since this process fills both roles. The relay writes its own."""
     url, details = settings.database_url.get_secret_value(), build_heartbeat_details(settings)
-    announce = partial(announce_routes, destinations_of(settings).described)
+    announce = partial(announce_routes, load_destinations(settings).described)
     heartbeats = [
         HeartbeatThread(Heartbeat("worker", url, announce), thread_pool.describe_activity, lambda: details),
         HeartbeatThread(Heartbeat("beat", url), lambda: "scheduling", dict),

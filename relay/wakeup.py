@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.constants import DOORBELL_CHANNEL
+from outbox_mail.constants import NOTIFY_CHANNEL
 from outbox_mail.outbox import relay_state
 
 MAX_NOTIFICATIONS_PER_SECOND: Final = 100
@@ -36,7 +36,7 @@ class IdleWaiter:
     def on_connect(self, connection: Connection[Any]) -> None:
         """Start listening on a new connection, or turn notifications off if this relay does not listen."""
         if self._listens:
-            connection.execute(f"LISTEN {DOORBELL_CHANNEL}")
+            connection.execute(f"LISTEN {NOTIFY_CHANNEL}")
         else:
             relay_state.set_asleep(connection, asleep=False)
 

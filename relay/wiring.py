@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from outbox_mail.constants import DELIVER_EVENTS_TASK, DELIVER_TASK, EVENT_QUEUES, QUEUES
-from outbox_mail.events.destinations.config import destinations_of
+from outbox_mail.events.destinations.config import load_destinations
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.router import Router
 from outbox_mail.events.routes import HEARTBEAT_KEY, compute_fingerprints, has_routes
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.providers.config import named_providers
+from outbox_mail.mail.providers.config import load_provider_config
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings
 
@@ -40,7 +40,7 @@ def build_relay(
     With ``remote_workers``, it needs no destinations file: it serves events once a worker has registered a route.
     """
     channels = [_build_email_channel(settings)] if mail else []
-    destinations = destinations_of(settings).described
+    destinations = load_destinations(settings).described
     if destinations or remote_workers:
         events = ChannelConfig(
             EVENTS,
@@ -61,5 +61,5 @@ def _build_email_channel(settings: Settings) -> ChannelConfig:
     relay, in which case it reads the name from worker heartbeats.
     """
     if settings.names_provider:
-        return ChannelConfig(MAIL, DELIVER_TASK, QUEUES, named_providers(settings).only)
+        return ChannelConfig(MAIL, DELIVER_TASK, QUEUES, load_provider_config(settings).only)
     return ChannelConfig(MAIL, DELIVER_TASK, QUEUES, workers_know_provider=True)

@@ -10,7 +10,7 @@ from typing import Any, Final
 from celery import bootsteps
 
 from outbox_mail.constants import WAITS_FOR_BROKER
-from outbox_mail.events.destinations.config import destinations_of
+from outbox_mail.events.destinations.config import load_destinations
 from outbox_mail.events.routes import announce_routes
 from outbox_mail.outbox.heartbeat import HEARTBEAT_SECONDS, Heartbeat, HeartbeatThread
 from outbox_mail.outbox.process_registry import CONSUMED_QUEUES
@@ -51,7 +51,7 @@ class HeartbeatStep(bootsteps.StartStopStep):
         self.children, process.thread_count = get_pool_sizes(pool)
         settings = process.get_settings()
         details, marker_reader = build_heartbeat_details(settings), BrokerMarkerReader(app)
-        announce = partial(announce_routes, destinations_of(settings).described)
+        announce = partial(announce_routes, load_destinations(settings).described)
         outbox_heartbeat = Heartbeat("worker", settings.database_url.get_secret_value(), announce)
         if settings.destinations:
             outbox_heartbeat.announce()

@@ -18,7 +18,7 @@ from celery.exceptions import WorkerShutdown
 
 from outbox_mail.constants import DELIVER_EVENTS_TASK, DELIVER_TASK, EVENT_QUEUES, QUEUES, Priority
 from outbox_mail.errors import OutboxMailError
-from outbox_mail.mail.providers.startup_check import require_choice, say_what_is_left
+from outbox_mail.mail.providers.startup_check import require_configured_provider, warn_if_email_disabled
 from outbox_mail.operations.schema.version_check import wait_for_schema
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.delivery import Delivery
@@ -168,7 +168,7 @@ def check_configuration(*, detached: bool = False) -> None:
     One check covers all workers forked afterwards. Set ``detached`` if the worker will run in the background.
     """
     try:
-        require_choice(get_settings(), detached=detached)
+        require_configured_provider(get_settings(), detached=detached)
         database, *deliveries = _build_deliveries()
         database.close()
         for delivery in filter(None, deliveries):
@@ -243,7 +243,7 @@ def _unify_signal_handlers(**_: Any) -> None:
 @celery_signals.worker_ready.connect
 def _log_startup_notice(**_: Any) -> None:
     if worker_number == 1:
-        say_what_is_left(get_settings())
+        warn_if_email_disabled(get_settings())
 
 
 @celery_signals.worker_shutdown.connect

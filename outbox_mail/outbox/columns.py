@@ -29,7 +29,7 @@ from sqlalchemy import (
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 from sqlalchemy.schema import SchemaItem
 
-from outbox_mail.constants import PLANNER, TURN_HOLD, Priority
+from outbox_mail.constants import HELD_BY_DESTINATIONS_FILE, ORDERING_HOLD_ID, Priority
 from outbox_mail.outbox.status import STATUS_TIMESTAMPS, Status
 
 # Each row is updated twice. Free space on the page allows HOT updates when no index is affected. The fixed vacuum
@@ -212,7 +212,7 @@ def _build_indexes(table: str, unfinished: str) -> list[SchemaItem]:
             f"{table}_waiting_turn",
             "ordering_key",
             "ordering_seq",
-            postgresql_where=text(f"hold_id = {TURN_HOLD}"),
+            postgresql_where=text(f"hold_id = {ORDERING_HOLD_ID}"),
         ),
         Index(f"{table}_locked", "locked_at", postgresql_where=_in_status(Status.SENDING)),
         Index(f"{table}_sent", "sent_at", postgresql_where=_in_status(Status.SENT)),
@@ -275,7 +275,7 @@ def define_holds_table(
         "starts_at",
         "reason",
         unique=True,
-        postgresql_where=text(f"kind = 'maintenance' AND held_by = '{PLANNER}'"),
+        postgresql_where=text(f"kind = 'maintenance' AND held_by = '{HELD_BY_DESTINATIONS_FILE}'"),
     )
     scopes = ", ".join(f"'{scope}'" for scope in ("all", kind, "provider", "tag", "ordering_key", *limit_scopes))
     return Table(

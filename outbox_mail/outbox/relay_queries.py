@@ -16,7 +16,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.constants import TURN_HOLD, Priority
+from outbox_mail.constants import ORDERING_HOLD_ID, Priority
 from outbox_mail.outbox.claim_conditions import (
     count_published_by_route_sql,
     covering_hold_sql,
@@ -133,7 +133,7 @@ def _take_due_rows_sql(outbox: Outbox) -> str:
             UPDATE {outbox.table} m SET hold_id = ({hold})
             WHERE m.id = ANY (ARRAY(SELECT l.id FROM {decisions} l WHERE l.fate = 'held')) AND {_PENDING}),
         behind AS (
-            UPDATE {outbox.table} m SET hold_id = {TURN_HOLD}
+            UPDATE {outbox.table} m SET hold_id = {ORDERING_HOLD_ID}
             WHERE m.id = ANY (ARRAY(SELECT l.id FROM {decisions} l WHERE l.fate = 'out_of_turn')) AND {_PENDING})
         SELECT l.fate, l.id::text, l.priority, l.age, l.trace_context, now(), l.route FROM {decisions} l"""
 

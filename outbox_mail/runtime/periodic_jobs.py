@@ -14,20 +14,20 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.errors import ConfigurationError, DatabaseUnavailableError, TemplateError, cause_of
-from outbox_mail.events.destinations.config import destinations_of
+from outbox_mail.errors import ConfigurationError, DatabaseUnavailableError, TemplateError, get_error_name
+from outbox_mail.events.destinations.config import load_destinations
 from outbox_mail.events.destinations.python import retain_inboxes
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.retention import retain_events
 from outbox_mail.mail.attachments.cleanup import sweep_orphans
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.retention import keep_days_of, retain_by_template, retain_mail
-from outbox_mail.mail.search.indexer import fill
-from outbox_mail.mail.secrets.bulk_update import remove_sent_secrets, sensitive_manifests, take_out
+from outbox_mail.mail.retention import collect_keep_days, retain_by_template, retain_mail
+from outbox_mail.mail.search.indexer import update_index
+from outbox_mail.mail.secrets.bulk_update import load_sensitive_manifests, remove_old_secrets, remove_sent_secrets
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.database_source import DatabaseShelf
-from outbox_mail.mail.templates.sources import NONE_NEEDED, open_places
+from outbox_mail.mail.templates.database_source import DatabaseSource
+from outbox_mail.mail.templates.sources import EMPTY_SOURCE, open_sources
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.process_registry import PRUNE_AFTER_SECONDS, list_provider_names
 from outbox_mail.outbox.reaper import run_expiry, run_reaper
@@ -52,7 +52,7 @@ def _job(work: Callable[[PeriodicJobs, Connection[Any]], None]) -> Callable[[Per
             with jobs.database.dedicated_connection() as connection:
                 work(jobs, connection)
         except DatabaseUnavailableError as error:
-            _log.warning("periodic_job_deferred", extra={"task": work.__name__, "error": cause_of(error)})
+            _log.warning("periodic_job_deferred", extra={"task": work.__name__, "error": get_error_name(error)})
 
     return run
 
@@ -116,7 +116,7 @@ class PeriodicJobs:
         templates = self._load_templates(connection)
         if templates:
             self._remove_old_secrets(connection, templates)
-        if templates and (days := keep_days_of(templates)):
+        if templates and (days := collect_keep_days(templates)):
             retain_by_template(
                 connection,
                 days,
@@ -146,12 +146,12 @@ class PeriodicJobs:
     def _load_templates(self, connection: Connection[Any]) -> Templates | None:
         """Load the templates. Return None if they are unreadable, which defers their rules to a later run."""
         try:
-            templates = Templates(open_places(self.settings.templates, DatabaseShelf(self.database.connection)))
+            templates = Templates(open_sources(self.settings.templates, DatabaseSource(self.database.connection)))
             templates.names()
         except (ConfigurationError, TemplateError) as error:
             # Workers may have an email provider even if this process does not.
             if self.settings.only_events and not list_provider_names(connection, fresh_seconds=PRUNE_AFTER_SECONDS):
-                return Templates(open_places((NONE_NEEDED,)))
+                return Templates(open_sources((EMPTY_SOURCE,)))
             _log.warning("templates_unreadable", extra={"error": str(error)})
             return None
         return templates
@@ -162,10 +162,12 @@ class PeriodicJobs:
         archives = settings.retention_mode == "archive"
         if not (encrypts or archives):
             return
-        remove = partial(take_out, connection, sensitive_manifests(connection, templates), wait=self.wait)
+        remove = partial(
+            remove_old_secrets, connection, load_sensitive_manifests(connection, templates), wait=self.wait
+        )
         if encrypts:
             days = min(settings.retention_secret_days, settings.retention_failed_days)
-            remove(status=Status.FAILED, older_than_days=days, worthless=True)
+            remove(status=Status.FAILED, older_than_days=days, include_expired=True)
         elif archives:
             remove(status=Status.FAILED, older_than_days=settings.retention_failed_days - _MARGIN_DAYS)
         if archives:
@@ -188,7 +190,7 @@ class PeriodicJobs:
         # Archived events can be replayed indefinitely. A dry run never touches a consumer's database.
         if self.settings.retention_mode == "delete" and not self.settings.dry_run:
             retain_inboxes(
-                destinations_of(self.settings).make().values(),
+                load_destinations(self.settings).make().values(),
                 sender_keeps_days=max(
                     self.settings.retention_event_sent_days, self.settings.retention_event_failed_days
                 ),
@@ -204,4 +206,4 @@ class PeriodicJobs:
     @_job
     def fill_search(self, connection: Connection[Any]) -> None:
         """Add new emails to the search index."""
-        fill(connection, wait=self.wait)
+        update_index(connection, wait=self.wait)

@@ -7,24 +7,24 @@ from contextlib import AbstractContextManager
 from typing import Any, Final
 
 from outbox_mail.constants import EVENT_QUEUES, QUEUES
-from outbox_mail.events.channel import EventChannel, Routes, Takers
-from outbox_mail.events.concurrency import SharedSenders
-from outbox_mail.events.destinations.config import destinations_of
+from outbox_mail.events.channel import DestinationMap, EventChannel, Routes
+from outbox_mail.events.concurrency import DestinationLimiter
+from outbox_mail.events.destinations.config import load_destinations
 from outbox_mail.events.destinations.dry_run import DryRunDestination
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.channel import MailChannel
-from outbox_mail.mail.from_address import dkim_of, sender_domains_of, sender_of
+from outbox_mail.mail.from_address import load_dkim, load_sender_domains, parse_default_sender
 from outbox_mail.mail.message import Message
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.providers.capability_check import hand_over, reaches_all_recipients
-from outbox_mail.mail.providers.config import named_providers
-from outbox_mail.mail.secrets.keys import keys_of
-from outbox_mail.mail.staging_safeguards import Guarded, staging_of
+from outbox_mail.mail.providers.capability_check import check_and_send, reaches_all_recipients
+from outbox_mail.mail.providers.config import load_provider_config
+from outbox_mail.mail.secrets.keys import parse_keys
+from outbox_mail.mail.staging_safeguards import GuardedProvider, load_staging
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.database_source import DatabaseShelf
-from outbox_mail.mail.templates.snapshots import Keeper
-from outbox_mail.mail.templates.sources import open_places
+from outbox_mail.mail.templates.database_source import DatabaseSource
+from outbox_mail.mail.templates.snapshots import SnapshotWriter
+from outbox_mail.mail.templates.sources import open_sources
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.delivery import Delivery
@@ -64,14 +64,14 @@ def build_email_delivery(
     Raises ``ConfigurationError`` for an unknown provider, a missing template folder, an invalid default From address,
     an unreadable DKIM or parameter key, or another setting that a component rejects.
     """
-    sender_of(settings)
-    dkim = dkim_of(settings)
+    parse_default_sender(settings)
+    dkim = load_dkim(settings)
     database = build_database(settings, signals, process=process)
     if settings.destinations:
         database = database.create_channel_view()
-    sources = open_places(settings.templates, DatabaseShelf(database.connection))
+    sources = open_sources(settings.templates, DatabaseSource(database.connection))
     share = LimitShareCalculator(database, MAIL.name, QUEUES.values())
-    dispatch, staging = build_dispatcher(settings, database, signals, limit_store(share)), staging_of(settings)
+    dispatch, staging = build_dispatcher(settings, database, signals, limit_store(share)), load_staging(settings)
     mail = MailChannel(
         templates=Templates(sources, default_locale=settings.default_locale),
         stores=build_attachment_stores(settings),
@@ -79,10 +79,10 @@ def build_email_delivery(
         message_id_domain=settings.message_id_domain,
         load_seconds=settings.send_deadline_seconds,
         dkim=dkim,
-        sender_domains=sender_domains_of(settings),
+        sender_domains=load_sender_domains(settings),
         staging=staging,
-        keep=Keeper(database.connection).keep,
-        keys=keys_of(settings.parameter_keys.get_secret_value()),
+        keep=SnapshotWriter(database.connection).keep,
+        keys=parse_keys(settings.parameter_keys.get_secret_value()),
     )
     return Delivery(
         channel=mail,
@@ -110,7 +110,7 @@ def build_event_delivery(
 
     Raises ``ConfigurationError`` if the destinations file is invalid.
     """
-    destinations = destinations_of(settings)
+    destinations = load_destinations(settings)
     if not (configs := destinations.described):
         return None
     if not settings.only_events:
@@ -121,10 +121,10 @@ def build_event_delivery(
     configured_limits = {name: each.limit for name, each in configs.items() if each.limit != Limit()}
     share = LimitShareCalculator(database, EVENTS.name, EVENT_QUEUES.values())
     # The real destinations are created in a dry run too, which validates their configuration and connects nothing.
-    instances = Takers(destinations.make())
-    staging = staging_of(settings) if settings.dry_run else None
+    instances = DestinationMap(destinations.make())
+    staging = load_staging(settings) if settings.dry_run else None
     if staging:
-        instances = Takers(dict.fromkeys(instances, DryRunDestination()))
+        instances = DestinationMap(dict.fromkeys(instances, DryRunDestination()))
     return Delivery(
         channel=EventChannel(destinations.source),
         database=database,
@@ -132,7 +132,7 @@ def build_event_delivery(
             instances,
             Routes(tuple(configs)),
             build_circuit_breakers(settings, database, EVENTS, signals),
-            SharedSenders(
+            DestinationLimiter(
                 RateLimits(configured_limits),
                 limit_store(share),
                 own=RateLimiter(RateLimits(default_limits), LocalRateLimitStore()),
@@ -166,25 +166,30 @@ def build_dispatcher(
 
     Raises ``ConfigurationError`` if their configuration is invalid.
     """
-    config, staging = named_providers(settings), staging_of(settings)
+    config, staging = load_provider_config(settings), load_staging(settings)
     providers = config.make()
     if staging is not None:
-        providers = {name: Guarded(provider, staging) for name, provider in providers.items()}
+        providers = {name: GuardedProvider(provider, staging) for name, provider in providers.items()}
     breakers = build_circuit_breakers(settings, database, MAIL, signals)
     return Dispatcher(
-        providers, config.routes, breakers, RateLimiter(config.limits, limit_store), hand_over, reaches_all_recipients
+        providers,
+        config.routes,
+        breakers,
+        RateLimiter(config.limits, limit_store),
+        check_and_send,
+        reaches_all_recipients,
     )
 
 
 def build_heartbeat_details(settings: Settings) -> dict[str, Any]:
     """Return a worker's heartbeat details, for operators and for relays that have no provider settings."""
-    staging = staging_of(settings)
-    config = None if settings.only_events else named_providers(settings)
+    staging = load_staging(settings)
+    config = None if settings.only_events else load_provider_config(settings)
     return {
         PROVIDERS: list(config.urls) if config else [],
         LIMIT_KEYS: {
             MAIL.name: [*config.limits.providers, *map(make_domain_key, config.limits.domains)] if config else [],
-            EVENTS.name: list(destinations_of(settings).described),
+            EVENTS.name: list(load_destinations(settings).described),
         },
         **({"staging": staging.rule} if staging else {}),
     }

@@ -8,8 +8,8 @@ from uuid import UUID, uuid4
 import pytest
 import redis
 
-from outbox_mail.outbox.deliver.rate_limit_store import ALL, Gate, LocalBook
-from outbox_mail.outbox.deliver.rate_limiter import Limiter
+from outbox_mail.outbox.deliver.rate_limit_store import FULL_SHARE, AppliedLimit, LocalRateLimitStore
+from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
 from outbox_mail.outbox.deliver.rate_limits import Limit, RateLimits
 
 pytestmark = pytest.mark.bounds(cpu_seconds=2, memory_mb=150)
@@ -23,10 +23,10 @@ def _environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", "postgresql://x@127.0.0.1:1/x")
 
 
-def book_at(url: str, client: type[redis.Redis] = redis.Redis) -> LocalBook:
-    from tasks.rate_limit_store import RedisBook
+def book_at(url: str, client: type[redis.Redis] = redis.Redis) -> LocalRateLimitStore:
+    from tasks.rate_limit_store import RedisRateLimitStore
 
-    return RedisBook(lambda: client.from_url(url, socket_timeout=5), lambda _: ALL, lease_seconds=60)
+    return RedisRateLimitStore(lambda: client.from_url(url, socket_timeout=5), lambda _: FULL_SHARE, lease_seconds=60)
 
 
 @pytest.mark.parametrize(
@@ -45,8 +45,8 @@ def test_nothing_that_stands_in_redis_keeps_mail_for_longer_than_a_worker_could(
     with redis.Redis.from_url(redis_url) as client:
         client.execute_command(*command)
 
-    limiter = Limiter(RateLimits(providers={"smtp": Limit(100, 1)}), book_at(redis_url))
-    with limiter.enter("smtp", [], patience_seconds=5):
+    limiter = RateLimiter(RateLimits(providers={"smtp": Limit(100, 1)}), book_at(redis_url))
+    with limiter.enter("smtp", [], timeout_seconds=5):
         pass
 
 
@@ -58,8 +58,8 @@ def test_an_answer_that_the_script_never_gives_is_none(redis_url: str, answer: A
 
     book = book_at(redis_url, Odd)
 
-    assert book.take("smtp", [Gate("smtp", None, 0, 1)], "1", patience_seconds=0) == (True, 0, None)
-    assert not book.take("smtp", [Gate("smtp", None, 0, 1)], "2", patience_seconds=0).taken
+    assert book.acquire("smtp", [AppliedLimit("smtp", None, 0, 1)], "1", timeout_seconds=0) == (True, 0, None)
+    assert not book.acquire("smtp", [AppliedLimit("smtp", None, 0, 1)], "2", timeout_seconds=0).taken
 
 
 @pytest.mark.parametrize(
@@ -68,10 +68,10 @@ def test_an_answer_that_the_script_never_gives_is_none(redis_url: str, answer: A
     ids=["nothing", "a number", "an object", "a list", "other things", "a long text", "long texts", "a long list"],
 )
 def test_of_a_message_only_ids_are_taken(ids: Any, caplog: pytest.LogCaptureFixture) -> None:
-    from tasks.deliver import _parsed
+    from tasks.deliver import _parse_ids
 
     id_ = uuid4()
 
-    assert _parsed(ids) == []
+    assert _parse_ids(ids) == []
     assert caplog.messages == ["task_refused"]
-    assert _parsed([str(id_), ids]) == [UUID(str(id_))]
+    assert _parse_ids([str(id_), ids]) == [UUID(str(id_))]

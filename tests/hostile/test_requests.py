@@ -8,15 +8,15 @@ from typing import Any
 
 import pytest
 
-from outbox_mail.api.convert import message_request
-from outbox_mail.api.json_body import MAX_BODY_BYTES, values_of
+from outbox_mail.api.convert import build_message_request
+from outbox_mail.api.json_body import MAX_BODY_BYTES, parse_json
 from outbox_mail.api.problem_details import Problem
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.events.request import MAX_DATA_BYTES
-from outbox_mail.events.request import checked_row as checked_event
+from outbox_mail.events.request import build_event_row as checked_event
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
-from outbox_mail.mail.headers.fields import MAX_VALUE, checked_headers
-from outbox_mail.mail.request import checked_row
+from outbox_mail.mail.headers.fields import MAX_VALUE, validate_headers
+from outbox_mail.mail.request import build_message_row
 from outbox_mail.operations.auth.api_tokens import Caller
 from outbox_mail.outbox.write.text_encoding import MAX_ROW_BYTES
 
@@ -70,7 +70,7 @@ def test_the_longest_header_fields_are_judged_quickly(name: str) -> None:
         for first, last in ("", ""), ("a", " x y"), ("<a>", "<"):
             value = first + (piece * MAX_VALUE)[: MAX_VALUE - len(first) - len(last)] + last
             with suppress(InvalidRequestError):
-                checked_headers("headers", {name: value})
+                validate_headers("headers", {name: value})
 
 
 @pytest.mark.parametrize("letter", ["a", "ş", '"', "🌷"])
@@ -80,10 +80,10 @@ def test_parameters_are_taken_up_to_a_megabyte_whatever_their_letters(letter: st
         text = letter * length
         for parameters in ({"a": text}, {text: 1}, {"a": [{"b": text}, 1]}):
             if length * size_bytes < MAX_ROW_BYTES:
-                checked_row(GOOD | {"parameters": parameters})
+                build_message_row(GOOD | {"parameters": parameters})
             else:
-                with pytest.raises(InvalidRequestError, match=r"^parameters: it takes more than 1000000 bytes"):
-                    checked_row(GOOD | {"parameters": parameters})
+                with pytest.raises(InvalidRequestError, match=r"^parameters: exceeds 1000000 bytes"):
+                    build_message_row(GOOD | {"parameters": parameters})
 
 
 def endless() -> dict[str, Any]:
@@ -119,14 +119,14 @@ def doubled() -> dict[str, Any]:
 )
 def test_a_little_that_would_be_written_out_as_much_is_refused(parameters: dict[str, Any]) -> None:
     with pytest.raises(InvalidRequestError, match=r"^parameters"):
-        checked_row(GOOD | {"parameters": parameters})
+        build_message_row(GOOD | {"parameters": parameters})
     with pytest.raises(InvalidRequestError, match=r"^data"):
         checked_event(EVENT | {"data": parameters})
 
 
 @pytest.mark.parametrize("text", ["1" * 990_000, ("1" * 4000 + "a") * 240, (":" + "1" * 4000) * 240, "[" * 900_000])
 def test_no_text_makes_the_check_of_parameters_slow(text: str) -> None:
-    checked_row(GOOD | {"parameters": {"a": text}})
+    build_message_row(GOOD | {"parameters": {"a": text}})
 
 
 def test_an_events_data_are_taken_up_to_their_limit() -> None:
@@ -155,6 +155,6 @@ def body(start: str, piece: str, end: str) -> bytes:
 )
 def test_the_largest_body_is_refused_for_one_reason_at_a_cost_that_fits_its_size(sent: bytes) -> None:
     with pytest.raises((Problem, InvalidRequestError)) as caught:
-        checked_row(message_request(CALLER, values_of(sent), ""))
+        build_message_row(build_message_request(CALLER, parse_json(sent), ""))
 
     assert len(str(caught.value)) < 2000

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 from psycopg import Cursor
 
-from outbox_mail.events.destination_status import standings
+from outbox_mail.events.destination_status import list_destination_statuses
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.indexer import update_index
@@ -168,7 +168,7 @@ def test_the_standing_of_destinations_reads_what_waits_and_not_what_is_done(
     filled: Connection, explained: Explaining
 ) -> None:
     with read_with_timeout(filled, 10, advice=""):
-        found = {one.destination: (one.waiting, one.blocked_entities) for one in standings(filled)}
+        found = {one.destination: (one.waiting, one.blocked_entities) for one in list_destination_statuses(filled)}
 
     assert found == {"crm": (0, 0), "erp": (9310, 200)}
     read = {index.removeprefix(f"{EVENTS.table}_") for _, _, index in explained.scans if EVENTS.table in index}

@@ -11,11 +11,11 @@ import pytest
 from outbox_mail.constants import Priority
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import relay_queries
-from outbox_mail.outbox.db.connections import Sessions
+from outbox_mail.outbox.db.connections import SessionFactory
 from outbox_mail.outbox.holds import parking, throttle
 from outbox_mail.settings import load_settings
 from relay.broker import EMPTY
-from relay.database import relay_sessions
+from relay.database import build_session_factory
 
 Connection = psycopg.Connection[Any]
 pytestmark = pytest.mark.parametrize("sessions", [False, True], indirect=True, ids=["session", "behind a pooler"])
@@ -23,12 +23,14 @@ PRIORITIES = [priority.value for priority in Priority]
 
 
 @pytest.fixture
-def sessions(request: pytest.FixtureRequest, database_url: str) -> Sessions:
-    return relay_sessions(load_settings(database_url=database_url, transaction_pooler=getattr(request, "param", False)))
+def sessions(request: pytest.FixtureRequest, database_url: str) -> SessionFactory:
+    return build_session_factory(
+        load_settings(database_url=database_url, transaction_pooler=getattr(request, "param", False))
+    )
 
 
 @pytest.fixture
-def session(filled: Connection, sessions: Sessions) -> Iterator[Connection]:
+def session(filled: Connection, sessions: SessionFactory) -> Iterator[Connection]:
     """A relay's session on the filled table, with rows held, behind others of their key, and out."""
     filled.execute(
         """INSERT INTO email_messages ("to", template, published_at, due_at, ordering_key, ordering_seq, hold_id)
@@ -36,7 +38,7 @@ def session(filled: Connection, sessions: Sessions) -> Iterator[Connection]:
                 now() - n * interval '1 second', 'k' || n % 50, n, CASE WHEN n % 2 = 1 THEN n % 3 END
             FROM generate_series(1, 2000) n"""
     )
-    with sessions.open() as connection, sessions.limits(connection):
+    with sessions.open() as connection, sessions.apply_timeouts(connection):
         yield connection
 
 
@@ -72,7 +74,7 @@ def take(limit: int = 20, places: int = 20) -> dict[str, Any]:
 
 
 def test_taking_reads_as_many_due_rows_as_it_takes_and_in_order(session: Connection) -> None:
-    plan = plan_of(session, relay_queries._take_sql(MAIL), take())
+    plan = plan_of(session, relay_queries._take_due_rows_sql(MAIL), take())
 
     assert indexes(plan) <= {"email_messages_due", "email_messages_turn", "email_messages_pkey"}
     assert rows_read(plan, "email_messages_due") <= 20 + len(PRIORITIES)
@@ -81,7 +83,7 @@ def test_taking_reads_as_many_due_rows_as_it_takes_and_in_order(session: Connect
 
 def test_counting_what_is_out_reads_its_index_alone_and_stops_at_the_bound(session: Connection) -> None:
     plan = plan_of(
-        session, relay_queries._count_out_sql(MAIL), {"bound": 100, "priorities": PRIORITIES, "fresh_seconds": 60}
+        session, relay_queries._count_published_sql(MAIL), {"bound": 100, "priorities": PRIORITIES, "fresh_seconds": 60}
     )
 
     assert indexes(plan) == {"email_messages_out"}
@@ -89,14 +91,14 @@ def test_counting_what_is_out_reads_its_index_alone_and_stops_at_the_bound(sessi
 
 
 def test_freeing_held_rows_looks_once_at_each_hold(session: Connection) -> None:
-    plan = plan_of(session, parking._free_held_sql(MAIL), {"limit": 10})
+    plan = plan_of(session, parking._release_held_sql(MAIL), {"limit": 10})
 
     assert indexes(plan) <= {"email_messages_held", "email_messages_pkey"}
     assert rows_read(plan, "email_messages_held") <= 10 + 6
 
 
 def test_a_limit_for_which_nothing_waits_reads_nothing_of_what_waits_for_something_else(session: Connection) -> None:
-    throttle.pace_hold(session, MAIL, "provider", "smtp", 10)
+    throttle.upsert_throttle(session, MAIL, "provider", "smtp", 10)
     session.execute("TRUNCATE email_messages CASCADE")
     session.execute(
         """INSERT INTO email_messages ("to", template, hold_id)
@@ -104,20 +106,20 @@ def test_a_limit_for_which_nothing_waits_reads_nothing_of_what_waits_for_somethi
     )
     session.execute("ANALYZE email_messages")
 
-    plan = plan_of(session, throttle._free_paced_sql(MAIL), {"limit": 10})
+    plan = plan_of(session, throttle._release_throttled_sql(MAIL), {"limit": 10})
 
     assert rows_read(plan, "email_messages_held") == 0
 
 
 def test_freeing_turns_looks_once_at_each_key(session: Connection) -> None:
-    plan = plan_of(session, parking._free_turns_sql(MAIL), {"keys": 10, "after": ""})
+    plan = plan_of(session, parking._release_unblocked_sql(MAIL), {"keys": 10, "after": ""})
 
     assert indexes(plan) <= {"email_messages_waiting_turn", "email_messages_turn", "email_messages_pkey"}
     assert rows_read(plan, "email_messages_waiting_turn") <= 10
     assert rows_read(plan, "email_messages_turn") <= 20
 
 
-@pytest.mark.parametrize("call", ["free_lost", "free_out"])
+@pytest.mark.parametrize("call", ["unpublish_lost", "unpublish_batch"])
 def test_what_was_lost_is_found_by_the_index_of_what_is_out(session: Connection, call: str) -> None:
     asked: list[tuple[str, dict[str, Any]]] = []
 
@@ -129,8 +131,8 @@ def test_what_was_lost_is_found_by_the_index_of_what_is_out(session: Connection,
             return self
 
     arguments: dict[str, dict[str, Any]] = {
-        "free_lost": {"priority": Priority.NORMAL, "before": EMPTY, "seconds": 300, "limit": 10},
-        "free_out": {"limit": 10},
+        "unpublish_lost": {"priority": Priority.NORMAL, "before": EMPTY, "seconds": 300, "limit": 10},
+        "unpublish_batch": {"limit": 10},
     }
     getattr(relay_queries, call)(Recorder(), MAIL, **arguments[call])
     plan = plan_of(session, *asked[0])

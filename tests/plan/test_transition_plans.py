@@ -58,12 +58,12 @@ PARAMETERS = BY_ID | FAILURE | {"countdown": False, "reason": "r", "hold_id": 1}
 @pytest.mark.parametrize(
     "statement",
     [
-        transitions._claim_sql(MAIL, waits=True),
-        transitions._claim_sql(MAIL, waits=False),
+        transitions._claim_sql(MAIL, wait_for_lock=True),
+        transitions._claim_sql(MAIL, wait_for_lock=False),
         transitions._withdraw_sql(MAIL),
-        transitions._accept_sql(MAIL, waits=True),
-        transitions._accept_sql(MAIL, waits=False),
-        transitions._accept_sql(MAIL, waits=False, with_secrets=True),
+        transitions._accept_sql(MAIL, wait_for_lock=True),
+        transitions._accept_sql(MAIL, wait_for_lock=False),
+        transitions._accept_sql(MAIL, wait_for_lock=False, with_secrets=True),
         transitions._retry_sql(MAIL),
         transitions._fail_sql(MAIL),
         transitions._release_sql(MAIL),

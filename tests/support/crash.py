@@ -75,7 +75,9 @@ _FUNCTIONS: Final[dict[Point, tuple[tuple[str, str, Callable[[Any], Iterable[Any
     Point.CONSUMED: (("outbox_mail.events.destinations.python", "PythonDestination.send", _itself),),
     Point.ROUTED: (("outbox_mail.events.router", "route", _itself),),
     Point.PUBLISHED: (("relay.publisher", "Publisher.publish", _itself),),
-    Point.HANDED_OVER: (("outbox_mail.outbox.deliver.thread_pool", "Senders.take", lambda _: (True,)),),
+    Point.HANDED_OVER: (
+        ("outbox_mail.outbox.deliver.thread_pool", "DeliveryThreadPool.submit_nowait", lambda _: (True,)),
+    ),
     Point.MARKED: (("relay.loop", "Relay._report", lambda _: (True,)),),
 }
 

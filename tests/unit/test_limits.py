@@ -12,15 +12,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from outbox_mail.errors import BusyError, ConfigurationError
-from outbox_mail.outbox.deliver.rate_limit_store import ALL, LocalBook, Share, next_slot
-from outbox_mail.outbox.deliver.rate_limiter import Limiter
+from outbox_mail.outbox.deliver.rate_limit_store import FULL_SHARE, LimitShare, LocalRateLimitStore, compute_next_slot
+from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
 from outbox_mail.outbox.deliver.rate_limits import Limit, RateLimits, read_domain_limits, read_limit
 
 RARELY = 0.001
 
 
-def limiter_of(limits: RateLimits, share: Share = ALL) -> Limiter:
-    return Limiter(limits, LocalBook(lambda _: share))
+def limiter_of(limits: RateLimits, share: LimitShare = FULL_SHARE) -> RateLimiter:
+    return RateLimiter(limits, LocalRateLimitStore(lambda _: share))
 
 
 BAD: dict[str, list[Any]] = {
@@ -81,7 +81,7 @@ def test_no_second_has_more_slots_than_the_rate_says(rate: int, backlogs: list[t
     for pause, count in backlogs:
         now += pause
         for _ in range(count):
-            slot, free_at = next_slot(now, free_at, Limit(rate).interval_seconds(1))
+            slot, free_at = compute_next_slot(now, free_at, Limit(rate).interval_seconds(1))
             assert slot >= max([now, *slots[-1:]])
             slots.append(slot)
 
@@ -92,43 +92,43 @@ def test_no_second_has_more_slots_than_the_rate_says(rate: int, backlogs: list[t
 def test_who_always_waits_gets_nearly_the_whole_rate(rate: float, count: int) -> None:
     free_at = slot = 0.0
     for _ in range(count):
-        slot, free_at = next_slot(0.0, free_at, Limit(rate).interval_seconds(1))
+        slot, free_at = compute_next_slot(0.0, free_at, Limit(rate).interval_seconds(1))
 
     assert slot <= (count - 1) / rate / 0.95
 
 
 @given(st.integers(1, 50), st.integers(1, 200))
 def test_shares_of_a_limit_are_never_more_than_the_limit(of: int, limit: int) -> None:
-    shares = [Share(rank, of) for rank in range(of)]
+    shares = [LimitShare(rank, of) for rank in range(of)]
 
-    assert sum(share.places(limit) for share in shares) == limit
+    assert sum(share.count_slots(limit) for share in shares) == limit
 
 
 def test_beyond_its_rate_a_provider_is_busy_and_others_are_not() -> None:
     limiter = limiter_of(RateLimits(providers={"ses": Limit(RARELY)}))
 
     with (
-        limiter.enter("ses", ["example.com"], patience_seconds=0),
+        limiter.enter("ses", ["example.com"], timeout_seconds=0),
         pytest.raises(BusyError) as caught,
-        limiter.enter("ses", ["example.com"], patience_seconds=1),
+        limiter.enter("ses", ["example.com"], timeout_seconds=1),
     ):
         pass
     assert caught.value.domain is None
     assert 900 < caught.value.retry_after_seconds < 1100
     for _ in range(100):
-        with limiter.enter("postmark", ["example.com"], patience_seconds=0):
+        with limiter.enter("postmark", ["example.com"], timeout_seconds=0):
             pass
 
 
 def test_a_recipient_domain_is_limited_whoever_carries_the_mail() -> None:
     limiter = limiter_of(RateLimits(domains={"gmail.com": Limit(RARELY)}))
-    with limiter.enter("ses", ["example.com", "gmail.com", "gmail.com"], patience_seconds=0):
+    with limiter.enter("ses", ["example.com", "gmail.com", "gmail.com"], timeout_seconds=0):
         pass
 
-    with pytest.raises(BusyError) as caught, limiter.enter("postmark", ["gmail.com"], patience_seconds=0):
+    with pytest.raises(BusyError) as caught, limiter.enter("postmark", ["gmail.com"], timeout_seconds=0):
         pass
     assert caught.value.domain == "gmail.com"
-    with limiter.enter("ses", ["example.com"], patience_seconds=0):
+    with limiter.enter("ses", ["example.com"], timeout_seconds=0):
         pass
 
 
@@ -137,28 +137,28 @@ def test_who_is_turned_away_by_one_limit_has_taken_nothing_of_another() -> None:
     limiter = limiter_of(limits)
 
     with (
-        limiter.enter("postmark", ["gmail.com"], patience_seconds=0),
+        limiter.enter("postmark", ["gmail.com"], timeout_seconds=0),
         pytest.raises(BusyError),
-        limiter.enter("ses", ["gmail.com"], patience_seconds=0),
+        limiter.enter("ses", ["gmail.com"], timeout_seconds=0),
     ):
         pass
-    with limiter.enter("ses", ["gmail.com"], patience_seconds=0):
+    with limiter.enter("ses", ["gmail.com"], timeout_seconds=0):
         pass
 
 
 def test_a_place_that_becomes_free_goes_to_who_waits() -> None:
     limiter = limiter_of(RateLimits(providers={"ses": Limit(concurrency=1)}))
-    slot = limiter.enter("ses", [], patience_seconds=0)
+    slot = limiter.enter("ses", [], timeout_seconds=0)
     slot.__enter__()
     entered = threading.Event()
 
     def wait() -> None:
-        with limiter.enter("ses", [], patience_seconds=30):
+        with limiter.enter("ses", [], timeout_seconds=30):
             entered.set()
 
     thread = threading.Thread(target=wait)
     thread.start()
-    with pytest.raises(BusyError), limiter.enter("ses", [], patience_seconds=0.01):
+    with pytest.raises(BusyError), limiter.enter("ses", [], timeout_seconds=0.01):
         pass
     slot.__exit__(None, None, None)
     assert entered.wait(30)
@@ -167,10 +167,10 @@ def test_a_place_that_becomes_free_goes_to_who_waits() -> None:
 
 def test_a_rate_that_counts_recipients_counts_each() -> None:
     limiter = limiter_of(RateLimits(providers={"ses": Limit(RARELY, rate_counts="recipients")}))
-    with limiter.enter("ses", ["a.de", "a.de", "b.de"], patience_seconds=0):
+    with limiter.enter("ses", ["a.de", "a.de", "b.de"], timeout_seconds=0):
         pass
 
-    with pytest.raises(BusyError) as caught, limiter.enter("ses", ["a.de"], patience_seconds=0):
+    with pytest.raises(BusyError) as caught, limiter.enter("ses", ["a.de"], timeout_seconds=0):
         pass
     assert 2900 < caught.value.retry_after_seconds < 3300
 
@@ -180,24 +180,24 @@ def test_a_provider_that_asks_everybody_to_wait_is_left_alone_for_so_long() -> N
     limiter.pause("ses", 300)
     limiter.pause("resend", 30)
 
-    with pytest.raises(BusyError) as caught, limiter.enter("ses", [], patience_seconds=0):
+    with pytest.raises(BusyError) as caught, limiter.enter("ses", [], timeout_seconds=0):
         pass
     assert 290 < caught.value.retry_after_seconds <= 300
-    with pytest.raises(BusyError) as caught, limiter.enter("resend", [], patience_seconds=1):
+    with pytest.raises(BusyError) as caught, limiter.enter("resend", [], timeout_seconds=1):
         pass
     assert caught.value.pace_per_second is None
 
 
 def test_a_share_of_a_limit_is_slower_by_those_who_share_it() -> None:
     limits = RateLimits(providers={"ses": Limit(RARELY), "smtp": Limit(concurrency=3)})
-    limiter = limiter_of(limits, Share(3, 4))
-    with limiter.enter("ses", [], patience_seconds=0):
+    limiter = limiter_of(limits, LimitShare(3, 4))
+    with limiter.enter("ses", [], timeout_seconds=0):
         pass
 
-    with pytest.raises(BusyError) as caught, limiter.enter("ses", [], patience_seconds=0):
+    with pytest.raises(BusyError) as caught, limiter.enter("ses", [], timeout_seconds=0):
         pass
     assert 3900 < caught.value.retry_after_seconds < 4400
-    with pytest.raises(BusyError), limiter.enter("smtp", [], patience_seconds=0):
+    with pytest.raises(BusyError), limiter.enter("smtp", [], timeout_seconds=0):
         pass
 
 
@@ -211,7 +211,7 @@ def test_a_share_of_a_limit_is_slower_by_those_who_share_it() -> None:
 )
 def test_who_is_busy_says_how_many_mails_it_can_take(limit: Limit, pace: float) -> None:
     limiter = limiter_of(RateLimits(providers={"ses": limit}))
-    mail: dict[str, Any] = {"provider": "ses", "domains": ["a.de", "b.de"], "patience_seconds": 0}
+    mail: dict[str, Any] = {"provider": "ses", "domains": ["a.de", "b.de"], "timeout_seconds": 0}
     with limiter.enter(**mail), pytest.raises(BusyError) as caught, limiter.enter(**mail):
         pass
     assert caught.value.pace_per_second == pytest.approx(pace, rel=0.05)

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from uuid import UUID
 
 from outbox_mail.constants import Priority
-from outbox_mail.errors import DatabaseUnavailableError, cause_of
+from outbox_mail.errors import DatabaseUnavailableError, get_error_name
 from outbox_mail.outbox.deliver.delivery import Delivery, RateLimitHit
 from outbox_mail.outbox.deliver.poison_isolation import IsolationSchedule
 
@@ -207,7 +207,7 @@ class DeliveryThreadPool:
                 self._deliver(waiting)
             except DatabaseUnavailableError as error:
                 # The message is not lost: its row remains, and the relay republishes it.
-                _log.warning("delivery_deferred", extra={"message_id": str(waiting.id), "error": cause_of(error)})
+                _log.warning("delivery_deferred", extra={"message_id": str(waiting.id), "error": get_error_name(error)})
             except Exception as error:  # noqa: BLE001 - the thread must go on to the next message
                 frames = "".join(traceback.format_tb(error.__traceback__))
                 _log.error("worker_thread_failed", extra={"exception": type(error).__name__, "traceback": frames})

@@ -12,14 +12,14 @@ from collections.abc import Container, Iterable
 from functools import lru_cache
 from typing import Final
 
-from outbox_mail.constants import DOORBELL_CHANNEL, TURN_SEQUENCE
+from outbox_mail.constants import NOTIFY_CHANNEL, ORDERING_SEQUENCE
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.write.idempotency import identity_sql
 from outbox_mail.outbox.write.table_spec import Row, TableSpec
 from outbox_mail.outbox.write.text_encoding import encode_json
 
 NOTIFY_TEMPLATE: Final = (
-    f"(SELECT count(pg_notify('{DOORBELL_CHANNEL}', '')) FROM outbox_relay_state WHERE asleep AND {{due}})"
+    f"(SELECT count(pg_notify('{NOTIFY_CHANNEL}', '')) FROM outbox_relay_state WHERE asleep AND {{due}})"
 )
 
 NOTIFY_SQL: Final = f"SELECT {NOTIFY_TEMPLATE.format(due='true')}"
@@ -54,7 +54,7 @@ def insert_sql(table: TableSpec, *, keyed: bool, ordered: bool) -> str:
         if ordered
         else ""
     )
-    seq = f"CASE WHEN r.ordering_key IS NOT NULL THEN nextval('{TURN_SEQUENCE}') END" if ordered else "NULL"
+    seq = f"CASE WHEN r.ordering_key IS NOT NULL THEN nextval('{ORDERING_SEQUENCE}') END" if ordered else "NULL"
     source = "(SELECT asked.* FROM turns CROSS JOIN asked ORDER BY asked.n) r" if ordered else "asked r"
     identity = table.identity.columns if keyed and table.identity else ()
     # An omitted column is compared using its default value.

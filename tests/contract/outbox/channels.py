@@ -12,9 +12,14 @@ from sqlalchemy import Column, MetaData, Text
 
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox.columns import archive_table, attempts_table, holds_table, outbox_table
+from outbox_mail.outbox.columns import (
+    define_archive_table,
+    define_attempts_table,
+    define_holds_table,
+    define_outbox_table,
+)
 from outbox_mail.outbox.records import Outbox
-from outbox_mail.outbox.status import STATUS_STAMPS, Status
+from outbox_mail.outbox.status import STATUS_TIMESTAMPS, Status
 
 Connection = psycopg.Connection[Any]
 
@@ -28,10 +33,10 @@ NOTES: Final = Outbox(
     claimed=("body",),
 )
 metadata: Final = MetaData()
-_notes = outbox_table("notes", metadata, Column("topic", Text, nullable=False), Column("body", Text))
-attempts_table("note_attempts", "notes", metadata)
-archive_table("notes_archive", _notes, metadata)
-holds_table("note_holds", metadata, "topic")
+_notes = define_outbox_table("notes", metadata, Column("topic", Text, nullable=False), Column("body", Text))
+define_attempts_table("note_attempts", "notes", metadata)
+define_archive_table("notes_archive", _notes, metadata)
+define_holds_table("note_holds", metadata, "topic")
 
 CHANNELS: Final = (MAIL, EVENTS, NOTES)
 CLAIMS: Final = 3
@@ -46,8 +51,8 @@ def insert(connection: Connection, outbox: Outbox, status: Status = Status.PENDI
     """A row of the kind ``T`` that could have come to ``status`` legally, an hour ago. ``now()…`` is SQL."""
     values: dict[str, object] = {"id": uuid4(), "status": status.value, outbox.kind: "T"} | _OWN[outbox.name]()
     values["claims"] = 0 if status is Status.PENDING else CLAIMS
-    if status in STATUS_STAMPS:
-        values[STATUS_STAMPS[status]] = "now() - interval '1 hour'"
+    if status in STATUS_TIMESTAMPS:
+        values[STATUS_TIMESTAMPS[status]] = "now() - interval '1 hour'"
     if status is Status.FAILED:
         values["error_code"] = "smtp_550"
     values |= columns

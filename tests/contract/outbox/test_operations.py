@@ -13,14 +13,21 @@ import typer
 from prometheus_client import CollectorRegistry
 from typer.testing import CliRunner
 
-from outbox_mail.cli.commands.per_channel import group
-from outbox_mail.console.overview import Reader
+from outbox_mail.cli.commands.per_channel import build_channel_group
+from outbox_mail.console.overview import OverviewReader
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.holds.pause_resume import Scope, list_holds, pause, resume
-from outbox_mail.operations.messages.actions import CANCEL, DISCARD, REQUEUE, act, act_on_all, find
-from outbox_mail.operations.messages.queries import list_messages, show
+from outbox_mail.operations.messages.actions import (
+    CANCEL,
+    DISCARD,
+    REQUEUE,
+    apply_action,
+    apply_bulk_action,
+    find_eligible,
+)
+from outbox_mail.operations.messages.queries import fetch_message, list_messages
 from outbox_mail.operations.privacy import erasure
-from outbox_mail.operations.status.overview import overview
+from outbox_mail.operations.status.overview import read_overview
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
@@ -39,7 +46,7 @@ def test_overview_and_console_tell_of_one_channel(connection: Connection, outbox
     insert(connection, outbox)
     pause(connection, Scope.TAG, "x", **WHO, outbox=outbox)
 
-    found = overview(connection, outbox)
+    found = read_overview(connection, outbox)
 
     assert {status: count.rows for status, count in found.counts.by_status().items() if count.rows} == {
         Status.PENDING: 1,
@@ -47,7 +54,7 @@ def test_overview_and_console_tell_of_one_channel(connection: Connection, outbox
     }
     assert found.failed_by_code == {"smtp_550": 1}
     assert [hold.value for hold in found.holds] == ["x"]
-    state = Reader(load_settings(database_url=database_url, provider_url="console:"), outbox)()
+    state = OverviewReader(load_settings(database_url=database_url, provider_url="console:"), outbox)()
     assert (state.overview.failed_by_code, len(state.dead_letters)) == (found.failed_by_code, 1)
 
 
@@ -59,17 +66,21 @@ def test_messages_are_found_shown_and_acted_on(connection: Connection, outbox: O
     wanted = Filter(kind="T", outbox=outbox)
     assert {found["id"] for found in list_messages(connection, wanted).messages} == {failed, pending}
 
-    assert act_on_all(connection, REQUEUE, find(connection, REQUEUE, wanted, limit=9), **WHO, outbox=outbox) == [failed]
-    act(connection, CANCEL, pending, **WHO, outbox=outbox)
-    act(connection, DISCARD, other, **WHO, outbox=outbox)
+    assert apply_bulk_action(
+        connection, REQUEUE, find_eligible(connection, REQUEUE, wanted, limit=9), **WHO, outbox=outbox
+    ) == [failed]
+    apply_action(connection, CANCEL, pending, **WHO, outbox=outbox)
+    apply_action(connection, DISCARD, other, **WHO, outbox=outbox)
 
-    told = {id_: show(connection, id_, outbox=outbox) for id_ in (failed, pending, other)}
+    told = {id_: fetch_message(connection, id_, outbox=outbox) for id_ in (failed, pending, other)}
     assert [(one["status"], one["error_code"]) for one in told.values()] == [
         ("PENDING", "smtp_550"),
         ("FAILED", "cancelled"),
         ("FAILED", "discarded"),
     ]
-    assert erasure.erase(connection, erasure.find(connection, wanted), outbox=outbox).done == [pending]
+    assert erasure.erase_messages(
+        connection, erasure.find_messages_to_erase(connection, wanted), outbox=outbox
+    ).done == [pending]
 
 
 @pytest.mark.parametrize(
@@ -110,7 +121,7 @@ def notes(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Callable[..., A
     """``notes("list")`` is what ``outbox-mail notes list --json`` would tell."""
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", database_url)
     app = typer.Typer()
-    app.add_typer(group("notes", "topic", lambda: NOTES))
+    app.add_typer(build_channel_group("notes", "topic", lambda: NOTES))
 
     def run(*arguments: str) -> Any:
         # As in a process of its own: which channel is meant must not outlive the command.

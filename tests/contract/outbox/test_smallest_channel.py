@@ -15,31 +15,31 @@ from uuid import UUID
 import psycopg
 import pytest
 
-from outbox_mail.outbox.deliver.channel import Policy
-from outbox_mail.outbox.deliver.circuit_breakers import Breakers
+from outbox_mail.outbox.deliver.channel import DeliveryPolicy
+from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.delivery import Delivery
-from outbox_mail.outbox.deliver.dispatch import Dispatch
+from outbox_mail.outbox.deliver.dispatch import Dispatcher
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
-from outbox_mail.outbox.holds.circuit_breaker import ProbePolicy
+from outbox_mail.outbox.policy.model import ProbePolicy
 from outbox_mail.outbox.signals import Signals
-from outbox_mail.outbox.write.options import steering_row
+from outbox_mail.outbox.write.options import build_option_columns
 from outbox_mail.outbox.write.rows import write_rows
-from outbox_mail.outbox.write.table_spec import WrittenTable
-from outbox_mail.runtime.wiring import compose_database, compose_retry_policy, compose_senders
+from outbox_mail.outbox.write.table_spec import TableSpec
+from outbox_mail.runtime.wiring import build_database, build_retry_policy, build_thread_pool
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.waiting import until
-from relay.broker import Feed
+from relay.broker import ChannelConfig
 from relay.loop import Relay
-from relay.standalone import OwnSenders
+from relay.standalone import InProcessBroker
 from tests.contract.outbox.channels import NOTES
 
-WRITTEN: Final = WrittenTable("notes", {"topic": "text", "body": "text"}, defaults={})
+WRITTEN: Final = TableSpec("notes", {"topic": "text", "body": "text"}, defaults={})
 
 
 def leave_note(handle: Any, topic: str, body: str, **steering: Any) -> UUID:
     """What a producer calls."""
-    (id_,) = write_rows(handle, WRITTEN, [steering_row(steering) | {"topic": topic, "body": body}])
+    (id_,) = write_rows(handle, WRITTEN, [build_option_columns(steering) | {"topic": topic, "body": body}])
     return id_
 
 
@@ -74,8 +74,8 @@ class Notes:
     def at_most_once(self) -> Sequence[str]:
         return ()
 
-    def policy(self, kind: str) -> Policy:
-        return Policy()
+    def policy(self, kind: str) -> DeliveryPolicy:
+        return DeliveryPolicy()
 
     def read(self, row: Mapping[str, Any]) -> Note:
         return Note(**{column.name: row[column.name] for column in fields(Note)})
@@ -83,7 +83,9 @@ class Notes:
     def prepare(self, message: Note) -> Sheet:
         return Sheet(message.body)
 
-    def alike(self, connection: Any, routes: Any, message: Note, busy: Any, ids: Collection[UUID]) -> list[UUID]:
+    def find_same_limit(
+        self, connection: Any, routes: Any, message: Note, busy: Any, ids: Collection[UUID]
+    ) -> list[UUID]:
         return []
 
 
@@ -115,26 +117,26 @@ def wall(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Wall]:
     """Where notes appear while a relay and its senders run."""
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", database_url)
     settings, signals, wall = load_settings(), Signals(), Wall()
-    database = compose_database(settings, signals, process="test")
-    breakers = Breakers(database, NOTES, signals, ProbePolicy(10, 120), failures=5)
+    database = build_database(settings, signals, process="test")
+    breakers = CircuitBreakers(database, NOTES, signals, ProbePolicy(10, 120), failures=5)
     delivery = Delivery(
         channel=Notes(),
         database=database,
-        dispatch=Dispatch({"wall": wall}, wall, breakers),
-        retry_policy=compose_retry_policy(settings),
+        dispatch=Dispatcher({"wall": wall}, wall, breakers),
+        retry_policy=build_retry_policy(settings),
         signals=signals,
         deadline_seconds=10,
         send_within_seconds=60,
     )
-    senders = compose_senders(settings, 2)
-    broker = OwnSenders(senders, {NOTES.name: delivery}, database.connection)
-    relay = Relay(settings, [Feed(NOTES, "notes.deliver", {})], broker, signals)
+    senders = build_thread_pool(settings, 2)
+    broker = InProcessBroker(senders, {NOTES.name: delivery}, database.connection)
+    relay = Relay(settings, [ChannelConfig(NOTES, "notes.deliver", {})], broker, signals)
     thread = threading.Thread(target=relay.run)
     thread.start()
     yield wall
     relay.stop()
     thread.join()
-    senders.leave()
+    senders.shutdown()
     senders.join()
     database.close()
 

@@ -25,7 +25,7 @@ def test_acceptances_are_recorded_as_by_a_statement_each(connection: Connection,
 
     for id_, other in zip(together, singly, strict=True):
         acceptance = Acceptance(other, "memory", "x", outcomes, ("c", "w"))
-        recorded = bool(t.accept_all(connection, outbox, [acceptance], waits=True))
+        recorded = bool(t.accept_all(connection, outbox, [acceptance], wait_for_lock=True))
         after = row(connection, outbox, id_)
         assert (id_ in accepted) is recorded
         assert after["status"] == Status.SENT

@@ -13,7 +13,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import transitions as t
 from outbox_mail.outbox.records import MAX_ERROR_MESSAGE_CHARS, Acceptance, Failure, Outbox
 from outbox_mail.outbox.signals import Failed
-from outbox_mail.outbox.status import STATUS_STAMPS, TRANSITIONS, Status, Transition
+from outbox_mail.outbox.status import STATUS_TIMESTAMPS, TRANSITIONS, Status, Transition
 from tests.contract.outbox.channels import CLAIMS, hold, insert, row
 
 Connection = psycopg.Connection[Any]
@@ -58,7 +58,7 @@ def test_a_transition_happens_from_its_sources_and_from_nowhere_else(
     if moved:
         assert after["status"] == transition.target
         assert after["attempt_count"] == before["attempt_count"] + (1 if transition.counts_attempt else 0)
-        for status, stamp in STATUS_STAMPS.items():
+        for status, stamp in STATUS_TIMESTAMPS.items():
             assert (after[stamp] is not None) is (status is transition.target)
     else:
         assert after == before

@@ -9,7 +9,7 @@ import pytest
 
 from outbox_mail.outbox.reaper import run_reaper
 from outbox_mail.outbox.records import Outbox
-from outbox_mail.outbox.retention import erase, retain
+from outbox_mail.outbox.retention import apply_retention, erase
 from outbox_mail.outbox.signals import Failed, Reaped, Retained, Signal, Signals
 from outbox_mail.outbox.stats import queue_counts
 from outbox_mail.outbox.status import Status
@@ -54,7 +54,7 @@ def test_retention_removes_what_was_finished_long_ago(
     old = insert(connection, outbox, Status.SENT, sent_at="now() - interval '9 days'")
     kept = {insert(connection, outbox, status) for status in Status}
 
-    retain(connection, outbox, signals, status=Status.SENT, older_than_days=8, batch_size=10, archive=archive)
+    apply_retention(connection, outbox, signals, status=Status.SENT, older_than_days=8, batch_size=10, archive=archive)
 
     assert ids(connection, outbox.table) == kept
     assert ids(connection, outbox.archive) == ({old} if archive else set())
@@ -65,7 +65,7 @@ def test_erasing_takes_finished_rows_and_what_the_archive_has(
     connection: Connection, outbox: Outbox, signals: Signals
 ) -> None:
     archived = insert(connection, outbox, Status.SENT)
-    retain(connection, outbox, signals, status=Status.SENT, older_than_days=0, batch_size=10, archive=True)
+    apply_retention(connection, outbox, signals, status=Status.SENT, older_than_days=0, batch_size=10, archive=True)
     rows = {status: insert(connection, outbox, status) for status in Status}
 
     erased = erase(connection, outbox, [archived, *rows.values()])
@@ -91,11 +91,11 @@ def test_each_row_is_counted_where_it_stands(connection: Connection, outbox: Out
     for status in (Status.SENDING, Status.SENT, Status.FAILED):
         insert(connection, outbox, status)
 
-    counts = queue_counts.count(connection, outbox)
+    counts = queue_counts.count_by_state(connection, outbox)
 
     assert {name: count.rows for name, count in counts.pending().items()} == dict.fromkeys(rows, 1)
     assert {status: count.rows for status, count in counts.by_status().items()} == {
         **dict.fromkeys(Status, 1),
         Status.PENDING: len(rows),
     }
-    assert (queue_counts.ages(connection, outbox).oldest_sending_seconds or 0) >= 3600
+    assert (queue_counts.measure_queue_ages(connection, outbox).oldest_sending_seconds or 0) >= 3600

@@ -14,7 +14,7 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox import transitions as t
 from outbox_mail.outbox.holds import parking, throttle
-from outbox_mail.outbox.process_registry import report_progress
+from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import Acceptance, Failure, Outbox
 from outbox_mail.outbox.status import Status
 from tests.circuits import open_circuit
@@ -26,7 +26,9 @@ Connection = psycopg.Connection[Any]
 def published(connection: Connection, outbox: Outbox) -> set[UUID]:
     """What a relay publishes now; it parks what must wait."""
     with connection.transaction():
-        taken = relay_queries.take(connection, outbox, dict.fromkeys(Priority, 100), limit=100, provider="smtp")
+        taken = relay_queries.take_due_rows(
+            connection, outbox, dict.fromkeys(Priority, 100), limit=100, provider="smtp"
+        )
     return {UUID(due_row.id) for due_row in taken.rows}
 
 
@@ -43,11 +45,11 @@ def test_a_hold_keeps_what_it_covers_from_relay_and_workers_until_it_ends(
     assert t.claim(connection, outbox, covered, provider="smtp") is None
     assert published(connection, outbox) == (set() if covers_both else {free})
     assert row(connection, outbox, covered)["hold_id"] == hold_id
-    assert parking.free_held(connection, outbox, limit=10) == 0
+    assert parking.release_held(connection, outbox, limit=10) == 0
     assert (t.claim(connection, outbox, free, provider="smtp") is None) is covers_both
 
     connection.execute(f"UPDATE {outbox.holds} SET until = now()")
-    assert parking.free_held(connection, outbox, limit=10) == (2 if covers_both else 1)
+    assert parking.release_held(connection, outbox, limit=10) == (2 if covers_both else 1)
     assert covered in published(connection, outbox)
 
 
@@ -55,7 +57,7 @@ def test_a_hold_is_of_one_channel_alone(connection: Connection, outbox: Outbox) 
     other = next(each for each in CHANNELS if each is not outbox)
     hold(connection, other, "all")
     open_circuit(connection, other, "smtp", Failure("transient", "x", "y"))
-    throttle.pace_hold(connection, other, "provider", "smtp", 1)
+    throttle.upsert_throttle(connection, other, "provider", "smtp", 1)
     id_ = insert(connection, outbox)
 
     assert published(connection, outbox) == {id_}
@@ -67,12 +69,12 @@ def test_a_hold_is_of_one_channel_alone(connection: Connection, outbox: Outbox) 
 
 def test_rows_that_wait_for_a_limit_come_back_at_its_pace(connection: Connection, outbox: Outbox) -> None:
     ids = [insert(connection, outbox) for _ in range(5)]
-    hold_id = throttle.pace_hold(connection, outbox, "provider", "smtp", 1)
+    hold_id = throttle.upsert_throttle(connection, outbox, "provider", "smtp", 1)
     assert set(parking.park(connection, outbox, ids, hold_id)) == set(ids)
     assert published(connection, outbox) == set()
 
     connection.execute(f"UPDATE {outbox.holds} SET freed_at = now() - interval '1 second'")
-    assert throttle.free_paced(connection, outbox, limit=10) == 1
+    assert throttle.release_throttled(connection, outbox, limit=10) == 1
 
     assert len(published(connection, outbox)) == 2
 
@@ -82,37 +84,39 @@ def test_others_find_few_rows_of_a_slow_provider_before_them_though_no_worker_co
 ) -> None:
     # Of a channel whose rows name their provider.
     ids = [insert(connection, EVENTS) for _ in range(100)]
-    parking.park(connection, EVENTS, ids, throttle.pace_hold(connection, EVENTS, "provider", "smtp", 5))
+    parking.park(connection, EVENTS, ids, throttle.upsert_throttle(connection, EVENTS, "provider", "smtp", 5))
 
     for _ in range(20):
         connection.execute(f"UPDATE {EVENTS.holds} SET freed_at = now() - interval '1 second'")
-        throttle.free_paced(connection, EVENTS, limit=100)
+        throttle.release_throttled(connection, EVENTS, limit=100)
         published(connection, EVENTS)
 
-    assert 5 <= relay_queries.count_out(connection, EVENTS, bound=100)[0][Priority.NORMAL] <= 10
+    assert 5 <= relay_queries.count_published(connection, EVENTS, bound=100)[0][Priority.NORMAL] <= 10
 
 
 def test_messages_of_one_ordering_key_go_one_after_the_other(connection: Connection, outbox: Outbox) -> None:
     first, second, third = (insert(connection, outbox, ordering_key="k", ordering_seq=n) for n in (1, 2, 3))
     assert published(connection, outbox) == {first}
-    assert parking.free_turns(connection, outbox, keys=10)[0] == 0
+    assert parking.release_unblocked(connection, outbox, keys=10)[0] == 0
 
     for id_, following in ((first, second), (second, third)):
         t.accept_all(connection, outbox, [Acceptance(id_, "smtp")])
-        assert parking.free_turns(connection, outbox, keys=10)[0] == 1
+        assert parking.release_unblocked(connection, outbox, keys=10)[0] == 1
         assert published(connection, outbox) == {following}
 
 
 def test_what_is_out_too_long_is_published_again(connection: Connection, outbox: Outbox) -> None:
     hour_ago = "now() - interval '1 hour'"
     id_ = insert(connection, outbox, due_at=hour_ago, published_at=hour_ago)
-    assert relay_queries.count_out(connection, outbox, bound=10)[0][Priority.NORMAL] == 1
+    assert relay_queries.count_published(connection, outbox, bound=10)[0][Priority.NORMAL] == 1
 
-    freed = relay_queries.free_lost(connection, outbox, Priority.NORMAL, before=datetime.now(UTC), seconds=60, limit=10)
+    freed = relay_queries.unpublish_lost(
+        connection, outbox, Priority.NORMAL, before=datetime.now(UTC), seconds=60, limit=10
+    )
 
     assert freed == 1
     assert published(connection, outbox) == {id_}
-    assert relay_queries.free_out(connection, outbox, limit=10) == 1
+    assert relay_queries.unpublish_batch(connection, outbox, limit=10) == 1
     assert row(connection, outbox, id_)["status"] == Status.PENDING
 
 
@@ -121,18 +125,18 @@ def test_what_a_worker_had_that_was_killed_is_out_no_longer_once_its_successor_s
 ) -> None:
     """In containers both have one name."""
     connection.execute("DELETE FROM outbox_processes")
-    report_progress(connection, "worker", "sending", started=True)
+    record_heartbeat(connection, "worker", "sending", started=True)
     connection.execute("UPDATE outbox_processes SET progress_at = now() - interval '10 s'")
     for seconds in (60, 1):
         at = f"now() - interval '{seconds} s'"
         insert(connection, outbox, due_at=at, published_at=at)
 
     def free() -> int:
-        return relay_queries.free_lost(
+        return relay_queries.unpublish_lost(
             connection, outbox, Priority.NORMAL, before=datetime.now(UTC), seconds=300, limit=10
         )
 
     assert free() == 0
-    report_progress(connection, "worker", "sending", started=True)
-    report_progress(connection, "worker", "sending")
+    record_heartbeat(connection, "worker", "sending", started=True)
+    record_heartbeat(connection, "worker", "sending")
     assert (free(), free()) == (1, 0)

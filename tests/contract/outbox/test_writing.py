@@ -9,17 +9,17 @@ from uuid import UUID
 import psycopg
 import pytest
 
-from outbox_mail.outbox.write.options import steering_row
-from outbox_mail.outbox.write.rows import COPY_ROWS, write_rows, write_rows_async
-from outbox_mail.outbox.write.table_spec import Row, WrittenTable
+from outbox_mail.outbox.write.options import build_option_columns
+from outbox_mail.outbox.write.rows import MIN_COPY_ROWS, write_rows, write_rows_async
+from outbox_mail.outbox.write.table_spec import Row, TableSpec
 from tests.contract.outbox.channels import NOTES
 from tests.handles import ASYNC_HANDLES, HANDLES, Handle
 
-TABLE = WrittenTable(NOTES.table, {"topic": "text", "body": "text"}, defaults={})
+TABLE = TableSpec(NOTES.table, {"topic": "text", "body": "text"}, defaults={})
 
 
 def note(body: str, **steering: Any) -> Row:
-    return steering_row(steering) | {"topic": "T", "body": body}
+    return build_option_columns(steering) | {"topic": "T", "body": body}
 
 
 def written(handle: Handle, url: str, *batches: list[Row]) -> list[list[UUID]]:
@@ -49,7 +49,7 @@ def test_a_second_channels_rows_are_written_one_and_many_in_order_and_once(
         handle,
         database_url,
         [note(awkward, tags=["x"])],
-        [note(awkward, entity=("note", n)) for n in range(COPY_ROWS)],
+        [note(awkward, entity=("note", n)) for n in range(MIN_COPY_ROWS)],
         [note("second", ordering_key="k", idempotency_key="second"), note("third", ordering_key="k")],
         [note("never", idempotency_key="second")],
     )
@@ -57,5 +57,5 @@ def test_a_second_channels_rows_are_written_one_and_many_in_order_and_once(
     assert again == ordered[:1]
     rows = both_channels.execute("SELECT id, body, tags, ordering_seq FROM notes ORDER BY ordering_seq, id").fetchall()
     assert [row[0] for row in rows] == [*ordered, *one, *many]
-    assert [row[1] for row in rows] == ["second", "third", *[awkward] * (COPY_ROWS + 1)]
+    assert [row[1] for row in rows] == ["second", "third", *[awkward] * (MIN_COPY_ROWS + 1)]
     assert [row[2] for row in rows if row[2]] == [["x"]]

@@ -12,10 +12,9 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import Capabilities, Composed, Deadline, RecipientOutcome, SendResult, State
 from outbox_mail.mail.routes import Routes
 from outbox_mail.outbox.db.pool import Database
-from outbox_mail.outbox.deliver.circuit_breakers import Breakers
-from outbox_mail.outbox.deliver.dispatch import Dispatch, DispatchResult
-from outbox_mail.outbox.holds.circuit_breaker import ProbePolicy
-from outbox_mail.outbox.policy.model import Action
+from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
+from outbox_mail.outbox.deliver.dispatch import Dispatcher, DispatchResult
+from outbox_mail.outbox.policy.model import Action, ProbePolicy
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.testing.sample_emails import composed_mail
 from outbox_mail.testing.sample_rows import claimed_message
@@ -62,19 +61,19 @@ def pigeon() -> Pigeon:
 
 
 @pytest.fixture
-def dispatch(pigeon: Pigeon, database_url: str) -> Iterator[Dispatch]:
+def dispatch(pigeon: Pigeon, database_url: str) -> Iterator[Dispatcher]:
     signals = Signals()
     with closing(Database(database_url, signals, process="test", pool_size=1, timeout_seconds=5)) as database:
-        breakers = Breakers(database, MAIL, signals, ProbePolicy(), failures=3)
-        yield Dispatch({"pigeon": pigeon}, Routes(("pigeon",)), breakers)
+        breakers = CircuitBreakers(database, MAIL, signals, ProbePolicy(), failures=3)
+        yield Dispatcher({"pigeon": pigeon}, Routes(("pigeon",)), breakers)
 
 
-def send(dispatch: Dispatch, *recipients: str) -> DispatchResult:
+def send(dispatch: Dispatcher, *recipients: str) -> DispatchResult:
     mail = composed_mail(*recipients)
     return dispatch.send(claimed_message(id=mail.id), mail, Deadline.after(10), lambda _: make_attempt(mail.id))
 
 
-def test_it_carries_mail_and_tells_what_became_of_each_recipient(pigeon: Pigeon, dispatch: Dispatch) -> None:
+def test_it_carries_mail_and_tells_what_became_of_each_recipient(pigeon: Pigeon, dispatch: Dispatcher) -> None:
     assert send(dispatch, "a@example.com").result.provider_message_id == "ring 7"
     outcomes = {
         "a@example.com": RecipientOutcome(State.ACCEPTED),
@@ -97,14 +96,14 @@ def test_it_carries_mail_and_tells_what_became_of_each_recipient(pigeon: Pigeon,
     ids=lambda value: value.code if isinstance(value, ProviderError) else value.value,
 )
 def test_an_error_means_what_its_class_says(
-    error: ProviderError, error_class: ErrorClass, pigeon: Pigeon, dispatch: Dispatch
+    error: ProviderError, error_class: ErrorClass, pigeon: Pigeon, dispatch: Dispatcher
 ) -> None:
     pigeon.next = error
     caught = send(dispatch).error
     assert (caught.code, caught.error_class, caught.provider) == (error.code, error_class, "pigeon")
 
 
-def test_an_operators_fault_holds_it(pigeon: Pigeon, dispatch: Dispatch) -> None:
+def test_an_operators_fault_holds_it(pigeon: Pigeon, dispatch: Dispatcher) -> None:
     pigeon.next = ProviderError("pigeon_unpaid", "no corn", error_class=ErrorClass.OPERATOR)
     first, second = send(dispatch), send(dispatch)
     assert (first.decision.action, first.hold_id) == (Action.WAIT, None)

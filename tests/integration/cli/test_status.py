@@ -53,7 +53,7 @@ def test_in_a_terminal_the_sentence_is_on_top_and_the_screen_is_given_back(
         until(lambda: connection.execute(cancel).fetchone())
         # Too slow an answer does not end it.
         shown = b""
-        while b"no response within" not in shown:
+        while b"timed out after" not in shown:
             shown += os.read(leader, 10_000)
     while b"is at work." not in shown:
         shown += os.read(leader, 10_000)

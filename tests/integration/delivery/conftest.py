@@ -19,18 +19,18 @@ from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.channel import MailChannel
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import Provider
-from outbox_mail.mail.providers.capability_check import hand_over
+from outbox_mail.mail.providers.capability_check import check_and_send
 from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.mail.routes import Routes
 from outbox_mail.mail.templates import Templates
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.db.pool import Database
-from outbox_mail.outbox.deliver.circuit_breakers import Breakers
+from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.delivery import Delivery
-from outbox_mail.outbox.deliver.dispatch import Dispatch
+from outbox_mail.outbox.deliver.dispatch import Dispatcher
 from outbox_mail.outbox.deliver.retry import RetryPolicy
 from outbox_mail.outbox.holds import circuit_breaker, parking
-from outbox_mail.outbox.holds.circuit_breaker import ProbePolicy
+from outbox_mail.outbox.policy.model import ProbePolicy
 from outbox_mail.outbox.signals import Signal, Signals
 from tests.circuits import age_failures
 
@@ -55,10 +55,10 @@ class Office:
         waiting = deque(ids)
         while waiting:
             after = self.delivery.deliver(waiting.popleft())
-            if after.next_in_turn:
-                waiting.appendleft(after.next_in_turn[1])
-            if after.met:
-                parked = self.delivery.park_alike(after.met, waiting)
+            if after.next_in_order:
+                waiting.appendleft(after.next_in_order[1])
+            if after.limit_hit:
+                parked = self.delivery.park_same_limit(after.limit_hit, waiting)
                 waiting = deque(id_ for id_ in waiting if id_ not in parked)
 
     def mail(self, **changes: Any) -> None:
@@ -82,7 +82,7 @@ class Office:
 
     def sends_by(self, provider: Provider) -> None:
         """By this one alone from now on, with retries and probes as the settings have them by default."""
-        breakers = Breakers(self.delivery.database, MAIL, self.delivery.signals, ProbePolicy(), failures=5)
+        breakers = CircuitBreakers(self.delivery.database, MAIL, self.delivery.signals, ProbePolicy(), failures=5)
         routes = Routes((provider.name,))
         dispatch = replace(
             self.delivery.dispatch, providers={provider.name: provider}, routes=routes, breakers=breakers
@@ -91,10 +91,10 @@ class Office:
 
     def work(self, room: int = 100) -> int:
         """One round of the relay, and what a worker makes of it; returns how many were due."""
-        circuit_breaker.let_probes_go(self.connection, MAIL)
-        parking.free_held(self.connection, MAIL, limit=10_000)
+        circuit_breaker.release_due_probes(self.connection, MAIL)
+        parking.release_held(self.connection, MAIL, limit=10_000)
         with self.connection.transaction():
-            taken = relay_queries.take(
+            taken = relay_queries.take_due_rows(
                 self.connection, MAIL, {Priority.NORMAL: room}, limit=room, provider=self.delivery.dispatch.only
             )
         self.deliver(*(UUID(row.id) for row in taken.rows))
@@ -133,7 +133,7 @@ class Office:
 
 def make_delivery(url: str, provider: Provider, folder: Path, signals: Signals, **changes: Any) -> Delivery:
     database = Database(url, signals, process="test", pool_size=4, timeout_seconds=5)
-    breakers = Breakers(database, MAIL, signals, ProbePolicy(first_seconds=10, longest_seconds=40), failures=3)
+    breakers = CircuitBreakers(database, MAIL, signals, ProbePolicy(first_seconds=10, longest_seconds=40), failures=3)
     routes = Routes((provider.name,))
     mail: dict[str, Any] = {
         "templates": Templates([folder]),
@@ -144,7 +144,7 @@ def make_delivery(url: str, provider: Provider, folder: Path, signals: Signals, 
     }
     parts: dict[str, Any] = {
         "database": database,
-        "dispatch": Dispatch({provider.name: provider}, routes, breakers, hand_over=hand_over),
+        "dispatch": Dispatcher({provider.name: provider}, routes, breakers, hand_over=check_and_send),
         "retry_policy": RetryPolicy(max_attempts=3, schedule_seconds=(30.0, 120.0), jitter=0.2),
         "signals": signals,
         "deadline_seconds": 5.0,

@@ -11,7 +11,7 @@ import psycopg
 import pytest
 
 from outbox_mail import Attachment
-from outbox_mail.mail.templates.snapshots import Keeper, forget_unused
+from outbox_mail.mail.templates.snapshots import SnapshotWriter, delete_unused_snapshots
 from outbox_mail.operations.messages.sent_content import reconstruct_content, reconstruct_eml
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.testing.waiting import until
@@ -43,7 +43,7 @@ def office(office: Office) -> Office:
         (office.folder / path).parent.mkdir(exist_ok=True, parents=True)
         (office.folder / path).write_text(text)
     (office.folder / "_layouts/logo.png").write_bytes(PICTURE)
-    office.mail(keep=Keeper(office.delivery.database.connection).keep)
+    office.mail(keep=SnapshotWriter(office.delivery.database.connection).keep)
     return office
 
 
@@ -154,7 +154,7 @@ def test_retention_leaves_a_version_as_long_as_a_message_may_name_it(
     def kept_after(days: int, sent_days: int) -> int:
         connection.execute(f"UPDATE email_sent_templates SET used_at = now() - interval '{days} days'")
         connection.execute(f"UPDATE email_messages SET sent_at = now() - interval '{sent_days} days'")
-        forget_unused(connection)
+        delete_unused_snapshots(connection)
         return len(connection.execute("SELECT FROM email_sent_templates").fetchall())
 
     office.deliver(office.enqueue())

@@ -8,9 +8,9 @@ from unittest.mock import Mock
 import pytest
 
 from outbox_mail.errors import ErrorClass, ProviderError
-from outbox_mail.events.destinations.registry import destination_of
+from outbox_mail.events.destinations.registry import build_destination
 from outbox_mail.mail.providers.base import Deadline
-from outbox_mail.mail.providers.capability_check import hand_over
+from outbox_mail.mail.providers.capability_check import check_and_send
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.testing.apis.server import ApiServer, Reply
 from outbox_mail.testing.apis.ses import SesApi
@@ -67,7 +67,7 @@ def urls(api):
 
 def send(url, *recipients):
     with closing(provider_from_url(url)) as provider:
-        hand_over(provider, composed_mail(*recipients), Deadline.after(20))
+        check_and_send(provider, composed_mail(*recipients), Deadline.after(20))
 
 
 @pytest.mark.parametrize("has_token", [True, False], ids=["role denied", "token file missing"])
@@ -149,7 +149,7 @@ def test_a_provider_that_can_carry_no_recipient_raises_a_capability_error(urls, 
 )
 def test_a_destination_classifies_an_early_exception(api, monkeypatch, scheme, target, error_class):
     options = {"http": {"secrets": [], "allow": ["127.0.0.1"]}, "amqp": {}, "redis": {"stream": "events"}}[scheme]
-    destination = destination_of("erp", {"url": api.url.replace("http", scheme), **options}, {})
+    destination = build_destination("erp", {"url": api.url.replace("http", scheme), **options}, {})
     monkeypatch.setattr(f"outbox_mail.{target}", Mock(side_effect=BUG))
 
     with closing(destination), pytest.raises(ProviderError) as caught:

@@ -15,9 +15,9 @@ from outbox_mail.mail.providers.base import Capabilities, Composed, Deadline, Re
 from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.mail.routes import Routes
 from outbox_mail.operations.holds import pause_resume
-from outbox_mail.outbox.deliver.circuit_breakers import Breakers
+from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.holds import circuit_breaker, parking
-from outbox_mail.outbox.holds.circuit_breaker import ProbePolicy
+from outbox_mail.outbox.policy.model import ProbePolicy
 from outbox_mail.outbox.signals import Signals
 
 Office = Any
@@ -51,8 +51,8 @@ def probe_is_due(office: Office) -> None:
 
 def relay_looks(office: Office) -> int:
     """What the relay does of the holds; how many messages may go."""
-    freed: int = circuit_breaker.let_probes_go(office.connection, MAIL)
-    return freed + parking.free_held(office.connection, MAIL, limit=100)
+    freed: int = circuit_breaker.release_due_probes(office.connection, MAIL)
+    return freed + parking.release_held(office.connection, MAIL, limit=100)
 
 
 def test_a_provider_that_can_not_be_reached_is_held_at_once_and_no_attempt_is_counted(office: Office) -> None:
@@ -181,7 +181,7 @@ def test_unrecognised_deferrals_open_a_circuit_that_does_not_delay_other_domains
 def test_failures_from_before_another_process_got_through_do_not_hold_it_again(office: Office) -> None:
     fail(office.provider, OVERLOADED, 2)
     office.deliver(*(office.enqueue() for _ in range(2)))
-    breakers = Breakers(office.delivery.database, MAIL, Signals(), ProbePolicy(), failures=3)
+    breakers = CircuitBreakers(office.delivery.database, MAIL, Signals(), ProbePolicy(), failures=3)
     replace(office.delivery, dispatch=replace(office.delivery.dispatch, breakers=breakers)).deliver(office.enqueue())
     fail(office.provider, OVERLOADED)
 
@@ -192,7 +192,7 @@ def test_failures_from_before_another_process_got_through_do_not_hold_it_again(o
 
 def test_a_send_that_waits_in_vain_while_another_process_passes_mail_holds_nobody(office: Office) -> None:
     there = office.delivery.dispatch
-    breakers = Breakers(office.delivery.database, MAIL, Signals(), ProbePolicy(), failures=3)
+    breakers = CircuitBreakers(office.delivery.database, MAIL, Signals(), ProbePolicy(), failures=3)
     here = replace(office.delivery, dispatch=replace(there, breakers=breakers))
     take = office.provider.send
 

@@ -16,8 +16,8 @@ from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.mail.routes import Routes, routes_from_toml
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import Scope
-from outbox_mail.outbox.deliver.rate_limit_store import LocalBook
-from outbox_mail.outbox.deliver.rate_limiter import Limiter
+from outbox_mail.outbox.deliver.rate_limit_store import LocalRateLimitStore
+from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
 from outbox_mail.outbox.deliver.rate_limits import Limit, RateLimits
 from tests.circuits import age_failures
 
@@ -27,7 +27,7 @@ RARELY = 0.001
 
 def limit(office: Office, limits: RateLimits, routes: Routes | None = None) -> None:
     """Deliver under ``limits`` from now on."""
-    limiter = Limiter(limits, LocalBook())
+    limiter = RateLimiter(limits, LocalRateLimitStore())
     dispatch = replace(office.delivery.dispatch, limiter=limiter)
     if routes is not None:
         providers = {name: MemoryProvider() for name in routes.providers}

@@ -40,8 +40,8 @@ def until_settled(office: Office, id_: UUID) -> int:
             return turn
         office.connection.execute("UPDATE outbox_holds SET probe_at = now()")
         office.due_now()
-        circuit_breaker.let_probes_go(office.connection, MAIL)
-        parking.free_held(office.connection, MAIL, limit=100)
+        circuit_breaker.release_due_probes(office.connection, MAIL)
+        parking.release_held(office.connection, MAIL, limit=100)
         office.deliver(id_)
     raise AssertionError(office.row(id_))
 

@@ -18,7 +18,7 @@ from outbox_mail.mail.providers.base import RecipientOutcome, State
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.signals import Accepted, Failed
-from outbox_mail.runtime.periodic_jobs import Upkeep
+from outbox_mail.runtime.periodic_jobs import PeriodicJobs
 from outbox_mail.settings import load_settings
 from tests.logins import url_of
 
@@ -53,7 +53,7 @@ def run_reaper(office: Office) -> None:
     settings = load_settings(
         database_url="postgresql://127.0.0.1/unused", provider_url="memory:", templates=(str(office.folder),)
     )
-    Upkeep(settings, office.delivery.database, Stores(()), office.delivery.signals, lambda _: False).reap()
+    PeriodicJobs(settings, office.delivery.database, Stores(()), office.delivery.signals, lambda _: False).reap()
 
 
 def run_worker(office: Office) -> None:

@@ -3,8 +3,8 @@
 import pytest
 
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
-from outbox_mail.operations.messages.actions import DISCARD, act
-from outbox_mail.outbox.deliver.recorder import Ledger
+from outbox_mail.operations.messages.actions import DISCARD, apply_action
+from outbox_mail.outbox.deliver.recorder import OutcomeRecorder
 
 
 def reject(office, id_, error_class=ErrorClass.PERMANENT):
@@ -15,7 +15,7 @@ def reject(office, id_, error_class=ErrorClass.PERMANENT):
 @pytest.mark.parametrize(("error_class", "write"), [(ErrorClass.PERMANENT, "fail"), (ErrorClass.TRANSIENT, "retry")])
 def test_a_refund_that_arrives_before_the_failure_is_stored_applies(office, monkeypatch, error_class, write):
     first, *others = (office.enqueue(to=f"customer{number}@example.com") for number in range(3))
-    store = getattr(Ledger, write)
+    store = getattr(OutcomeRecorder, write)
 
     def store_late(ledger, message, *arguments):
         if message.id == first:
@@ -23,7 +23,7 @@ def test_a_refund_that_arrives_before_the_failure_is_stored_applies(office, monk
                 reject(office, other, error_class)
         store(ledger, message, *arguments)
 
-    monkeypatch.setattr(Ledger, write, store_late)
+    monkeypatch.setattr(OutcomeRecorder, write, store_late)
     reject(office, first, error_class)
 
     rows = map(office.row, (first, *others))
@@ -33,7 +33,7 @@ def test_a_refund_that_arrives_before_the_failure_is_stored_applies(office, monk
 def test_a_discarded_email_is_not_refunded(office):
     discarded, other = office.enqueue(), office.enqueue(to="ada@example.com")
     reject(office, discarded)
-    act(office.connection, DISCARD, discarded, by="ayse", reason="obsolete")
+    apply_action(office.connection, DISCARD, discarded, by="ayse", reason="obsolete")
 
     reject(office, other)
 

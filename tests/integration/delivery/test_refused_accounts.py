@@ -49,8 +49,8 @@ def statuses(office, ids):
 def relay_looks(office):
     office.connection.execute("UPDATE outbox_holds SET probe_at = now() WHERE until IS NULL")
     office.due_now()
-    circuit_breaker.let_probes_go(office.connection, MAIL)
-    parking.free_held(office.connection, MAIL, limit=1000)
+    circuit_breaker.release_due_probes(office.connection, MAIL)
+    parking.release_held(office.connection, MAIL, limit=1000)
 
 
 def allow_early_probe(office):

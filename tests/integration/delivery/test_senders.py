@@ -15,12 +15,12 @@ from outbox_mail.constants import Priority
 from outbox_mail.errors import DatabaseUnavailableError, TemplateError
 from outbox_mail.mail.providers.base import Composed, Deadline, SendResult
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.deliver.delivery import After, Delivery, Met
-from outbox_mail.outbox.deliver.thread_pool import AHEAD, Senders
+from outbox_mail.outbox.deliver.delivery import Delivery, DeliveryResult, RateLimitHit
+from outbox_mail.outbox.deliver.thread_pool import QUEUED_PER_THREAD, DeliveryThreadPool
 from outbox_mail.testing.waiting import until
 
 Office = Any
-Start = Callable[..., Senders]
+Start = Callable[..., DeliveryThreadPool]
 
 
 class Gate:
@@ -42,15 +42,17 @@ class Gate:
 @pytest.fixture
 def start() -> Iterator[Start]:
     """Makes senders, and ends them."""
-    made: list[Senders] = []
+    made: list[DeliveryThreadPool] = []
 
-    def make(number: int, *, patience_seconds: float = 60, hangs_after_seconds: float = 60) -> Senders:
-        made.append(Senders(number, patience_seconds=patience_seconds, hangs_after_seconds=hangs_after_seconds))
+    def make(number: int, *, timeout_seconds: float = 60, hangs_after_seconds: float = 60) -> DeliveryThreadPool:
+        made.append(
+            DeliveryThreadPool(number, timeout_seconds=timeout_seconds, hangs_after_seconds=hangs_after_seconds)
+        )
         return made[-1]
 
     yield make
     for senders in made:
-        senders.leave()
+        senders.shutdown()
         senders.join()
 
 
@@ -63,7 +65,7 @@ def test_all_that_is_handed_over_is_sent_once(office: Office, start: Start) -> N
     senders = start(4)
 
     for first in range(0, 40, 10):
-        senders.hand_over(office.delivery, Priority.NORMAL, ids[first : first + 10])
+        senders.submit(office.delivery, Priority.NORMAL, ids[first : first + 10])
 
     until(lambda: office.said().count("Accepted") == 40)
     assert sorted(mail.id for mail in office.provider.sent) == sorted(ids)
@@ -75,11 +77,11 @@ def test_the_most_urgent_goes_first_whenever_it_came(office: Office, start: Star
     gate = Gate(office)
     senders = start(1)
     first = office.enqueue()
-    senders.hand_over(office.delivery, Priority.BULK, [first])
+    senders.submit(office.delivery, Priority.BULK, [first])
     until(lambda: gate.asked == [first])
 
     for priority in reversed(Priority):
-        senders.hand_over(office.delivery, priority, [ids[priority]])
+        senders.submit(office.delivery, priority, [ids[priority]])
     gate.places.release(4)
 
     until(lambda: len(office.provider.sent) == 4)
@@ -89,33 +91,33 @@ def test_the_most_urgent_goes_first_whenever_it_came(office: Office, start: Star
 def test_whoever_brings_more_waits_until_there_is_room_unless_it_is_urgent(office: Office, start: Start) -> None:
     gate = Gate(office)
     senders = start(1)
-    under_way, *waiting = [office.enqueue() for _ in range(1 + AHEAD)]
-    senders.hand_over(office.delivery, Priority.NORMAL, [under_way])
+    under_way, *waiting = [office.enqueue() for _ in range(1 + QUEUED_PER_THREAD)]
+    senders.submit(office.delivery, Priority.NORMAL, [under_way])
     until(lambda: gate.asked == [under_way])
-    senders.hand_over(office.delivery, Priority.NORMAL, waiting)
+    senders.submit(office.delivery, Priority.NORMAL, waiting)
     with ThreadPoolExecutor(1) as pool:
-        more = pool.submit(senders.hand_over, office.delivery, Priority.NORMAL, [office.enqueue()])
-        senders.hand_over(office.delivery, Priority.HIGH, [urgent := office.enqueue()])
+        more = pool.submit(senders.submit, office.delivery, Priority.NORMAL, [office.enqueue()])
+        senders.submit(office.delivery, Priority.HIGH, [urgent := office.enqueue()])
         assert not more.done()
         gate.places.release(2)
         until(lambda: gate.asked[1:2] == [urgent])
-        gate.places.release(AHEAD + 1)
+        gate.places.release(QUEUED_PER_THREAD + 1)
         more.result(60)
-    until(lambda: len(office.provider.sent) == AHEAD + 3)
+    until(lambda: len(office.provider.sent) == QUEUED_PER_THREAD + 3)
 
 
 def test_room_for_urgent_mail_goes_to_it_though_bulk_mail_has_waited_for_longer(office: Office, start: Start) -> None:
     gate = Gate(office)
     senders = start(1)
-    under_way, *ids = [office.enqueue() for _ in range(4 + 2 * AHEAD)]
-    senders.hand_over(office.delivery, Priority.NORMAL, [under_way])
+    under_way, *ids = [office.enqueue() for _ in range(4 + 2 * QUEUED_PER_THREAD)]
+    senders.submit(office.delivery, Priority.NORMAL, [under_way])
     until(lambda: gate.asked == [under_way])
-    senders.hand_over(office.delivery, Priority.BULK, ids[:AHEAD])
-    senders.hand_over(office.delivery, Priority.NORMAL, ids[AHEAD : 2 * AHEAD])
+    senders.submit(office.delivery, Priority.BULK, ids[:QUEUED_PER_THREAD])
+    senders.submit(office.delivery, Priority.NORMAL, ids[QUEUED_PER_THREAD : 2 * QUEUED_PER_THREAD])
     with ThreadPoolExecutor(3) as pool:
         for number, priority in enumerate((Priority.BULK, Priority.BULK, Priority.NORMAL), 1):
-            more = pool.submit(senders.hand_over, office.delivery, priority, [ids[-number]])
-            until(lambda: len(senders._has_room._waiters) == number)  # noqa: B023 - called before the next
+            more = pool.submit(senders.submit, office.delivery, priority, [ids[-number]])
+            until(lambda: len(senders._not_full._waiters) == number)  # noqa: B023 - called before the next
         gate.places.release()
         try:
             more.result(60)
@@ -125,17 +127,17 @@ def test_room_for_urgent_mail_goes_to_it_though_bulk_mail_has_waited_for_longer(
 
 def test_behind_a_slow_provider_the_relay_gets_back_what_found_no_place(office: Office, start: Start) -> None:
     gate = Gate(office)
-    senders = start(1, patience_seconds=0.05)
-    ids = [office.enqueue() for _ in range(2 + AHEAD)]
+    senders = start(1, timeout_seconds=0.05)
+    ids = [office.enqueue() for _ in range(2 + QUEUED_PER_THREAD)]
     office.connection.execute("UPDATE email_messages SET published_at = now()")
 
-    senders.hand_over(office.delivery, Priority.NORMAL, ids[:1])
+    senders.submit(office.delivery, Priority.NORMAL, ids[:1])
     until(lambda: len(gate.asked) == 1)
-    senders.hand_over(office.delivery, Priority.NORMAL, ids[1:-1])
-    senders.hand_over(office.delivery, Priority.NORMAL, ids[-1:])
+    senders.submit(office.delivery, Priority.NORMAL, ids[1:-1])
+    senders.submit(office.delivery, Priority.NORMAL, ids[-1:])
 
-    assert [office.row(id_)["published_at"] is None for id_ in ids] == [False] * (1 + AHEAD) + [True]
-    gate.places.release(1 + AHEAD)
+    assert [office.row(id_)["published_at"] is None for id_ in ids] == [False] * (1 + QUEUED_PER_THREAD) + [True]
+    gate.places.release(1 + QUEUED_PER_THREAD)
 
 
 def test_told_to_leave_they_claim_nothing_more_and_write_down_what_is_under_way(office: Office, start: Start) -> None:
@@ -143,11 +145,11 @@ def test_told_to_leave_they_claim_nothing_more_and_write_down_what_is_under_way(
     senders = start(2)
     ids = [office.enqueue() for _ in range(5)]
     office.connection.execute("UPDATE email_messages SET published_at = now()")
-    senders.hand_over(office.delivery, Priority.NORMAL, ids[:4])
+    senders.submit(office.delivery, Priority.NORMAL, ids[:4])
     until(lambda: len(gate.asked) == 2)
 
-    senders.leave()
-    senders.hand_over(office.delivery, Priority.NORMAL, ids[4:])
+    senders.shutdown()
+    senders.submit(office.delivery, Priority.NORMAL, ids[4:])
     gate.places.release(5)
     senders.join()
 
@@ -170,14 +172,14 @@ def test_what_senders_write_at_the_same_moment_shares_a_statement(
         def counting(connection: Any, outbox: Any, requests: Any, **options: Any) -> Any:
             groups[name].append(len(requests))
             if len(groups[name]) == 1:
-                until(lambda: len(office.delivery._ledger._steps._waiting) == 4)
+                until(lambda: len(office.delivery._recorder._group_commit._waiting) == 4)
             return original(connection, outbox, requests, **options)
 
         monkeypatch.setattr(transitions, name, counting)
 
     watch("claim_all")
     watch("accept_all")
-    start(5).hand_over(office.delivery, Priority.NORMAL, ids)
+    start(5).submit(office.delivery, Priority.NORMAL, ids)
 
     until(lambda: office.said().count("Accepted") == 5)
     assert groups == {"claim_all": [1, 4], "accept_all": [1, 4]}
@@ -188,7 +190,7 @@ def test_what_a_sender_takes_next_is_claimed_with_its_sent_and_not_lost_to_an_er
     office: Office, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ids = [office.enqueue() for _ in range(3)]
-    steps = office.delivery._ledger._steps
+    steps = office.delivery._recorder._group_commit
     submitted: list[Any] = []
     submit = steps.submit
     monkeypatch.setattr(steps, "submit", lambda step: (submitted.append(step), submit(step))[1])
@@ -201,7 +203,7 @@ def test_what_a_sender_takes_next_is_claimed_with_its_sent_and_not_lost_to_an_er
         raise TemplateError("template_unreadable", "the folder is gone")
 
     monkeypatch.setattr(type(office.delivery.channel.templates), "at_most_once_names", lambda _: known_once())
-    start(1).hand_over(office.delivery, Priority.NORMAL, ids)
+    start(1).submit(office.delivery, Priority.NORMAL, ids)
 
     until(lambda: office.said().count("Accepted") == 3)
     assert [(step.acceptance and step.acceptance.id, step.claim and step.claim.id) for step in submitted] == [
@@ -220,7 +222,7 @@ def test_what_can_not_be_written_together_is_written_alone(
     original = getattr(transitions, name)
 
     def broken(*args: Any, **options: Any) -> Any:
-        if options.get("waits"):
+        if options.get("wait_for_lock"):
             return original(*args, **options)
         raise error
 
@@ -240,18 +242,18 @@ def test_a_message_that_two_senders_want_is_sent_by_one_of_them(
 
     def when_others_wait(connection: Any, outbox: Any, ids: Any, **options: Any) -> Any:
         if first in ids:
-            until(lambda: len(office.delivery._ledger._steps._waiting) == 2)
+            until(lambda: len(office.delivery._recorder._group_commit._waiting) == 2)
         return claim_all(connection, outbox, ids, **options)
 
     monkeypatch.setattr(transitions, "claim_all", when_others_wait)
     senders = start(3)
-    senders.hand_over(office.delivery, Priority.NORMAL, [first])
-    until(lambda: office.delivery._ledger._steps._writing)
+    senders.submit(office.delivery, Priority.NORMAL, [first])
+    until(lambda: office.delivery._recorder._group_commit._writing)
     office.provider.sent.clear()
-    senders.hand_over(office.delivery, Priority.NORMAL, [wanted, wanted])
+    senders.submit(office.delivery, Priority.NORMAL, [wanted, wanted])
 
     until(lambda: len(office.said()) >= 5)
-    senders.leave()
+    senders.shutdown()
     senders.join()
     assert [mail.id for mail in office.provider.sent].count(wanted) == 1
     assert office.said().count("Withdrawn") == 1
@@ -277,7 +279,7 @@ def test_an_acceptance_whose_row_is_locked_is_recorded_when_it_is_free(office: O
 def test_the_messages_of_a_key_follow_each_other_without_the_relay(office: Office, start: Start) -> None:
     ids = [office.enqueue(ordering_key="k") for _ in range(20)]
 
-    start(4).hand_over(office.delivery, Priority.NORMAL, ids[:1])
+    start(4).submit(office.delivery, Priority.NORMAL, ids[:1])
 
     until(lambda: len(office.provider.sent) == 20)
     assert [mail.id for mail in office.provider.sent] == ids
@@ -287,9 +289,9 @@ def test_a_long_ordering_key_leaves_its_sender_to_others_in_between(office: Offi
     keyed, other = [office.enqueue(ordering_key="k") for _ in range(5)], office.enqueue()
     gate = Gate(office)
     senders = start(1)
-    senders.hand_over(office.delivery, Priority.NORMAL, keyed[:1])
+    senders.submit(office.delivery, Priority.NORMAL, keyed[:1])
     until(lambda: gate.asked == keyed[:1])
-    senders.hand_over(office.delivery, Priority.NORMAL, [other])
+    senders.submit(office.delivery, Priority.NORMAL, [other])
     gate.places.release(6)
 
     until(lambda: len(office.provider.sent) == 6)
@@ -300,10 +302,10 @@ def test_told_to_leave_a_sender_gives_back_the_next_message_of_its_key(office: O
     first, following = office.enqueue(ordering_key="k"), office.enqueue(ordering_key="k")
     gate = Gate(office)
     senders = start(1)
-    senders.hand_over(office.delivery, Priority.NORMAL, [first])
+    senders.submit(office.delivery, Priority.NORMAL, [first])
     until(lambda: gate.asked == [first])
 
-    senders.leave()
+    senders.shutdown()
     gate.places.release()
     senders.join()
 
@@ -318,8 +320,8 @@ def test_a_sender_that_meets_an_error_goes_on_with_the_next(office: Office, star
             raise error
 
     senders = start(1)
-    senders.hand_over(cast("Delivery", Broken()), Priority.NORMAL, [uuid4()])
-    senders.hand_over(office.delivery, Priority.NORMAL, [office.enqueue()])
+    senders.submit(cast("Delivery", Broken()), Priority.NORMAL, [uuid4()])
+    senders.submit(office.delivery, Priority.NORMAL, [office.enqueue()])
 
     until(lambda: len(office.provider.sent) == 1)
 
@@ -327,13 +329,13 @@ def test_a_sender_that_meets_an_error_goes_on_with_the_next(office: Office, star
 def test_they_say_what_they_do_until_one_of_them_hangs(office: Office, start: Start) -> None:
     gate = Gate(office)
     quick, slow = start(2), start(1, hangs_after_seconds=0)
-    assert (quick.doing(), slow.doing()) == ("idle", "idle")
+    assert (quick.describe_activity(), slow.describe_activity()) == ("idle", "idle")
 
-    quick.hand_over(office.delivery, Priority.NORMAL, [office.enqueue(), office.enqueue()])
-    slow.hand_over(office.delivery, Priority.NORMAL, [office.enqueue()])
+    quick.submit(office.delivery, Priority.NORMAL, [office.enqueue(), office.enqueue()])
+    slow.submit(office.delivery, Priority.NORMAL, [office.enqueue()])
     until(lambda: len(gate.asked) == 3)
 
-    assert (quick.doing(), slow.doing()) == ("delivering 2 at once", None)
+    assert (quick.describe_activity(), slow.describe_activity()) == ("delivering 2 at once", None)
     gate.places.release(3)
 
 
@@ -341,19 +343,19 @@ def test_when_a_limit_parks_what_waits_there_is_room_for_others(office: Office, 
     class Limited:
         """The first of its messages meets a limit, and the others would, too."""
 
-        def deliver(self, _id: UUID, _following: object) -> After:
+        def deliver(self, _id: UUID, _following: object) -> DeliveryResult:
             assert may_end.acquire(timeout=60)
-            return After(met=cast("Met", "a limit"))
+            return DeliveryResult(limit_hit=cast("RateLimitHit", "a limit"))
 
-        def park_alike(self, _met: Met, ids: Sequence[UUID]) -> list[UUID]:
+        def park_same_limit(self, _met: RateLimitHit, ids: Sequence[UUID]) -> list[UUID]:
             return list(ids)
 
     may_end = threading.Semaphore(0)
     senders, limited = start(1), cast("Delivery", Limited())
-    senders.hand_over(limited, Priority.NORMAL, [uuid4() for _ in range(1 + AHEAD)])
-    until(lambda: senders.doing() != "idle")
+    senders.submit(limited, Priority.NORMAL, [uuid4() for _ in range(1 + QUEUED_PER_THREAD)])
+    until(lambda: senders.describe_activity() != "idle")
     with ThreadPoolExecutor(2) as pool:
-        more = [pool.submit(senders.hand_over, office.delivery, Priority.NORMAL, [office.enqueue()]) for _ in range(2)]
+        more = [pool.submit(senders.submit, office.delivery, Priority.NORMAL, [office.enqueue()]) for _ in range(2)]
         may_end.release()
         for each in more:
             each.result(30)

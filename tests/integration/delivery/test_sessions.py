@@ -29,8 +29,8 @@ def test_a_server_that_is_gone_without_a_word_is_missed_within_half_a_minute(dat
 def test_an_answer_that_never_comes_is_not_waited_for(database_url: str) -> None:
     with (
         Proxy(database_url) as proxy,
-        open_session(proxy.url, part="test", connect_seconds=5, answer_seconds=0.3) as connection,
+        open_session(proxy.url, part="test", connect_seconds=5, response_timeout_seconds=0.3) as connection,
     ):
         proxy.stall()
-        with pytest.raises(psycopg.OperationalError, match=r"no answer within 0\.3 s"):
+        with pytest.raises(psycopg.OperationalError, match=r"no response within 0\.3 s"):
             connection.execute("SELECT 1")

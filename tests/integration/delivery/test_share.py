@@ -13,9 +13,9 @@ from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import QUEUES
 from outbox_mail.embedded import ports
-from outbox_mail.outbox.deliver.rate_limit_shares import OwnShare, compute_share
-from outbox_mail.outbox.deliver.rate_limit_store import Gate, Share
-from outbox_mail.runtime.wiring import compose_database, details_of
+from outbox_mail.outbox.deliver.rate_limit_shares import LimitShareCalculator, compute_share
+from outbox_mail.outbox.deliver.rate_limit_store import AppliedLimit, LimitShare
+from outbox_mail.runtime.wiring import build_database, build_heartbeat_details
 from outbox_mail.settings import Settings
 
 FOUND = {"worker@a:1": 1, "worker@a:2": 4, "worker@b:1": 1}
@@ -30,24 +30,24 @@ def _environment(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("worker", "share"),
     [
-        ("worker@a:1", Share(0, 6)),
-        ("worker@a:2", Share(1, 6)),
-        ("worker@b:1", Share(5, 6)),
-        ("worker@c:1", Share(6, 7)),
+        ("worker@a:1", LimitShare(0, 6)),
+        ("worker@a:2", LimitShare(1, 6)),
+        ("worker@b:1", LimitShare(5, 6)),
+        ("worker@c:1", LimitShare(6, 7)),
     ],
 )
-def test_each_worker_has_a_place_of_its_own_among_all(worker: str, share: Share) -> None:
+def test_each_worker_has_a_place_of_its_own_among_all(worker: str, share: LimitShare) -> None:
     assert compute_share(FOUND, worker) == share
 
 
 def test_who_is_alone_has_all() -> None:
-    assert compute_share({}, "worker@a:1") == Share(0, 1)
+    assert compute_share({}, "worker@a:1") == LimitShare(0, 1)
 
 
 def test_workers_that_made_progress_lately_are_counted_with_their_children(
     connection: psycopg.Connection[Any],
 ) -> None:
-    from outbox_mail.outbox.process_registry import process_name, workers
+    from outbox_mail.outbox.process_registry import count_worker_processes, get_process_name
 
     for name, kind, silent_seconds, details in (
         ("worker@a:1", "worker", 0, "{}"),
@@ -61,36 +61,36 @@ def test_workers_that_made_progress_lately_are_counted_with_their_children(
             [name, kind, details, silent_seconds],
         )
 
-    assert workers(connection) == {"worker@a:1": 1, "worker@a:2": 4}
-    assert process_name("worker", 7).endswith(":7")
+    assert count_worker_processes(connection) == {"worker@a:1": 1, "worker@a:2": 4}
+    assert get_process_name("worker", 7).endswith(":7")
 
 
 def test_containers_that_share_the_host_s_name_and_the_process_s_number_are_told_apart(
     connection: psycopg.Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from outbox_mail.operations.status.processes import health
+    from outbox_mail.operations.status.processes import read_process_health
     from outbox_mail.outbox import process_registry
 
-    monkeypatch.setattr(process_registry, "_shared", set())
+    monkeypatch.setattr(process_registry, "_conflicting_names", set())
     # What another process has: the same code, and a state of its own.
     spec = find_spec(process_registry.__name__)
     assert spec
     assert spec.loader
     there = module_from_spec(spec)
     spec.loader.exec_module(there)
-    there.report_progress(connection, "relay", "idle", started=True)
-    process_registry.report_progress(connection, "worker", "idle", started=True)
+    there.record_heartbeat(connection, "relay", "idle", started=True)
+    process_registry.record_heartbeat(connection, "worker", "idle", started=True)
     # Else they would be taken for outbox-mail run.
     assert process_registry.uses_broker(connection)
-    assert not health(connection, stale_seconds=60).without_broker
+    assert not read_process_health(connection, stale_seconds=60).without_broker
 
-    there.report_progress(connection, "worker", "idle", started=True)
+    there.record_heartbeat(connection, "worker", "idle", started=True)
     for each in (process_registry, there, process_registry):
-        each.report_progress(connection, "worker", "idle")
+        each.record_heartbeat(connection, "worker", "idle")
 
-    renamed, kept = (each.process_name("worker") for each in (process_registry, there))
+    renamed, kept = (each.get_process_name("worker") for each in (process_registry, there))
     assert renamed.startswith(f"{kept}.")
-    assert set(process_registry.workers(connection)) == {renamed, kept}
+    assert set(process_registry.count_worker_processes(connection)) == {renamed, kept}
 
 
 def test_a_process_that_can_ask_nobody_sends_next_to_nothing() -> None:
@@ -98,10 +98,10 @@ def test_a_process_that_can_ask_nobody_sends_next_to_nothing() -> None:
     from outbox_mail.outbox.signals import Signals
 
     database = Database("postgresql://x@127.0.0.1:1/x", Signals(), process="test", pool_size=1, timeout_seconds=1)
-    share = OwnShare(database, "mail", ["mail.normal"])("ses")
+    share = LimitShareCalculator(database, "mail", ["mail.normal"])("ses")
     database.close()
 
-    assert share.places(100) == 0
+    assert share.count_slots(100) == 0
     assert share.of > 1000
 
 
@@ -109,7 +109,7 @@ def test_a_limit_is_shared_only_with_the_workers_that_use_it(
     connection: psycopg.Connection[Any], database_url: str, tmp_path: Path
 ) -> None:
     from outbox_mail.outbox.signals import Signals
-    from tasks.rate_limit_store import RedisBook
+    from tasks.rate_limit_store import RedisRateLimitStore
 
     def add_worker(name: str, details: dict[str, Any]) -> None:
         connection.execute(
@@ -120,21 +120,26 @@ def test_a_limit_is_shared_only_with_the_workers_that_use_it(
     def describe(provider: str, extra: str = "") -> dict[str, Any]:
         file = tmp_path / "providers.toml"
         file.write_text(f'[providers.{provider}]\nurl = "console:"\nconcurrency = 1\n{extra}')
-        return details_of(Settings(providers=str(file)))
+        return build_heartbeat_details(Settings(providers=str(file)))
 
     add_worker("other-file", describe("bulk", '[recipient_domains."example.com"]\nconcurrency = 2'))
     add_worker("event-queues", describe("main") | {"queues": ["events.normal"]})
     add_worker("mail-queues", describe("bulk") | {"queues": ["mail.bulk"], "processes": 3})
-    database = compose_database(Settings(database_url=database_url), Signals(), process="test")
-    share = OwnShare(database, "mail", QUEUES.values())
+    database = build_database(Settings(database_url=database_url), Signals(), process="test")
+    share = LimitShareCalculator(database, "mail", QUEUES.values())
 
     assert [share(key).of for key in ("main", "bulk", "@example.com")] == [1, 5, 2]
 
     # A Celery worker falls back to these shares while Redis is down.
-    book = RedisBook(lambda: redis.Redis.from_url(f"redis://127.0.0.1:{ports.pick()}"), share, lease_seconds=60)
-    taken = [book.take(key, [Gate(key, None, 0, 1)], "t", patience_seconds=0).taken for key in ("main", "main", "bulk")]
+    book = RedisRateLimitStore(
+        lambda: redis.Redis.from_url(f"redis://127.0.0.1:{ports.pick()}"), share, lease_seconds=60
+    )
+    taken = [
+        book.acquire(key, [AppliedLimit(key, None, 0, 1)], "t", timeout_seconds=0).taken
+        for key in ("main", "main", "bulk")
+    ]
     assert taken == [True, False, False]
 
     add_worker("previous-release", {"providers": ["main"]})
-    assert OwnShare(database, "mail", QUEUES.values())("main").of == 2
+    assert LimitShareCalculator(database, "mail", QUEUES.values())("main").of == 2
     database.close()

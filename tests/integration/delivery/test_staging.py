@@ -7,14 +7,14 @@ from typing import Any
 
 from outbox_mail.errors import ProviderError
 from outbox_mail.mail.addresses import parse_mailbox
-from outbox_mail.mail.staging_safeguards import Guarded, Staging
+from outbox_mail.mail.staging_safeguards import GuardedProvider, Staging
 
 Office = Any
 
 
 def under(office: Office, staging: Staging | None) -> None:
     """Deliver by these rules from now on."""
-    provider = Guarded(office.provider, staging) if staging else office.provider
+    provider = GuardedProvider(office.provider, staging) if staging else office.provider
     dispatch = replace(office.delivery.dispatch, providers={"memory": provider})
     office.delivery = replace(office.delivery, dispatch=dispatch, staging=staging and staging.rule)
     office.mail(staging=staging)

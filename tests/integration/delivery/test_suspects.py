@@ -12,7 +12,7 @@ import pytest
 from outbox_mail.constants import Priority
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.deliver.thread_pool import Senders
+from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool
 from outbox_mail.outbox.records import Failure
 from outbox_mail.outbox.signals import Withdrawn
 from outbox_mail.testing.waiting import until
@@ -24,7 +24,7 @@ class Pool:
     """48 delivery threads, and a provider that records which rows are SENDING during each call."""
 
     def __init__(self, office: Office, lease_seconds: float) -> None:
-        self.senders = Senders(48, patience_seconds=60, hangs_after_seconds=60, lease_seconds=lease_seconds)
+        self.senders = DeliveryThreadPool(48, timeout_seconds=60, hangs_after_seconds=60, lease_seconds=lease_seconds)
         self.in_flight: dict[UUID, set[UUID]] = {}
         self.blocked: dict[UUID, threading.Event] = {}
         self._office, self._send = office, office.provider.send
@@ -39,7 +39,7 @@ class Pool:
         return result
 
     def submit(self, *ids: UUID, priority: Priority = Priority.NORMAL) -> None:
-        self.senders.take(self._office.delivery, priority, ids)
+        self.senders.submit_nowait(self._office.delivery, priority, ids)
 
     def block(self, id_: UUID) -> threading.Event:
         """Start a delivery that stays in flight until the returned event is set."""
@@ -60,7 +60,7 @@ def pool(office: Office, request: pytest.FixtureRequest) -> Iterator[Pool]:
     yield pool
     for event in pool.blocked.values():
         event.set()
-    pool.senders.leave()
+    pool.senders.shutdown()
     pool.senders.join()
 
 
@@ -105,7 +105,7 @@ def test_a_waiting_suspect_has_no_lease_and_returns_to_the_relay_at_shutdown(off
     until(lambda: Withdrawn(suspect, "suspect") in office.signals)
     assert office.row(suspect)["published_at"] is not None
 
-    pool.senders.leave()
+    pool.senders.shutdown()
     release.set()
     pool.senders.join()
 

@@ -46,8 +46,8 @@ def deliver_all(office: Office) -> list[tuple[str, int]]:
     """What relay and worker do when the time has come to try again."""
     office.connection.execute("UPDATE outbox_holds SET probe_at = now()")
     office.due_now()
-    circuit_breaker.let_probes_go(office.connection, MAIL)
-    parking.free_held(office.connection, MAIL, limit=100)
+    circuit_breaker.release_due_probes(office.connection, MAIL)
+    parking.release_held(office.connection, MAIL, limit=100)
     ids = [id_ for (id_,) in office.connection.execute("SELECT id FROM email_messages WHERE hold_id IS NULL")]
     for id_ in ids:
         office.deliver(id_)

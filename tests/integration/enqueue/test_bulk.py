@@ -27,7 +27,7 @@ from outbox_mail import (
     enqueue_many,
 )
 from outbox_mail.outbox.write import rows
-from outbox_mail.outbox.write.rows import COPY_ROWS
+from outbox_mail.outbox.write.rows import MIN_COPY_ROWS
 
 Connection = psycopg.Connection[Any]
 LATER = datetime.now(UTC) + timedelta(days=1)
@@ -80,7 +80,7 @@ def by_insert(connection: Connection, asked: list[MessageRequest]) -> list[Any]:
     """By one INSERT for all."""
     copies = Mock(side_effect=psycopg.Cursor.copy)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(rows, "COPY_ROWS", 10**9)
+        patch.setattr(rows, "MIN_COPY_ROWS", 10**9)
         patch.setattr(psycopg.Cursor, "copy", copies)
         enqueue_many(connection, asked)
     assert not copies.called
@@ -88,9 +88,9 @@ def by_insert(connection: Connection, asked: list[MessageRequest]) -> list[Any]:
 
 
 def test_awkward_messages_are_written_as_an_insert_writes_them(connection: Connection) -> None:
-    copied, inserted = by_both_ways(connection, AWKWARD * COPY_ROWS)
+    copied, inserted = by_both_ways(connection, AWKWARD * MIN_COPY_ROWS)
 
-    assert len(copied) == len(AWKWARD) * COPY_ROWS
+    assert len(copied) == len(AWKWARD) * MIN_COPY_ROWS
     assert copied == inserted
 
 
@@ -116,9 +116,9 @@ _TEXT = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"
     )
 )
 def test_any_parameters_are_written_as_an_insert_writes_them(connection: Connection, some: list[Any]) -> None:
-    asked: list[Any] = [{"to": "a@example.com", "template": "T"} | each for each in some] * COPY_ROWS
+    asked: list[Any] = [{"to": "a@example.com", "template": "T"} | each for each in some] * MIN_COPY_ROWS
 
-    copied, inserted = by_both_ways(connection, asked[:COPY_ROWS])
+    copied, inserted = by_both_ways(connection, asked[:MIN_COPY_ROWS])
 
     assert copied == inserted
 
@@ -128,7 +128,7 @@ def test_a_copy_is_read_rightly_whatever_the_connections_encoding(
     database_url: str, connection: Connection, encoding: str
 ) -> None:
     with psycopg.connect(database_url, client_encoding=encoding) as mine:
-        enqueue_many(mine, [PLAIN | {"parameters": {"name": "Ayşe 😀"}}] * COPY_ROWS)
+        enqueue_many(mine, [PLAIN | {"parameters": {"name": "Ayşe 😀"}}] * MIN_COPY_ROWS)
 
     assert {row["parameters"]["name"] for row in written(connection)} == {"Ayşe 😀"}
 
@@ -143,7 +143,7 @@ def test_a_copy_names_only_the_columns_that_some_message_gives(connection: Conne
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(psycopg.Cursor, "copy", noting)
-        enqueue_many(connection, [PLAIN] * COPY_ROWS + [PLAIN | {"locale": "tr"}])
+        enqueue_many(connection, [PLAIN] * MIN_COPY_ROWS + [PLAIN | {"locale": "tr"}])
 
     (statement,) = statements
     assert '"locale"' in statement
@@ -164,20 +164,20 @@ def test_it_is_a_copy_on_psycopg_and_an_insert_for_what_only_an_insert_can_do(
     engine = sa.create_engine(database_url.replace("postgresql:", "postgresql+psycopg:"))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(psycopg.Cursor, "copy", counting)
-        enqueue_many(connection, [PLAIN] * (COPY_ROWS - 1))
-        enqueue_many(connection, [PLAIN] * COPY_ROWS + [PLAIN | {"ordering_key": "k"}])
-        enqueue_many(connection, [PLAIN] * COPY_ROWS + [PLAIN | {"idempotency_key": "k"}])
-        enqueue_many(connection, [PLAIN] * COPY_ROWS + [PLAIN | {"send_at": LATER}])
+        enqueue_many(connection, [PLAIN] * (MIN_COPY_ROWS - 1))
+        enqueue_many(connection, [PLAIN] * MIN_COPY_ROWS + [PLAIN | {"ordering_key": "k"}])
+        enqueue_many(connection, [PLAIN] * MIN_COPY_ROWS + [PLAIN | {"idempotency_key": "k"}])
+        enqueue_many(connection, [PLAIN] * MIN_COPY_ROWS + [PLAIN | {"send_at": LATER}])
         with connection.pipeline():
-            enqueue_many(connection, [PLAIN] * COPY_ROWS)
+            enqueue_many(connection, [PLAIN] * MIN_COPY_ROWS)
         assert statements == []
-        enqueue_many(connection, [PLAIN] * COPY_ROWS)
+        enqueue_many(connection, [PLAIN] * MIN_COPY_ROWS)
         with engine.begin() as mine:
-            enqueue_many(mine, [PLAIN] * COPY_ROWS)
+            enqueue_many(mine, [PLAIN] * MIN_COPY_ROWS)
     engine.dispose()
 
     assert len(statements) == 2
-    assert len(written_ids(connection)) == 7 * COPY_ROWS + 2
+    assert len(written_ids(connection)) == 7 * MIN_COPY_ROWS + 2
 
 
 def written_ids(connection: Connection) -> set[Any]:
@@ -185,13 +185,13 @@ def written_ids(connection: Connection) -> set[Any]:
 
 
 def test_ids_are_returned_in_the_order_of_the_messages(connection: Connection) -> None:
-    ids = enqueue_many(connection, [PLAIN | {"parameters": {"n": n}} for n in range(COPY_ROWS)])
+    ids = enqueue_many(connection, [PLAIN | {"parameters": {"n": n}} for n in range(MIN_COPY_ROWS)])
 
     found = dict(connection.execute("SELECT id, parameters FROM email_messages").fetchall())
-    assert [found[id_]["n"] for id_ in ids] == list(range(COPY_ROWS))
+    assert [found[id_]["n"] for id_ in ids] == list(range(MIN_COPY_ROWS))
 
 
-@pytest.mark.parametrize("count", [2, COPY_ROWS])
+@pytest.mark.parametrize("count", [2, MIN_COPY_ROWS])
 def test_each_message_keeps_what_its_parameters_were_when_it_was_given(connection: Connection, count: int) -> None:
     def messages() -> Iterator[MessageRequest]:
         parameters: dict[str, Any] = {"user": {"tags": []}}
@@ -212,7 +212,7 @@ def test_a_session_that_did_nothing_else_commits_or_rolls_back_its_copy(
 ) -> None:
     engine = sa.create_engine(database_url.replace("postgresql:", "postgresql+psycopg:"))
     with Session(engine) as session:
-        ids = enqueue_many(session, [PLAIN] * COPY_ROWS)
+        ids = enqueue_many(session, [PLAIN] * MIN_COPY_ROWS)
         assert written_ids(connection) == set()
         session.commit() if commits else session.rollback()
     engine.dispose()
@@ -228,11 +228,11 @@ def test_an_asynchronous_connection_copies_in_its_own_transaction(
     async def produce() -> list[Any]:
         if kind == "psycopg":
             mine: Any = await psycopg.AsyncConnection.connect(database_url)
-            ids = await aenqueue_many(mine, [PLAIN] * COPY_ROWS)
+            ids = await aenqueue_many(mine, [PLAIN] * MIN_COPY_ROWS)
         else:
             engine = create_async_engine(database_url.replace("postgresql:", "postgresql+psycopg:"))
             mine = await engine.connect()
-            ids = await aenqueue_many(mine, [PLAIN] * COPY_ROWS)
+            ids = await aenqueue_many(mine, [PLAIN] * MIN_COPY_ROWS)
         await (mine.commit() if commits else mine.rollback())
         await mine.close()
         return ids
@@ -245,13 +245,13 @@ def test_an_asynchronous_connection_copies_in_its_own_transaction(
 def test_one_bad_message_refuses_all_and_leaves_the_transaction_usable(database_url: str) -> None:
     with psycopg.connect(database_url) as mine:
         with pytest.raises(InvalidRequestError, match=r"messages\[200\]\.to"):
-            enqueue_many(mine, [PLAIN] * COPY_ROWS + [MessageRequest(to="nobody", template="T")])
+            enqueue_many(mine, [PLAIN] * MIN_COPY_ROWS + [MessageRequest(to="nobody", template="T")])
         with pytest.raises(InvalidRequestError, match="surrogate"):
-            enqueue_many(mine, [PLAIN] * COPY_ROWS + [PLAIN | {"parameters": {"a": "\ud800"}}])
+            enqueue_many(mine, [PLAIN] * MIN_COPY_ROWS + [PLAIN | {"parameters": {"a": "\ud800"}}])
         with pytest.raises(InvalidRequestError, match="bytes"):
             enqueue_many(
                 mine,
-                [PLAIN] * COPY_ROWS + [PLAIN | {"parameters": {"a": "x" * 999_900}, "headers": {"X-A": "x" * 900}}],
+                [PLAIN] * MIN_COPY_ROWS + [PLAIN | {"parameters": {"a": "x" * 999_900}, "headers": {"X-A": "x" * 900}}],
             )
         assert mine.execute("SELECT count(*) FROM email_messages").fetchone() == (0,)
 
@@ -260,7 +260,7 @@ def test_the_doorbell_rings_once_for_a_copy(database_url: str, connection: Conne
     connection.execute("INSERT INTO outbox_relay_state (asleep) VALUES (true)")
     connection.execute("LISTEN outbox_mail_doorbell")
     with psycopg.connect(database_url) as mine:
-        enqueue_many(mine, [PLAIN] * COPY_ROWS)
+        enqueue_many(mine, [PLAIN] * MIN_COPY_ROWS)
 
     assert len(list(connection.notifies(timeout=60, stop_after=1))) == 1
     assert list(connection.notifies(timeout=0.2)) == []

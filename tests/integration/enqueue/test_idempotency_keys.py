@@ -12,7 +12,7 @@ import psycopg
 import pytest
 
 from outbox_mail import IdempotencyKeyError, InvalidRequestError, MessageRequest, aenqueue, enqueue, enqueue_many
-from outbox_mail.outbox.write.rows import COPY_ROWS
+from outbox_mail.outbox.write.rows import MIN_COPY_ROWS
 from tests.handles import ASYNC_HANDLES, HANDLES, Handle
 
 Connection = psycopg.Connection[Any]
@@ -38,8 +38,9 @@ def test_another_recipient_is_refused_and_the_transaction_goes_on(
     assert isinstance(caught.value, InvalidRequestError)
     assert (caught.value.field, caught.value.earlier_id) == ("idempotency_key", first)
     assert str(caught.value) == (
-        f"idempotency_key: {first} has it, with another recipient: T to ***@example.com. This is T to ***@example.org. "
-        "Use another key for another request"
+        f"idempotency_key: already used by {first} with a different recipient: T to ***@example.com. "
+        "This request is T to ***@example.org. "
+        "Use a unique key for each request"
     )
     assert templates(connection) == ["T", "U"]
 
@@ -51,7 +52,7 @@ def test_another_template_is_refused_on_asynchronous_handles(
     async def produce() -> None:
         async with handle(database_url) as mine:
             await aenqueue(mine, to="ayse@example.com", template="T", **KEY)
-            with pytest.raises(IdempotencyKeyError, match=r"another template: T to .* This is U to "):
+            with pytest.raises(IdempotencyKeyError, match=r"different template: T to .* This request is U to "):
                 await aenqueue(mine, to="ayse@example.com", template="U", **KEY)
             await mine.commit()
 
@@ -89,7 +90,7 @@ def test_it_is_the_same_request_if_everybody_whom_it_names_gets_the_mail(
             enqueue(connection, template="T", **KEY, **again)
 
 
-@pytest.mark.parametrize("count", [2, COPY_ROWS])
+@pytest.mark.parametrize("count", [2, MIN_COPY_ROWS])
 def test_a_key_of_another_request_refuses_the_whole_batch(connection: Connection, count: int) -> None:
     enqueue(connection, to="ayse@example.com", template="T", **KEY)
     batch = [MessageRequest(to="can@example.com", template="U") for _ in range(count)]
@@ -99,7 +100,7 @@ def test_a_key_of_another_request_refuses_the_whole_batch(connection: Connection
         enqueue_many(connection, batch)
     batch[0]["idempotency_key"] = "order-8"
     batch[1] = MessageRequest(to="ayse@example.com", template="U", idempotency_key="order-8")
-    with pytest.raises(IdempotencyKeyError, match="an earlier one of this call has it"):
+    with pytest.raises(IdempotencyKeyError, match="an earlier request in this call"):
         enqueue_many(connection, batch)
 
     assert templates(connection) == ["T"]
@@ -157,13 +158,13 @@ def test_an_id_that_the_database_has_not_given_yet_is_told_of(
     key = f"order-{order_id}-confirmed"
 
     first = enqueue(connection, to="ayse@example.com", template="T", idempotency_key=key)
-    with pytest.raises(IdempotencyKeyError, match="has 'None' in it: flush the session first"):
+    with pytest.raises(IdempotencyKeyError, match="contains 'None': flush the session first"):
         enqueue(connection, to="can@example.com", template="T", idempotency_key=key)
-    with pytest.raises(InvalidRequestError, match=r"entity\[1\]: it is None.* flush first"):
+    with pytest.raises(InvalidRequestError, match=r"entity\[1\]: must not be None.*session\.flush"):
         enqueue(connection, to="can@example.com", template="T", entity=("order", order_id))
 
     warning = recwarn.pop(UserWarning)
-    assert "idempotency_key: it has 'None' in it" in str(warning.message)
+    assert "idempotency_key: contains 'None'" in str(warning.message)
     assert Path(warning.filename) == Path(__file__)
     assert connection.execute("SELECT id FROM email_messages").fetchall() == [(first,)]
 

@@ -163,8 +163,8 @@ def test_one_idempotency_key_is_one_event_and_one_number(
 @pytest.mark.parametrize(
     ("type_", "entity", "words"),
     [
-        ("order.paid", ("order", 2), "another entity: order.paid of order 1. This is order.paid of order 2"),
-        ("order.sent", ("order", 1), "another type: order.paid of order 1. This is order.sent of order 1"),
+        ("order.paid", ("order", 2), "different entity: order.paid of order 1. This request is order.paid of order 2"),
+        ("order.sent", ("order", 1), "different type: order.paid of order 1. This request is order.sent of order 1"),
     ],
 )
 def test_a_key_of_another_event_is_refused_and_the_transaction_goes_on(

@@ -19,7 +19,7 @@ from outbox_mail.constants import DELIVER_TASK, QUEUES, Priority
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.signals import Signal, Signals
 from outbox_mail.settings import Settings
-from relay.broker import Feed
+from relay.broker import ChannelConfig
 from relay.loop import Relay
 from relay.publisher import Publisher
 
@@ -76,7 +76,7 @@ class Relays:
     def __init__(self, database_url: str, broker_url: str) -> None:
         self.database_url = database_url
         self.broker_url = broker_url
-        self.feeds = [Feed(MAIL, DELIVER_TASK, QUEUES, "memory")]
+        self.feeds = [ChannelConfig(MAIL, DELIVER_TASK, QUEUES, "memory")]
         self.running: list[Running] = []
 
     def settings(self, **changed: Any) -> Settings:

@@ -150,7 +150,7 @@ KILLED_BETWEEN = """
 import os, signal
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
-from relay.wiring import compose
+from relay.wiring import build_celery_relay
 from relay.publisher import Publisher
 
 publish = Publisher.publish
@@ -158,7 +158,7 @@ def publish_and_die(self, hints, at):
     publish(self, hints, at)
     os.kill(os.getpid(), signal.SIGKILL)
 Publisher.publish = publish_and_die
-compose(load_settings(), Signals()).run()
+build_celery_relay(load_settings(), Signals()).run()
 """
 
 
@@ -186,7 +186,7 @@ def test_health_tells_a_relay_that_works_from_none_and_from_one_that_hangs(comma
     changed = {"OUTBOX_MAIL_HEALTH_STALE_SECONDS": "6", "OUTBOX_MAIL_RELAY_POLL_SECONDS": "30"}
     code, _, err = command.run("--health", **changed)
     assert code == 1
-    assert "no relay runs" in err
+    assert "no relay is running" in err
 
     process = command.start(**changed)
     until(lambda: rows.value("SELECT count(*) FROM outbox_processes WHERE doing = 'idle'"))
@@ -220,7 +220,7 @@ def test_health_says_that_the_database_is_down(command: Command) -> None:
     code, _, err = command.run("--health", OUTBOX_MAIL_DATABASE_URL="postgresql://me:topsecret@127.0.0.1:1/x")
 
     assert code == 1
-    assert "the database can't be asked" in err
+    assert "cannot query the database" in err
     assert "topsecret" not in err
 
 

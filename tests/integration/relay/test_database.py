@@ -16,7 +16,7 @@ from outbox_mail.operations.migrate import migrate
 from outbox_mail.outbox.signals import DatabaseUnavailable
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.waiting import until
-from relay.database import relay_sessions
+from relay.database import build_session_factory
 
 
 def outages(running: Any) -> list[DatabaseUnavailable]:
@@ -85,7 +85,7 @@ def test_a_table_that_is_not_there_yet_is_waited_for(relays: Any, postgres: Post
 
 def test_an_answer_that_never_comes_is_given_up_on(database_url: str) -> None:
     """The server is stopped in the middle, as behind a half-open connection: its own time limits can't help."""
-    session = relay_sessions(load_settings(database_url=database_url, relay_database_timeout_seconds=1)).open()
+    session = build_session_factory(load_settings(database_url=database_url, relay_database_timeout_seconds=1)).open()
     row = session.execute("SELECT pg_backend_pid()").fetchone()
     assert row is not None
     os.kill(row[0], signal.SIGSTOP)
@@ -102,11 +102,11 @@ def test_an_answer_that_never_comes_is_given_up_on(database_url: str) -> None:
 @pytest.mark.parametrize("pooler", [False, True])
 def test_a_statement_that_takes_too_long_is_cancelled_by_the_server(database_url: str, pooler: bool) -> None:
     settings = load_settings(database_url=database_url, relay_database_timeout_seconds=1, transaction_pooler=pooler)
-    sessions = relay_sessions(settings)
+    sessions = build_session_factory(settings)
     with (
         sessions.open() as session,
         pytest.raises(psycopg.errors.QueryCanceled),
-        sessions.limits(session),
+        sessions.apply_timeouts(session),
     ):
         session.execute("SELECT pg_sleep(5)")
 

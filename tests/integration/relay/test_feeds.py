@@ -15,19 +15,19 @@ from sqlalchemy import create_engine
 from outbox_mail.constants import DELIVER_TASK, QUEUES, Priority
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.process_registry import report_progress
+from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import Acceptance
 from outbox_mail.outbox.signals import BrokerLost, Signals
 from outbox_mail.testing.waiting import until
-from relay.broker import Broker, Feed, Task
+from relay.broker import Broker, ChannelConfig, Task
 from relay.loop import Relay
-from relay.wiring import compose_relay
+from relay.wiring import build_relay
 from tests.contract.outbox.channels import NOTES, insert, metadata
 from tests.integration.relay.conftest import ids_of
 
 Connection = psycopg.Connection[Any]
-MAIL_FEED: Final = Feed(MAIL, DELIVER_TASK, QUEUES)
-NOTES_FEED: Final = Feed(NOTES, "notes.deliver", {priority: f"notes.{priority.name}" for priority in Priority})
+MAIL_FEED: Final = ChannelConfig(MAIL, DELIVER_TASK, QUEUES)
+NOTES_FEED: Final = ChannelConfig(NOTES, "notes.deliver", {priority: f"notes.{priority.name}" for priority in Priority})
 
 
 def test_each_outbox_has_its_own_task_and_queues_and_a_lost_broker_is_repaired_for_all(
@@ -40,7 +40,7 @@ def test_each_outbox_has_its_own_task_and_queues_and_a_lost_broker_is_repaired_f
     expected += [("notes.deliver", [str(insert(connection, NOTES))]) for _ in range(3)]
 
     def published() -> bool:
-        queues = [broker.client.lrange(feed.queues[Priority.NORMAL], 0, -1) for feed in relays.feeds]
+        queues = [broker.client.lrange(config.queues[Priority.NORMAL], 0, -1) for config in relays.feeds]
         tasks = [json.loads(task) for queue in queues for task in queue]
         return sorted((task["headers"]["task"], ids_of(task)) for task in tasks) == sorted(expected)
 
@@ -65,8 +65,8 @@ class Senders(Broker):
         self.longest = max(self.longest, len(self.ids))
         return len(ids)
 
-    def room(self, feed: Feed) -> Mapping[Priority, int]:
-        return dict.fromkeys(feed.queues, (self.most - len(self.ids)) // len(feed.queues))
+    def get_capacity(self, config: ChannelConfig) -> Mapping[Priority, int]:
+        return dict.fromkeys(config.queues, (self.most - len(self.ids)) // len(config.queues))
 
 
 def test_a_relay_that_does_not_know_the_provider_parks_what_waits_for_the_only_one_of_the_workers(
@@ -76,13 +76,13 @@ def test_a_relay_that_does_not_know_the_provider_parks_what_waits_for_the_only_o
     settings = relays.settings()
     assert settings.provider_is_missing
     rows.add(2)
-    report_progress(connection, "worker", "idle", {"providers": ["smtp"]})
-    assert compose_relay(settings, Signals(), Senders(most=30)).run_once() == 0
+    record_heartbeat(connection, "worker", "idle", {"providers": ["smtp"]})
+    assert build_relay(settings, Signals(), Senders(most=30)).run_once() == 0
     assert rows.count("hold_id > 0") == 2
 
-    report_progress(connection, "worker", "idle", {"providers": ["smtp", "ses"]})
+    record_heartbeat(connection, "worker", "idle", {"providers": ["smtp", "ses"]})
     rows.add(1)
-    assert compose_relay(settings, Signals(), Senders(most=30)).run_once() == 1
+    assert build_relay(settings, Signals(), Senders(most=30)).run_once() == 1
 
 
 def test_threads_of_the_relays_own_process_get_no_more_ids_than_they_take(

@@ -14,7 +14,13 @@ import pytest
 from outbox_mail import Priority, enqueue_many
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.holds.parking import park
-from outbox_mail.outbox.holds.throttle import GROWTH, LONGEST_SECONDS, SURPLUS, free_paced, pace_hold
+from outbox_mail.outbox.holds.throttle import (
+    CATCH_UP_SECONDS,
+    RATE_GROWTH,
+    RELEASE_RATE_FACTOR,
+    release_throttled,
+    upsert_throttle,
+)
 from outbox_mail.testing.waiting import until
 
 Connection = psycopg.Connection[Any]
@@ -23,7 +29,7 @@ Connection = psycopg.Connection[Any]
 @pytest.fixture
 def hold_id(connection: Connection) -> int:
     """The hold of a limit of 100 a second, with 60 normal rows and 10 urgent ones."""
-    hold_id = pace_hold(connection, MAIL, "provider", "ses", 100)
+    hold_id = upsert_throttle(connection, MAIL, "provider", "ses", 100)
     for priority, count in ((Priority.NORMAL, 60), (Priority.HIGH, 10)):
         message: Any = {"to": "a@example.com", "template": "HELLO", "priority": priority}
         ids = enqueue_many(connection, [message] * count)
@@ -46,20 +52,23 @@ def freed(connection: Connection) -> dict[int, int]:
 def test_as_many_rows_are_freed_as_the_time_since_the_last_ones_allows(connection: Connection, hold_id: int) -> None:
     connection.execute("UPDATE outbox_holds SET rows_per_second = 15")
     waited(connection, -60.0)
-    assert free_paced(connection, MAIL, limit=1000) == 1
+    assert release_throttled(connection, MAIL, limit=1000) == 1
     assert freed(connection) == {}
 
     waited(connection, 1000.0)
-    free_paced(connection, MAIL, limit=1000)
+    release_throttled(connection, MAIL, limit=1000)
 
     # A relay that was away makes up for a second, not for all of it.
-    assert freed(connection) == {Priority.HIGH: 10, Priority.NORMAL: int((15 * SURPLUS + 1) * LONGEST_SECONDS) - 10}
+    assert freed(connection) == {
+        Priority.HIGH: 10,
+        Priority.NORMAL: int((15 * RELEASE_RATE_FACTOR + 1) * CATCH_UP_SECONDS) - 10,
+    }
 
 
 def test_many_relays_free_no_more_than_one(database_url: str, connection: Connection, hold_id: int) -> None:
     def free(_: int) -> None:
         with psycopg.connect(database_url, autocommit=True) as own:
-            free_paced(own, MAIL, limit=1000)
+            release_throttled(own, MAIL, limit=1000)
 
     began = time.monotonic()
     waited(connection, 0)
@@ -67,38 +76,40 @@ def test_many_relays_free_no_more_than_one(database_url: str, connection: Connec
         list(pool.map(free, range(40)))
 
     seconds = time.monotonic() - began
-    assert sum(freed(connection).values()) <= seconds * (100 * SURPLUS * math.exp(GROWTH * seconds) + 1)
+    assert sum(freed(connection).values()) <= seconds * (
+        100 * RELEASE_RATE_FACTOR * math.exp(RATE_GROWTH * seconds) + 1
+    )
 
 
 def test_a_limit_that_nobody_waits_for_is_not_looked_at_again(connection: Connection) -> None:
-    pace_hold(connection, MAIL, "provider", "ses", 100)
-    assert free_paced(connection, MAIL, limit=1000) == 0
+    upsert_throttle(connection, MAIL, "provider", "ses", 100)
+    assert release_throttled(connection, MAIL, limit=1000) == 0
 
 
 def test_a_limit_that_nobody_meets_any_more_frees_faster_and_faster(connection: Connection, hold_id: int) -> None:
     connection.execute("UPDATE outbox_holds SET rows_per_second = 1")
     for _ in range(20):
         waited(connection, 1)
-        free_paced(connection, MAIL, limit=1000)
+        release_throttled(connection, MAIL, limit=1000)
     [(pace,)] = connection.execute("SELECT rows_per_second FROM outbox_holds").fetchall()
     assert pace > 2
 
-    pace_hold(connection, MAIL, "provider", "ses", 1)
+    upsert_throttle(connection, MAIL, "provider", "ses", 1)
     assert connection.execute("SELECT rows_per_second FROM outbox_holds").fetchone() == (1,)
 
 
 def test_one_call_frees_no_more_than_its_batch(connection: Connection, hold_id: int) -> None:
     waited(connection, 1)
-    free_paced(connection, MAIL, limit=7)
+    release_throttled(connection, MAIL, limit=7)
     assert freed(connection) == {Priority.HIGH: 7}
 
 
 def test_the_hold_keeps_its_number_and_learns_the_new_pace(connection: Connection) -> None:
-    first = pace_hold(connection, MAIL, "provider", "ses", 100)
-    assert pace_hold(connection, MAIL, "provider", "ses", 101) == first
-    assert pace_hold(connection, MAIL, "provider", "ses", 50) == first
-    assert pace_hold(connection, MAIL, "provider", "ses", 5, guessed=True) == first
-    assert pace_hold(connection, MAIL, "recipient_domain", "ses", 50) != first
+    first = upsert_throttle(connection, MAIL, "provider", "ses", 100)
+    assert upsert_throttle(connection, MAIL, "provider", "ses", 101) == first
+    assert upsert_throttle(connection, MAIL, "provider", "ses", 50) == first
+    assert upsert_throttle(connection, MAIL, "provider", "ses", 5, guessed=True) == first
+    assert upsert_throttle(connection, MAIL, "recipient_domain", "ses", 50) != first
     assert connection.execute("SELECT rows_per_second FROM outbox_holds ORDER BY id").fetchall() == [(50,), (50,)]
 
 
@@ -111,7 +122,7 @@ def test_what_waits_for_a_limit_flows_back_through_a_relay(
 
 
 def test_a_row_that_somebody_has_claimed_is_not_parked(connection: Connection) -> None:
-    hold_id = pace_hold(connection, MAIL, "provider", "ses", 100)
+    hold_id = upsert_throttle(connection, MAIL, "provider", "ses", 100)
     ids: list[UUID] = enqueue_many(connection, [{"to": "a@example.com", "template": "HELLO"}] * 3)
     connection.execute(
         "UPDATE email_messages SET status = 'SENDING', claims = 1, locked_at = now() WHERE id = %s", [ids[0]]

@@ -17,7 +17,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.signals import Failed, Published
 from outbox_mail.testing.waiting import until
-from relay.backpressure import SPREAD
+from relay.backpressure import MIN_TASKS
 
 
 def test_a_due_row_is_published_and_marked(relays: Any, broker: Any, rows: Any) -> None:
@@ -39,7 +39,7 @@ def test_workers_need_not_wait_until_the_mark_is_on_disk(rows: Any, connection: 
         return bool(row[0] == "on")
 
     with connection.transaction():
-        assert relay_queries.take(connection, MAIL, {Priority.NORMAL: 1}, limit=1, provider=None).rows
+        assert relay_queries.take_due_rows(connection, MAIL, {Priority.NORMAL: 1}, limit=1, provider=None).rows
         assert not waits_for_the_disk()
     assert waits_for_the_disk()
 
@@ -142,7 +142,7 @@ def test_few_rows_get_a_task_each_and_a_backlog_is_packed(relays: Any, broker: A
     relays.once(relay_ids_per_task=10)
     assert len(broker.messages()) == 3
 
-    backlog = 10 * SPREAD
+    backlog = 10 * MIN_TASKS
     rows.add(backlog)
     relays.once(relay_ids_per_task=10)
     assert len(broker.messages()) == 3 + backlog // 10
@@ -180,7 +180,7 @@ def test_a_round_of_2000_rows_is_one_statement_and_one_pipeline(
 
 
 def test_while_workers_have_plenty_to_do_a_small_round_is_packed_too(relays: Any, broker: Any, rows: Any) -> None:
-    rows.add(10 * SPREAD)
+    rows.add(10 * MIN_TASKS)
     relays.once(relay_ids_per_task=10)
     before = len(broker.messages())
     rows.add(25)

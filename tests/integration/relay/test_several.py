@@ -15,7 +15,7 @@ import redis
 from outbox_mail.constants import QUEUES, Priority
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.process_registry import report_progress
+from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import Acceptance
 from outbox_mail.outbox.signals import Published
 from outbox_mail.testing.waiting import until
@@ -81,7 +81,7 @@ def test_the_bound_holds_while_400_rows_pass_through_two_relays(
 
 def another_process(connection: psycopg.Connection[Any]) -> None:
     """A relay at work on another machine, for as long as a test may take."""
-    report_progress(connection, "relay", "publishing")
+    record_heartbeat(connection, "relay", "publishing")
     connection.execute(
         """UPDATE outbox_processes
             SET name = 'relay@elsewhere:1', host = 'elsewhere', progress_at = now() + interval '1 hour'"""

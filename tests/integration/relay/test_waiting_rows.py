@@ -9,7 +9,7 @@ from uuid import UUID
 import psycopg
 import pytest
 
-from outbox_mail.constants import TURN_HOLD, Priority
+from outbox_mail.constants import ORDERING_HOLD_ID, Priority
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import relay_queries, transitions
 from outbox_mail.outbox.records import Acceptance, Failure
@@ -44,7 +44,9 @@ def fail(connection: Connection, id_: UUID) -> None:
 def looked_at(connection: Connection) -> int:
     """How many rows a round would look at."""
     with connection.transaction(force_rollback=True):
-        return relay_queries.take(connection, MAIL, dict.fromkeys(Priority, 100), limit=100, provider=None).total
+        return relay_queries.take_due_rows(
+            connection, MAIL, dict.fromkeys(Priority, 100), limit=100, provider=None
+        ).total
 
 
 def test_only_the_head_of_an_ordering_key_is_published(relays: Any, broker: Any, rows: Any) -> None:
@@ -55,7 +57,7 @@ def test_only_the_head_of_an_ordering_key_is_published(relays: Any, broker: Any,
     relays.once()
 
     assert set(broker.ids()) == {first, other, *free}
-    assert [rows.column("hold_id", id_) for id_ in later] == [TURN_HOLD] * 4
+    assert [rows.column("hold_id", id_) for id_ in later] == [ORDERING_HOLD_ID] * 4
 
 
 @pytest.mark.parametrize("finish", [deliver, fail])
@@ -91,7 +93,7 @@ def test_thousands_behind_one_key_are_met_once_and_are_no_obstacle(
     assert set(broker.ids()) == {first, *free}
 
     assert looked_at(connection) == 0
-    assert rows.count(f"hold_id = {TURN_HOLD}") == 2999
+    assert rows.count(f"hold_id = {ORDERING_HOLD_ID}") == 2999
 
 
 def test_turns_come_for_more_keys_than_are_looked_at_in_one_go(

@@ -13,7 +13,7 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue
-from outbox_mail.constants import DOORBELL_CHANNEL, Priority
+from outbox_mail.constants import NOTIFY_CHANNEL, Priority
 from outbox_mail.testing.waiting import until
 
 Connection = psycopg.Connection[Any]
@@ -52,7 +52,7 @@ def test_a_window_that_workers_have_emptied_is_filled_again_though_other_mail_ke
         with psycopg.connect(database_url, autocommit=True) as bell:
             # Before each wait ends by itself, but not so soon that the relay no longer asks for rings.
             while not stop.wait(0.65):
-                bell.execute(f"NOTIFY {DOORBELL_CHANNEL}".encode())
+                bell.execute(f"NOTIFY {NOTIFY_CHANNEL}".encode())
 
     with ThreadPoolExecutor(1) as pool:
         pool.submit(ring)
@@ -82,7 +82,7 @@ def test_a_row_scheduled_for_later_does_not_ring(
 ) -> None:
     connection.execute("INSERT INTO outbox_relay_state (id, asleep) VALUES (1, true)")
     with psycopg.connect(database_url, autocommit=True) as listener:
-        listener.execute(f"LISTEN {DOORBELL_CHANNEL}".encode())
+        listener.execute(f"LISTEN {NOTIFY_CHANNEL}".encode())
         rows.add(due_in=3600)
         ask(connection)
         assert len(list(listener.notifies(timeout=60, stop_after=1))) == 1
@@ -132,7 +132,7 @@ def test_urgent_mail_that_becomes_due_without_a_ring_passes_a_full_window(
 def test_nobody_rings_for_long_when_mail_comes_thick_and_the_window_is_full(
     relays: Any, rows: Any, connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("relay.wakeup.RINGS_WHEN_BUSY", 3)
+    monkeypatch.setattr("relay.wakeup.MAX_NOTIFICATIONS_PER_SECOND", 3)
     rows.add(300)
     relays.start(relay_window=100)
     until(lambda: rows.out() == 100 and asleep(rows))

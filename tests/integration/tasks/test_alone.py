@@ -11,10 +11,10 @@ import psycopg
 
 from outbox_mail import Priority, enqueue, enqueue_many
 from outbox_mail.operations.doctor import Level, configuration
-from outbox_mail.operations.status.processes import health, list_processes
+from outbox_mail.operations.status.processes import list_processes, read_process_health
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.deployment import Deployment
-from relay.standalone import repeat
+from relay.standalone import run_periodically
 from tests.support.proxy import Proxy
 
 Connection = psycopg.Connection[Any]
@@ -24,7 +24,7 @@ REQUEST: Any = {"to": "a@example.com", "template": "HELLO", "parameters": {"name
 
 def test_it_sends_retries_keeps_order_and_does_the_upkeep(deployment: Deployment, connection: Connection) -> None:
     alone = deployment.start("relay.standalone", **NO_BROKER, OUTBOX_MAIL_REAP_INTERVAL_SECONDS="1")
-    deployment.until(lambda: health(connection, stale_seconds=60).healthy())
+    deployment.until(lambda: read_process_health(connection, stale_seconds=60).is_healthy())
     later = enqueue(connection, **REQUEST, send_at=datetime.now(UTC) + timedelta(seconds=1))
     keyed = [enqueue(connection, **REQUEST, ordering_key="k") for _ in range(20)]
     stuck = enqueue(connection, **REQUEST, send_at=datetime.now(UTC) + timedelta(days=1))
@@ -42,11 +42,11 @@ def test_it_sends_retries_keeps_order_and_does_the_upkeep(deployment: Deployment
     assert {later.hex, stuck.hex} < set(accepted)
 
     settings = load_settings(database_url=deployment.database_url, broker_url=NO_BROKER["OUTBOX_MAIL_BROKER_URL"])
-    assert configuration.broker(settings).level is Level.OK
+    assert configuration.check_broker(settings).level is Level.OK
     alone.send_signal(signal.SIGTERM)
     assert alone.wait(60) == 0
     assert list_processes(connection) == []
-    assert configuration.broker(settings).level is Level.PROBLEM
+    assert configuration.check_broker(settings).level is Level.PROBLEM
 
 
 def test_told_to_leave_it_finishes_what_is_under_way_and_leaves_the_rest(
@@ -88,7 +88,7 @@ def test_it_outlives_outages_of_the_database_and_leaves_in_one_without_a_second_
 
         database.refuse()
         alone.send_signal(signal.SIGTERM)
-        deployment.until(lambda: "not_given_back" in deployment.log(alone))
+        deployment.until(lambda: "unpublish_failed" in deployment.log(alone))
         database.heal()
 
         assert alone.wait(60) == 0
@@ -134,6 +134,6 @@ def test_a_job_that_fails_once_is_done_again() -> None:
             raise psycopg.errors.UndefinedTable
         leaving.set()
 
-    repeat(job, 0, lambda: 0, leaving)
+    run_periodically(job, 0, lambda: 0, leaving)
 
     assert len(runs) == 2

@@ -25,7 +25,7 @@ def test_after_a_fail_over_beat_connects_anew(
 ) -> None:
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", database_url)
     # It has a connection to itself.
-    monkeypatch.setattr("tasks.broker_identity.SeenMark.details", lambda _: {})
+    monkeypatch.setattr("tasks.broker_identity.BrokerMarkerReader.details", lambda _: {})
     import celeryconfig
     from tasks.beat import Scheduler
 

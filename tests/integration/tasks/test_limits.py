@@ -17,8 +17,14 @@ from hypothesis import strategies as st
 
 from outbox_mail.embedded import RedisServer
 from outbox_mail.errors import BusyError
-from outbox_mail.outbox.deliver.rate_limit_store import ALL, BURST_SECONDS, Gate, LocalBook, Share
-from outbox_mail.outbox.deliver.rate_limiter import Limiter
+from outbox_mail.outbox.deliver.rate_limit_store import (
+    BURST_SECONDS,
+    FULL_SHARE,
+    AppliedLimit,
+    LimitShare,
+    LocalRateLimitStore,
+)
+from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
 from outbox_mail.outbox.deliver.rate_limits import Limit, RateLimits
 from outbox_mail.testing.waiting import until
 
@@ -31,16 +37,18 @@ def _environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", "postgresql://x@127.0.0.1:1/x")
 
 
-def book_at(url: str, *, lease_seconds: float = 60, share: Share = ALL) -> LocalBook:
+def book_at(url: str, *, lease_seconds: float = 60, share: LimitShare = FULL_SHARE) -> LocalRateLimitStore:
     """One process's way to the common slots."""
-    from tasks.rate_limit_store import RedisBook
+    from tasks.rate_limit_store import RedisRateLimitStore
 
-    return RedisBook(lambda: redis.Redis.from_url(url, socket_timeout=5), lambda _: share, lease_seconds=lease_seconds)
+    return RedisRateLimitStore(
+        lambda: redis.Redis.from_url(url, socket_timeout=5), lambda _: share, lease_seconds=lease_seconds
+    )
 
 
-def limiter_at(url: str, limits: RateLimits, **options: Any) -> Limiter:
+def limiter_at(url: str, limits: RateLimits, **options: Any) -> RateLimiter:
     """The limiter of one process."""
-    return Limiter(limits, book_at(url, **options))
+    return RateLimiter(limits, book_at(url, **options))
 
 
 def sends(url: str, rate: float, seconds: float) -> int:
@@ -49,7 +57,7 @@ def sends(url: str, rate: float, seconds: float) -> int:
     count = 0
     until = time.monotonic() + seconds
     while time.monotonic() < until:
-        with limiter.enter("ses", [], patience_seconds=10):
+        with limiter.enter("ses", [], timeout_seconds=10):
             count += 1
     return count
 
@@ -68,9 +76,7 @@ def test_processes_together_get_the_slots_of_one_limit(redis_url: str) -> None:
 def hold(url: str, seconds: float) -> tuple[float, float] | None:
     """Have a send under way for ``seconds``; when it began and ended, or None if there was no place."""
     try:
-        with limiter_at(url, RateLimits(providers={"smtp": Limit(concurrency=2)})).enter(
-            "smtp", [], patience_seconds=0
-        ):
+        with limiter_at(url, RateLimits(providers={"smtp": Limit(concurrency=2)})).enter("smtp", [], timeout_seconds=0):
             began = time.monotonic()
             time.sleep(seconds)
             return began, time.monotonic()
@@ -89,13 +95,13 @@ def test_no_more_sends_are_under_way_than_may_be_whoever_sends(redis_url: str) -
 
 def test_the_place_of_a_worker_that_died_is_free_when_its_lease_ends(redis_url: str) -> None:
     limits = RateLimits(providers={"smtp": Limit(concurrency=1)})
-    died = limiter_at(redis_url, limits, lease_seconds=3).enter("smtp", [], patience_seconds=0)
+    died = limiter_at(redis_url, limits, lease_seconds=3).enter("smtp", [], timeout_seconds=0)
     died.__enter__()
     other = limiter_at(redis_url, limits)
-    with pytest.raises(BusyError), other.enter("smtp", [], patience_seconds=0):
+    with pytest.raises(BusyError), other.enter("smtp", [], timeout_seconds=0):
         pass
 
-    with other.enter("smtp", [], patience_seconds=30):
+    with other.enter("smtp", [], timeout_seconds=30):
         pass
 
 
@@ -106,19 +112,19 @@ def test_a_place_is_free_for_others_after_the_send(redis_url: str) -> None:
     limits = RateLimits(providers={"smtp": Limit(concurrency=1)}, domains={"gmail.com": Limit(concurrency=1)})
     one, other = limiter_at(redis_url, limits), limiter_at(redis_url, limits)
     with (
-        one.enter("smtp", ["gmail.com"], patience_seconds=0),
+        one.enter("smtp", ["gmail.com"], timeout_seconds=0),
         pytest.raises(BusyError) as caught,
-        other.enter("postmark", ["gmail.com"], patience_seconds=0),
+        other.enter("postmark", ["gmail.com"], timeout_seconds=0),
     ):
         pass
     assert caught.value.domain == "gmail.com"
 
-    with other.enter("postmark", ["gmail.com"], patience_seconds=30):
+    with other.enter("postmark", ["gmail.com"], timeout_seconds=30):
         pass
 
 
 def test_places_are_given_back_together_when_redis_is_slower_than_the_senders(redis_url: str) -> None:
-    from tasks.rate_limit_store import RedisBook
+    from tasks.rate_limit_store import RedisRateLimitStore
 
     asked, go_on, given_back = threading.Event(), threading.Event(), []
 
@@ -129,19 +135,21 @@ def test_places_are_given_back_together_when_redis_is_slower_than_the_senders(re
             go_on.wait(60)
             return super().zrem(name, *values)
 
-    book = RedisBook(lambda: Slow.from_url(redis_url, socket_timeout=5), lambda _: ALL, lease_seconds=60)
-    gates = [Gate("smtp", None, 0, 50)]
+    book = RedisRateLimitStore(
+        lambda: Slow.from_url(redis_url, socket_timeout=5), lambda _: FULL_SHARE, lease_seconds=60
+    )
+    gates = [AppliedLimit("smtp", None, 0, 50)]
     for number in range(50):
-        assert book.take("smtp", gates, str(number), patience_seconds=0).taken
-    book.leave(gates, "0")
+        assert book.acquire("smtp", gates, str(number), timeout_seconds=0).taken
+    book.release(gates, "0")
     asked.wait(60)
     for number in range(1, 50):
-        book.leave(gates, str(number))
+        book.release(gates, str(number))
     go_on.set()
 
     until(lambda: sum(given_back) == 50, 60)
     assert given_back == [1, 49]
-    until(lambda: book.take("smtp", gates, "next", patience_seconds=0).taken, 60)
+    until(lambda: book.acquire("smtp", gates, "next", timeout_seconds=0).taken, 60)
 
 
 def test_a_pause_that_one_worker_was_asked_for_all_keep(redis_url: str) -> None:
@@ -155,9 +163,9 @@ def test_a_pause_that_one_worker_was_asked_for_all_keep(redis_url: str) -> None:
 
 
 GATES = [
-    Gate("ses", None, 100, 3),
-    Gate("@gmail.com", "gmail.com", 400),
-    Gate("@example.com", "example.com", 0, 2),
+    AppliedLimit("ses", None, 100, 3),
+    AppliedLimit("@gmail.com", "gmail.com", 400),
+    AppliedLimit("@example.com", "example.com", 0, 2),
 ]
 STEPS = st.lists(
     st.one_of(
@@ -178,18 +186,18 @@ def has_left(client: redis.Redis, token: str) -> bool:
 def test_redis_and_one_process_alone_decide_alike(redis_url: str, steps: list[tuple[Any, ...]]) -> None:
     client = redis.Redis.from_url(redis_url)
     client.flushall()
-    books: list[LocalBook] = [LocalBook(), book_at(redis_url, lease_seconds=1e6)]
-    under_way: list[tuple[list[Gate], str]] = []
+    books: list[LocalRateLimitStore] = [LocalRateLimitStore(), book_at(redis_url, lease_seconds=1e6)]
+    under_way: list[tuple[list[AppliedLimit], str]] = []
     for number, (step, *details) in enumerate(steps):
         if step == "leave":
             if details[0] < len(under_way):
                 gates, token = under_way.pop(details[0])
                 for book in books:
-                    book.leave(gates, token)
+                    book.release(gates, token)
                 until(partial(has_left, client, token))
             continue
         gates = [GATES[index] for index in sorted(details[0])]
-        one, other = (book.take("ses", gates, str(number), patience_seconds=details[1]) for book in books)
+        one, other = (book.acquire("ses", gates, str(number), timeout_seconds=details[1]) for book in books)
         # Slots lie 100 s apart: what the calls themselves take changes no decision.
         assert one._replace(wait_seconds=0) == other._replace(wait_seconds=0)
         assert one.wait_seconds == pytest.approx(other.wait_seconds, abs=20)
@@ -200,12 +208,12 @@ def test_redis_and_one_process_alone_decide_alike(redis_url: str, steps: list[tu
 def test_while_redis_is_away_each_process_keeps_to_its_share(tmp_path: Path) -> None:
     limits = RateLimits(providers={"ses": Limit(RARELY)})
     with RedisServer(tmp_path) as server:
-        limiter = limiter_at(server.url, limits, share=Share(0, 4))
-        with limiter.enter("ses", [], patience_seconds=0):
+        limiter = limiter_at(server.url, limits, share=LimitShare(0, 4))
+        with limiter.enter("ses", [], timeout_seconds=0):
             pass
         assert 900 < busy_seconds(limiter) < 1100
         server.stop()
-        with limiter.enter("ses", [], patience_seconds=0):
+        with limiter.enter("ses", [], timeout_seconds=0):
             pass
         assert 3900 < busy_seconds(limiter) < 4400
 
@@ -213,10 +221,10 @@ def test_while_redis_is_away_each_process_keeps_to_its_share(tmp_path: Path) -> 
         until(lambda: 0 < busy_seconds(limiter) < 1100)
 
 
-def busy_seconds(limiter: Limiter) -> float:
+def busy_seconds(limiter: RateLimiter) -> float:
     """How long until there is a slot; 0: there was one, and it is taken."""
     try:
-        with limiter.enter("ses", [], patience_seconds=0):
+        with limiter.enter("ses", [], timeout_seconds=0):
             pass
     except BusyError as error:
         return error.retry_after_seconds

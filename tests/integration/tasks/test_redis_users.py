@@ -10,17 +10,17 @@ import pytest
 import redis
 from celery import Celery
 
-from examples.demo.services import redis_users
+from examples.demo.services import build_redis_users
 from outbox_mail import enqueue
 from outbox_mail.embedded import RedisServer, ports
-from outbox_mail.operations.doctor.broker import ask_broker
+from outbox_mail.operations.doctor.broker import probe_broker
 from outbox_mail.testing.deployment import Deployment
 
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServer]:
     """A Redis with these users; each has the password "secret"."""
-    with RedisServer(tmp_path_factory.mktemp("users"), settings=redis_users("secret")) as made:
+    with RedisServer(tmp_path_factory.mktemp("users"), settings=build_redis_users("secret")) as made:
         yield made
 
 
@@ -50,7 +50,7 @@ def test_mail_flows_and_flower_and_doctor_look_on(
         deployment.until(lambda: app.control.ping(limit=1))
 
     for user in ("doctor", "worker"):
-        assert ask_broker(login(server, user), 5) == "noeviction"
+        assert probe_broker(login(server, user), 5) == "noeviction"
     with redis.Redis.from_url(server.url) as client:
         assert client.acl_log() == []
 

@@ -172,7 +172,7 @@ def test_a_worker_does_not_detach_without_end(
     worker = deployment.start("tasks.start", *options, OUTBOX_MAIL_WORKER_PROCESSES="1", **variables)
 
     assert worker.wait(START_SECONDS) == 2
-    assert "--detach by itself" in deployment.log(worker)
+    assert "--detach as a separate argument" in deployment.log(worker)
 
 
 def test_a_detached_worker_is_ours_logs_where_it_was_told_and_starts_anew_at_a_sighup(
@@ -231,9 +231,9 @@ def test_settings_that_can_not_work_end_all(deployment: Deployment) -> None:
         ("--detach", 2, "WORKER_PROCESSES=1"),
         ("-B", 2, "outbox-mail beat"),
         ("-EB", 2, "outbox-mail beat"),
-        ("--pool=gevent", 2, "patch Python before the service is loaded"),
+        ("--pool=gevent", 2, "gevent is not supported"),
         ("--pool=custom", 2, "'threads', 'prefork'"),
-        ("-Qmail.bulk,mail.none", 2, "There is no queue 'mail.none'. Use one of mail.bulk, mail.high"),
+        ("-Qmail.bulk,mail.none", 2, "Unknown queue 'mail.none'. Use one of mail.bulk, mail.high"),
     ],
 )
 def test_options_are_answered_as_one_worker_answers_them(

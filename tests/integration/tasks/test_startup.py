@@ -10,12 +10,12 @@ import pytest
 from alembic import command
 
 from outbox_mail import enqueue_many
-from outbox_mail.operations.migrate import _config, _transaction, migrate
+from outbox_mail.operations.migrate import _build_config, _open_transaction, migrate
 from outbox_mail.operations.schema.grants import roles_sql
-from outbox_mail.operations.schema.revisions import after
+from outbox_mail.operations.schema.revisions import list_revisions_after
 from outbox_mail.operations.schema.version_check import REQUIRED_VERSION, find_schema_problem
 from outbox_mail.operations.status.processes import list_processes
-from outbox_mail.outbox.process_registry import report_progress
+from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.testing.command import Command
 from outbox_mail.testing.deployment import Deployment
 from tests.logins import url_of
@@ -29,8 +29,8 @@ OWN_APP = ("celery", "-A", "tests.integration.tasks.own_app", "worker")
 
 
 def downgrade(database_url: str) -> None:
-    with _transaction(database_url) as connection:
-        command.downgrade(_config(connection), "-1")
+    with _open_transaction(database_url) as connection:
+        command.downgrade(_build_config(connection), "-1")
 
 
 def wait_for_log(deployment: Deployment, children: list[Child], event: str) -> None:
@@ -38,7 +38,7 @@ def wait_for_log(deployment: Deployment, children: list[Child], event: str) -> N
 
 
 def test_the_required_version_is_the_latest_migration() -> None:
-    assert after([])[-1].id == REQUIRED_VERSION
+    assert list_revisions_after([])[-1].id == REQUIRED_VERSION
 
 
 def test_no_entry_point_works_until_the_database_is_migrated(deployment: Deployment, connection: Connection) -> None:
@@ -88,7 +88,7 @@ def test_the_local_probe_fails_beside_a_worker_of_the_previous_release(
     deployment: Deployment, connection: Connection
 ) -> None:
     downgrade(deployment.database_url)
-    report_progress(connection, "worker", "idle")
+    record_heartbeat(connection, "worker", "idle")
 
     probe = Command(OUTBOX_MAIL_DATABASE_URL=deployment.database_url)("health", "worker", "--here")
 

@@ -15,7 +15,7 @@ from outbox_mail import Attachment
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.retention import retain_mail
 from outbox_mail.outbox.signals import Signal, Signals
-from outbox_mail.outbox.status import STATUS_STAMPS, Status
+from outbox_mail.outbox.status import STATUS_TIMESTAMPS, Status
 
 
 @dataclass
@@ -41,7 +41,7 @@ class Keeper:
         if status is Status.FAILED:
             values["error_code"] = "smtp_550"
         values |= columns
-        stamps = ["created_at", "due_at", *([STATUS_STAMPS[status]] if status in STATUS_STAMPS else [])]
+        stamps = ["created_at", "due_at", *([STATUS_TIMESTAMPS[status]] if status in STATUS_TIMESTAMPS else [])]
         names = ", ".join(f'"{name}"' for name in [*values, *stamps])
         places = ", ".join(
             [*(f"%({name})s" for name in values), *("now() - make_interval(secs => %(s)s)",) * len(stamps)]
@@ -53,7 +53,7 @@ class Keeper:
 
     def insert_many(self, status: Status, count: int, days: float) -> None:
         """That many rows, a second apart."""
-        stamp = STATUS_STAMPS[status]
+        stamp = STATUS_TIMESTAMPS[status]
         self.connection.execute(
             f"""INSERT INTO email_messages ("to", template, status, claims, error_code, {stamp})
                 SELECT ARRAY['a@example.com'], 'T', %s, 1, %s, now() - make_interval(secs => %s - n)

@@ -10,19 +10,19 @@ import pytest
 
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
-from outbox_mail.runtime.periodic_jobs import Upkeep
-from outbox_mail.runtime.wiring import compose_database, compose_stores
+from outbox_mail.runtime.periodic_jobs import PeriodicJobs
+from outbox_mail.runtime.wiring import build_attachment_stores, build_database
 from outbox_mail.settings import load_settings
 from tests.integration.upkeep.conftest import Keeper
 from tests.support.proxy import Proxy
 
 
 @contextmanager
-def upkeep_of(url: str) -> Iterator[Upkeep]:
+def upkeep_of(url: str) -> Iterator[PeriodicJobs]:
     """The jobs of a process whose senders share one connection."""
     settings = load_settings(database_url=url, database_pool_size=1, database_timeout_seconds=1)
-    with closing(compose_database(settings, Signals(), process="test")) as database:
-        yield Upkeep(settings, database, compose_stores(settings), Signals(), lambda _seconds: False)
+    with closing(build_database(settings, Signals(), process="test")) as database:
+        yield PeriodicJobs(settings, database, build_attachment_stores(settings), Signals(), lambda _seconds: False)
 
 
 def test_a_job_takes_no_connection_from_the_senders(keeper: Keeper) -> None:
@@ -43,4 +43,4 @@ def test_while_the_database_is_away_each_job_is_left_to_its_next_run(
             job()
 
     told = [(record.message, vars(record)["error"]) for record in caplog.records if record.levelno >= logging.WARNING]
-    assert told == [("upkeep_put_off", "OperationalError")] * 4
+    assert told == [("periodic_job_deferred", "OperationalError")] * 4

@@ -10,8 +10,8 @@ import pytest
 from outbox_mail.mail.retention import retain_by_template
 from outbox_mail.outbox.signals import Retained, Signals
 from outbox_mail.outbox.status import Status
-from outbox_mail.runtime.periodic_jobs import Upkeep
-from outbox_mail.runtime.wiring import compose_database, compose_stores
+from outbox_mail.runtime.periodic_jobs import PeriodicJobs
+from outbox_mail.runtime.wiring import build_attachment_stores, build_database
 from outbox_mail.settings import load_settings
 from tests.integration.upkeep.conftest import Keeper
 
@@ -36,9 +36,9 @@ def test_a_manifest_lets_messages_go_early(keeper: Keeper, database_url: str, tm
         templates=str(tmp_path / "templates"),
         retention_mode="archive",
     )
-    database = compose_database(settings, Signals(), process="test")
+    database = build_database(settings, Signals(), process="test")
 
-    Upkeep(settings, database, compose_stores(settings), Signals(), lambda _seconds: False).retain()
+    PeriodicJobs(settings, database, build_attachment_stores(settings), Signals(), lambda _seconds: False).retain()
     database.close()
 
     assert keeper.ids() == stay

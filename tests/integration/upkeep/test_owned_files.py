@@ -21,9 +21,9 @@ from outbox_mail.mail.attachments import cleanup
 from outbox_mail.mail.attachments.cleanup import RECORD_WITH_ROWS, remove_files
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.doctor.attachments import left_files
+from outbox_mail.operations.doctor.attachments import check_leftover_files
 from outbox_mail.operations.doctor.finding import Level
-from outbox_mail.outbox.retention import retain
+from outbox_mail.outbox.retention import apply_retention
 from outbox_mail.outbox.signals import FilesRemoved
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import load_settings
@@ -99,7 +99,7 @@ def test_a_crash_between_commit_and_removal_forgets_no_file(keeper: Keeper) -> N
     for file in files:
         keeper.insert(Status.SENT, 100, file)
 
-    retain(
+    apply_retention(
         keeper.connection,
         MAIL,
         keeper.signals,
@@ -107,7 +107,7 @@ def test_a_crash_between_commit_and_removal_forgets_no_file(keeper: Keeper) -> N
         older_than_days=60,
         batch_size=10,
         archive=False,
-        along=RECORD_WITH_ROWS,
+        on_delete=RECORD_WITH_ROWS,
     )
     # Here the process is gone: nothing but the table knows of the files.
     assert keeper.ids() == set()
@@ -260,7 +260,7 @@ def test_a_file_that_the_outbox_did_not_store_stays_until_its_store_is_marked_as
     [said] = [record for record in caplog.records if record.msg == "files_not_removed"]
     assert (said.error_code, said.store) == ("attachment_not_owned", keeper.store)  # type: ignore[attr-defined]
     settings = load_settings(database_url=keeper.database_url, attachment_stores=(keeper.store,))
-    [found] = left_files(keeper.connection, settings)
+    [found] = check_leftover_files(keeper.connection, settings)
     assert (found.level, f"file://{report}" in found.found) == (Level.WARNING, True)
     assert "OUTBOX_MAIL_OWNED_STORES" in found.advice
 
@@ -271,7 +271,7 @@ def test_a_file_that_the_outbox_did_not_store_stays_until_its_store_is_marked_as
     keeper.retain()
 
     assert not report.exists()
-    [found] = left_files(keeper.connection, settings)
+    [found] = check_leftover_files(keeper.connection, settings)
     assert found.level is Level.OK
 
 

@@ -16,7 +16,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.tables import email_messages, email_messages_archive
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import Acceptance
-from outbox_mail.outbox.retention import retain
+from outbox_mail.outbox.retention import apply_retention
 from outbox_mail.outbox.signals import Retained, Signals
 from outbox_mail.outbox.status import Status
 
@@ -48,7 +48,9 @@ def test_a_status_that_is_never_removed_is_refused(keeper: Keeper, status: Statu
     keeper.insert(status, 3000)
 
     with pytest.raises(UsageError, match=f"status: {status} rows are never removed"):
-        retain(keeper.connection, MAIL, keeper.signals, status=status, older_than_days=1, batch_size=10, archive=False)
+        apply_retention(
+            keeper.connection, MAIL, keeper.signals, status=status, older_than_days=1, batch_size=10, archive=False
+        )
 
     assert len(keeper.ids()) == 1
 
@@ -288,7 +290,7 @@ def test_a_subscriber_that_fails_does_not_stop_retention(keeper: Keeper) -> None
     signals.subscribe(broken)
     keeper.insert(Status.SENT, 70)
 
-    removed = retain(
+    removed = apply_retention(
         keeper.connection, MAIL, signals, status=Status.SENT, older_than_days=60, batch_size=10, archive=False
     )
 

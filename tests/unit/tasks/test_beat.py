@@ -23,9 +23,9 @@ def scheduler(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Any]:
         def apply_entry(self, entry: Any, **_: Any) -> None:
             self.sent.append(entry.name)
 
-    monkeypatch.setattr("tasks.broker_identity.SeenMark.details", lambda _: {})
-    monkeypatch.setattr("outbox_mail.outbox.heartbeat.Progress.report", lambda *_: None)
-    monkeypatch.setattr("outbox_mail.outbox.heartbeat.Progress.forget", lambda *_: None)
+    monkeypatch.setattr("tasks.broker_identity.BrokerMarkerReader.details", lambda _: {})
+    monkeypatch.setattr("outbox_mail.outbox.heartbeat.Heartbeat.report", lambda *_: None)
+    monkeypatch.setattr("outbox_mail.outbox.heartbeat.Heartbeat.deregister", lambda *_: None)
     app = Celery(broker="memory://", set_as_current=False)
     app.conf.beat_schedule = {
         "reap": {"task": "reap", "schedule": 15},

@@ -15,9 +15,9 @@ from outbox_mail.constants import DELIVER_TASK, QUEUES
 def make(monkeypatch: pytest.MonkeyPatch) -> Any:
     """The class; importing it reads the settings."""
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", "postgresql://x@127.0.0.1:1/x")
-    from tasks.countdowns import Countdowns
+    from tasks.countdowns import CeleryRetryScheduler
 
-    return Countdowns
+    return CeleryRetryScheduler
 
 
 def test_a_wait_beyond_the_ceiling_is_the_tables(make: Any) -> None:

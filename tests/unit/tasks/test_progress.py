@@ -14,38 +14,38 @@ def step(monkeypatch: pytest.MonkeyPatch) -> Any:
     """A step of a worker that is connected and turned just now, and whose senders are idle."""
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", "postgresql://x@127.0.0.1:1/x")
     from tasks import process
-    from tasks.heartbeat import ProgressStep
+    from tasks.heartbeat import HeartbeatStep
 
-    idle = SimpleNamespace(senders=SimpleNamespace(doing=lambda: "idle"))
-    monkeypatch.setattr(process, "parts", lambda: idle)
-    made = ProgressStep(SimpleNamespace(receive_failed=False))
+    idle = SimpleNamespace(thread_pool=SimpleNamespace(describe_activity=lambda: "idle"))
+    monkeypatch.setattr(process, "get_components", lambda: idle)
+    made = HeartbeatStep(SimpleNamespace(receive_failed=False))
     made.start(SimpleNamespace(timer=SimpleNamespace(call_repeatedly=lambda *_: None)))
     return made
 
 
 def test_an_idle_worker_makes_progress(step: Any) -> None:
-    assert step.doing() == "idle"
+    assert step.describe_activity() == "idle"
 
 
 def test_a_worker_whose_loop_hangs_is_silent(step: Any) -> None:
-    step._turned_at = time.monotonic() - 3600
+    step._ticked_at = time.monotonic() - 3600
 
-    assert step.doing() is None
+    assert step.describe_activity() is None
 
 
 def test_a_worker_without_a_broker_waits(step: Any) -> None:
-    step._turned_at = None
+    step._ticked_at = None
 
-    assert step.doing() == "waiting for the broker"
+    assert step.describe_activity() == "waiting for the broker"
 
 
 def test_a_pools_parent_does_not_look_for_senders_in_itself(step: Any) -> None:
     step.children = 1
 
-    assert step.doing() == "handing out to child processes"
+    assert step.describe_activity() == "handing out to child processes"
 
 
 def test_a_worker_that_cannot_receive_tasks_sends_no_heartbeat(step: Any) -> None:
     step._consumer.receive_failed = True
 
-    assert step.doing() is None
+    assert step.describe_activity() is None
