@@ -30,7 +30,7 @@ from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.records import Acceptance
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
-from relay.database import relay_sessions
+from relay.database import build_session_factory
 
 TARGETS: Final[Mapping[str, Target]] = {
     "fetch": AtMost(1.25),
@@ -93,9 +93,9 @@ class Side:
         """Fetch a batch as the relay does, claim and accept its rows as a worker does; each step without its COMMIT."""
         with self.relay.transaction():
             began = time.perf_counter()
-            out = relay_queries.count_out(self.relay, MAIL, bound=2000)
+            out = relay_queries.count_published(self.relay, MAIL, bound=2000)
             room = {priority: 2000 - out.counts.get(priority, 0) for priority in Priority}
-            taken = relay_queries.take(self.relay, MAIL, room, limit=_BATCH, provider="smtp")
+            taken = relay_queries.take_due_rows(self.relay, MAIL, room, limit=_BATCH, provider="smtp")
             fetched = time.perf_counter() - began
         ids = [UUID(row.id) for row in taken.rows]
         if len(ids) != _BATCH:
@@ -148,7 +148,7 @@ def side(url: str) -> Iterator[Side]:
     database = Database(url, Signals(), process="worker", pool_size=1, timeout_seconds=10)
     try:
         with (
-            relay_sessions(load_settings(database_url=url)).open() as relay,
+            build_session_factory(load_settings(database_url=url)).open() as relay,
             database.connection() as worker,
         ):
             yield Side(relay, worker)

@@ -35,7 +35,7 @@ from uuid_utils import uuid7
 from benchmarks.harness import AtLeast, AtMost, Target, pairwise, parser, report
 from benchmarks.infrastructure import Stage, stage
 from outbox_mail import MessageRequest, Priority, enqueue, enqueue_many
-from outbox_mail.mail.request import checked_row
+from outbox_mail.mail.request import build_message_row
 from outbox_mail.mail.tables import email_messages
 from outbox_mail.outbox import relay_state
 
@@ -84,7 +84,7 @@ def by_core(connection: Connection) -> None:
     connection.execute(insert(email_messages), row | {"priority": int(Priority.NORMAL), "schema_version": 1})
 
 
-_READY: Final = checked_row({"to": _TO, "template": "ORDER_CONFIRMED", "parameters": PARAMETERS})
+_READY: Final = build_message_row({"to": _TO, "template": "ORDER_CONFIRMED", "parameters": PARAMETERS})
 _names: Final = ", ".join(f'"{name}"' for name in _READY)
 _READY_SQL: Final = f"INSERT INTO email_messages ({_names}) VALUES ({', '.join(f'%({name})s' for name in _READY)})"
 

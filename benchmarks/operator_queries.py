@@ -23,8 +23,8 @@ from benchmarks.infrastructure import Stage, stage
 from benchmarks.process_stats import cpu_seconds
 from outbox_mail import enqueue
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.search.indexer import fill
-from outbox_mail.mail.search.terms import WORDS
+from outbox_mail.mail.search.indexer import update_index
+from outbox_mail.mail.search.terms import TERMS_SQL
 from outbox_mail.operations.filters import Filter
 from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.operations.migrate import migrate
@@ -104,7 +104,7 @@ def fill_table(made: Stage, count: int) -> None:
     with psycopg.connect(made.postgres.url, autocommit=True) as connection:
         # Upkeep finds that nothing is missing.
         while connection.execute("SELECT FROM email_search_progress WHERE complete_at IS NOT NULL").fetchone() is None:
-            fill(connection, wait=lambda _: False)
+            update_index(connection, wait=lambda _: False)
         connection.execute("VACUUM (ANALYZE) email_search")
         connection.execute(
             """INSERT INTO outbox_minutes (at, channel, provider, sent, failed, retried, waited_seconds, send_seconds)
@@ -117,7 +117,7 @@ def _make_searchable(url: str, half: str) -> None:
     with psycopg.connect(url) as connection:
         connection.execute(
             f"""INSERT INTO email_search (message_id, created_at, sent_at, words)
-                SELECT m.id, m.created_at, m.sent_at, {WORDS} FROM email_messages m
+                SELECT m.id, m.created_at, m.sent_at, {TERMS_SQL} FROM email_messages m
                 WHERE m.created_at {half} now() - interval '30 days' ON CONFLICT DO NOTHING""".encode()
         )
 
@@ -190,7 +190,7 @@ def upkeep_ms(made: Stage) -> float:
     with psycopg.connect(made.postgres.url, autocommit=True) as connection:
         seed_data.add(connection, seed_data.Rows(_NEW, "now()", seed_data.SENT | _COLUMNS))
         before = cpu_seconds([made.postgres.pid])
-        fill(connection, wait=lambda _: False)
+        update_index(connection, wait=lambda _: False)
         return 1000 * (cpu_seconds([made.postgres.pid]) - before) / _NEW
 
 

@@ -17,7 +17,7 @@ import psycopg
 from benchmarks.infrastructure import ROOT, Stage, end
 from outbox_mail import MessageRequest, Priority
 from outbox_mail.embedded.process import spawn
-from outbox_mail.outbox.process_registry import workers
+from outbox_mail.outbox.process_registry import count_worker_processes
 from outbox_mail.testing.waiting import until
 
 MAIL: Final = Path(__file__).parent / "mail"
@@ -126,4 +126,4 @@ def worker(stage: Stage, given: Mapping[str, str], *, name: str = "worker", proc
 
 def _workers(stage: Stage) -> int:
     with psycopg.connect(stage.postgres.url) as connection:
-        return len(workers(connection))
+        return len(count_worker_processes(connection))

@@ -20,8 +20,8 @@ from outbox_mail.mail.secrets.keys import load_producer_keys
 from outbox_mail.mail.sender_domains import SETTING, get_producer_sender_domains
 from outbox_mail.mail.templates.manifest import FILE_NAME, Manifest, parse_manifest
 from outbox_mail.mail.templates.names import is_template_name
-from outbox_mail.mail.templates.parameters import as_declared, read_parameters
-from outbox_mail.mail.templates.placeholders import sensitive_names
+from outbox_mail.mail.templates.parameters import coerce_parameters, read_parameters
+from outbox_mail.mail.templates.placeholders import map_sensitive_names
 from outbox_mail.text import did_you_mean
 
 _TEMPLATE_FILES: Final = ("subject.txt", "body.html", "body.txt", FILE_NAME)
@@ -104,14 +104,14 @@ def apply_manifest(message: MessageRequest, manifest: Manifest) -> MessageReques
     version = message.get("schema_version") or manifest.schema_version or 1
     parameters: object = message.get("parameters") or {}
     if manifest.parameters is not None and isinstance(parameters, Mapping):
-        parameters = completed["parameters"] = as_declared(manifest.parameters, parameters)
+        parameters = completed["parameters"] = coerce_parameters(manifest.parameters, parameters)
     _validate_parameters(manifest, parameters, version)
     if message.get("sender") is None and manifest.sender is not None:
         _require_allowed_sender(manifest.sender)
     completed["schema_version"] = version
     if manifest.sensitive and isinstance(parameters, Mapping) and version in _VERSIONS and load_producer_keys():
         marked = dict.fromkeys(message.get("sensitive") or ())
-        hidden = [name for name in sensitive_names(manifest, version) if name in parameters]
+        hidden = [name for name in map_sensitive_names(manifest, version) if name in parameters]
         completed["sensitive"] = list(marked | dict.fromkeys(hidden))
     if message.get("priority") is None and manifest.priority is not None:
         completed["priority"] = manifest.priority

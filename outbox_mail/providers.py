@@ -15,7 +15,7 @@ from outbox_mail.mail.providers.base import (
 )
 from outbox_mail.mail.providers.capability_check import require_carriable
 from outbox_mail.mail.providers.http.error_rules import Rule
-from outbox_mail.mail.providers.parts import Contact, File, Parts, parts_of
+from outbox_mail.mail.providers.parts import Contact, File, Parts, split_email
 from outbox_mail.net.http.response import Answer
 
 if TYPE_CHECKING:
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
         HttpProvider,
         Refusal,
         Request,
-        base64_text,
-        idempotency_token,
+        derive_idempotency_token,
+        encode_base64,
         json_bytes,
     )
 
@@ -47,11 +47,11 @@ __all__ = [
     "Rule",
     "SendResult",
     "State",
-    "base64_text",
-    "idempotency_token",
+    "derive_idempotency_token",
+    "encode_base64",
     "json_bytes",
-    "parts_of",
     "require_carriable",
+    "split_email",
 ]
 
 

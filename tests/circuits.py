@@ -8,7 +8,7 @@ from uuid import uuid4
 from psycopg.types.json import Jsonb
 
 from outbox_mail.outbox.db.pool import Database
-from outbox_mail.outbox.deliver.circuit_breakers import Breakers
+from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.retry import RetryPolicy
 from outbox_mail.outbox.holds import circuit_breaker
 from outbox_mail.outbox.policy.model import Attempt, Circuit, ProbePolicy
@@ -33,7 +33,7 @@ def open_breakers(database_url, outbox, signals=None):
     """Yield the circuit breakers of one worker process, with default settings."""
     signals = signals or Signals()
     with closing(Database(database_url, signals, process="test", pool_size=1, timeout_seconds=30)) as database:
-        yield Breakers(database, outbox, signals, ProbePolicy(), failures=5)
+        yield CircuitBreakers(database, outbox, signals, ProbePolicy(), failures=5)
 
 
 def pass_probe(database_url, outbox, provider):

@@ -1,4 +1,4 @@
-"""Compares what the shop was promised with the table and with what the SMTP server took."""
+"""Checks the demo's expected emails against the outbox table and the SMTP server's journal."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from examples.demo.event_checks import Arrivals
-from examples.demo.expectations import End, Promise
+from examples.demo.event_checks import DestinationResult
+from examples.demo.expectations import Expectation, FinalState
 
 
 class Row(NamedTuple):
-    """A message as the table has it."""
+    """The delivery state of a message in the outbox table."""
 
     status: str
     attempt_count: int
@@ -22,33 +22,35 @@ class Row(NamedTuple):
 
     @property
     def final(self) -> bool:
-        """Whether nothing more happens to it by itself."""
+        """Whether the message has reached a terminal status."""
         return self.status in {"SENT", "FAILED"}
 
 
 @dataclass
-class SceneOutcome:
-    """All mails of one scene."""
+class CaseOutcome:
+    """The results for all emails of one case in the scenario."""
 
     scene: str
     expected: str
-    asked: int = 0
-    as_it_should_be: int = 0
-    ended: Counter[str] = field(default_factory=Counter)
+    enqueued: int = 0
+    passed: int = 0
+    statuses: Counter[str] = field(default_factory=Counter)
     retried: int = 0
     reasons: set[str] = field(default_factory=set)
 
 
 @dataclass
 class Outcome:
-    """The verdict. ``ok`` when nothing was lost, doubled or sent by mistake, and every failure has its true reason.
+    """The result of a demo run.
 
-    ``copies`` are mails that the SMTP server took a second time. At-least-once allows them in one case only: a worker
-    that was killed after the server took a mail and before SENT was recorded; ``copies_allowed`` is how many mails
-    such workers can have had in hand.
+    The run passes if nothing was lost, duplicated or sent by mistake, and every failure has the expected error.
+
+    ``copies`` counts duplicates accepted by the SMTP server. They are allowed only if a worker was killed after the
+    server accepted an email but before SENT was recorded. ``copies_allowed`` is the maximum number of emails that the
+    killed workers had in flight.
     """
 
-    scenes: list[SceneOutcome]
+    scenes: list[CaseOutcome]
     sent: int
     failed: int
     rolled_back: int
@@ -56,16 +58,16 @@ class Outcome:
     copies: int
     copies_allowed: int
     problems: list[str]
-    arrivals: list[Arrivals] = field(default_factory=list)
-    """Of the shop's events, by destination."""
+    destination_results: list[DestinationResult] = field(default_factory=list)
+    """The event delivery results for each destination."""
 
     @property
     def ok(self) -> bool:
-        """Whether everything is as it should be."""
+        """Whether all checks passed."""
         return not self.problems
 
     def as_json(self) -> dict[str, Any]:
-        """The counts and ``ok``."""
+        """Return the result as a JSON-serialisable dictionary."""
         return {
             "ok": self.ok,
             "messages": self.sent + self.failed,
@@ -76,55 +78,56 @@ class Outcome:
             "copies": self.copies,
             "copies_allowed": self.copies_allowed,
             "scenes": {
-                scene.scene: {"asked": scene.asked, "as_it_should_be": scene.as_it_should_be, "retried": scene.retried}
+                scene.scene: {"asked": scene.enqueued, "as_it_should_be": scene.passed, "retried": scene.retried}
                 for scene in self.scenes
             },
             "destinations": {
-                each.destination: {"emitted": each.emitted, "taken": each.taken, "repeated": each.repeated}
-                for each in self.arrivals
+                each.destination: {"emitted": each.emitted, "taken": each.processed, "repeated": each.duplicates}
+                for each in self.destination_results
             },
             "problems": self.problems,
         }
 
 
-def unfinished(promises: Iterable[Promise], rows: Mapping[UUID, Row]) -> int:
-    """How many of the promised mails still wait or are being sent."""
+def count_unfinished(expectations: Iterable[Expectation], rows: Mapping[UUID, Row]) -> int:
+    """Count the expected emails that are still pending or being sent."""
     return sum(
-        promise.end is not End.NOWHERE and not ((row := rows.get(promise.id)) and row.final) for promise in promises
+        expectation.end is not FinalState.ROLLED_BACK and not ((row := rows.get(expectation.id)) and row.final)
+        for expectation in expectations
     )
 
 
-def judge(
-    promises: Iterable[Promise], rows: Mapping[UUID, Row], accepted: Counter[UUID], *, copies_allowed: int
+def check_emails(
+    expectations: Iterable[Expectation], rows: Mapping[UUID, Row], accepted: Counter[UUID], *, copies_allowed: int
 ) -> Outcome:
-    """Compare. ``accepted`` counts, by message, the mails of this run that the SMTP server took."""
-    scenes: dict[str, SceneOutcome] = {}
+    """Compare expected and actual results. ``accepted`` counts how often the SMTP server accepted each message."""
+    scenes: dict[str, CaseOutcome] = {}
     problems: list[str] = []
     known = set()
-    for promise in promises:
-        known.add(promise.id)
-        scene = scenes.setdefault(promise.scene, SceneOutcome(promise.scene, _expected(promise)))
-        row = rows.get(promise.id)
-        scene.asked += 1
-        scene.ended[row.status if row else End.NOWHERE] += 1
-        if row and row.attempt_count and promise.end is End.SENT:
+    for expectation in expectations:
+        known.add(expectation.id)
+        scene = scenes.setdefault(expectation.scene, CaseOutcome(expectation.scene, _format_expectation(expectation)))
+        row = rows.get(expectation.id)
+        scene.enqueued += 1
+        scene.statuses[row.status if row else FinalState.ROLLED_BACK] += 1
+        if row and row.attempt_count and expectation.end is FinalState.SENT:
             scene.retried += 1
-        if row and row.error_code and promise.end is End.FAILED:
+        if row and row.error_code and expectation.end is FinalState.FAILED:
             scene.reasons.add(f"{row.error_code}: {row.error_message}")
-        if problem := _problem(promise, row, accepted[promise.id]):
-            problems.append(f"{promise.scene}, {promise.id}: {problem}")
+        if problem := _find_problem(expectation, row, accepted[expectation.id]):
+            problems.append(f"{expectation.scene}, {expectation.id}: {problem}")
         else:
-            scene.as_it_should_be += 1
-    problems += [f"{id_}: was mailed, but nobody was promised it" for id_ in accepted if id_ not in known]
+            scene.passed += 1
+    problems += [f"{id_}: was sent unexpectedly" for id_ in accepted if id_ not in known]
     copies = sum(count - 1 for count in accepted.values() if count > 1)
     if copies > copies_allowed:
-        problems.append(f"{copies} mails went out a second time; {copies_allowed} are allowed")
-    ended = Counter(rows[id_].status for id_ in known if id_ in rows)
+        problems.append(f"duplicate emails: {copies}, allowed: {copies_allowed}")
+    statuses = Counter(rows[id_].status for id_ in known if id_ in rows)
     return Outcome(
         scenes=list(scenes.values()),
-        sent=ended["SENT"],
-        failed=ended["FAILED"],
-        rolled_back=sum(scene.asked for scene in scenes.values() if scene.expected == End.NOWHERE),
+        sent=statuses["SENT"],
+        failed=statuses["FAILED"],
+        rolled_back=sum(scene.enqueued for scene in scenes.values() if scene.expected == FinalState.ROLLED_BACK),
         accepted=accepted.total(),
         copies=copies,
         copies_allowed=copies_allowed,
@@ -132,25 +135,25 @@ def judge(
     )
 
 
-def _expected(promise: Promise) -> str:
-    if promise.error_code:
-        return f"{promise.end} {promise.error_code}"
-    return f"{promise.end} after a retry" if promise.after_retry else str(promise.end)
+def _format_expectation(expectation: Expectation) -> str:
+    if expectation.error_code:
+        return f"{expectation.end} {expectation.error_code}"
+    return f"{expectation.end} after a retry" if expectation.after_retry else str(expectation.end)
 
 
-def _problem(promise: Promise, row: Row | None, accepted: int) -> str | None:
-    """What is wrong; copies are counted as a whole, not here."""
-    if promise.end is End.NOWHERE:
-        return "was rolled back, yet it is in the table or was mailed" if row or accepted else None
+def _find_problem(expectation: Expectation, row: Row | None, accepted: int) -> str | None:
+    """Describe the first mismatch for one email, or return None. The caller checks for duplicates."""
+    if expectation.end is FinalState.ROLLED_BACK:
+        return "was stored or sent although its transaction was rolled back" if row or accepted else None
     if row is None:
-        return "the committed row is gone"
+        return "the committed row is missing"
     reason = f"{row.error_code}: {row.error_message}"
     mismatches = {
-        f"is {row.status} ({reason}) instead of {promise.end}": row.status != promise.end,
-        "is SENT, but the SMTP server never took it": promise.end is End.SENT and not accepted,
-        "was not retried": promise.after_retry and not row.attempt_count,
-        "is FAILED, but the SMTP server took it": promise.end is End.FAILED and accepted > 0,
-        f"failed with {reason} instead of {promise.error_code}": promise.error_code is not None
-        and (row.error_code != promise.error_code or not row.error_message),
+        f"is {row.status} ({reason}) instead of {expectation.end}": row.status != expectation.end,
+        "is SENT, but the SMTP server never accepted it": expectation.end is FinalState.SENT and not accepted,
+        "was not retried": expectation.after_retry and not row.attempt_count,
+        "is FAILED, but the SMTP server accepted it": expectation.end is FinalState.FAILED and accepted > 0,
+        f"failed with {reason} instead of {expectation.error_code}": expectation.error_code is not None
+        and (row.error_code != expectation.error_code or not row.error_message),
     }
     return next((problem for problem, found in mismatches.items() if found), None)

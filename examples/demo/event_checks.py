@@ -1,4 +1,4 @@
-"""Compares the events that the shop emitted with what each receiver did."""
+"""Checks the events that the shop emitted against those that each receiver processed."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from typing import Any, Final, NamedTuple
 from psycopg import Connection
 
 from examples.demo.receivers import effect_log
-from outbox_mail.events.destination_status import standings
+from outbox_mail.events.destination_status import list_destination_statuses
 
-WANTED: Final = {"erp": "order.", "invoicing": "order.", "marketplace": "stock."}
-"""By receiver, how the types of its events begin; ``receivers/destinations.toml`` says the same."""
+EVENT_TYPE_PREFIXES: Final = {"erp": "order.", "invoicing": "order.", "marketplace": "stock."}
+"""The event type prefix for each receiver. Must match ``receivers/destinations.toml``."""
 
 _EVENTS: Final = """
     SELECT e.type, e.entity_type || '/' || e.entity_id, e.seq, d.status, d.error_code
@@ -24,17 +24,17 @@ _UNFINISHED: Final = """
     WHERE e.position > %s AND (e.routed_at IS NULL OR d.status IN ('PENDING', 'SENDING'))"""
 
 
-class Standing(NamedTuple):
-    """One destination at one moment."""
+class DestinationSnapshot(NamedTuple):
+    """A snapshot of one destination's state and event counts."""
 
     destination: str
     state: str
     waiting: int
-    taken: int
+    processed: int
 
 
-class Emitted(NamedTuple):
-    """An event that was committed, and how its delivery to one destination ended."""
+class EmittedEvent(NamedTuple):
+    """A committed event and its delivery status for one destination."""
 
     type: str
     entity: str
@@ -44,71 +44,78 @@ class Emitted(NamedTuple):
 
 
 @dataclass
-class Arrivals:
-    """What one destination got."""
+class DestinationResult:
+    """The delivery results for one destination."""
 
     destination: str
     emitted: int
-    taken: int
-    """Events that took effect."""
-    repeated: int
-    """Copies, which had none."""
+    processed: int
+    """The number of events that the receiver processed."""
+    duplicates: int
+    """The number of duplicates that the receiver ignored."""
     problems: list[str] = field(default_factory=list)
 
 
-class Ledger:
-    """Begins with the run: made before anything is sent. For one thread."""
+class EventTracker:
+    """Tracks event deliveries during a run. Must be created before anything is sent. Not thread-safe."""
 
     def __init__(self, shop: Connection[Any], receivers: Connection[Any]) -> None:
         self._shop, self._receivers = shop, receivers
         self._left_over = {row[0] for row in shop.execute(_UNFINISHED, [0]).fetchall()}
         last = shop.execute("SELECT coalesce(max(position), 0) FROM outbox_events").fetchone()
         self._position = last[0] if last else 0
-        self._place = effect_log.last_place(receivers)
-        self._copies = effect_log.copies(receivers)
+        self._effect_position = effect_log.fetch_last_position(receivers)
+        self._copies = effect_log.count_duplicates(receivers)
 
-    def unfinished(self) -> int:
-        """How many deliveries are not final."""
+    def count_unfinished(self) -> int:
+        """Count the deliveries that have not reached a terminal status."""
         return len(self._shop.execute(_UNFINISHED, [self._position]).fetchall())
 
-    def standings(self) -> Sequence[Standing]:
-        """How each destination stands."""
-        taken = effect_log.counts(self._receivers, self._place)
+    def fetch_statuses(self) -> Sequence[DestinationSnapshot]:
+        """Return the current status of each destination."""
+        processed = effect_log.count_effects(self._receivers, self._effect_position)
         return [
-            Standing(each.destination, each.in_words, each.waiting, taken.get(each.destination, 0))
-            for each in standings(self._shop)
+            DestinationSnapshot(each.destination, each.in_words, each.waiting, processed.get(each.destination, 0))
+            for each in list_destination_statuses(self._shop)
         ]
 
-    def arrivals(self) -> list[Arrivals]:
-        """The verdict on each destination."""
-        copies = effect_log.copies(self._receivers)
+    def destination_results(self) -> list[DestinationResult]:
+        """Check each destination and return the results."""
+        copies = effect_log.count_duplicates(self._receivers)
         found = []
-        for name, beginning in WANTED.items():
-            rows = self._shop.execute(_EVENTS, [name, self._position, beginning]).fetchall()
-            booked = [
-                booking
-                for booking in effect_log.bookings(self._receivers, name, self._place)
-                if booking.event_id not in self._left_over
+        for name, prefix in EVENT_TYPE_PREFIXES.items():
+            rows = self._shop.execute(_EVENTS, [name, self._position, prefix]).fetchall()
+            effects = [
+                effect
+                for effect in effect_log.fetch_effects(self._receivers, name, self._effect_position)
+                if effect.event_id not in self._left_over
             ]
-            repeated = copies.get(name, 0) - self._copies.get(name, 0)
-            found.append(judge(name, [Emitted(*row) for row in rows], booked, repeated))
+            duplicates = copies.get(name, 0) - self._copies.get(name, 0)
+            found.append(check_events(name, [EmittedEvent(*row) for row in rows], effects, duplicates))
         return found
 
 
-def judge(name: str, emitted: Sequence[Emitted], booked: Sequence[effect_log.Booking], repeated: int) -> Arrivals:
-    """Each entity's events must have taken effect once, in the order in which they were committed."""
-    must, did = _by_entity(emitted), _by_entity(booked)
-    accepted = _by_entity(event for event in emitted if event.status == "SENT")
+def check_events(
+    name: str, emitted: Sequence[EmittedEvent], effects: Sequence[effect_log.Effect], duplicates: int
+) -> DestinationResult:
+    """Check that each entity's events were processed exactly once, in commit order."""
+    emitted_sequences, processed_sequences = _group_by_entity(emitted), _group_by_entity(effects)
+    accepted = _group_by_entity(event for event in emitted if event.status == "SENT")
     failed = [event for event in emitted if event.status == "FAILED"]
     problems = [f"{event.entity}: {event.sequence} FAILED {event.error_code}" for event in failed]
-    for entity in must | did:
-        took, expected = did[entity], must[entity][: max(len(did[entity]), len(accepted[entity]))]
-        if took != expected:
-            problems.append(f"{entity}: {took} took effect instead of {expected}")
-    return Arrivals(name, len(emitted), len(booked), repeated, [f"{name}, {problem}" for problem in problems])
+    for entity in emitted_sequences | processed_sequences:
+        actual, expected = (
+            processed_sequences[entity],
+            emitted_sequences[entity][: max(len(processed_sequences[entity]), len(accepted[entity]))],
+        )
+        if actual != expected:
+            problems.append(f"{entity}: {actual} took effect instead of {expected}")
+    return DestinationResult(
+        name, len(emitted), len(effects), duplicates, [f"{name}, {problem}" for problem in problems]
+    )
 
 
-def _by_entity(events: Iterable[Emitted | effect_log.Booking]) -> defaultdict[str, list[int]]:
+def _group_by_entity(events: Iterable[EmittedEvent | effect_log.Effect]) -> defaultdict[str, list[int]]:
     found = defaultdict(list)
     for event in events:
         found[event.entity].append(event.sequence)

@@ -1,4 +1,4 @@
-"""What the shop asked the outbox for, and how it must end."""
+"""The expected results of the emails that the shop enqueues."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ from enum import StrEnum
 from uuid import UUID
 
 
-class End(StrEnum):
-    """How a mail must end."""
+class FinalState(StrEnum):
+    """The expected final state of an email."""
 
     SENT = "SENT"
     FAILED = "FAILED"
-    NOWHERE = "nowhere"
-    """Its transaction was rolled back: no row, no mail."""
+    ROLLED_BACK = "not sent"
+    """The transaction was rolled back, so no row exists and no email is sent."""
 
 
 @dataclass(frozen=True)
-class Promise:
-    """One mail that the shop asked for. ``error_code`` is what a FAILED one must show."""
+class Expectation:
+    """The expected result of one email. ``error_code`` applies if the email is expected to fail."""
 
     id: UUID
     scene: str
-    end: End = End.SENT
+    end: FinalState = FinalState.SENT
     error_code: str | None = None
     after_retry: bool = False

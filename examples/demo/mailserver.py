@@ -1,4 +1,4 @@
-"""The SMTP server of the demo, and what it wrote down."""
+"""The demo's fake SMTP server and its journal of accepted emails."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ _MESSAGE_ID: Final = re.compile(r"<([0-9a-f]{32})@.+>")
 
 
 class MailServer:
-    """Accepts mail and delivers none. Its journal is the demo's witness: each mail is in it before it is acknowledged.
+    """A fake SMTP server that writes each email to a journal before acknowledging it. Thread-safe.
 
-    Addresses that begin with ``refused`` get 550; those that begin with ``greylisted`` 451 the first two times. Safe
-    from any thread.
+    Addresses starting with ``refused`` get a 550 reply. Those starting with ``greylisted`` get 451 on the first two
+    attempts.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -41,7 +41,7 @@ class MailServer:
         self._lock = threading.Lock()
 
     def prepare(self) -> None:
-        """Make the journal, and forget those of runs long ago."""
+        """Create this run's journal and delete the oldest journals."""
         self._folder.mkdir(parents=True, exist_ok=True)
         for old in sorted(self._folder.glob("*.jsonl"))[: -_JOURNALS_KEPT or None]:
             old.unlink()
@@ -49,36 +49,36 @@ class MailServer:
 
     @property
     def url(self) -> str:
-        """As the service's provider URL."""
+        """The provider URL for this server."""
         return f"smtp://127.0.0.1:{self._port}?tls=none"
 
     @property
     def command(self) -> Sequence[str]:
-        """What runs it; started again it is the same server with the same journal."""
+        """The command that starts the server. A restart reuses the port and the journal."""
         sink = [sys.executable, "-m", "outbox_mail.testing.sink"]
         return [*sink, "--port", str(self._port), "--journal", str(self._journal), "--journal-data"]
 
-    def listens(self) -> bool:
-        """Whether it takes connections."""
-        return listens(self._port)
+    def is_listening(self) -> bool:
+        """Return whether the server accepts connections."""
+        return is_listening(self._port)
 
     def received(self) -> list[Received]:
-        """The last mails that it took in this run, in the order of arrival."""
+        """Return the most recent emails of this run, in order of arrival."""
         with self._lock:
-            self._catch_up()
+            self._read_new_entries()
             return list(self._last)
 
     def accepted(self) -> Counter[UUID]:
-        """How often it took each message in this run, by the Message-ID. Raises ``ValueError`` for a foreign one."""
+        """Count how often each message was accepted. Raise ``ValueError`` for an unrecognised Message-ID."""
         with self._lock:
-            self._catch_up()
-            return Counter({_row_id(message_id): count for message_id, count in self._by_id.items()})
+            self._read_new_entries()
+            return Counter({_parse_row_id(message_id): count for message_id, count in self._by_id.items()})
 
-    def _catch_up(self) -> None:
+    def _read_new_entries(self) -> None:
         with self._journal.open("rb") as journal:
             journal.seek(self._read_bytes)
             for line in journal:
-                if not line.endswith(b"\n"):  # being written at this moment
+                if not line.endswith(b"\n"):  # The server is still writing this line.
                     break
                 self._read_bytes += len(line)
                 entry = json.loads(line)
@@ -89,15 +89,15 @@ class MailServer:
                 )
 
 
-def listens(port: int) -> bool:
-    """Whether something listens on the port of 127.0.0.1."""
+def is_listening(port: int) -> bool:
+    """Return whether ``port`` accepts connections on 127.0.0.1."""
     with socket.socket() as client:
         client.settimeout(1)
         return client.connect_ex(("127.0.0.1", port)) == 0
 
 
-def _row_id(message_id: str) -> UUID:
+def _parse_row_id(message_id: str) -> UUID:
     found = _MESSAGE_ID.fullmatch(message_id)
     if not found:
-        raise ValueError(f"a mail came with the Message-ID {message_id!r}, which names no row")
+        raise ValueError(f"Message-ID {message_id!r} does not contain an outbox row id")
     return UUID(found[1])

@@ -1,4 +1,4 @@
-"""What the demo reads from the outbox's table. It writes nothing there."""
+"""The demo's read-only queries on the outbox table."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from psycopg import Connection
 
 from examples.demo.email_checks import Row
 
-_GLANCE = """
+_STATS_SQL = """
     SELECT status, count(*), count(*) FILTER (WHERE published_at IS NOT NULL AND due_at <= now()),
         count(*) FILTER (WHERE attempt_count > 0 AND due_at > now()),
         extract(epoch FROM now() - min(due_at) FILTER (WHERE due_at <= now()))::float8
@@ -19,27 +19,29 @@ _GLANCE = """
 
 
 @dataclass(frozen=True)
-class Glance:
-    """The table at one moment."""
+class QueueStats:
+    """A snapshot of the message counts in the outbox table."""
 
     counts: Mapping[str, int]
-    out: int
-    """PENDING rows whose id is at the broker."""
+    published: int
+    """The number of PENDING rows that have been published to the broker."""
     retrying: int
-    """PENDING rows whose next attempt is due later."""
+    """The number of PENDING rows that are waiting for a retry."""
     oldest_due_seconds: float | None
-    """How long the oldest PENDING row that is due has waited."""
+    """The waiting time of the oldest PENDING row that is due."""
 
 
-def glance(connection: Connection[Any]) -> Glance:
-    """Count. Reads the whole table, which is small here; `outbox-mail status` is made for large ones."""
-    rows = {row[0]: row[1:] for row in connection.execute(_GLANCE).fetchall()}
-    count, out, retrying, oldest = rows.get("PENDING", (0, 0, 0, None))
-    return Glance({status: row[0] for status, row in rows.items()} | {"PENDING": count}, out, retrying, oldest)
+def fetch_queue_stats(connection: Connection[Any]) -> QueueStats:
+    """Count messages by status. This scans the whole table; use `outbox-mail status` for large tables."""
+    rows = {row[0]: row[1:] for row in connection.execute(_STATS_SQL).fetchall()}
+    count, published, retrying, oldest = rows.get("PENDING", (0, 0, 0, None))
+    return QueueStats(
+        {status: row[0] for status, row in rows.items()} | {"PENDING": count}, published, retrying, oldest
+    )
 
 
-def rows_by_id(connection: Connection[Any], ids: Sequence[UUID]) -> dict[UUID, Row]:
-    """The rows with these ids."""
+def fetch_rows(connection: Connection[Any], ids: Sequence[UUID]) -> dict[UUID, Row]:
+    """Fetch the given messages, keyed by id."""
     found = connection.execute(
         "SELECT id, status, attempt_count, error_code, error_message FROM email_messages WHERE id = ANY (%s)",
         [list(ids)],
@@ -47,7 +49,7 @@ def rows_by_id(connection: Connection[Any], ids: Sequence[UUID]) -> dict[UUID, R
     return {row[0]: Row(*row[1:]) for row in found}
 
 
-def waiting(connection: Connection[Any]) -> set[UUID]:
-    """The ids of all rows that are not final."""
+def fetch_unfinished_ids(connection: Connection[Any]) -> set[UUID]:
+    """Return the ids of all PENDING and SENDING rows."""
     found = connection.execute("SELECT id FROM email_messages WHERE status IN ('PENDING', 'SENDING')").fetchall()
     return {row[0] for row in found}

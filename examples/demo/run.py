@@ -1,4 +1,4 @@
-"""One run: the shop works in a thread while the processes are tended and shown; then the outcome is judged."""
+"""Runs the shop in a thread, supervises and displays the processes, and checks the results."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from uuid import UUID
 
 from sqlalchemy import create_engine
 
-from examples.demo.email_checks import Outcome, Row, judge, unfinished
+from examples.demo.email_checks import Outcome, Row, check_emails, count_unfinished
 from examples.demo.options import Options
-from examples.demo.queries import glance, rows_by_id
-from examples.demo.scenario import Story
-from examples.demo.services import Stage
-from examples.demo.terminal_view import Lines, Scene, Screen, View
+from examples.demo.queries import fetch_queue_stats, fetch_rows
+from examples.demo.scenario import Scenario
+from examples.demo.services import DemoServices
+from examples.demo.terminal_view import LiveView, PlainView, Snapshot, View
 from outbox_mail.testing.inbox.page import Inbox
 
 _TICK_SECONDS = 0.25
@@ -26,25 +26,25 @@ _ENDLESS_KILL_EVERY_ORDERS = 20
 
 
 class Run:
-    """``watch`` until the end, then ask for the ``outcome``."""
+    """A single demo run. Call ``watch`` to run it, then ``check_results``."""
 
-    def __init__(self, options: Options, stage: Stage, interrupted: threading.Event) -> None:
+    def __init__(self, options: Options, services: DemoServices, interrupted: threading.Event) -> None:
         self.options = options
-        self.stage = stage
+        self.services = services
         self.interrupted = interrupted
-        self.engine = create_engine(stage.sqlalchemy_url)
-        self.story = Story(self.engine, stage.files)
+        self.engine = create_engine(services.sqlalchemy_url)
+        self.scenario = Scenario(self.engine, services.files)
         self.problems: list[str] = []
 
     def watch(self) -> None:
-        """Let the shop work and keep the processes up until everything is final, or until Ctrl-C."""
-        self.story.open()
-        inbox = Inbox(self.stage.mail_server.received)
-        view = self._view({"Inbox": inbox.url, **self.stage.addresses})
+        """Run the shop and supervise the processes until all deliveries finish or the user presses Ctrl-C."""
+        self.scenario.open()
+        inbox = Inbox(self.services.mail_server.received)
+        view = self._create_view({"Inbox": inbox.url, **self.services.addresses})
         closing = threading.Event()
         with ThreadPoolExecutor(1, thread_name_prefix="shop") as pool:
             try:
-                shop = pool.submit(self.story.play, self.options.orders, self.options.orders_per_second, closing)
+                shop = pool.submit(self.scenario.play, self.options.orders, self.options.orders_per_second, closing)
                 self._loop(view, shop.done)
             finally:
                 closing.set()
@@ -54,26 +54,26 @@ class Run:
             self.problems.append(f"the shop stopped: {error}")
         self.engine.dispose()
 
-    def outcome(self) -> Outcome:
-        """The verdict on this run's mails and events.
+    def check_results(self) -> Outcome:
+        """Check this run's emails and events.
 
-        After Ctrl-C those that still wait are left out: they go out next time.
+        After Ctrl-C, unfinished deliveries are excluded because the next run sends them.
         """
-        promises = self.story.promises
-        rows = rows_by_id(self.stage.connection, [promise.id for promise in promises])
-        accepted = self.stage.mail_server.accepted()
-        for id_ in self.stage.left_over:
+        expectations = self.scenario.expectations
+        rows = fetch_rows(self.services.connection, [expectation.id for expectation in expectations])
+        accepted = self.services.mail_server.accepted()
+        for id_ in self.services.left_over:
             del accepted[id_]
         if self.interrupted.is_set():
-            promises = [promise for promise in promises if not unfinished([promise], rows)]
-            finished = {promise.id for promise in promises}
+            expectations = [expectation for expectation in expectations if not count_unfinished([expectation], rows)]
+            finished = {expectation.id for expectation in expectations}
             accepted = Counter({id_: count for id_, count in accepted.items() if id_ in finished})
-        outcome = judge(promises, rows, accepted, copies_allowed=self.stage.copies_allowed)
-        self.stage.receivers.marketplace.finish()
-        outcome.arrivals = self.stage.ledger.arrivals()
-        outcome.problems.extend(problem for each in outcome.arrivals for problem in each.problems)
-        if disturbed := self.stage.receivers.erp.asked_in_maintenance:
-            outcome.problems.append(f"the ERP got {disturbed} requests in its maintenance")
+        outcome = check_emails(expectations, rows, accepted, copies_allowed=self.services.copies_allowed)
+        self.services.receivers.marketplace.finish()
+        outcome.destination_results = self.services.event_tracker.destination_results()
+        outcome.problems.extend(problem for each in outcome.destination_results for problem in each.problems)
+        if count := self.services.receivers.erp.requests_during_maintenance:
+            outcome.problems.append(f"the ERP received {count} requests during maintenance")
         outcome.problems.extend(self.problems)
         return outcome
 
@@ -81,48 +81,51 @@ class Run:
         begun_at = time.monotonic()
         to_kill = list(self.options.kill)
         while not self.interrupted.wait(_TICK_SECONDS):
-            for line in self.stage.tend():
-                view.say(line)
-            if to_kill and self.story.orders >= self._kill_at(len(self.options.kill) - len(to_kill)):
+            for line in self.services.poll():
+                view.log(line)
+            if to_kill and self.scenario.orders >= self._compute_kill_threshold(len(self.options.kill) - len(to_kill)):
                 victim = to_kill.pop(0)
-                view.say(f"kill -9 {victim}")
-                self.stage.kill(victim)
-            view.show(self._scene())
+                view.log(f"kill -9 {victim}")
+                self.services.kill(victim)
+            view.show(self._take_snapshot())
             if not self.options.exit or not shop_is_done() or to_kill:
                 continue
-            mails, events = unfinished(self.story.promises, self._rows()), self.stage.ledger.unfinished()
+            mails, events = (
+                count_unfinished(self.scenario.expectations, self._fetch_rows()),
+                self.services.event_tracker.count_unfinished(),
+            )
             if not mails and not events:
                 return
             if time.monotonic() - begun_at > self.options.deadline_seconds:
                 self.problems.append(
-                    f"{mails} mails and {events} events are not final after {self.options.deadline_seconds:.0f} s"
+                    f"{mails} emails and {events} events are unfinished after {self.options.deadline_seconds:.0f} s"
                 )
                 return
 
-    def _kill_at(self, place: int) -> int:
+    def _compute_kill_threshold(self, index: int) -> int:
         if self.options.orders is None:
-            return _ENDLESS_KILL_EVERY_ORDERS * (place + 1)
-        return self.options.orders * (place + 1) // (len(self.options.kill) + 1)
+            return _ENDLESS_KILL_EVERY_ORDERS * (index + 1)
+        return self.options.orders * (index + 1) // (len(self.options.kill) + 1)
 
-    def _rows(self) -> dict[UUID, Row]:
-        return rows_by_id(self.stage.connection, [promise.id for promise in self.story.promises])
+    def _fetch_rows(self) -> dict[UUID, Row]:
+        return fetch_rows(self.services.connection, [expectation.id for expectation in self.scenario.expectations])
 
-    def _scene(self) -> Scene:
-        mails = self.stage.mail_server.received()[: -_LAST_MAILS - 1 : -1]
-        return Scene(
-            orders=self.story.orders,
-            promised=len(self.story.promises),
-            glance=glance(self.stage.connection),
-            destinations=self.stage.ledger.standings(),
-            processes=self.stage.processes(),
-            restarts=self.stage.restarts(),
+    def _take_snapshot(self) -> Snapshot:
+        mails = self.services.mail_server.received()[: -_LAST_MAILS - 1 : -1]
+        return Snapshot(
+            orders=self.scenario.orders,
+            enqueued=len(self.scenario.expectations),
+            stats=fetch_queue_stats(self.services.connection),
+            destinations=self.services.event_tracker.fetch_statuses(),
+            processes=self.services.processes(),
+            restarts=self.services.restarts(),
             last_mails=[(mail.header("To"), mail.header("Subject")) for mail in mails],
         )
 
-    def _view(self, addresses: dict[str, str]) -> View:
+    def _create_view(self, addresses: dict[str, str]) -> View:
         if sys.stdout.isatty() and not self.options.json:
-            return Screen(addresses)
-        lines = Lines()
+            return LiveView(addresses)
+        lines = PlainView()
         for name, address in addresses.items():
-            lines.say(f"{name}: {address}")
+            lines.log(f"{name}: {address}")
         return lines

@@ -1,4 +1,4 @@
-"""What happens in the shop during the demo, and how each mail of it must end."""
+"""The shop's activity during the demo, and the expected result of each email."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from uuid import uuid4
 from sqlalchemy import Engine, select
 from sqlalchemy.orm import Session
 
-from examples.demo.expectations import End, Promise
+from examples.demo.expectations import Expectation, FinalState
 from examples.shop.accounts import request_password_reset
 from examples.shop.checkout import CartLine, PaymentDeclinedError, cancel, checkout, ship
 from examples.shop.models import Base, Customer
 from examples.shop.reports import send_monthly_report
 
-_SCENE_EVERY_ORDERS = 6
+_ORDERS_PER_SPECIAL_CASE = 6
 _CUSTOMERS = (
     ("Ayşe Yılmaz", "ayse.yilmaz@posta.example", "tr"),
     ("Mehmet Öztürk", "mehmet@ozturk.example", "tr-TR"),
@@ -39,17 +39,17 @@ _ARTICLES = (
 
 
 @dataclass
-class Story:
-    """Plays the shop on ``engine``. ``promises`` grows as it does; reading it from another thread is safe."""
+class Scenario:
+    """Simulates shop activity and appends to ``expectations``, which other threads may safely read."""
 
     engine: Engine
     files: Path
-    promises: list[Promise] = field(default_factory=list)
+    expectations: list[Expectation] = field(default_factory=list)
     orders: int = 0
     _random: random.Random = field(default_factory=lambda: random.Random(2))
 
     def open(self) -> None:
-        """Make the shop's tables and customers, as far as they are missing."""
+        """Create any missing shop tables and customers."""
         Base.metadata.create_all(self.engine)
         with Session(self.engine) as session, session.begin():
             known = set(session.scalars(select(Customer.email)))
@@ -60,45 +60,45 @@ class Story:
             )
 
     def play(self, orders: int | None, per_second: float, stopped: threading.Event) -> None:
-        """Take ``orders`` orders (None: without end) at a pace, with the other scenes in between, until ``stopped``.
+        """Place ``orders`` orders (unlimited if None) at the given rate, interleaved with the special cases.
 
-        Every scene has been played at least once when this returns by itself.
+        Every special case runs at least once unless ``stopped`` is set first.
         """
-        scenes: list[Callable[[Session], None]] = [
-            self._forgotten_password,
-            self._declined_payment,
-            self._refused_address,
-            self._greylisted_address,
-            self._forgotten_tracking,
-            self._monthly_report,
+        cases: list[Callable[[Session], None]] = [
+            self._reset_password,
+            self._decline_payment,
+            self._order_with_refused_address,
+            self._order_with_greylisted_address,
+            self._ship_without_tracking,
+            self._send_report,
         ]
         played = 0
         while not stopped.wait(1 / per_second) and (orders is None or self.orders < orders):
             with Session(self.engine) as session:
-                self._order(session)
-            if self.orders % _SCENE_EVERY_ORDERS == 0 and (orders is None or played < len(scenes)):
+                self._place_order(session)
+            if self.orders % _ORDERS_PER_SPECIAL_CASE == 0 and (orders is None or played < len(cases)):
                 with Session(self.engine) as session:
-                    scenes[played % len(scenes)](session)
+                    cases[played % len(cases)](session)
                 played += 1
-        for scene in scenes[played:]:
+        for case in cases[played:]:
             if not stopped.is_set():
                 with Session(self.engine) as session:
-                    scene(session)
+                    case(session)
 
-    def _customer(self, session: Session) -> Customer:
+    def _pick_customer(self, session: Session) -> Customer:
         email = self._random.choice(_CUSTOMERS)[1]
         return session.scalars(select(Customer).where(Customer.email == email)).one()
 
-    def _cart(self) -> list[CartLine]:
+    def _build_cart(self) -> list[CartLine]:
         return self._random.sample(_ARTICLES, self._random.randint(1, 4))
 
-    def _order(self, session: Session) -> None:
-        customer = self._customer(session)
+    def _place_order(self, session: Session) -> None:
+        customer = self._pick_customer(session)
         currency = "TRY" if customer.locale.startswith("tr") else "EUR"
-        placed = checkout(session, customer, self._cart(), currency=currency)
+        placed = checkout(session, customer, self._build_cart(), currency=currency)
         session.commit()
         self.orders += 1
-        self.promises.append(Promise(placed.confirmation_id, "order confirmed"))
+        self.expectations.append(Expectation(placed.confirmation_id, "order confirmed"))
         if self.orders % 4 == 0:
             number = f"{self._random.randrange(10**9):09d}"
             shipped = ship(
@@ -107,49 +107,51 @@ class Story:
                 {"carrier": "Yurtiçi", "number": number, "url": f"https://track.shop.example/{number}"},
             )
             session.commit()
-            self.promises.append(Promise(shipped, "order shipped"))
+            self.expectations.append(Expectation(shipped, "order shipped"))
         elif self.orders % 5 == 0:
             cancel(session, placed.order, "changed their mind")
             session.commit()
 
-    def _forgotten_password(self, session: Session) -> None:
-        id_ = request_password_reset(session, self._customer(session))
+    def _reset_password(self, session: Session) -> None:
+        id_ = request_password_reset(session, self._pick_customer(session))
         session.commit()
-        self.promises.append(Promise(id_, "password code (urgent)"))
+        self.expectations.append(Expectation(id_, "password code (urgent)"))
 
-    def _declined_payment(self, session: Session) -> None:
+    def _decline_payment(self, session: Session) -> None:
         try:
-            checkout(session, self._customer(session), self._cart(), card_ok=False)
+            checkout(session, self._pick_customer(session), self._build_cart(), card_ok=False)
         except PaymentDeclinedError as declined:
             session.rollback()
-            self.promises.append(Promise(declined.confirmation_id, "order rolled back", End.NOWHERE))
+            self.expectations.append(Expectation(declined.confirmation_id, "order rolled back", FinalState.ROLLED_BACK))
 
-    def _refused_address(self, session: Session) -> None:
-        placed = checkout(session, self._newcomer(session, "refused"), self._cart())
+    def _order_with_refused_address(self, session: Session) -> None:
+        placed = checkout(session, self._create_customer(session, "refused"), self._build_cart())
         session.commit()
-        self.promises.append(Promise(placed.confirmation_id, "refused address (550)", End.FAILED, "recipients_refused"))
+        self.expectations.append(
+            Expectation(placed.confirmation_id, "refused address (550)", FinalState.FAILED, "recipients_refused")
+        )
 
-    def _greylisted_address(self, session: Session) -> None:
-        placed = checkout(session, self._newcomer(session, "greylisted"), self._cart())
+    def _order_with_greylisted_address(self, session: Session) -> None:
+        placed = checkout(session, self._create_customer(session, "greylisted"), self._build_cart())
         session.commit()
-        self.promises.append(Promise(placed.confirmation_id, "greylisted (451)", after_retry=True))
+        self.expectations.append(Expectation(placed.confirmation_id, "greylisted (451)", after_retry=True))
 
-    def _newcomer(self, session: Session, kind: str) -> Customer:
-        """A customer whom the mail server has never met; how it answers goes by the beginning of the address."""
+    def _create_customer(self, session: Session, kind: str) -> Customer:
+        """Create a customer with a unique address. The prefix ``kind`` determines the SMTP server's reply."""
         customer = Customer(name="New Customer", email=f"{kind}-{uuid4().hex[:8]}@shop.example", locale="en")
         session.add(customer)
         return customer
 
-    def _forgotten_tracking(self, session: Session) -> None:
-        placed = checkout(session, self._customer(session), self._cart())
+    def _ship_without_tracking(self, session: Session) -> None:
+        placed = checkout(session, self._pick_customer(session), self._build_cart())
         session.commit()
-        self.promises.append(Promise(placed.confirmation_id, "order confirmed"))
+        self.expectations.append(Expectation(placed.confirmation_id, "order confirmed"))
         id_ = ship(session, placed.order, tracking=None)
         session.commit()
-        self.promises.append(Promise(id_, "parameter missing", End.FAILED, "parameter_missing"))
+        self.expectations.append(Expectation(id_, "parameter missing", FinalState.FAILED, "parameter_missing"))
 
-    def _monthly_report(self, session: Session) -> None:
+    def _send_report(self, session: Session) -> None:
         month = datetime.now(UTC).date().replace(day=1)
         id_ = send_monthly_report(session, month, ("Shop Owner", "owner@shop.example"), self.files)
         session.commit()
-        self.promises.append(Promise(id_, "monthly report (CSV)"))
+        self.expectations.append(Expectation(id_, "monthly report (CSV)"))

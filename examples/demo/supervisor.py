@@ -18,14 +18,14 @@ _STEADY_SECONDS = 10.0
 
 
 class NotReadyError(Exception):
-    """A program ended at once, or did not do its work in time."""
+    """A program exited during startup or did not become ready in time."""
 
 
 @dataclass(frozen=True)
 class Program:
-    """What to run, and what is added to a bare environment.
+    """A command and the variables to add to its minimal environment.
 
-    ``ready`` tells, cheaply, whether the process with the given pid does its work by now.
+    ``ready`` is an inexpensive readiness check that receives the pid.
     """
 
     name: str
@@ -46,22 +46,22 @@ class _Running:
 
 @dataclass
 class Supervisor:
-    """Starts programs with their output in ``logs``; use it from the main thread.
+    """Runs programs and writes their output to ``logs``. Must be used from the main thread.
 
-    Each is a session of its own, so that Ctrl-C in the terminal reaches this process only, which then stops them in
-    order; and each dies with this process, kill -9 included.
+    Each program has its own session, so Ctrl-C reaches only this process, which then shuts them down cleanly. The
+    programs exit with this process, even after SIGKILL.
     """
 
     logs: Path
-    _running: dict[str, _Running] = field(default_factory=dict)
+    _running: dict[str, _Child] = field(default_factory=dict)
 
     def start(self, program: Program) -> None:
-        """Start it, once; from then on ``tend`` restarts it."""
-        self._running[program.name] = _Running(program, self._spawn(program), time.monotonic())
+        """Start a program. ``poll`` restarts it if it exits."""
+        self._running[program.name] = _Child(program, self._spawn(program), time.monotonic())
 
-    def tend(self) -> list[str]:
-        """Restart what died, after a pause that grows while it keeps dying. Returns what happened, for people."""
-        said = []
+    def poll(self) -> list[str]:
+        """Restart exited programs with increasing backoff, and return messages to display."""
+        messages = []
         now = time.monotonic()
         for name, running in self._running.items():
             code = running.process.poll()
@@ -73,40 +73,40 @@ class Supervisor:
                 pause = _RESTART_PAUSES_SECONDS[min(running.failures, len(_RESTART_PAUSES_SECONDS) - 1)]
                 running.failures += 1
                 running.restart_at = now + pause
-                said.append(f"{name} ended ({_reason(code)}); starting it again")
+                messages.append(f"{name} exited ({_describe_exit(code)}); restarting")
             elif now >= running.restart_at:
                 running.process = self._spawn(running.program)
                 running.started_at, running.restart_at = now, None
                 running.restarts += 1
-        return said
+        return messages
 
     def wait_ready(self, deadline_seconds: float) -> None:
-        """Wait until every program is ready; raises ``NotReadyError`` with the last log lines of one that is not."""
+        """Wait until every program is ready, or raise ``NotReadyError`` with the end of the failing program's log."""
         end = time.monotonic() + deadline_seconds
         for name, running in self._running.items():
             while not running.program.ready(running.process.pid):
                 if running.process.poll() is not None or time.monotonic() > end:
-                    state = "ended" if running.process.poll() is not None else "is not ready"
-                    raise NotReadyError(f"{name} {state}. Its log, {self.log_of(name)}, ends:\n{self.tail(name)}")
+                    state = "exited" if running.process.poll() is not None else "is not ready"
+                    raise NotReadyError(f"{name} {state}. Last lines of {self.get_log_path(name)}:\n{self.tail(name)}")
                 time.sleep(0.05)
 
     def alive(self) -> dict[str, int | None]:
-        """The pid of each program, None for one that is down."""
+        """Return the pid of each program, or None for a program that is down."""
         return {
             name: running.process.pid if running.process.poll() is None else None
             for name, running in self._running.items()
         }
 
     def restarts(self) -> dict[str, int]:
-        """How often each program was started again."""
+        """Return the restart count of each program."""
         return {name: running.restarts for name, running in self._running.items()}
 
     def kill(self, name: str) -> None:
-        """SIGKILL to the program's own process, as an out-of-memory kill would."""
+        """Send SIGKILL to the program's main process, as the out-of-memory killer would."""
         self._running[name].process.kill()
 
     def stop(self, deadline_seconds: float) -> None:
-        """SIGTERM to all at once, SIGKILL to the groups of those that are still there at the deadline."""
+        """Send SIGTERM to all programs, then SIGKILL to any process groups that remain at the deadline."""
         for running in self._running.values():
             with contextlib.suppress(ProcessLookupError):
                 running.process.send_signal(signal.SIGTERM)
@@ -119,21 +119,21 @@ class Supervisor:
             running.process.wait()
         self._running.clear()
 
-    def log_of(self, name: str) -> Path:
-        """Where the program's output goes."""
+    def get_log_path(self, name: str) -> Path:
+        """Return the path of the program's log file."""
         return self.logs / f"{name}.log"
 
     def tail(self, name: str, lines: int = 15) -> str:
-        """The end of the program's log."""
+        """Return the last lines of the program's log."""
         try:
-            return "\n".join(self.log_of(name).read_text(errors="replace").splitlines()[-lines:])
+            return "\n".join(self.get_log_path(name).read_text(errors="replace").splitlines()[-lines:])
         except FileNotFoundError:
             return ""
 
     def _spawn(self, program: Program) -> subprocess.Popen[bytes]:
-        with self.log_of(program.name).open("ab") as log:
+        with self.get_log_path(program.name).open("ab") as log:
             return spawn(program.command, log=log, death_signal=signal.SIGKILL, environ=program.environment)
 
 
-def _reason(code: int) -> str:
+def _describe_exit(code: int) -> str:
     return f"exit code {code}" if code >= 0 else signal.Signals(-code).name

@@ -1,4 +1,4 @@
-"""What a person sees in the terminal while the demo runs, and the table at its end."""
+"""The demo's live terminal display and final summary."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from rich.table import Table
 from rich.text import Text
 
 from examples.demo.email_checks import Outcome
-from examples.demo.event_checks import Standing
-from examples.demo.event_view import print_arrivals, standing_lines, waiting_in_words
-from examples.demo.queries import Glance
+from examples.demo.event_checks import DestinationSnapshot
+from examples.demo.event_view import build_destination_table, format_pending_events, print_destination_results
+from examples.demo.queries import QueueStats
 
 _STATUS_STYLES = {"PENDING": "yellow", "SENDING": "cyan", "SENT": "green", "FAILED": "red"}
 _PROGRESS_SECONDS = 2.0
@@ -26,122 +26,122 @@ _REASONS_SHOWN = 3
 
 
 @dataclass(frozen=True)
-class Scene:
-    """One moment of the demo."""
+class Snapshot:
+    """The state of the demo at one point in time."""
 
     orders: int
-    promised: int
-    glance: Glance
-    destinations: Sequence[Standing]
+    enqueued: int
+    stats: QueueStats
+    destinations: Sequence[DestinationSnapshot]
     processes: Mapping[str, int | None]
     restarts: Mapping[str, int]
     last_mails: Sequence[tuple[str, str]]
-    """To and Subject, the newest first."""
+    """The To and Subject headers of recent emails, newest first."""
 
 
 class View(Protocol):
-    """Shows the demo while it runs. Used from one thread."""
+    """A display of the demo's progress. Not thread-safe."""
 
-    def say(self, line: str) -> None:
-        """Something that happened."""
+    def log(self, line: str) -> None:
+        """Display a message."""
 
-    def show(self, scene: Scene) -> None:
-        """How things stand; called several times a second."""
+    def show(self, scene: Snapshot) -> None:
+        """Display the current state. Called several times a second."""
 
     def close(self) -> None:
-        """Leave the terminal as it was."""
+        """Restore the terminal."""
 
 
 @dataclass
-class Lines:
+class PlainView:
     """Plain lines on standard error, for pipes and logs."""
 
     _shown_at: float = 0.0
     _last: str = ""
 
-    def say(self, line: str) -> None:
-        """Print it."""
+    def log(self, line: str) -> None:
+        """Print a message to standard error."""
         print(line, file=sys.stderr, flush=True)
 
-    def show(self, scene: Scene) -> None:
-        """Print the counts now and then, when they changed."""
-        counts = "  ".join(f"{status} {scene.glance.counts.get(status, 0)}" for status in _STATUS_STYLES)
+    def show(self, scene: Snapshot) -> None:
+        """Print the counts periodically if they have changed."""
+        counts = "  ".join(f"{status} {scene.stats.counts.get(status, 0)}" for status in _STATUS_STYLES)
         down = [name for name, pid in scene.processes.items() if pid is None]
         line = (
             f"orders {scene.orders}  {counts}"
-            + waiting_in_words(scene.destinations)
+            + format_pending_events(scene.destinations)
             + (f"  down: {', '.join(down)}" if down else "")
         )
         if time.monotonic() - self._shown_at >= _PROGRESS_SECONDS and line != self._last:
             self._shown_at, self._last = time.monotonic(), line
-            self.say(line)
+            self.log(line)
 
     def close(self) -> None:
-        """Nothing to put back."""
+        """Do nothing, because plain output does not alter the terminal."""
 
 
 @dataclass
-class Screen:
+class LiveView:
     """A live display for a terminal."""
 
     addresses: Mapping[str, str]
     console: Console = field(default_factory=Console)
-    _said: deque[str] = field(default_factory=lambda: deque(maxlen=5))
+    _messages: deque[str] = field(default_factory=lambda: deque(maxlen=5))
 
     def __post_init__(self) -> None:
         self._live = Live(console=self.console, auto_refresh=False, transient=True)
         self._live.start()
 
-    def say(self, line: str) -> None:
-        """Keep it in view for a while."""
-        self._said.append(f"{time.strftime('%H:%M:%S')}  {line}")
+    def log(self, line: str) -> None:
+        """Add a line to the list of recent messages."""
+        self._messages.append(f"{time.strftime('%H:%M:%S')}  {line}")
 
-    def show(self, scene: Scene) -> None:
-        """Draw it."""
+    def show(self, scene: Snapshot) -> None:
+        """Redraw the display."""
         self._live.update(
             Group(
-                _addresses(self.addresses),
-                Panel(_counts(scene), title="mails", title_align="left"),
-                Panel(standing_lines(scene.destinations), title="events", title_align="left"),
-                Panel(_processes(scene), title="processes", title_align="left"),
-                Panel(_mails(scene.last_mails), title="last mails received", title_align="left"),
-                Text("\n".join(self._said), style="yellow"),
-                Text("Ctrl-C ends the demo", style="dim"),
+                _render_addresses(self.addresses),
+                Panel(_render_counts(scene), title="emails", title_align="left"),
+                Panel(build_destination_table(scene.destinations), title="events", title_align="left"),
+                Panel(_render_processes(scene), title="processes", title_align="left"),
+                Panel(_render_emails(scene.last_mails), title="recent emails", title_align="left"),
+                Text("\n".join(self._messages), style="yellow"),
+                Text("Press Ctrl-C to stop", style="dim"),
             ),
             refresh=True,
         )
 
     def close(self) -> None:
-        """End the display."""
+        """Stop the live display."""
         self._live.stop()
 
 
-def _addresses(addresses: Mapping[str, str]) -> Table:
+def _render_addresses(addresses: Mapping[str, str]) -> Table:
     table = Table.grid(padding=(0, 2))
     for name, address in addresses.items():
         table.add_row(Text(name, style="bold"), address)
     return table
 
 
-def _counts(scene: Scene) -> Table:
+def _render_counts(scene: Snapshot) -> Table:
     table = Table.grid(padding=(0, 3))
     table.add_row(
         *(
-            Text.assemble((f"{scene.glance.counts.get(status, 0):>6} ", f"bold {style}"), (status, style))
+            Text.assemble((f"{scene.stats.counts.get(status, 0):>6} ", f"bold {style}"), (status, style))
             for status, style in _STATUS_STYLES.items()
         )
     )
-    age = scene.glance.oldest_due_seconds
+    age = scene.stats.oldest_due_seconds
     table.add_row(
         Text(f"oldest due PENDING: {'none' if age is None else f'{age:.1f} s'}"),
-        Text(f"ids at the broker: {scene.glance.out}"),
-        Text(f"waiting for a retry: {scene.glance.retrying}"),
-        Text(f"orders: {scene.orders}, mails asked for: {scene.promised}"),
+        Text(f"queued in broker: {scene.stats.published}"),
+        Text(f"waiting for a retry: {scene.stats.retrying}"),
+        Text(f"orders: {scene.orders}, emails enqueued: {scene.enqueued}"),
     )
     return table
 
 
-def _processes(scene: Scene) -> Table:
+def _render_processes(scene: Snapshot) -> Table:
     table = Table.grid(padding=(0, 3))
     cells = [
         Text.assemble(
@@ -157,7 +157,7 @@ def _processes(scene: Scene) -> Table:
     return table
 
 
-def _mails(mails: Sequence[tuple[str, str]]) -> Table:
+def _render_emails(mails: Sequence[tuple[str, str]]) -> Table:
     table = Table.grid(padding=(0, 2))
     for recipient, subject in mails:
         table.add_row(Text(recipient, style="dim", no_wrap=True), Text(subject, no_wrap=True))
@@ -165,32 +165,30 @@ def _mails(mails: Sequence[tuple[str, str]]) -> Table:
 
 
 def print_outcome(console: Console, outcome: Outcome, seconds: float) -> None:
-    """The table at the end: each kind of mail, how it should end, and how it did."""
+    """Print the expected and actual results for each kind of email and each destination."""
     table = Table(title=f"After {seconds:.1f} s", title_justify="left")
-    for heading in ("mail", "must end", "asked", "right", "retried"):
-        table.add_column(heading, justify="left" if heading in {"mail", "must end"} else "right")
+    for heading in ("email", "expected", "enqueued", "passed", "retried"):
+        table.add_column(heading, justify="left" if heading in {"email", "expected"} else "right")
     for scene in outcome.scenes:
-        style = "green" if scene.as_it_should_be == scene.asked else "bold red"
+        style = "green" if scene.passed == scene.enqueued else "bold red"
         table.add_row(
             scene.scene,
             scene.expected,
-            str(scene.asked),
-            Text(str(scene.as_it_should_be), style=style),
+            str(scene.enqueued),
+            Text(str(scene.passed), style=style),
             str(scene.retried or ""),
         )
     console.print(table)
     for scene in outcome.scenes:
         for reason in sorted(scene.reasons)[:_REASONS_SHOWN]:
             console.print(Text(f"FAILED, {scene.scene}: {reason}", style="dim"))
-    copies = f"{outcome.copies} of them a second time" if outcome.copies else "each exactly once"
-    console.print(f"The SMTP server took {outcome.accepted} mails for {outcome.sent} SENT rows, {copies}.")
+    copies = f"including {outcome.copies} duplicates" if outcome.copies else "each exactly once"
+    console.print(f"The SMTP server accepted {outcome.accepted} emails for {outcome.sent} SENT rows, {copies}.")
     if outcome.copies and outcome.copies <= outcome.copies_allowed:
-        console.print("A worker was killed after the server took a mail and before SENT was recorded: it goes again.")
-    print_arrivals(console, outcome.arrivals)
+        console.print("Duplicates are expected: a worker was killed after sending but before recording SENT.")
+    print_destination_results(console, outcome.destination_results)
     for problem in outcome.problems:
-        console.print(Text(f"WRONG: {problem}", style="bold red"))
+        console.print(Text(f"CHECK FAILED: {problem}", style="bold red"))
     console.print(
-        Text("Everything is as it should be.", style="bold green")
-        if outcome.ok
-        else Text("Not as it should be.", style="bold red")
+        Text("All checks passed.", style="bold green") if outcome.ok else Text("Some checks failed.", style="bold red")
     )

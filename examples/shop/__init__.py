@@ -1,4 +1,4 @@
-"""A small shop on SQLAlchemy. Every mail that it owes is a row in the transaction that owes it.
+"""An example SQLAlchemy shop that enqueues each email in the same transaction as the business change.
 
-Read ``checkout.py`` first. The shop knows nothing of relays, workers, brokers or SMTP servers.
+Start with ``checkout.py``. The shop does not depend on relays, workers, brokers or SMTP servers.
 """

@@ -1,4 +1,4 @@
-"""Passwords: a code by mail that is urgent, and worthless after a quarter of an hour."""
+"""Password resets, using a high-priority email that expires after 15 minutes."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from sqlalchemy.orm import Session
 from examples.shop.models import Customer, PasswordReset
 from outbox_mail import Priority, enqueue
 
-CODE_LIFE = timedelta(minutes=15)
+CODE_LIFETIME = timedelta(minutes=15)
 
 
 def request_password_reset(session: Session, customer: Customer) -> UUID:
-    """Keep the digest of a new code and mail the code, in the session's transaction; the caller commits.
+    """Store the digest of a new reset code and enqueue an email with the code. The caller commits.
 
-    High priority: it passes whatever else waits. If it can't go out before the code ends, it doesn't go out at all.
+    The email has high priority, so it overtakes any backlog. It is not sent once the code has expired.
     """
     code = f"{secrets.randbelow(1_000_000):06d}"
-    expires_at = datetime.now(UTC) + CODE_LIFE
+    expires_at = datetime.now(UTC) + CODE_LIFETIME
     session.add(
         PasswordReset(
             customer_id=customer.id, code_digest=hashlib.sha256(code.encode()).hexdigest(), expires_at=expires_at
@@ -31,7 +31,7 @@ def request_password_reset(session: Session, customer: Customer) -> UUID:
         session,
         to=(customer.name, customer.email),
         template="PASSWORD_RESET_CODE",
-        parameters={"customer": {"name": customer.name}, "code": code, "minutes": CODE_LIFE.seconds // 60},
+        parameters={"customer": {"name": customer.name}, "code": code, "minutes": CODE_LIFETIME.seconds // 60},
         locale=customer.locale,
         priority=Priority.HIGH,
         expires_at=expires_at,

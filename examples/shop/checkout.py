@@ -1,4 +1,4 @@
-"""Orders: what is bought, the mail about it and what other systems hear of it are one transaction."""
+"""Order handling. An order, its confirmation email and its events are written in one transaction."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from uuid import UUID
 from sqlalchemy.orm import Session
 
 from examples.shop.models import Cancellation, Customer, Order, OrderLine
-from examples.shop.money import money
+from examples.shop.money import format_money
 from outbox_mail import EventRequest, emit_many, enqueue
 
 
 class PaymentDeclinedError(Exception):
-    """The bank said no: roll back, and the order was never placed, nor its confirmation asked for."""
+    """The payment was declined. Roll back to discard the order and its confirmation email."""
 
     def __init__(self, confirmation_id: UUID) -> None:
         super().__init__("the bank declined the payment")
@@ -22,7 +22,7 @@ class PaymentDeclinedError(Exception):
 
 
 class CartLine(NamedTuple):
-    """So many of one article at a price in the currency's smallest unit."""
+    """An article and quantity in a cart. The price is in the currency's smallest unit."""
 
     article: str
     quantity: int
@@ -30,7 +30,7 @@ class CartLine(NamedTuple):
 
 
 class Placed(NamedTuple):
-    """An order, and the id of the mail that confirms it."""
+    """An order and the id of its confirmation email."""
 
     order: Order
     confirmation_id: UUID
@@ -38,11 +38,11 @@ class Placed(NamedTuple):
 
 def checkout(
     session: Session, customer: Customer, cart: Sequence[CartLine], *, currency: str = "EUR", card_ok: bool = True
-) -> Placed:
-    """Write the order, ask for its confirmation and tell other systems, in one transaction; the caller commits.
+) -> PlacedOrder:
+    """Create an order, enqueue its confirmation and emit its events in one transaction. The caller commits.
 
-    Raises ``PaymentDeclinedError`` after all this was written, as a payment that comes last does: rolling back takes
-    mail and events back with the order.
+    Payment is the last step, so ``PaymentDeclinedError`` is raised after everything has been written. Rolling back
+    discards the email and the events along with the order.
     """
     order = Order(
         customer=customer,
@@ -50,7 +50,7 @@ def checkout(
         lines=[OrderLine(article=line.article, quantity=line.quantity, unit_price=line.unit_price) for line in cart],
     )
     session.add(order)
-    session.flush()  # gives the order its number
+    session.flush()  # Assigns order.id.
     confirmation_id = enqueue(
         session,
         to=(customer.name, customer.email),
@@ -63,11 +63,11 @@ def checkout(
                     {
                         "article": line.article,
                         "quantity": line.quantity,
-                        "price": money(line.quantity * line.unit_price, currency, customer.locale),
+                        "price": format_money(line.quantity * line.unit_price, currency, customer.locale),
                     }
                     for line in cart
                 ],
-                "total": money(order.total, currency, customer.locale),
+                "total": format_money(order.total, currency, customer.locale),
             },
         },
         locale=customer.locale,
@@ -76,23 +76,23 @@ def checkout(
         idempotency_key=f"order-confirmed-{order.id}",
         tags=["shop", "order"],
     )
-    _tell(session, "order.placed", order, {"total": order.total, "currency": currency}, taken=True)
+    _emit_order_events(session, "order.placed", order, {"total": order.total, "currency": currency}, reduce_stock=True)
     if not card_ok:
         raise PaymentDeclinedError(confirmation_id)
-    return Placed(order, confirmation_id)
+    return PlacedOrder(order, confirmation_id)
 
 
 def cancel(session: Session, order: Order, reason: str) -> None:
-    """Take an order back, with its articles; the caller commits."""
+    """Cancel an order and return its articles to stock. The caller commits."""
     session.add(Cancellation(order_id=order.id, reason=reason))
-    _tell(session, "order.cancelled", order, {"reason": reason}, taken=False)
+    _emit_order_events(session, "order.cancelled", order, {"reason": reason}, reduce_stock=False)
 
 
 def ship(session: Session, order: Order, tracking: dict[str, str] | None) -> UUID:
-    """Tell the customer that the order is on its way, after its confirmation; the caller commits.
+    """Enqueue a shipping notification, to be sent after the order confirmation. The caller commits.
 
-    Without ``tracking`` the template has nothing to show: the mistake is found when the mail is rendered, and the
-    message ends FAILED for a person to see.
+    The template requires ``tracking``. Without it, rendering fails and the message is marked FAILED for an operator to
+    review.
     """
     return enqueue(
         session,
@@ -107,16 +107,16 @@ def ship(session: Session, order: Order, tracking: dict[str, str] | None) -> UUI
     )
 
 
-def _tell(session: Session, type_: str, order: Order, data: dict[str, Any], *, taken: bool) -> None:
-    """What happened to the order, and to the stock of each article: ids and numbers, nothing about a person."""
-    moved: list[EventRequest] = [
+def _emit_order_events(session: Session, type_: str, order: Order, data: dict[str, Any], *, reduce_stock: bool) -> None:
+    """Emit an order event and a stock event for each article. The payloads contain no personal data."""
+    stock_events: list[EventRequest] = [
         {
             "type": "stock.moved",
             "entity": ("article", line.article),
-            "data": {"article": line.article, "by": -line.quantity if taken else line.quantity},
+            "data": {"article": line.article, "by": -line.quantity if reduce_stock else line.quantity},
         }
         for line in order.lines
     ]
-    happened: EventRequest = {"type": type_, "entity": ("order", order.id), "data": {"order": order.id, **data}}
-    # One call locks all entities in the same order everywhere, so that two orders never wait for each other.
-    emit_many(session, [happened, *moved])
+    order_event: EventRequest = {"type": type_, "entity": ("order", order.id), "data": {"order": order.id, **data}}
+    # A single call locks all entities in a consistent order, so concurrent orders cannot deadlock.
+    emit_many(session, [order_event, *stock_events])

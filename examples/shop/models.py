@@ -1,4 +1,4 @@
-"""What the shop keeps. Amounts are in the currency's smallest unit."""
+"""The shop's database models. Amounts are in the currency's smallest unit."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 
 class Base(DeclarativeBase):
-    """The shop's own tables; the outbox's have a metadata of their own, in the same database."""
+    """The base class for shop models. The outbox tables share the database but use separate metadata."""
 
 
 class Customer(Base):
-    """Someone who buys. ``locale`` is the language that mail to them is written in."""
+    """A customer. ``locale`` selects the language of their emails."""
 
     __tablename__ = "customers"
 
@@ -24,7 +24,7 @@ class Customer(Base):
 
 
 class Order(Base):
-    """One purchase."""
+    """An order placed by a customer."""
 
     __tablename__ = "orders"
 
@@ -38,12 +38,12 @@ class Order(Base):
 
     @property
     def total(self) -> int:
-        """What the customer pays."""
+        """The total price of the order."""
         return sum(line.quantity * line.unit_price for line in self.lines)
 
 
 class OrderLine(Base):
-    """So many of one article, at the price of that day."""
+    """An article and quantity in an order, with the price at the time of purchase."""
 
     __tablename__ = "order_lines"
 
@@ -57,7 +57,7 @@ class OrderLine(Base):
 
 
 class Cancellation(Base):
-    """An order that was taken back."""
+    """The cancellation of an order."""
 
     __tablename__ = "cancellations"
 
@@ -66,7 +66,7 @@ class Cancellation(Base):
 
 
 class PasswordReset(Base):
-    """A code that lets a customer choose a new password; only its digest is kept."""
+    """A password reset code. Only its digest is stored."""
 
     __tablename__ = "password_resets"
 

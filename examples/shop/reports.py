@@ -1,4 +1,4 @@
-"""The monthly report: the file is written first, the mail refers to it."""
+"""The monthly sales report, which is written to a file and attached by reference."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from sqlalchemy import ColumnElement, and_, func, select
 from sqlalchemy.orm import Session
 
 from examples.shop.models import Order, OrderLine
-from examples.shop.money import money
+from examples.shop.money import format_money
 from outbox_mail import Attachment, Priority, enqueue
 
 
@@ -24,26 +24,26 @@ class _Sales(NamedTuple):
     amount: int
 
 
-def _placed_in(month: date) -> ColumnElement[bool]:
+def _build_month_filter(month: date) -> ColumnElement[bool]:
     start = datetime(month.year, month.month, 1, tzinfo=UTC)
     end = datetime(month.year + month.month // 12, month.month % 12 + 1, 1, tzinfo=UTC)
     return and_(Order.placed_at >= start, Order.placed_at < end)
 
 
-def _sales(session: Session, month: date) -> list[_Sales]:
+def _fetch_sales(session: Session, month: date) -> list[_Sales]:
     amount = func.sum(OrderLine.quantity * OrderLine.unit_price)
     rows = session.execute(
         select(OrderLine.article, Order.currency, func.sum(OrderLine.quantity), amount)
         .join(OrderLine.order)
-        .where(_placed_in(month))
+        .where(_build_month_filter(month))
         .group_by(OrderLine.article, Order.currency)
         .order_by(amount.desc(), OrderLine.article)
     )
     return [_Sales(*row) for row in rows]
 
 
-def _write(path: Path, sales: list[_Sales]) -> None:
-    """Whole or not at all: the mail may be sent while the next report is being written."""
+def _write_csv(path: Path, sales: list[_Sales]) -> None:
+    """Write the CSV file atomically, because a worker may be reading the previous version."""
     text = io.StringIO()
     writer = csv.writer(text)
     writer.writerow(["article", "currency", "quantity", "amount"])
@@ -55,15 +55,15 @@ def _write(path: Path, sales: list[_Sales]) -> None:
 
 
 def send_monthly_report(session: Session, month: date, to: tuple[str, str], folder: Path) -> UUID:
-    """Write the month's sales to ``folder`` and ask for a mail with the file; the caller commits.
+    """Write the month's sales to ``folder`` and enqueue an email with the file attached. The caller commits.
 
-    The row holds a reference, not the bytes; the worker reads the file when it sends. Bulk priority: it waits behind
-    everything that a person is waiting for. ``folder`` is absolute and below one of the service's attachment stores. A
-    rollback leaves the file behind, which the next report overwrites.
+    The row stores a reference, and the worker reads the file at send time. Bulk priority lets more urgent emails go
+    first. ``folder`` must be an absolute path inside a configured attachment store. A rollback leaves the file in
+    place, and the next report overwrites it.
     """
-    sales = _sales(session, month)
+    sales = _fetch_sales(session, month)
     path = folder / f"sales-{month:%Y-%m}.csv"
-    _write(path, sales)
+    _write_csv(path, sales)
     return enqueue(
         session,
         to=to,
@@ -71,10 +71,14 @@ def send_monthly_report(session: Session, month: date, to: tuple[str, str], fold
         parameters={
             "month": f"{month:%B %Y}",
             "articles": [
-                {"article": row.article, "quantity": row.quantity, "amount": money(row.amount, row.currency, "en")}
+                {
+                    "article": row.article,
+                    "quantity": row.quantity,
+                    "amount": format_money(row.amount, row.currency, "en"),
+                }
                 for row in sales[:5]
             ],
-            "orders": session.scalars(select(func.count()).select_from(Order).where(_placed_in(month))).one(),
+            "orders": session.scalars(select(func.count()).select_from(Order).where(_build_month_filter(month))).one(),
         },
         attachments=[Attachment.ref(filename=path.name, storage_ref=f"file://{path}")],
         priority=Priority.BULK,

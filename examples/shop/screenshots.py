@@ -1,7 +1,7 @@
-"""Makes the pictures of docs/how-to/write-a-template.md: ``python -m examples.shop.screenshots``.
+"""Generates the template screenshots for the documentation: ``python -m examples.shop.screenshots``.
 
-Writes an HTML file for each and lets a headless Chromium take the picture; without one, ``--html FOLDER`` writes only
-the files.
+Each email is written to an HTML file and captured with headless Chromium. ``--html FOLDER`` writes only the HTML files
+and needs no browser.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ FLAGS: Final = (
     "--disable-sync",
     "--hide-scrollbars",
 )
-_MOST_SECONDS: Final = 60
+_TIMEOUT_SECONDS: Final = 60
 
 
 class Picture(NamedTuple):
-    """One template as one reader sees it. Sizes in CSS pixels."""
+    """The template, locale and viewport of a screenshot. Sizes are in CSS pixels."""
 
     name: str
     template: str
@@ -47,30 +47,30 @@ class Picture(NamedTuple):
 
 
 PICTURES_MADE: Final = (
-    Picture("order-confirmed-en", "ORDER_CONFIRMED", "en", 760, 490),
-    Picture("order-confirmed-tr", "ORDER_CONFIRMED", "tr", 760, 490, "turkish"),
-    Picture("order-confirmed-tr-phone", "ORDER_CONFIRMED", "tr", 390, 540, "turkish"),
-    Picture("order-confirmed-long-phone", "ORDER_CONFIRMED", "en", 390, 720, "long"),
-    Picture("order-shipped-en", "ORDER_SHIPPED", "en", 760, 390),
-    Picture("order-shipped-en-phone", "ORDER_SHIPPED", "en", 390, 430),
-    Picture("password-reset-code-en-phone", "PASSWORD_RESET_CODE", "en", 390, 560),
-    Picture("monthly-report-en", "MONTHLY_REPORT", "en", 760, 410),
+    Screenshot("order-confirmed-en", "ORDER_CONFIRMED", "en", 760, 490),
+    Screenshot("order-confirmed-tr", "ORDER_CONFIRMED", "tr", 760, 490, "turkish"),
+    Screenshot("order-confirmed-tr-phone", "ORDER_CONFIRMED", "tr", 390, 540, "turkish"),
+    Screenshot("order-confirmed-long-phone", "ORDER_CONFIRMED", "en", 390, 720, "long"),
+    Screenshot("order-shipped-en", "ORDER_SHIPPED", "en", 760, 390),
+    Screenshot("order-shipped-en-phone", "ORDER_SHIPPED", "en", 390, 430),
+    Screenshot("password-reset-code-en-phone", "PASSWORD_RESET_CODE", "en", 390, 560),
+    Screenshot("monthly-report-en", "MONTHLY_REPORT", "en", 760, 410),
 )
 
 
-def pages() -> Iterator[tuple[Picture, str]]:
-    """Each picture with the HTML that it is taken of: a frame of its width, as Chromium's window has a least one."""
+def render_pages() -> Iterator[tuple[Screenshot, str]]:
+    """Yield each screenshot's definition with its rendered HTML."""
     templates = Templates([TEMPLATES])
     for picture in PICTURES_MADE:
-        wanted = build_sample_preview(templates, picture.template, picture.sample, locale=picture.locale)
-        yield picture, wanted.rendered(templates).html or ""
+        preview = build_sample_preview(templates, picture.template, picture.sample, locale=picture.locale)
+        yield picture, preview.rendered(templates).html or ""
 
 
-def write(folder: Path) -> list[tuple[Picture, Path]]:
-    """Write the files that the pictures are taken of."""
+def write(folder: Path) -> list[tuple[Screenshot, Path]]:
+    """Write the pages to capture. Each uses an iframe, because Chromium has a minimum window width."""
     folder.mkdir(parents=True, exist_ok=True)
     written = []
-    for picture, html in pages():
+    for picture, html in render_pages():
         mail = folder / f"{picture.name}.mail.html"
         mail.write_text(html, encoding="utf-8")
         frame = folder / f"{picture.name}.html"
@@ -83,29 +83,29 @@ def write(folder: Path) -> list[tuple[Picture, Path]]:
     return written
 
 
-def take(browser: str, picture: Picture, page: Path, profile: Path) -> Path:
-    """Let the browser take the picture."""
-    made = PICTURES / f"{picture.name}.png"
-    subprocess.run(  # noqa: S603 - the browser that is installed, on files of our own
+def capture(browser: str, picture: Screenshot, page: Path, profile: Path) -> Path:
+    """Capture a screenshot and return its path."""
+    path = PICTURES / f"{picture.name}.png"
+    subprocess.run(  # noqa: S603 - runs the installed browser on generated files
         [
             browser,
             *FLAGS,
             f"--user-data-dir={profile}",
             f"--window-size={picture.width},{picture.height}",
-            f"--screenshot={made}",
+            f"--screenshot={path}",
             page.as_uri(),
         ],
         check=True,
-        timeout=_MOST_SECONDS,
+        timeout=_TIMEOUT_SECONDS,
         capture_output=True,
     )
-    return made
+    return path
 
 
 def main() -> int:
-    """Make all pictures, or only their files."""
+    """Generate all screenshots, or only their HTML files."""
     parser = argparse.ArgumentParser(prog="examples.shop.screenshots", description=__doc__)
-    parser.add_argument("--html", type=Path, metavar="FOLDER", help="write the HTML files there and stop")
+    parser.add_argument("--html", type=Path, metavar="FOLDER", help="only write the HTML files, to FOLDER")
     folder: Path | None = parser.parse_args().html
     if folder is not None:
         write(folder)
@@ -115,9 +115,9 @@ def main() -> int:
         sys.stderr.write(f"none of {', '.join(BROWSERS)} is installed. Install one, or use --html FOLDER\n")
         return 1
     PICTURES.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory() as made:
-        for picture, page in write(Path(made) / "pages"):
-            print(take(browser, picture, page, Path(made) / "profile"))
+    with tempfile.TemporaryDirectory() as path:
+        for picture, page in write(Path(path) / "pages"):
+            print(capture(browser, picture, page, Path(path) / "profile"))
     return 0
 
 

@@ -13,8 +13,8 @@ from outbox_mail.errors import ConfigurationError, OutboxMailError
 from outbox_mail.mail.from_address import load_sender_domains
 from outbox_mail.mail.secrets.keys import parse_keys
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.database_source import DatabaseShelf
-from outbox_mail.mail.templates.sources import open_places
+from outbox_mail.mail.templates.database_source import DatabaseSource
+from outbox_mail.mail.templates.sources import open_sources
 from outbox_mail.net.asgi_server import listen, serve
 from outbox_mail.net.tcp import is_loopback
 from outbox_mail.operations.auth.api_tokens import Caller, CallerRegistry, load_callers
@@ -43,7 +43,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             # Validate these at startup, because an error in them would reject every message.
             parse_keys(settings.parameter_keys.get_secret_value())
             load_sender_domains(settings)
-            places = open_places(settings.templates, DatabaseShelf(database.connection))
+            places = open_sources(settings.templates, DatabaseSource(database.connection))
             templates = Templates(places, default_locale=settings.default_locale)
         service = ApiService(database, templates)
         listener = listen(options.host, options.port)

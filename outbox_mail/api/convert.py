@@ -10,12 +10,12 @@ from typing import Any, Final, cast
 from outbox_mail.api.problem_details import Problem
 from outbox_mail.api.request_models import Event, File, Mailbox, Message, validate_request
 from outbox_mail.errors import InvalidRequestError
-from outbox_mail.events.destinations.patterns import fits
+from outbox_mail.events.destinations.patterns import matches_any
 from outbox_mail.events.request import EventRequest
 from outbox_mail.mail.attachments.reference import Attachment
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.mail.request import MessageRequest
-from outbox_mail.mail.templates.names import READY_MADE
+from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.operations.auth.api_tokens import Caller
 
 _ADDRESSES: Final = ("to", "cc", "bcc", "reply_to")
@@ -32,7 +32,7 @@ def iter_items(payload: Any, name: str) -> Iterator[tuple[Any, str]]:
 def build_message_request(caller: Caller, payload: Any, path: str) -> MessageRequest:
     """Build the arguments for ``enqueue`` and save uploads to the caller's store. Raises ``Problem``."""
     message = validate_request(Message, payload, path)
-    if message.template == READY_MADE or not fits(caller.templates, message.template):
+    if message.template == PRERENDERED or not matches_any(caller.templates, message.template):
         raise _build_forbidden_problem(caller, path, "template", message.template, caller.templates)
     arguments = _get_non_null_fields(message)
     for name in _ADDRESSES:
@@ -53,7 +53,7 @@ def build_message_request(caller: Caller, payload: Any, path: str) -> MessageReq
 def build_event_request(caller: Caller, payload: Any, path: str) -> EventRequest:
     """Build the arguments for ``emit``. Raises ``Problem``."""
     event = validate_request(Event, payload, path)
-    if not fits(caller.events, event.type):
+    if not matches_any(caller.events, event.type):
         raise _build_forbidden_problem(caller, path, "type", event.type, caller.events)
     arguments = _get_non_null_fields(event)
     arguments["idempotency_key"] = _namespace_key(caller, event.idempotency_key)

@@ -37,14 +37,14 @@ def warn_unknown_name(connection: Connection[Any], scope: str, value: str) -> bo
 
 def _list_configured_names(scope: str) -> Collection[str]:
     """Return the configured names for a scope, or none if the worker settings are unavailable."""
-    from outbox_mail.events.destinations.config import destinations_of
-    from outbox_mail.mail.providers.config import named_providers
+    from outbox_mail.events.destinations.config import load_destinations
+    from outbox_mail.mail.providers.config import load_provider_config
     from outbox_mail.mail.templates import Templates
     from outbox_mail.settings import load_settings
 
     try:
         if get_channel().name == "events":
-            return tuple(destinations_of(load_settings()).described) if scope == Scope.PROVIDER else ()
+            return tuple(load_destinations(load_settings()).described) if scope == Scope.PROVIDER else ()
         if get_channel().name != "mail":
             return ()
         if scope == Scope.TEMPLATE:
@@ -52,7 +52,7 @@ def _list_configured_names(scope: str) -> Collection[str]:
             return Templates(sources).names() if sources else ()
         if scope == Scope.PROVIDER:
             settings = load_settings()
-            return () if settings.provider_is_missing else tuple(named_providers(settings).urls)
+            return () if settings.provider_is_missing else tuple(load_provider_config(settings).urls)
     except OutboxMailError:
         pass
     return ()

@@ -10,7 +10,7 @@ from pathlib import Path
 from outbox_mail.console.app import create_app
 from outbox_mail.console.auth import AccessPolicy
 from outbox_mail.errors import ConfigurationError, OutboxMailError
-from outbox_mail.mail.providers.config import named_providers
+from outbox_mail.mail.providers.config import load_provider_config
 from outbox_mail.mail.staging_safeguards import load_staging
 from outbox_mail.net.asgi_server import listen, serve
 from outbox_mail.net.tcp import is_loopback
@@ -29,7 +29,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     try:
         settings = load_settings()
-        named_providers(settings)
+        load_provider_config(settings)
         load_staging(settings)
         access = _load_access_policy(settings, options.host, options.act_as)
         listener = listen(options.host, options.port)

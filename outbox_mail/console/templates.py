@@ -13,8 +13,8 @@ from outbox_mail.console.messages import store_email_body
 from outbox_mail.console.pages import Console, PageRequest
 from outbox_mail.errors import NotFoundError, TemplateError, UsageError
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.snapshots import read, used_versions
-from outbox_mail.mail.templates.sources import DATABASE, AnyPath, open_places
+from outbox_mail.mail.templates.snapshots import list_used_versions, load_snapshot
+from outbox_mail.mail.templates.sources import DATABASE, AnyPath, open_sources
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.filters import parse_message_id
 from outbox_mail.operations.messages.sent_content import build_snapshot_templates
@@ -50,7 +50,7 @@ def _show_template(request: PageRequest) -> Response:
             versions = []
         if version:
             templates = _load_version(request, connection, name, version)
-        used = [] if versions else used_versions(connection, name)
+        used = [] if versions else list_used_versions(connection, name)
     sample, locale = request.query.get("sample") or None, request.query.get("locale") or None
     samples, locales, content, problem = [], [], None, ""
     try:
@@ -83,7 +83,7 @@ def _load_version(request: PageRequest, connection: Connection[Any], name: str, 
             default_locale=request.console.settings.default_locale,
             others=_open_file_sources(request),
         )
-    snapshot = read(connection, parse_message_id(version))
+    snapshot = load_snapshot(connection, parse_message_id(version))
     if snapshot is None or snapshot.template != name:
         raise NotFoundError(f"No {name} email was sent with this version, or retention has removed it")
     return build_snapshot_templates(snapshot)
@@ -114,4 +114,4 @@ def _parse_version(text: str) -> int:
 def _open_file_sources(request: PageRequest) -> Sequence[AnyPath]:
     """Open the template sources other than the database, which may provide layouts."""
     folders = [location for location in request.console.settings.templates if location != DATABASE]
-    return open_places(folders) if folders else ()
+    return open_sources(folders) if folders else ()

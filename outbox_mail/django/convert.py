@@ -21,7 +21,7 @@ from outbox_mail.mail.attachments.reference import Attachment
 from outbox_mail.mail.headers import is_message_id
 from outbox_mail.mail.request import MessageRequest
 from outbox_mail.mail.secrets.keys import load_producer_keys
-from outbox_mail.mail.templates.names import READY_MADE
+from outbox_mail.mail.templates.names import PRERENDERED
 
 ROW_BYTES: Final = 900_000
 """Larger emails are stored in files. A row holds 1,000,000 bytes, including addresses and headers."""
@@ -50,7 +50,7 @@ def convert_email_message(message: EmailMessage, store: str | None) -> MessageRe
             )
         parameters["message_id"] = own["message-id"].strip()
     request = MessageRequest(
-        template=READY_MADE,
+        template=PRERENDERED,
         parameters=parameters,
         sender=own.get("from", str(message.from_email)),
         to=_convert_addresses(message.to),

@@ -1,4 +1,4 @@
-"""Integration events: what happened in the business, told to every system that must know it."""
+"""Integration events: emit business events in a transaction and deliver them to other systems."""
 
 from outbox_mail.events.consumers import consumer
 from outbox_mail.events.emission import aemit, aemit_many, emit, emit_many

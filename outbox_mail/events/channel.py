@@ -1,4 +1,4 @@
-"""Integration events as a channel of the outbox: how a row becomes an event on its way to one destination."""
+"""The outbox channel for events, which converts a delivery row into an outgoing event."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ from outbox_mail.outbox.records import Outbox
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EventMessage(ClaimedMessage):
-    """An event that one destination is to get, as it was claimed."""
+    """A claimed delivery of one event to one destination."""
 
     type: str
     event_id: UUID
     destination: str
     ordering_seq: int
     event: Any
-    """The rest of it; whatever stands in the row."""
+    """The remaining columns of the event row, not yet validated."""
 
     @property
     def kind(self) -> str:
-        """Its type."""
+        """The event type."""
         return self.type
 
     def get_subject(self, recipients: Sequence[str]) -> str:  # noqa: ARG002 - always the destination
@@ -52,30 +52,33 @@ _MISSING_RETRY_SECONDS: Final = 1.0
 
 @dataclass(frozen=True, slots=True)
 class EventChannel:
-    """The channel. One instance serves all threads of a process."""
+    """The outbox channel for events. One instance is shared by all threads of a process."""
 
     source: str
-    """Who sends the events, as their receivers know it."""
+    """The CloudEvents ``source``, which identifies the producer to receivers."""
     outbox: Outbox = EVENTS
 
     def at_most_once(self) -> Sequence[str]:
-        """None: a receiver knows an event that comes again by its id."""
+        """Return no types: receivers deduplicate by event id, so delivery is always at-least-once."""
         return ()
 
-    def policy(self, kind: str) -> DeliveryPolicy:  # noqa: ARG002 - all alike
-        """As the settings say. A receiver knows copies by their id, and may answer 404 or 502 to one event alone."""
+    def policy(self, kind: str) -> DeliveryPolicy:  # noqa: ARG002 - all types share one policy
+        """Return the policy for all event types, which takes its retry limits from the settings.
+
+        Receivers deduplicate by event id, and a 404 or 502 response may be specific to one event.
+        """
         return DeliveryPolicy(copies_matter=False, waits_alone=False)
 
     def read(self, row: Mapping[str, Any]) -> EventMessage:
-        """The event of a claimed row."""
+        """Convert a claimed row into a message."""
         return EventMessage(**{name: row[name] for name in _COLUMNS})
 
     def prepare(self, message: EventMessage) -> Outgoing:
-        """As it leaves. Raises ``DeliveryError`` when the event itself is gone, was forgotten, or is no event."""
+        """Build the outgoing event. Raises ``DeliveryError`` if the event is missing, erased or malformed."""
         try:
             event = message.event
             if event["data"] is None:
-                raise DeliveryError("event_forgotten", "What it said was erased: it can't be sent any more")
+                raise DeliveryError("event_forgotten", "The event data was erased and can no longer be sent")
             return Outgoing(
                 id=message.event_id,
                 source=self.source,
@@ -86,21 +89,21 @@ class EventChannel:
                 occurred_at=datetime.fromisoformat(event["occurred_at"]),
                 data=event["data"],
                 destination=message.destination,
-                # An INSERT by hand may bring anything, and no event is lost for its trace.
+                # A manual INSERT can store any JSON here, and an invalid trace context must not fail the event.
                 trace_context=message.trace_context if isinstance(message.trace_context, dict) else None,
             )
         except (TypeError, KeyError, ValueError) as error:
-            raise DeliveryError("event_unreadable", f"{type(error).__name__} while reading it from its table") from None
+            raise DeliveryError("event_unreadable", f"{type(error).__name__} while reading the event row") from None
 
     def find_same_limit(
         self,
         connection: Connection[Any],
-        routes: Any,  # noqa: ARG002 - each row names its own
+        routes: Any,  # noqa: ARG002 - each row names its destination
         message: EventMessage,
-        busy: BusyError,  # noqa: ARG002 - every limit is a destination's
+        busy: BusyError,  # noqa: ARG002 - all limits are per destination
         ids: Collection[UUID],
     ) -> list[UUID]:
-        """Those for the same destination."""
+        """Return the ids of the deliveries that have the same destination as ``message``."""
         rows = connection.execute(
             "SELECT id FROM outbox_event_deliveries WHERE id = ANY (%s) AND destination = %s",
             [list(ids), message.destination],
@@ -110,24 +113,24 @@ class EventChannel:
 
 @dataclass(frozen=True, slots=True)
 class Routes:
-    """A row names its destination: there is one way."""
+    """Routes each delivery to the destination named in its row."""
 
     providers: Sequence[str]
 
     def order(self, message: EventMessage, recipients: Sequence[str]) -> Sequence[str]:  # noqa: ARG002
-        """No other steps in."""
+        """Return only the delivery's own destination; events never fail over."""
         return (message.destination,)
 
 
-class Takers(dict[str, Provider]):
+class DestinationMap(dict[str, Provider]):
     """The destinations by name. Events for one that is not in this worker's file are left to other workers."""
 
     def __missing__(self, name: str) -> Provider:
-        return _Missing(name)
+        return _MissingDestination(name)
 
 
 @dataclass(frozen=True, slots=True)
-class _Missing:
+class _MissingDestination:
     name: str
     capabilities: Capabilities = field(default_factory=Capabilities)
 
@@ -142,4 +145,4 @@ class _Missing:
         raise HeldError(self.name, cause=cause, retry_after_seconds=_MISSING_RETRY_SECONDS)
 
     def close(self) -> None:
-        """There is nothing."""
+        """Do nothing: there are no connections."""

@@ -21,14 +21,14 @@ _NUMBER: Final = re.compile("[1-9][0-9]{0,17}")
 _JSON_TYPE: Final = re.compile(r"[^/;\s]+/([^/;\s]+\+)?json\s*(;.*)?", re.IGNORECASE)
 
 
-def subject_of(entity: tuple[str, str]) -> str:
-    """``order/42``. A slash within a part is written ``%2F``."""
+def format_subject(entity: tuple[str, str]) -> str:
+    """Format an entity as a subject, such as ``order/42``. A slash within a part is encoded as ``%2F``."""
     return "/".join(quote(part, safe="") for part in entity)
 
 
 def envelope(event: Outgoing) -> bytes:
-    """The event's bytes, the same each time. ``data`` stands in them as it was emitted."""
-    subject = subject_of(event.entity)
+    """Serialise the event deterministically. ``data`` is included exactly as it was emitted."""
+    subject = format_subject(event.entity)
     attributes = {
         "specversion": "1.0",
         "id": str(event.id),
@@ -37,7 +37,7 @@ def envelope(event: Outgoing) -> bytes:
         "time": event.occurred_at.astimezone(UTC).isoformat().replace("+00:00", "Z"),
         "subject": subject,
         "partitionkey": subject,
-        # Strings, since integers have 32 bits in CloudEvents.
+        # These are strings because CloudEvents integers are limited to 32 bits.
         "subjectsequence": str(event.sequence),
         "dataschemaversion": str(event.version),
         "datacontenttype": "application/json",
@@ -47,67 +47,67 @@ def envelope(event: Outgoing) -> bytes:
 
 
 def read(body: bytes) -> Event:
-    """The event of a request's body. Raises ``EventFormatError`` that names the attribute at fault."""
-    attributes = _object(body)
+    """Parse a request body into an event. Raises ``EventFormatError`` naming the invalid attribute."""
+    attributes = _parse_object(body)
     if attributes.get("specversion") != "1.0":
-        raise EventFormatError("specversion", "it must be 1.0")
-    if not _JSON_TYPE.fullmatch(_text(attributes, "datacontenttype", "application/json")):
-        raise EventFormatError("datacontenttype", "it must be JSON")
+        raise EventFormatError("specversion", "must be 1.0")
+    if not _JSON_TYPE.fullmatch(_read_string(attributes, "datacontenttype", "application/json")):
+        raise EventFormatError("datacontenttype", "must be JSON")
     if "data" not in attributes:
-        raise EventFormatError("data", "it is missing")
+        raise EventFormatError("data", "is required")
     return Event(
-        id=_text(attributes, "id"),
-        source=_text(attributes, "source"),
-        type=_text(attributes, "type"),
-        version=_number(attributes, "dataschemaversion"),
-        entity=_entity(_text(attributes, "subject")),
-        sequence=_number(attributes, "subjectsequence"),
-        occurred_at=_moment(_text(attributes, "time")),
+        id=_read_string(attributes, "id"),
+        source=_read_string(attributes, "source"),
+        type=_read_string(attributes, "type"),
+        version=_read_integer(attributes, "dataschemaversion"),
+        entity=_parse_subject(_read_string(attributes, "subject")),
+        sequence=_read_integer(attributes, "subjectsequence"),
+        occurred_at=_parse_timestamp(_read_string(attributes, "time")),
         data=attributes["data"],
     )
 
 
-def _object(body: bytes) -> Mapping[str, Any]:
+def _parse_object(body: bytes) -> Mapping[str, Any]:
     try:
-        found = json.loads(body)
+        parsed = json.loads(body)
     except (ValueError, RecursionError):
-        raise EventFormatError("body", "it is no JSON") from None
-    if not isinstance(found, dict):
-        raise EventFormatError("body", "it is no JSON object")
-    return found
+        raise EventFormatError("body", "must be valid JSON") from None
+    if not isinstance(parsed, dict):
+        raise EventFormatError("body", "must be a JSON object")
+    return parsed
 
 
-def _text(attributes: Mapping[str, Any], name: str, default: str | None = None) -> str:
+def _read_string(attributes: Mapping[str, Any], name: str, default: str | None = None) -> str:
     value = attributes.get(name)
-    # To CloudEvents null is the same as nothing.
+    # CloudEvents treats a null attribute as absent.
     if value is None:
         value = default
     if value is None:
-        raise EventFormatError(name, "it is missing")
+        raise EventFormatError(name, "is required")
     if not isinstance(value, str) or not value:
-        raise EventFormatError(name, "it must be a string that is not empty")
+        raise EventFormatError(name, "must be a non-empty string")
     return value
 
 
-def _number(attributes: Mapping[str, Any], name: str) -> int:
-    text = _text(attributes, name)
+def _read_integer(attributes: Mapping[str, Any], name: str) -> int:
+    text = _read_string(attributes, name)
     if not _NUMBER.fullmatch(text):
-        raise EventFormatError(name, 'it must be a whole number above 0 in a string, such as "1"')
+        raise EventFormatError(name, 'must be a positive integer in a string, such as "1"')
     return int(text)
 
 
-def _entity(subject: str) -> tuple[str, str]:
+def _parse_subject(subject: str) -> tuple[str, str]:
     type_, slash, id_ = subject.partition("/")
     if not type_ or not id_ or "/" in id_ or not slash:
-        raise EventFormatError("subject", "it must be a type and an id with one slash between them, such as order/42")
+        raise EventFormatError("subject", "must be a type and an id with one slash between them, such as order/42")
     return unquote(type_), unquote(id_)
 
 
-def _moment(text: str) -> datetime:
+def _parse_timestamp(text: str) -> datetime:
     try:
-        moment = datetime.fromisoformat(text.upper())
+        timestamp = datetime.fromisoformat(text.upper())
     except ValueError:
-        moment = None
-    if moment is None or moment.tzinfo is None:
-        raise EventFormatError("time", "it must be a time with its offset (RFC 3339), such as 2026-01-31T12:00:00Z")
-    return moment
+        timestamp = None
+    if timestamp is None or timestamp.tzinfo is None:
+        raise EventFormatError("time", "must be a timestamp with a UTC offset (RFC 3339), such as 2026-01-31T12:00:00Z")
+    return timestamp

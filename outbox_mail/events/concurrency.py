@@ -1,4 +1,4 @@
-"""What of a process' senders one destination may take: a slow one must not keep them from all others."""
+"""Limits the worker threads that one destination may occupy, so that a slow one cannot starve the others."""
 
 from __future__ import annotations
 
@@ -8,40 +8,40 @@ from contextlib import ExitStack, contextmanager
 from typing import Final
 
 from outbox_mail.errors import BusyError
-from outbox_mail.outbox.deliver.rate_limit_store import LocalBook, ShareLookup
-from outbox_mail.outbox.deliver.rate_limiter import Limiter
+from outbox_mail.outbox.deliver.rate_limit_store import LocalRateLimitStore, ShareLookup
+from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
 from outbox_mail.outbox.deliver.rate_limits import RateLimits
 
-_PATIENCE_SECONDS: Final = 0.1
+_SLOT_TIMEOUT_SECONDS: Final = 0.1
 
 
-class SharedSenders(Limiter):
-    """The limits of all workers, and before them the ``own`` ones of this process.
+class DestinationLimiter(RateLimiter):
+    """Applies this process's ``own`` limits first, then the limits shared by all workers.
 
-    ``share`` says how many processes send: what one of them takes, times that, is what the relay may let pass.
+    ``share`` reports the number of sending processes. The relay may release this process's rate times that number.
     """
 
-    def __init__(self, limits: RateLimits, book: LocalBook, *, own: Limiter, share: ShareLookup) -> None:
-        super().__init__(limits, book)
+    def __init__(self, limits: RateLimits, store: LocalRateLimitStore, *, own: RateLimiter, share: ShareLookup) -> None:
+        super().__init__(limits, store)
         self._own, self._share = own, share
         self._slow: set[str] = set()
-        """Where somebody waited in vain, and no send was quick since: nobody else waits."""
+        """Destinations with no fast send since a wait for a slot timed out. Other threads do not wait for these."""
 
     @contextmanager
-    def enter(self, provider: str, domains: Collection[str], *, patience_seconds: float) -> Iterator[None]:
-        """As ``Limiter.enter``. Raises ``BusyError`` also when the destination has its part of the senders already."""
-        with ExitStack() as entered:
-            # First: a slot of all workers is one moment, and whoever has it must not wait for anything else.
-            patience = 0 if provider in self._slow else _PATIENCE_SECONDS
+    def enter(self, provider: str, domains: Collection[str], *, timeout_seconds: float) -> Iterator[None]:
+        """Acquire a slot. Also raises ``BusyError`` if the destination already uses its share of worker threads."""
+        with ExitStack() as stack:
+            # Acquire the local slot first: a shared slot is valid for one instant, so its holder must not wait again.
+            slot_timeout_seconds = 0 if provider in self._slow else _SLOT_TIMEOUT_SECONDS
             try:
-                entered.enter_context(self._own.enter(provider, (), patience_seconds=patience))
+                stack.enter_context(self._own.enter(provider, (), timeout_seconds=slot_timeout_seconds))
             except BusyError as busy:
                 self._slow.add(provider)
                 if busy.pace_per_second is not None:
                     busy.pace_per_second *= self._share(provider).of
                 raise
-            entered.enter_context(super().enter(provider, domains, patience_seconds=patience_seconds))
-            began_at = time.monotonic()
+            stack.enter_context(super().enter(provider, domains, timeout_seconds=timeout_seconds))
+            started_at = time.monotonic()
             yield
-            if time.monotonic() - began_at < _PATIENCE_SECONDS:
+            if time.monotonic() - started_at < _SLOT_TIMEOUT_SECONDS:
                 self._slow.discard(provider)

@@ -1,4 +1,4 @@
-"""What producers call: an event in their own transaction, and nothing else."""
+"""The producer API for emitting events in the caller's transaction."""
 
 from __future__ import annotations
 
@@ -7,53 +7,53 @@ from typing import Any, Unpack
 from uuid import UUID
 
 from outbox_mail.events.insert import write_events
-from outbox_mail.events.request import Data, Details, Entity, EventRequest, checked_row
+from outbox_mail.events.request import Data, EmitOptions, Entity, EventRequest, build_event_row
 from outbox_mail.outbox.write.drivers import can_copy
-from outbox_mail.outbox.write.options import rows_of
-from outbox_mail.outbox.write.rows import COPY_ROWS
+from outbox_mail.outbox.write.options import build_rows
+from outbox_mail.outbox.write.rows import MIN_COPY_ROWS
 from outbox_mail.outbox.write.statements import Statements, run_statements, run_statements_async
 
 
 def emit(
     handle: Any,
-    type: str,  # noqa: A002 - what CloudEvents calls it
+    type: str,  # noqa: A002 - the CloudEvents attribute name
     data: Data,
     *,
     entity: Entity,
-    **details: Unpack[Details],
+    **details: Unpack[EmitOptions],
 ) -> UUID:
-    """Tell what happened, in the transaction of ``handle``, and return the event's id.
+    """Emit an event in the current transaction of ``handle`` and return its id.
 
     ``emit(session, "order.cancelled", {"order": 42, "reason": "unpaid"}, entity=("order", 42))``
 
-    One statement on the connection that is already there; it never commits, flushes or connects. Commit, and every
-    destination that wants the event gets it; roll back, and nothing happened. ``handle`` is what ``enqueue`` takes.
+    Runs one statement on the existing connection, and never commits, flushes or connects. Subscribed destinations
+    receive the event only if the transaction commits. ``handle`` accepts the same types as in ``enqueue``.
 
     ``type``, ``version=1``
-        What happened, as words with dots between them, and which schema ``data`` has.
+        The dotted name of the event type, and the schema version of ``data``.
     ``data``
-        JSON values by name, or a pydantic model; 64 KiB at most. Dates and the like become text, as for ``enqueue``.
-        ``event_type`` declares what fits. Other systems keep what they get: pass ids of people, not their names and
-        addresses.
+        A mapping of JSON values or a pydantic model, up to 64 KiB. Dates and similar values become strings, as in
+        ``enqueue``. Declare a schema with ``event_type``. Receivers store the data, so refer to people by id rather
+        than by name or address.
     ``entity``
-        What it happened to, as (type, id). Each destination gets the events of one entity in the order of their
-        commits, numbered 1, 2, 3 and so on.
+        The subject of the event, as (type, id). Each destination receives the events of an entity in commit
+        order, numbered 1, 2, 3 and so on.
     ``occurred_at``
-        When it happened, if that was before this transaction: an aware datetime.
+        An aware datetime, for an event that occurred before this transaction.
     ``idempotency_key``
         Emitting again with the same key writes nothing, and returns the first event's id. If that one has another type
-        or entity, ``IdempotencyKeyError`` is raised. Unique while the row lives, that is until retention removes it. If
+        or entity, ``IdempotencyKeyError`` is raised. The key remains in use until retention deletes the event. If
         two calls use a key at the same moment for different entities, or in autocommit, one of them may fail with a
         unique violation.
     ``priority=Priority.NORMAL``
-        Which events a destination gets first when it has fallen behind; those of one entity stay in order.
+        Determines the delivery order when a destination has a backlog. The events of one entity stay in order.
 
-    The entity is locked until the transaction ends: whoever emits for it meanwhile waits, and in REPEATABLE READ gets a
+    The entity is locked until the transaction ends. A concurrent emit for it waits, and in REPEATABLE READ gets a
     serialization failure (SQLSTATE 40001). So emit late in a transaction, and for several entities in a fixed order.
 
-    Raises ``InvalidRequestError`` naming the argument, before anything is written. The driver's errors pass through.
+    Raises ``InvalidRequestError`` naming the argument, before anything is written. Driver errors propagate.
     """
-    row = checked_row({"type": type, "data": data, "entity": entity, **details})
+    row = build_event_row({"type": type, "data": data, "entity": entity, **details})
     return run_statements(handle, write_events([row]))[0]
 
 
@@ -63,27 +63,27 @@ async def aemit(
     data: Data,
     *,
     entity: Entity,
-    **details: Unpack[Details],
+    **details: Unpack[EmitOptions],
 ) -> UUID:
-    """``emit`` on a SQLAlchemy ``AsyncSession`` or ``AsyncConnection``, or a psycopg ``AsyncConnection``."""
-    row = checked_row({"type": type, "data": data, "entity": entity, **details})
+    """Emit an event on a SQLAlchemy ``AsyncSession`` or ``AsyncConnection``, or a psycopg ``AsyncConnection``."""
+    row = build_event_row({"type": type, "data": data, "entity": entity, **details})
     return (await run_statements_async(handle, write_events([row])))[0]
 
 
 def emit_many(handle: Any, events: Iterable[EventRequest]) -> list[UUID]:
-    """Tell of many events by one statement; returns their ids in the same order.
+    """Emit several events in one statement and return their ids in input order.
 
-    Each element has the arguments of ``emit`` by name, whose promises hold for all of them together: a bad one refuses
-    all, and the error names it (``events[3].data.total``). An empty list does nothing.
+    Each element is a mapping of ``emit`` arguments, and the same guarantees apply to the whole batch. One invalid
+    element rejects the batch, and the error names it (``events[3].data.total``). An empty list does nothing.
     """
-    return run_statements(handle, _many(handle, events))
+    return run_statements(handle, _build_batch_statements(handle, events))
 
 
 async def aemit_many(handle: Any, events: Iterable[EventRequest]) -> list[UUID]:
-    """``emit_many`` on the handles of ``aemit``."""
-    return await run_statements_async(handle, _many(handle, events))
+    """Emit several events on an asynchronous handle. See ``emit_many`` and ``aemit``."""
+    return await run_statements_async(handle, _build_batch_statements(handle, events))
 
 
-def _many(handle: Any, events: Iterable[EventRequest]) -> Statements:
-    rows = rows_of("events", events, "emit", checked_row)
-    return write_events(rows, copies=len(rows) >= COPY_ROWS and can_copy(handle, after_others=True))
+def _build_batch_statements(handle: Any, events: Iterable[EventRequest]) -> Statements:
+    rows = build_rows("events", events, "emit", build_event_row)
+    return write_events(rows, use_copy=len(rows) >= MIN_COPY_ROWS and can_copy(handle, needs_transaction=True))

@@ -1,4 +1,4 @@
-"""An event, as its receiver sees it and as it leaves."""
+"""Data classes for received and outgoing events."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from uuid import UUID
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
-    """Something that happened in the business of whoever sent it. ``source`` and ``id`` together are unique."""
+    """A business event as a receiver sees it. ``source`` and ``id`` together identify it uniquely."""
 
     id: str
     source: str
     type: str
     version: int
-    """Of the type's schema."""
+    """The schema version of ``data``."""
     entity: tuple[str, str]
-    """What it happened to: a type and an id, such as ``("order", "42")``."""
+    """The subject of the event as a type and an id, such as ``("order", "42")``."""
     sequence: int
-    """The entity's first event is 1, the next one 2: a gap shows that one is missing."""
+    """The position among the entity's events, starting at 1. A gap indicates a missing event."""
     occurred_at: datetime
     data: Any
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outgoing:
-    """An event on its way to one destination."""
+    """An event prepared for delivery to one destination."""
 
     id: UUID
     source: str
@@ -39,31 +39,30 @@ class Outgoing:
     sequence: int
     occurred_at: datetime
     data: str
-    """JSON, as it was emitted: no number and no space of it changes on the way."""
+    """The JSON text exactly as emitted, with numbers and whitespace preserved."""
     destination: str
     trace_context: Mapping[str, str] | None = None
 
     @property
     def recipients(self) -> Sequence[str]:
-        """Whom the core counts: the entity. So it tells one that a destination refuses from a destination that refuses
-        all."""
+        """The entity, which lets the circuit breaker distinguish one rejected entity from a failing destination."""
         return ("/".join(self.entity),)
 
     @property
     def domains(self) -> Sequence[str]:
-        """Nothing is limited by them."""
+        """Always empty: events have no per-domain rate limits."""
         return ()
 
     @property
     def made_of(self) -> None:
-        """Its row alone."""
+        """Always None: an event is built from its row alone."""
 
     @property
     def remains(self) -> None:
-        """All of it."""
+        """Always None: nothing is removed from an event after delivery."""
 
     def received(self) -> Event:
-        """As the destination's code is to see it."""
+        """Return the event as a consumer receives it, with ``data`` parsed."""
         return Event(
             id=str(self.id),
             source=self.source,

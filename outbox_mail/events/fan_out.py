@@ -1,4 +1,4 @@
-"""The fan-out: one delivery for each event and each destination that wants it."""
+"""Fan-out: creates one delivery per event and subscribed destination."""
 
 from __future__ import annotations
 
@@ -9,35 +9,35 @@ from psycopg import Connection
 from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import Priority
-from outbox_mail.events.destinations.config import Described
-from outbox_mail.events.destinations.patterns import as_like
+from outbox_mail.events.destinations.config import DestinationConfig
+from outbox_mail.events.destinations.patterns import to_like_pattern
 from outbox_mail.events.routes import Subscription, list_routes, merge_routes, register_routes
-from outbox_mail.outbox.claim_conditions import in_force
+from outbox_mail.outbox.claim_conditions import hold_is_active_sql
 from outbox_mail.outbox.db.locks import AdvisoryLock
 
-BATCH: Final = 500
-"""Events at once: the relay, which does it, keeps mail waiting for no longer than that takes."""
+BATCH_SIZE: Final = 500
+"""Events per batch. This bounds how long routing can delay the relay's work on email."""
 
 
-def delivery_id(event: str) -> str:
-    """The id for a delivery of the event in this row, as SQL. Both begin with the time: lists go by it."""
+def delivery_id_sql(event: str) -> str:
+    """Return SQL for a new delivery id. It shares the event id's timestamp prefix, because listings sort by id."""
     return f"(left({event}.id::text, 18) || right(gen_random_uuid()::text, 18))::uuid"
 
 
-def ordering_key(destination: str, event: str) -> str:
-    """The key by which a destination gets an entity's events in order, as SQL. What is too long for it is cut."""
+def ordering_key_sql(destination: str, event: str) -> str:
+    """Return SQL for the ordering key of a destination and entity, truncated to 255 characters."""
     return f"left({destination} || ':' || {event}.entity_type || ':' || {event}.entity_id, 255)"
 
 
-# Nobody waits for the disk: what a crash takes back, deliveries and marks together, is routed again.
+# Asynchronous commit is safe: a crash loses the deliveries and ``routed_at`` together, so the events are routed again.
 _LOCK: Final = f"""
     SELECT pg_try_advisory_xact_lock({AdvisoryLock.ROUTING}), set_config('synchronous_commit', 'off', true)"""
 
-# Where others wait for a destination already, a delivery is made parked behind them: the relay need not look at it.
-_WAITS: Final = f"""
+# If the destination is held or throttled, create the delivery already parked so that the relay need not process it.
+_ACTIVE_HOLD: Final = f"""
     SELECT h.id FROM outbox_event_holds h
     WHERE h.scope = 'provider' AND h.value = d.name AND CASE WHEN h.kind = 'pace'
-        THEN EXISTS (SELECT FROM outbox_event_deliveries w WHERE w.hold_id = h.id) ELSE {in_force("h")} END
+        THEN EXISTS (SELECT FROM outbox_event_deliveries w WHERE w.hold_id = h.id) ELSE {hold_is_active_sql("h")} END
     ORDER BY h.kind = 'pace', h.id LIMIT 1"""
 
 # A backfill scans the events in (entity type, entity id, number) order, and its cursor divides the work: new events up
@@ -49,8 +49,8 @@ _CURSOR: Final = """
     FROM outbox_event_routes r WHERE r.destination = d.name AND r.backfill_cursor IS NOT NULL ORDER BY r.id LIMIT 1"""
 
 # Patterns contain no spaces.
-_WANTED: Final = f"""
-    SELECT d.*, c.*, ({_WAITS}) AS hold_id
+_SUBSCRIPTIONS: Final = f"""
+    SELECT d.*, c.*, ({_ACTIVE_HOLD}) AS hold_id
     FROM unnest(%(names)s::text[], %(patterns)s::text[], %(blocks)s::boolean[]) AS d (name, patterns, blocks)
     LEFT JOIN LATERAL ({_CURSOR}) c ON true"""
 
@@ -59,9 +59,9 @@ _ROUTES_UNCHANGED: Final = """
     SELECT bool_and(r.destination || ' ' || r.fingerprint = ANY (%(versions)s))
     FROM outbox_event_routes r WHERE r.retired_at IS NULL"""
 
-# No content of an event may make this fail: it would stop all that come after it.
+# This statement must not fail on any event's content, because that would block all later events.
 _ROUTE: Final = f"""
-    WITH wanted AS MATERIALIZED ({_WANTED}),
+    WITH wanted AS MATERIALIZED ({_SUBSCRIPTIONS}),
     batch AS MATERIALIZED (
         SELECT e.id, e.position, e.type, e.priority, e.entity_type, e.entity_id, e.seq, e.trace_context, e.created_at
         FROM outbox_events e WHERE e.routed_at IS NULL AND ({_ROUTES_UNCHANGED})
@@ -69,8 +69,8 @@ _ROUTE: Final = f"""
     made AS (
         INSERT INTO outbox_event_deliveries (id, event_id, destination, type, priority, entity_type, entity_id,
             ordering_key, ordering_seq, trace_context, blocks, created_at, due_at, hold_id)
-        SELECT {delivery_id("b")}, b.id, d.name, b.type, b.priority, b.entity_type, b.entity_id,
-            {ordering_key("d.name", "b")}, b.seq, b.trace_context, d.blocks,
+        SELECT {delivery_id_sql("b")}, b.id, d.name, b.type, b.priority, b.entity_type, b.entity_id,
+            {ordering_key_sql("d.name", "b")}, b.seq, b.trace_context, d.blocks,
             greatest('2000-01-01', least(b.created_at, now())), least(b.created_at, now()), d.hold_id
         FROM batch b JOIN wanted d ON b.type LIKE ANY (string_to_array(d.patterns, ' '))
         WHERE d.seq IS NULL OR (b.entity_type, b.entity_id, b.seq) <= (d.entity_type, d.entity_id, d.seq)
@@ -80,7 +80,7 @@ _ROUTE: Final = f"""
 
 # The relay's role cannot read event data, so it finds erased events in the audit log.
 _BACKFILL: Final = f"""
-    WITH wanted AS MATERIALIZED ({_WANTED}),
+    WITH wanted AS MATERIALIZED ({_SUBSCRIPTIONS}),
     batch AS MATERIALIZED (
         SELECT e.* FROM wanted d CROSS JOIN LATERAL (
             SELECT e.id, e.type, e.priority, e.entity_type, e.entity_id, e.seq, e.trace_context, e.routed_at
@@ -92,9 +92,9 @@ _BACKFILL: Final = f"""
     made AS (
         INSERT INTO outbox_event_deliveries (id, event_id, destination, type, priority, entity_type, entity_id,
             ordering_key, ordering_seq, trace_context, blocks, tags, hold_id)
-        SELECT {delivery_id("b")}, b.id, d.name, b.type,
+        SELECT {delivery_id_sql("b")}, b.id, d.name, b.type,
             CASE WHEN b.routed_at < d.registered_at THEN {Priority.BULK.value} ELSE b.priority END,
-            b.entity_type, b.entity_id, {ordering_key("d.name", "b")}, b.seq, b.trace_context, d.blocks,
+            b.entity_type, b.entity_id, {ordering_key_sql("d.name", "b")}, b.seq, b.trace_context, d.blocks,
             CASE WHEN b.routed_at < d.registered_at THEN ARRAY['backfill'] ELSE '{{}}' END, d.hold_id
         FROM batch b JOIN wanted d ON b.type LIKE ANY (string_to_array(d.patterns, ' '))
         WHERE b.routed_at IS NOT NULL AND b.id NOT IN (SELECT id FROM erased)
@@ -102,7 +102,9 @@ _BACKFILL: Final = f"""
     SELECT b.entity_type, b.entity_id, b.seq FROM batch b ORDER BY 1, 2, 3 OFFSET %(limit)s - 1"""
 
 
-def route(connection: Connection[Any], destinations: Mapping[str, Described], *, limit: int = BATCH) -> int:
+def route(
+    connection: Connection[Any], destinations: Mapping[str, DestinationConfig], *, limit: int = BATCH_SIZE
+) -> int:
     """Create the deliveries of up to ``limit`` events in emission order, and return the number of events.
 
     The routes table decides who receives them; ``destinations``, the caller's file, is registered there first. An event
@@ -119,7 +121,7 @@ def route(connection: Connection[Any], destinations: Mapping[str, Described], *,
         return connection.execute(_ROUTE, parameters).rowcount
 
 
-def backfill(connection: Connection[Any], *, limit: int = BATCH) -> bool:
+def backfill(connection: Connection[Any], *, limit: int = BATCH_SIZE) -> bool:
     """Advance each backfill by up to ``limit`` events. Return whether to call again immediately."""
     more = False
     with connection.transaction():
@@ -146,7 +148,7 @@ def _try_lock(connection: Connection[Any]) -> bool:
 def _build_parameters(subscriptions: Mapping[str, Subscription], limit: int) -> dict[str, Any]:
     return {
         "names": list(subscriptions),
-        "patterns": [" ".join(map(as_like, each.events)) for each in subscriptions.values()],
+        "patterns": [" ".join(map(to_like_pattern, each.events)) for each in subscriptions.values()],
         "blocks": [each.blocks for each in subscriptions.values()],
         "limit": limit,
     }

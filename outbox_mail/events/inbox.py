@@ -1,4 +1,4 @@
-"""The receiver's half: an event is recorded in the transaction that does its work, so it takes effect once."""
+"""The transactional inbox: records an event in the transaction that handles it, so that it takes effect once."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from outbox_mail.events.cloudevents import read
 from outbox_mail.events.event import Event
 from outbox_mail.events.inbox_store import IS_RECORDED_SQL, bind_key, record, record_async, remove_old
 from outbox_mail.events.signing import check_secret, verify
-from outbox_mail.events.upcast import BY_STEPS, in_newest_version
-from outbox_mail.outbox.write.drivers import Statement, run_async, runner
+from outbox_mail.events.upcast import INFER_VERSIONS, in_newest_version
+from outbox_mail.outbox.write.drivers import Statement, make_runner, run_async
 
 
 class Inbox:
-    """Takes signed events in a service that only receives. It needs no worker, no broker and none of our settings.
+    """Verifies and deduplicates signed events in a receiving service. Requires no worker, broker or settings.
 
     ::
 
@@ -27,22 +27,24 @@ class Inbox:
                 session.add(Refund(order_id=event.data["order"]))
 
     ``consumer``
-        The table ``outbox_inbox`` knows under this name what was seen. It never changes: under a new name, events that
-        are repeated take effect again.
+        The name under which ``outbox_inbox`` records processed events. It must never change: under a new name,
+        redelivered events take effect again.
     ``secrets``
-        What the sender signs with, as ``whsec_…``: the old and the new one while it is replaced.
+        The producer's signing secrets (``whsec_…``). Pass both the old and the new secret during rotation.
     ``versions``
-        By type, the version whose data the program reads, where no ``upcast`` leads to it and it is not 1. None: all
-        events as they were emitted.
+        The data version that the receiver expects, by event type. The default is the version that the last ``upcast``
+        step produces, or 1. Pass None to receive all events as they were emitted.
 
-    Raises ``ConfigurationError`` for a secret that can't be one.
+    Raises ``ConfigurationError`` if a secret is malformed.
     """
 
-    def __init__(self, consumer: str, *, secrets: Sequence[str], versions: Mapping[str, int] | None = BY_STEPS) -> None:
+    def __init__(
+        self, consumer: str, *, secrets: Sequence[str], versions: Mapping[str, int] | None = INFER_VERSIONS
+    ) -> None:
         self._consumer, self._versions = consumer, versions
         self._secrets = [secrets] if isinstance(secrets, str) else list(secrets)
         if not self._secrets:
-            raise ConfigurationError("secrets: there is none, so nobody could send anything. Pass the sender's")
+            raise ConfigurationError("secrets: must not be empty. Pass the producer's signing secret")
         for secret in self._secrets:
             check_secret(secret)
 
@@ -57,7 +59,7 @@ class Inbox:
         yield event
         if event:
             try:
-                [(recorded,)] = runner(handle)(self._build_check(event))
+                [(recorded,)] = make_runner(handle)(self._build_check(event))
             except Exception as error:
                 raise TransactionAbortedError from error
             if not recorded:
@@ -65,7 +67,7 @@ class Inbox:
 
     @asynccontextmanager
     async def areceive(self, handle: Any, headers: Mapping[str, str], body: bytes) -> AsyncIterator[Event | None]:
-        """``receive`` on an asynchronous handle."""
+        """Receive an event on an asynchronous handle. See ``receive``."""
         event = await self.aaccept(handle, headers, body)
         yield event
         if event:
@@ -77,43 +79,44 @@ class Inbox:
                 raise TransactionAbortedError
 
     def accept(self, handle: Any, headers: Mapping[str, str], body: bytes) -> Event | None:
-        """Verify a request and record its event in the transaction of ``handle``; None: it was seen before.
+        """Verify a request and record its event in the transaction of ``handle``. Return None for a duplicate.
 
-        Do the event's work in the same transaction, commit, and only then answer. Roll back or crash, and the event was
-        not seen: it takes effect when it comes again. While another request with the same event is under way, this one
-        waits for its commit, and goes ahead if that one rolls back.
+        Handle the event in the same transaction, and commit before responding. After a rollback or crash the event is
+        not recorded, so it takes effect on redelivery. A concurrent request for the same event waits for the first
+        transaction, and proceeds if that rolls back.
 
-        ``handle`` is whatever ``emit`` takes. ``body`` is what arrived, byte by byte. Raises ``InvalidRequestError``
-        for a handle that can't be used or is in autocommit; ``SignatureError`` unless the request was signed with one
-        of the secrets within the last five minutes; ``EventFormatError`` when it holds no event; ``EventVersionError``
-        when the program is too old for it. The driver's own errors pass through. Under REPEATABLE READ, one of two
-        copies that come at once gets a serialization error, and is known when it comes again.
+        ``handle`` accepts the same types as in ``emit``. ``body`` is the raw request body. Raises
+        ``InvalidRequestError`` if the handle is unsupported or in autocommit mode, ``SignatureError`` unless the
+        request was signed with one of the secrets in the last five minutes, ``EventFormatError`` if the body is not a
+        valid event, and ``EventVersionError`` if the version is unsupported. Driver errors propagate. Under REPEATABLE
+        READ, one of two concurrent duplicates gets a serialization error and is deduplicated on redelivery.
         """
-        event = self._verified(headers, body)
+        event = self._verify_and_parse(headers, body)
         return event if record(handle, self._consumer, event.source, event.id) else None
 
     async def aaccept(self, handle: Any, headers: Mapping[str, str], body: bytes) -> Event | None:
-        """``accept`` on a SQLAlchemy ``AsyncSession`` or ``AsyncConnection``, or a psycopg ``AsyncConnection``."""
-        event = self._verified(headers, body)
+        """Accept an event on a SQLAlchemy ``AsyncSession`` or ``AsyncConnection``, or a psycopg ``AsyncConnection``."""
+        event = self._verify_and_parse(headers, body)
         return event if await record_async(handle, self._consumer, event.source, event.id) else None
 
     def retain(self, handle: Any, *, sender_keeps_days: float = 90, limit: int = 1000) -> int:
-        """Forget the ``limit`` events that were received first, if they are old enough; returns how many went.
+        """Delete up to ``limit`` expired inbox rows, oldest first, and return the number deleted.
 
-        Call it daily, and again at once while it returns ``limit``, each time in a transaction of its own. An event
-        must be known here for as long as anybody can send it again: ``sender_keeps_days`` is how long a sender keeps
-        an event that it is done with, and what was received twice as long ago goes. It goes for every consumer that
-        shares the table.
+        Call this daily, and repeat in a new transaction while it returns ``limit``. A row must be kept for as long as
+        its event can be resent, so it expires after twice ``sender_keeps_days``, the producer's retention period for
+        finished events. Rows are deleted for all consumers that share the table.
         """
         return remove_old(handle, sender_keeps_days=sender_keeps_days, limit=limit)
 
     def _build_check(self, event: Event) -> Statement:
         return Statement(IS_RECORDED_SQL, bind_key(self._consumer, event.source, event.id))
 
-    def _verified(self, headers: Mapping[str, str], body: bytes) -> Event:
+    def _verify_and_parse(self, headers: Mapping[str, str], body: bytes) -> Event:
         if not isinstance(body, bytes):
             raise InvalidRequestError(
-                "body", f"it is {type(body).__name__}", "Pass the bytes as they arrived: what was signed is those"
+                "body",
+                f"must be bytes, not {type(body).__name__}",
+                "Pass the raw request body, which the signature covers",
             )
         verify(self._secrets, headers, body)
         return in_newest_version(read(body), self._versions)

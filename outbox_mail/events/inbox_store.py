@@ -1,13 +1,15 @@
-"""The table ``outbox_inbox``: what each consumer has seen, in the database where its work is done."""
+"""Queries on ``outbox_inbox``, which records processed events in each consumer's own database."""
 
 from __future__ import annotations
 
 from typing import Any, Final
 
 from outbox_mail.errors import InvalidRequestError, UsageError, is_not_migrated
-from outbox_mail.outbox.write.drivers import Rows, Statement, for_writing, run_async, runner
+from outbox_mail.outbox.write.drivers import Rows, Statement, get_write_bind_arguments, make_runner, run_async
 
-CREATE_IT: Final = "The table outbox_inbox is not there: run the SQL that `outbox-mail events inbox` prints"
+MISSING_TABLE_MESSAGE: Final = (
+    "The table outbox_inbox does not exist: run the SQL that `outbox-mail events inbox` prints"
+)
 
 IS_RECORDED_SQL: Final = """
     SELECT EXISTS (SELECT FROM outbox_inbox
@@ -17,7 +19,7 @@ _RECORD: Final = """
     INSERT INTO outbox_inbox (consumer, source, event_id) VALUES (%(consumer)s, %(source)s, %(event_id)s)
     ON CONFLICT (consumer, source, event_id) DO UPDATE SET copies = outbox_inbox.copies + 1
     RETURNING copies"""
-# Whatever the planner knows of the table, it finds a row by its ctid at once, and the lock keeps that as it is.
+# A lookup by ctid is fast regardless of planner statistics, and the row lock keeps the ctid stable.
 _REMOVE: Final = """
     WITH old AS MATERIALIZED (
         SELECT ctid FROM outbox_inbox
@@ -25,57 +27,57 @@ _REMOVE: Final = """
         ORDER BY received_at LIMIT CAST(%(limit)s AS int) FOR UPDATE SKIP LOCKED),
     removed AS (DELETE FROM outbox_inbox WHERE ctid = ANY (ARRAY(SELECT ctid FROM old)) RETURNING 1)
     SELECT count(*) FROM removed"""
-_KEPT_TIMES: Final = 2
+_RETENTION_FACTOR: Final = 2
 _DAY_SECONDS: Final = 86_400
 _IDLE: Final = 0
-"""libpq's word for a session that is in no transaction."""
+"""The libpq transaction status of a session outside a transaction."""
 
 
 def record(handle: Any, consumer: str, source: str, event_id: str) -> bool:
-    """Write down that ``consumer`` has the event, in the transaction of ``handle``; False: it had it before.
+    """Record the event for ``consumer`` in the transaction of ``handle``. Return False for a duplicate.
 
-    Waits while another transaction does the same. Raises ``InvalidRequestError`` for a handle that can't be used, or is
-    in autocommit. The driver's errors pass through.
+    Blocks while another transaction records the same event. Raises ``InvalidRequestError`` if the handle is unsupported
+    or in autocommit mode. Driver errors propagate.
     """
-    run = runner(handle)
+    run = make_runner(handle)
     _require_transaction(handle)
     try:
-        return _is_first(run(_recorded(consumer, source, event_id)))
+        return _is_first(run(_build_insert(consumer, source, event_id)))
     except Exception as error:
-        _explain(error)
+        _add_missing_table_note(error)
         raise
 
 
 async def record_async(handle: Any, consumer: str, source: str, event_id: str) -> bool:
-    """``record`` on an asynchronous handle."""
+    """Record an event on an asynchronous handle. See ``record``."""
     if callable(handle):
-        # SQLAlchemy's async_scoped_session gives the session of this task.
+        # Calling SQLAlchemy's async_scoped_session returns the current task's session.
         handle = handle()
     if hasattr(handle, "run_sync"):
         first: bool = await handle.run_sync(record, consumer, source, event_id)
         return first
     _require_transaction(handle)
     try:
-        return _is_first(await run_async(handle, _recorded(consumer, source, event_id)))
+        return _is_first(await run_async(handle, _build_insert(consumer, source, event_id)))
     except Exception as error:
-        _explain(error)
+        _add_missing_table_note(error)
         raise
 
 
 def remove_old(handle: Any, *, sender_keeps_days: float, limit: int) -> int:
-    """Forget the ``limit`` events that any consumer received first, if they are old enough; returns how many went.
+    """Delete up to ``limit`` expired rows of any consumer, oldest first, and return the number deleted.
 
-    That is after twice the time for which the sender keeps an event once it is done with it: what was received on the
-    first day may be given up late, and sent again by hand at the very last.
+    Rows expire after twice the producer's retention period: an event received on its first day may be marked failed
+    much later, and then be resent manually at the end of that period.
     """
-    return int(runner(handle)(build_removal(sender_keeps_days=sender_keeps_days, limit=limit))[0][0])
+    return int(make_runner(handle)(build_removal(sender_keeps_days=sender_keeps_days, limit=limit))[0][0])
 
 
 def build_removal(*, sender_keeps_days: float, limit: int) -> Statement:
     """Return the statement that ``remove_old`` runs."""
     if sender_keeps_days <= 0 or limit < 1:
-        raise UsageError("sender_keeps_days, limit", "one of them is not above 0", "Pass days, and rows for one batch")
-    age_seconds = _KEPT_TIMES * sender_keeps_days * _DAY_SECONDS
+        raise UsageError("sender_keeps_days, limit", "must be positive", "Pass a number of days and a batch size")
+    age_seconds = _RETENTION_FACTOR * sender_keeps_days * _DAY_SECONDS
     return Statement(_REMOVE, {"age_seconds": str(age_seconds), "limit": str(limit)})
 
 
@@ -85,8 +87,8 @@ def bind_key(consumer: str, source: str, event_id: str) -> dict[str, str]:
 
 
 def table_sql() -> str:
-    """The statements that create the table and its index where they are not there yet."""
-    # Producers and receivers need neither.
+    """Return the SQL that creates the table and its index if they do not exist."""
+    # Imported lazily, because producers and receivers do not otherwise need SQLAlchemy or the table definitions.
     from sqlalchemy.dialects import postgresql  # noqa: PLC0415
     from sqlalchemy.schema import CreateIndex, CreateTable  # noqa: PLC0415
 
@@ -98,7 +100,7 @@ def table_sql() -> str:
     return "".join(f"{text.strip()};\n" for text in texts)
 
 
-def _recorded(consumer: str, source: str, event_id: str) -> Statement:
+def _build_insert(consumer: str, source: str, event_id: str) -> Statement:
     return Statement(_RECORD, bind_key(consumer, source, event_id))
 
 
@@ -107,27 +109,27 @@ def _is_first(rows: Rows) -> bool:
 
 
 def _require_transaction(handle: Any) -> None:
-    """In autocommit the event counts as seen before its work is done, and a crash between the two would lose it."""
+    """Reject autocommit mode, in which a crash between recording and handling an event would lose it."""
     if hasattr(handle, "get_autocommit"):
-        alone = handle.get_autocommit()  # Django's
+        autocommit = handle.get_autocommit()  # Django connection
     else:
-        driver = _driver_connection(handle)
+        driver = _get_driver_connection(handle)
         info = getattr(driver, "info", None)
         # A psycopg connection may be in autocommit and have a block of ``transaction()`` open.
-        alone = driver.autocommit and (info is None or info.transaction_status == _IDLE)
-    if alone:
+        autocommit = driver.autocommit and (info is None or info.transaction_status == _IDLE)
+    if autocommit:
         raise InvalidRequestError(
-            "handle", "it is in autocommit", "Open a transaction that holds the event's work, too, and pass it in there"
+            "handle", "must not be in autocommit mode", "Open a transaction that also covers handling the event"
         )
 
 
-def _driver_connection(handle: Any) -> Any:
-    """The driver's connection below SQLAlchemy's; a driver's own one is that itself."""
+def _get_driver_connection(handle: Any) -> Any:
+    """Return the DBAPI connection behind a SQLAlchemy handle, or the handle itself if it already is one."""
     if hasattr(handle, "get_bind"):
-        handle = handle.connection(bind_arguments=for_writing())  # a Session's
+        handle = handle.connection(bind_arguments=get_write_bind_arguments())  # SQLAlchemy Session
     return handle.connection.dbapi_connection if hasattr(handle, "dialect") else handle
 
 
-def _explain(error: Exception) -> None:
+def _add_missing_table_note(error: Exception) -> None:
     if is_not_migrated(error):
-        error.add_note(f"{CREATE_IT}, in the database that this was written to")
+        error.add_note(f"{MISSING_TABLE_MESSAGE}, in the receiver's database")

@@ -1,8 +1,8 @@
-"""Writes events with the next numbers of their entities.
+"""Inserts events and assigns their per-entity sequence numbers.
 
-An entity has a row with its last number. Whoever emits holds that row's lock until the transaction ends: so the numbers
-follow the commits, and a rollback gives them back. In autocommit each statement is a transaction of its own, so there
-one statement must both raise the number and write the event.
+Each entity has a row that stores its last sequence number. A producer locks that row until its transaction ends, so
+numbers follow commit order and a rollback leaves no gap. In autocommit mode, a single statement must both increment the
+number and insert the event.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ from functools import lru_cache
 from typing import Final
 from uuid import UUID
 
-from outbox_mail.outbox.write.bulk_copy import copy_data, copy_sql
-from outbox_mail.outbox.write.drivers import Copy, Rows, Statement
-from outbox_mail.outbox.write.idempotency import require_distinct_keys, require_same
-from outbox_mail.outbox.write.insert import RING, RING_SQL, earlier_sql, rows_json
+from outbox_mail.outbox.write.bulk_copy import copy_sql, iter_copy_chunks
+from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
+from outbox_mail.outbox.write.idempotency import require_distinct_keys, require_same_request
+from outbox_mail.outbox.write.insert import NOTIFY_SQL, NOTIFY_TEMPLATE, encode_rows, find_existing_sql
 from outbox_mail.outbox.write.statements import Statements
-from outbox_mail.outbox.write.table_spec import Identity, Row, WrittenTable
-from outbox_mail.outbox.write.text_encoding import json_text
+from outbox_mail.outbox.write.table_spec import RequestIdentity, Row, TableSpec
+from outbox_mail.outbox.write.text_encoding import encode_json
 
-_EVENTS: Final = WrittenTable(
+_EVENTS: Final = TableSpec(
     "outbox_events",
     {
         "id": "uuid",
@@ -36,53 +36,53 @@ _EVENTS: Final = WrittenTable(
         "trace_context": "jsonb",
     },
     defaults={},
-    steering={},
-    identity=Identity(
+    option_columns={},
+    identity=RequestIdentity(
         ("type", "entity_type", "entity_id"),
-        difference=lambda earlier, asked: (
-            None if earlier == asked else "type" if earlier[1:] == asked[1:] else "entity"
+        difference=lambda earlier, requested: (
+            None if earlier == requested else "type" if earlier[1:] == requested[1:] else "entity"
         ),
-        words=lambda event: f"{event[0]} of {event[1]} {event[2]}",
-        listed="events",
+        describe=lambda event: f"{event[0]} of {event[1]} {event[2]}",
+        list_argument="events",
     ),
 )
-_RING: Final = RING.format(due="true")
+_NOTIFY: Final = NOTIFY_TEMPLATE.format(due="true")
 _ENTITIES: Final = """
     SELECT entity_type, entity_id, events FROM json_to_recordset(CAST(%(entities)s AS json))
         AS x(n int, entity_type text, entity_id text, events bigint) ORDER BY n"""
-"""In one order for all, so that two calls don't wait for each other."""
+"""Entities are always locked in the same order, to prevent deadlocks."""
 
 _LOCK_SQL: Final = f"""
     INSERT INTO outbox_event_entities AS e (entity_type, entity_id, last_seq)
     SELECT entity_type, entity_id, 0 FROM ({_ENTITIES}) asked
     ON CONFLICT (entity_type, entity_id) DO UPDATE SET last_seq = e.last_seq WHERE false"""
-"""Locks the entities and changes none of them."""
+"""Locks the entity rows without modifying them."""
 
-_RAISE_SQL: Final = f"""
+_INCREMENT_SQL: Final = f"""
     INSERT INTO outbox_event_entities AS e (entity_type, entity_id, last_seq) {_ENTITIES}
     ON CONFLICT (entity_type, entity_id) DO UPDATE SET last_seq = e.last_seq + excluded.last_seq
     RETURNING entity_type, entity_id, last_seq"""
 
-_MANY_SQL: Final = f"""
-    WITH entities AS ({_RAISE_SQL}),
+_INSERT_MANY_SQL: Final = f"""
+    WITH entities AS ({_INCREMENT_SQL}),
     raised AS MATERIALIZED (
         SELECT array_agg(last_seq ORDER BY entity_type COLLATE "C", entity_id COLLATE "C") AS seqs FROM entities)
     INSERT INTO outbox_events ({", ".join(_EVENTS.types)}, seq)
     SELECT {", ".join(f"r.{name}" for name in _EVENTS.types)}, raised.seqs[r.entity] - r.later
     FROM raised, json_to_recordset(CAST(%(rows)s AS json))
         AS r(n int, entity int, later int, {", ".join(f"{name} {kind}" for name, kind in _EVENTS.types.items())})
-    WHERE {_RING} >= 0 ORDER BY r.n"""
-"""Each row says which of the entities is its own, and how many of that one's events come after it.
+    WHERE {_NOTIFY} >= 0 ORDER BY r.n"""
+"""Each input row carries its entity's index and the number of later events for that entity.
 
-An array, since the planner expects a hundred rows and would join twenty thousand by comparing each with each.
+An array lookup replaces a join, because the planner estimates 100 rows and would use a nested loop for 20,000.
 """
 
 
 @lru_cache(maxsize=64)
-def _one_sql(columns: tuple[str, ...]) -> str:
-    """The INSERT of one event with these columns, each a parameter of its name, in one small plan.
+def _insert_one_sql(columns: tuple[str, ...]) -> str:
+    """Return a cheap single-event INSERT with one named parameter per column.
 
-    With an idempotency key it returns a row, or none if another event has the key.
+    With an idempotency key, the statement returns a row unless another event already has the key.
     """
     values = ", ".join(f"CAST(%({name})s AS {_EVENTS.types[name]})" for name in columns)
     keyed = "idempotency_key" in columns
@@ -94,73 +94,75 @@ def _one_sql(columns: tuple[str, ...]) -> str:
             ON CONFLICT (entity_type, entity_id) DO UPDATE SET last_seq = e.last_seq + 1
             RETURNING last_seq)
         INSERT INTO outbox_events ({", ".join(columns)}, seq)
-        SELECT {values}, last_seq FROM entity WHERE {_RING} >= 0 {"RETURNING 1" if keyed else ""}"""
+        SELECT {values}, last_seq FROM entity WHERE {_NOTIFY} >= 0 {"RETURNING 1" if keyed else ""}"""
 
 
-def write_events(rows: Sequence[Row], *, copies: bool = False) -> Statements:
-    """The statements that write the rows. They return for each the id of the event that stands for it.
+def write_events(rows: Sequence[Row], *, use_copy: bool = False) -> Statements:
+    """Yield the statements that insert the rows, and return the event id for each row.
 
-    That is its own, unless an earlier event has its idempotency key: then nothing is written for it, and its entity's
-    number does not rise. ``copies``: by COPY, which takes half the time and a transaction.
+    A row whose idempotency key already exists gets the earlier event's id; it is not inserted and uses no sequence
+    number. ``use_copy`` selects COPY, which is twice as fast but requires a transaction.
     """
     keys = sorted({row["idempotency_key"] for row in rows if "idempotency_key" in row})
     if keys:
         require_distinct_keys(_EVENTS, rows)
-        # Only a statement that begins later sees what others commit while these locks are waited for. The keys need no
-        # locks, which would fill the server's memory: an event that is emitted again is one of the same entity.
-        yield Statement(_LOCK_SQL, {"entities": _entities_json(_later(rows)[0])}, answers=False)
+        # Lock in a separate statement, so that the next snapshot includes rows committed during the wait. Per-key locks
+        # would exhaust server memory and are unnecessary, because a duplicate has the same entity.
+        yield Statement(_LOCK_SQL, {"entities": _encode_entities(_count_by_entity(rows)[0])}, returns_rows=False)
     if len(rows) == 1:
-        written = yield Statement(_one_sql(tuple(rows[0])), rows[0], answers=bool(keys))
+        written = yield Statement(_insert_one_sql(tuple(rows[0])), rows[0], returns_rows=bool(keys))
         if written or not keys:
             return [UUID(rows[0]["id"])]
-    found = (yield Statement(earlier_sql(_EVENTS), {"keys": json_text(keys)})) if keys else ()
+    found = (yield Statement(find_existing_sql(_EVENTS), {"keys": encode_json(keys)})) if keys else ()
     by_key = {key: (id_, earlier) for key, id_, earlier in found}
-    for place, row in enumerate(rows):
+    for index, row in enumerate(rows):
         if (key := row.get("idempotency_key")) in by_key:
-            require_same(_EVENTS, rows, place, UUID(by_key[key][0]), by_key[key][1])
+            require_same_request(_EVENTS, rows, index, UUID(by_key[key][0]), by_key[key][1])
     ids: dict[str, str] = {key: id_ for key, (id_, _) in by_key.items()}
-    fresh = [row for row in rows if ids.setdefault(row.get("idempotency_key", row["id"]), row["id"]) == row["id"]]
-    if fresh:
-        yield from _copied(fresh) if copies else _inserted(fresh)
+    new_rows = [row for row in rows if ids.setdefault(row.get("idempotency_key", row["id"]), row["id"]) == row["id"]]
+    if new_rows:
+        yield from _copy_rows(new_rows) if use_copy else _insert_rows(new_rows)
     return [UUID(ids[row.get("idempotency_key", row["id"])]) for row in rows]
 
 
-def _inserted(rows: Sequence[Row]) -> Generator[Statement, Rows]:
-    counted, later = _later(rows)
-    places = {entity: str(place) for place, entity in enumerate(counted, 1)}
-    placed = [row | {"entity": places[_entity(row)], "later": str(n)} for row, n in zip(rows, later, strict=True)]
-    parameters = {"entities": _entities_json(counted), "rows": rows_json(_EVENTS.json, placed)}
-    yield Statement(_MANY_SQL, parameters, answers=False)
+def _insert_rows(rows: Sequence[Row]) -> Generator[Statement, Rows]:
+    counts, later = _count_by_entity(rows)
+    indexes = {entity: str(index) for index, entity in enumerate(counts, 1)}
+    indexed_rows = [
+        row | {"entity": indexes[_get_entity(row)], "later": str(n)} for row, n in zip(rows, later, strict=True)
+    ]
+    parameters = {"entities": _encode_entities(counts), "rows": encode_rows(_EVENTS.json, indexed_rows)}
+    yield Statement(_INSERT_MANY_SQL, parameters, returns_rows=False)
 
 
-def _copied(rows: Sequence[Row]) -> Generator[Statement | Copy, Rows]:
-    counted, later = _later(rows)
-    raised = yield Statement(_RAISE_SQL, {"entities": _entities_json(counted)})
-    last = {(type_, id_): last_seq for type_, id_, last_seq in raised}
-    numbered = [row | {"seq": str(last[_entity(row)] - n)} for row, n in zip(rows, later, strict=True)]
+def _copy_rows(rows: Sequence[Row]) -> Generator[Statement | CopyStatement, Rows]:
+    counts, later = _count_by_entity(rows)
+    sequences = yield Statement(_INCREMENT_SQL, {"entities": _encode_entities(counts)})
+    last = {(type_, id_): last_seq for type_, id_, last_seq in sequences}
+    numbered = [row | {"seq": str(last[_get_entity(row)] - n)} for row, n in zip(rows, later, strict=True)]
     columns = tuple(sorted(set().union(*numbered)))
-    yield Copy(copy_sql(_EVENTS, columns), copy_data(_EVENTS, numbered, columns))
-    yield Statement(RING_SQL, {})
+    yield CopyStatement(copy_sql(_EVENTS, columns), iter_copy_chunks(_EVENTS, numbered, columns))
+    yield Statement(NOTIFY_SQL, {})
 
 
-def _entity(row: Row) -> tuple[str, str]:
+def _get_entity(row: Row) -> tuple[str, str]:
     return row["entity_type"], row["entity_id"]
 
 
-def _later(rows: Sequence[Row]) -> tuple[dict[tuple[str, str], int], list[int]]:
-    """How many events each entity has, in PostgreSQL's order of bytes; and how many of its own follow each row."""
-    counted: Counter[tuple[str, str]] = Counter()
+def _count_by_entity(rows: Sequence[Row]) -> tuple[dict[tuple[str, str], int], list[int]]:
+    """Return the event count per entity in C collation order, and for each row its entity's count of later rows."""
+    counts: Counter[tuple[str, str]] = Counter()
     later = []
     for row in reversed(rows):
-        later.append(counted[_entity(row)])
-        counted[_entity(row)] += 1
-    return dict(sorted(counted.items())), later[::-1]
+        later.append(counts[_get_entity(row)])
+        counts[_get_entity(row)] += 1
+    return dict(sorted(counts.items())), later[::-1]
 
 
-def _entities_json(counted: dict[tuple[str, str], int]) -> str:
-    return json_text(
+def _encode_entities(counts: dict[tuple[str, str], int]) -> str:
+    return encode_json(
         [
             {"n": n, "entity_type": type_, "entity_id": id_, "events": events}
-            for n, ((type_, id_), events) in enumerate(counted.items())
+            for n, ((type_, id_), events) in enumerate(counts.items())
         ]
     )

@@ -16,12 +16,12 @@ from outbox_mail.errors import ConfigurationError
 
 _log = logging.getLogger(__name__)
 
-_EVERY_SECONDS: Final = 60.0
-_AHEAD: Final = 3
-"""So many of each window are in the table, the one in force included: they come even if no relay runs for a while."""
+_INTERVAL_SECONDS: Final = 60.0
+_PLANNED_OCCURRENCES: Final = 3
+"""Occurrences stored per window, including the current one, so that they apply even while no relay is running."""
 
-# A hold that goes while events are parked under it is over for them. One that a person has ended stays until its window
-# has passed, or it would be made anew. One that is over stays until it is written down what had waited.
+# Deleting a hold releases the events parked under it. A hold that an operator ended is kept until its window has
+# passed, or it would be recreated. An expired hold is kept until its backlog has been recorded.
 _PLAN: Final = f"""
     WITH planned AS (
         SELECT * FROM unnest(%(names)s::text[], %(starts)s::timestamptz[], %(ends)s::timestamptz[], %(reasons)s::text[])
@@ -38,7 +38,7 @@ _PLAN: Final = f"""
     DO NOTHING"""
 
 
-class Planner:
+class MaintenancePlanner:
     """Plans holds whenever the windows change, and otherwise once a minute."""
 
     def __init__(self) -> None:
@@ -49,7 +49,7 @@ class Planner:
         """Plan holds for the windows of each destination, if that is due."""
         if windows != self._windows or time.monotonic() >= self._due_at:
             plan(connection, windows)
-            self._windows, self._due_at = windows, time.monotonic() + _EVERY_SECONDS
+            self._windows, self._due_at = windows, time.monotonic() + _INTERVAL_SECONDS
 
 
 def _parse_windows(destination: str, texts: Sequence[str]) -> Iterator[MaintenanceWindow]:
@@ -71,7 +71,7 @@ def plan(connection: Connection[Any], windows: Mapping[str, Sequence[str]]) -> N
         (name, *period, window.text)
         for name, texts in windows.items()
         for window in _parse_windows(name, texts)
-        for period in islice(window.periods(now), _AHEAD)
+        for period in islice(window.periods(now), _PLANNED_OCCURRENCES)
     ]
     names, starts, ends, reasons = zip(*planned, strict=True) if planned else ((), (), (), ())
     connection.execute(

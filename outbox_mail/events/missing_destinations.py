@@ -9,7 +9,7 @@ from psycopg import Connection
 from outbox_mail.errors import ErrorClass
 from outbox_mail.events.routes import HEARTBEAT_KEY, IS_RUNNING_SQL
 from outbox_mail.outbox.audit_log import SYSTEM
-from outbox_mail.outbox.claim_conditions import ONE_HOLD
+from outbox_mail.outbox.claim_conditions import ON_HOLD_CONFLICT
 from outbox_mail.outbox.status import Status
 
 ERROR_CODE: Final = "destination_missing"
@@ -38,7 +38,7 @@ _UPDATE_HOLDS: Final = f"""
     SELECT 'provider', m.destination, 'breaker', '{_REASON}', '{SYSTEM}', '{ErrorClass.OPERATOR}', '{ERROR_CODE}',
         {_PROBE_SECONDS}, now() + make_interval(secs => {_PROBE_SECONDS})
     FROM missing m WHERE EXISTS (SELECT FROM workers) ORDER BY m.destination
-    {ONE_HOLD} DO UPDATE
+    {ON_HOLD_CONFLICT} DO UPDATE
     SET until = NULL, created_at = CASE WHEN h.until IS NULL THEN h.created_at ELSE now() END,
         reason = excluded.reason, error_class = excluded.error_class, error_code = excluded.error_code,
         probe_id = NULL, early_probe_at = NULL, probe_seconds = excluded.probe_seconds, probe_at = excluded.probe_at

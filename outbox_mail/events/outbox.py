@@ -1,4 +1,4 @@
-"""The deliveries of events, as the core knows them: one row for each event and destination."""
+"""The outbox definition for event deliveries, with one row per event and destination."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ EVENTS: Final = Outbox(
     holds="outbox_event_holds",
     kind="type",
     claimed=("event_id", "destination", "ordering_seq"),
-    beside=(
+    claimed_expressions=(
         """(SELECT json_build_object('version', e.version, 'entity_type', e.entity_type, 'entity_id', e.entity_id,
             'occurred_at', e.occurred_at, 'data', e.data::text)
           FROM outbox_events e WHERE e.id = m.event_id) AS event""",

@@ -1,4 +1,4 @@
-"""Retention of events: finished deliveries by their own ages, and events that none is left of."""
+"""Event retention: deletes expired deliveries, then events that have no deliveries left."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.outbox.retention import in_batches, retain, sleep
+from outbox_mail.outbox.retention import apply_retention, remove_in_batches, sleep
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
 
@@ -34,13 +34,13 @@ def retain_events(
     archive: bool,
     wait: Callable[[float], bool] = sleep,
 ) -> int:
-    """Remove deliveries that are SENT, then those that are FAILED, then events without any; returns how many events.
+    """Delete expired SENT and FAILED deliveries, then events without deliveries. Return the number of events deleted.
 
-    A dead letter that blocks its entity stays, and its event with it. So does every event when ``archive`` is set: the
-    deliveries are moved, and what they carried stays where it is. The numbers of entities are kept for ever.
+    A dead letter that blocks its entity is kept, along with its event. With ``archive``, deliveries are moved to the
+    archive table and no events are deleted. Entity sequence numbers are kept permanently.
     """
     for status, days in ((Status.SENT, sent_days), (Status.FAILED, failed_days)):
-        retain(
+        apply_retention(
             connection,
             EVENTS,
             signals,
@@ -52,4 +52,4 @@ def retain_events(
         )
     if archive:
         return 0
-    return sum(in_batches(connection, _REMOVE, older_than_days=sent_days, batch_size=batch_size, wait=wait))
+    return sum(remove_in_batches(connection, _REMOVE, older_than_days=sent_days, batch_size=batch_size, wait=wait))

@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.events.destinations.config import Described
-from outbox_mail.events.fan_out import BATCH, backfill, route
-from outbox_mail.events.maintenance_holds import Planner
+from outbox_mail.events.destinations.config import DestinationConfig
+from outbox_mail.events.fan_out import BATCH_SIZE, backfill, route
+from outbox_mail.events.maintenance_holds import MaintenancePlanner
 from outbox_mail.events.missing_destinations import hold_missing_destinations
 from outbox_mail.events.routes import list_routes, merge_routes, register_routes, retire_superseded_routes
 
@@ -20,9 +20,9 @@ _REFRESH_SECONDS: Final = 1.0
 class Router:
     """Routes events for one relay. ``destinations`` is the relay's own file, and may be empty."""
 
-    def __init__(self, destinations: Mapping[str, Described]) -> None:
+    def __init__(self, destinations: Mapping[str, DestinationConfig]) -> None:
         self._destinations = destinations
-        self._planner = Planner()
+        self._planner = MaintenancePlanner()
         self._refresh_at = 0.0
         self._backfilling = False
 
@@ -33,7 +33,7 @@ class Router:
             self._refresh_at = time.monotonic() + _REFRESH_SECONDS
         routed = route(connection, self._destinations)
         self._backfilling = self._backfilling and backfill(connection)
-        return routed == BATCH or self._backfilling
+        return routed == BATCH_SIZE or self._backfilling
 
     def _refresh(self, connection: Connection[Any]) -> None:
         register_routes(connection, self._destinations)

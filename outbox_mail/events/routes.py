@@ -16,7 +16,7 @@ from typing import Any, Final
 from psycopg import Connection
 from psycopg.rows import class_row
 
-from outbox_mail.events.destinations.config import Described
+from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.outbox.process_registry import FRESH_SECONDS
 from outbox_mail.outbox.status import Status
 
@@ -58,7 +58,7 @@ def processes_using_sql(route: str) -> str:
         WHERE {IS_RUNNING_SQL} AND p.details -> '{HEARTBEAT_KEY}' ->> {route}.destination = {route}.fingerprint"""
 
 
-def compute_fingerprints(destinations: Mapping[str, Described]) -> dict[str, str]:
+def compute_fingerprints(destinations: Mapping[str, DestinationConfig]) -> dict[str, str]:
     """Return a hash of each destination's routing keys. URLs, secrets and limits are not part of it."""
     return {
         name: hashlib.sha256(json.dumps(_extract_keys(destination), sort_keys=True).encode()).hexdigest()[:12]
@@ -66,7 +66,7 @@ def compute_fingerprints(destinations: Mapping[str, Described]) -> dict[str, str
     }
 
 
-def _extract_keys(destination: Described) -> dict[str, Any]:
+def _extract_keys(destination: DestinationConfig) -> dict[str, Any]:
     return {
         "events": sorted(set(destination.events)),
         "after_failure": destination.after_failure,
@@ -74,7 +74,7 @@ def _extract_keys(destination: Described) -> dict[str, Any]:
     }
 
 
-def register_routes(connection: Connection[Any], destinations: Mapping[str, Described]) -> None:
+def register_routes(connection: Connection[Any], destinations: Mapping[str, DestinationConfig]) -> None:
     """Activate the routes of a destinations file. Writes nothing if they are all active already."""
     if not destinations:
         return
@@ -87,7 +87,7 @@ def register_routes(connection: Connection[Any], destinations: Mapping[str, Desc
                 connection.execute(_REGISTER, row | _extract_keys(destinations[name]))
 
 
-def announce_routes(destinations: Mapping[str, Described], connection: Connection[Any]) -> dict[str, Any]:
+def announce_routes(destinations: Mapping[str, DestinationConfig], connection: Connection[Any]) -> dict[str, Any]:
     """Register a worker's routes and return the heartbeat details that identify them."""
     register_routes(connection, destinations)
     return {HEARTBEAT_KEY: compute_fingerprints(destinations)}

@@ -1,4 +1,4 @@
-"""Who sent a request, and when: signed and verified as Standard Webhooks 1.0.0 has it."""
+"""Signs and verifies requests according to Standard Webhooks 1.0.0."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ _HEADERS: Final = ("webhook-id", "webhook-timestamp", "webhook-signature")
 
 
 def new_secret() -> str:
-    """One that nobody can guess, for a sender and its receiver."""
+    """Generate a random signing secret for a producer and its receiver."""
     return PREFIX + b64encode(token_bytes(32)).decode()
 
 
 def check_secret(secret: str) -> None:
-    """Raise ``ConfigurationError``, which does not show it, unless it is ``whsec_`` and the base64 of a strong key."""
-    _key(secret)
+    """Raise ``ConfigurationError``, without revealing the secret, unless it is ``whsec_`` plus a strong base64 key."""
+    _decode_key(secret)
 
 
 def sign(secrets: Iterable[str], id_: str, timestamp: int, body: bytes) -> dict[str, str]:
-    """The headers of one attempt: ``id_`` is the event's each time, ``timestamp`` the attempt's.
+    """Return the webhook headers for one attempt. ``id_`` is the event id and ``timestamp`` the time of the attempt.
 
-    Each secret gives a signature; without any there is no such header. While a secret is replaced, sign with both: the
-    receiver takes either.
+    Each secret adds a signature; with no secrets, the signature header is omitted. During rotation, sign with both
+    secrets so that the receiver can verify either.
     """
-    moment = str(timestamp)
-    headers = {"webhook-id": id_, "webhook-timestamp": moment}
-    if signatures := [_VERSION + signed(_key(secret), id_, moment, body) for secret in secrets]:
+    timestamp_text = str(timestamp)
+    headers = {"webhook-id": id_, "webhook-timestamp": timestamp_text}
+    if signatures := [_VERSION + signed(_decode_key(secret), id_, timestamp_text, body) for secret in secrets]:
         headers["webhook-signature"] = " ".join(signatures)
     return headers
 
@@ -50,39 +50,39 @@ def verify(
     tolerance_seconds: float = 300,
     now: float | None = None,
 ) -> None:
-    """Raise ``SignatureError`` unless the request was signed with one of ``secrets``, and just now.
+    """Raise ``SignatureError`` unless the request was recently signed with one of ``secrets``.
 
-    ``headers`` in any case of letters; ``body`` as it arrived: parsed and written again it is another one. ``now``:
-    seconds since the epoch, else the system's.
+    Header names are case-insensitive. ``body`` must be the raw bytes, because re-serialising changes the signature.
+    ``now`` is a Unix timestamp and defaults to the system time.
     """
     given = {name.lower(): value for name, value in headers.items()}
     for name in _HEADERS:
         if not given.get(name):
             raise SignatureError(f"{name}: the header is missing")
-    id_, moment, signatures = (given[name] for name in _HEADERS)
-    if not _SECONDS.fullmatch(moment):
-        raise SignatureError("webhook-timestamp: it is no number of seconds since 1970")
-    late_seconds = (time.time() if now is None else now) - int(moment)
-    if abs(late_seconds) > tolerance_seconds:
+    id_, timestamp_text, signatures = (given[name] for name in _HEADERS)
+    if not _SECONDS.fullmatch(timestamp_text):
+        raise SignatureError("webhook-timestamp: must be a Unix timestamp in seconds")
+    age_seconds = (time.time() if now is None else now) - int(timestamp_text)
+    if abs(age_seconds) > tolerance_seconds:
         raise SignatureError(
-            f"webhook-timestamp: it is {abs(late_seconds):.0f} s {'old' if late_seconds > 0 else 'ahead'}. "
-            "Compare the clocks; an old request must not be taken again"
+            f"webhook-timestamp: the request is {abs(age_seconds):.0f} s {'old' if age_seconds > 0 else 'ahead'}. "
+            "Check both clocks; old requests are rejected to prevent replay attacks"
         )
-    known = [(_VERSION + signed(_key(secret), id_, moment, body)).encode() for secret in secrets]
-    if not any(hmac.compare_digest(one.encode(), ours) for one in signatures.split(" ") for ours in known):
+    expected = [(_VERSION + signed(_decode_key(secret), id_, timestamp_text, body)).encode() for secret in secrets]
+    if not any(hmac.compare_digest(actual.encode(), valid) for actual in signatures.split(" ") for valid in expected):
         raise SignatureError(
-            "webhook-signature: no signature fits. Compare the secrets, and verify the body as it arrived, byte by byte"
+            "webhook-signature: no signature matches. Check the secrets, and verify the raw request body"
         )
 
 
-def _key(secret: str) -> bytes:
+def _decode_key(secret: str) -> bytes:
     try:
         key = standard_key(secret)
     except ValueError:
-        raise ConfigurationError("it must be whsec_ and base64. Copy the whole secret") from None
+        raise ConfigurationError("must be whsec_ followed by base64. Copy the whole secret") from None
     if len(key) not in _KEY_BYTES:
         raise ConfigurationError(
-            f"the key behind whsec_ must have {_KEY_BYTES[0]} to {_KEY_BYTES[-1]} bytes. "
-            'Make one: echo "whsec_$(openssl rand -base64 32)"'
+            f"the key after whsec_ must have {_KEY_BYTES[0]} to {_KEY_BYTES[-1]} bytes. "
+            'Create one: echo "whsec_$(openssl rand -base64 32)"'
         )
     return key

@@ -1,6 +1,6 @@
 """The tables of integration events, as SQLAlchemy metadata.
 
-``outbox_mail.alembic`` lets a producer's own Alembic make them.
+``outbox_mail.alembic`` lets a producer's own Alembic migrations create them.
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ from sqlalchemy.dialects.postgresql import ARRAY, JSON, JSONB
 from outbox_mail.constants import Priority
 from outbox_mail.outbox.columns import (
     STORAGE_PARAMETERS,
-    archive_table,
-    attempts_table,
-    holds_table,
-    outbox_table,
-    stored_with,
+    build_storage_options,
+    define_archive_table,
+    define_attempts_table,
+    define_holds_table,
+    define_outbox_table,
 )
 from outbox_mail.outbox.status import Status
 
 metadata: Final = MetaData()
 
 
-def _now(name: str) -> Column[Any]:
+def _define_timestamp_column(name: str) -> Column[Any]:
     return Column(name, DateTime(timezone=True), nullable=False, server_default=func.now())
 
 
@@ -53,11 +53,11 @@ outbox_events: Final = Table(
     Column("entity_type", Text, nullable=False),
     Column("entity_id", Text, nullable=False),
     Column("seq", BigInteger, nullable=False, comment="of the entity: 1, 2, 3 … in commit order"),
-    # Not jsonb, which writes 1e-3000 out in full: what was emitted is signed and sent as it is.
+    # Not jsonb, which would expand 1e-3000: the data must be signed and sent exactly as emitted.
     Column("data", JSON, comment="NULL: erased on a person's word"),
     Column("priority", SmallInteger, nullable=False, server_default=str(Priority.NORMAL.value)),
-    _now("occurred_at"),
-    _now("created_at"),
+    _define_timestamp_column("occurred_at"),
+    _define_timestamp_column("created_at"),
     Column("idempotency_key", Text, comment="unique while the row lives"),
     Column("trace_context", JSONB, comment="W3C trace context of the producer"),
     Column("routed_at", DateTime(timezone=True), comment="when its deliveries were made; NULL: not yet"),
@@ -74,9 +74,9 @@ outbox_events: Final = Table(
         unique=True,
         postgresql_where=text("idempotency_key IS NOT NULL"),
     ),
-    **stored_with(**STORAGE_PARAMETERS),
+    **build_storage_options(**STORAGE_PARAMETERS),
 )
-"""What producers emit. They know no destinations: the relay makes a delivery for each that wants the event."""
+"""Emitted events. Producers do not name destinations; the relay creates a delivery for each subscriber."""
 
 outbox_event_entities: Final = Table(
     "outbox_event_entities",
@@ -84,9 +84,9 @@ outbox_event_entities: Final = Table(
     Column("entity_type", Text, primary_key=True),
     Column("entity_id", Text, primary_key=True),
     Column("last_seq", BigInteger, nullable=False),
-    **stored_with(fillfactor="50"),
+    **build_storage_options(fillfactor="50"),
 )
-"""Who emits locks the entity's row until the commit: so numbers have no gaps and follow the commits."""
+"""Per-entity sequence counters. Producers lock the row until commit, so numbers are gapless and in commit order."""
 
 outbox_event_routes: Final = Table(
     "outbox_event_routes",
@@ -98,21 +98,21 @@ outbox_event_routes: Final = Table(
     Column("after_failure", Text, nullable=False),
     Column("maintenance", ARRAY(Text), nullable=False),
     Column("backfill_cursor", JSONB, comment="last scanned [entity_type, entity_id, seq]; NULL: not backfilling"),
-    _now("registered_at"),
+    _define_timestamp_column("registered_at"),
     Column("retired_at", DateTime(timezone=True), comment="NULL: active"),
 )
 """Each version of each destination's routing keys. URLs and secrets stay in the destinations file."""
 
 _DELIVERIES: Final = "outbox_event_deliveries"
 
-outbox_event_deliveries: Final = outbox_table(
+outbox_event_deliveries: Final = define_outbox_table(
     _DELIVERIES,
     metadata,
     Column("event_id", Uuid, nullable=False),
     Column("destination", Text, nullable=False),
     Column("type", Text, nullable=False, comment="the event's"),
     Index(f"{_DELIVERIES}_event", "event_id", "destination", unique=True),
-    # How each destination stands: what waits, the oldest of it, and the last that was taken.
+    # Supports the destination status query: backlog size, oldest waiting delivery and latest success.
     Index(
         f"{_DELIVERIES}_destination",
         "destination",
@@ -128,10 +128,12 @@ outbox_event_deliveries: Final = outbox_table(
     ),
     blocks=True,
 )
-outbox_event_attempts: Final = attempts_table("outbox_event_attempts", _DELIVERIES, metadata)
-outbox_event_deliveries_archive: Final = archive_table(f"{_DELIVERIES}_archive", outbox_event_deliveries, metadata)
+outbox_event_attempts: Final = define_attempts_table("outbox_event_attempts", _DELIVERIES, metadata)
+outbox_event_deliveries_archive: Final = define_archive_table(
+    f"{_DELIVERIES}_archive", outbox_event_deliveries, metadata
+)
 Index(f"{_DELIVERIES}_archive_event", outbox_event_deliveries_archive.c.event_id)
-outbox_event_holds: Final = holds_table("outbox_event_holds", metadata, "type", many_planned=True)
+outbox_event_holds: Final = define_holds_table("outbox_event_holds", metadata, "type", multiple_windows=True)
 inbox_metadata: Final = MetaData()
 
 outbox_inbox: Final = Table(
@@ -140,8 +142,8 @@ outbox_inbox: Final = Table(
     Column("consumer", Text, primary_key=True),
     Column("source", Text, primary_key=True, comment="who sent it"),
     Column("event_id", Text, primary_key=True),
-    _now("received_at"),
+    _define_timestamp_column("received_at"),
     Column("copies", Integer, nullable=False, server_default="0", comment="how often it came again"),
     Index("outbox_inbox_received", "received_at"),
 )
-"""What a consumer has seen, in the receiver's own database."""
+"""The events that each consumer has processed, stored in the receiver's database."""

@@ -1,4 +1,4 @@
-"""What types of events are called, and what producers declare of them."""
+"""Event type names, declarations and schema validation."""
 
 from __future__ import annotations
 
@@ -9,81 +9,83 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from outbox_mail.config.files import text_of
+from outbox_mail.config.files import decode_text
 from outbox_mail.errors import ConfigurationError, InvalidRequestError
-from outbox_mail.outbox.write.text_encoding import line_text, version_text
+from outbox_mail.outbox.write.text_encoding import encode_version, validate_single_line
 
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
-_LONGEST: Final = 150
+_MAX_NAME_LENGTH: Final = 150
 
-_Check = Callable[[str], tuple[Iterable[str | int], str] | None]
-"""Where the JSON does not fit, and why."""
+_Validator = Callable[[str], tuple[Iterable[str | int], str] | None]
+"""Validates JSON text. Returns the path and message of the first error, or None."""
 
-_declared: Final[dict[str, dict[int, _Check | None]]] = {}
+_declared: Final[dict[str, dict[int, _Validator | None]]] = {}
 
 
 def event_type(name: str, *, version: int = 1, schema: Any = None) -> None:
-    """Declare a type of events, once, where a program starts.
+    """Declare an event type. Call this once at application startup.
 
-    ``emit`` then refuses versions of it that nobody declared, and data that does not fit the version's ``schema``: a
-    pydantic model, or a JSON Schema as a dict or as the path of its file (which needs ``outbox-mail[schema]``). Types
-    that nobody declared are emitted unchecked. Declaring a version again replaces it.
+    ``emit`` then rejects undeclared versions of the type, and data that does not match the version's ``schema``: a
+    pydantic model, or a JSON Schema as a dict or file path (which requires ``outbox-mail[schema]``). Undeclared types
+    are not validated. Declaring a version again replaces it.
 
-    Name people by their ids in it: ``{"customer": 17}``, not their names and addresses. Whoever needs those asks the
-    service that has them, which can correct and erase them. What other systems were sent can't be called back.
+    Refer to people by id, as in ``{"customer": 17}``, rather than by name or address. Receivers can query the service
+    that owns those details and can correct or erase them. Data sent to other systems cannot be recalled.
 
-    Raises ``InvalidRequestError`` that names the argument at fault.
+    Raises ``InvalidRequestError`` naming the invalid argument.
     """
-    number = int(version_text("version", version))
-    _declared.setdefault(type_name(name), {})[number] = None if schema is None else _check(schema)
+    number = int(encode_version("version", version))
+    _declared.setdefault(validate_type_name(name), {})[number] = None if schema is None else _build_validator(schema)
 
 
-def type_name(value: object) -> str:
-    """``value`` if a type may be called so. Raises ``InvalidRequestError``."""
-    name = line_text("type", value, _LONGEST)
+def validate_type_name(value: object) -> str:
+    """Return ``value`` if it is a valid event type name. Otherwise raise ``InvalidRequestError``."""
+    name = validate_single_line("type", value, _MAX_NAME_LENGTH)
     if not _NAME.fullmatch(name):
         raise InvalidRequestError(
-            "type", f"{name!r} is not the name of a type", "Use a-z, A-Z, 0-9, '_' and '-', with '.' between words"
+            "type", f"{name!r} is not a valid event type", "Use a-z, A-Z, 0-9, '_' and '-', with '.' between words"
         )
     return name
 
 
 def require_declared(type_: str, version: int, data: str) -> None:
-    """Raises ``InvalidRequestError`` for what does not fit the type's declaration, if it has one."""
+    """Raise ``InvalidRequestError`` if the type is declared and the version or data does not match."""
     versions = _declared.get(type_)
     if versions is None:
         return
     if version not in versions:
         known = ", ".join(map(str, sorted(versions)))
         raise InvalidRequestError(
-            "version", f"{type_} has no version {version}", f"Use {known}, or declare it by event_type"
+            "version", f"{type_} has no version {version}", f"Use {known}, or declare the version with event_type"
         )
     check = versions[version]
-    if check is not None and (fault := check(data)) is not None:
-        place, problem = fault
-        path = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in place)
-        raise InvalidRequestError(f"data{path}", problem, f"Pass what version {version} of {type_} declares")
+    if check is not None and (violation := check(data)) is not None:
+        location, problem = violation
+        path = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in location)
+        raise InvalidRequestError(f"data{path}", problem, f"Pass data that matches version {version} of {type_}")
 
 
-def _check(schema: Any) -> _Check:
+def _build_validator(schema: Any) -> _Validator:
     if isinstance(schema, type) and hasattr(schema, "model_validate_json"):
-        return _by_model(schema)
+        return _build_model_validator(schema)
     if isinstance(schema, (str, Path)):
         try:
-            schema = json.loads(text_of(Path(schema).read_bytes()))
+            schema = json.loads(decode_text(Path(schema).read_bytes()))
         except (OSError, ValueError, RecursionError) as error:
-            raise InvalidRequestError("schema", f"{schema}: {error}", "Name a file with a JSON Schema") from None
+            raise InvalidRequestError("schema", f"{schema}: {error}", "Pass the path of a JSON Schema file") from None
     if isinstance(schema, Mapping):
-        return _by_json_schema(dict(schema))
+        return _build_json_schema_validator(dict(schema))
     raise InvalidRequestError(
-        "schema", f"{type(schema).__name__} is none", "Pass a pydantic model, a JSON Schema as a dict, or its file"
+        "schema",
+        f"{type(schema).__name__} is not a schema",
+        "Pass a pydantic model, a JSON Schema as a dict, or its file",
     )
 
 
-def _by_model(model: Any) -> _Check:
+def _build_model_validator(model: Any) -> _Validator:
     def check(data: str) -> tuple[Iterable[str | int], str] | None:
         try:
-            # Not strict, "42" would pass for a number here, and the receiver would get a text.
+            # Without strict mode, "42" would validate as a number but reach the receiver as a string.
             model.model_validate_json(data, strict=True)
         except sys.modules["pydantic"].ValidationError as error:
             first = error.errors(include_url=False, include_context=False, include_input=False)[0]
@@ -93,17 +95,17 @@ def _by_model(model: Any) -> _Check:
     return check
 
 
-def _by_json_schema(schema: dict[str, Any]) -> _Check:
+def _build_json_schema_validator(schema: dict[str, Any]) -> _Validator:
     try:
-        import jsonschema_rs  # noqa: PLC0415 - an extra
+        import jsonschema_rs  # noqa: PLC0415 - optional dependency
     except ModuleNotFoundError:
-        raise ConfigurationError("A JSON Schema needs one more package: install outbox-mail[schema]") from None
+        raise ConfigurationError("JSON Schema validation requires an extra: install outbox-mail[schema]") from None
     try:
-        # Offline: a reference to another place would be fetched from there. Masked: errors are logged, data is not.
-        validator = jsonschema_rs.validator_for(schema, offline=True, mask="it", validate_formats=True)
+        # ``offline`` prevents fetching remote references. ``mask`` keeps event data out of logged errors.
+        validator = jsonschema_rs.validator_for(schema, offline=True, mask="the value", validate_formats=True)
     except ValueError as error:
         problem = str(error).partition("\n")[0]
-        raise InvalidRequestError("schema", problem, "Mend the JSON Schema, and keep it in one file") from None
+        raise InvalidRequestError("schema", problem, "Fix the JSON Schema, and keep it in one file") from None
 
     def check(data: str) -> tuple[Iterable[str | int], str] | None:
         error = next(validator.iter_errors(json.loads(data)), None)

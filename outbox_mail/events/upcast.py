@@ -1,4 +1,4 @@
-"""Old versions of an event's data become the newest one when they are read."""
+"""Upcasting: converts old versions of event data to the newest version on read."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from outbox_mail.events.event import Event
 Step = Callable[[Any], Any]
 StepT = TypeVar("StepT", bound=Step)
 
-BY_STEPS: Final[Mapping[str, int]] = MappingProxyType({})
-"""The versions that a program reads, when it says no more of them than its steps do."""
+INFER_VERSIONS: Final[Mapping[str, int]] = MappingProxyType({})
+"""The default for ``versions``: derive each type's expected version from its registered upcast steps."""
 
 _steps: Final[dict[str, dict[int, Step]]] = defaultdict(dict)
 
 
 def upcast(type_: str, version: int) -> Callable[[StepT], StepT]:
-    """Mark the function that turns data of this version of an event's type into data of the next version.
+    """Register a function that converts event data from ``version`` to the next version.
 
     ::
 
@@ -29,15 +29,14 @@ def upcast(type_: str, version: int) -> Callable[[StepT], StepT]:
         def reason_has_a_code(data):
             return data | {"reason": {"code": "other", "text": data["reason"]}}
 
-    Version 1 then arrives as version 2, in every consumer and inbox of this process. Several steps are taken one after
-    the other.
+    Version 1 then arrives as version 2, in every consumer and inbox of this process. Steps are chained in order.
     """
 
     def register(step: StepT) -> StepT:
         steps = _steps[type_]
-        if version in steps and place_of(steps[version]) != place_of(step):
+        if version in steps and get_function_path(steps[version]) != get_function_path(step):
             raise ConfigurationError(
-                f"upcast: {type_} version {version} has two steps, {place_of(steps[version])} and {place_of(step)}:"
+                f"upcast: {type_} version {version} has duplicate steps, {get_function_path(steps[version])} and {get_function_path(step)}:"
                 " keep one"
             )
         steps[version] = step
@@ -46,21 +45,21 @@ def upcast(type_: str, version: int) -> Callable[[StepT], StepT]:
     return register
 
 
-def place_of(function: Callable[..., Any]) -> str:
-    """Where a function stands; the same for one that is loaded again."""
+def get_function_path(function: Callable[..., Any]) -> str:
+    """Return ``module:qualname`` for a function. The result is stable across module reloads."""
     return f"{function.__module__}:{getattr(function, '__qualname__', type(function).__name__)}"
 
 
 def newest_version(type_: str) -> int:
-    """The version to which the steps lead; 1 for a type without any."""
+    """Return the version that the last upcast step produces, or 1 if the type has no steps."""
     return max(_steps.get(type_, {}), default=0) + 1
 
 
-def in_newest_version(event: Event, versions: Mapping[str, int] | None = BY_STEPS) -> Event:
-    """The event with its data in the version that the program reads.
+def in_newest_version(event: Event, versions: Mapping[str, int] | None = INFER_VERSIONS) -> Event:
+    """Return the event with its data upcast to the version that the receiver expects.
 
-    That is the one in ``versions``, else the one to which the steps lead, else 1. With None for ``versions`` every
-    event stays as it was emitted. Raises ``EventVersionError`` when no step leads there.
+    That version comes from ``versions``, then from the last upcast step, and defaults to 1. If ``versions`` is None,
+    the event is returned unchanged. Raises ``EventVersionError`` if no chain of steps reaches that version.
     """
     if versions is None:
         return event
@@ -68,14 +67,14 @@ def in_newest_version(event: Event, versions: Mapping[str, int] | None = BY_STEP
     newest = versions.get(event.type) or newest_version(event.type)
     if event.version > newest:
         raise EventVersionError(
-            f"{event.type} comes in version {event.version}, and this program reads version {newest}. Deploy one that"
-            f' reads it and has the step @upcast("{event.type}", {newest})'
+            f"{event.type} has version {event.version}, but this receiver expects version {newest}. Deploy code that"
+            f' supports the new version and defines @upcast("{event.type}", {newest})'
         )
     data = event.data
     for version in range(event.version, newest):
         if version not in steps:
             raise EventVersionError(
-                f"{event.type} comes in version {event.version}, and this program reads version {newest}. Write the"
+                f"{event.type} has version {event.version}, but this receiver expects version {newest}. Add the"
                 f' step @upcast("{event.type}", {version})'
             )
         data = steps[version](data)

@@ -23,8 +23,8 @@ from outbox_mail.mail.providers.base import Composed
 from outbox_mail.mail.secrets.stored_parameters import SECRETS, get_secret_names
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.manifest import FILE_NAME, Manifest
-from outbox_mail.mail.templates.names import READY_MADE
-from outbox_mail.mail.templates.placeholders import sensitive_names, stand_in
+from outbox_mail.mail.templates.names import PRERENDERED
+from outbox_mail.mail.templates.placeholders import build_placeholder, map_sensitive_names
 
 MAX_PARAMETERS_BYTES = 5_000_000
 TEST_HEADER: Final[Mapping[str, str]] = {"X-Outbox-Mail-Test": "yes"}
@@ -89,7 +89,7 @@ def build_message_preview(
     it as sensitive. Raises ``TemplateError`` if the manifest is unreadable, because any parameter could then be
     sensitive, and ``UsageError`` for a pre-rendered email.
     """
-    if row["template"] == READY_MADE:
+    if row["template"] == PRERENDERED:
         raise UsageError(
             "message",
             "a pre-rendered email cannot be previewed because it may contain secrets",
@@ -98,16 +98,16 @@ def build_message_preview(
     manifest = templates.manifest(row["template"])
     parameters = row["parameters"]
     if isinstance(parameters, Mapping):
-        hidden = {name: name for name in get_secret_names(parameters)} | sensitive_names(
+        hidden = {name: name for name in get_secret_names(parameters)} | map_sensitive_names(
             manifest, row["schema_version"]
         )
         if current_manifest is not None:
-            hidden = sensitive_names(current_manifest, row["schema_version"]) | hidden
+            hidden = map_sensitive_names(current_manifest, row["schema_version"]) | hidden
         declared = manifest.parameters or {}
         # The values of encrypted parameters are not available here.
         given = {**dict.fromkeys(get_secret_names(parameters), ""), **parameters}
         parameters = {
-            name: stand_in(value, declared.get(hidden[name])) if name in hidden else value
+            name: build_placeholder(value, declared.get(hidden[name])) if name in hidden else value
             for name, value in given.items()
             if name != SECRETS
         }

@@ -7,14 +7,14 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.constants import ENDED_BY_PEOPLE, LATELY_MINUTES, PRODUCERS_FAULT
-from outbox_mail.events.destination_status import State, standings, unrouted
+from outbox_mail.constants import OPERATOR_ACTION_CODES, PRODUCER_ERROR_PATTERN, RECENT_MINUTES
+from outbox_mail.events.destination_status import DestinationState, list_destination_statuses, measure_unrouted_backlog
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox.claim_conditions import in_force
-from outbox_mail.outbox.db.timeouts import bounded
+from outbox_mail.outbox.claim_conditions import hold_is_active_sql
+from outbox_mail.outbox.db.timeouts import read_with_timeout
 from outbox_mail.outbox.records import Outbox
-from outbox_mail.outbox.stats.queue_counts import ages, count
+from outbox_mail.outbox.stats.queue_counts import count_by_state, measure_queue_ages
 from outbox_mail.outbox.status import Status
 
 Reading = Mapping[str, Mapping[tuple[str, ...], float]]
@@ -24,7 +24,7 @@ KINDS = ("relay", "worker", "beat")
 _MOST_FAILED: Final = 10_000
 _MOST_SERIES: Final = 200
 _CAUSE: Final = f"""CASE WHEN m.error_code ~ '^template_|^empty_content$' THEN 'template'
-    WHEN m.error_code ~ '{PRODUCERS_FAULT}' THEN 'producer'
+    WHEN m.error_code ~ '{PRODUCER_ERROR_PATTERN}' THEN 'producer'
     WHEN m.error_code = 'recipients_refused' THEN 'recipient' ELSE 'other' END"""
 """Who is to mend it: the template's author, the application that asked for the mail, or nobody here."""
 
@@ -36,9 +36,9 @@ def read(
 
     Raises what the driver raises, or ``OutboxMailError``.
     """
-    with bounded(connection, timeout_seconds, advice="Scrape less often, or see outbox-mail doctor"):
-        counts = count(connection, outbox)
-        measured = ages(connection, outbox)
+    with read_with_timeout(connection, timeout_seconds, advice="Scrape less often, or see outbox-mail doctor"):
+        counts = count_by_state(connection, outbox)
+        measured = measure_queue_ages(connection, outbox)
         return {
             "outbox_mail_oldest_due_pending_age_seconds": {(): measured.oldest_due_pending_seconds or 0.0},
             "outbox_mail_oldest_sending_age_seconds": {(): measured.oldest_sending_seconds or 0.0},
@@ -57,12 +57,12 @@ def read(
 
 def _maintains(hold: str) -> str:
     """The condition under which a hold is maintenance, and in force: planned, or called so by its reason."""
-    return f"""{in_force(hold)} AND ({hold}.kind = 'maintenance'
+    return f"""{hold_is_active_sql(hold)} AND ({hold}.kind = 'maintenance'
         OR {hold}.kind = 'pause' AND starts_with(lower({hold}.reason), 'maintenance'))"""
 
 
 def _of_mail(connection: Connection[Any]) -> Reading:
-    lately = f"now() - interval '{LATELY_MINUTES} min'"
+    lately = f"now() - interval '{RECENT_MINUTES} min'"
     maintained = connection.execute(
         f"""SELECT DISTINCT h.scope, CASE h.scope WHEN 'template' THEN h.value ELSE '' END,
                 CASE h.scope WHEN 'provider' THEN h.value ELSE '' END,
@@ -74,7 +74,7 @@ def _of_mail(connection: Connection[Any]) -> Reading:
                 WHERE m.status = '{Status.FAILED}' AND m.failed_at > {lately} AND m.error_code <> ALL (%s)
                 ORDER BY m.failed_at DESC LIMIT {_MOST_FAILED}) f
             GROUP BY 1, 2 ORDER BY 3 DESC LIMIT {_MOST_SERIES}""",  # noqa: S608 - constants
-        [list(ENDED_BY_PEOPLE)],
+        [list(OPERATOR_ACTION_CODES)],
     ).fetchall()
     [(sent,)] = connection.execute(
         f"SELECT sum(m.sent) FROM outbox_minutes m WHERE m.channel = 'mail' AND m.at > {lately}"  # noqa: S608 - likewise
@@ -87,7 +87,7 @@ def _of_mail(connection: Connection[Any]) -> Reading:
 
 
 def _destinations(connection: Connection[Any]) -> Reading:
-    found = standings(connection)
+    found = list_destination_statuses(connection)
     return {
         "outbox_events_destination_waiting": {(one.destination,): float(one.waiting) for one in found},
         "outbox_events_destination_oldest_waiting_age_seconds": {
@@ -97,12 +97,14 @@ def _destinations(connection: Connection[Any]) -> Reading:
             (one.destination,): float(one.blocked_entities) for one in found
         },
         "outbox_events_destination_state": {
-            (one.destination, state.value): float(one.state is state) for one in found for state in State
+            (one.destination, state.value): float(one.state is state) for one in found for state in DestinationState
         },
         "outbox_events_destination_accepted_timestamp_seconds": {
             (one.destination,): one.accepted_at.timestamp() for one in found if one.accepted_at
         },
-        "outbox_events_oldest_unrouted_age_seconds": {(): unrouted(connection).oldest_age_seconds or 0.0},
+        "outbox_events_oldest_unrouted_age_seconds": {
+            (): measure_unrouted_backlog(connection).oldest_age_seconds or 0.0
+        },
     }
 
 
@@ -112,7 +114,7 @@ def _holds(connection: Connection[Any], outbox: Outbox) -> dict[tuple[str, ...],
     found = {(scope, flag): 0.0 for scope in scopes for flag in ("true", "false")}
     rows = connection.execute(
         f"""SELECT scope, starts_with(lower(reason), 'maintenance'), count(*) FROM {outbox.holds} h
-            WHERE kind = 'pause' AND {in_force("h")} GROUP BY 1, 2"""  # noqa: S608 - a constant
+            WHERE kind = 'pause' AND {hold_is_active_sql("h")} GROUP BY 1, 2"""  # noqa: S608 - a constant
     ).fetchall()
     return found | {(scope, "true" if maintenance else "false"): float(number) for scope, maintenance, number in rows}
 

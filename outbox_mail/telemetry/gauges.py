@@ -15,7 +15,7 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 from psycopg import Connection
 
-from outbox_mail.errors import cause_of
+from outbox_mail.errors import get_error_name
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.records import Outbox
@@ -165,7 +165,7 @@ class TableGauges(Collector):
                             timeout_seconds=self._timeout_seconds,
                         )
                 except Exception as error:  # noqa: BLE001 - a scrape must be answered whatever the database does
-                    _log.warning("table_gauges_not_read", extra={"error": cause_of(error)})
+                    _log.warning("table_gauges_not_read", extra={"error": get_error_name(error)})
                     self._last = None
                 self._read_at = time.monotonic()
             return self._last

@@ -56,7 +56,7 @@ def connecting(database_url: str) -> Callable[[], Any]:
     @contextmanager
     def connect() -> Iterator[Connection[Any]]:
         with open_session(
-            database_url, part="metrics", connect_seconds=_CONNECT_SECONDS, answer_seconds=_ANSWER_SECONDS
+            database_url, part="metrics", connect_seconds=_CONNECT_SECONDS, response_timeout_seconds=_ANSWER_SECONDS
         ) as connection:
             yield connection
 

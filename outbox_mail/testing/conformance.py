@@ -28,7 +28,7 @@ from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose import compose
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.providers.base import Composed, Deadline, Provider, SendResult, State
-from outbox_mail.mail.providers.capability_check import hand_over
+from outbox_mail.mail.providers.capability_check import check_and_send
 from outbox_mail.testing.apis.server import Arrived, Fault
 from outbox_mail.testing.sample_emails import composed_mail
 from outbox_mail.testing.sample_rows import claimed_message
@@ -96,7 +96,7 @@ class ProviderConformance:
 
     def test_every_recipient_is_served_once_and_has_an_outcome(self, case: Case) -> None:
         mail = a_mail(to=["a@example.com", "b@example.com"], cc=["C <c@example.com>", "a@example.com"])
-        result = hand_over(case.provider, mail, Deadline.after(10))
+        result = check_and_send(case.provider, mail, Deadline.after(10))
         _assert_all_accepted(result, mail)
         [arrived] = case.arrived()
         assert arrived.recipients in {frozenset(mail.recipients), frozenset()}
@@ -106,7 +106,7 @@ class ProviderConformance:
 
     def test_nobody_sees_who_is_hidden(self, case: Case) -> None:
         mail = a_mail(to=["a@example.com"], cc=["c@example.com"], bcc=["hidden@example.com"])
-        _assert_all_accepted(hand_over(case.provider, mail, Deadline.after(10)), mail)
+        _assert_all_accepted(check_and_send(case.provider, mail, Deadline.after(10)), mail)
         [arrived] = case.arrived()
         assert "hidden@example.com" not in arrived.shown
         assert arrived.shown in {frozenset({"a@example.com", "c@example.com"}), frozenset()}
@@ -117,16 +117,16 @@ class ProviderConformance:
         mail = a_mail(to=[], bcc=["x@example.com", "y@example.com"])
         if not case.provider.capabilities.hidden_only:
             with pytest.raises(ProviderError, match="to") as caught:
-                hand_over(case.provider, mail, Deadline.after(10))
+                check_and_send(case.provider, mail, Deadline.after(10))
             assert (caught.value.error_class, caught.value.code) == (ErrorClass.PERMANENT, "not_supported")
             assert list(case.arrived()) == []
             return
-        _assert_all_accepted(hand_over(case.provider, mail, Deadline.after(10)), mail)
+        _assert_all_accepted(check_and_send(case.provider, mail, Deadline.after(10)), mail)
         assert all(not arrived.shown for arrived in case.arrived())
 
     def test_who_is_settled_is_not_served_again(self, case: Case) -> None:
         mail = replace(a_mail(to=["a@example.com", "b@example.com"]), recipients=("b@example.com",))
-        _assert_all_accepted(hand_over(case.provider, mail, Deadline.after(10)), mail)
+        _assert_all_accepted(check_and_send(case.provider, mail, Deadline.after(10)), mail)
         [arrived] = case.arrived()
         assert arrived.recipients in {frozenset({"b@example.com"}), frozenset()}
 
@@ -136,7 +136,7 @@ class ProviderConformance:
         mail = a_mail(
             files=can.attachments and can.inline_images, headers=headers, reply_to=["Help, Desk <help@example.com>"]
         )
-        hand_over(case.provider, mail, Deadline.after(10))
+        check_and_send(case.provider, mail, Deadline.after(10))
         [arrived] = case.arrived()
         if arrived.raw is not None:
             assert arrived.raw == mail.data
@@ -153,12 +153,12 @@ class ProviderConformance:
 
     def test_one_address_in_two_spellings_gets_one_mail_and_both_have_an_outcome(self, case: Case) -> None:
         mail = a_mail(to=["Ayse@example.com"], cc=["ayse@example.com"], bcc=["AYSE@example.com", "b@example.com"])
-        _assert_all_accepted(hand_over(case.provider, mail, Deadline.after(10)), mail)
+        _assert_all_accepted(check_and_send(case.provider, mail, Deadline.after(10)), mail)
         assert len(case.arrived()) == 1
 
     def test_names_in_any_letters_are_shown(self, case: Case) -> None:
         mail = a_mail(to=['"Yılmaz, Ayşe" <ayse@example.com>', "Çağrı <b@example.com>", '"Doe, J." <c@example.com>'])
-        hand_over(case.provider, mail, Deadline.after(10))
+        check_and_send(case.provider, mail, Deadline.after(10))
         [arrived] = case.arrived()
         if arrived.names:
             names = {"ayse@example.com": "Yılmaz, Ayşe", "b@example.com": "Çağrı", "c@example.com": "Doe, J."}
@@ -175,7 +175,7 @@ class ProviderConformance:
         if not case.provider.capabilities.attachments:
             pytest.skip("it carries no files")
         mail = a_mail(attachments=[LoadedAttachment("prices.csv", "text/csv; charset=utf-8", "çay;1\n".encode())])
-        _assert_all_accepted(hand_over(case.provider, mail, Deadline.after(10)), mail)
+        _assert_all_accepted(check_and_send(case.provider, mail, Deadline.after(10)), mail)
         [arrived] = case.arrived()
         assert dict(arrived.files).get("prices.csv", "çay;1\n".encode()) == "çay;1\n".encode()
 
@@ -199,7 +199,7 @@ class ProviderConformance:
     def _arrives_or_is_refused(case: Case, mail: Composed, words: str) -> bool:
         """Whether it was taken; else it was refused for good, by its provider or by name before that was asked."""
         try:
-            _assert_all_accepted(hand_over(case.provider, mail, Deadline.after(10)), mail)
+            _assert_all_accepted(check_and_send(case.provider, mail, Deadline.after(10)), mail)
         except ProviderError as error:
             assert error.error_class is ErrorClass.PERMANENT
             assert error.code != "not_supported" or words in str(error)
@@ -213,7 +213,7 @@ class ProviderConformance:
         calendar = b"BEGIN:VCALENDAR\r\nMETHOD:REQUEST\r\nEND:VCALENDAR\r\n"
         invitation = LoadedAttachment("invite.ics", "text/calendar; charset=utf-8; method=REQUEST", calendar)
         mail = a_mail(attachments=[invitation])
-        _assert_all_accepted(hand_over(case.provider, mail, Deadline.after(10)), mail)
+        _assert_all_accepted(check_and_send(case.provider, mail, Deadline.after(10)), mail)
         [arrived] = case.arrived()
         assert arrived.invites in {True, None}
 
@@ -233,7 +233,7 @@ class ProviderConformance:
         if not case.provider.capabilities.raw:
             pytest.skip("it writes mails anew")
         try:
-            hand_over(case.provider, mail, Deadline.after(20))
+            check_and_send(case.provider, mail, Deadline.after(20))
         except ProviderError as error:
             # What is neither ASCII nor UTF-8 goes through no JSON; the composer writes no such mails.
             assert error.code == "8bitmime_not_supported"
@@ -244,16 +244,16 @@ class ProviderConformance:
 
     def test_a_deadline_that_has_passed_is_no_mails_fault_and_nothing_is_sent(self, case: Case) -> None:
         with pytest.raises(ProviderError) as caught:
-            hand_over(case.provider, a_mail(), Deadline.after(-1))
+            check_and_send(case.provider, a_mail(), Deadline.after(-1))
         assert caught.value.error_class in _MAY_PASS
         assert list(case.arrived()) == []
-        hand_over(case.provider, a_mail(), Deadline.after(10))
+        check_and_send(case.provider, a_mail(), Deadline.after(10))
         assert len(case.arrived()) == 1
 
     def test_threads_may_send_at_once(self, case: Case) -> None:
         mails = [a_mail(to=[f"r{number}@example.com"]) for number in range(40)]
         with ThreadPoolExecutor(8) as pool:
-            results = list(pool.map(lambda mail: hand_over(case.provider, mail, Deadline.after(20)), mails))
+            results = list(pool.map(lambda mail: check_and_send(case.provider, mail, Deadline.after(20)), mails))
         for mail, result in zip(mails, results, strict=True):
             _assert_all_accepted(result, mail)
         arrived = case.arrived()
@@ -262,28 +262,28 @@ class ProviderConformance:
         assert served in ({f"r{number}@example.com" for number in range(40)}, set())
 
     def test_it_may_be_closed_twice_and_used_again(self, case: Case) -> None:
-        hand_over(case.provider, a_mail(), Deadline.after(10))
+        check_and_send(case.provider, a_mail(), Deadline.after(10))
         case.provider.close()
         case.provider.close()
-        hand_over(case.provider, a_mail(), Deadline.after(10))
+        check_and_send(case.provider, a_mail(), Deadline.after(10))
         assert len(case.arrived()) == 2
 
     def test_nothing_of_a_mail_is_in_its_repr(self, case: Case) -> None:
-        hand_over(case.provider, a_mail(to=["someone-private@example.com"]), Deadline.after(10))
+        check_and_send(case.provider, a_mail(to=["someone-private@example.com"]), Deadline.after(10))
         assert "someone-private" not in repr(case.provider)
 
     def test_a_repeat_within_the_tokens_life_reaches_nobody_twice(self, case: Case) -> None:
         if not case.provider.capabilities.idempotency_seconds:
             pytest.skip("it has no token")
         mail = a_mail()
-        hand_over(case.provider, mail, Deadline.after(10))
+        check_and_send(case.provider, mail, Deadline.after(10))
         try:
-            _assert_all_accepted(hand_over(case.provider, mail, Deadline.after(10)), mail)
+            _assert_all_accepted(check_and_send(case.provider, mail, Deadline.after(10)), mail)
         except ProviderError as error:
             # The other side knows that it was there before, and not what became of it.
             assert error.error_class is ErrorClass.UNKNOWN
         assert len(case.arrived()) == 1
-        hand_over(case.provider, a_mail(), Deadline.after(10))
+        check_and_send(case.provider, a_mail(), Deadline.after(10))
         assert len(case.arrived()) == 2
 
     def test_what_is_beyond_its_limits_is_refused_for_good_and_named(self, case: Case) -> None:
@@ -304,7 +304,7 @@ class ProviderConformance:
 
     def _refused_for_good(self, case: Case, mail: Composed, code: str, words: str) -> None:
         with pytest.raises(ProviderError, match=re.escape(words)) as caught:
-            hand_over(case.provider, mail, Deadline.after(10))
+            check_and_send(case.provider, mail, Deadline.after(10))
         assert (caught.value.error_class, caught.value.code) == (ErrorClass.PERMANENT, code)
         assert list(case.arrived()) == []
 
@@ -312,7 +312,7 @@ class ProviderConformance:
         if case.provider.capabilities.utf8_addresses:
             pytest.skip("it carries all")
         mail = a_mail(to=["a@example.com", "ayşe@example.com"])
-        result = hand_over(case.provider, mail, Deadline.after(10))
+        result = check_and_send(case.provider, mail, Deadline.after(10))
         assert result.outcomes["a@example.com"].state is State.ACCEPTED
         assert result.outcomes["ayşe@example.com"].state is State.REFUSED
         [arrived] = case.arrived()
@@ -331,10 +331,10 @@ class ProviderConformance:
             pytest.skip("the other side can't fail so")
         case.fail_next(fault)
         with pytest.raises(ProviderError) as caught:
-            hand_over(case.provider, mail or a_mail(), Deadline.after(10 if mail else 0.6))
+            check_and_send(case.provider, mail or a_mail(), Deadline.after(10 if mail else 0.6))
         assert caught.value.error_class in classes
         # The provider is as good as new afterwards.
-        hand_over(case.provider, a_mail(), Deadline.after(10))
+        check_and_send(case.provider, a_mail(), Deadline.after(10))
         assert len(case.arrived()) == 1
 
     @pytest.mark.parametrize("error_class", ErrorClass, ids=lambda error_class: error_class.value)
@@ -343,8 +343,8 @@ class ProviderConformance:
             pytest.skip("the other side does not refuse so")
         case.refuse_next[error_class]()
         with pytest.raises(ProviderError) as caught:
-            hand_over(case.provider, a_mail(), Deadline.after(10))
+            check_and_send(case.provider, a_mail(), Deadline.after(10))
         assert caught.value.error_class is error_class
         assert re.fullmatch(r"[a-z0-9_]{3,80}", caught.value.code)
-        hand_over(case.provider, a_mail(), Deadline.after(10))
+        check_and_send(case.provider, a_mail(), Deadline.after(10))
         assert len(case.arrived()) == 1

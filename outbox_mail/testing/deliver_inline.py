@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.outbox.signals import Signals
-from outbox_mail.runtime.wiring import compose_delivery
+from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.testing.inbox.received import Received
 from outbox_mail.testing.recorder import MAILS, Outcome, Record, Written
 
@@ -46,7 +46,7 @@ class Arriving:
         ]
 
     def _send(self, written: list[Written]) -> None:
-        delivery = compose_delivery(written[0].settings(self._settings), Signals(), process="test")
+        delivery = build_email_delivery(written[0].settings(self._settings), Signals(), process="test")
         dispatch = replace(delivery.dispatch, providers=dict.fromkeys(delivery.dispatch.providers, self._provider))
         delivery = replace(delivery, dispatch=dispatch)
         with closing(delivery.database):

@@ -22,8 +22,8 @@ try:
     from outbox_mail.embedded.binaries import find_postgres
     from outbox_mail.embedded.process import spawn
     from outbox_mail.errors import OutboxMailError
-    from outbox_mail.mail.templates.sources import NONE_NEEDED
-    from outbox_mail.operations.migrate import KEEP_OUT, alembic_to_warn, migrate
+    from outbox_mail.mail.templates.sources import EMPTY_SOURCE
+    from outbox_mail.operations.migrate import ALEMBIC_WARNING, migrate, needs_alembic_warning
     from outbox_mail.testing.inbox.page import Inbox
     from outbox_mail.testing.inbox.received import received_by
     from outbox_mail.testing.sink import Sink
@@ -64,8 +64,8 @@ def main(arguments: list[str] | None = None) -> int:
             Sink() as sink,
         ):
             ran = migrate(postgres.url)
-            if alembic_to_warn(postgres.url, Path.cwd(), ran=bool(ran)):
-                _say(KEEP_OUT)
+            if needs_alembic_warning(postgres.url, Path.cwd(), ran=bool(ran)):
+                _say(ALEMBIC_WARNING)
             found = {
                 "OUTBOX_MAIL_DATABASE_URL": postgres.url,
                 "OUTBOX_MAIL_PROVIDER_URL": sink.url,
@@ -90,7 +90,7 @@ def sender_defaults() -> dict[str, str]:
     """Settings of the sender, for this folder, that the environment may change."""
     defaults = {"OUTBOX_MAIL_LOG_FORMAT": "console"}
     if not Path("templates").is_dir() and find_spec("django"):
-        defaults["OUTBOX_MAIL_TEMPLATES"] = NONE_NEEDED
+        defaults["OUTBOX_MAIL_TEMPLATES"] = EMPTY_SOURCE
     return defaults
 
 

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 from outbox_mail.mail.compose.content import RenderedContent
-from outbox_mail.mail.compose.prerendered import ready_made_content
+from outbox_mail.mail.compose.prerendered import parse_prerendered_content
 from outbox_mail.mail.message import Message
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.names import READY_MADE
-from outbox_mail.outbox.write.drivers import Statement, runner
+from outbox_mail.mail.templates.names import PRERENDERED
+from outbox_mail.outbox.write.drivers import Statement, make_runner
 from outbox_mail.testing.inbox.received import Received
 
 # As text, because Django's connections read JSON and arrays otherwise than a driver alone.
@@ -27,7 +27,7 @@ def asked_for(handle: Any) -> list[Message]:
 
     ``handle`` is whatever ``enqueue`` takes. Meant for tests: it reads the whole table.
     """
-    return [_message(json.loads(text)) for (text,) in runner(handle)(Statement(_SQL, {}))]
+    return [_message(json.loads(text)) for (text,) in make_runner(handle)(Statement(_SQL, {}))]
 
 
 def rendered(message: Message, *places: str | Path) -> RenderedContent:
@@ -35,7 +35,7 @@ def rendered(message: Message, *places: str | Path) -> RenderedContent:
 
     Raises ``TemplateError`` where the message would end FAILED: a parameter or the template is missing.
     """
-    if message.template == READY_MADE:
+    if message.template == PRERENDERED:
         return of_ready_made(message.parameters)
     templates = Templates([Path(place) for place in places])
     return templates.render(
@@ -45,7 +45,7 @@ def rendered(message: Message, *places: str | Path) -> RenderedContent:
 
 def of_ready_made(parameters: Mapping[str, Any]) -> RenderedContent:
     """What a mail says that its producer composed, with the bodies that stand in its parts."""
-    content = ready_made_content(parameters, ())
+    content = parse_prerendered_content(parameters, ())
     if content.entity is None:
         return content
     parts = [content.entity.head, b"\r\n"]

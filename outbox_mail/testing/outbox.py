@@ -14,15 +14,15 @@ from uuid import UUID
 import psycopg
 
 from outbox_mail.mail.addresses import parse_mailbox
-from outbox_mail.mail.addresses.canonical import Address, canonical_mailboxes
+from outbox_mail.mail.addresses.canonical import Address, normalize_mailboxes
 from outbox_mail.mail.compose.content import RenderedContent
-from outbox_mail.mail.secrets.keys import keys_of_producer
-from outbox_mail.mail.secrets.stored_parameters import decrypted, names_in
+from outbox_mail.mail.secrets.keys import load_producer_keys
+from outbox_mail.mail.secrets.stored_parameters import decrypt_parameters, get_secret_names
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.database_source import DatabaseShelf
-from outbox_mail.mail.templates.names import READY_MADE
-from outbox_mail.mail.templates.sources import open_places
-from outbox_mail.outbox.write.json_object import json_object
+from outbox_mail.mail.templates.database_source import DatabaseSource
+from outbox_mail.mail.templates.names import PRERENDERED
+from outbox_mail.mail.templates.sources import open_sources
+from outbox_mail.outbox.write.json_object import encode_json_object
 from outbox_mail.testing.enqueued import of_ready_made
 from outbox_mail.testing.recorder import EVENTS, MAILS, Look, Outcome, Record, Written
 
@@ -97,16 +97,20 @@ class AskedMail(Asked):
     def parameters(self) -> Mapping[str, Any]:
         """JSON values by name, the secret ones, too."""
         parameters: dict[str, Any] = self.row["parameters"]
-        return decrypted(self.row["id"], parameters, keys_of_producer()) if names_in(parameters) else parameters
+        return (
+            decrypt_parameters(self.row["id"], parameters, load_producer_keys())
+            if get_secret_names(parameters)
+            else parameters
+        )
 
     @cached_property
     def content(self) -> RenderedContent:
         """What a worker would make of it. Raises ``TemplateError`` where the mail would end FAILED."""
-        if self.template == READY_MADE:
+        if self.template == PRERENDERED:
             return of_ready_made(self.parameters)
         settings = self.written.settings(self.settings)
-        stored = DatabaseShelf(partial(psycopg.connect, self.written.database_url, autocommit=True))
-        templates = Templates(open_places(settings.templates, stored), default_locale=settings.default_locale)
+        stored = DatabaseSource(partial(psycopg.connect, self.written.database_url, autocommit=True))
+        templates = Templates(open_sources(settings.templates, stored), default_locale=settings.default_locale)
         return templates.render(
             self.template, self.parameters, locale=self.row["locale"], schema_version=self.row["schema_version"]
         )
@@ -184,7 +188,7 @@ class AskedOutbox:
         """
         wanted = {
             "template": template,
-            "to": None if to is None else _addresses(canonical_mailboxes("to", to)),
+            "to": None if to is None else _addresses(normalize_mailboxes("to", to)),
             "parameters": _as_json("parameters", parameters),
             "entity": entity and _as_text(entity),
             "idempotency_key": idempotency_key,
@@ -264,4 +268,4 @@ def _as_text(entity: tuple[str, object]) -> tuple[str, str]:
 
 def _as_json(name: str, values: Mapping[str, Any] | None) -> dict[str, Any] | None:
     """``values`` as a row has them."""
-    return None if values is None else json.loads(json_object(name, values))
+    return None if values is None else json.loads(encode_json_object(name, values))

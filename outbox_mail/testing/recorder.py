@@ -19,7 +19,7 @@ from uuid_utils import uuid7
 
 from outbox_mail.events import emission
 from outbox_mail.outbox.write import rows
-from outbox_mail.outbox.write.drivers import Rows, Statement, run_async, runner
+from outbox_mail.outbox.write.drivers import Rows, Statement, make_runner, run_async
 from outbox_mail.outbox.write.statements import Statements, run_statements, run_statements_async
 from outbox_mail.settings import Settings, load_settings
 
@@ -125,7 +125,7 @@ class Record:
         def run(handle: Any, statements: Statements) -> list[UUID]:
             ids = run_statements(handle, statements)
             if ids:
-                self._add(table, runner(handle)(_reading(table, ids)), ids, _database_url(_connection(handle)))
+                self._add(table, make_runner(handle)(_reading(table, ids)), ids, _database_url(_connection(handle)))
             return ids
 
         async def run_async_(handle: Any, statements: Statements) -> list[UUID]:

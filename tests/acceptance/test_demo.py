@@ -113,6 +113,6 @@ def test_a_killed_demo_leaves_no_process_and_in_the_next_one_every_mail_ends_as_
         following.process.send_signal(signal.SIGINT)
         assert following.process.wait(120) == 0, following.said()
     assert re.findall("^kill -9 (.+)", following.said(), re.MULTILINE) == ["relay", "worker", "broker"]
-    assert "Everything is as it should be." in following.said()
+    assert "All checks passed." in following.said()
     assert_right(json.loads(following.said().splitlines()[-1]))
     assert processes_of(folder) == {}

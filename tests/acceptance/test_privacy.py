@@ -20,10 +20,10 @@ from outbox_mail import enqueue
 from outbox_mail.embedded import ports
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.retention import retain_mail
-from outbox_mail.mail.search.indexer import fill
+from outbox_mail.mail.search.indexer import update_index
 from outbox_mail.mail.secrets.keys import SETTING
 from outbox_mail.outbox.signals import Signals
-from outbox_mail.runtime.wiring import compose_delivery
+from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.deployment import Deployment
 
@@ -64,7 +64,7 @@ def test_nothing_stands_where_the_page_on_privacy_says_no(
         parameter_keys=f"a:{KEY}",
     )
     spans = spans_of(monkeypatch)
-    delivery = compose_delivery(settings, Signals(), process="worker")
+    delivery = build_email_delivery(settings, Signals(), process="worker")
     delivery.deliver(ask("mehmet"))
     delivery.database.close()
     assert spans
@@ -83,7 +83,7 @@ def test_nothing_stands_where_the_page_on_privacy_says_no(
         processes = command_lines()
     assert sum(CODE.encode() in mail.data for mail in deployment.sink.accepted) == 3
 
-    fill(connection)
+    update_index(connection)
     places = {
         "`email_messages`, SENT": whole(connection, "email_messages", "WHERE status = 'SENT'"),
         "`email_messages`, FAILED": whole(connection, "email_messages", "WHERE status = 'FAILED'"),

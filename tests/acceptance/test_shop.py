@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 from examples.shop.accounts import request_password_reset
 from examples.shop.checkout import CartLine, PaymentDeclinedError, cancel, checkout, ship
 from examples.shop.models import Base, Customer, Order, PasswordReset
-from examples.shop.money import money
+from examples.shop.money import format_money
 from examples.shop.reports import send_monthly_report
 
 CART = [CartLine("Mug", 2, 1450), CartLine("Salt & pepper <mill>", 1, 5400)]
@@ -140,4 +140,4 @@ def test_the_monthly_report_refers_to_a_file_that_holds_the_sales(
     ],
 )
 def test_amounts_are_written_as_the_reader_writes_them(amount: int, currency: str, locale: str, text: str) -> None:
-    assert money(amount, currency, locale) == text
+    assert format_money(amount, currency, locale) == text

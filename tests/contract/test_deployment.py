@@ -23,7 +23,7 @@ from redis.retry import Retry
 
 from outbox_mail.embedded import ports
 from outbox_mail.embedded.binaries import find_postgres, find_redis
-from outbox_mail.outbox.process_registry import report_progress
+from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.settings import ENV_PREFIX, Settings
 from outbox_mail.testing.command import COMMAND
 from outbox_mail.testing.fork_server import python
@@ -275,7 +275,7 @@ def test_each_process_is_healthy_by_its_own_progress(
     assert test[0] == "CMD"
     values = {**environment(service), "OUTBOX_MAIL_DATABASE_URL": database_url}
     assert run(test[1:], values)[0] == 1
-    report_progress(connection, service, "testing", started=True)
+    record_heartbeat(connection, service, "testing", started=True)
     assert run(test[1:], values)[0] == 0
     connection.execute("UPDATE outbox_processes SET host = 'another-container'")
     assert run(test[1:], values)[0] == 1

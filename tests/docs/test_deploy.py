@@ -12,8 +12,8 @@ import typer
 import yaml
 
 from outbox_mail.cli.app import app
-from outbox_mail.mail.from_address import sender_of
-from outbox_mail.mail.providers.config import named_providers
+from outbox_mail.mail.from_address import parse_default_sender
+from outbox_mail.mail.providers.config import load_provider_config
 from outbox_mail.outbox.deliver import recorder
 from outbox_mail.settings import Settings, load_settings
 
@@ -36,8 +36,8 @@ def test_example_settings_are_valid(root: Path, monkeypatch: pytest.MonkeyPatch)
     settings = load_settings()
 
     assert not settings.provider_is_missing
-    assert list(named_providers(settings).urls) == ["smtp"]
-    assert sender_of(settings)
+    assert list(load_provider_config(settings).urls) == ["smtp"]
+    assert parse_default_sender(settings)
 
 
 def test_systemd_unit_allows_graceful_shutdown(root: Path, commands: set[str]) -> None:

@@ -12,8 +12,8 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue
-from outbox_mail.mail.secrets.keys import SETTING, keys_of_producer
-from outbox_mail.mail.secrets.stored_parameters import SECRETS, decrypted
+from outbox_mail.mail.secrets.keys import SETTING, load_producer_keys
+from outbox_mail.mail.secrets.stored_parameters import SECRETS, decrypt_parameters
 from outbox_mail.manifests import Manifests
 from tests.docs.guides import read_section
 
@@ -35,4 +35,4 @@ def test_the_examples_encrypt_the_code(
     rows = connection.execute("SELECT id, parameters FROM email_messages").fetchall()
     assert [list(parameters) for _, parameters in rows] == [[SECRETS]] * 2
     assert all(parameters[SECRETS]["code"].startswith("2026:") for _, parameters in rows)
-    assert [decrypted(*row, keys_of_producer()) for row in rows] == [{"code": "424242"}] * 2
+    assert [decrypt_parameters(*row, load_producer_keys()) for row in rows] == [{"code": "424242"}] * 2

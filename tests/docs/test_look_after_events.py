@@ -11,7 +11,7 @@ import psycopg
 import pytest
 
 from outbox_mail import emit
-from outbox_mail.events.destinations.config import Described
+from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.fan_out import route
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import register_routes
@@ -36,8 +36,8 @@ def test_each_command_of_the_page(tmp_path: Path, database_url: str, connection:
     run = Command(OUTBOX_MAIL_DATABASE_URL=database_url, OUTBOX_MAIL_DESTINATIONS=str(file), USER="ayse")
     emit(connection, "order.placed", {}, entity=("order", 42))
     connection.execute("UPDATE outbox_events SET id = %s", [EVENT])
-    route(connection, {"erp": Described("erp", ("*",), make=lambda: None)}, limit=9)  # type: ignore[arg-type,return-value]
-    register_routes(connection, {"crm": Described("crm", ("*",), make=pytest.fail)})
+    route(connection, {"erp": DestinationConfig("erp", ("*",), make=lambda: None)}, limit=9)  # type: ignore[arg-type,return-value]
+    register_routes(connection, {"crm": DestinationConfig("crm", ("*",), make=pytest.fail)})
 
     done = []
     for line in snippets.splitlines():

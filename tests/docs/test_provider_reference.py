@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.mail.providers.http.options import http_options
+from outbox_mail.mail.providers.http.options import parse_http_options
 from outbox_mail.mail.providers.registry import own_schemes, provider_from_url, schemes
 from outbox_mail.mail.providers.smtp.oauth import SERVICES
 from outbox_mail.mail.providers.smtp.transport import Trouble
@@ -63,7 +63,7 @@ def test_every_error_code_is_documented_and_no_other(page: str, root: Path) -> N
 
 def test_every_option_of_the_http_providers_is_documented_and_no_other(page: str) -> None:
     query = Query(split("x://?no_such_option=1"))
-    http_options(query, "https://api.example.com")
+    parse_http_options(query, "https://api.example.com")
     with pytest.raises(ConfigurationError) as caught:
         query.refuse_the_rest()
     known = set(str(caught.value).rpartition(": ")[2].split(", "))

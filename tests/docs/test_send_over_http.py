@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from outbox_mail.api.problem_details import Problem
-from outbox_mail.api.request_models import Event, Message, checked
+from outbox_mail.api.request_models import Event, Message, validate_request
 from outbox_mail.embedded import ports
 from outbox_mail.operations.auth.api_tokens import hash_token, read_callers
 from outbox_mail.testing.command import Command
@@ -60,9 +60,9 @@ def test_token_example_is_valid(page: str, tmp_path: Path) -> None:
 
 def test_event_and_error_examples_match_the_api(page: str) -> None:
     [event] = re.findall(r'`(\{"type": .*?\})`', page)
-    assert checked(Event, json.loads(event)).entity == ["order", 42]
+    assert validate_request(Event, json.loads(event)).entity == ["order", 42]
 
     [message, shown] = re.findall(r"```json\n(.*?)```", page, re.DOTALL)
     with pytest.raises(Problem) as refused:
-        checked(Message, {name: value for name, value in json.loads(message).items() if name != "to"})
+        validate_request(Message, {name: value for name, value in json.loads(message).items() if name != "to"})
     assert json.loads(bytes(refused.value.answer().body)) == json.loads(shown)

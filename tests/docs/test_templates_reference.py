@@ -12,9 +12,9 @@ import pytest
 
 from outbox_mail import InvalidRequestError
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.locale_filters import LocaleFilters, known_locale
+from outbox_mail.mail.templates.locale_filters import LocaleFilters, resolve_locale
 from outbox_mail.mail.templates.manifest import _KEYS, parse_manifest
-from outbox_mail.mail.templates.parameters import _KIND_KEYS, TYPES
+from outbox_mail.mail.templates.parameters import _SPEC_KEYS, TYPES
 from outbox_mail.mail.templates.render_limits import Limits
 from outbox_mail.operations.templates.lint import check_templates
 
@@ -43,13 +43,13 @@ def test_every_key_of_the_manifest_is_listed(reference: str) -> None:
 
 def test_every_key_and_type_of_a_parameter_is_listed(reference: str) -> None:
     parameters = reference.split("### Parameters")[1]
-    assert set(first_cells(parameters, "Key")) == _KIND_KEYS
+    assert set(first_cells(parameters, "Key")) == _SPEC_KEYS
     assert first_cells(parameters, "Type") == sorted(TYPES)
 
 
 def test_every_filter_is_listed_and_writes_what_the_page_shows(reference: str, tmp_path: Path) -> None:
     rows = re.findall(r"^\| `(\w+)` \| `(\{\{.*?\}\})` \| (.*?) \| (.*?) \|$", reference, re.MULTILINE)
-    assert {name for name, *_ in rows} == LocaleFilters(known_locale("en")).by_name().keys()
+    assert {name for name, *_ in rows} == LocaleFilters(resolve_locale("en")).by_name().keys()
     for name, example, *_ in rows:
         (tmp_path / name).mkdir()
         (tmp_path / name / "subject.txt").write_text("s")
@@ -115,6 +115,6 @@ def test_the_upgrade_of_the_guide_is_one_that_is_read(guide: str) -> None:
     (text,) = re.findall(r"^```toml\n(.*?)```", guide, re.MULTILINE | re.DOTALL)
     assert set(tomllib.loads(text)["upgrade"]["1"]) == {"rename", "set", "drop"}
 
-    upgraded = parse_manifest(text).upgrades[1].applied({"number": "A-1", "legacy": True})
+    upgraded = parse_manifest(text).upgrades[1].apply({"number": "A-1", "legacy": True})
 
     assert upgraded == {"order_number": "A-1", "currency": "TRY"}

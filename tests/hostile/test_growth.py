@@ -10,11 +10,11 @@ from uuid import uuid4
 
 import pytest
 
-from outbox_mail.api.convert import message_request
-from outbox_mail.api.json_body import values_of
+from outbox_mail.api.convert import build_message_request
+from outbox_mail.api.json_body import parse_json
 from outbox_mail.mail.compose import RenderedContent, compose
 from outbox_mail.mail.providers.smtp.replies import Reply, queue_id, wait_hint_seconds
-from outbox_mail.mail.request import checked_row
+from outbox_mail.mail.request import build_message_row
 from outbox_mail.mail.templates.text_from_html import read_html
 from outbox_mail.operations.auth.api_tokens import Caller
 from outbox_mail.telemetry.redact import redact_text
@@ -29,7 +29,7 @@ CALLER = Caller("shop", templates=("*",))
 def request_over_http(size: int) -> Callable[[], object]:
     rows = {f"row {n}": [n, {"name": "x"}] for n in range(size // 30)}
     body = json.dumps(GOOD | {"parameters": rows}).encode()
-    return lambda: checked_row(message_request(CALLER, values_of(body), ""))
+    return lambda: build_message_row(build_message_request(CALLER, parse_json(body), ""))
 
 
 def mail(size: int) -> Callable[[], object]:
@@ -39,10 +39,10 @@ def mail(size: int) -> Callable[[], object]:
 
 
 def ids_from_redis(size: int) -> Callable[[], object]:
-    from tasks.deliver import _parsed
+    from tasks.deliver import _parse_ids
 
     ids: list[Any] = [str(uuid4()), "x"] * (size // 100)
-    return lambda: _parsed(ids)
+    return lambda: _parse_ids(ids)
 
 
 def reply(size: int) -> Callable[[], object]:

@@ -11,7 +11,7 @@ from email.utils import getaddresses
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from outbox_mail.mail.addresses import MailboxError, mailbox_of, parse_mailbox
+from outbox_mail.mail.addresses import MailboxError, build_mailbox, parse_mailbox
 
 _WRITTEN = st.characters(exclude_categories=["Cs", "Cc"])
 _NAMES = st.lists(
@@ -32,7 +32,7 @@ _ADDRESSES = st.sampled_from(["a@example.com", '"a b"@example.com', '"<\\">"@x.t
 @example('"\\' * 30, '"<\\">"@x.test')
 def test_the_standard_library_reads_from_a_header_what_was_meant(name: str, address: str) -> None:
     try:
-        mailbox = mailbox_of(name, address)
+        mailbox = build_mailbox(name, address)
     except MailboxError:
         return
     header = mailbox.header()

@@ -8,7 +8,7 @@ import email_validator
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from outbox_mail.mail.addresses import MailboxError, mailbox_of, parse, parse_mailbox
+from outbox_mail.mail.addresses import MailboxError, build_mailbox, parse, parse_mailbox
 from outbox_mail.mail.providers.smtp.envelope import is_sendable
 
 _ATOM = st.text(string.ascii_letters + string.digits + "!#$%&'*+/=?^_`{|}~-.", min_size=1, max_size=66)
@@ -39,7 +39,7 @@ _ADDRESSES = st.sampled_from(
 @example("a", "b.com\n")
 @example("a", "1")
 def test_the_quick_way_takes_only_what_the_validator_takes_and_gives_the_same(local_part: str, domain: str) -> None:
-    quick = parse._plain(f"{local_part}@{domain}")
+    quick = parse._parse_plain(f"{local_part}@{domain}")
     if quick is None:
         return
     # The names of other people's networks, which the validator refuses on purpose and this library takes.
@@ -57,7 +57,7 @@ def test_the_quick_way_takes_only_what_the_validator_takes_and_gives_the_same(lo
 @given(_NAMES, _ADDRESSES)
 def test_a_name_survives_the_row(name: str, address: str) -> None:
     try:
-        mailbox = mailbox_of(name, address)
+        mailbox = build_mailbox(name, address)
     except MailboxError:
         return
     assert parse_mailbox(str(mailbox)) == mailbox

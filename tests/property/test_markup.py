@@ -8,7 +8,7 @@ from css_inline import CSSInliner
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from outbox_mail.mail.templates.html_tokenizer import pieces
+from outbox_mail.mail.templates.html_tokenizer import tokenize_html
 
 SHOWN = ["<img src='a'>", '<img alt="x > y" src=b>', "<IMG\nSRC = c />", "<img/src='d'/>", "<img src=e"]
 AROUND = (
@@ -24,6 +24,6 @@ def test_pictures_are_found_where_a_browser_finds_them(html: str) -> None:
     # The attributes of a tag that closes are not looked at: nobody writes any.
     assume(not re.search(r"</[a-z][^>]*<", html))
 
-    found = [piece for piece in pieces(html) if piece.kind == "img"]
+    found = [piece for piece in tokenize_html(html) if piece.kind == "img"]
 
     assert len(found) == _MARKING.inline(f"<style>img{{--found:1}}</style>{html}").count("--found: 1")

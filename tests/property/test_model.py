@@ -26,9 +26,9 @@ from outbox_mail.constants import Priority
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import relay_queries, transitions
 from outbox_mail.outbox.records import Acceptance, Failure
-from outbox_mail.outbox.retention import retain
+from outbox_mail.outbox.retention import apply_retention
 from outbox_mail.outbox.signals import Signals
-from outbox_mail.outbox.status import RETAINED, STATUS_STAMPS, TRANSITIONS, Status
+from outbox_mail.outbox.status import REMOVABLE_STATUSES, STATUS_TIMESTAMPS, TRANSITIONS, Status
 
 MAX_REAPS = 3
 FAILURE = Failure("transient", "smtp_451", "later", provider="memory")
@@ -57,7 +57,7 @@ class Held:
     claims: int
 
 
-COLUMNS = ", ".join(("id", "status", "claims", "attempt_count", "reap_count", *STATUS_STAMPS.values()))
+COLUMNS = ", ".join(("id", "status", "claims", "attempt_count", "reap_count", *STATUS_TIMESTAMPS.values()))
 LOOK = f"SELECT {COLUMNS} FROM email_messages".encode()
 LEGAL = {(source, transition.target) for transition in TRANSITIONS for source in transition.sources}
 
@@ -104,7 +104,7 @@ class Life(RuleBasedStateMachine):
     def publish(self, commits: bool) -> None:
         """A round of the relay, which may die before its commit."""
         with self.connection.transaction(force_rollback=not commits):
-            taken = relay_queries.take(
+            taken = relay_queries.take_due_rows(
                 self.connection, MAIL, dict.fromkeys(Priority, 100), limit=100, provider="memory"
             )
         waiting = {id_ for id_, known in self.model.items() if known.status is Status.PENDING and not known.out}
@@ -115,7 +115,7 @@ class Life(RuleBasedStateMachine):
     @rule()
     def lose_the_broker(self) -> None:
         out = [known for known in self.model.values() if known.status is Status.PENDING and known.out]
-        assert relay_queries.free_out(self.connection, MAIL, limit=100) == len(out)
+        assert relay_queries.unpublish_batch(self.connection, MAIL, limit=100) == len(out)
         for known in out:
             known.out = False
 
@@ -217,7 +217,7 @@ class Life(RuleBasedStateMachine):
 
     @rule(status=st.sampled_from([Status.SENT, Status.FAILED]), archive=st.booleans())
     def retain(self, status: Status, archive: bool) -> None:
-        removed = retain(
+        removed = apply_retention(
             self.connection,
             MAIL,
             Signals(),
@@ -241,14 +241,14 @@ class Life(RuleBasedStateMachine):
             known = self.model[row["id"]]
             assert (row["status"], row["claims"]) == (known.status, known.claims)
             assert (row["attempt_count"], row["reap_count"]) == (known.attempts, known.reaps)
-            for status, stamp in STATUS_STAMPS.items():
+            for status, stamp in STATUS_TIMESTAMPS.items():
                 assert (row[stamp] is not None) is (row["status"] == status)
         self.no_row_moved_but_by_the_table_of_transitions({row["id"]: Status(row["status"]) for row in rows})
 
     def no_row_moved_but_by_the_table_of_transitions(self, now: dict[UUID, Status]) -> None:
         moves = {(self.seen.get(id_, Status.PENDING), status) for id_, status in now.items()}
         assert {(before, after) for before, after in moves if before is not after} <= LEGAL
-        assert all(status in RETAINED for id_, status in self.seen.items() if id_ not in now)
+        assert all(status in REMOVABLE_STATUSES for id_, status in self.seen.items() if id_ not in now)
         self.seen = now
 
 

@@ -56,7 +56,7 @@ class Order(RuleBasedStateMachine):
 
     def publish_due(self) -> set[UUID]:
         with self.connection.transaction():
-            taken = relay_queries.take(self.connection, MAIL, ROOM, limit=100, provider="memory")
+            taken = relay_queries.take_due_rows(self.connection, MAIL, ROOM, limit=100, provider="memory")
         return {UUID(row.id) for row in taken.rows}
 
     def forward(self) -> None:
@@ -78,7 +78,7 @@ class Order(RuleBasedStateMachine):
 
     @rule()
     def free_turns(self) -> None:
-        parking.free_turns(self.connection, MAIL, keys=10)
+        parking.release_unblocked(self.connection, MAIL, keys=10)
 
     @rule(id_=messages)
     def claim(self, id_: UUID) -> None:
@@ -153,7 +153,7 @@ class Order(RuleBasedStateMachine):
 
     @rule()
     def the_broker_loses_everything(self) -> None:
-        relay_queries.free_out(self.connection, MAIL, limit=100)
+        relay_queries.unpublish_batch(self.connection, MAIL, limit=100)
 
     def teardown(self) -> None:
         """Whatever happened: relay and workers that go on from here finish all, key by key in order."""
@@ -163,10 +163,10 @@ class Order(RuleBasedStateMachine):
             if known.status is Status.SENDING:
                 assert transitions.accept_all(self.connection, MAIL, [Acceptance(id_, "memory")])
                 known.status = Status.SENT
-        relay_queries.free_out(self.connection, MAIL, limit=100)
+        relay_queries.unpublish_batch(self.connection, MAIL, limit=100)
         for _ in range(2 * MOST + 2):
             self.forward()
-            parking.free_turns(self.connection, MAIL, keys=10)
+            parking.release_unblocked(self.connection, MAIL, keys=10)
             for id_ in self.publish_due():
                 assert self.in_turn(id_)
                 assert transitions.claim(self.connection, MAIL, id_, provider="memory") is not None

@@ -9,11 +9,11 @@ from outbox_mail.constants import DELIVER_TASK, QUEUES, Priority
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.relay_queries import DueRow
 from outbox_mail.settings import load_settings
-from relay.backoff import wait_seconds
-from relay.backpressure import SPREAD, ids_per_task, pack, rooms
-from relay.broker import Feed
+from relay.backoff import compute_backoff_seconds
+from relay.backpressure import MIN_TASKS, compute_capacity, compute_ids_per_task, pack_into_tasks
+from relay.broker import ChannelConfig
 
-FEED = Feed(MAIL, DELIVER_TASK, QUEUES)
+FEED = ChannelConfig(MAIL, DELIVER_TASK, QUEUES)
 PRIORITIES = st.sampled_from(list(Priority))
 ROWS = st.lists(
     st.builds(
@@ -46,7 +46,7 @@ def test_relays_that_cannot_see_each_others_rounds_stay_within_the_window(
         if taken[relay] and commits:
             out, taken[relay] = out + taken[relay], 0
         elif not taken[relay]:
-            room = rooms(window, {Priority.BULK: out}, batch=batch, relays=relays)[Priority.BULK]
+            room = compute_capacity(window, {Priority.BULK: out}, batch=batch, relays=relays)[Priority.BULK]
             taken[relay] = min(room, batch)
         out = max(0, out - finished)
         assert out + sum(taken) <= bound
@@ -54,21 +54,21 @@ def test_relays_that_cannot_see_each_others_rounds_stay_within_the_window(
 
 @given(st.integers(1, 5000), st.integers(1, 1000), st.integers(1, 8))
 def test_an_empty_broker_always_has_room(window: int, batch: int, relays: int) -> None:
-    assert all(room >= 1 for room in rooms(window, {}, batch=batch, relays=relays).values())
+    assert all(room >= 1 for room in compute_capacity(window, {}, batch=batch, relays=relays).values())
 
 
 @given(st.integers(1, 5000), st.dictionaries(PRIORITIES, st.integers(0, 10_000)))
 def test_one_relay_alone_has_the_whole_window_and_priorities_do_not_share(
     window: int, out: dict[Priority, int]
 ) -> None:
-    room = rooms(window, out, batch=500, relays=1)
+    room = compute_capacity(window, out, batch=500, relays=1)
 
     assert room == {priority: max(0, window - out.get(priority, 0)) for priority in Priority}
 
 
 @given(ROWS, st.integers(1, 100))
 def test_packing_keeps_every_id_once_and_never_mixes_priorities(rows: list[DueRow], most: int) -> None:
-    tasks = pack(FEED, rows, most, {})
+    tasks = pack_into_tasks(FEED, rows, most, {})
 
     packed = [(task.priority, id_) for task in tasks for id_ in task.ids]
     assert sorted(packed) == sorted((row.priority, row.id) for row in rows)
@@ -78,7 +78,7 @@ def test_packing_keeps_every_id_once_and_never_mixes_priorities(rows: list[DueRo
 @given(ROWS, st.integers(1, 100))
 def test_packing_puts_the_urgent_and_then_the_oldest_first(rows: list[DueRow], most: int) -> None:
     age = {row.id: row.age_seconds for row in rows}
-    order = [(task.priority, -age[id_]) for task in pack(FEED, rows, most, {}) for id_ in task.ids]
+    order = [(task.priority, -age[id_]) for task in pack_into_tasks(FEED, rows, most, {}) for id_ in task.ids]
 
     assert order == sorted(order)
 
@@ -86,39 +86,39 @@ def test_packing_puts_the_urgent_and_then_the_oldest_first(rows: list[DueRow], m
 @given(ROWS, st.integers(1, 100))
 def test_a_task_has_a_trace_context_only_when_it_is_one_rows(rows: list[DueRow], most: int) -> None:
     context: dict[str, object] = {row.id: row.trace_context for row in rows}
-    for task in pack(FEED, rows, most, {}):
+    for task in pack_into_tasks(FEED, rows, most, {}):
         assert task.trace_context == (context[task.ids[0]] if len(task.ids) == 1 else None)
 
 
 @given(st.integers(1, 10_000), st.integers(1, 100))
 def test_few_rows_get_a_task_each_and_more_rows_never_get_less_packed(count: int, most: int) -> None:
-    size = ids_per_task(count, most)
+    size = compute_ids_per_task(count, most)
 
     assert 1 <= size <= most
-    assert size == 1 or count / size >= SPREAD
-    assert ids_per_task(count + 1, most) >= size
+    assert size == 1 or count / size >= MIN_TASKS
+    assert compute_ids_per_task(count + 1, most) >= size
 
 
 @given(ROWS, st.integers(1, 100), st.dictionaries(PRIORITIES, st.integers(0, 10_000)))
 def test_what_workers_have_already_lets_more_ids_share_a_task_and_leaves_all_else_alone(
     rows: list[DueRow], most: int, out: dict[Priority, int]
 ) -> None:
-    tasks = pack(FEED, rows, most, out)
+    tasks = pack_into_tasks(FEED, rows, most, out)
 
     assert [id_ for task in tasks for id_ in task.ids] == [
-        id_ for task in pack(FEED, rows, most, {}) for id_ in task.ids
+        id_ for task in pack_into_tasks(FEED, rows, most, {}) for id_ in task.ids
     ]
     for priority in Priority:
         mine = [task for task in tasks if task.priority is priority]
         count = sum(len(task.ids) for task in mine)
-        assert len(mine) == -(-count // ids_per_task(count + out.get(priority, 0), most))
+        assert len(mine) == -(-count // compute_ids_per_task(count + out.get(priority, 0), most))
 
 
 def test_the_first_round_of_a_backlog_has_full_tasks_and_a_full_window_enough_for_two_workers() -> None:
     settings = load_settings(database_url="postgresql://x")
     threads = 2 * settings.worker_concurrency
 
-    assert ids_per_task(settings.relay_batch_size, settings.relay_ids_per_task) == settings.relay_ids_per_task
+    assert compute_ids_per_task(settings.relay_batch_size, settings.relay_ids_per_task) == settings.relay_ids_per_task
     # Each thread has a task, another is fetched for it, and there are more.
     assert settings.relay_window / settings.relay_ids_per_task > 2 * threads
 
@@ -127,8 +127,8 @@ def test_the_first_round_of_a_backlog_has_full_tasks_and_a_full_window_enough_fo
 def test_waits_grow_to_the_ceiling_and_are_spread(first: float, ceiling: float, failures: int) -> None:
     longest = min(ceiling, first * 2 ** min(failures, 30))
 
-    assert longest / 2 <= wait_seconds(failures, first, ceiling) <= longest
+    assert longest / 2 <= compute_backoff_seconds(failures, first, ceiling) <= longest
 
 
 def test_waits_of_relays_that_failed_together_differ() -> None:
-    assert len({wait_seconds(0, 1, 10) for _ in range(20)}) > 15
+    assert len({compute_backoff_seconds(0, 1, 10) for _ in range(20)}) > 15

@@ -23,7 +23,7 @@ from outbox_mail.mail.addresses import canonical_mailbox, parse_mailbox
 from outbox_mail.mail.attachments import validation
 from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.content import RenderedContent
-from outbox_mail.mail.headers import checked_headers
+from outbox_mail.mail.headers import validate_headers
 from outbox_mail.mail.message import Message as Row
 from outbox_mail.testing.sample_rows import claimed_message
 
@@ -147,7 +147,7 @@ def _headers(chance: random.Random) -> dict[str, str]:
         made["List-Unsubscribe"] = ", ".join(urls)
     for _ in range(chance.choice((0, 0, 1, 3))):
         try:
-            made |= checked_headers("headers", {chance.choice(_HEADERS): _pieces(chance, 8)})
+            made |= validate_headers("headers", {chance.choice(_HEADERS): _pieces(chance, 8)})
         except InvalidRequestError:
             continue
     return made
@@ -157,7 +157,7 @@ def _file(chance: random.Random) -> LoadedAttachment:
     while True:
         name = _pieces(chance, 5).replace("/", "")[:200] + chance.choice((".pdf", ".çsv", ""))
         try:
-            validation.filename(name)
+            validation.validate_filename(name)
         except ValueError:
             continue
         return LoadedAttachment(name, chance.choice(_TYPES), chance.randbytes(chance.choice(_SIZES)))

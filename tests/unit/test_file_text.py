@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_mail.config.files import text_of
+from outbox_mail.config.files import decode_text
 from outbox_mail.mail.providers.config import read_providers
 from outbox_mail.mail.providers.url import Secret
 
@@ -20,7 +20,7 @@ def saved(text: str, how: str) -> bytes:
 
 @pytest.mark.parametrize("how", SAVED)
 def test_the_text_is_the_same_however_it_is_saved(how: str, tmp_path: Path) -> None:
-    assert text_of(saved("Sipariş", how)) == "Sipariş"
+    assert decode_text(saved("Sipariş", how)) == "Sipariş"
 
     secret = tmp_path / "secret"
     secret.write_bytes(saved("s3cr3t\r\n", how))
@@ -33,4 +33,4 @@ def test_the_text_is_the_same_however_it_is_saved(how: str, tmp_path: Path) -> N
 @pytest.mark.parametrize("content", ["Ayşe".encode("cp1254"), "Ayse".encode("utf-16-le"), b"\xff\xfea"])
 def test_any_other_encoding_is_refused_with_the_reason(content: bytes) -> None:
     with pytest.raises(ValueError, match="not UTF-8"):
-        text_of(content)
+        decode_text(content)

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from outbox_mail.console.auth import Access
-from outbox_mail.events.destinations.config import destinations_of
-from outbox_mail.mail.providers.config import named_providers
+from outbox_mail.console.auth import AccessPolicy
+from outbox_mail.events.destinations.config import load_destinations
+from outbox_mail.mail.providers.config import load_provider_config
 from outbox_mail.outbox.signals import Signals
-from outbox_mail.runtime.wiring import compose_delivery
+from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import load_settings
 
 SECRET = "hunter2hunter2hunter2hunter2hunt"  # 24 bytes in base64, too
@@ -61,12 +61,12 @@ def test_no_part_of_a_worker_shows_a_secret(url: str, tmp_path: Path, monkeypatc
         default_sender="shop@example.com",
         destinations=str(destinations),
     )
-    erp = destinations_of(settings)
-    delivery = compose_delivery(settings, Signals(), process="test")
+    erp = load_destinations(settings)
+    delivery = build_email_delivery(settings, Signals(), process="test")
     try:
         shown = {type(part).__name__: f"{part!r} {part}" for part in parts_of((settings, delivery, erp, erp.make()))}
     finally:
         delivery.database.close()
-    shown |= {"named": repr(named_providers(settings)), "access": repr(Access(password=SECRET, users=None))}
+    shown |= {"named": repr(load_provider_config(settings)), "access": repr(AccessPolicy(password=SECRET, users=None))}
     assert {"Settings", "Delivery", "Database", "MailChannel", "Described", "HttpDestination"} <= shown.keys()
     assert [name for name, text in shown.items() if SECRET in text] == []

@@ -11,16 +11,16 @@ import pytest
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.compose import RenderedContent, compose
 from outbox_mail.mail.providers.base import Composed, Deadline, State
-from outbox_mail.mail.providers.capability_check import hand_over
+from outbox_mail.mail.providers.capability_check import check_and_send
 from outbox_mail.mail.providers.memory import MemoryProvider
-from outbox_mail.mail.staging_safeguards import Guarded, Staging, staging_of
+from outbox_mail.mail.staging_safeguards import GuardedProvider, Staging, load_staging
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.sample_rows import claimed_message
 
 
 def staging(**settings: Any) -> Staging:
     """The rules that these settings make."""
-    made = staging_of(load_settings(database_url="postgresql://x@127.0.0.1/x", **settings))
+    made = load_staging(load_settings(database_url="postgresql://x@127.0.0.1/x", **settings))
     assert made is not None
     return made
 
@@ -39,7 +39,7 @@ def head(composed: Composed) -> Any:
 
 
 def test_production_has_no_such_rules() -> None:
-    assert staging_of(load_settings(database_url="postgresql://x@127.0.0.1/x")) is None
+    assert load_staging(load_settings(database_url="postgresql://x@127.0.0.1/x")) is None
 
 
 def test_all_mail_goes_to_one_address_and_says_whom_it_was_for() -> None:
@@ -96,7 +96,7 @@ def test_who_may_get_no_mail_is_refused_alone_whatever_made_the_mail() -> None:
     provider = MemoryProvider()
     rules = staging(allowed_domains="example.com")
     composed = mail(rules, to=["a@Example.com"], bcc=["b@gmail.com", "c@sub.example.com", "d@example.com.evil.org"])
-    result = hand_over(Guarded(provider, rules), composed, Deadline.after(5))
+    result = check_and_send(GuardedProvider(provider, rules), composed, Deadline.after(5))
 
     assert {address: outcome.state for address, outcome in result.outcomes.items()} == {
         "a@example.com": State.ACCEPTED,
@@ -110,8 +110,8 @@ def test_who_may_get_no_mail_is_refused_alone_whatever_made_the_mail() -> None:
 
 def test_a_mail_that_was_not_redirected_does_not_pass_either() -> None:
     provider = MemoryProvider()
-    guarded = Guarded(provider, staging(redirect_to="qa@example.org"))
-    result = hand_over(guarded, mail(None), Deadline.after(5))
+    guarded = GuardedProvider(provider, staging(redirect_to="qa@example.org"))
+    result = check_and_send(guarded, mail(None), Deadline.after(5))
 
     assert [outcome.code for outcome in result.outcomes.values()] == ["recipient_not_allowed"]
     assert provider.sent == []
@@ -120,7 +120,7 @@ def test_a_mail_that_was_not_redirected_does_not_pass_either() -> None:
 def test_a_dry_run_sends_to_nobody() -> None:
     provider = MemoryProvider()
     rules = staging(dry_run="true")
-    result = hand_over(Guarded(provider, rules), mail(rules), Deadline.after(5))
+    result = check_and_send(GuardedProvider(provider, rules), mail(rules), Deadline.after(5))
 
     assert [outcome.state for outcome in result.outcomes.values()] == [State.ACCEPTED]
     assert provider.sent == []

@@ -1,1 +1,1 @@
-"""The systems that the shop tells of its orders. They have a database of their own and know nothing of the shop's."""
+"""The systems that receive the shop's events. They use a separate database and never access the shop's."""

@@ -1,4 +1,4 @@
-"""What the receivers did: a line for each effect. An event that took effect twice has two."""
+"""A log of the events that receivers processed. An event that is processed twice gets two rows."""
 
 from __future__ import annotations
 
@@ -15,48 +15,48 @@ _TABLE: Final = """
         receiver text NOT NULL, event_id uuid NOT NULL, entity text NOT NULL, sequence int NOT NULL)"""
 
 
-class Booking(NamedTuple):
-    """One effect."""
+class Effect(NamedTuple):
+    """A record that a receiver processed an event."""
 
     event_id: UUID
     entity: str
     sequence: int
 
 
-def open_books(connection: Connection[Any]) -> None:
-    """Make the table, if it is missing."""
+def create_effect_table(connection: Connection[Any]) -> None:
+    """Create the log table if it does not exist."""
     connection.execute(_TABLE)
 
 
-def book(connection: Connection[Any], receiver: str, event: Event) -> None:
-    """The receiver's work, in the transaction that records the event in its inbox."""
+def record_effect(connection: Connection[Any], receiver: str, event: Event) -> None:
+    """Log that ``receiver`` processed ``event``. Call this in the transaction that adds the event to the inbox."""
     connection.execute(
         "INSERT INTO bookings (receiver, event_id, entity, sequence) VALUES (%s, %s, %s, %s)",
         [receiver, event.id, "/".join(event.entity), event.sequence],
     )
 
 
-def last_place(connection: Connection[Any]) -> int:
-    """After which the next bookings come."""
+def fetch_last_position(connection: Connection[Any]) -> int:
+    """Return the position of the latest entry, or 0 if the log is empty."""
     found = connection.execute("SELECT coalesce(max(place), 0) FROM bookings").fetchone()
     return int(found[0]) if found else 0
 
 
-def counts(connection: Connection[Any], after: int) -> dict[str, int]:
-    """How many bookings each receiver has made."""
+def count_effects(connection: Connection[Any], after: int) -> dict[str, int]:
+    """Count each receiver's entries after the given position."""
     found = connection.execute("SELECT receiver, count(*) FROM bookings WHERE place > %s GROUP BY receiver", [after])
     return dict(found.fetchall())
 
 
-def copies(connection: Connection[Any]) -> dict[str, int]:
-    """How many events came again to each receiver, and had no effect."""
+def count_duplicates(connection: Connection[Any]) -> dict[str, int]:
+    """Count the duplicate events that each receiver ignored."""
     return dict(connection.execute("SELECT consumer, sum(copies)::int FROM outbox_inbox GROUP BY consumer").fetchall())
 
 
-def bookings(connection: Connection[Any], receiver: str, after: int) -> list[Booking]:
-    """In their order."""
+def fetch_effects(connection: Connection[Any], receiver: str, after: int) -> list[Effect]:
+    """Return a receiver's entries after the given position, oldest first."""
     found = connection.execute(
         "SELECT event_id, entity, sequence FROM bookings WHERE receiver = %s AND place > %s ORDER BY place",
         [receiver, after],
     )
-    return [Booking(*row) for row in found.fetchall()]
+    return [Effect(*row) for row in found.fetchall()]

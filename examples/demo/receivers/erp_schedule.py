@@ -1,4 +1,4 @@
-"""A day of the ERP in a minute: planned maintenance, then a bad quarter of an hour."""
+"""The ERP's simulated downtime: a maintenance window followed by a short outage, once a minute."""
 
 from __future__ import annotations
 
@@ -13,47 +13,47 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.holds.pause_resume import pause
 from outbox_mail.operations.holds.scope import Scope
 
-_DAY_SECONDS: Final = 60
-_MAINTENANCE_IN: Final = timedelta(seconds=1)
-_MAINTENANCE_LASTS: Final = timedelta(seconds=2)
-_BAD_SECONDS: Final = (4, 6)
+_CYCLE_SECONDS: Final = 60
+_MAINTENANCE_DELAY: Final = timedelta(seconds=1)
+_MAINTENANCE_DURATION: Final = timedelta(seconds=2)
+_OUTAGE_RANGE_SECONDS: Final = (4, 6)
 
 
-class Day:
-    """Begins with the first call of ``live``, and anew each minute."""
+class ErpSchedule:
+    """A downtime cycle that starts on the first call to ``advance`` and repeats every minute."""
 
     def __init__(self, erp: Erp) -> None:
         self._erp = erp
         self._began_at: float | None = None
         self._planned = 0
 
-    def live(self, outbox: Connection[Any]) -> list[str]:
-        """Do what is due; call it several times a second. Returns what happened, for people."""
-        said = []
+    def advance(self, outbox: Connection[Any]) -> list[str]:
+        """Apply any changes that are due and return messages to display. Call this several times a second."""
+        messages = []
         now = time.monotonic()
         self._began_at = self._began_at or now
-        day, second = divmod(now - self._began_at, _DAY_SECONDS)
-        if day >= self._planned:
-            self._planned = int(day) + 1
-            said.append(self._plan_maintenance(outbox))
-        bad = _BAD_SECONDS[0] <= second < _BAD_SECONDS[1]
-        if bad is not self._erp.answers_get_lost:
-            self._erp.answers_get_lost = bad
-            said.append("the ERP's answers get lost on the way" if bad else "the ERP answers again")
-        return said
+        cycle, second = divmod(now - self._began_at, _CYCLE_SECONDS)
+        if cycle >= self._planned:
+            self._planned = int(cycle) + 1
+            messages.append(self._plan_maintenance(outbox))
+        in_outage = _OUTAGE_RANGE_SECONDS[0] <= second < _OUTAGE_RANGE_SECONDS[1]
+        if in_outage is not self._erp.drops_responses:
+            self._erp.drops_responses = in_outage
+            messages.append("ERP outage: responses are being lost" if in_outage else "ERP recovered")
+        return messages
 
     def _plan_maintenance(self, outbox: Connection[Any]) -> str:
-        """As `outbox-mail pause destination erp --from 1s --until 2s` does."""
+        """Schedule a maintenance window, like `outbox-mail pause destination erp --from 1s --until 2s`."""
         hold = pause(
             outbox,
             Scope.PROVIDER,
             "erp",
             by="demo",
             reason="new disks",
-            starts=_MAINTENANCE_IN,
-            until=_MAINTENANCE_LASTS,
+            starts=_MAINTENANCE_DELAY,
+            until=_MAINTENANCE_DURATION,
             outbox=EVENTS,
         )
         if hold.starts_at and hold.until:
             self._erp.maintenance = (hold.starts_at, hold.until)
-        return f"the ERP's maintenance is planned, {hold.starts_at:%H:%M:%S} to {hold.until:%H:%M:%S} UTC"
+        return f"ERP maintenance scheduled from {hold.starts_at:%H:%M:%S} to {hold.until:%H:%M:%S} UTC"

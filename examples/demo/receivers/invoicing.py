@@ -1,4 +1,4 @@
-"""Invoicing: a function that the outbox's own workers call."""
+"""An invoicing consumer that runs inside the outbox workers."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from typing import Any
 
 from psycopg import Connection
 
-from examples.demo.receivers.effect_log import book
+from examples.demo.receivers.effect_log import record_effect
 from outbox_mail.events import Event, consumer
 
 
 @consumer("invoicing", database="INVOICING_DATABASE_URL")
 def invoice(event: Event, connection: Connection[Any]) -> None:
-    """Write an invoice for an order, or take it back."""
-    book(connection, "invoicing", event)
+    """Simulate issuing or cancelling the invoice for an order."""
+    record_effect(connection, "invoicing", event)

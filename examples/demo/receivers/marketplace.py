@@ -8,7 +8,7 @@ from typing import Any
 import psycopg
 import redis
 
-from examples.demo.receivers.effect_log import book
+from examples.demo.receivers.effect_log import record_effect
 from outbox_mail.events.cloudevents import read
 from outbox_mail.events.inbox_store import record
 
@@ -17,7 +17,7 @@ _WAIT_MILLISECONDS = 200
 
 
 class Marketplace:
-    """Reads in a thread of its own, until ``finish``."""
+    """Consumes the stream in a background thread until ``finish`` is called."""
 
     def __init__(self, redis_url: str, database_url: str) -> None:
         self._stream = redis.Redis.from_url(redis_url)
@@ -28,7 +28,7 @@ class Marketplace:
         self._thread.start()
 
     def finish(self) -> None:
-        """Read what is there, and stop."""
+        """Process the remaining events and stop."""
         self._finishing.set()
         self._thread.join()
         self._stream.close()
@@ -39,14 +39,14 @@ class Marketplace:
                 pass
 
     def _read(self, connection: psycopg.Connection[Any]) -> int:
-        """Take the next events; returns how many."""
+        """Process the next batch of events and return its size."""
         found: Any = self._stream.xread({STREAM: self._last}, count=100, block=_WAIT_MILLISECONDS)
         entries = found[0][1] if found else []
         with connection.transaction():
             for _, fields in entries:
                 event = read(fields[b"event"])
                 if record(connection, "marketplace", event.source, event.id):
-                    book(connection, "marketplace", event)
+                    record_effect(connection, "marketplace", event)
         if entries:
             self._last = entries[-1][0]
         return len(entries)

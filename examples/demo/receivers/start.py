@@ -1,4 +1,4 @@
-"""Starts the receivers, and tells the service where they are."""
+"""Starts the receivers and provides their connection settings."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from urllib.parse import urlsplit
 
 import psycopg
 
-from examples.demo.receivers.effect_log import open_books
+from examples.demo.receivers.effect_log import create_effect_table
 from examples.demo.receivers.erp import Erp
-from examples.demo.receivers.erp_schedule import Day
+from examples.demo.receivers.erp_schedule import ErpSchedule
 from examples.demo.receivers.marketplace import Marketplace
 from outbox_mail.embedded import PostgresServer, RedisServer
 from outbox_mail.events.inbox_store import table_sql
@@ -23,10 +23,10 @@ _DATABASE: Final = "receivers"
 
 
 class Receivers:
-    """A context: inside, all of them take events."""
+    """A context manager that runs all receivers."""
 
     def __init__(self, folder: Path, postgres: PostgresServer) -> None:
-        """The marketplace's Redis is its own: what happens to the shop's broker does not touch it."""
+        """Give the marketplace a separate Redis server, so that killing the broker does not affect it."""
         self._postgres = postgres
         self._redis = RedisServer(folder / "marketplace")
         self._secret = new_secret()
@@ -34,20 +34,20 @@ class Receivers:
         self.connection: psycopg.Connection[Any]
         self.erp: Erp
         self.marketplace: Marketplace
-        self.day: Day
+        self.erp_schedule: ErpSchedule
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
-            url = self._database()
+            url = self._ensure_database()
             self.connection = stack.enter_context(psycopg.connect(url, autocommit=True))
             self.connection.execute(table_sql())
-            open_books(self.connection)
+            create_effect_table(self.connection)
             stack.enter_context(self._redis)
             self.erp = Erp(url, self._secret)
             stack.callback(self.erp.stop)
             self.marketplace = Marketplace(self._redis.url, url)
             stack.callback(self.marketplace.finish)
-            self.day = Day(self.erp)
+            self.erp_schedule = ErpSchedule(self.erp)
             self._exit = stack.pop_all()
         return self
 
@@ -58,7 +58,7 @@ class Receivers:
 
     @property
     def environment(self) -> dict[str, str]:
-        """What ``destinations.toml`` and the function for invoices read."""
+        """The environment variables for ``destinations.toml`` and the invoicing consumer."""
         stream = urlsplit(self._redis.url)
         return {
             f"{ENV_PREFIX}DESTINATIONS": str(Path(__file__).with_name("destinations.toml")),
@@ -69,10 +69,10 @@ class Receivers:
             "MARKETPLACE_PASSWORD": stream.password or "",
         }
 
-    def _database(self) -> str:
-        """Theirs alone, on the shop's server."""
+    def _ensure_database(self) -> str:
+        """Create the receivers' database on the shop's server if necessary, and return its URL."""
         with psycopg.connect(self._postgres.url) as connection:
-            there = connection.execute("SELECT FROM pg_database WHERE datname = %s", [_DATABASE]).fetchone()
-        if there is None:
+            existing = connection.execute("SELECT FROM pg_database WHERE datname = %s", [_DATABASE]).fetchone()
+        if existing is None:
             self._postgres.create_database(_DATABASE)
         return self._postgres.url_for(_DATABASE)

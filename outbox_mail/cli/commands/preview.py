@@ -187,15 +187,15 @@ def send_test(
 def _send_directly(settings: Settings, mail: Composed, name: str | None) -> dict[str, Any]:
     from outbox_mail.errors import ProviderError
     from outbox_mail.mail.providers.base import Deadline, State
-    from outbox_mail.mail.providers.capability_check import hand_over
-    from outbox_mail.mail.providers.config import named_providers
-    from outbox_mail.mail.providers.console import NOT_CHOSEN
+    from outbox_mail.mail.providers.capability_check import check_and_send
+    from outbox_mail.mail.providers.config import load_provider_config
+    from outbox_mail.mail.providers.console import PROVIDER_NOT_SET_MESSAGE
     from outbox_mail.mail.providers.registry import provider_from_url
     from outbox_mail.mail.staging_safeguards import GuardedProvider, load_staging
 
     if settings.provider_is_missing:
-        raise ConfigurationError(NOT_CHOSEN)
-    urls = named_providers(settings).urls
+        raise ConfigurationError(PROVIDER_NOT_SET_MESSAGE)
+    urls = load_provider_config(settings).urls
     name = name or next(iter(urls))
     if name not in urls:
         raise UsageError("--provider", f"there is no provider {name[:80]!r}", f"Choose from: {', '.join(urls)}")
@@ -206,7 +206,7 @@ def _send_directly(settings: Settings, mail: Composed, name: str | None) -> dict
         if staging.dry_run:
             return report | {"accepted": False, "code": "dry_run", "text": "OUTBOX_MAIL_DRY_RUN is set"}
     try:
-        result = hand_over(provider, mail, Deadline.after(settings.send_deadline_seconds))
+        result = check_and_send(provider, mail, Deadline.after(settings.send_deadline_seconds))
     except ProviderError as error:
         return report | {"accepted": False, "code": error.code, "text": str(error)}
     finally:

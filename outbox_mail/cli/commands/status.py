@@ -19,7 +19,7 @@ from outbox_mail.outbox.status import Status
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from outbox_mail.events.destination_status import Standing
+    from outbox_mail.events.destination_status import DestinationStatus
     from outbox_mail.operations.health import HealthSummary
     from outbox_mail.operations.holds.pause_resume import Hold
     from outbox_mail.operations.status.overview import Overview
@@ -236,7 +236,7 @@ def _render_recent_stats(found: Sequence[RecentProviderStats]) -> RenderableType
     )
 
 
-def _render_destinations(found: Sequence[Standing]) -> RenderableType:
+def _render_destinations(found: Sequence[DestinationStatus]) -> RenderableType:
     return table(
         ("destination", "state", "events waiting", "oldest", "blocked entities", "last delivered"),
         [

@@ -1,4 +1,4 @@
-"""RabbitMQ as a destination: an event is taken when the broker has confirmed it."""
+"""The RabbitMQ destination. An event counts as delivered once the broker confirms it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,12 @@ from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
 from outbox_mail.events import cloudevents
 from outbox_mail.events.destinations.base import Capabilities
-from outbox_mail.events.destinations.connections import Address, BrokerSessions, Wire, unreachable
+from outbox_mail.events.destinations.connections import (
+    BrokerAddress,
+    BrokerSessionPool,
+    DeadlineSocket,
+    make_connect_error,
+)
 from outbox_mail.events.event import Outgoing
 from outbox_mail.outbox.deliver.pre_send_errors import guard_unsent
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
@@ -24,26 +29,28 @@ _PERSISTENT: Final = 2
 
 
 class RabbitDestination:
-    """Publishes to one exchange. Queues and exchanges are the operator's: nothing is declared here."""
+    """Publishes to one exchange. The operator must declare the exchange and its queues."""
 
     capabilities: ClassVar = Capabilities()
 
-    def __init__(self, name: str, address: Address, *, exchange: str = "", routing_key: str | None = None) -> None:
-        """``routing_key``: of all events; None: each goes by its type."""
+    def __init__(
+        self, name: str, address: BrokerAddress, *, exchange: str = "", routing_key: str | None = None
+    ) -> None:
+        """Use ``routing_key`` for all events, or each event's type if it is None."""
         self._exchange, self._routing_key = exchange, routing_key
-        self._sessions = BrokerSessions(lambda deadline: _Session(f"outbox-mail: {name}", address, deadline))
+        self._sessions = BrokerSessionPool(lambda deadline: _Session(f"outbox-mail: {name}", address, deadline))
 
     @classmethod
     def from_table(cls, name: str, table: Mapping[str, Any], environment: Mapping[str, str]) -> Self:
-        """As ``Destination.from_table``, with ``url``, ``password``, ``ca_file``, ``exchange`` and ``routing_key``."""
+        """Build a destination from ``url``, ``password``, ``ca_file``, ``exchange`` and ``routing_key``."""
         keys = TomlKeys(table, environment)
-        address = Address.read(keys, port=5672, tls_port=5671)
+        address = BrokerAddress.read(keys, port=5672, tls_port=5671)
         exchange, routing_key = keys.text("exchange", ""), keys.text("routing_key", "")
         keys.refuse_the_rest()
         return cls(name, address, exchange=exchange, routing_key=routing_key or None)
 
     def send(self, event: Outgoing, deadline: Deadline) -> SendResult:
-        """As ``Destination.send``."""
+        """Publish the event and wait for the publisher confirm."""
         deadline.require("before the event was published")
         with guard_unsent():
             message = amqp.Message(
@@ -52,26 +59,26 @@ class RabbitDestination:
                 delivery_mode=_PERSISTENT,
                 message_id=str(event.id),
                 type=event.type,
-                # An exchange that shares events out by this header keeps those of one entity together.
-                application_headers={"partitionkey": cloudevents.subject_of(event.entity)},
+                # An exchange that partitions by this header sends all events of an entity to the same queue.
+                application_headers={"partitionkey": cloudevents.format_subject(event.entity)},
             )
-        with self._sessions.one(deadline) as session:
+        with self._sessions.acquire(deadline) as session:
             session.publish(message, self._exchange, self._routing_key or event.type)
         return SendResult.all_accepted(event.recipients)
 
     def close(self) -> None:
-        """As ``Destination.close``."""
+        """Close idle connections."""
         self._sessions.close()
 
 
 class _Session:
-    """A connection with one channel, and at most one message that is not confirmed yet."""
+    """A connection with one channel and at most one unconfirmed message."""
 
-    def __init__(self, name: str, address: Address, deadline: Deadline) -> None:
-        self.wire = Wire(address, deadline)
+    def __init__(self, name: str, address: BrokerAddress, deadline: Deadline) -> None:
+        self.wire = DeadlineSocket(address, deadline)
         self.settled = False
         self._confirmed: bool | None = None
-        """What the broker said of the message; None: nothing yet."""
+        """True after an ack, False after a nack, and None until the broker responds."""
         self._returned = False
         self._blocked = self._was_blocked = False
         self._connection = _Connection(
@@ -90,32 +97,34 @@ class _Session:
             self._channel.confirm_select()
         except (AMQPError, OSError) as error:
             self.wire.close()
-            raise _not_connected(address.host, error) from None
-        self._channel.events["basic_ack"].add(lambda *_: self._on_answer(confirmed=True))
-        self._channel.events["basic_nack"].add(lambda *_: self._on_answer(confirmed=False))
+            raise _classify_connect_error(address.host, error) from None
+        self._channel.events["basic_ack"].add(lambda *_: self._on_confirm(confirmed=True))
+        self._channel.events["basic_nack"].add(lambda *_: self._on_confirm(confirmed=False))
         self._channel.events["basic_return"].add(self._on_return)
 
     def publish(self, message: amqp.Message, exchange: str, routing_key: str) -> None:
-        """Return when the broker has taken the message for at least one queue. Raises ``ProviderError``."""
+        """Publish and wait until the broker accepts the message for at least one queue. Raises ``ProviderError``."""
         if not self._blocked:
             self._confirmed, self._returned, self.settled = None, False, False
             with guard_unsent():
                 try:
                     self._channel.basic_publish(message, exchange=exchange, routing_key=routing_key, mandatory=True)
                 except (AMQPError, OSError) as error:
-                    raise unreachable(f"the connection broke before the event was out ({_words(error)})") from None
-            self._await_answer()
+                    raise make_connect_error(
+                        f"connection lost before the event was sent ({_format_error(error)})"
+                    ) from None
+            self._wait_for_confirm()
         self.settled = True
         if self._blocked:
             raise ProviderError(
                 "amqp_blocked",
-                "the broker is short of memory or disk and takes nothing. If the event was out already, it comes twice",
+                "the broker is low on memory or disk and blocks publishing. An event already sent will be duplicated",
                 error_class=ErrorClass.UNAVAILABLE,
             )
         if not self._confirmed:
             raise ProviderError(
                 "amqp_not_confirmed",
-                f"the broker did not take the event: a queue for {routing_key} may be full",
+                f"the broker did not confirm the event: a queue for {routing_key} may be full",
                 error_class=ErrorClass.UNAVAILABLE,
                 reach=Reach.PERHAPS_ALL,
             )
@@ -126,37 +135,37 @@ class _Session:
                 error_class=ErrorClass.OPERATOR,
             )
 
-    def is_fit(self) -> bool:
-        """As ``BrokerSession``. One that is blocked stays: what is sent on a new one would only be one more copy."""
+    def is_reusable(self) -> bool:
+        """Return whether the session can be reused. A blocked one is kept, since reconnecting only adds duplicates."""
         try:
             while True:
                 self._connection.drain_events(timeout=0)
         except TimeoutError:
-            # What was under way when it was blocked may be confirmed at any moment.
+            # A message that was in flight when the connection was blocked may still be confirmed at any time.
             return self._blocked or not self._was_blocked
         except (AMQPError, OSError):
             return False
 
-    def part(self) -> None:
-        """As ``BrokerSession``. Brokers log a warning when a client leaves without a word."""
+    def disconnect(self) -> None:
+        """Send Connection.Close and close the socket. Brokers log a warning after an abrupt disconnect."""
         with suppress(AMQPError, OSError):
             self._connection.send_method(amqp.spec.Connection.Close, "BsBB", (0, "", 0, 0))
         self.wire.close()
 
-    def _await_answer(self) -> None:
+    def _wait_for_confirm(self) -> None:
         try:
             while self._confirmed is None and not self._blocked:
                 self._connection.drain_events()
         except ChannelError as error:
-            raise _refused(error) from None
+            raise _classify_rejection(error) from None
         except (AMQPError, OSError) as error:
             raise ProviderError(
                 "outcome_unknown",
-                f"the broker may have taken the event: no word came after it was out ({_words(error)})",
+                f"the broker may have accepted the event, but sent no confirmation ({_format_error(error)})",
                 error_class=ErrorClass.UNKNOWN,
             ) from None
 
-    def _on_answer(self, *, confirmed: bool) -> None:
+    def _on_confirm(self, *, confirmed: bool) -> None:
         self._confirmed = confirmed
 
     def _on_return(self, *_: object) -> None:
@@ -170,19 +179,19 @@ class _Session:
 
 
 class _Connection(amqp.Connection):  # type: ignore[misc]
-    """Speaks AMQP over a wire that is there already."""
+    """An AMQP connection over an already connected socket."""
 
-    def __init__(self, wire: Wire, **options: Any) -> None:
+    def __init__(self, wire: DeadlineSocket, **options: Any) -> None:
         self._wire = wire
         super().__init__(**options)
 
     def Transport(self, *_: object, **__: object) -> TCPTransport:  # noqa: N802 - the library's name
-        """What carries its frames."""
+        """Return a transport that uses the existing socket."""
         return _Transport(self._wire)
 
 
 class _Transport(TCPTransport):  # type: ignore[misc]
-    def __init__(self, wire: Wire) -> None:
+    def __init__(self, wire: DeadlineSocket) -> None:
         super().__init__("")
         self._wire = wire
 
@@ -193,21 +202,21 @@ class _Transport(TCPTransport):  # type: ignore[misc]
         self.connected = True
 
 
-def _not_connected(host: str, error: Exception) -> ProviderError:
-    # A limit of connections passes.
-    at_fault = isinstance(error, ChannelError | NotAllowed) and "limit" not in str(error)
-    return unreachable(f"{host} gave no connection ({_words(error)})", operator=at_fault)
+def _classify_connect_error(host: str, error: Exception) -> ProviderError:
+    # Reaching a connection limit is temporary, so it needs no operator action.
+    needs_operator = isinstance(error, ChannelError | NotAllowed) and "limit" not in str(error)
+    return make_connect_error(f"cannot connect to {host} ({_format_error(error)})", operator=needs_operator)
 
 
-def _refused(error: ChannelError) -> ProviderError:
-    """What the broker said instead of taking a message."""
+def _classify_rejection(error: ChannelError) -> ProviderError:
+    """Convert the broker's rejection of a message into a ``ProviderError``."""
     too_large = isinstance(error, PreconditionFailed | ContentTooLarge)
     return ProviderError(
         f"amqp_{error.reply_code}",
-        f"the broker refused the event ({_words(error)})",
+        f"the broker rejected the event ({_format_error(error)})",
         error_class=ErrorClass.PERMANENT if too_large else ErrorClass.OPERATOR,
     )
 
 
-def _words(error: Exception) -> str:
+def _format_error(error: Exception) -> str:
     return printable(getattr(error, "reply_text", None) or str(error)) or type(error).__name__

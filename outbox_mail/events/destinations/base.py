@@ -1,4 +1,4 @@
-"""The contract between the service and whatever takes its events."""
+"""The interface that every event destination implements."""
 
 from __future__ import annotations
 
@@ -12,30 +12,30 @@ from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 
 @dataclass(frozen=True, slots=True)
 class Capabilities:
-    """What a destination can do."""
+    """The optional guarantees that a destination provides."""
 
     idempotency_seconds: float = 0
-    """For this long an event that is sent again has no second effect there; 0: no such promise."""
+    """The period during which the destination deduplicates a resent event, or 0 if it does not deduplicate."""
 
 
 class Destination(Protocol):
-    """Takes events. One instance serves all threads of a process; nothing is connected before the first event."""
+    """Delivers events. One instance is shared by all threads of a process, and connects on first use."""
 
     capabilities: Capabilities
 
     @classmethod
     def from_table(cls, name: str, table: Mapping[str, Any], environment: Mapping[str, str]) -> Self:
-        """Make one of what the file says under its name, but for the keys that every destination has.
+        """Build a destination from its TOML table, which excludes the keys common to all destinations.
 
-        Secrets stand in ``environment``; the file names them as ``env:NAME``. Raises ``ConfigurationError`` that names
-        the key at fault, for unknown keys, too.
+        The file refers to secrets in ``environment`` as ``env:NAME``. Raises ``ConfigurationError`` naming any invalid
+        or unknown key.
         """
 
     def send(self, event: Outgoing, deadline: Deadline) -> SendResult:
-        """Hand the event over before ``deadline``; ``SendResult.all_accepted(event.recipients)`` says it was taken.
+        """Send the event before ``deadline``. Return ``SendResult.all_accepted(event.recipients)`` on success.
 
-        Raises ``ProviderError`` whose class says what the failure means.
+        Raises ``ProviderError``, whose error class determines how the failure is handled.
         """
 
     def close(self) -> None:
-        """Let go of kept connections. Safe to call twice."""
+        """Close pooled connections. Safe to call more than once."""

@@ -1,4 +1,4 @@
-"""The file of destinations: who gets which events, how fast, and when not."""
+"""Parses the destinations file: subscriptions, rate limits and maintenance windows."""
 
 from __future__ import annotations
 
@@ -11,35 +11,35 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal
 
-from outbox_mail.config.files import toml_of
+from outbox_mail.config.files import read_toml
 from outbox_mail.config.maintenance_windows import MaintenanceWindow, read_window
-from outbox_mail.config.toml_table import TomlKeys, within
+from outbox_mail.config.toml_table import TomlKeys, prefix_errors
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destinations.base import Destination
 from outbox_mail.events.destinations.patterns import check_pattern
-from outbox_mail.events.destinations.registry import destination_of
+from outbox_mail.events.destinations.registry import build_destination
 from outbox_mail.outbox.deliver.rate_limits import Limit, read_limit
 from outbox_mail.settings import Settings
 
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,39}")
 _SOURCE: Final = re.compile(r"[A-Za-z0-9._~:/?#\[\]@!$&'()*+,;=%-]{1,200}")
-_LIMITS: Final = ("concurrency", "rate_per_second")
-_COMMON: Final = ("events", "after_failure", "maintenance", "backfill", *_LIMITS)
-_ALIKE: Final = 0.85
-"""No kind has a key of its own that is so near to a common one: it is a slip."""
+_LIMIT_KEYS: Final = ("concurrency", "rate_per_second")
+_COMMON_KEYS: Final = ("events", "after_failure", "maintenance", "backfill", *_LIMIT_KEYS)
+_TYPO_SIMILARITY: Final = 0.85
+"""A key this similar to a common key is treated as a typo. No destination type has a valid key that close."""
 
 
 @dataclass(frozen=True, slots=True)
-class Described:
-    """What the file says of one destination; nothing is connected."""
+class DestinationConfig:
+    """The configuration of one destination."""
 
     name: str
     events: tuple[str, ...]
-    """Patterns of types."""
+    """The event type patterns that the destination subscribes to."""
     make: Callable[[], Destination] = field(compare=False, repr=False)
-    """Raises ``ConfigurationError`` that names the key at fault."""
+    """Builds the destination. Raises ``ConfigurationError`` naming the invalid key."""
     after_failure: Literal["wait", "skip"] = "wait"
-    """What the later events of an entity do when one ended FAILED."""
+    """Whether an entity's later events wait for a FAILED event or skip it."""
     limit: Limit = field(default_factory=Limit)
     maintenance: tuple[MaintenanceWindow, ...] = ()
     backfill: bool = False
@@ -50,86 +50,88 @@ class Described:
 class Destinations:
     """All destinations of a deployment, by name."""
 
-    described: Mapping[str, Described] = field(default_factory=dict)
+    described: Mapping[str, DestinationConfig] = field(default_factory=dict)
     source: str = "/outbox-mail"
-    """Who sends the events, as receivers see it: a URI reference."""
+    """The CloudEvents ``source``: a URI reference that identifies the producer to receivers."""
 
     def make(self) -> dict[str, Destination]:
-        """The destinations themselves. Raises ``ConfigurationError`` that names the one that can't be made."""
+        """Build all destinations. Raises ``ConfigurationError`` naming the one that is misconfigured."""
         return {name: described.make() for name, described in self.described.items()}
 
 
-def destinations_of(settings: Settings) -> Destinations:
-    """Those of the file that ``settings.destinations`` names; none where it names none.
+def load_destinations(settings: Settings) -> Destinations:
+    """Read the file named by ``settings.destinations``, or return an empty configuration if that is unset.
 
-    Raises ``ConfigurationError`` as ``read_destinations``.
+    Raises ``ConfigurationError`` if the file is invalid.
     """
     return read_destinations(Path(settings.destinations), os.environ) if settings.destinations else Destinations()
 
 
 def read_destinations(path: Path, environment: Mapping[str, str]) -> Destinations:
-    """Read the file strictly. ``Destinations.make`` checks what each kind of destination says of itself.
+    """Read and validate the file. Keys specific to a destination type are validated by ``Destinations.make``.
 
-    Raises ``ConfigurationError`` that names the key at fault, and never shows a secret.
+    Raises ``ConfigurationError`` naming the invalid key. The message never includes a secret.
     """
-    table = toml_of(path, "the file of destinations")
-    with within(f"{path}: "):
-        return _destinations(path, table, environment)
+    table = read_toml(path, "the destinations file")
+    with prefix_errors(f"{path}: "):
+        return _parse_file(path, table, environment)
 
 
-def _destinations(path: Path, table: Mapping[str, Any], environment: Mapping[str, str]) -> Destinations:
+def _parse_file(path: Path, table: Mapping[str, Any], environment: Mapping[str, str]) -> Destinations:
     keys = TomlKeys(table, environment)
     source = keys.text("source", Destinations().source)
     keys.refuse_the_rest(others=["destinations"])
     if not _SOURCE.fullmatch(source):
-        raise ConfigurationError('source: it is no URI reference. Write "/shop" or "https://shop.example"')
-    named = table.get("destinations", {})
-    if not isinstance(named, dict):
-        raise ConfigurationError("destinations: write [destinations.NAME] with url and events below it")
-    return Destinations({name: _described(path, name, value, environment) for name, value in named.items()}, source)
+        raise ConfigurationError('source: must be a URI reference. Use a value like "/shop" or "https://shop.example"')
+    tables = table.get("destinations", {})
+    if not isinstance(tables, dict):
+        raise ConfigurationError("destinations: must be a table. Add [destinations.NAME] with url and events")
+    return Destinations(
+        {name: _parse_destination(path, name, value, environment) for name, value in tables.items()}, source
+    )
 
 
-def _described(path: Path, name: str, table: Any, environment: Mapping[str, str]) -> Described:
-    where = f"destinations.{name[:80]}"
+def _parse_destination(path: Path, name: str, table: Any, environment: Mapping[str, str]) -> DestinationConfig:
+    key_path = f"destinations.{name[:80]}"
     if not _NAME.fullmatch(name):
-        raise ConfigurationError(f"{where}: a name has up to 40 lower-case letters, digits, '-' and '_'")
+        raise ConfigurationError(f"{key_path}: invalid name. Use up to 40 lowercase letters, digits, '-' and '_'")
     if not isinstance(table, dict):
-        raise ConfigurationError(f"{where}: write [{where}] with url and events below it")
-    limit = read_limit({key: table[key] for key in _LIMITS if key in table}, where) or Limit()
-    with within(f"{where}: "):
-        own = {key: value for key, value in table.items() if key not in _COMMON}
-        for key in own:
-            if close := difflib.get_close_matches(key, _COMMON, n=1, cutoff=_ALIKE):
-                raise ConfigurationError(f"{key[:80]}: there is no such key. Did you mean {close[0]}?")
+        raise ConfigurationError(f"{key_path}: must be a table. Add [{key_path}] with url and events")
+    limit = read_limit({key: table[key] for key in _LIMIT_KEYS if key in table}, key_path) or Limit()
+    with prefix_errors(f"{key_path}: "):
+        options = {key: value for key, value in table.items() if key not in _COMMON_KEYS}
+        for key in options:
+            if close := difflib.get_close_matches(key, _COMMON_KEYS, n=1, cutoff=_TYPO_SIMILARITY):
+                raise ConfigurationError(f"{key[:80]}: unknown key. Did you mean {close[0]}?")
         keys = TomlKeys(table, environment)
         after_failure: Any = keys.choice("after_failure", ("wait", "skip"), "wait")
-        return Described(
+        return DestinationConfig(
             name,
-            events=_patterns(keys),
-            make=partial(_make, path, name, own, environment),
+            events=_read_patterns(keys),
+            make=partial(_make, path, name, options, environment),
             after_failure=after_failure,
             limit=limit,
-            maintenance=_windows(keys),
+            maintenance=_read_windows(keys),
             backfill=keys.flag("backfill", default=False),
         )
 
 
-def _make(path: Path, name: str, own: Mapping[str, Any], environment: Mapping[str, str]) -> Destination:
-    with within(f"{path}: destinations.{name}: "):
-        return destination_of(name, own, environment)
+def _make(path: Path, name: str, options: Mapping[str, Any], environment: Mapping[str, str]) -> Destination:
+    with prefix_errors(f"{path}: destinations.{name}: "):
+        return build_destination(name, options, environment)
 
 
-def _patterns(keys: TomlKeys) -> tuple[str, ...]:
+def _read_patterns(keys: TomlKeys) -> tuple[str, ...]:
     patterns = keys.texts("events")
     if not patterns:
-        raise ConfigurationError('events: it is empty. Write ["order.*"], or ["*"] for all')
-    with within("events: "):
+        raise ConfigurationError('events: must not be empty. Use a list like ["order.*"], or ["*"] for all types')
+    with prefix_errors("events: "):
         for pattern in patterns:
             check_pattern(pattern)
     return patterns
 
 
-def _windows(keys: TomlKeys) -> tuple[MaintenanceWindow, ...]:
-    written = keys.texts("maintenance", ())
-    with within("maintenance: "):
-        return tuple(map(read_window, written))
+def _read_windows(keys: TomlKeys) -> tuple[MaintenanceWindow, ...]:
+    texts = keys.texts("maintenance", ())
+    with prefix_errors("maintenance: "):
+        return tuple(map(read_window, texts))

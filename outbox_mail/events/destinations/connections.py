@@ -1,4 +1,4 @@
-"""Connections to brokers: every byte under the deadline of the event that is sent, and kept for the next event."""
+"""Pooled broker connections whose I/O is bounded by the deadline of the event being sent."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from outbox_mail.net.tcp import DialError, dial, reason_of
 from outbox_mail.outbox.deliver.pre_send_errors import guard_unsent
 from outbox_mail.outbox.deliver.provider import Deadline
 
-_SECURE: Final = frozenset({"amqps", "rediss"})
+_TLS_SCHEMES: Final = frozenset({"amqps", "rediss"})
 _CONNECT_SECONDS: Final = 15.0
-_PART_SECONDS: Final = 1.0
+_DISCONNECT_SECONDS: Final = 1.0
 _CHUNK_BYTES: Final = 65_536
 _KEEP_ALIVE: Final = (
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
@@ -31,22 +31,22 @@ _KEEP_ALIVE: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Address:
-    """Where a broker is, and who asks."""
+class BrokerAddress:
+    """A broker's address and credentials."""
 
     host: str
     port: int
     path: str
-    """Behind host and port, percent-decoded, without its slash."""
+    """The URL path, percent-decoded and without the leading slash."""
     user: str | None = None
     password: str | None = field(default=None, repr=False)
     tls: ssl.SSLContext | None = field(default=None, repr=False)
 
     @classmethod
-    def read(cls, keys: TomlKeys, *, port: int, tls_port: int) -> Address:
-        """From ``url``, ``password`` and ``ca_file``.
+    def read(cls, keys: TomlKeys, *, port: int, tls_port: int) -> BrokerAddress:
+        """Build an address from the keys ``url``, ``password`` and ``ca_file``.
 
-        Raises ``ConfigurationError`` that names the key at fault and shows no secret.
+        Raises ``ConfigurationError`` naming the invalid key. The message never includes a secret.
         """
         url = keys.text("url")
         passwords, ca_file = keys.secrets("password"), keys.text("ca_file", "")
@@ -54,10 +54,10 @@ class Address:
             parts = urlsplit(url)
             given_port = parts.port
         except ValueError:
-            raise ConfigurationError("url: it can't be read as a URL") from None
+            raise ConfigurationError("url: must be a valid URL") from None
         if not parts.hostname or parts.query or "#" in url or re.search(r"[\x00-\x20\x7f]", url):
-            raise ConfigurationError(f"url: write {parts.scheme}://user@host:port/ and nothing behind it")
-        secure = parts.scheme in _SECURE
+            raise ConfigurationError(f"url: use the form {parts.scheme}://user@host:port/, with no query or fragment")
+        secure = parts.scheme in _TLS_SCHEMES
         password = passwords[0] if passwords else unquote(parts.password or "") or None
         return cls(
             host=parts.hostname,
@@ -65,66 +65,66 @@ class Address:
             path=unquote(parts.path.removeprefix("/")),
             user=unquote(parts.username) if parts.username else None,
             password=password,
-            tls=_tls(ca_file) if secure else None,
+            tls=_create_tls_context(ca_file) if secure else None,
         )
 
 
-def _tls(ca_file: str) -> ssl.SSLContext:
+def _create_tls_context(ca_file: str) -> ssl.SSLContext:
     try:
         return ssl.create_default_context(cafile=ca_file or None)
     except (OSError, ssl.SSLError) as error:
-        raise ConfigurationError(f"ca_file: {ca_file} can't be read as PEM ({error})") from None
+        raise ConfigurationError(f"ca_file: cannot read {ca_file} as PEM ({error})") from None
 
 
-class Wire:
-    """A connected socket that never waits beyond ``deadline``, however slowly the other side's bytes drip in."""
+class DeadlineSocket:
+    """A connected socket that never blocks past ``deadline``, however slowly the peer sends."""
 
-    def __init__(self, address: Address, deadline: Deadline) -> None:
-        """Connect. Raises ``ProviderError``: unavailable, or operator where the name or the certificate is wrong."""
+    def __init__(self, address: BrokerAddress, deadline: Deadline) -> None:
+        """Connect. Raises ``ProviderError``: OPERATOR for a bad host name or certificate, otherwise UNAVAILABLE."""
         self.deadline = Deadline.after(min(deadline.remaining_seconds(), _CONNECT_SECONDS))
         self._timeout: float | None = None
         try:
             self._socket = dial(address.host, address.port, self.deadline)
         except DialError as error:
-            raise unreachable(str(error), operator=error.host_unknown) from None
-        # It tells when the other machine is gone, and keeps firewalls from forgetting a connection that is idle.
+            raise make_connect_error(str(error), operator=error.host_unknown) from None
+        # TCP keepalive detects a dead peer and stops firewalls from dropping an idle connection.
         for level, option, value in _KEEP_ALIVE:
             self._socket.setsockopt(level, option, value)
         if address.tls:
-            self._shake_hands(address.tls, address.host)
+            self._start_tls(address.tls, address.host)
         self.deadline = deadline
 
     def recv(self, size: int) -> bytes:
-        """Some bytes; none at the end."""
-        self._bound()
+        """Receive up to ``size`` bytes. An empty result means end of stream."""
+        self._apply_timeout()
         try:
-            # Whoever is no broker may announce a frame of a gigabyte.
+            # A peer that is not a broker may appear to announce a gigabyte frame.
             return self._socket.recv(min(size, _CHUNK_BYTES))
         except (BlockingIOError, ssl.SSLWantReadError):
-            raise TimeoutError("there is nothing yet") from None
+            raise TimeoutError("no data available yet") from None
 
     def sendall(self, data: bytes | memoryview) -> None:
-        """Hand all of ``data`` to the kernel; an error means that some of its end was not handed over."""
-        self._bound()
+        """Send all of ``data``. After an error, at least its last byte has not reached the kernel."""
+        self._apply_timeout()
         self._socket.sendall(data)
 
     def settimeout(self, seconds: float | None) -> None:
-        """A shorter bound than the deadline, for each call."""
+        """Set a per-call timeout that is shorter than the deadline."""
         self._timeout = seconds
 
     def gettimeout(self) -> float | None:
-        """That bound."""
+        """Return the per-call timeout."""
         return self._timeout
 
     def shutdown(self, how: int) -> None:
-        """As a socket's."""
+        """Shut down one or both directions of the socket."""
         self._socket.shutdown(how)
 
     def close(self) -> None:
-        """Close it without a word. Safe to call twice."""
+        """Close the socket without a protocol-level shutdown. Safe to call more than once."""
         self._socket.close()
 
-    def _shake_hands(self, tls: ssl.SSLContext, host: str) -> None:
+    def _start_tls(self, tls: ssl.SSLContext, host: str) -> None:
         plain = self._socket
         try:
             plain.settimeout(self.deadline.require("before TLS"))
@@ -132,41 +132,41 @@ class Wire:
         except OSError as error:
             plain.close()
             refused = isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError)
-            words = error.verify_message if isinstance(error, ssl.SSLCertVerificationError) else reason_of(error)
-            raise unreachable(f"there is no TLS with {host} ({words})", operator=refused) from None
+            reason = error.verify_message if isinstance(error, ssl.SSLCertVerificationError) else reason_of(error)
+            raise make_connect_error(f"TLS handshake with {host} failed ({reason})", operator=refused) from None
 
-    def _bound(self) -> None:
-        left = self.deadline.remaining_seconds() if self._timeout is None else self._timeout
-        if not left and self._timeout is None:
+    def _apply_timeout(self) -> None:
+        remaining_seconds = self.deadline.remaining_seconds() if self._timeout is None else self._timeout
+        if not remaining_seconds and self._timeout is None:
             raise TimeoutError("the deadline passed")
-        self._socket.settimeout(left)
+        self._socket.settimeout(remaining_seconds)
 
 
-def unreachable(words: str, *, operator: bool = False) -> ProviderError:
-    """No event can go there: for now, or until the ``operator`` has mended something."""
+def make_connect_error(reason: str, *, operator: bool = False) -> ProviderError:
+    """Return an error that affects all events. ``operator`` means that it persists until an operator fixes it."""
     error_class = ErrorClass.OPERATOR if operator else ErrorClass.UNAVAILABLE
-    return ProviderError("broker_connect_failed", words, error_class=error_class, reach=Reach.ALL)
+    return ProviderError("broker_connect_failed", reason, error_class=error_class, reach=Reach.ALL)
 
 
 class BrokerSession(Protocol):
-    """A connection that is ready to take events, of one thread at a time."""
+    """An established broker connection, used by one thread at a time."""
 
-    wire: Wire
+    wire: DeadlineSocket
     settled: bool
-    """Nothing is under way on it."""
+    """True if no request is in flight."""
 
-    def is_fit(self) -> bool:
-        """Whether it may take another event, after what came in while it was idle."""
+    def is_reusable(self) -> bool:
+        """Return whether the session can be reused, given any data received while it was idle."""
 
-    def part(self) -> None:
-        """Close it as the protocol wants it, without waiting for an answer."""
+    def disconnect(self) -> None:
+        """Close the connection gracefully, without waiting for a response."""
 
 
 S = TypeVar("S", bound=BrokerSession)
 
 
-class BrokerSessions(Generic[S]):
-    """As many as were needed at one time. An idle one waits for the next event of any thread."""
+class BrokerSessionPool(Generic[S]):
+    """A session pool that is shared by all threads and grows to the peak concurrency."""
 
     def __init__(self, connect: Callable[[Deadline], S]) -> None:
         self._connect = connect
@@ -174,10 +174,10 @@ class BrokerSessions(Generic[S]):
         self._idle: deque[S] = deque()
 
     @contextmanager
-    def one(self, deadline: Deadline) -> Iterator[S]:
-        """The one that was used last, else a new one. One that is not ``settled`` afterwards is closed."""
+    def acquire(self, deadline: Deadline) -> Iterator[S]:
+        """Yield the most recently used session, or a new one. Close it afterwards unless it is ``settled``."""
         with guard_unsent(connecting=True):
-            session = self._kept(deadline) or self._connect(deadline)
+            session = self._take_idle(deadline) or self._connect(deadline)
         try:
             yield session
         finally:
@@ -187,17 +187,17 @@ class BrokerSessions(Generic[S]):
                 session.wire.close()
 
     def close(self) -> None:
-        """Part from all that are idle."""
+        """Disconnect all idle sessions."""
         while session := self._pop():
-            session.wire.deadline = Deadline.after(_PART_SECONDS)
-            session.part()
+            session.wire.deadline = Deadline.after(_DISCONNECT_SECONDS)
+            session.disconnect()
 
-    def _kept(self, deadline: Deadline) -> S | None:
+    def _take_idle(self, deadline: Deadline) -> S | None:
         while session := self._pop():
             session.wire.deadline = deadline
-            if session.is_fit():
+            if session.is_reusable():
                 return session
-            session.part()
+            session.disconnect()
         return None
 
     def _pop(self) -> S | None:

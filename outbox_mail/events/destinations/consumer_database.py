@@ -10,9 +10,9 @@ from typing import Any, Final
 from outbox_mail.errors import ErrorClass, ProviderError, Reach, TransactionAbortedError, is_not_migrated
 from outbox_mail.events.consumers import Consumer
 from outbox_mail.events.destinations.consumer_modes import Mode, select_mode
-from outbox_mail.events.destinations.transactions import Transactions
+from outbox_mail.events.destinations.transactions import ConsumerConnectionPool
 from outbox_mail.events.event import Event
-from outbox_mail.events.inbox_store import CREATE_IT, IS_RECORDED_SQL, bind_key
+from outbox_mail.events.inbox_store import IS_RECORDED_SQL, MISSING_TABLE_MESSAGE, bind_key
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.outbox.write.drivers import Rows, Statement
 
@@ -29,7 +29,7 @@ class ConsumerDatabase:
     def __init__(self, consumer: Consumer, url: str) -> None:
         """``url`` is unused if the consumer has its own transaction factory."""
         self._factory = None if isinstance(consumer.database, str) else consumer.database
-        self._pool = Transactions(url, user=consumer.name)
+        self._pool = ConsumerConnectionPool(url, user=consumer.name)
         self._is_async = any(map(inspect.iscoroutinefunction, (consumer.function, type(consumer.function).__call__)))
 
     @property
@@ -90,7 +90,7 @@ class ConsumerCall:
         """
         key = (self._consumer.name, event.source, event.id)
         self.connecting = True
-        # A handle is also unusable after the function itself has committed, so the database has the last word.
+        # A handle is also unusable after the function itself has committed, so check the outcome in the database.
         with suppress(TransactionAbortedError):
             self._database.run(lambda mode, handle: self._apply(mode, handle, event, key), self._deadline)
         if not ((self._ready_to_commit and self._database.always_commits) or self._is_committed(key)):
@@ -114,7 +114,7 @@ class ConsumerCall:
                 raise
             raise ProviderError(
                 "inbox_missing",
-                f"{CREATE_IT}, in the database of the consumer {self._consumer.name}",
+                f"{MISSING_TABLE_MESSAGE}, in the database of the consumer {self._consumer.name}",
                 error_class=ErrorClass.OPERATOR,
                 reach=Reach.ALL,
             ) from error

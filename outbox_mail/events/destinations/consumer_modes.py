@@ -12,7 +12,7 @@ from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.events.destinations.event_loop import run_on_shared_loop, run_without_loop
 from outbox_mail.events.inbox_store import record, record_async
 from outbox_mail.outbox.deliver.provider import Deadline
-from outbox_mail.outbox.write.drivers import Rows, Statement, run_async, runner
+from outbox_mail.outbox.write.drivers import Rows, Statement, make_runner, run_async
 
 T = TypeVar("T")
 
@@ -35,7 +35,7 @@ class SyncMode:
 
     async def execute(self, handle: Any, statement: Statement) -> Rows:
         """Run one statement."""
-        return runner(handle)(statement)
+        return make_runner(handle)(statement)
 
     async def record(self, handle: Any, key: tuple[str, str, str]) -> bool:
         """Add an event to the inbox. Return False for a duplicate."""

@@ -1,4 +1,4 @@
-"""Modules of the user's own that the file of destinations names."""
+"""Imports the application modules named in the destinations file."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from outbox_mail.errors import ConfigurationError
 
 
 def load_module(name: str) -> ModuleType:
-    """Import it; also from the folder in which the process was started. Raises ``ConfigurationError`` if it fails."""
-    # Celery looks there by itself, and the other programs are to find the same.
-    if not {"", here := os.getcwd()} & set(sys.path):  # noqa: PTH109 - as sys.path has it
+    """Import a module, also searching the working directory. Raises ``ConfigurationError`` on failure."""
+    # Celery searches the working directory, and the other commands must find the same modules.
+    if not {"", here := os.getcwd()} & set(sys.path):  # noqa: PTH109 - sys.path contains strings
         # A checkout on the path has top-level ``tasks`` and ``relay``; the application's own modules take precedence.
         checkout = str(service.FOLDER)
         sys.path.insert(sys.path.index(checkout) if checkout in sys.path else len(sys.path), here)

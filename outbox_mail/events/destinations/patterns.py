@@ -1,4 +1,4 @@
-"""Which types of events a destination wants: ``order.*``, ``stock.moved``, ``*``."""
+"""Event type patterns for subscriptions, such as ``order.*``, ``stock.moved`` and ``*``."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ _PATTERN: Final = re.compile(r"[^\s#%\\\x00-\x1f\x7f]{1,200}")
 
 
 def check_pattern(pattern: str) -> None:
-    """Raise ``ConfigurationError`` for text that can't be a pattern of types. ``*`` stands for any text, dots too."""
+    """Raise ``ConfigurationError`` if the pattern is invalid. ``*`` matches any text, including dots."""
     if not _PATTERN.fullmatch(pattern) or "**" in pattern:
-        raise ConfigurationError(f'{pattern[:80]!r} is no type. Write "order.cancelled", "order.*", or "*" for all')
+        raise ConfigurationError(f'{pattern[:80]!r} is not a valid pattern. Use "order.cancelled", "order.*", or "*"')
 
 
-def fits(patterns: Iterable[str], type_: str) -> bool:
-    """Whether one of the patterns covers this type. Capitals count."""
+def matches_any(patterns: Iterable[str], type_: str) -> bool:
+    """Return whether any pattern matches the event type. Matching is case-sensitive."""
     return any(re.fullmatch(".*".join(map(re.escape, pattern.split("*"))), type_, re.DOTALL) for pattern in patterns)
 
 
-def as_like(pattern: str) -> str:
-    """The same for PostgreSQL: ``type LIKE`` this."""
+def to_like_pattern(pattern: str) -> str:
+    """Convert a type pattern to a SQL ``LIKE`` pattern."""
     return pattern.replace("_", r"\_").replace("*", "%")

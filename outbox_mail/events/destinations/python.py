@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any, Final, Self
 
-from outbox_mail.config.secret_files import secret_of
-from outbox_mail.config.toml_table import TomlKeys, within
+from outbox_mail.config.secret_files import read_secret
+from outbox_mail.config.toml_table import TomlKeys, prefix_errors
 from outbox_mail.errors import (
     ConfigurationError,
     ErrorClass,
@@ -28,51 +28,51 @@ from outbox_mail.events.event import Outgoing
 from outbox_mail.events.inbox_store import build_removal
 from outbox_mail.events.upcast import in_newest_version
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
-from outbox_mail.settings import plain_database_url
+from outbox_mail.settings import normalize_database_url
 
 _log = logging.getLogger(__name__)
 
 _OVERRUN_SECONDS: Final = 0.5
 """A function that ends this long after the deadline was not interrupted by it."""
-_REMEMBERED_SECONDS: Final = 90 * 86_400.0
+_DEDUPLICATION_SECONDS: Final = 90 * 86_400.0
 _BATCH_SECONDS: Final = 30.0
 _PAUSE_SECONDS: Final = 0.05
 _CANCELED: Final = "57014"
-_BROKE_OFF: Final = "08000"
-_AWAY: Final = ("08", "25006", "53", "57P", "58")
-"""How the SQLSTATE of a server begins that is not there, or takes no writes for now."""
+_CONNECTION_EXCEPTION: Final = "08000"
+_UNAVAILABLE_SQLSTATES: Final = ("08", "25006", "53", "57P", "58")
+"""SQLSTATE prefixes that indicate an unavailable or temporarily read-only server."""
 
 
 class PythonDestination:
-    """Calls a function that ``consumer`` has marked, in the transaction that records the event in its inbox."""
+    """Calls a ``@consumer`` function in the transaction that records the event in its inbox."""
 
-    capabilities = Capabilities(idempotency_seconds=_REMEMBERED_SECONDS)
+    capabilities = Capabilities(idempotency_seconds=_DEDUPLICATION_SECONDS)
 
     def __init__(self, consumer: Consumer, url: str = "") -> None:
-        """``url`` is that of the consumer's database, unless the consumer opens its transactions itself."""
+        """Use ``url`` for the consumer's database, unless the consumer has its own transaction factory."""
         self._consumer = consumer
         self._database = ConsumerDatabase(consumer, url)
 
     @classmethod
     def from_table(cls, name: str, table: Mapping[str, Any], environment: Mapping[str, str]) -> Self:  # noqa: ARG003
-        """``python`` names the function as ``module:function``. Its module is loaded, and nothing is connected."""
+        """Import the consumer that the ``python`` key names as ``module:function``. No connection is opened."""
         keys = TomlKeys(table, environment)
-        consumer = _loaded(keys.text("python"))
+        consumer = _load_consumer(keys.text("python"))
         keys.refuse_the_rest()
         if not isinstance(consumer.database, str):
             return cls(consumer)
-        if not (url := secret_of(environment, consumer.database)):
+        if not (url := read_secret(environment, consumer.database)):
             raise ConfigurationError(
-                f"python: the variable {consumer.database} is not set. Put the URL of the consumer's database into it"
+                f"python: the variable {consumer.database} is not set. Set it to the URL of the consumer's database"
             )
         try:
-            return cls(consumer, plain_database_url(url))
+            return cls(consumer, normalize_database_url(url))
         except ValueError as error:
-            raise ConfigurationError(f"python: {consumer.database}: it {error}") from None
+            raise ConfigurationError(f"python: {consumer.database}: {error}") from None
 
     @property
     def name(self) -> str:
-        """The consumer's, under which its inbox knows what it has seen."""
+        """The consumer name, under which the inbox records processed events."""
         return self._consumer.name
 
     def send(self, event: Outgoing, deadline: Deadline) -> SendResult:
@@ -94,12 +94,12 @@ class PythonDestination:
         result = SendResult.all_accepted(event.recipients)
         if call.function_called:
             return result
-        return replace(result, remark="it had no effect: the inbox has it", remark_code="seen_before")
+        return replace(result, remark="Skipped: the event is already in the inbox", remark_code="seen_before")
 
     def retain(self, *, sender_keeps_days: float, batch_size: int, wait: Callable[[float], bool]) -> int:
-        """Remove old events from the inbox, as ``remove_old`` does, until none is left; returns how many went.
+        """Delete expired inbox rows in batches and return the number deleted.
 
-        ``wait`` pauses between two batches; its True ends it. The driver's errors pass through.
+        ``wait`` pauses between batches and returns True to stop early. Driver errors propagate.
         """
         total, removal = 0, build_removal(sender_keeps_days=sender_keeps_days, limit=batch_size)
         while True:
@@ -109,7 +109,7 @@ class PythonDestination:
                 return total
 
     def close(self) -> None:
-        """Let go of kept connections."""
+        """Close pooled connections."""
         self._database.close()
 
     def _classify(
@@ -128,17 +128,17 @@ class PythonDestination:
     def _classify_unexpected(
         self, event: Outgoing, error: BaseException, deadline: Deadline, *, connecting: bool
     ) -> ProviderError:
-        name, state = self.name, _sqlstate(error)
+        name, state = self.name, _find_sqlstate(error)
         if state == _CANCELED or ((state or isinstance(error, TimeoutError)) and not deadline.remaining_seconds()):
-            return ProviderError("timeout", f"{name}: its transaction took too long", error_class=ErrorClass.TRANSIENT)
+            return ProviderError("timeout", f"{name}: the transaction timed out", error_class=ErrorClass.TRANSIENT)
         # asyncpg reports a failed connection attempt as a plain OSError.
-        if (state and state.startswith(_AWAY)) or (isinstance(error, OSError) and connecting):
+        if (state and state.startswith(_UNAVAILABLE_SQLSTATES)) or (isinstance(error, OSError) and connecting):
             return ProviderError(
                 "database_unavailable",
-                f"{name}: its database is away ({type(error).__name__}). See that server's log",
+                f"{name}: the consumer's database is unavailable ({type(error).__name__}). See that server's log",
                 error_class=ErrorClass.UNAVAILABLE,
             )
-        # The text of an exception may hold what the event says; the lines of a traceback don't.
+        # Log only the traceback, because the exception message may contain event data.
         lines = traceback.format_tb(error.__traceback__)
         _log.error(
             "consumer_failed",
@@ -151,7 +151,7 @@ class PythonDestination:
         )
         return ProviderError(
             "consumer_error",
-            f"{name}: it raised {type(error).__name__}; see the worker's log",
+            f"{name}: the consumer raised {type(error).__name__}; see the worker's log",
             error_class=ErrorClass.TRANSIENT,
         )
 
@@ -159,12 +159,12 @@ class PythonDestination:
 def retain_inboxes(
     destinations: Iterable[Destination], *, sender_keeps_days: float, batch_size: int, wait: Callable[[float], bool]
 ) -> None:
-    """Remove old events from the inbox of every consumer among the destinations. One that can't be reached waits."""
+    """Delete expired rows from each consumer's inbox. An unreachable database is skipped until the next run."""
     for consumer in destinations:
         if isinstance(consumer, PythonDestination):
             try:
                 consumer.retain(sender_keeps_days=sender_keeps_days, batch_size=batch_size, wait=wait)
-            except Exception as error:  # noqa: BLE001 - whichever driver it uses
+            except Exception as error:  # noqa: BLE001 - the consumer may use any driver
                 _log.warning(
                     "inbox_retention_put_off", extra={"consumer": consumer.name, "exception": type(error).__name__}
                 )
@@ -172,23 +172,23 @@ def retain_inboxes(
                 consumer.close()
 
 
-def _loaded(reference: str) -> Consumer:
+def _load_consumer(reference: str) -> Consumer:
     module, _, name = reference.partition(":")
     if not module or not name:
-        raise ConfigurationError('python: write "module:function", such as "finance.events:cancelled"')
-    with within("python: "):
+        raise ConfigurationError('python: must be "module:function", such as "finance.events:cancelled"')
+    with prefix_errors("python: "):
         found = getattr(load_module(module), name, None)
     if not isinstance(found, Consumer):
-        problem = "there is no such function" if found is None else "it is not marked. Write @consumer(…) above it"
+        problem = "no such function" if found is None else "not a consumer. Decorate the function with @consumer(…)"
         raise ConfigurationError(f"python: {reference}: {problem}")
     return found
 
 
-def _sqlstate(error: BaseException) -> str | None:
-    """What PostgreSQL said, through any driver and wrapping; None: the error is none of a driver's."""
+def _find_sqlstate(error: BaseException) -> str | None:
+    """Return the SQLSTATE of a possibly wrapped driver error, or None for any other exception."""
     for cause in (error, getattr(error, "orig", None), error.__cause__):
         for name in ("sqlstate", "pgcode"):
             if hasattr(cause, name):
-                broke_off = any(kind.__name__ == "OperationalError" for kind in type(cause).__mro__)
-                return getattr(cause, name) or (_BROKE_OFF if broke_off else None)
+                disconnected = any(kind.__name__ == "OperationalError" for kind in type(cause).__mro__)
+                return getattr(cause, name) or (_CONNECTION_EXCEPTION if disconnected else None)
     return None

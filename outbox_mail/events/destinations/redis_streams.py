@@ -1,4 +1,4 @@
-"""A stream of Redis or Valkey as a destination."""
+"""The Redis Streams destination, which also works with Valkey."""
 
 from __future__ import annotations
 
@@ -12,17 +12,22 @@ from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError, Reach
 from outbox_mail.events import cloudevents
 from outbox_mail.events.destinations.base import Capabilities
-from outbox_mail.events.destinations.connections import Address, BrokerSessions, Wire, unreachable
+from outbox_mail.events.destinations.connections import (
+    BrokerAddress,
+    BrokerSessionPool,
+    DeadlineSocket,
+    make_connect_error,
+)
 from outbox_mail.events.event import Outgoing
 from outbox_mail.outbox.deliver.pre_send_errors import guard_unsent
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.text import printable
 
-_PASSES: Final = frozenset(
-    "OOM LOADING READONLY MASTERDOWN CLUSTERDOWN TRYAGAIN MISCONF NOREPLICAS BUSY".split()  # noqa: SIM905 - as it says
+_TEMPORARY_ERRORS: Final = frozenset(
+    "OOM LOADING READONLY MASTERDOWN CLUSTERDOWN TRYAGAIN MISCONF NOREPLICAS BUSY".split()  # noqa: SIM905 - more compact
 )
-"""The first words of refusals that end by themselves: memory, a restart, a replica that has just been the master."""
-_TOO_MANY: Final = "max number of clients"
+"""Error prefixes for temporary conditions, such as low memory, a restart or a failover."""
+_CLIENT_LIMIT_MESSAGE: Final = "max number of clients"
 
 
 class StreamDestination:
@@ -30,44 +35,44 @@ class StreamDestination:
 
     capabilities: ClassVar = Capabilities()
 
-    def __init__(self, address: Address, stream: str, *, max_length: int | None = None) -> None:
-        """``max_length``: the server may drop the oldest beyond it, read or not; None: it keeps all."""
+    def __init__(self, address: BrokerAddress, stream: str, *, max_length: int | None = None) -> None:
+        """Let the server trim the stream to about ``max_length`` entries, even unread ones. None disables trimming."""
         trim = ("MAXLEN", "~", str(max_length)) if max_length else ()
         self._add = ("XADD", stream, *trim, "*")
-        self._sessions = BrokerSessions(lambda deadline: _Session(address, deadline))
+        self._sessions = BrokerSessionPool(lambda deadline: _Session(address, deadline))
 
     @classmethod
     def from_table(cls, name: str, table: Mapping[str, Any], environment: Mapping[str, str]) -> Self:  # noqa: ARG003
-        """As ``Destination.from_table``. Its keys: ``url``, ``password``, ``ca_file``, ``stream``, ``max_length``."""
+        """Build a destination from ``url``, ``password``, ``ca_file``, ``stream`` and ``max_length``."""
         keys = TomlKeys(table, environment)
-        address = Address.read(keys, port=6379, tls_port=6379)
+        address = BrokerAddress.read(keys, port=6379, tls_port=6379)
         if address.path and not address.path.isdecimal():
-            raise ConfigurationError("url: behind host and port stands the number of a database, or nothing")
+            raise ConfigurationError("url: the path must be a database number or empty")
         stream = keys.text("stream")
         max_length = int(keys.number("max_length", 0, lowest=0, highest=10**12))
         keys.refuse_the_rest()
         return cls(address, stream, max_length=max_length or None)
 
     def send(self, event: Outgoing, deadline: Deadline) -> SendResult:
-        """As ``Destination.send``."""
+        """Append the event to the stream."""
         deadline.require("before the event was added")
         with guard_unsent():
-            subject, body = cloudevents.subject_of(event.entity), cloudevents.envelope(event)
+            subject, body = cloudevents.format_subject(event.entity), cloudevents.envelope(event)
         fields = ("id", str(event.id), "type", event.type, "subject", subject, "event", body)
-        with self._sessions.one(deadline) as session:
+        with self._sessions.acquire(deadline) as session:
             entry = session.add(*self._add, *fields)
         return SendResult.all_accepted(event.recipients, entry)
 
     def close(self) -> None:
-        """As ``Destination.close``."""
+        """Close idle connections."""
         self._sessions.close()
 
 
 class _Session:
-    """One connection, logged in."""
+    """An authenticated Redis connection."""
 
-    def __init__(self, address: Address, deadline: Deadline) -> None:
-        self.wire = Wire(address, deadline)
+    def __init__(self, address: BrokerAddress, deadline: Deadline) -> None:
+        self.wire = DeadlineSocket(address, deadline)
         self.settled = False
         self._connection: Any = _Connection(
             self.wire,
@@ -76,74 +81,74 @@ class _Session:
             username=address.user,
             password=address.password,
             db=int(address.path or 0),
-            # The wire has the deadline.
+            # The socket wrapper enforces the deadline.
             socket_timeout=None,
             protocol=2,
             driver_info=None,
-            # The quicker one in C wants a socket of the system's.
+            # The faster C parser requires a real socket.
             parser_class=_RESP2Parser,
         )
         try:
             self._connection.connect()  # type: ignore[no-untyped-call]
         except redis.RedisError as error:
-            refusal = _refusal(error)
-            words = str(refusal or f"{address.host} gave no connection ({error})")
-            operator = refusal is not None and refusal.error_class is ErrorClass.OPERATOR
-            raise unreachable(words, operator=operator) from None
+            server_error = _classify_error(error)
+            reason = str(server_error or f"cannot connect to {address.host} ({error})")
+            operator = server_error is not None and server_error.error_class is ErrorClass.OPERATOR
+            raise make_connect_error(reason, operator=operator) from None
 
-    def add(self, *words: str | bytes) -> str:
-        """Have the server do what adds an event; its answer. Raises ``ProviderError``."""
+    def add(self, *command: str | bytes) -> str:
+        """Run the XADD command and return the entry id. Raises ``ProviderError``."""
         self.settled = False
         with guard_unsent():
             try:
-                self._connection.send_command(*words)
+                self._connection.send_command(*command)
             except redis.RedisError as error:
-                raise unreachable(f"the connection broke before the event was out ({error})") from None
+                raise make_connect_error(f"connection lost before the event was sent ({error})") from None
         try:
-            answer = self._connection.read_response()
+            response = self._connection.read_response()
         except redis.RedisError as error:
-            raise _refusal(error) or ProviderError(
+            raise _classify_error(error) or ProviderError(
                 "outcome_unknown",
-                f"the server may have taken the event: no word came after it was out ({printable(str(error))})",
+                f"the server may have accepted the event, but sent no response ({printable(str(error))})",
                 error_class=ErrorClass.UNKNOWN,
             ) from None
         self.settled = True
-        return str(answer, "utf-8", "replace")
+        return str(response, "utf-8", "replace")
 
-    def is_fit(self) -> bool:
-        """As ``BrokerSession``: nobody speaks without being asked, but to say goodbye."""
+    def is_reusable(self) -> bool:
+        """Return whether the session can be reused. Unsolicited data means that the server is closing it."""
         try:
             return not self._connection.can_read()
         except redis.RedisError:
             return False
 
-    def part(self) -> None:
-        """As ``BrokerSession``."""
+    def disconnect(self) -> None:
+        """Close the socket."""
         self.wire.close()
 
 
 class _Connection(redis.Connection):
-    """Speaks Redis's protocol over a wire that is there already."""
+    """A Redis connection over an already connected socket."""
 
-    def __init__(self, wire: Wire, **options: Any) -> None:
+    def __init__(self, wire: DeadlineSocket, **options: Any) -> None:
         self._wire = wire
         super().__init__(**options)  # type: ignore[no-untyped-call]
 
-    def _connect(self) -> Wire:
+    def _connect(self) -> DeadlineSocket:
         return self._wire
 
 
-def _refusal(error: redis.RedisError) -> ProviderError | None:
-    """Of an error that is the server's answer; None: it is another one."""
+def _classify_error(error: redis.RedisError) -> ProviderError | None:
+    """Convert a server error response into a ``ProviderError``. Return None for any other error."""
     if not error.status_code:
         return None
-    # Of a command that it does not know, a server repeats the arguments: a password, or the event.
-    words = printable(str(error).partition(", with args")[0])
-    passes = error.status_code in _PASSES or _TOO_MANY in words
+    # The response to an unknown command echoes its arguments, which may include a password or the event.
+    reason = printable(str(error).partition(", with args")[0])
+    is_temporary = error.status_code in _TEMPORARY_ERRORS or _CLIENT_LIMIT_MESSAGE in reason
     return ProviderError(
         f"redis_{error.status_code.lower()}",
-        f"the server refused: {words}",
-        # Nothing is wrong with an event: what does not pass by itself, the operator mends.
-        error_class=ErrorClass.UNAVAILABLE if passes else ErrorClass.OPERATOR,
+        f"the server returned an error: {reason}",
+        # The event is never the cause: an error is either temporary or needs an operator.
+        error_class=ErrorClass.UNAVAILABLE if is_temporary else ErrorClass.OPERATOR,
         reach=Reach.ALL,
     )

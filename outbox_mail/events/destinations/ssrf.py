@@ -1,4 +1,4 @@
-"""Which addresses an HTTP destination may be reached at: public ones, unless the file allows others."""
+"""SSRF protection: HTTP destinations may connect only to public addresses and those listed in ``allow``."""
 
 from __future__ import annotations
 
@@ -13,32 +13,32 @@ from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError, Re
 _HOST: Final = re.compile(r"[a-z0-9_]([a-z0-9_.-]*[a-z0-9_])?")
 _GLOBAL_UNICAST: Final = IPv6Network("2000::/3")
 _NAT64: Final = IPv6Network("64:ff9b::/96")
-"""Its last 32 bits are the IPv4 address that a gateway connects to (RFC 6052)."""
+"""The last 32 bits of a NAT64 address are the IPv4 address that the gateway connects to (RFC 6052)."""
 
 
 @dataclass(frozen=True, slots=True)
-class Allowed:
-    """What the key ``allow`` says for one host."""
+class AddressAllowlist:
+    """The addresses that the ``allow`` key permits for one host."""
 
     host: str
     networks: tuple[IPv4Network | IPv6Network, ...] = ()
     any_address: bool = False
-    """The host itself is named."""
+    """True if ``allow`` lists the host by name."""
     public: bool = True
 
     def choose(self, addresses: Sequence[str]) -> Collection[str]:
-        """Those of the host's addresses that may be connected to. Raises ``ProviderError`` (operator) for none."""
-        if chosen := [address for address in addresses if self._has(_reached(address))]:
+        """Return the permitted addresses. Raises an OPERATOR ``ProviderError`` if there are none."""
+        if chosen := [address for address in addresses if self._permits(_normalize_address(address))]:
             return chosen
-        why = "which is not public" if self.public else "where only https:// goes"
+        reason = "which is not public" if self.public else "which requires https://"
         raise ProviderError(
             "http_address_refused",
-            f"{self.host} leads to {', '.join(addresses[:3])}, {why}. If it is meant, allow must name it",
+            f"{self.host} resolves to {', '.join(addresses[:3])}, {reason}. If this is intended, add it to allow",
             error_class=ErrorClass.OPERATOR,
             reach=Reach.ALL,
         )
 
-    def _has(self, address: IPv4Address | IPv6Address) -> bool:
+    def _permits(self, address: IPv4Address | IPv6Address) -> bool:
         return (
             self.any_address
             or any(address in network for network in self.networks)
@@ -46,8 +46,8 @@ class Allowed:
         )
 
 
-def read_allowed(entries: Iterable[str], host: str, *, public: bool) -> Allowed:
-    """Networks, addresses, or the name of ``host``. Raises ``ConfigurationError`` for anything else."""
+def parse_allowlist(entries: Iterable[str], host: str, *, public: bool) -> AddressAllowlist:
+    """Parse a list of networks, addresses or the name of ``host``. Raises ``ConfigurationError`` for other entries."""
     networks = []
     any_address = False
     for entry in entries:
@@ -58,18 +58,18 @@ def read_allowed(entries: Iterable[str], host: str, *, public: bool) -> Allowed:
                 raise ConfigurationError(
                     f"{entry[:80]!r} is neither a network, such as 10.0.0.0/8, nor {host}"
                     if _HOST.fullmatch(entry.lower())
-                    else f"{entry[:80]!r} is no network. Write it with its first address, such as 10.0.0.0/8"
+                    else f"{entry[:80]!r} is not a valid network. Use the network address, such as 10.0.0.0/8"
                 ) from None
             any_address = True
-    return Allowed(host, tuple(networks), any_address, public)
+    return AddressAllowlist(host, tuple(networks), any_address, public)
 
 
-def _reached(address: str) -> IPv4Address | IPv6Address:
-    """Where a connection to ``address`` ends: some of IPv6 stand for one of IPv4."""
-    found = ip_address(address)
-    if isinstance(found, IPv6Address):
-        return found.ipv4_mapped or (IPv4Address(int(found) % 2**32) if found in _NAT64 else found)
-    return found
+def _normalize_address(address: str) -> IPv4Address | IPv6Address:
+    """Parse an address, converting IPv4-mapped and NAT64 addresses to the IPv4 address they reach."""
+    parsed = ip_address(address)
+    if isinstance(parsed, IPv6Address):
+        return parsed.ipv4_mapped or (IPv4Address(int(parsed) % 2**32) if parsed in _NAT64 else parsed)
+    return parsed
 
 
 def _is_public(address: IPv4Address | IPv6Address) -> bool:

@@ -1,4 +1,4 @@
-"""Transactions in the database of a consumer, on connections that are kept between events."""
+"""Pooled connections and transactions for a consumer's database."""
 
 from __future__ import annotations
 
@@ -17,32 +17,32 @@ from psycopg.rows import tuple_row
 from psycopg.types.json import set_json_loads
 
 from outbox_mail.events.destinations.consumer_modes import CANCEL_GRACE_SECONDS, make_not_run_error
-from outbox_mail.outbox.db.connections import ENCODING, KEEPALIVES, BoundedConnection, is_alive
+from outbox_mail.outbox.db.connections import ENCODING, KEEPALIVES, TimeoutConnection, is_alive
 from outbox_mail.outbox.deliver.provider import Deadline
 
-_UNUSED_SECONDS: Final = 60.0
+_MAX_IDLE_SECONDS: Final = 60.0
 _GRACE_SECONDS: Final = 1.0
-"""The server, which cancels a statement at the deadline, answers first if it can."""
-_LONGEST_CONNECT_SECONDS: Final = 10
+"""Extra time for the server, which cancels a statement at the deadline, to report the timeout itself."""
+_MAX_CONNECT_SECONDS: Final = 10
 
 
-class _Connection(BoundedConnection):
-    """Gives up waiting for the server soon after the deadline of the event that it serves, and asks nothing more."""
+class _Connection(TimeoutConnection):
+    """Rejects new statements after the event's deadline, and stops waiting for the server soon after it."""
 
     deadline = Deadline.after(0)
 
     def __init__(self, pgconn: Any) -> None:
         super().__init__(pgconn)
-        # The consumer's function reads JSON as it would on a connection of its own.
+        # Restore standard JSON decoding, which the consumer's function expects.
         set_json_loads(json.loads, self)
 
     def cursor(self, *args: Any, **options: Any) -> Any:
-        """Raises ``ProviderError`` after the deadline: many short statements would else go on without end."""
+        """Return a cursor. Raises ``ProviderError`` after the deadline, to bound a long series of short statements."""
         self.deadline.require("in the middle of the consumer's transaction")
         return super().cursor(*args, **options)
 
     def wait(self, gen: PQGen[RV], interval: float = 0.1, timeout: float | None = None) -> RV:
-        self.answer_seconds = self.deadline.remaining_seconds() + _GRACE_SECONDS
+        self.response_timeout_seconds = self.deadline.remaining_seconds() + _GRACE_SECONDS
         return super().wait(gen, interval, timeout)
 
 
@@ -74,7 +74,7 @@ class _AsyncConnection(AsyncConnection[Any]):
             raise
 
 
-class Transactions:
+class ConsumerConnectionPool:
     """A connection pool for one consumer, which uses either ``begin`` or ``begin_async``. Thread-safe."""
 
     def __init__(self, url: str, *, user: str) -> None:
@@ -110,7 +110,7 @@ class Transactions:
                 _close(self._idle.pop()[1])
 
     def _take_idle(self) -> Any:
-        with suppress(IndexError):  # there is none left
+        with suppress(IndexError):  # The pool is empty.
             while not is_alive(connection := self._idle.pop()[1]):
                 _close(connection)
             return connection
@@ -122,7 +122,7 @@ class Transactions:
             "autocommit": False,
             # Transaction poolers do not support prepared statements.
             "prepare_threshold": None,
-            "connect_timeout": max(2, min(_LONGEST_CONNECT_SECONDS, int(deadline.remaining_seconds()))),
+            "connect_timeout": max(2, min(_MAX_CONNECT_SECONDS, int(deadline.remaining_seconds()))),
             "client_encoding": ENCODING,
             "application_name": f"outbox-mail {self._user}",
             **KEEPALIVES,
@@ -148,8 +148,8 @@ class Transactions:
         now = time.monotonic()
         self._idle.append((now, connection))
         # Connections are reused last in, first out, so the oldest ones are left over from a burst.
-        with suppress(IndexError):  # another thread was quicker
-            while self._idle[0][0] < now - _UNUSED_SECONDS:
+        with suppress(IndexError):  # Another thread emptied the pool.
+            while self._idle[0][0] < now - _MAX_IDLE_SECONDS:
                 _close(self._idle.popleft()[1])
 
 

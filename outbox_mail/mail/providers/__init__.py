@@ -1,1 +1,1 @@
-"""One file per provider; ``registry.py`` makes one from its URL."""
+"""Email providers, one per module. ``registry.py`` creates a provider from its URL."""

@@ -1,4 +1,4 @@
-"""The contract between delivery and whatever carries mail away: what a provider is handed, and what it answers."""
+"""The interface between delivery and email providers."""
 
 from __future__ import annotations
 
@@ -14,83 +14,85 @@ __all__ = ["Capabilities", "Composed", "Deadline", "Provider", "RecipientOutcome
 
 @dataclass(frozen=True, slots=True)
 class Composed:
-    """A mail ready for the wire. The same row and template always give the same ``data`` and ``message_id``."""
+    """An email that is ready to send. The same row and template always produce the same ``data`` and ``message_id``."""
 
     id: UUID
-    """The row's id, of which idempotency tokens are made."""
+    """The row id, from which idempotency tokens are derived."""
     message_id: str
-    """With its angle brackets, as in the header."""
+    """The ``Message-ID`` header value, including angle brackets."""
     envelope_sender: str
-    """A bare address, domain in ASCII; may be empty for the null sender."""
+    """A bare address with an ASCII domain, or empty for the null sender."""
     recipients: Sequence[str]
-    """Bare envelope addresses still to be served, domains in ASCII, without duplicates."""
+    """The pending envelope recipients: unique bare addresses with ASCII domains."""
     data: bytes = field(repr=False)
     """RFC 5322 bytes with CRLF line ends, no Bcc, not dot-stuffed."""
     needs_smtputf8: bool = False
-    """``data`` shows a non-ASCII local part in UTF-8, so that every server on its way must offer SMTPUTF8. That one of
-    ``recipients`` has such a local part is a matter of that recipient alone."""
+    """True if ``data`` contains a non-ASCII local part, so every server on the route must support SMTPUTF8. A non-ASCII
+    local part in ``recipients`` affects only that recipient.
+    """
     made_of: str | None = None
-    """The version of its template, as its row is to name it."""
+    """The template version to record on the row."""
     remains: Mapping[str, Any] | None = field(default=None, repr=False, compare=False)
-    """The parameters that its row keeps when it is SENT, if they are not those that it has."""
+    """The parameters to keep on the row once it is SENT, or None to leave them unchanged."""
 
     @property
     def domains(self) -> Sequence[str]:
-        """The domain of each recipient, in lower case."""
+        """The lowercase domain of each recipient."""
         return [address.rpartition("@")[2].lower() for address in self.recipients]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Capabilities:
-    """What a provider can carry, as it documents it. ``hand_over`` refuses what it can't before it is asked.
+    """A provider's documented features and limits, which ``check_and_send`` enforces before sending.
 
-    The defaults are what any SMTP server does.
+    The defaults describe a typical SMTP server.
     """
 
     idempotency_seconds: float = 0
-    """For this long a mail that is sent again, byte for byte, does not reach anybody twice; 0: no such promise."""
+    """The period in which the provider deduplicates a byte-identical email; 0 if it never does."""
     batch: int = 1
-    """Mails that one request of its API may hold. A send is one request all the same: each outcome is known alone."""
+    """The maximum number of emails per API request. Each email is still sent separately, to get its own outcome."""
     raw: bool = True
-    """The mail is handed over as it was composed, DKIM signatures included. Else the provider writes it anew from its
-    parts, with boundaries, ``Date`` and signatures of its own."""
+    """True if the email is submitted as composed, including DKIM signatures. Otherwise the provider rebuilds it from
+    its parts, with its own boundaries, ``Date`` and signatures.
+    """
     keeps_message_id: bool = True
-    """``Message-ID`` reaches the reader."""
+    """Whether the provider preserves ``Message-ID``."""
     attachments: bool = True
     inline_images: bool = True
     headers: bool = True
-    """Header fields that the producer added."""
+    """Whether custom headers are supported."""
     refused_headers: frozenset[str] = frozenset()
-    """Names, in lower case, that it does not take all the same."""
+    """Lowercase names of custom headers that the provider rejects."""
     hidden_only: bool = True
-    """A mail may have no recipient but Bcc."""
+    """Whether an email may have only Bcc recipients."""
     utf8_addresses: bool = True
-    """Letters outside ASCII before the ``@`` (RFC 6531), or it says itself, recipient by recipient, where it can't."""
+    """Whether the provider supports non-ASCII local parts (RFC 6531), or refuses them per recipient itself."""
     recipient_outcomes: bool = False
-    """It says for each recipient whether it was accepted; else one word counts for all."""
+    """Whether the provider reports an outcome per recipient rather than one for the whole email."""
     max_recipients: int | None = None
     max_bytes: int | None = None
-    """Of the whole mail as it is composed: attachments count as base64, a third more than their files."""
+    """The size limit for the composed email. Base64 makes attachments a third larger than their files."""
 
 
 class Provider(Protocol):
-    """Carries one composed mail away. One instance serves all threads of a process; made after any fork.
+    """A service that sends composed emails. One instance, created after any fork, serves all threads of a process.
 
-    Its ``send`` is called by ``hand_over``, which looks at ``capabilities`` first.
+    ``check_and_send`` checks ``capabilities`` before it calls ``send``.
     """
 
     name: str
-    """Short and stable (``smtp``): stored on the row and used as a metric label."""
+    """A short, stable name such as ``smtp``, stored on the row and used as a metric label."""
     capabilities: Capabilities
 
     def send(self, mail: Composed, deadline: Deadline) -> SendResult:
-        """Hand ``mail`` over and return each recipient's outcome before ``deadline``.
+        """Send ``mail`` before ``deadline`` and return each recipient's outcome.
 
-        Raises ``ProviderError`` with its class when the message as a whole was not accepted (permanent, transient,
-        operator) or when nobody knows (unknown: the connection broke after everything was sent).
+        Raises ``ProviderError`` if the whole email was rejected (permanent, transient or operator), or if the outcome
+        is unknown because the connection was lost after all data was sent.
         """
         ...
 
     def close(self) -> None:
-        """Let go of kept connections. Safe to call twice; ``send`` may be called again afterwards."""
+        """Close pooled connections. Safe to call twice; ``send`` may be called again afterwards."""
         ...

@@ -1,4 +1,4 @@
-"""Brevo: ``brevo://api-key@``. Facts and their sources: docs/reference/providers/brevo.md."""
+"""The Brevo provider, ``brevo://api-key@``. See docs/reference/providers/brevo.md."""
 
 from __future__ import annotations
 
@@ -6,24 +6,24 @@ from html import escape
 from typing import Any
 
 from outbox_mail.errors import ErrorClass, Reach
-from outbox_mail.mail.headers.encoded_words import encoded_words
+from outbox_mail.mail.headers.encoded_words import encode_words
 from outbox_mail.mail.providers.base import Capabilities, Composed, SendResult
-from outbox_mail.mail.providers.capability_check import require_carriable, unsupported
+from outbox_mail.mail.providers.capability_check import build_unsupported_error, require_carriable
 from outbox_mail.mail.providers.http.error_rules import Rule
 from outbox_mail.mail.providers.http.provider import (
     HttpProvider,
     Refusal,
     Request,
-    base64_text,
-    idempotency_token,
+    derive_idempotency_token,
+    encode_base64,
     json_bytes,
 )
-from outbox_mail.mail.providers.parts import Contact, Parts, parts_of
+from outbox_mail.mail.providers.parts import Contact, Parts, split_email
 from outbox_mail.net.http.response import Answer
 
 
 class BrevoProvider(HttpProvider):
-    """Brevo's transactional API, one mail a request, with a token for each."""
+    """Sends through Brevo's transactional API, with one request and idempotency token per email."""
 
     name = "brevo"
     capabilities = Capabilities(
@@ -43,80 +43,81 @@ class BrevoProvider(HttpProvider):
         Rule(
             error_class=ErrorClass.OPERATOR,
             codes=("unauthorized", "permission_denied", "account_under_validation"),
-            meaning="the key, its permissions or the account",
+            meaning="invalid API key, missing permission or unvalidated account",
             reach=Reach.ALL,
         ),
-        Rule(
-            error_class=ErrorClass.OPERATOR, codes=("not_enough_credits",), meaning="no credit is left", reach=Reach.ALL
-        ),
+        Rule(error_class=ErrorClass.OPERATOR, codes=("not_enough_credits",), meaning="out of credits", reach=Reach.ALL),
         Rule(
             error_class=ErrorClass.UNKNOWN,
             codes=("duplicate_parameter",),
-            meaning="the mail's token was here before, and nothing says what became of it",
+            meaning="the idempotency token was already used, and the earlier outcome is unknown",
         ),
     )
 
     def request(self, mail: Composed) -> Request:
-        """``POST /v3/smtp/email``."""
-        parts = parts_of(mail)
+        """Build the ``POST /v3/smtp/email`` request."""
+        parts = split_email(mail)
         require_carriable(self.name, self.capabilities, parts)
         if len(parts.reply_to) > 1:
-            raise unsupported(self.name, "reply_to", "several of them; name one")
+            raise build_unsupported_error(self.name, "reply_to", "more than one Reply-To address")
         for name, value in parts.headers:
-            # It would send them as 8-bit data, which servers refuse or lose. Encoded words it decodes first.
+            # Brevo sends these as 8-bit data, which servers reject or drop. It also decodes RFC 2047 encoded words
+            # first.
             if not value.isascii() or "\\u" in value:
-                raise unsupported(self.name, f"headers[{name!r}]", "letters outside ASCII in header fields")
-        payload = _payload(parts)
-        payload["headers"]["idempotencyKey"] = str(idempotency_token(mail, json_bytes(payload)))
+                raise build_unsupported_error(self.name, f"headers[{name!r}]", "non-ASCII characters in headers")
+        payload = _build_payload(parts)
+        payload["headers"]["idempotencyKey"] = str(derive_idempotency_token(mail, json_bytes(payload)))
         headers = {"Accept": "application/json", "Content-Type": "application/json", "api-key": self.options.key}
         return Request("/v3/smtp/email", headers, json_bytes(payload))
 
     def refusal(self, answer: Answer) -> Refusal | None:
-        """By the error's code, else by status."""
+        """Classify a rejection by its error code, falling back to the HTTP status."""
         if answer.accepted:
             return None
-        code, words = (str(answer.object.get(name) or "") for name in ("code", "message"))
-        return self.judged(answer, code, words or answer.text)
+        code, message = (str(answer.object.get(name) or "") for name in ("code", "message"))
+        return self.judged(answer, code, message or answer.text)
 
     def accepted(self, mail: Composed, answer: Answer) -> SendResult:
-        """All."""
+        """Return a result in which every recipient is accepted."""
         id_ = answer.object.get("messageId")
         if not isinstance(id_, str) or not id_:
             raise self.unreadable(answer)
         return SendResult.all_accepted(mail.recipients, id_.strip("<>"))
 
 
-def _payload(parts: Parts) -> dict[str, Any]:
+def _build_payload(parts: Parts) -> dict[str, Any]:
     payload: dict[str, Any] = {
-        "sender": _contact(parts.sender),
-        "to": [_contact(contact) for contact in parts.to or parts.cc],
+        "sender": _serialize_contact(parts.sender),
+        "to": [_serialize_contact(contact) for contact in parts.to or parts.cc],
     }
     lists = (("cc", parts.cc if parts.to else ()), ("bcc", parts.bcc))
-    payload |= {name: [_contact(contact) for contact in contacts] for name, contacts in lists if contacts}
+    payload |= {name: [_serialize_contact(contact) for contact in contacts] for name, contacts in lists if contacts}
     if parts.reply_to:
-        # Of names that it drops elsewhere it makes 8-bit data here, and shows encoded words as they are.
+        # In Reply-To, Brevo sends such names as 8-bit data and shows encoded words literally, so omit the name.
         reply_to = parts.reply_to[0]
-        payload["replyTo"] = _contact(reply_to._replace(name="") if _is_dropped(reply_to) else reply_to)
+        payload["replyTo"] = _serialize_contact(
+            reply_to._replace(name="") if _name_needs_encoding(reply_to) else reply_to
+        )
     payload["subject"] = parts.subject
-    payload["htmlContent"] = _html_of(parts.text or "") if parts.html is None else parts.html
+    payload["htmlContent"] = _convert_to_html(parts.text or "") if parts.html is None else parts.html
     if parts.text is not None:
         payload["textContent"] = parts.text
     if parts.files:
-        payload["attachment"] = [{"name": file.filename, "content": base64_text(file.data)} for file in parts.files]
+        payload["attachment"] = [{"name": file.filename, "content": encode_base64(file.data)} for file in parts.files]
     payload["headers"] = dict(parts.headers)
     return payload
 
 
-def _contact(contact: Contact) -> dict[str, str]:
-    name = " ".join(encoded_words(contact.name, 0)) if _is_dropped(contact) else contact.name
+def _serialize_contact(contact: Contact) -> dict[str, str]:
+    name = " ".join(encode_words(contact.name, 0)) if _name_needs_encoding(contact) else contact.name
     return {"email": contact.address, "name": name} if name else {"email": contact.address}
 
 
-def _is_dropped(contact: Contact) -> bool:
-    """Whether Brevo drops the name unless it is encoded: one with letters outside ASCII and a comma or the like."""
+def _name_needs_encoding(contact: Contact) -> bool:
+    """Return whether Brevo drops the name unless encoded: it has both non-ASCII and special characters."""
     return contact.has_specials and not contact.name.isascii()
 
 
-def _html_of(text: str) -> str:
-    """A text as HTML, which Brevo wants in every mail."""
+def _convert_to_html(text: str) -> str:
+    """Convert plain text to HTML, which Brevo requires in every email."""
     return f'<div style="white-space: pre-wrap">{escape(text)}</div>'

@@ -1,4 +1,4 @@
-"""The one way to a provider: what it can't carry is refused before it is asked, with the field and the limit named."""
+"""Checks an email against the provider's capabilities before sending. Errors name the field and the limit."""
 
 from __future__ import annotations
 
@@ -18,20 +18,19 @@ from outbox_mail.mail.providers.base import (
 from outbox_mail.mail.providers.parts import Parts
 
 
-def hand_over(provider: Provider, mail: Composed, deadline: Deadline) -> SendResult:
-    """Send ``mail`` by ``provider`` and return each recipient's outcome.
+def check_and_send(provider: Provider, mail: Composed, deadline: Deadline) -> SendResult:
+    """Send ``mail`` through ``provider`` and return each recipient's outcome.
 
-    Where the provider can't carry a recipient's address, that one is refused alone and the others are served.
-
-    Raises ``ProviderError``: permanent where the provider can't carry the mail (``too_many_recipients``,
-    ``message_too_large``, ``smtputf8_not_supported``), or whatever ``provider.send`` raises.
+    Recipients with unsupported addresses are refused, and the others still get the email. Raises a permanent
+    ``ProviderError`` if the email itself is unsupported (``too_many_recipients``, ``message_too_large``,
+    ``smtputf8_not_supported``). Errors from ``provider.send`` propagate.
     """
 
     def send(others: Composed) -> SendResult:
-        _require_limits(provider, others)
+        _check_limits(provider, others)
         return provider.send(others, deadline)
 
-    result = send_to_others(_refused(provider, mail), mail, send)
+    result = send_to_remaining(_refuse_unsupported_addresses(provider, mail), mail, send)
     if not result.cut_short and {outcome.code for outcome in result.outcomes.values()} == {"smtputf8_not_supported"}:
         # Unlike refused recipients, an error lets another provider carry the email.
         raise ProviderError(
@@ -47,70 +46,67 @@ def reaches_all_recipients(provider: Provider, mail: Composed) -> bool:
     return provider.capabilities.utf8_addresses or all(address.isascii() for address in mail.recipients)
 
 
-def send_to_others(
+def send_to_remaining(
     refused: Mapping[str, RecipientOutcome], mail: Composed, send: Callable[[Composed], SendResult]
 ) -> SendResult:
-    """``send`` the mail to those of its recipients who are not ``refused``, if there are any; the outcome of all."""
+    """Send to any recipients that are not in ``refused``, and return the combined outcomes."""
     if not refused:
         return send(mail)
-    served = tuple(address for address in mail.recipients if address not in refused)
-    if not served:
+    remaining = tuple(address for address in mail.recipients if address not in refused)
+    if not remaining:
         return SendResult(refused)
-    result = send(replace(mail, recipients=served))
+    result = send(replace(mail, recipients=remaining))
     return replace(result, outcomes={**result.outcomes, **refused})
 
 
-def _refused(provider: Provider, mail: Composed) -> Mapping[str, RecipientOutcome]:
+def _refuse_unsupported_addresses(provider: Provider, mail: Composed) -> Mapping[str, RecipientOutcome]:
     if provider.capabilities.utf8_addresses:
         return {}
     if mail.needs_smtputf8 or not mail.envelope_sender.isascii():
         raise ProviderError(
             "smtputf8_not_supported",
-            "sender, reply_to or all recipients have letters outside ASCII before their @, and "
-            f"{provider.name} carries no such addresses. Use other addresses, or another provider",
+            f"sender, reply_to or all recipients have non-ASCII characters before the @, which {provider.name} does not support. Use other addresses or another provider",
         )
     outcome = RecipientOutcome(
         State.REFUSED,
         "smtputf8_not_supported",
-        f"letters outside ASCII before the @, and {provider.name} carries no such addresses",
+        f"{provider.name} does not support non-ASCII characters before the @",
     )
     return {address: outcome for address in mail.recipients if not address.isascii()}
 
 
-def _require_limits(provider: Provider, mail: Composed) -> None:
+def _check_limits(provider: Provider, mail: Composed) -> None:
     can = provider.capabilities
     if can.max_recipients is not None and len(mail.recipients) > can.max_recipients:
         raise ProviderError(
             "too_many_recipients",
-            f"to, cc, bcc: there are {len(mail.recipients)} recipients, and {provider.name} takes "
-            f"{can.max_recipients} in one mail. Use several messages, or another provider",
+            f"to, cc, bcc: the email has {len(mail.recipients)} recipients, but {provider.name} allows at most {can.max_recipients}. Use several messages or another provider",
         )
     if can.max_bytes is not None and len(mail.data) > can.max_bytes:
         raise ProviderError(
             "message_too_large",
-            f"attachments: the mail has {len(mail.data)} bytes, and {provider.name} takes {can.max_bytes}. "
-            "Send less, or a link",
+            f"attachments: the email is {len(mail.data)} bytes, but {provider.name} allows at most {can.max_bytes}. Send smaller attachments or a link",
         )
 
 
 def require_carriable(name: str, can: Capabilities, parts: Parts) -> None:
-    """Raise a permanent ``ProviderError`` (``not_supported``) for a part that the provider ``name`` can't carry.
+    """Raise a permanent ``ProviderError`` (``not_supported``) if provider ``name`` does not support one of the parts.
 
-    For providers that write the mail anew from its parts.
+    Intended for providers that rebuild the email from its parts.
     """
     if not can.attachments and parts.files:
-        raise unsupported(name, "attachments", "attachments")
+        raise build_unsupported_error(name, "attachments", "attachments")
     if not can.inline_images and any(file.content_id for file in parts.files):
-        raise unsupported(name, "attachments[].content_id", "images that the HTML shows by cid:")
+        raise build_unsupported_error(name, "attachments[].content_id", "inline images (cid:)")
     if not can.hidden_only and not (parts.to or parts.cc):
-        raise unsupported(name, "to", "mails to bcc alone; name one recipient in to")
+        raise build_unsupported_error(name, "to", "a bcc list without a to or cc recipient")
     for field, _ in parts.headers:
         if not can.headers or field.lower() in can.refused_headers:
-            raise unsupported(name, f"headers[{field!r}]", "this header field")
+            raise build_unsupported_error(name, f"headers[{field!r}]", "this header")
 
 
-def unsupported(name: str, field: str, what: str) -> ProviderError:
-    """The permanent error for ``what`` stands in ``field`` of the message and the provider ``name`` can't carry."""
+def build_unsupported_error(name: str, field: str, feature: str) -> ProviderError:
+    """Build the permanent error for a ``feature`` in ``field`` that provider ``name`` does not support."""
     return ProviderError(
-        "not_supported", f"{field}: {name} does not carry {what}. Leave it out, or use another provider"
+        "not_supported", f"{field}: {name} does not support {feature}. Remove it or use another provider"
     )

@@ -1,4 +1,4 @@
-"""The limits of SMTP services that publish them: what holds where the providers' file states no others."""
+"""Published limits of SMTP services, used unless the providers file overrides them."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ from collections.abc import Mapping
 from typing import Final
 from urllib.parse import urlsplit
 
-_BY_HOST: Final[Mapping[str | None, Mapping[str, object]]] = {
-    # A little below 30 mails a minute, which it counts by its own clock.
+_LIMITS_BY_HOST: Final[Mapping[str | None, Mapping[str, object]]] = {
+    # Slightly below 30 emails per minute, because the service measures with its own clock.
     "smtp.office365.com": {"rate_per_second": 0.48, "concurrency": 3},
 }
 
 
-def known_limits(url: str) -> Mapping[str, object]:
-    """The limits of the service that ``url`` leads to, as the providers' file writes them; empty: none are known."""
+def get_known_limits(url: str) -> Mapping[str, object]:
+    """Return the known limits, if any, of the service at ``url``, in the format of the providers file."""
     try:
         parts = urlsplit(url)
     except ValueError:
-        # Whoever makes the provider says what is wrong with it.
+        # An invalid URL is reported when the provider is created.
         return {}
-    return _BY_HOST.get(parts.hostname, {}) if parts.scheme in {"smtp", "smtps"} else {}
+    return _LIMITS_BY_HOST.get(parts.hostname, {}) if parts.scheme in {"smtp", "smtps"} else {}

@@ -1,4 +1,4 @@
-"""Mails as files in a Maildir, for development, staging, and other programs to pick up."""
+"""A provider that writes emails to a Maildir, for development, staging or pickup by other programs."""
 
 from __future__ import annotations
 
@@ -11,39 +11,41 @@ from urllib.parse import unquote
 
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Capabilities, Composed, Deadline, SendResult
-from outbox_mail.mail.providers.url import Query, refuse_user, split
+from outbox_mail.mail.providers.url import Query, reject_credentials, split
 from outbox_mail.outbox.deliver.pre_send_errors import guard_unsent
 
-_FOR_NOW = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EAGAIN, errno.EINTR, errno.EMFILE, errno.ENFILE})
+_TRANSIENT_ERRNOS = frozenset(
+    {errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EAGAIN, errno.EINTR, errno.EMFILE, errno.ENFILE}
+)
 
 
 class FolderProvider:
-    """Writes each mail to ``new/<id of the row>`` of a Maildir, whole or not at all, and on disk before it is accepted.
+    """Writes each email atomically to ``new/<row id>`` in a Maildir, and syncs it to disk before accepting it.
 
-    A mail that is sent again replaces the file of the same name, so a repeat can't be told from the first time, unless
-    a reader has taken the first away: then it is a second file. In front of the mail's own bytes stand ``Return-Path``
-    and one ``Delivered-To`` for each envelope recipient, Bcc included: do not show the folder to recipients.
+    Resending an email overwrites its file, so a duplicate appears only if a reader has already moved the original. Each
+    file starts with ``Return-Path`` and a ``Delivered-To`` header for each envelope recipient, including Bcc, so do not
+    expose the folder to recipients.
     """
 
     name = "folder"
     capabilities = Capabilities()
 
     def __init__(self, folder: Path) -> None:
-        """Makes the Maildir if needed. Raises ``ConfigurationError`` when that is not allowed."""
+        """Create the Maildir if needed. Raises ``ConfigurationError`` if that fails."""
         self._folder = folder
         try:
             for part in ("tmp", "new", "cur"):
                 (folder / part).mkdir(parents=True, exist_ok=True, mode=0o700)
         except OSError as error:
             raise ConfigurationError(
-                f"provider URL: the Maildir {folder} can't be made ({error.strerror}). Name one that may be written"
+                f"provider URL: cannot create the Maildir {folder} ({error.strerror}). Use a writable path"
             ) from None
 
     @classmethod
     def from_url(cls, url: str) -> FolderProvider:
-        """From ``folder:///absolute/path`` or ``folder:relative/path`` (to the working folder)."""
+        """Create the provider from ``folder:///absolute/path`` or ``folder:relative/path``."""
         parts = split(url)
-        refuse_user(parts)
+        reject_credentials(parts)
         Query(parts).refuse_the_rest()
         if parts.netloc not in {"", "."}:
             raise ConfigurationError("provider URL: write folder:///absolute/path or folder:relative/path")
@@ -55,14 +57,14 @@ class FolderProvider:
         return cls(Path(path))
 
     def send(self, mail: Composed, deadline: Deadline) -> SendResult:
-        """Write ``mail``.
+        """Write ``mail`` to the Maildir.
 
-        Raises ``ProviderError``: transient when the disk is full or fails, operator when the folder is gone or may not
-        be written. Writing to a disk that hangs can't be cut off: ``deadline`` is looked at before it begins.
+        Raises ``ProviderError``: transient if the disk is full or failing, operator if the folder is missing or not
+        writable. A blocked disk write cannot be interrupted, so ``deadline`` is only checked beforehand.
         """
-        deadline.require("before the mail was written")
+        deadline.require("before the email was written")
         with guard_unsent():
-            content = _envelope_headers(mail) + mail.data
+            content = _build_envelope_headers(mail) + mail.data
         temporary = self._folder / "tmp" / f"{mail.id}.{os.getpid()}.{secrets.token_hex(4)}"
         try:
             try:
@@ -76,21 +78,21 @@ class FolderProvider:
         except OSError as error:
             raise ProviderError(
                 "folder_failed",
-                f"the mail could not be written to {self._folder} ({error.strerror}). Mend its place or rights",
-                error_class=ErrorClass.TRANSIENT if error.errno in _FOR_NOW else ErrorClass.OPERATOR,
+                f"the email could not be written to {self._folder} ({error.strerror}). Check the path and its permissions",
+                error_class=ErrorClass.TRANSIENT if error.errno in _TRANSIENT_ERRNOS else ErrorClass.OPERATOR,
             ) from None
         return SendResult.all_accepted(mail.recipients, provider_message_id=str(mail.id))
 
     def close(self) -> None:
-        """Nothing to let go of."""
+        """Do nothing; this provider holds no resources."""
 
 
-def _envelope_headers(mail: Composed) -> bytes:
+def _build_envelope_headers(mail: Composed) -> bytes:
     lines = [f"Return-Path: <{mail.envelope_sender}>", *(f"Delivered-To: {address}" for address in mail.recipients)]
-    return "".join(f"{line.translate(_NO_LINE_ENDS)}\r\n" for line in lines).encode()
+    return "".join(f"{line.translate(_NEWLINES_TO_SPACES)}\r\n" for line in lines).encode()
 
 
-_NO_LINE_ENDS = {ord("\r"): " ", ord("\n"): " "}
+_NEWLINES_TO_SPACES = {ord("\r"): " ", ord("\n"): " "}
 
 
 def _write(path: Path, content: bytes) -> None:

@@ -1,4 +1,4 @@
-"""Mailgun: ``mailgun://api-key@domain``. Facts and their sources: docs/reference/providers/mailgun.md."""
+"""The Mailgun provider, ``mailgun://api-key@domain``. See docs/reference/providers/mailgun.md."""
 
 from __future__ import annotations
 
@@ -11,71 +11,71 @@ from urllib.parse import urlsplit
 from outbox_mail.errors import ConfigurationError, ErrorClass, Reach
 from outbox_mail.mail.providers.base import Capabilities, Composed, SendResult
 from outbox_mail.mail.providers.http.error_rules import Rule
-from outbox_mail.mail.providers.http.options import http_options, key_of
-from outbox_mail.mail.providers.http.provider import HttpProvider, Refusal, Request, base64_text
-from outbox_mail.mail.providers.quota import QUOTA_SECONDS
-from outbox_mail.mail.providers.url import Query, refuse_path
+from outbox_mail.mail.providers.http.options import parse_api_key, parse_http_options
+from outbox_mail.mail.providers.http.provider import HttpProvider, Refusal, Request, encode_base64
+from outbox_mail.mail.providers.quota import QUOTA_PAUSE_SECONDS
+from outbox_mail.mail.providers.url import Query, reject_path
 from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.net.http.response import Answer
 
-_APIS: Final = {"us": "https://api.mailgun.net", "eu": "https://api.eu.mailgun.net"}
-_UNTIL: Final = re.compile(r"try again after (.{10,40})")
+_API_URLS: Final = {"us": "https://api.mailgun.net", "eu": "https://api.eu.mailgun.net"}
+_RETRY_AFTER: Final = re.compile(r"try again after (.{10,40})")
 _DOMAIN: Final = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]*[A-Za-z0-9])?(?:\.[A-Za-z0-9-]+)+")
 
 
 class MailgunProvider(HttpProvider):
-    """Mailgun's API for raw mails, one a request."""
+    """Sends through Mailgun's MIME API, one email per request."""
 
     name = "mailgun"
     capabilities = Capabilities(utf8_addresses=False, max_recipients=1000, max_bytes=25_000_000)
-    api = _APIS["us"]
+    api = _API_URLS["us"]
     rules = (
         Rule(
             error_class=ErrorClass.OPERATOR,
             status=404,
             words="domain not found",
             meaning="the account has no such domain in this region",
-            hint="Mend the domain behind the key, or say where it was made: ?region=eu, ?region=us",
+            hint="Check the domain in the provider URL, or set its region: ?region=eu, ?region=us",
             reach=Reach.ALL,
         ),
         Rule(
             error_class=ErrorClass.OPERATOR,
             status=200,
             words="mailgun magnificent api",
-            meaning="the address is not that of the API",
-            hint="Mend ?api=… in the provider's URL",
+            meaning="the URL is not an API endpoint",
+            hint="Check ?api=… in the provider URL",
             reach=Reach.ALL,
         ),
         Rule(
             error_class=ErrorClass.UNAVAILABLE,
             status=420,
-            meaning="the domain's limit is reached; the answer says until when",
-            pause_seconds=QUOTA_SECONDS,
+            meaning="the domain's sending limit is reached; the response gives the reset time",
+            pause_seconds=QUOTA_PAUSE_SECONDS,
         ),
     )
 
     def __init__(self, options: HttpOptions, domain: str) -> None:
-        """``domain``: the account's domain that mails go out by."""
+        """Configure the provider to send through the account's sending ``domain``."""
         super().__init__(options)
         self._path = f"/v3/{domain}/messages.mime"
 
     @classmethod
     def from_url(cls, url: str) -> Self:
-        """From ``mailgun://api-key@domain?region=us``; raises ``ConfigurationError``."""
+        """Parse ``mailgun://api-key@domain?region=us``. Raises ``ConfigurationError`` if invalid."""
         parts = urlsplit(url)
-        refuse_path(parts)
+        reject_path(parts)
         domain = parts.netloc.rpartition("@")[2]
         if not _DOMAIN.fullmatch(domain):
-            raise ConfigurationError("provider URL: name the domain behind the key: mailgun://key@mg.example.com")
+            raise ConfigurationError("provider URL: add the domain after the key: mailgun://key@mg.example.com")
         query = Query(parts)
-        region = query.choice("region", list(_APIS), "us")
-        options = http_options(query, _APIS[region], key_of(parts))
+        region = query.choice("region", list(_API_URLS), "us")
+        options = parse_http_options(query, _API_URLS[region], parse_api_key(parts))
         query.refuse_the_rest()
         return cls(options, domain)
 
     def request(self, mail: Composed) -> Request:
-        """``POST /v3/<domain>/messages.mime``, a form with recipients and the mail's bytes."""
-        # The same mail must give the same request, and the boundary must not be in it.
+        """Build the ``POST /v3/<domain>/messages.mime`` form, containing the recipients and the raw email."""
+        # A hash keeps the request deterministic and cannot occur in the email itself.
         boundary = f"form-{sha256(mail.data).hexdigest()[:40]}".encode()
         fields = [b'"to"\r\n\r\n%b' % address.encode() for address in mail.recipients]
         fields.append(b'"message"; filename="message.eml"\r\nContent-Type: message/rfc822\r\n\r\n%b' % mail.data)
@@ -87,26 +87,29 @@ class MailgunProvider(HttpProvider):
         )
         headers = {
             "Content-Type": f"multipart/form-data; boundary={boundary.decode()}",
-            "Authorization": f"Basic {base64_text(f'api:{self.options.key}'.encode())}",
+            "Authorization": f"Basic {encode_base64(f'api:{self.options.key}'.encode())}",
         }
         return Request(self._path, headers, body)
 
     def refusal(self, answer: Answer) -> Refusal | None:
-        """By words and status. Another 404 with JSON may pass: their system agrees with itself only after a while."""
+        """Classify a rejection by its message and HTTP status.
+
+        An unrecognised 404 with a JSON body is transient, because Mailgun is eventually consistent.
+        """
         if answer.accepted and answer.object.get("id"):
             return None
-        words = str(answer.object.get("message") or answer.text)
-        refusal = self.judged(answer, "", words)
+        message = str(answer.object.get("message") or answer.text)
+        refusal = self.judged(answer, "", message)
         if answer.accepted:
             return refusal if refusal.hint else None
         if answer.status == 404 and answer.object and not refusal.hint:
             return replace(refusal, error_class=ErrorClass.TRANSIENT, reach=None)
-        if told := _UNTIL.search(answer.strip_echoes(words)):
-            return replace(refusal, pause_seconds=answer.seconds_until(told[1]) or refusal.pause_seconds)
+        if match := _RETRY_AFTER.search(answer.strip_echoes(message)):
+            return replace(refusal, pause_seconds=answer.seconds_until(match[1]) or refusal.pause_seconds)
         return refusal
 
     def accepted(self, mail: Composed, answer: Answer) -> SendResult:
-        """All."""
+        """Return a result in which every recipient is accepted."""
         id_ = answer.object.get("id")
         if not isinstance(id_, str) or not id_:
             raise self.unreadable(answer)

@@ -1,4 +1,4 @@
-"""Mails kept in a list, for tests of applications."""
+"""An in-memory provider for application tests."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from collections import deque
 
 from outbox_mail.errors import ProviderError
 from outbox_mail.mail.providers.base import Capabilities, Composed, Deadline, RecipientOutcome, SendResult, State
-from outbox_mail.mail.providers.url import Query, refuse_host, refuse_path, split
+from outbox_mail.mail.providers.url import Query, reject_host, reject_path, split
 
 
 class MemoryProvider:
-    """Accepts everything and keeps it in ``sent``, unless told otherwise. Safe for many threads."""
+    """Records emails in ``sent``, accepting all of them by default. Thread-safe."""
 
     name = "memory"
     capabilities = Capabilities(recipient_outcomes=True)
@@ -24,39 +24,39 @@ class MemoryProvider:
 
     @classmethod
     def from_url(cls, url: str) -> MemoryProvider:
-        """From ``memory:``; each call makes an empty one."""
+        """Create a new, empty provider from a ``memory:`` URL."""
         parts = split(url)
-        refuse_host(parts)
-        refuse_path(parts)
+        reject_host(parts)
+        reject_path(parts)
         Query(parts).refuse_the_rest()
         return cls()
 
     @property
     def sent(self) -> list[Composed]:
-        """What was accepted for at least one address, in order. Its ``recipients`` are all that were asked for."""
+        """The emails accepted for at least one address, in order. ``recipients`` lists every attempted address."""
         with self._lock:
             return list(self._sent)
 
     def fail_next(self, *errors: ProviderError) -> None:
-        """Let the next sends raise these, one each."""
+        """Make the next sends raise ``errors``, one per send."""
         with self._lock:
             self._errors.extend(errors)
 
     def answer(self, address: str, outcome: RecipientOutcome) -> None:
-        """From now on, ``outcome`` is what becomes of ``address``."""
+        """Set the outcome of all future sends to ``address``."""
         with self._lock:
             self._outcomes[address] = outcome
 
     def clear(self) -> None:
-        """Forget all that was sent and told."""
+        """Clear the recorded emails and the configured errors and outcomes."""
         with self._lock:
             self._sent.clear()
             self._errors.clear()
             self._outcomes.clear()
 
     def send(self, mail: Composed, deadline: Deadline) -> SendResult:
-        """Keep ``mail``, or raise what ``fail_next`` was given."""
-        deadline.require("before the mail was kept")
+        """Record ``mail``, or raise the next error queued by ``fail_next``."""
+        deadline.require("before the email was recorded")
         with self._lock:
             if self._errors:
                 raise self._errors.popleft()
@@ -68,4 +68,4 @@ class MemoryProvider:
             return SendResult(outcomes, provider_message_id=str(len(self._sent)))
 
     def close(self) -> None:
-        """Nothing to let go of; what was sent stays."""
+        """Do nothing; recorded emails are kept."""

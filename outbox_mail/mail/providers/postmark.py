@@ -1,4 +1,4 @@
-"""Postmark: ``postmark://server-token@``. Facts and their sources: docs/reference/providers/postmark.md."""
+"""The Postmark provider, ``postmark://server-token@``. See docs/reference/providers/postmark.md."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from outbox_mail.errors import ErrorClass, Reach
 from outbox_mail.mail.providers.base import Capabilities, Composed, RecipientOutcome, SendResult, State
 from outbox_mail.mail.providers.capability_check import require_carriable
 from outbox_mail.mail.providers.http.error_rules import Rule
-from outbox_mail.mail.providers.http.options import http_options, key_of, refuse_all_but_key
-from outbox_mail.mail.providers.http.provider import HttpProvider, Refusal, Request, base64_text, json_bytes
-from outbox_mail.mail.providers.parts import Contact, File, Parts, parts_of
+from outbox_mail.mail.providers.http.options import parse_api_key, parse_http_options, reject_host_and_path
+from outbox_mail.mail.providers.http.provider import HttpProvider, Refusal, Request, encode_base64, json_bytes
+from outbox_mail.mail.providers.parts import Contact, File, Parts, split_email
 from outbox_mail.mail.providers.url import Query
 from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.net.http.response import Answer
 from outbox_mail.text import printable
 
-_INACTIVE: Final = "406"
-_ILLEGAL_RECIPIENT: Final = re.compile(r"(?:Invalid|Error parsing) '(?:To|Cc|Bcc)'", re.IGNORECASE)
+_INACTIVE_CODE: Final = "406"
+_INVALID_RECIPIENT: Final = re.compile(r"(?:Invalid|Error parsing) '(?:To|Cc|Bcc)'", re.IGNORECASE)
 _FIRST_SENTENCE: Final = re.compile(r"(.+?)\.(?:\s|$)", re.DOTALL)
 
 
 class PostmarkProvider(HttpProvider):
-    """Postmark's e-mail API, one mail a request."""
+    """Sends through Postmark's email API, one email per request."""
 
     name = "postmark"
     capabilities = Capabilities(
@@ -47,13 +47,13 @@ class PostmarkProvider(HttpProvider):
         Rule(
             error_class=ErrorClass.OPERATOR,
             codes=("400", "401"),
-            meaning="the sender's signature or domain is missing, or not confirmed",
+            meaning="the sender signature or domain is missing or unconfirmed",
         ),
         Rule(
             error_class=ErrorClass.OPERATOR,
             codes=("300",),
             words="sender signature",
-            meaning="the sender is not verified",
+            meaning="the From address is not verified",
         ),
         Rule(
             error_class=ErrorClass.OPERATOR,
@@ -64,60 +64,66 @@ class PostmarkProvider(HttpProvider):
         Rule(
             error_class=ErrorClass.OPERATOR,
             codes=("412", "413"),
-            meaning="the account is pending, or may not send",
+            meaning="the account is pending approval or not allowed to send",
             reach=Reach.ALL,
         ),
         Rule(
             error_class=ErrorClass.OPERATOR,
             codes=("1221", "1222", "1226", "1235", "1236"),
-            meaning="the message stream is not there, or not for sending",
+            meaning="the message stream does not exist or is not an outbound stream",
             reach=Reach.ALL,
-            hint="Mend ?stream=… in the provider's URL",
+            hint="Check ?stream=… in the provider URL",
         ),
         Rule(error_class=ErrorClass.UNAVAILABLE, codes=("100",), meaning="maintenance"),
         Rule(error_class=ErrorClass.UNAVAILABLE, codes=("429",), meaning="too many requests"),
-        Rule(error_class=ErrorClass.PERMANENT, codes=("300",), meaning="a field of the mail is invalid"),
-        Rule(error_class=ErrorClass.PERMANENT, codes=("402", "403", "409"), meaning="the JSON is not as it should be"),
+        Rule(error_class=ErrorClass.PERMANENT, codes=("300",), meaning="an email field is invalid"),
+        Rule(error_class=ErrorClass.PERMANENT, codes=("402", "403", "409"), meaning="invalid JSON"),
         Rule(
-            error_class=ErrorClass.PERMANENT, codes=(_INACTIVE,), meaning="every recipient is inactive", reach=Reach.ONE
+            error_class=ErrorClass.PERMANENT,
+            codes=(_INACTIVE_CODE,),
+            meaning="every recipient is inactive",
+            reach=Reach.ONE,
         ),
         Rule(
             error_class=ErrorClass.PERMANENT,
             codes=("411",),
-            meaning="an attachment of a type that it does not take",
+            meaning="forbidden attachment type",
             reach=Reach.ONE,
         ),
     )
 
     def __init__(self, options: HttpOptions, stream: str = "outbound") -> None:
-        """``stream``: the message stream that mails go by."""
+        """Configure the provider to send through the message stream ``stream``."""
         super().__init__(options)
         self._stream = stream
 
     @classmethod
     def from_url(cls, url: str) -> Self:
-        """From ``postmark://server-token@?stream=outbound``; raises ``ConfigurationError``."""
+        """Parse ``postmark://server-token@?stream=outbound``. Raises ``ConfigurationError`` if invalid."""
         parts = urlsplit(url)
-        refuse_all_but_key(parts)
+        reject_host_and_path(parts)
         query = Query(parts)
-        options = http_options(query, cls.api, key_of(parts))
+        options = parse_http_options(query, cls.api, parse_api_key(parts))
         stream = query.text("stream", pattern=r"[A-Za-z0-9_-]{1,64}") or "outbound"
         query.refuse_the_rest()
         return cls(options, stream)
 
     def request(self, mail: Composed) -> Request:
-        """``POST /email``."""
-        parts = parts_of(mail)
+        """Build the ``POST /email`` request."""
+        parts = split_email(mail)
         require_carriable(self.name, self.capabilities, parts)
         headers = {
             "Accept": "application/json",
             "Content-Type": "application/json",
             "X-Postmark-Server-Token": self.options.key,
         }
-        return Request("/email", headers, json_bytes(_payload(parts, self._stream)))
+        return Request("/email", headers, json_bytes(_build_payload(parts, self._stream)))
 
     def refusal(self, answer: Answer) -> Refusal | None:
-        """By ``ErrorCode``, which an acceptance may lack; else by status: a 403 in HTML comes from before the API."""
+        """Classify a rejection by ``ErrorCode``, falling back to the HTTP status.
+
+        The code may be missing from a successful response, and from an HTML 403 sent by a gateway.
+        """
         code = answer.object.get("ErrorCode")
         if answer.accepted and code in (0, None):
             return None
@@ -126,54 +132,54 @@ class PostmarkProvider(HttpProvider):
         return self.judged(answer, str(code), str(answer.object.get("Message", "")))
 
     def illegal(self, mail: Composed, answer: Answer) -> dict[str, RecipientOutcome]:
-        """The one that error 300 names: it tells of one address at a time."""
-        words = str(answer.object.get("Message", ""))
-        if answer.object.get("ErrorCode") != 300 or not _ILLEGAL_RECIPIENT.match(words):
+        """Return the invalid recipient named by error 300, which reports one address at a time."""
+        message = str(answer.object.get("Message", ""))
+        if answer.object.get("ErrorCode") != 300 or not _INVALID_RECIPIENT.match(message):
             return {}
-        outcome = RecipientOutcome(State.REFUSED, "300", printable(self.options.scrub(words)))
-        return {address: outcome for address in mail.recipients if f"'{address.lower()}'" in words.lower()}
+        outcome = RecipientOutcome(State.REFUSED, "300", printable(self.options.scrub(message)))
+        return {address: outcome for address in mail.recipients if f"'{address.lower()}'" in message.lower()}
 
     def accepted(self, mail: Composed, answer: Answer) -> SendResult:
-        """All but those whose addresses Postmark names as inactive in its words, which are in lower case."""
+        """Accept every recipient except those that the response lists, in lowercase, as inactive."""
         message_id = answer.object.get("MessageID")
         if not isinstance(message_id, str) or not message_id:
             raise self.unreadable(answer)
-        inactive = _inactive(str(answer.object.get("Message", "")))
-        taken = RecipientOutcome(State.ACCEPTED)
-        refused = RecipientOutcome(State.REFUSED, _INACTIVE, "Postmark holds the address for inactive")
+        inactive = _parse_inactive_addresses(str(answer.object.get("Message", "")))
+        success = RecipientOutcome(State.ACCEPTED)
+        refused = RecipientOutcome(State.REFUSED, _INACTIVE_CODE, "Postmark has marked the address as inactive")
         return SendResult(
-            {address: refused if address.lower() in inactive else taken for address in mail.recipients}, message_id
+            {address: refused if address.lower() in inactive else success for address in mail.recipients}, message_id
         )
 
 
-def _inactive(words: str) -> frozenset[str]:
-    found = _FIRST_SENTENCE.match(words.partition("inactive addresses:")[2].lstrip())
+def _parse_inactive_addresses(message: str) -> frozenset[str]:
+    found = _FIRST_SENTENCE.match(message.partition("inactive addresses:")[2].lstrip())
     return frozenset(address.strip().lower() for address in found[1].split(",")) if found else frozenset()
 
 
-def _payload(parts: Parts, stream: str) -> dict[str, Any]:
+def _build_payload(parts: Parts, stream: str) -> dict[str, Any]:
     payload: dict[str, Any] = {"From": str(parts.sender)}
     for name, contacts in (("To", parts.to), ("Cc", parts.cc), ("Bcc", parts.bcc), ("ReplyTo", parts.reply_to)):
         if contacts:
-            payload[name] = _joined(contacts)
+            payload[name] = _join_contacts(contacts)
     payload["Subject"] = parts.subject
     if parts.text is not None:
         payload["TextBody"] = parts.text
     if parts.html is not None:
         payload["HtmlBody"] = parts.html
-    # Else Postmark writes a Message-ID of its own.
-    kept = (("Message-ID", parts.message_id), ("X-PM-KeepID", "true"))
-    payload["Headers"] = [{"Name": name, "Value": value} for name, value in (*parts.headers, *kept)]
+    # Without these headers, Postmark generates its own Message-ID.
+    id_headers = (("Message-ID", parts.message_id), ("X-PM-KeepID", "true"))
+    payload["Headers"] = [{"Name": name, "Value": value} for name, value in (*parts.headers, *id_headers)]
     if parts.files:
-        payload["Attachments"] = [_attachment(file) for file in parts.files]
+        payload["Attachments"] = [_serialize_attachment(file) for file in parts.files]
     payload["MessageStream"] = stream
     return payload
 
 
-def _joined(contacts: Sequence[Contact]) -> str:
+def _join_contacts(contacts: Sequence[Contact]) -> str:
     return ", ".join(map(str, contacts))
 
 
-def _attachment(file: File) -> dict[str, str]:
-    made = {"Name": file.filename, "Content": base64_text(file.data), "ContentType": file.content_type}
-    return made | {"ContentID": f"cid:{file.content_id}"} if file.content_id else made
+def _serialize_attachment(file: File) -> dict[str, str]:
+    fields = {"Name": file.filename, "Content": encode_base64(file.data), "ContentType": file.content_type}
+    return fields | {"ContentID": f"cid:{file.content_id}"} if file.content_id else fields

@@ -1,8 +1,8 @@
-"""What a spent quota asks of all mail."""
+"""The pause applied when a provider's quota is exhausted."""
 
 from __future__ import annotations
 
 from typing import Final
 
-QUOTA_SECONDS: Final = 300.0
-"""All mail waits so long before one tries again: a moment's pause would ask again and again for hours."""
+QUOTA_PAUSE_SECONDS: Final = 300.0
+"""The delay before the provider is tried again. A short pause would cause futile retries for hours."""

@@ -1,4 +1,4 @@
-"""From a URL to the provider that it names. Each provider's module is loaded when it is asked for."""
+"""Creates providers from URLs, importing each provider's module on demand."""
 
 from __future__ import annotations
 
@@ -10,13 +10,15 @@ from typing import Final
 
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.providers.base import Capabilities, Provider
-from outbox_mail.mail.providers.url import redact_url, scheme_of, split
+from outbox_mail.mail.providers.url import parse_scheme, redact_url, split
 from outbox_mail.text import did_you_mean
 
 ENTRY_POINTS: Final = "outbox_mail.providers"
-"""The entry-point group in which other packages offer providers: scheme → callable(url) that returns a ``Provider``."""
+"""The entry-point group for plug-ins. Each entry maps a scheme to a callable that takes a URL and returns a
+``Provider``.
+"""
 
-_OWN: Final = {
+_BUILT_IN: Final = {
     "smtp": "outbox_mail.mail.providers.smtp.provider:SmtpProvider.from_url",
     "smtps": "outbox_mail.mail.providers.smtp.provider:SmtpProvider.from_url",
     "console": "outbox_mail.mail.providers.console:ConsoleProvider.from_url",
@@ -38,46 +40,46 @@ __all__ = ["ENTRY_POINTS", "capabilities_of", "own_schemes", "provider_from_url"
 
 
 def provider_from_url(url: str) -> Provider:
-    """Make the provider that ``url`` names; nothing is connected yet.
+    """Create the provider for ``url`` without connecting.
 
-    Raises ``ConfigurationError`` when scheme, option or value is unknown or malformed. It names what is allowed, and
-    never shows a user name, password or value from the URL.
+    Raises ``ConfigurationError`` for an unknown or malformed scheme, option or value. The error lists what is allowed
+    and never includes a user name, password or value from the URL.
     """
-    scheme = scheme_of(url)
+    scheme = parse_scheme(url)
     split(url)
-    if scheme in _OWN:
-        with _naming_extras():
-            return _load(_OWN[scheme])(url)
-    offered = _offered()
-    if scheme not in offered:
+    if scheme in _BUILT_IN:
+        with _report_missing_extra():
+            return _load(_BUILT_IN[scheme])(url)
+    plugins = _find_plugins()
+    if scheme not in plugins:
         if "." in scheme or scheme == "localhost":
-            raise ConfigurationError("provider URL: it begins with a server's name. Write smtp:// before it")
-        known = sorted({*_OWN, *offered})
-        close = did_you_mean(f"{scheme}:", (f"{name}:" for name in known))
-        hint = f" {close}" if close else ""
-        raise ConfigurationError(f"provider URL: there is no provider {scheme!r}.{hint} There are: {', '.join(known)}")
-    return _from_entry_point(offered[scheme], url)
+            raise ConfigurationError("provider URL: the scheme is missing. Write smtp:// before the host name")
+        known = sorted({*_BUILT_IN, *plugins})
+        suggestion = did_you_mean(f"{scheme}:", (f"{name}:" for name in known))
+        hint = f" {suggestion}" if suggestion else ""
+        raise ConfigurationError(f"provider URL: unknown provider {scheme!r}.{hint} Choose from: {', '.join(known)}")
+    return _create_from_entry_point(plugins[scheme], url)
 
 
 def capabilities_of(scheme: str) -> Capabilities:
-    """What the provider of one of this library's schemes can carry; loads its module, connects to nothing.
+    """Import a built-in provider and return its capabilities, without connecting.
 
-    Raises ``KeyError`` for a scheme of another package, and ``ConfigurationError`` when its extra is not installed.
+    Raises ``KeyError`` for a plug-in scheme, and ``ConfigurationError`` if a required extra is not installed.
     """
-    module, _, path = _OWN[scheme].partition(":")
-    with _naming_extras():
+    module, _, path = _BUILT_IN[scheme].partition(":")
+    with _report_missing_extra():
         found: Capabilities = getattr(import_module(module), path.partition(".")[0]).capabilities
     return found
 
 
 def own_schemes() -> list[str]:
-    """The schemes of this library alone."""
-    return sorted(_OWN)
+    """Return the schemes of the built-in providers."""
+    return sorted(_BUILT_IN)
 
 
 def schemes() -> list[str]:
-    """Every scheme that ``provider_from_url`` knows, those of installed packages included."""
-    return sorted({*_OWN, *_offered()})
+    """Return all supported schemes, including those of installed plug-ins."""
+    return sorted({*_BUILT_IN, *_find_plugins()})
 
 
 def _load(reference: str) -> Callable[[str], Provider]:
@@ -90,8 +92,8 @@ def _load(reference: str) -> Callable[[str], Provider]:
 
 
 @contextmanager
-def _naming_extras() -> Iterator[None]:
-    """A module that is missing becomes the extra that brings it. Some are loaded for an option of the URL only."""
+def _report_missing_extra() -> Iterator[None]:
+    """Convert a missing module into an error that names the extra to install. URL options can trigger imports too."""
     try:
         yield
     except ModuleNotFoundError as error:
@@ -103,21 +105,23 @@ def _naming_extras() -> Iterator[None]:
         ) from None
 
 
-def _offered() -> dict[str, EntryPoint]:
+def _find_plugins() -> dict[str, EntryPoint]:
     return {point.name.lower(): point for point in entry_points(group=ENTRY_POINTS)}
 
 
-def _from_entry_point(point: EntryPoint, url: str) -> Provider:
+def _create_from_entry_point(point: EntryPoint, url: str) -> Provider:
     try:
-        made: Provider = point.load()(url)
+        provider: Provider = point.load()(url)
     except ConfigurationError:
         raise
-    except Exception as error:  # noqa: BLE001 - whatever a stranger's code raises
-        # What a stranger's code puts into its message may hold the URL.
+    except Exception as error:  # noqa: BLE001 - a plug-in may raise anything
+        # Omit the plug-in's error message, which may contain the URL.
         raise ConfigurationError(
-            f"provider URL: the provider {point.name!r} of {point.value} could not be made ({type(error).__name__})"
+            f"provider URL: could not create provider {point.name!r} from {point.value} ({type(error).__name__})"
         ) from None
-    for needed in ("name", "capabilities", "send", "close"):
-        if not hasattr(made, needed):
-            raise ConfigurationError(f"provider URL: what {point.value} returns is no provider: it has no {needed!r}")
-    return made
+    for attribute in ("name", "capabilities", "send", "close"):
+        if not hasattr(provider, attribute):
+            raise ConfigurationError(
+                f"provider URL: {point.value} did not return a provider: the result has no {attribute!r}"
+            )
+    return provider

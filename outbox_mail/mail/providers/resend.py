@@ -1,11 +1,11 @@
-"""Resend: ``resend://api-key@``. Facts and their sources: docs/reference/providers/resend.md."""
+"""The Resend provider, ``resend://api-key@``. See docs/reference/providers/resend.md."""
 
 from __future__ import annotations
 
 from typing import Any, Final
 
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
-from outbox_mail.mail.attachments.validation import DEFAULT_CONTENT_TYPE, guessed_content_type
+from outbox_mail.mail.attachments.validation import DEFAULT_CONTENT_TYPE, guess_content_type
 from outbox_mail.mail.providers.base import Capabilities, Composed, SendResult
 from outbox_mail.mail.providers.capability_check import require_carriable
 from outbox_mail.mail.providers.http.error_rules import Rule
@@ -13,15 +13,15 @@ from outbox_mail.mail.providers.http.provider import (
     HttpProvider,
     Refusal,
     Request,
-    base64_text,
-    idempotency_token,
+    derive_idempotency_token,
+    encode_base64,
     json_bytes,
 )
-from outbox_mail.mail.providers.parts import File, Parts, parts_of
-from outbox_mail.mail.providers.quota import QUOTA_SECONDS
+from outbox_mail.mail.providers.parts import File, Parts, split_email
+from outbox_mail.mail.providers.quota import QUOTA_PAUSE_SECONDS
 from outbox_mail.net.http.response import Answer
 
-_OTHER_NAMES: Final = {
+_MEDIA_TYPE_ALIASES: Final = {
     "application/ics": "text/calendar",
     "application/x-pdf": "application/pdf",
     "application/x-zip-compressed": "application/zip",
@@ -29,11 +29,11 @@ _OTHER_NAMES: Final = {
     "image/jpg": "image/jpeg",
     "text/xml": "application/xml",
 }
-"""Other words for the types that extensions tell."""
+"""Maps media type aliases to the types guessed from file extensions."""
 
 
 class ResendProvider(HttpProvider):
-    """Resend's API, one mail a request, with a token for each."""
+    """Sends through Resend's API, with one request and idempotency token per email."""
 
     name = "resend"
     capabilities = Capabilities(
@@ -52,92 +52,99 @@ class ResendProvider(HttpProvider):
         Rule(
             error_class=ErrorClass.OPERATOR,
             codes=("missing_api_key", "restricted_api_key", "invalid_api_key"),
-            meaning="the key is missing, wrong or has no right to send",
+            meaning="the API key is missing, invalid or not permitted to send",
             reach=Reach.ALL,
         ),
         Rule(
             error_class=ErrorClass.OPERATOR,
             codes=("validation_error",),
             words="api key",
-            meaning="the key is wrong",
+            meaning="the API key is invalid",
             reach=Reach.ALL,
         ),
         Rule(
             error_class=ErrorClass.UNAVAILABLE,
             codes=("daily_quota_exceeded",),
-            meaning="the day's quota is spent; it comes back within 24 hours",
-            pause_seconds=QUOTA_SECONDS,
+            meaning="the daily quota is exhausted and resets within 24 hours",
+            pause_seconds=QUOTA_PAUSE_SECONDS,
         ),
         Rule(
             error_class=ErrorClass.OPERATOR,
             codes=("monthly_quota_exceeded",),
-            meaning="the month's quota is spent",
+            meaning="the monthly quota is exhausted",
             reach=Reach.ALL,
         ),
         Rule(
             error_class=ErrorClass.UNKNOWN,
             codes=("concurrent_idempotent_requests",),
-            meaning="an earlier request for the same mail is under way",
+            meaning="an earlier request for the same email is in flight",
         ),
     )
 
     def request(self, mail: Composed) -> Request:
-        """``POST /emails``."""
-        parts = parts_of(mail)
+        """Build the ``POST /emails`` request."""
+        parts = split_email(mail)
         require_carriable(self.name, self.capabilities, parts)
-        body = json_bytes(_payload(parts))
+        body = json_bytes(_build_payload(parts))
         headers = {
             "Content-Type": "application/json",
             "Authorization": f"Bearer {self.options.key}",
-            "Idempotency-Key": str(idempotency_token(mail, body)),
+            "Idempotency-Key": str(derive_idempotency_token(mail, body)),
         }
         return Request("/emails", headers, body)
 
     def refusal(self, answer: Answer) -> Refusal | None:
-        """By the error's name, else by status."""
+        """Classify a rejection by its error name, falling back to the HTTP status."""
         if answer.accepted:
             return None
-        name, words = (str(answer.object.get(field) or "") for field in ("name", "message"))
-        return self.judged(answer, name, words or answer.text)
+        name, message = (str(answer.object.get(field) or "") for field in ("name", "message"))
+        return self.judged(answer, name, message or answer.text)
 
     def accepted(self, mail: Composed, answer: Answer) -> SendResult:
-        """All."""
+        """Return a result in which every recipient is accepted."""
         id_ = answer.object.get("id")
         if not isinstance(id_, str) or not id_:
             raise self.unreadable(answer)
         return SendResult.all_accepted(mail.recipients, id_)
 
 
-def _payload(parts: Parts) -> dict[str, Any]:
+def _build_payload(parts: Parts) -> dict[str, Any]:
     payload: dict[str, Any] = {"from": str(parts.sender), "to": [str(contact) for contact in parts.to or parts.cc]}
     lists = (("cc", parts.cc if parts.to else ()), ("bcc", parts.bcc), ("reply_to", parts.reply_to))
     payload |= {name: [str(contact) for contact in contacts] for name, contacts in lists if contacts}
     payload["subject"] = parts.subject
     if parts.html is not None:
         payload["html"] = parts.html
-    # Where there is none, Resend makes a text from the HTML unless it is given an empty one.
+    # An empty string stops Resend from generating a text body from the HTML.
     payload["text"] = parts.text or ""
     if parts.headers:
         payload["headers"] = dict(parts.headers)
     if parts.files:
-        payload["attachments"] = [_attachment(file) for file in parts.files]
+        payload["attachments"] = [_serialize_attachment(file) for file in parts.files]
     return payload
 
 
-def _attachment(file: File) -> dict[str, str]:
-    made = {"filename": file.filename, "content": base64_text(file.data), "content_type": _content_type(file)}
-    return made | {"content_id": file.content_id} if file.content_id else made
+def _serialize_attachment(file: File) -> dict[str, str]:
+    fields = {
+        "filename": file.filename,
+        "content": encode_base64(file.data),
+        "content_type": _resolve_content_type(file),
+    }
+    return fields | {"content_id": file.content_id} if file.content_id else fields
 
 
-def _content_type(file: File) -> str:
-    """The file's type. Raises where its extension tells another: Resend takes such a mail, and never sends it."""
-    told = guessed_content_type(file.filename)
-    if told in {file.media_type, DEFAULT_CONTENT_TYPE}:
+def _resolve_content_type(file: File) -> str:
+    """Return the file's content type.
+
+    Raises ``ProviderError`` if it conflicts with the extension, because Resend accepts such an email but never sends
+    it.
+    """
+    guessed = guess_content_type(file.filename)
+    if guessed in {file.media_type, DEFAULT_CONTENT_TYPE}:
         return file.content_type
-    if file.media_type == DEFAULT_CONTENT_TYPE or _OTHER_NAMES.get(file.media_type) == told:
-        return told
+    if file.media_type == DEFAULT_CONTENT_TYPE or _MEDIA_TYPE_ALIASES.get(file.media_type) == guessed:
+        return guessed
     raise ProviderError(
         "not_supported",
-        f"attachments: {file.filename} is said to be {file.media_type}, and its name says {told}. resend would take "
-        "such a mail and never send it. Give the file its own type, or another name",
+        f"attachments: {file.filename} is declared as {file.media_type}, but its extension implies {guessed}. resend would accept the email but never send it. Change the content type or the file name",
     )

@@ -1,4 +1,4 @@
-"""SendGrid: ``sendgrid://api-key@``. Facts and their sources: docs/reference/providers/sendgrid.md."""
+"""The SendGrid provider, ``sendgrid://api-key@``. See docs/reference/providers/sendgrid.md."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from outbox_mail.errors import ErrorClass, Reach
 from outbox_mail.mail.providers.base import Capabilities, Composed, RecipientOutcome, SendResult, State
 from outbox_mail.mail.providers.capability_check import require_carriable
 from outbox_mail.mail.providers.http.error_rules import Rule
-from outbox_mail.mail.providers.http.provider import HttpProvider, Refusal, Request, base64_text, json_bytes
-from outbox_mail.mail.providers.parts import Contact, File, Parts, parts_of
+from outbox_mail.mail.providers.http.provider import HttpProvider, Refusal, Request, encode_base64, json_bytes
+from outbox_mail.mail.providers.parts import Contact, File, Parts, split_email
 from outbox_mail.net.http.response import Answer
 from outbox_mail.text import printable
 
@@ -19,7 +19,7 @@ _METHOD: Final = re.compile(r"\bmethod=([A-Za-z]+)", re.IGNORECASE)
 
 
 class SendGridProvider(HttpProvider):
-    """SendGrid's v3 Mail Send API, one mail a request."""
+    """Sends through SendGrid's v3 Mail Send API, one email per request."""
 
     name = "sendgrid"
     capabilities = Capabilities(
@@ -35,112 +35,120 @@ class SendGridProvider(HttpProvider):
         Rule(
             error_class=ErrorClass.OPERATOR,
             words="maximum credits exceeded",
-            meaning="the plan's credits are spent; those of a free plan come back with the next day (UTC)",
+            meaning="the plan is out of credits; free plans reset daily (UTC)",
             reach=Reach.ALL,
         ),
     )
 
     def request(self, mail: Composed) -> Request:
-        """``POST /v3/mail/send``."""
-        parts = parts_of(mail)
+        """Build the ``POST /v3/mail/send`` request."""
+        parts = split_email(mail)
         require_carriable(self.name, self.capabilities, parts)
         headers = {
             "Accept": "application/json",
             "Content-Type": "application/json",
             "Authorization": f"Bearer {self.options.key}",
         }
-        return Request("/v3/mail/send", headers, json_bytes(_payload(parts)))
+        return Request("/v3/mail/send", headers, json_bytes(_build_payload(parts)))
 
     def refusal(self, answer: Answer) -> Refusal | None:
-        """By status; the words are those of its list of errors, where there is one."""
+        """Classify a rejection by its HTTP status and any messages in the ``errors`` list."""
         if answer.accepted:
             return None
-        return self.judged(answer, "", "; ".join(str(error.get("message")) for error in _errors(answer)) or answer.text)
+        return self.judged(
+            answer, "", "; ".join(str(error.get("message")) for error in _get_errors(answer)) or answer.text
+        )
 
     def illegal(self, mail: Composed, answer: Answer) -> dict[str, RecipientOutcome]:
-        """Those whose places in the request its errors name, if they name nothing else."""
+        """Return the invalid recipients, provided that every error refers to a recipient field."""
         if answer.status != 400:
             return {}
-        places = {
+        address_by_field = {
             f"personalizations.{index}.{kind}.{number}": contact["email"].lower()
-            for index, one in enumerate(_personalizations(parts_of(mail)))
-            for kind, contacts in one.items()
+            for index, personalization in enumerate(_build_personalizations(split_email(mail)))
+            for kind, contacts in personalization.items()
             for number, contact in enumerate(contacts)
         }
-        told = {
-            places.get(str(error.get("field")).removesuffix(".email"), ""): self.options.scrub(
+        messages = {
+            address_by_field.get(str(error.get("field")).removesuffix(".email"), ""): self.options.scrub(
                 str(error.get("message"))
             )
-            for error in _errors(answer)
+            for error in _get_errors(answer)
         }
-        if "" in told:
+        if "" in messages:
             return {}
         return {
-            address: RecipientOutcome(State.REFUSED, "400", printable(told[address.lower()]))
+            address: RecipientOutcome(State.REFUSED, "400", printable(messages[address.lower()]))
             for address in mail.recipients
-            if address.lower() in told
+            if address.lower() in messages
         }
 
     def accepted(self, mail: Composed, answer: Answer) -> SendResult:
-        """All: a 202 has no body, and its status says all there is."""
+        """Accept every recipient if the status is 202. The response has no body."""
         if answer.status != 202:
             raise self.unreadable(answer)
         return SendResult.all_accepted(mail.recipients, answer.headers.get("x-message-id"))
 
 
-def _errors(answer: Answer) -> list[dict[str, Any]]:
+def _get_errors(answer: Answer) -> list[dict[str, Any]]:
     errors = answer.object.get("errors")
     return [error for error in errors if isinstance(error, dict)] if isinstance(errors, list) else []
 
 
-def _payload(parts: Parts) -> dict[str, Any]:
-    payload: dict[str, Any] = {"personalizations": list(_personalizations(parts)), "from": _contact(parts.sender)}
+def _build_payload(parts: Parts) -> dict[str, Any]:
+    payload: dict[str, Any] = {
+        "personalizations": list(_build_personalizations(parts)),
+        "from": _serialize_contact(parts.sender),
+    }
     if len(parts.reply_to) == 1:
-        payload["reply_to"] = _contact(parts.reply_to[0])
+        payload["reply_to"] = _serialize_contact(parts.reply_to[0])
     elif parts.reply_to:
-        payload["reply_to_list"] = [_contact(contact) for contact in parts.reply_to]
+        payload["reply_to_list"] = [_serialize_contact(contact) for contact in parts.reply_to]
     payload["subject"] = parts.subject
-    contents = (("text/plain", parts.text), ("text/html", parts.html), *_invitation(parts))
+    contents = (("text/plain", parts.text), ("text/html", parts.html), *_iter_invitation_content(parts))
     payload["content"] = [{"type": kind, "value": value} for kind, value in contents if value]
     if parts.files:
-        payload["attachments"] = [_attachment(file) for file in parts.files]
+        payload["attachments"] = [_serialize_attachment(file) for file in parts.files]
     payload["headers"] = {**dict(parts.headers), "Message-ID": parts.message_id}
     return payload
 
 
-def _invitation(parts: Parts) -> Iterator[tuple[str, str]]:
-    """The invitation beside text and HTML: of attachments SendGrid takes no ``method``, and only that one here."""
+def _iter_invitation_content(parts: Parts) -> Iterator[tuple[str, str]]:
+    """Yield the invitation as a body alternative.
+
+    SendGrid rejects the ``method`` parameter on attachments, and allows no other parameter here.
+    """
     if parts.invitation is not None and (method := _METHOD.search(parts.invitation.content_type)):
         yield f"text/calendar; method={method[1].upper()}", parts.invitation.data.decode("utf-8", "replace")
 
 
-def _personalizations(parts: Parts) -> Iterator[dict[str, Any]]:
-    """One for all; where only hidden recipients are left, one for each, since every one must have a ``to``."""
-    named: set[str] = set()
-    to, cc, bcc = (_not_in(named, contacts) for contacts in (parts.to, parts.cc, parts.bcc))
+def _build_personalizations(parts: Parts) -> Iterator[dict[str, Any]]:
+    """Yield one shared personalization, or one per recipient if only Bcc remains, since each needs a ``to``."""
+    seen: set[str] = set()
+    to, cc, bcc = (_deduplicate(seen, contacts) for contacts in (parts.to, parts.cc, parts.bcc))
     if not (to or cc):
-        yield from ({"to": [_contact(contact)]} for contact in bcc)
+        yield from ({"to": [_serialize_contact(contact)]} for contact in bcc)
         return
     lists = (("to", to or cc), ("cc", cc if to else ()), ("bcc", bcc))
-    yield {name: [_contact(contact) for contact in contacts] for name, contacts in lists if contacts}
+    yield {name: [_serialize_contact(contact) for contact in contacts] for name, contacts in lists if contacts}
 
 
-def _not_in(named: set[str], contacts: Iterable[Contact]) -> list[Contact]:
-    """Those whose addresses are not ``named`` before: SendGrid refuses one that stands twice, whatever its case."""
+def _deduplicate(seen: set[str], contacts: Iterable[Contact]) -> list[Contact]:
+    """Return contacts not yet in ``seen``, and add them. SendGrid rejects duplicate addresses, ignoring case."""
     new = []
     for contact in contacts:
-        if contact.address.lower() not in named:
-            named.add(contact.address.lower())
+        if contact.address.lower() not in seen:
+            seen.add(contact.address.lower())
             new.append(contact)
     return new
 
 
-def _contact(contact: Contact) -> dict[str, str]:
+def _serialize_contact(contact: Contact) -> dict[str, str]:
     return {"email": contact.address, "name": contact.name} if contact.name else {"email": contact.address}
 
 
-def _attachment(file: File) -> dict[str, str]:
-    made = {"content": base64_text(file.data), "filename": file.filename, "type": file.media_type}
+def _serialize_attachment(file: File) -> dict[str, str]:
+    fields = {"content": encode_base64(file.data), "filename": file.filename, "type": file.media_type}
     if file.content_id:
-        return made | {"disposition": "inline", "content_id": file.content_id}
-    return made | {"disposition": "attachment"}
+        return fields | {"disposition": "inline", "content_id": file.content_id}
+    return fields | {"disposition": "attachment"}

@@ -1,4 +1,4 @@
-"""Amazon SES: ``ses://region``. Facts and their sources: docs/reference/providers/ses.md."""
+"""The Amazon SES provider, ``ses://region``. See docs/reference/providers/ses.md."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from botocore.exceptions import ClientError
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError, Reach
 from outbox_mail.mail.providers.base import Capabilities, Composed, SendResult
 from outbox_mail.mail.providers.http.error_rules import Rule
-from outbox_mail.mail.providers.http.options import http_options
-from outbox_mail.mail.providers.http.provider import HttpProvider, Refusal, Request, base64_text, json_bytes
-from outbox_mail.mail.providers.quota import QUOTA_SECONDS
-from outbox_mail.mail.providers.url import Query, credentials_of, refuse_path
+from outbox_mail.mail.providers.http.options import parse_http_options
+from outbox_mail.mail.providers.http.provider import HttpProvider, Refusal, Request, encode_base64, json_bytes
+from outbox_mail.mail.providers.quota import QUOTA_PAUSE_SECONDS
+from outbox_mail.mail.providers.url import Query, parse_credentials, reject_path
 from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.net.http.response import Answer
 from outbox_mail.outbox.deliver.pre_send_errors import guard_unsent
@@ -28,13 +28,13 @@ from outbox_mail.text import printable
 
 _PATH: Final = "/v2/email/outbound-emails"
 _REGION: Final = re.compile(r"[a-z]{2}(?:-[a-z]+){1,3}-\d{1,2}")
-_THROTTLING: Final = ("Throttling", "ThrottlingException", "TooManyRequestsException")
+_THROTTLING_CODES: Final = ("Throttling", "ThrottlingException", "TooManyRequestsException")
 
 
 class SesProvider(HttpProvider):
-    """Amazon SES v2 with raw mails, one a request.
+    """Sends raw MIME through Amazon SES v2, one email per request.
 
-    botocore finds the keys and signs; the requests go as those of all providers do, under the send's deadline.
+    botocore only resolves credentials and signs requests. The shared HTTP client sends them, so the deadline applies.
     """
 
     name = "ses"
@@ -59,39 +59,44 @@ class SesProvider(HttpProvider):
                 "SignatureDoesNotMatch",
                 "UnrecognizedClientException",
             ),
-            meaning="the keys, or this machine's clock",
+            meaning="invalid credentials or clock skew",
             reach=Reach.ALL,
         ),
         Rule(
             error_class=ErrorClass.OPERATOR,
             codes=("AccountSuspendedException", "SendingPausedException", "LimitExceededException"),
-            meaning="the account may not send",
+            meaning="the account is not allowed to send",
             reach=Reach.ALL,
         ),
         Rule(
             error_class=ErrorClass.OPERATOR,
             codes=("AccessDeniedException", "MailFromDomainNotVerifiedException", "NotFoundException"),
-            meaning="a right, the sender's identity or the configuration set",
+            meaning="missing permission, sending identity or configuration set",
         ),
         Rule(
             error_class=ErrorClass.OPERATOR,
             codes=("MessageRejected",),
             words="not verified",
-            meaning="the sender is not verified; in the sandbox, the recipient",
+            meaning="the From address or, in the sandbox, the recipient is not verified",
         ),
         Rule(
             error_class=ErrorClass.UNAVAILABLE,
-            codes=_THROTTLING,
+            codes=_THROTTLING_CODES,
             words="quota",
-            meaning="the quota of 24 hours is spent; it comes back little by little",
-            pause_seconds=QUOTA_SECONDS,
+            meaning="the rolling 24-hour quota is exhausted",
+            pause_seconds=QUOTA_PAUSE_SECONDS,
         ),
-        Rule(error_class=ErrorClass.UNAVAILABLE, codes=_THROTTLING, meaning="too high a rate", pause_seconds=1.0),
+        Rule(
+            error_class=ErrorClass.UNAVAILABLE,
+            codes=_THROTTLING_CODES,
+            meaning="rate limit exceeded",
+            pause_seconds=1.0,
+        ),
         Rule(error_class=ErrorClass.UNAVAILABLE, codes=("ServiceUnavailable",), meaning="the service is down"),
         Rule(
             error_class=ErrorClass.TRANSIENT,
             codes=("InternalFailure", "InternalServiceErrorException"),
-            meaning="the server's fault, perhaps with this mail alone",
+            meaning="server error, possibly specific to this email",
         ),
     )
 
@@ -103,7 +108,7 @@ class SesProvider(HttpProvider):
         access_key: str | None = None,
         configuration_set: str | None = None,
     ) -> None:
-        """``access_key`` with ``options.key`` as its secret; None: AWS's own chain of environment, profile and role."""
+        """Use ``access_key`` with ``options.key`` as its secret, or the default AWS credential chain if it is None."""
         super().__init__(options)
         self._region = region
         self._configuration_set = configuration_set
@@ -112,51 +117,51 @@ class SesProvider(HttpProvider):
 
     @classmethod
     def from_url(cls, url: str) -> Self:
-        """From ``ses://eu-west-1`` or ``ses://access-key:secret@eu-west-1``; raises ``ConfigurationError``."""
+        """Parse ``ses://[access-key:secret@]eu-west-1``. Raises ``ConfigurationError`` if invalid."""
         parts = urlsplit(url)
-        refuse_path(parts)
+        reject_path(parts)
         region = parts.netloc.rpartition("@")[2]
         if not _REGION.fullmatch(region):
-            raise ConfigurationError("provider URL: name the region: ses://eu-west-1")
-        access_key, secret = credentials_of(parts)
+            raise ConfigurationError("provider URL: the region is missing or invalid. Use the form ses://eu-west-1")
+        access_key, secret = parse_credentials(parts)
         query = Query(parts)
         configuration_set = query.text("configuration_set", pattern=r"[A-Za-z0-9_-]{1,64}")
-        options = http_options(query, f"https://email.{region}.amazonaws.com", unquote(secret or ""))
+        options = parse_http_options(query, f"https://email.{region}.amazonaws.com", unquote(secret or ""))
         query.refuse_the_rest()
         return cls(options, region, access_key=access_key, configuration_set=configuration_set)
 
     def request(self, mail: Composed) -> Request:
-        """``POST /v2/email/outbound-emails``, signed (Signature Version 4)."""
+        """Build the ``POST /v2/email/outbound-emails`` request and sign it with Signature Version 4."""
         payload: dict[str, Any] = {
             "Destination": {"ToAddresses": list(mail.recipients)},
-            "Content": {"Raw": {"Data": base64_text(mail.data)}},
+            "Content": {"Raw": {"Data": encode_base64(mail.data)}},
         }
         if self._configuration_set:
             payload["ConfigurationSetName"] = self._configuration_set
         body = json_bytes(payload)
         unsigned = AWSRequest("POST", self.options.api + _PATH, data=body, headers={"Content-Type": "application/json"})
         with guard_unsent(connecting=True):
-            SigV4Auth(self._keys(), "ses", self._region).add_auth(unsigned)
+            SigV4Auth(self._load_credentials(), "ses", self._region).add_auth(unsigned)
         return Request(_PATH, dict(unsigned.headers.items()), body)
 
     def refusal(self, answer: Answer) -> Refusal | None:
-        """By the type of the exception, else by status; an identity that is not verified is nobody's mail's fault."""
+        """Classify a rejection by exception type or HTTP status. An unverified identity is an operator error."""
         if answer.accepted:
             return None
         kind = answer.headers.get("x-amzn-errortype") or str(answer.object.get("__type") or "")
         kind = kind.partition(":")[0].rpartition("#")[2]
-        words = str(answer.object.get("message") or answer.object.get("Message") or answer.text)
-        return replace(self.judged(answer, kind, words), code=_snake(kind))
+        message = str(answer.object.get("message") or answer.object.get("Message") or answer.text)
+        return replace(self.judged(answer, kind, message), code=_to_snake_case(kind))
 
     def accepted(self, mail: Composed, answer: Answer) -> SendResult:
-        """All."""
+        """Return a result in which every recipient is accepted."""
         id_ = answer.object.get("MessageId")
         if not isinstance(id_, str) or not id_:
             raise self.unreadable(answer)
         return SendResult.all_accepted(mail.recipients, id_)
 
-    def _keys(self) -> Any:
-        """What signs now. Roles' keys run out, and botocore fetches new ones in time."""
+    def _load_credentials(self) -> Any:
+        """Return the current credentials. botocore refreshes role credentials before they expire."""
         try:
             with self._lock:
                 if self._credentials is None:
@@ -174,12 +179,12 @@ class SesProvider(HttpProvider):
         if keys is None:
             raise ProviderError(
                 "ses_credentials_missing",
-                "there are no AWS credentials. Give a role, a profile, or ses://access-key:secret@region",
+                "no AWS credentials were found. Use a role, a profile or ses://access-key:secret@region",
                 error_class=ErrorClass.OPERATOR,
                 reach=Reach.ALL,
             )
         return keys
 
 
-def _snake(kind: str) -> str:
+def _to_snake_case(kind: str) -> str:
     return re.sub(r"(?<=[a-z])(?=[A-Z])", "_", kind.removesuffix("Exception")).lower()

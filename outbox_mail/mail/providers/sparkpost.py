@@ -1,4 +1,4 @@
-"""SparkPost: ``sparkpost://api-key@``. Facts and their sources: docs/reference/providers/sparkpost.md."""
+"""The SparkPost provider, ``sparkpost://api-key@``. See docs/reference/providers/sparkpost.md."""
 
 from __future__ import annotations
 
@@ -8,19 +8,25 @@ from urllib.parse import urlsplit
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
 from outbox_mail.mail.providers.base import Capabilities, Composed, RecipientOutcome, SendResult, State
 from outbox_mail.mail.providers.http.error_rules import Rule
-from outbox_mail.mail.providers.http.options import http_options, key_of, refuse_all_but_key
-from outbox_mail.mail.providers.http.provider import HttpProvider, Refusal, Request, idempotency_token, json_bytes
-from outbox_mail.mail.providers.parts import parts_of
-from outbox_mail.mail.providers.quota import QUOTA_SECONDS
+from outbox_mail.mail.providers.http.options import parse_api_key, parse_http_options, reject_host_and_path
+from outbox_mail.mail.providers.http.provider import (
+    HttpProvider,
+    Refusal,
+    Request,
+    derive_idempotency_token,
+    json_bytes,
+)
+from outbox_mail.mail.providers.parts import split_email
+from outbox_mail.mail.providers.quota import QUOTA_PAUSE_SECONDS
 from outbox_mail.mail.providers.url import Query
 from outbox_mail.net.http.response import Answer
 from outbox_mail.text import printable
 
-_APIS: Final = {"us": "https://api.sparkpost.com", "eu": "https://api.eu.sparkpost.com"}
+_API_URLS: Final = {"us": "https://api.sparkpost.com", "eu": "https://api.eu.sparkpost.com"}
 
 
 class SparkPostProvider(HttpProvider):
-    """SparkPost's Transmissions API with raw mails, one a request, with a token for each."""
+    """Sends raw MIME through SparkPost's Transmissions API, with one request and idempotency token per email."""
 
     name = "sparkpost"
     capabilities = Capabilities(
@@ -29,122 +35,129 @@ class SparkPostProvider(HttpProvider):
         utf8_addresses=False,
         max_bytes=20_000_000,
     )
-    api = _APIS["us"]
+    api = _API_URLS["us"]
     rules = (
         Rule(
             error_class=ErrorClass.OPERATOR,
             codes=("7000", "7001"),
-            meaning="the sending domain is not configured, or blocked",
+            meaning="the sending domain is unconfigured or blocked",
         ),
         Rule(
             error_class=ErrorClass.UNAVAILABLE,
             codes=("2101", "2102"),
-            meaning="the hour's or day's limit is reached; it comes back little by little",
-            pause_seconds=QUOTA_SECONDS,
+            meaning="the rolling hourly or daily limit is reached",
+            pause_seconds=QUOTA_PAUSE_SECONDS,
         ),
         Rule(
             error_class=ErrorClass.OPERATOR,
             status=420,
-            meaning="the month's or the sandbox's limit is reached",
+            meaning="the monthly or sandbox limit is reached",
             reach=Reach.ALL,
         ),
-        Rule(error_class=ErrorClass.UNAVAILABLE, codes=("1502",), meaning="it has no resources for now"),
+        Rule(error_class=ErrorClass.UNAVAILABLE, codes=("1502",), meaning="temporarily out of resources"),
         Rule(
             error_class=ErrorClass.UNKNOWN,
             status=409,
             codes=("1601",),
-            meaning="an earlier request for the same mail is under way",
+            meaning="an earlier request for the same email is in flight",
         ),
     )
 
     @classmethod
     def from_url(cls, url: str) -> Self:
-        """From ``sparkpost://api-key@?region=us``; raises ``ConfigurationError``."""
+        """Parse ``sparkpost://api-key@?region=us``. Raises ``ConfigurationError`` if invalid."""
         parts = urlsplit(url)
-        refuse_all_but_key(parts)
+        reject_host_and_path(parts)
         query = Query(parts)
-        region = query.choice("region", list(_APIS), "us")
-        options = http_options(query, _APIS[region], key_of(parts))
+        region = query.choice("region", list(_API_URLS), "us")
+        options = parse_http_options(query, _API_URLS[region], parse_api_key(parts))
         query.refuse_the_rest()
         return cls(options)
 
     def request(self, mail: Composed) -> Request:
-        """``POST /api/v1/transmissions``."""
+        """Build the ``POST /api/v1/transmissions`` request."""
         try:
             data = mail.data.decode()
         except UnicodeDecodeError:
             raise ProviderError(
                 "8bitmime_not_supported",
-                "the mail has 8-bit data that is no UTF-8, and sparkpost takes it as JSON only. Encode it as base64",
+                "the email contains 8-bit data that is not UTF-8, but sparkpost only accepts JSON. Encode the data as base64",
             ) from None
         body = json_bytes(
             {
-                # The mail is finished: braces in it are braces.
+                # The email is already rendered, so braces must not be treated as template syntax.
                 "options": {"transactional": True, "perform_substitutions": False},
-                "recipients": _recipients(mail),
+                "recipients": _serialize_recipients(mail),
                 "content": {"email_rfc822": data},
             }
         )
         headers = {
             "Content-Type": "application/json",
             "Authorization": self.options.key,
-            "Idempotency-Key": str(idempotency_token(mail, body)),
+            "Idempotency-Key": str(derive_idempotency_token(mail, body)),
         }
         return Request("/api/v1/transmissions", headers, body)
 
     def refusal(self, answer: Answer) -> Refusal | None:
-        """By the first error's code, else by status."""
-        if answer.accepted or _results(answer):
+        """Classify a rejection by its first error code, falling back to the HTTP status."""
+        if answer.accepted or _get_results(answer):
             return None
-        error = _first(answer.object.get("errors"))
-        words = " ".join(str(error[name]) for name in ("message", "description") if error.get(name))
-        return self.judged(answer, str(error.get("code") or ""), words or answer.text)
+        error = _get_first_error(answer.object.get("errors"))
+        message = " ".join(str(error[name]) for name in ("message", "description") if error.get(name))
+        return self.judged(answer, str(error.get("code") or ""), message or answer.text)
 
     def accepted(self, mail: Composed, answer: Answer) -> SendResult:
-        """All but those whom it rejected: it counts them, and names them in its errors, if at all."""
-        results = _results(answer)
+        """Accept every recipient not named in an error. SparkPost counts rejections but does not always name them."""
+        results = _get_results(answer)
         if not results:
             raise self.unreadable(answer)
         count = results.get("total_rejected_recipients")
         count = count if isinstance(count, int) else 0
         if results.get("total_accepted_recipients") == 0:
-            named = dict.fromkeys(mail.recipients, "SparkPost accepted no recipient")
+            rejected = dict.fromkeys(mail.recipients, "SparkPost accepted no recipient")
         else:
-            named = _named(mail, results.get("rcpt_to_errors"))
-        taken = RecipientOutcome(State.ACCEPTED)
+            rejected = _find_rejected_recipients(mail, results.get("rcpt_to_errors"))
+        success = RecipientOutcome(State.ACCEPTED)
         return SendResult(
             {
-                address: RecipientOutcome(State.REFUSED, "rejected", named[address]) if address in named else taken
+                address: RecipientOutcome(State.REFUSED, "rejected", rejected[address])
+                if address in rejected
+                else success
                 for address in mail.recipients
             },
             results["id"],
-            remark=f"SparkPost rejected {count} of {len(mail.recipients)} recipients, and does not name all"
-            if count > len(named)
+            remark=f"SparkPost rejected {count} of {len(mail.recipients)} recipients without naming them all"
+            if count > len(rejected)
             else None,
         )
 
 
-def _results(answer: Answer) -> dict[str, Any]:
-    """What it says of a mail that it took; errors may stand beside it."""
+def _get_results(answer: Answer) -> dict[str, Any]:
+    """Return the ``results`` object of an accepted email. The response may also contain errors."""
     results = answer.object.get("results")
     return results if isinstance(results, dict) and isinstance(results.get("id"), str) else {}
 
 
-def _named(mail: Composed, errors: Any) -> dict[str, str]:
-    """The recipients whose addresses stand in the words of ``errors``."""
-    listed = errors if isinstance(errors, list) else []
-    told = [printable(str(error.get("description"))) for error in listed if isinstance(error, dict)]
-    return {address: words for words in told for address in mail.recipients if address.lower() in words.lower().split()}
+def _find_rejected_recipients(mail: Composed, errors: Any) -> dict[str, str]:
+    """Map each recipient mentioned in ``errors`` to the error description."""
+    entries = errors if isinstance(errors, list) else []
+    messages = [printable(str(error.get("description"))) for error in entries if isinstance(error, dict)]
+    return {
+        address: message
+        for message in messages
+        for address in mail.recipients
+        if address.lower() in message.lower().split()
+    }
 
 
-def _recipients(mail: Composed) -> list[dict[str, Any]]:
-    parts = parts_of(mail)
-    shown = ", ".join(contact.address for contact in (*parts.to, *parts.cc))
-    # What the reader sees as To where it is not the recipient alone: those hidden see it, and nobody sees them.
-    extra = {"header_to": shown} if shown else {}
+def _serialize_recipients(mail: Composed) -> list[dict[str, Any]]:
+    parts = split_email(mail)
+    visible = ", ".join(contact.address for contact in (*parts.to, *parts.cc))
+    # All recipients see the same To header, which omits Bcc addresses.
+    extra = {"header_to": visible} if visible else {}
     return [{"address": {"email": address, **extra}} for address in mail.recipients]
 
 
-def _first(errors: Any) -> dict[str, Any]:
+def _get_first_error(errors: Any) -> dict[str, Any]:
     first = errors[0] if isinstance(errors, list) and errors else None
     return first if isinstance(first, dict) else {}

@@ -1,4 +1,4 @@
-"""No mail is sent by a provider that nobody chose."""
+"""Checks at startup that a provider was chosen explicitly."""
 
 from __future__ import annotations
 
@@ -8,40 +8,38 @@ import os
 import click
 
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.mail.providers.console import NOT_CHOSEN
+from outbox_mail.mail.providers.console import PROVIDER_NOT_SET_MESSAGE
 from outbox_mail.settings import Settings
 
 _log = logging.getLogger(__name__)
 
-_PRINT_HERE = (
-    "\nOUTBOX_MAIL_PROVIDER_URL is not set. Mails would be printed here and marked SENT, and nobody would get them.\n"
+_CONSOLE_PROMPT = (
+    "\nOUTBOX_MAIL_PROVIDER_URL is not set. Emails will be printed here and marked SENT, but not delivered.\n"
     "Is that what you want?"
 )
 
 
-def require_choice(settings: Settings, *, detached: bool = False) -> None:
-    """Raise ``ConfigurationError`` where no provider is set, unless somebody at a terminal wants mails printed there.
+def require_configured_provider(settings: Settings, *, detached: bool = False) -> None:
+    """Raise ``ConfigurationError`` if no provider is set, unless an interactive user opts for console output.
 
-    Who sends events alone needs none.
-
-    ``detached``: the process will leave its terminal.
+    A process that sends only events needs no provider. Pass ``detached`` if the process will detach from its terminal.
     """
     if settings.provider_is_missing and not settings.only_events:
-        if detached or not _console_is_wanted():
-            raise ConfigurationError(NOT_CHOSEN)
-        # For those who take the place of a process that was killed.
+        if detached or not _confirm_console():
+            raise ConfigurationError(PROVIDER_NOT_SET_MESSAGE)
+        # Replacements for killed processes inherit the choice.
         os.environ["OUTBOX_MAIL_PROVIDER_URL"] = "console:"
 
 
-def say_what_is_left(settings: Settings) -> None:
-    """Log that this process leaves mail alone, if it does. Call it once, at the start."""
+def warn_if_email_disabled(settings: Settings) -> None:
+    """Log a warning if this process does not send email. Call once at startup."""
     if settings.only_events:
         _log.warning("mail_is_left_alone", extra={"reason": "OUTBOX_MAIL_PROVIDER_URL is not set"})
 
 
-def _console_is_wanted() -> bool:
-    """Whether somebody sits at a terminal and says so."""
+def _confirm_console() -> bool:
+    """Prompt for confirmation. Return False if there is no terminal."""
     try:
-        return os.isatty(0) and os.isatty(1) and click.confirm(_PRINT_HERE)
+        return os.isatty(0) and os.isatty(1) and click.confirm(_CONSOLE_PROMPT)
     except click.Abort:
         return False

@@ -1,4 +1,4 @@
-"""Your own HTTP endpoint: ``webhook://secret@host/path``. Its contract: docs/reference/providers/webhook.md."""
+"""A provider for your own HTTP endpoint, ``webhook://secret@host/path``. See docs/reference/providers/webhook.md."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from urllib.parse import urlsplit
 
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.providers.base import Capabilities, Composed, RecipientOutcome, SendResult, State
-from outbox_mail.mail.providers.http.options import checked_api, http_options, key_of
+from outbox_mail.mail.providers.http.options import parse_api_key, parse_http_options, validate_api_url
 from outbox_mail.mail.providers.http.provider import (
     HttpProvider,
     Refusal,
     Request,
-    base64_text,
-    idempotency_token,
+    derive_idempotency_token,
+    encode_base64,
     json_bytes,
 )
 from outbox_mail.mail.providers.url import Query
@@ -23,14 +23,14 @@ from outbox_mail.net.http.response import Answer
 from outbox_mail.net.http.signatures import PREFIX, signed, standard_key
 from outbox_mail.text import printable
 
-_SHORTEST_SECRET: Final = 16
+_MIN_SECRET_LENGTH: Final = 16
 
 
 class WebhookProvider(HttpProvider):
-    """Posts each mail as JSON, signed, with a token.
+    """Posts each email as signed JSON with an idempotency token.
 
-    The signature is that of Standard Webhooks (https://www.standardwebhooks.com): HMAC-SHA256 of ``<id>.<timestamp>.
-    <body>``, so that the receiver can tell who sent it, and that it is not an old one again.
+    The signature follows Standard Webhooks (https://www.standardwebhooks.com): HMAC-SHA256 of
+    ``<id>.<timestamp>.<body>``. It lets the receiver authenticate the request and detect replays.
     """
 
     name = "webhook"
@@ -39,25 +39,25 @@ class WebhookProvider(HttpProvider):
 
     @classmethod
     def from_url(cls, url: str) -> Self:
-        """From ``webhook://secret@host:port/path``; raises ``ConfigurationError``.
+        """Parse ``webhook://secret@host:port/path``. Raises ``ConfigurationError`` if invalid.
 
-        HTTPS, unless ``?tls=none`` and the host is this machine.
+        Requests use HTTPS. ``?tls=none`` is allowed only for a loopback host.
         """
         parts = urlsplit(url)
-        secret = key_of(parts)
-        if len(secret) < _SHORTEST_SECRET:
-            raise ConfigurationError(f"provider URL: the secret needs {_SHORTEST_SECRET} characters at least")
-        _keys_of(secret)
+        secret = parse_api_key(parts)
+        if len(secret) < _MIN_SECRET_LENGTH:
+            raise ConfigurationError(f"provider URL: the secret must have at least {_MIN_SECRET_LENGTH} characters")
+        _derive_keys(secret)
         query = Query(parts)
         scheme = "http" if query.choice("tls", ("required", "none"), "required") == "none" else "https"
-        place = parts.netloc.rpartition("@")[2]
-        api = checked_api(f"{scheme}://{place}{parts.path}")
-        options = http_options(query, api, secret, keep_seconds=KEEP_SECONDS)
+        host = parts.netloc.rpartition("@")[2]
+        api = validate_api_url(f"{scheme}://{host}{parts.path}")
+        options = parse_http_options(query, api, secret, keep_seconds=KEEP_SECONDS)
         query.refuse_the_rest()
         return cls(options)
 
     def request(self, mail: Composed) -> Request:
-        """``POST`` of ``id``, ``message_id``, ``sender``, ``recipients`` and the mail's bytes in base64, ``data``."""
+        """Build a signed request containing the ids, the envelope and the base64-encoded email."""
         body = json_bytes(
             {
                 "id": str(mail.id),
@@ -65,55 +65,56 @@ class WebhookProvider(HttpProvider):
                 "sender": mail.envelope_sender,
                 "recipients": list(mail.recipients),
                 "smtputf8": mail.needs_smtputf8,
-                "data": base64_text(mail.data),
+                "data": encode_base64(mail.data),
             }
         )
-        token = str(idempotency_token(mail, body))
-        moment = str(int(time.time()))
+        token = str(derive_idempotency_token(mail, body))
+        timestamp = str(int(time.time()))
         headers = {
             "Content-Type": "application/json",
             "Idempotency-Key": token,
             "webhook-id": token,
-            "webhook-timestamp": moment,
-            "webhook-signature": signatures(self.options.key, token, moment, body),
+            "webhook-timestamp": timestamp,
+            "webhook-signature": build_signature_header(self.options.key, token, timestamp, body),
         }
         return Request("", headers, body)
 
     def refusal(self, answer: Answer) -> Refusal | None:
-        """By status, as for any API."""
+        """Classify a rejection by its HTTP status."""
         if answer.accepted:
             return None
-        code, words = (str(answer.object.get(name) or "") for name in ("code", "message"))
-        return self.judged(answer, code, words or answer.text)
+        code, message = (str(answer.object.get(name) or "") for name in ("code", "message"))
+        return self.judged(answer, code, message or answer.text)
 
     def accepted(self, mail: Composed, answer: Answer) -> SendResult:
-        """All, but for what ``recipients`` of a JSON answer says of some: ``{address: {state, code, text}}``."""
-        told = answer.object.get("recipients")
-        told = told if isinstance(told, dict) else {}
+        """Accept every recipient not overridden by the response's ``recipients``: ``{address: {state, code, text}}``."""
+        reported = answer.object.get("recipients")
+        reported = reported if isinstance(reported, dict) else {}
         id_ = answer.object.get("id")
         return SendResult(
-            {address: _outcome(told.get(address)) for address in mail.recipients},
+            {address: _parse_outcome(reported.get(address)) for address in mail.recipients},
             id_ if isinstance(id_, str) else None,
         )
 
 
-def signatures(secret: str, id_: str, timestamp: str, body: bytes) -> str:
-    """The value of ``webhook-signature``: one signature for each key that the secret stands for."""
-    return " ".join(f"v1,{signed(key, id_, timestamp, body)}" for key in _keys_of(secret))
+def build_signature_header(secret: str, id_: str, timestamp: str, body: bytes) -> str:
+    """Return the ``webhook-signature`` value, with one signature per key derived from the secret."""
+    return " ".join(f"v1,{signed(key, id_, timestamp, body)}" for key in _derive_keys(secret))
 
 
 def signature(secret: str, id_: str, timestamp: str, body: bytes) -> str:
-    """The signature of a request, keyed with the secret's text, in base64.
+    """Return a request's base64 signature, using the secret's text as the key.
 
-    For the receiver to compare by ``hmac.compare_digest`` with each of ``webhook-signature``.
+    A receiver compares it with each entry of ``webhook-signature`` using ``hmac.compare_digest``.
     """
     return signed(secret.encode(), id_, timestamp, body)
 
 
-def _keys_of(secret: str) -> tuple[bytes, ...]:
-    """What requests are signed with, one signature each.
+def _derive_keys(secret: str) -> tuple[bytes, ...]:
+    """Return the signing keys for ``secret``.
 
-    Libraries of Standard Webhooks verify the first of ``whsec_…``; the text as it stands is what other receivers know.
+    A ``whsec_…`` secret has two: the decoded key for Standard Webhooks libraries, and the literal text for other
+    receivers.
     """
     if not secret.startswith(PREFIX):
         return (secret.encode(),)
@@ -121,14 +122,15 @@ def _keys_of(secret: str) -> tuple[bytes, ...]:
         return standard_key(secret), secret.encode()
     except ValueError:
         raise ConfigurationError(
-            "provider URL: behind whsec_ there must be base64. Copy the whole secret, with + as %2B and / as %2F, or "
-            "use one that begins otherwise"
+            "provider URL: whsec_ must be followed by base64. Copy the whole secret, with + as %2B and / as %2F, or use a secret without that prefix"
         ) from None
 
 
-def _outcome(told: Any) -> RecipientOutcome:
-    if not isinstance(told, dict) or told.get("state") not in [state.value for state in State]:
+def _parse_outcome(reported: Any) -> RecipientOutcome:
+    if not isinstance(reported, dict) or reported.get("state") not in [state.value for state in State]:
         return RecipientOutcome(State.ACCEPTED)
     return RecipientOutcome(
-        State(told["state"]), printable(str(told.get("code", "")))[:40], printable(str(told.get("text", "")))
+        State(reported["state"]),
+        printable(str(reported.get("code", "")))[:40],
+        printable(str(reported.get("text", ""))),
     )

@@ -16,12 +16,12 @@ from outbox_mail.errors import AttachmentError, ConfigurationError, TemplateErro
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.compose.dkim_keys import RECOMMENDED_RSA_BITS
 from outbox_mail.mail.from_address import load_dkim, load_sender_domains, parse_default_sender
-from outbox_mail.mail.providers.config import named_providers
+from outbox_mail.mail.providers.config import load_provider_config
 from outbox_mail.mail.providers.registry import redact_url
 from outbox_mail.mail.staging_safeguards import load_staging
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.database_source import DatabaseShelf
-from outbox_mail.mail.templates.sources import NONE_NEEDED, open_places
+from outbox_mail.mail.templates.database_source import DatabaseSource
+from outbox_mail.mail.templates.sources import EMPTY_SOURCE, open_sources
 from outbox_mail.operations.auth.api_tokens import load_callers
 from outbox_mail.operations.auth.console_users import read_users
 from outbox_mail.operations.doctor.broker import CommandRefusedError, probe_broker
@@ -68,7 +68,7 @@ def check_provider(settings: Settings) -> list[Check]:
         advice = f"Set {_URL_SETTING} to your email provider, such as smtp://user:password@host:587"
         return [problem(title, "not configured: workers cannot start", advice)]
     try:
-        configured = named_providers(settings)
+        configured = load_provider_config(settings)
         created = configured.make()
     except ConfigurationError as error:
         return [problem(title, str(error), f"Fix {setting}")]
@@ -119,10 +119,10 @@ def _make_connector(settings: Settings) -> Callable[[], AbstractContextManager[C
 
 def check_templates(settings: Settings) -> Check | list[Check]:
     """Check that every template can be read and compiled. Missing parameters are ignored."""
-    if settings.templates == (NONE_NEEDED,):
+    if settings.templates == (EMPTY_SOURCE,):
         return []
     try:
-        sources = open_places(settings.templates, DatabaseShelf(_make_connector(settings)))
+        sources = open_sources(settings.templates, DatabaseSource(_make_connector(settings)))
         library = Templates(sources, default_locale=settings.default_locale)
     except ConfigurationError as error:
         return problem("templates", str(error), "Fix the setting, or copy the templates to this machine")
@@ -143,7 +143,7 @@ def check_templates(settings: Settings) -> Check | list[Check]:
             "templates",
             f"no templates found in {', '.join(settings.templates)}: emails that need one will wait",
             "Put ORDER_CONFIRMED/subject.txt and body.html into a folder listed in OUTBOX_MAIL_TEMPLATES. "
-            f"If Django renders all your email, set it to {NONE_NEEDED}",
+            f"If Django renders all your email, set it to {EMPTY_SOURCE}",
         )
     if broken:
         more = f"; and {len(broken) - _MAX_LISTED} more" if len(broken) > _MAX_LISTED else ""
@@ -240,7 +240,7 @@ def check_dkim(settings: Settings) -> Check:
 def _find_dkim_conflict(settings: Settings) -> str:
     """Describe how a provider would invalidate DKIM signatures, or return an empty string if none would."""
     try:
-        providers = named_providers(settings).make()
+        providers = load_provider_config(settings).make()
     except ConfigurationError:
         return ""  # Reported by the provider check.
     for name, created in providers.items():

@@ -10,9 +10,14 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.events.destination_status import Standing, State, standings, unrouted
-from outbox_mail.events.destinations.config import destinations_of
-from outbox_mail.events.personal_data import types_with_addresses
+from outbox_mail.events.destination_status import (
+    DestinationState,
+    DestinationStatus,
+    list_destination_statuses,
+    measure_unrouted_backlog,
+)
+from outbox_mail.events.destinations.config import load_destinations
+from outbox_mail.events.personal_data import find_types_with_addresses
 from outbox_mail.events.routes import HEARTBEAT_KEY, compute_fingerprints, list_routes
 from outbox_mail.operations.doctor.finding import Check, format_duration, ok, problem, warning
 from outbox_mail.operations.formatting import format_capped_count
@@ -30,7 +35,7 @@ def check_destinations(settings: Settings) -> Check | list[Check]:
     if not settings.destinations:
         return []
     try:
-        config = destinations_of(settings)
+        config = load_destinations(settings)
         for destination in config.make().values():
             destination.close()
     except ConfigurationError as error:
@@ -46,7 +51,7 @@ def check_destinations(settings: Settings) -> Check | list[Check]:
 
 def check_routing(connection: Connection[Any], settings: Settings) -> Check | list[Check]:
     """Check that a relay is routing new events."""
-    waiting = unrouted(connection)
+    waiting = measure_unrouted_backlog(connection)
     if waiting.oldest_age_seconds is None:
         return ok("new events", "all routed") if settings.destinations else []
     age = format_duration(waiting.oldest_age_seconds)
@@ -70,7 +75,7 @@ def compare_routes(connection: Connection[Any], settings: Settings) -> list[Chec
     }
     if settings.destinations:
         with suppress(ConfigurationError):  # Reported by check_destinations.
-            files["the local file"] = compute_fingerprints(destinations_of(settings).described)
+            files["the local file"] = compute_fingerprints(load_destinations(settings).described)
     routes = list_routes(connection)
     if not routes or not files:
         return []
@@ -102,10 +107,10 @@ def check_configured_destinations(connection: Connection[Any], settings: Setting
     if not settings.destinations and list_routes(connection):
         return check_destination_status(connection, settings)
     try:
-        configured = destinations_of(settings).described
+        configured = load_destinations(settings).described
     except ConfigurationError:
         return []  # Reported by check_destinations.
-    found = standings(connection)
+    found = list_destination_statuses(connection)
     return [
         check
         for status in found
@@ -115,10 +120,10 @@ def check_configured_destinations(connection: Connection[Any], settings: Setting
 
 def check_destination_status(connection: Connection[Any], _settings: Settings) -> list[Check]:
     """Report the status of each destination without reading the destinations file."""
-    return [check for status in standings(connection) for check in _check_status(status)]
+    return [check for status in list_destination_statuses(connection) for check in _check_status(status)]
 
 
-def _check_unconfigured(status: Standing) -> Iterator[Check]:
+def _check_unconfigured(status: DestinationStatus) -> Iterator[Check]:
     if status.waiting:
         yield problem(
             f"destination {status.destination}",
@@ -129,19 +134,19 @@ def _check_unconfigured(status: Standing) -> Iterator[Check]:
         )
 
 
-def _check_status(status: Standing) -> Iterator[Check]:
+def _check_status(status: DestinationStatus) -> Iterator[Check]:
     name, waiting = f"destination {status.destination}", f"Events waiting: {format_capped_count(status.waiting)}"
     backlog = f", {_format_event_count(status.waiting)} waiting" if status.waiting else ""
-    if status.state is State.HELD:
+    if status.state is DestinationState.HELD:
         yield problem(
             name,
             f"all deliveries are failing ({status.reason}). {waiting}",
             "Contact the destination's operator, or fix its URL or secret. Delivery resumes in order once it recovers",
             f"{name} is down ({status.reason}){backlog}",
         )
-    elif status.state is not State.OPEN:
+    elif status.state is not DestinationState.OPEN:
         until = f" until {status.until.astimezone(UTC):%Y-%m-%d %H:%M} UTC" if status.until else ""
-        state = "in maintenance" if status.state is State.MAINTENANCE else "paused"
+        state = "in maintenance" if status.state is DestinationState.MAINTENANCE else "paused"
         yield warning(
             name,
             f"{status.in_words}. {waiting}",
@@ -181,7 +186,7 @@ def check_personal_data(connection: Connection[Any], _settings: Settings) -> lis
             f"{found.type} events contain an email address in {found.place}",
             "Emit the person's id instead, and let consumers look up the address",
         )
-        for found in types_with_addresses(connection)
+        for found in find_types_with_addresses(connection)
     ]
 
 

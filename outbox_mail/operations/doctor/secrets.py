@@ -13,8 +13,8 @@ from outbox_mail.mail.secrets.bulk_update import load_sensitive_manifests
 from outbox_mail.mail.secrets.keys import SETTING, parse_keys
 from outbox_mail.mail.secrets.stored_parameters import SECRETS
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.database_source import DatabaseShelf
-from outbox_mail.mail.templates.sources import open_places
+from outbox_mail.mail.templates.database_source import DatabaseSource
+from outbox_mail.mail.templates.sources import open_sources
 from outbox_mail.operations.doctor.configuration import describe_missing_keys
 from outbox_mail.operations.doctor.finding import Check, ok, problem, warning
 from outbox_mail.outbox.status import Status
@@ -35,7 +35,7 @@ def check_secrets(connection: Connection[Any], settings: Settings) -> Check | li
         consequence = f"{SETTING} is not set: sensitive parameters are stored in clear text until sent"
         return ok("secrets", describe_missing_keys(settings, consequence))
     try:
-        sources = open_places(settings.templates, DatabaseShelf(lambda: nullcontext(connection)))
+        sources = open_sources(settings.templates, DatabaseSource(lambda: nullcontext(connection)))
         names = list(load_sensitive_manifests(connection, Templates(sources)))
     except (ConfigurationError, TemplateError):
         return []  # Reported by the template check.

@@ -12,8 +12,8 @@ from psycopg import Connection
 
 from outbox_mail.constants import HELD_BY_DESTINATIONS_FILE
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.events.destinations.config import Described, read_destinations
-from outbox_mail.events.destinations.patterns import fits
+from outbox_mail.events.destinations.config import DestinationConfig, read_destinations
+from outbox_mail.events.destinations.patterns import matches_any
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.holds.pause_resume import list_holds
 
@@ -75,7 +75,7 @@ def check_destinations_file(
 
 
 def _check_destination(
-    config: Described, types: Sequence[str], planned: Sequence[MaintenancePeriod]
+    config: DestinationConfig, types: Sequence[str], planned: Sequence[MaintenancePeriod]
 ) -> DestinationReport:
     try:
         config.make().close()
@@ -88,8 +88,8 @@ def _check_destination(
     return DestinationReport(
         config.name,
         config.events,
-        [type_ for type_ in types if fits(config.events, type_)],
-        [pattern for pattern in config.events if types and not any(fits([pattern], type_) for type_ in types)],
+        [type_ for type_ in types if matches_any(config.events, type_)],
+        [pattern for pattern in config.events if types and not any(matches_any([pattern], type_) for type_ in types)],
         config.after_failure,
         min(known, key=lambda item: item.starts_at, default=None),
         error,

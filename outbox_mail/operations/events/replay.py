@@ -14,9 +14,9 @@ from psycopg import Connection
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import UsageError
-from outbox_mail.events.destinations.config import Described
-from outbox_mail.events.destinations.patterns import as_like
-from outbox_mail.events.fan_out import delivery_id, ordering_key
+from outbox_mail.events.destinations.config import DestinationConfig
+from outbox_mail.events.destinations.patterns import to_like_pattern
+from outbox_mail.events.fan_out import delivery_id_sql, ordering_key_sql
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.audit_log import redact_filter
 from outbox_mail.operations.filters import Moment, build_moment_parameters, moment_sql, validate_moment, validate_text
@@ -55,8 +55,8 @@ _HISTORY_SQL: Final = f"""
 _INSERT_DELIVERIES_SQL: Final = f"""
     INSERT INTO {EVENTS.table} (id, event_id, destination, type, priority, entity_type, entity_id, ordering_key,
         ordering_seq, trace_context, blocks, tags, error_message, due_at)
-    SELECT {delivery_id("e")}, e.id, %(destination)s, e.type, {Priority.BULK.value}, e.entity_type, e.entity_id,
-        {ordering_key("%(destination)s::text", "e")}, e.seq, e.trace_context, %(blocks)s, ARRAY['{REPLAY_TAG}'],
+    SELECT {delivery_id_sql("e")}, e.id, %(destination)s, e.type, {Priority.BULK.value}, e.entity_type, e.entity_id,
+        {ordering_key_sql("%(destination)s::text", "e")}, e.seq, e.trace_context, %(blocks)s, ARRAY['{REPLAY_TAG}'],
         %(note)s, now() + make_interval(secs => coalesce(
             (%(before)s + row_number() OVER (ORDER BY e.position) - 1) / %(rate)s::float8, 0))
     FROM outbox_events e WHERE e.id = ANY (%(ids)s) AND e.data IS NOT NULL ORDER BY e.position
@@ -92,7 +92,7 @@ class ReplayPlan:
     """The number that would arrive after a later event of the same entity."""
 
 
-def plan_replay(connection: Connection[Any], destination: Described, criteria: ReplayFilter) -> ReplayPlan:
+def plan_replay(connection: Connection[Any], destination: DestinationConfig, criteria: ReplayFilter) -> ReplayPlan:
     """Find the events that ``destination`` subscribes to and has either accepted or never been sent. Read-only.
 
     Excludes pending deliveries, which will be sent anyway, and failed ones, which must be requeued. May scan all
@@ -101,8 +101,8 @@ def plan_replay(connection: Connection[Any], destination: Described, criteria: R
     conditions = ["true"]
     parameters: dict[str, Any] = {
         "destination": destination.name,
-        "wanted": [as_like(pattern) for pattern in destination.events],
-        "type": as_like(criteria.type or "*"),
+        "wanted": [to_like_pattern(pattern) for pattern in destination.events],
+        "type": to_like_pattern(criteria.type or "*"),
     }
     if criteria.entity:
         conditions.append("e.entity_type = %(entity_type)s AND e.entity_id = %(entity_id)s")
@@ -145,7 +145,7 @@ def _count_out_of_order(connection: Connection[Any], destination: str, ids: list
 
 def replay(
     connection: Connection[Any],
-    destination: Described,
+    destination: DestinationConfig,
     ids: Sequence[UUID],
     *,
     by: str,
@@ -192,7 +192,7 @@ def replay(
     return len(done)
 
 
-def get_destination(configured: Mapping[str, Described], name: str) -> Described:
+def get_destination(configured: Mapping[str, DestinationConfig], name: str) -> DestinationConfig:
     """Return the named destination, or raise ``UsageError`` listing the available ones."""
     if name not in configured:
         available = ", ".join(configured) or "none"

@@ -8,7 +8,7 @@ from typing import Any
 from psycopg import Connection
 
 from outbox_mail.errors import UsageError
-from outbox_mail.events.destinations.config import Described
+from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import Route, compute_fingerprints, list_routes, processes_using_sql
 from outbox_mail.operations.messages.actions import validate_actor, validate_reason
@@ -16,7 +16,7 @@ from outbox_mail.outbox import audit_log
 
 
 def find_unused_routes(
-    connection: Connection[Any], destination: str, configured: Mapping[str, Described]
+    connection: Connection[Any], destination: str, configured: Mapping[str, DestinationConfig]
 ) -> list[Route]:
     """Return the destination's routes that neither a running process nor the file ``configured`` contains.
 

@@ -14,7 +14,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.errors import AttachmentError, ConfigurationError, DeliveryError, ErrorClass, TemplateError
-from outbox_mail.mail.templates.names import READY_MADE
+from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.operations.messages import queries
 from outbox_mail.outbox.status import Status
 
@@ -133,7 +133,7 @@ def _render(row: Mapping[str, Any], template_cache: TemplateCache) -> tuple[Rend
     """Render the row's template. Return the content and the reasons it may differ from what was sent."""
     from outbox_mail.operations.preview import build_message_preview  # noqa: PLC0415 - as above
 
-    if row["template"] == READY_MADE:
+    if row["template"] == PRERENDERED:
         raise TemplateError("template_not_found", _PRERENDERED_NOTICE)
     snapshot = template_cache.load_snapshot(row["template_version"]) if row["template_version"] else None
     version, templates = snapshot or (None, template_cache.load_current())
@@ -155,7 +155,7 @@ def _render(row: Mapping[str, Any], template_cache: TemplateCache) -> tuple[Rend
 
 
 def _list_caveats(row: Mapping[str, Any], version: TemplateSnapshot | None) -> Iterator[str]:
-    from outbox_mail.mail.templates.version import programs  # noqa: PLC0415 - as above
+    from outbox_mail.mail.templates.version import describe_renderers  # noqa: PLC0415 - as above
 
     if row["status"] != Status.SENT:
         yield f"This email has not been sent. {_CURRENT_TEMPLATE_NOTICE}"
@@ -164,8 +164,11 @@ def _list_caveats(row: Mapping[str, Any], version: TemplateSnapshot | None) -> I
         yield f"The worker did not record which template version it used. {_CURRENT_TEMPLATE_NOTICE}"
     elif version is None:
         yield f"The original template version is not stored in the database. {_CURRENT_TEMPLATE_NOTICE}"
-    elif version.made_by != programs():
-        yield f"The original was rendered by {version.made_by} and this preview by {programs()}, so details may differ."
+    elif version.made_by != describe_renderers():
+        yield (
+            f"The original was rendered by {version.made_by} and this preview by {describe_renderers()}, "
+            "so details may differ."
+        )
     if row["staging"]:
         yield f"This email was sent in staging mode ({row['staging']}), so its recipients and subject may differ."
     if any(each["error_class"] == "unknown" or each["error_code"] == "recipients_deferred" for each in row["attempts"]):
@@ -175,26 +178,26 @@ def _list_caveats(row: Mapping[str, Any], version: TemplateSnapshot | None) -> I
 def _load_snapshot(connection: Connection[Any], version: UUID) -> tuple[TemplateSnapshot, Templates] | None:
     from outbox_mail.mail.templates import snapshots  # noqa: PLC0415 - as above
 
-    found = snapshots.read(connection, version)
+    found = snapshots.load_snapshot(connection, version)
     return (found, build_snapshot_templates(found)) if found else None
 
 
 def build_snapshot_templates(version: TemplateSnapshot) -> Templates:
     """Build the templates from a stored snapshot, including the layouts of that version."""
     from outbox_mail.mail.templates import Templates  # noqa: PLC0415 - as above
-    from outbox_mail.mail.templates.sources import FixedShelf, Tree, TreePath  # noqa: PLC0415
+    from outbox_mail.mail.templates.sources import StaticSource, Tree, TreePath  # noqa: PLC0415
 
-    source = FixedShelf("as sent: ", Tree(version.files))
+    source = StaticSource("as sent: ", Tree(version.files))
     return Templates([TreePath(source)], default_locale=version.default_locale)
 
 
 def _load_current_templates(connection: Connection[Any], settings: Settings) -> Templates:
     from outbox_mail.mail.templates import Templates  # noqa: PLC0415 - as above
-    from outbox_mail.mail.templates.database_source import DatabaseShelf  # noqa: PLC0415
-    from outbox_mail.mail.templates.sources import open_places  # noqa: PLC0415
+    from outbox_mail.mail.templates.database_source import DatabaseSource  # noqa: PLC0415
+    from outbox_mail.mail.templates.sources import open_sources  # noqa: PLC0415
 
-    source = DatabaseShelf(lambda: nullcontext(connection))
-    return Templates(open_places(settings.templates, source), default_locale=settings.default_locale)
+    source = DatabaseSource(lambda: nullcontext(connection))
+    return Templates(open_sources(settings.templates, source), default_locale=settings.default_locale)
 
 
 def _parse_attachment_refs(row: Mapping[str, Any]) -> Sequence[AttachmentRef]:

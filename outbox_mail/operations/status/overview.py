@@ -12,7 +12,7 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.rows import args_row, class_row
 
-from outbox_mail.events.destination_status import Standing, standings, unrouted
+from outbox_mail.events.destination_status import DestinationStatus, list_destination_statuses, measure_unrouted_backlog
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds.pause_resume import Hold, list_holds
 from outbox_mail.operations.row_loading import open_tolerant_cursor
@@ -51,7 +51,7 @@ class Overview:
     failed_groups: Sequence[DeadLetterGroup]
     """The newest 10,000 FAILED messages, grouped, with the largest group first."""
     holds: Sequence[Hold]
-    destinations: Sequence[Standing]
+    destinations: Sequence[DestinationStatus]
     """The status of each event destination, included for every channel."""
     unrouted_events: int
     """The number of events that no relay has routed yet, capped at 100,001."""
@@ -99,8 +99,8 @@ def read_overview(connection: Connection[Any], outbox: Outbox = MAIL) -> Overvie
             oldest_sending_age_seconds=measured.oldest_sending_seconds,
             failed_groups=_group_failures(connection, outbox),
             holds=list_holds(connection, outbox),
-            destinations=standings(connection),
-            unrouted_events=unrouted(connection).events,
+            destinations=list_destination_statuses(connection),
+            unrouted_events=measure_unrouted_backlog(connection).events,
             processes=list_processes(connection),
         )
 

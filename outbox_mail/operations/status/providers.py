@@ -8,7 +8,7 @@ from typing import Any
 
 from psycopg import Connection
 
-from outbox_mail.mail.providers.config import named_providers
+from outbox_mail.mail.providers.config import load_provider_config
 from outbox_mail.mail.providers.url import redact_url
 from outbox_mail.operations.formatting import format_time
 from outbox_mail.operations.holds.pause_resume import Hold, list_holds
@@ -68,7 +68,7 @@ def describe_providers(
         reported = process_registry.list_provider_names(connection, fresh_seconds=process_registry.PRUNE_AFTER_SECONDS)
         names = sorted({*reported, *(hold.value for hold in active_holds)})
         return [ProviderStatus(name, "", None, None, _filter_holds(name, active_holds)) for name in names], []
-    configured = named_providers(settings)
+    configured = load_provider_config(settings)
     statuses = []
     for name, url in configured.urls.items():
         limit = configured.limits.providers.get(name, Limit())

@@ -10,10 +10,10 @@ from typing import Any, Final
 from outbox_mail.errors import ComposeError, NotFoundError, TemplateError
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.analysis import Examined, Used
+from outbox_mail.mail.templates.analysis import ParameterUse, TemplateAnalysis
 from outbox_mail.mail.templates.expressions import ITEM
 from outbox_mail.mail.templates.manifest import FILE_NAME, Manifest
-from outbox_mail.mail.templates.parameters import Kind
+from outbox_mail.mail.templates.parameters import ParameterSpec
 from outbox_mail.operations.preview import compose_test_email
 from outbox_mail.operations.templates.lint_html import HtmlIssue, check_html
 
@@ -89,7 +89,7 @@ class _TemplateLinter:
             yield self._convert_error(error, file=FILE_NAME)
             return
         yield from self._check_locale_folders()
-        used: dict[tuple[str, ...], Used] = {}
+        used: dict[tuple[str, ...], ParameterUse] = {}
         broken = False
         for locale in ("", *self.templates.locales(self.name)):
             try:
@@ -99,7 +99,7 @@ class _TemplateLinter:
                 yield self._convert_error(error, locale=locale)
                 continue
             for found in analysis.used:
-                if found.path[0] in (manifest.parameters or {}) or found.path[0] not in analysis.passed_on:
+                if found.path[0] in (manifest.parameters or {}) or found.path[0] not in analysis.shared_variables:
                     used.setdefault(found.path, found)
             yield from self._check_missing_files(analysis, locale)
             yield from self._check_unsafe_attributes(analysis, locale)
@@ -138,10 +138,10 @@ class _TemplateLinter:
                 file=f"{self.name}/{folder}",
             )
 
-    def _check_missing_files(self, analysis: Examined, locale: str) -> Iterator[Finding]:
+    def _check_missing_files(self, analysis: TemplateAnalysis, locale: str) -> Iterator[Finding]:
         for absent in analysis.absent:
             problem, advice = "does not exist", "Add it to a template folder, or fix the name"
-            if absent.is_other:
+            if absent.has_disallowed_type:
                 problem, advice = "is not a template file", "Use a template extension, such as .html or .txt"
             yield Finding(
                 self.name,
@@ -153,7 +153,7 @@ class _TemplateLinter:
                 line=absent.line,
             )
 
-    def _check_unsafe_attributes(self, analysis: Examined, locale: str) -> Iterator[Finding]:
+    def _check_unsafe_attributes(self, analysis: TemplateAnalysis, locale: str) -> Iterator[Finding]:
         for found in analysis.unsafe:
             if found.scheme is None:
                 code = "attribute_unquoted"
@@ -164,7 +164,7 @@ class _TemplateLinter:
                 problem = f"{found.name} begins with '{found.scheme}', which email clients do not open"
             yield Finding(self.name, code, problem, advice, locale=locale, file=found.file, line=found.line)
 
-    def _check_links(self, manifest: Manifest, analysis: Examined, locale: str) -> Iterator[Finding]:
+    def _check_links(self, manifest: Manifest, analysis: TemplateAnalysis, locale: str) -> Iterator[Finding]:
         for found in analysis.links:
             if not _is_url_parameter(manifest.parameters, found.path):
                 shown = ".".join(found.path).replace(f".{ITEM}", ITEM)
@@ -179,7 +179,7 @@ class _TemplateLinter:
                     line=found.line,
                 )
 
-    def _check_braces(self, manifest: Manifest, analysis: Examined, locale: str) -> Iterator[Finding]:
+    def _check_braces(self, manifest: Manifest, analysis: TemplateAnalysis, locale: str) -> Iterator[Finding]:
         known = {name for parameters in (manifest.parameters or {}, *manifest.samples.values()) for name in parameters}
         for file, text in analysis.files.items():
             for found in _SINGLE_BRACES.finditer(text):
@@ -195,7 +195,7 @@ class _TemplateLinter:
                         line=text.count("\n", 0, found.start()) + 1,
                     )
 
-    def _check_translations(self, analysis: Examined, locale: str) -> Iterator[Finding]:
+    def _check_translations(self, analysis: TemplateAnalysis, locale: str) -> Iterator[Finding]:
         own = [name.rpartition("/") for name in analysis.files if name.startswith(f"{self.name}/")]
         folders = {file: folder for folder, _, file in own if file in _MAIL_FILES}
         default = sorted(file for file, folder in folders.items() if folder == self.name)
@@ -209,7 +209,7 @@ class _TemplateLinter:
                 file=f"{self.name}/{default[0]}",
             )
 
-    def _check_samples(self, manifest: Manifest, analysis: Examined, locale: str) -> Iterator[Finding]:
+    def _check_samples(self, manifest: Manifest, analysis: TemplateAnalysis, locale: str) -> Iterator[Finding]:
         samples: Mapping[str, Mapping[str, Any]] = manifest.samples
         if not samples:
             if {found.path[0] for found in analysis.used} - _BUILT_IN:
@@ -251,7 +251,7 @@ class _TemplateLinter:
             yield from self._check_content(content, analysis, locale, sample)
 
     def _check_content(
-        self, content: RenderedContent, analysis: Examined, locale: str, sample: str
+        self, content: RenderedContent, analysis: TemplateAnalysis, locale: str, sample: str
     ) -> Iterator[Finding]:
         issues = (
             [] if content.html is None else [_restore_image_name(issue, content) for issue in check_html(content.html)]
@@ -296,7 +296,7 @@ class _TemplateLinter:
             yield Finding(self.name, issue.code, issue.problem, issue.advice, issue.error, locale, sample, file, line)
 
     def _check_declarations(
-        self, manifest: Manifest, used: Mapping[tuple[str, ...], Used], *, all_seen: bool
+        self, manifest: Manifest, used: Mapping[tuple[str, ...], ParameterUse], *, all_seen: bool
     ) -> Iterator[Finding]:
         declared = manifest.parameters
         if declared is None:
@@ -336,9 +336,9 @@ class _TemplateLinter:
         return Finding(self.name, code, problem, advice, error, file=f"{self.name}/{FILE_NAME}")
 
 
-def _find_undeclared(declared: Mapping[str, Kind], path: tuple[str, ...]) -> str | None:
+def _find_undeclared(declared: Mapping[str, ParameterSpec], path: tuple[str, ...]) -> str | None:
     """Return ``path`` up to its first undeclared name, or None if it is fully declared or unconstrained."""
-    fields: Mapping[str, Kind] | None = declared
+    fields: Mapping[str, ParameterSpec] | None = declared
     for depth, name in enumerate(path, 1):
         if fields is None:
             return None
@@ -349,9 +349,9 @@ def _find_undeclared(declared: Mapping[str, Kind], path: tuple[str, ...]) -> str
     return None
 
 
-def _is_url_parameter(declared: Mapping[str, Kind] | None, path: tuple[str, ...]) -> bool:
+def _is_url_parameter(declared: Mapping[str, ParameterSpec] | None, path: tuple[str, ...]) -> bool:
     """Return whether the parameter at ``path`` is declared as a URL, and therefore validated."""
-    kind = Kind("object", fields=declared)
+    kind = ParameterSpec("object", fields=declared)
     for name in path:
         found = kind.items if name == ITEM else (kind.fields or {}).get(name)
         if found is None:
@@ -360,7 +360,7 @@ def _is_url_parameter(declared: Mapping[str, Kind] | None, path: tuple[str, ...]
     return kind.type == "url"
 
 
-def _find_file(analysis: Examined, file: str) -> str:
+def _find_file(analysis: TemplateAnalysis, file: str) -> str:
     return next((name for name in analysis.files if name.rpartition("/")[2] == file), "")
 
 
@@ -373,7 +373,7 @@ def _restore_image_name(issue: HtmlIssue, content: RenderedContent) -> HtmlIssue
     return issue
 
 
-def _locate_problem(issue: HtmlIssue, analysis: Examined) -> tuple[str, int | None]:
+def _locate_problem(issue: HtmlIssue, analysis: TemplateAnalysis) -> tuple[str, int | None]:
     """Return the file and line that contain the problem's value. The line is None if the value came from parameters."""
     if issue.value:
         for file, text in analysis.files.items():

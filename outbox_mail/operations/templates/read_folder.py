@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Final
 
 from outbox_mail.errors import NotFoundError, UsageError
-from outbox_mail.mail.templates.encoding import source_text
+from outbox_mail.mail.templates.encoding import decode_source
 from outbox_mail.mail.templates.lookup import SUBJECT, Folders
 from outbox_mail.mail.templates.manifest import FILE_NAME
-from outbox_mail.mail.templates.names import is_file_name, is_included_type, is_picture_name
+from outbox_mail.mail.templates.names import is_file_name, is_image_name, is_included_type
 
 MAX_TEXT_BYTES: Final = 256_000
 MAX_IMAGE_BYTES: Final = 1_000_000
@@ -92,7 +92,7 @@ def _reject_symlink(path: Path) -> None:
 
 def _read_file(path: Path, display_name: str) -> bytes:
     is_text = path.name == FILE_NAME or is_included_type(path.name)
-    if not (is_file_name(display_name) if is_text else is_picture_name(unicodedata.normalize("NFC", display_name))):
+    if not (is_file_name(display_name) if is_text else is_image_name(unicodedata.normalize("NFC", display_name))):
         raise UsageError(
             "folder", f"{display_name[:300]!r} is not a valid template file name", "Use ASCII letters, digits, _-."
         )
@@ -110,7 +110,7 @@ def _read_file(path: Path, display_name: str) -> bytes:
         raise UsageError("folder", f"{display_name!r} is larger than {max_bytes} bytes", "Reduce its size")
     if is_text:
         try:
-            source_text(content, display_name)
+            decode_source(content, display_name)
         except ValueError as error:
             raise UsageError("folder", f"{display_name!r}: {error}", "Save it as UTF-8") from None
     return content

@@ -14,9 +14,9 @@ from psycopg.rows import class_row
 from outbox_mail.errors import NotFoundError, RefusedError, TemplateError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.database_source import Unit, active_units, tree_files
+from outbox_mail.mail.templates.database_source import Unit, fetch_active_units, flatten_units
 from outbox_mail.mail.templates.names import is_template_name
-from outbox_mail.mail.templates.sources import AnyPath, FixedShelf, Tree, TreePath, content_hash
+from outbox_mail.mail.templates.sources import AnyPath, StaticSource, Tree, TreePath, content_hash
 from outbox_mail.operations.filters import validate_text
 from outbox_mail.operations.messages.actions import validate_actor, validate_reason
 from outbox_mail.operations.templates.read_folder import read_folder
@@ -83,7 +83,7 @@ def push(
     units = read_folder(folder, tuple(names))
     with connection.transaction():
         connection.execute(_LOCK_SQL)
-        active = active_units(connection)
+        active = fetch_active_units(connection)
         before = {name: (version, content_hash(files)) for (name, version), files in active.items()}
         hashes = {name: content_hash(files) for name, files in units.items()}
         changed = {name: files for name, files in units.items() if before.get(name, (0, ""))[1] != hashes[name]}
@@ -113,7 +113,7 @@ def activate(
     validate_text("name", name)
     with connection.transaction():
         connection.execute(_LOCK_SQL)
-        active = active_units(connection)
+        active = fetch_active_units(connection)
         if (name, version) in active:
             return PushResult(name, version, changed=False)
         _require_compilable(active, {name: _read_files(connection, name, version)}, others)
@@ -131,7 +131,7 @@ def load_with_version(
     """
     validate_text("name", name)
     with connection.transaction():
-        units = {unit: files for unit, files in active_units(connection).items() if unit[0] != name}
+        units = {unit: files for unit, files in fetch_active_units(connection).items() if unit[0] != name}
         units[name, version] = _read_files(connection, name, version)
     return Templates([_build_source(units), *others], default_locale=default_locale)
 
@@ -164,7 +164,7 @@ def _read_files(connection: Connection[Any], name: str, version: int) -> dict[st
 
 
 def _build_source(units: dict[Unit, dict[str, bytes]]) -> TreePath:
-    return TreePath(FixedShelf("", Tree(tree_files(units))))
+    return TreePath(StaticSource("", Tree(flatten_units(units))))
 
 
 def _store_version(

@@ -17,7 +17,7 @@ from outbox_mail.embedded import RedisServer
 from outbox_mail.errors import ErrorClass, EventRefusedError
 from outbox_mail.events import cloudevents
 from outbox_mail.events.consumers import consumer
-from outbox_mail.events.destinations.registry import destination_of
+from outbox_mail.events.destinations.registry import build_destination
 from outbox_mail.events.event import Event
 from outbox_mail.events.inbox_store import table_sql
 from outbox_mail.testing.apis.server import Api, ApiServer, Fault, Received, Reply
@@ -71,7 +71,7 @@ class TestStream(DestinationConformance):
                 proxy.heal()
 
             refusing = {ErrorClass.UNAVAILABLE: setting("maxmemory", "1", "0"), ErrorClass.OPERATOR: other_type}
-            destination = destination_of("erp", {"url": "env:URL", "stream": "events"}, {"URL": proxy.url})
+            destination = build_destination("erp", {"url": "env:URL", "stream": "events"}, {"URL": proxy.url})
             yield Case(destination, arrived, server.restart, silenced, refusing)
             destination.close()
 
@@ -111,7 +111,7 @@ class TestPython(DestinationConformance):
             ErrorClass.TRANSIENT: doing(lambda connection: connection.execute("SELECT 1 / 0")),
         }
         silenced = doing(lambda connection: connection.execute("SELECT pg_sleep(60)"))
-        destination = destination_of("erp", {"python": "shop_events:take"}, {"SHOP_URL": database_url})
+        destination = build_destination("erp", {"python": "shop_events:take"}, {"SHOP_URL": database_url})
         yield Case(destination, lambda: taken, None, silenced, refusing)
         destination.close()
 
@@ -146,6 +146,6 @@ class TestHttp(DestinationConformance):
                 ErrorClass.OPERATOR: ending(Reply(401)),
                 ErrorClass.UNKNOWN: ending(Fault.LOST_AFTER),
             }
-            destination = destination_of("erp", {"url": server.url, "allow": ["127.0.0.1"], "secrets": []}, {})
+            destination = build_destination("erp", {"url": server.url, "allow": ["127.0.0.1"], "secrets": []}, {})
             yield Case(destination, lambda: receiver.events, server.drop_idle, ending(Fault.SILENT), refusing)
             destination.close()

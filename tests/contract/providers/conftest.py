@@ -10,7 +10,7 @@ import pytest
 
 from outbox_mail.errors import ProviderError
 from outbox_mail.mail.providers.base import Composed, Deadline, Provider, SendResult
-from outbox_mail.mail.providers.capability_check import hand_over
+from outbox_mail.mail.providers.capability_check import check_and_send
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.testing.apis import brevo, mailgun, postmark, resend, sendgrid, ses, sparkpost, webhook
 from outbox_mail.testing.apis.server import Api, ApiServer
@@ -41,7 +41,7 @@ class Line:
         return self.server.api
 
     def send(self, mail: Composed) -> SendResult:
-        return hand_over(self.provider, mail, Deadline.after(10))
+        return check_and_send(self.provider, mail, Deadline.after(10))
 
     def refusal(self, mail: Composed) -> ProviderError:
         """What is raised for a mail that is not to pass."""

@@ -7,7 +7,7 @@ from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose import compose
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.providers.base import State
-from outbox_mail.mail.providers.http.provider import idempotency_token
+from outbox_mail.mail.providers.http.provider import derive_idempotency_token
 from outbox_mail.testing.apis.server import Reply
 from outbox_mail.testing.conformance import a_mail
 from outbox_mail.testing.sample_rows import claimed_message
@@ -27,9 +27,9 @@ def test_the_same_mail_is_the_same_request(each, connect):
 
 def test_the_token_follows_from_row_and_content():
     mail = a_mail()
-    assert idempotency_token(mail, b"x") == idempotency_token(mail, b"x")
-    assert idempotency_token(mail, b"x") != idempotency_token(mail, b"y")
-    assert idempotency_token(mail, b"x") != idempotency_token(a_mail(), b"x")
+    assert derive_idempotency_token(mail, b"x") == derive_idempotency_token(mail, b"x")
+    assert derive_idempotency_token(mail, b"x") != derive_idempotency_token(mail, b"y")
+    assert derive_idempotency_token(mail, b"x") != derive_idempotency_token(a_mail(), b"x")
 
 
 def test_a_mail_that_postmark_delivers_later_is_accepted(connect):

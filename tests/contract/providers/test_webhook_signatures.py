@@ -12,9 +12,9 @@ import pytest
 from standardwebhooks import Webhook, WebhookVerificationError
 
 from outbox_mail.mail.providers.base import Deadline
-from outbox_mail.mail.providers.capability_check import hand_over
+from outbox_mail.mail.providers.capability_check import check_and_send
 from outbox_mail.mail.providers.registry import provider_from_url
-from outbox_mail.mail.providers.webhook import signature, signatures
+from outbox_mail.mail.providers.webhook import build_signature_header, signature
 from outbox_mail.testing.apis.server import Api, ApiServer, Received, Reply
 from outbox_mail.testing.conformance import a_mail
 
@@ -34,7 +34,7 @@ def posted(secret: str) -> Received:
     with ApiServer(Open()) as server:
         place = server.url.partition("://")[2]
         provider = provider_from_url(f"webhook://{quote(secret, safe='')}@{place}/mails?tls=none")
-        hand_over(provider, a_mail(), Deadline.after(10))
+        check_and_send(provider, a_mail(), Deadline.after(10))
         provider.close()
         return server.received[0]
 
@@ -67,5 +67,5 @@ def test_a_plain_secret_has_one_signature() -> None:
 
 def test_the_vector_of_standard_webhooks() -> None:
     given = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "msg_p5jXN8AQM9LWM0D4loKWxJek", "1614265330"
-    first, _ = signatures(*given, b'{"test": 2432232314}').split(" ")
+    first, _ = build_signature_header(*given, b'{"test": 2432232314}').split(" ")
     assert first == "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE="

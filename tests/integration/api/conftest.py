@@ -10,23 +10,23 @@ import psycopg
 import pytest
 
 from outbox_mail.embedded import PostgresServer
-from outbox_mail.operations.auth.api_tokens import hash_of
+from outbox_mail.operations.auth.api_tokens import hash_token
 from tests.integration.api.running import Api, running
 from tests.logins import url_of
 
 TOKENS = f"""
 [tokens.shop]
-hashes = ["{hash_of("of shop")}", "{hash_of("of shop, its next one")}"]
+hashes = ["{hash_token("of shop")}", "{hash_token("of shop, its next one")}"]
 templates = ["HELLO", "shop/*"]
 events = ["order.*"]
 attachments = "file://FOLDER/files"
 
 [tokens.billing]
-hashes = ["{hash_of("of billing")}"]
+hashes = ["{hash_token("of billing")}"]
 templates = ["*"]
 
 [tokens.slow]
-hashes = ["{hash_of("of slow")}"]
+hashes = ["{hash_token("of slow")}"]
 templates = ["*"]
 rate_per_second = 0.02
 """

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 import jsonschema_rs
 
-from outbox_mail.api.openapi import document
+from outbox_mail.api.openapi import build_document
 from outbox_mail.testing.command import Command
 from outbox_mail.testing.fork_server import python
 
@@ -63,7 +63,7 @@ class Api:
 
 
 def require_documented(method: str, path: str, answer: Answer) -> None:
-    told = document()
+    told = build_document()
     path = re.sub("^/messages/.*", "/messages/{id}", path)
     if path not in told["paths"] or method.lower() not in told["paths"][path]:
         return

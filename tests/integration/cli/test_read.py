@@ -36,7 +36,7 @@ def sent(connection: psycopg.Connection[Any], body: Path) -> UUID:
     id_ = enqueue(connection, to="Ada <ada@example.com>", template="HELLO", parameters=parameters)
     made_of = Templates([body.parent.parent]).render("HELLO", parameters).made_of
     assert made_of is not None
-    snapshots.write(connection, made_of)
+    snapshots.save_snapshot(connection, made_of)
     transitions.claim(connection, MAIL, id_, provider="smtp")
     transitions.accept_all(connection, MAIL, [Acceptance(id_, "smtp", "<7@mx>", made_of=made_of.id)])
     body.write_text("<p>Another</p>")

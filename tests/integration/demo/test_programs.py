@@ -35,7 +35,7 @@ def test_a_program_that_was_killed_is_started_again(tmp_path: Path) -> None:
         said: list[str] = []
 
         def restarted() -> bool:
-            said.extend(supervisor.tend())
+            said.extend(supervisor.poll())
             return supervisor.restarts()["sleeper"] == 1
 
         until(restarted)
@@ -52,7 +52,7 @@ def test_a_program_that_keeps_dying_is_started_less_and_less_often(tmp_path: Pat
         said: list[str] = []
         begun_at = time.monotonic()
         while supervisor.restarts()["broken"] < 3:
-            said += supervisor.tend()
+            said += supervisor.poll()
             time.sleep(0.02)
         assert time.monotonic() - begun_at > 0.2 + 0.5 + 1.0
         assert said[0] == "broken ended (exit code 3); starting it again"

@@ -21,7 +21,7 @@ from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.attachments.stores import Stores
 from outbox_mail.mail.channel import MailChannel
 from outbox_mail.mail.providers.base import Composed
-from outbox_mail.mail.providers.parts import parts_of
+from outbox_mail.mail.providers.parts import split_email
 from outbox_mail.mail.templates import Templates
 from outbox_mail.testing.enqueued import asked_for
 from tests.handles import django_connection
@@ -113,7 +113,7 @@ def test_files_pictures_and_forwarded_mails(send: Callable[..., Composed]) -> No
     assert complaint.get_content()["Subject"] == "Şikayet"
     assert (picture["Content-ID"], picture.get_content_disposition()) == ("<logo>", "inline")
     # Providers with an API get the same parts.
-    parts = parts_of(mail)
+    parts = split_email(mail)
     assert (str(parts.text).rstrip(), str(parts.html).rstrip()) == ("See below", '<img src="cid:logo">')
     assert [file.filename for file in parts.files] == ["rapor ş.csv", "scan.pdf", "complaint.eml", "logo.png"]
     assert parts.files[3].content_id == "logo"
@@ -146,7 +146,7 @@ def test_old_charsets_are_read_by_every_provider(send: Callable[..., Composed]) 
     mail = send(message)
 
     assert read(mail).get_content().strip() == "Günaydın"
-    assert str(parts_of(mail).text).rstrip() == "Günaydın"
+    assert str(split_email(mail).text).rstrip() == "Günaydın"
 
 
 @pytest.mark.parametrize(

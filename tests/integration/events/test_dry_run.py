@@ -9,8 +9,8 @@ import pytest
 
 from outbox_mail.events import consumer
 from outbox_mail.outbox.signals import Signals
-from outbox_mail.runtime.periodic_jobs import Upkeep
-from outbox_mail.runtime.wiring import compose_database, compose_stores
+from outbox_mail.runtime.periodic_jobs import PeriodicJobs
+from outbox_mail.runtime.wiring import build_attachment_stores, build_database
 from outbox_mail.settings import Settings
 from outbox_mail.testing.command import Command
 from tests.integration.events.conftest import Flow
@@ -62,9 +62,9 @@ def test_a_dry_run_does_not_clean_a_consumers_inbox(
     file.write_text(f'[destinations.finance]\npython = "{__name__}:ignore"\nevents = ["*"]')
     settings = Settings(database_url=database_url, destinations=str(file), dry_run=dry_run)
     connection.execute("INSERT INTO outbox_inbox VALUES ('dry-run', '/shop', 'old', '2020-01-01')")
-    database = compose_database(settings, Signals(), process="test")
+    database = build_database(settings, Signals(), process="test")
 
-    Upkeep(settings, database, compose_stores(settings), Signals(), lambda _: False).retain_deliveries()
+    PeriodicJobs(settings, database, build_attachment_stores(settings), Signals(), lambda _: False).retain_deliveries()
     database.close()
 
     assert connection.execute("SELECT FROM outbox_inbox").rowcount == left

@@ -16,7 +16,7 @@ import pytest
 from outbox_mail import emit
 from outbox_mail.errors import DeliveryError
 from outbox_mail.events.channel import EventChannel
-from outbox_mail.events.destinations.config import Described
+from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.fan_out import route
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.signing import sign, verify
@@ -48,7 +48,7 @@ def emitted(connection: Connection, type_: str = "order.placed", order: int = 42
 
 
 def routed(connection: Connection, *destinations: str) -> None:
-    described = {name: Described(name, ("*",), make=pytest.fail) for name in destinations}
+    described = {name: DestinationConfig(name, ("*",), make=pytest.fail) for name in destinations}
     route(connection, described, limit=1000)
 
 

@@ -8,7 +8,7 @@ from uuid import UUID, uuid4
 
 from outbox_mail.events.maintenance_holds import plan
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.operations.holds.expiry import look_after
+from outbox_mail.operations.holds.expiry import process_expired_holds
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.holds import parking
 
@@ -52,7 +52,7 @@ def test_what_the_file_names_no_more_is_forgotten_and_a_persons_plan_is_not(conn
     )
     plan(connection, {"erp": ["daily 02:00-04:00 UTC"]})
     plan(connection, {"erp": ["Sun 02:00-04:00 UTC"]})
-    look_after(connection, EVENTS)
+    process_expired_holds(connection, EVENTS)
     assert {reason for *_, reason in connection.execute(HOLDS)} == {"new disks", "Sun 02:00-04:00 UTC"}
 
 
@@ -79,7 +79,7 @@ def test_a_claim_is_refused_within_the_window_though_nobody_looks_at_the_clock(c
     assert list(rows) == [other]
     assert rows[other]["held_in_seconds"] is None
     assert transitions.withdraw(connection, EVENTS, second, provider=None) == "held"
-    assert parking.free_held(connection, EVENTS, limit=10) == 0
+    assert parking.release_held(connection, EVENTS, limit=10) == 0
     connection.execute("UPDATE outbox_event_holds SET until = now()")
-    assert parking.free_held(connection, EVENTS, limit=10) == 1
+    assert parking.release_held(connection, EVENTS, limit=10) == 1
     assert claimed(connection, [second, third]) == {second, third}

@@ -18,7 +18,7 @@ from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.events import cloudevents
 from outbox_mail.events.destinations.base import Destination
 from outbox_mail.events.destinations.config import read_destinations
-from outbox_mail.events.destinations.registry import destination_of
+from outbox_mail.events.destinations.registry import build_destination
 from outbox_mail.events.event import Outgoing
 from outbox_mail.events.inbox_store import table_sql
 from outbox_mail.outbox.deliver.provider import Deadline
@@ -136,7 +136,7 @@ class TestRabbit(DestinationConformance):
                 proxy.heal()
 
             refusing = {ErrorClass.UNAVAILABLE: full, ErrorClass.OPERATOR: unbound}
-            destination = destination_of("erp", {"url": "env:URL", "exchange": "shop"}, {"URL": proxy.url})
+            destination = build_destination("erp", {"url": "env:URL", "exchange": "shop"}, {"URL": proxy.url})
             yield Case(destination, consumer.arrived, consumer.restart_server, silenced, refusing)
             destination.close()
 
@@ -300,7 +300,7 @@ def _is_taken(destination: Destination) -> bool:
 
 @contextmanager
 def _destination(url: str, exchange: str = "shop", **table: str) -> Iterator[Destination]:
-    destination = destination_of("erp", {"url": "env:URL", "exchange": exchange, **table}, {"URL": url})
+    destination = build_destination("erp", {"url": "env:URL", "exchange": exchange, **table}, {"URL": url})
     yield destination
     destination.close()
 

@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 from outbox_mail import emit
-from outbox_mail.events.destinations.config import Described
+from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.fan_out import route
 from outbox_mail.events.retention import retain_events
 from outbox_mail.outbox.signals import Signals
@@ -27,7 +27,7 @@ def test_an_event_goes_with_its_last_delivery_unless_it_blocks_others(
 ) -> None:
     for type_ in (*_END, "unwanted"):
         emit(connection, type_, {}, entity=("order", 1))
-    wanted = {name: Described(name, tuple(_END), make=lambda: None) for name in ("erp", "bus")}
+    wanted = {name: DestinationConfig(name, tuple(_END), make=lambda: None) for name in ("erp", "bus")}
     route(connection, wanted)
     connection.execute("UPDATE outbox_events SET routed_at = now() - interval '400 days'")
     for type_, end in _END.items():

@@ -14,7 +14,7 @@ from outbox_mail import emit
 from outbox_mail.config.maintenance_windows import read_window
 from outbox_mail.constants import Priority
 from outbox_mail.events import fan_out
-from outbox_mail.events.destinations.config import Described, read_destinations
+from outbox_mail.events.destinations.config import DestinationConfig, read_destinations
 from outbox_mail.events.fan_out import backfill, route
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.retention import retain_events
@@ -22,7 +22,7 @@ from outbox_mail.events.router import Router
 from outbox_mail.events.routes import Route, announce_routes, list_routes, register_routes
 from outbox_mail.operations.doctor import Level, events
 from outbox_mail.operations.events.retire_routes import find_unused_routes, retire_routes
-from outbox_mail.operations.privacy.erase_events import forget
+from outbox_mail.operations.privacy.erase_events import erase_entity_events
 from outbox_mail.outbox.holds.circuit_breaker import lock_circuit
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
@@ -30,12 +30,12 @@ from outbox_mail.testing.command import Command
 from tests.logins import url_of
 
 Connection = psycopg.Connection[Any]
-File = dict[str, Described]
+File = dict[str, DestinationConfig]
 CONFIRMED = ("--reason", "test", "--yes", "--json")
 
 
 def configure(name: str, *patterns: str, **keys: Any) -> File:
-    return {name: Described(name, patterns or ("*",), make=pytest.fail, **keys)}
+    return {name: DestinationConfig(name, patterns or ("*",), make=pytest.fail, **keys)}
 
 
 ERP, CRM = configure("erp"), configure("crm")
@@ -215,7 +215,7 @@ def test_a_backfill_omits_erased_events_and_other_types(connection: Connection, 
     set_workers(connection, configure("erp", "invoice.*"))
     for order, type_ in enumerate(("order.placed", "order.placed", "stock.moved")):
         emit_and_route(connection, type_, order=order)
-    forget(connection, ("order", "0"), by="ayse", reason="test")
+    erase_entity_events(connection, ("order", "0"), by="ayse", reason="test")
 
     with psycopg.connect(url_of("relay", database_url), autocommit=True) as relay:
         Router(configure("crm", "order.*", backfill=True)).create_deliveries(relay)

@@ -9,7 +9,7 @@ import psycopg
 
 from outbox_mail import emit, emit_many
 from outbox_mail.constants import Priority
-from outbox_mail.events.destinations.config import Described
+from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.fan_out import route
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.filters import Filter
@@ -17,13 +17,13 @@ from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.holds import parking
-from outbox_mail.outbox.holds.throttle import pace_hold
+from outbox_mail.outbox.holds.throttle import upsert_throttle
 
 Connection = psycopg.Connection[Any]
 
 
-def described(*patterns: str, name: str = "erp", **keys: Any) -> dict[str, Described]:
-    return {name: Described(name, patterns, make=lambda: None, **keys)}
+def described(*patterns: str, name: str = "erp", **keys: Any) -> dict[str, DestinationConfig]:
+    return {name: DestinationConfig(name, patterns, make=lambda: None, **keys)}
 
 
 ALL: Final = described("*")
@@ -55,19 +55,23 @@ def test_the_backlog_of_one_that_is_back_goes_at_its_pace_behind_nobody(connecti
     emit_many(connection, [{"type": "order.placed", "data": {}, "entity": ("order", n)} for n in range(50)])
     route(connection, described("order.*"))
     connection.execute("UPDATE outbox_event_deliveries SET hold_id = 4711")  # one that is over
-    pace_hold(connection, EVENTS, "provider", "erp", 5)
+    upsert_throttle(connection, EVENTS, "provider", "erp", 5)
     emit(connection, "stock.moved", {}, entity=("stock", 1))
     route(connection, described("*", name="bus"))
 
-    assert parking.free_held(connection, EVENTS, limit=100) == 50
+    assert parking.release_held(connection, EVENTS, limit=100) == 50
     with connection.transaction():
-        taken = relay_queries.take(connection, EVENTS, dict.fromkeys(Priority, 1000), limit=1000, provider=None)
+        taken = relay_queries.take_due_rows(
+            connection, EVENTS, dict.fromkeys(Priority, 1000), limit=1000, provider=None
+        )
 
     # Those that come by themselves are no more than its limit lets pass in a second either.
     assert taken.total == 1
     connection.execute("UPDATE outbox_event_deliveries SET hold_id = NULL")
     with connection.transaction():
-        taken = relay_queries.take(connection, EVENTS, dict.fromkeys(Priority, 1000), limit=1000, provider=None)
+        taken = relay_queries.take_due_rows(
+            connection, EVENTS, dict.fromkeys(Priority, 1000), limit=1000, provider=None
+        )
     assert (taken.total, len(taken.rows)) == (50, 7)
 
 

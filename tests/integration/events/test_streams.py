@@ -15,7 +15,7 @@ from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.events import cloudevents
 from outbox_mail.events.destinations.base import Destination
 from outbox_mail.events.destinations.config import read_destinations
-from outbox_mail.events.destinations.registry import destination_of
+from outbox_mail.events.destinations.registry import build_destination
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.testing.destinations import an_event
 from tests.docs.guides import read_section
@@ -24,7 +24,7 @@ from tests.integration.events.conftest import Flow
 
 @contextmanager
 def _destination(url: str, **table: object) -> Iterator[Destination]:
-    destination = destination_of("erp", {"url": "env:URL", "stream": "events", **table}, {"URL": url})
+    destination = build_destination("erp", {"url": "env:URL", "stream": "events", **table}, {"URL": url})
     yield destination
     destination.close()
 

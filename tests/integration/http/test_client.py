@@ -22,7 +22,7 @@ import trustme
 
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Deadline
-from outbox_mail.mail.providers.http.options import checked_api
+from outbox_mail.mail.providers.http.options import validate_api_url
 from outbox_mail.net.http.client import MAX_ANSWER_BYTES, HttpClient
 from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.net.http.response import Answer
@@ -352,12 +352,12 @@ def _serve_tls(listener: socket.socket, context: ssl.SSLContext, stop: threading
 )
 def test_an_api_that_would_show_the_key_stops_the_start_up(api: str, words: str) -> None:
     with pytest.raises(ConfigurationError, match=words):
-        checked_api(api)
+        validate_api_url(api)
 
 
 @pytest.mark.parametrize("api", ["http://127.0.0.1:80", "http://localhost", "http://[::1]:1", "https://x.test/v3/"])
 def test_loopback_and_https_are_taken(api: str) -> None:
-    assert checked_api(api) == api.rstrip("/")
+    assert validate_api_url(api) == api.rstrip("/")
 
 
 def test_the_server_of_tests_sees_connections_go(client: HttpClient, server: ApiServer) -> None:

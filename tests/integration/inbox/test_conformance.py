@@ -13,7 +13,7 @@ import pytest
 
 from outbox_mail.errors import ErrorClass, EventRefusedError
 from outbox_mail.events.consumers import consumer
-from outbox_mail.events.destinations.registry import destination_of
+from outbox_mail.events.destinations.registry import build_destination
 from outbox_mail.events.event import Event
 from outbox_mail.testing.destinations import Arrived, Case, DestinationConformance
 from tests.support.proxy import Proxy
@@ -77,6 +77,6 @@ class TestConsumer(DestinationConformance):
                 ErrorClass.OPERATOR: without_inbox,
                 ErrorClass.UNAVAILABLE: away,
             }
-            destination = destination_of("erp", {"python": "erp_events:take"}, {"ERP_DATABASE_URL": proxy.url})
+            destination = build_destination("erp", {"python": "erp_events:take"}, {"ERP_DATABASE_URL": proxy.url})
             yield Case(destination, arrived, silenced=silenced, refusing=refusing)
             destination.close()

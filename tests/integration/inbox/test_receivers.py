@@ -16,7 +16,7 @@ from outbox_mail.events import Inbox
 from outbox_mail.events.cloudevents import envelope
 from outbox_mail.events.event import Outgoing
 from outbox_mail.events.signing import sign
-from outbox_mail.events.upcast import BY_STEPS, in_newest_version
+from outbox_mail.events.upcast import INFER_VERSIONS, in_newest_version
 from tests.integration.inbox.receiving import SECRET, Receiver, snippet
 
 
@@ -89,4 +89,4 @@ def test_the_guides_step_turns_an_old_event_into_the_new_one(root: Path, cancell
 
     old = cancelled(7, data='{"order": 7, "reason": "unpaid"}').received()
 
-    assert in_newest_version(old, BY_STEPS).data["reason"] == {"code": "other", "text": "unpaid"}
+    assert in_newest_version(old, INFER_VERSIONS).data["reason"] == {"code": "other", "text": "unpaid"}

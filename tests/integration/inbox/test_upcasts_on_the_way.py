@@ -57,7 +57,7 @@ def test_an_old_event_leaves_in_the_newest_version_and_others_as_they_are(
     taken: list[Outgoing], cancelled: Any
 ) -> None:
     table = {"url": "pigeon://coop", "upcasts": "shop_upcasts"}
-    destination = registry.destination_of("coop", table, {})
+    destination = registry.build_destination("coop", table, {})
     type_ = "order.cancelled-on-the-way"
 
     for version, data in [(1, '{"reason": "ödenmedi"}'), (2, '{ "reason": 1e-3000 }'), (3, "{ }")]:
@@ -75,4 +75,4 @@ def test_an_old_event_leaves_in_the_newest_version_and_others_as_they_are(
 
 def test_a_module_that_is_not_there_is_named(taken: list[Outgoing]) -> None:
     with pytest.raises(ConfigurationError, match=r"^upcasts: no_such_module can't be loaded: ModuleNotFoundError"):
-        registry.destination_of("coop", {"url": "pigeon://coop", "upcasts": "no_such_module"}, {})
+        registry.build_destination("coop", {"url": "pigeon://coop", "upcasts": "no_such_module"}, {})

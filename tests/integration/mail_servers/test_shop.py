@@ -11,9 +11,9 @@ import psycopg
 import pytest
 from sqlalchemy import create_engine
 
-from examples.demo.expectations import End
-from examples.demo.scenario import Story
-from examples.demo.services import service_environment
+from examples.demo.expectations import FinalState
+from examples.demo.scenario import Scenario
+from examples.demo.services import build_service_environment
 from outbox_mail import enqueue
 from outbox_mail.testing.deployment import Deployment
 
@@ -23,7 +23,7 @@ MailServer = Any
 @pytest.fixture
 def shop(deployment: Deployment, mail_server: MailServer, tmp_path: Path) -> Deployment:
     """The shop's service, not started yet. It sends more mails at once than either server takes connections."""
-    settings = service_environment("", "", mail_server.url, tmp_path / "files")
+    settings = build_service_environment("", "", mail_server.url, tmp_path / "files")
     deployment.environment |= {name: value for name, value in settings.items() if value}
     deployment.environment["OUTBOX_MAIL_WORKER_CONCURRENCY"] = "60"
     return deployment
@@ -38,9 +38,9 @@ def run_until_all_is_done(shop: Deployment) -> None:
 def test_150_mails_in_a_burst(shop: Deployment, mail_server: MailServer, tmp_path: Path) -> None:
     shop.environment |= {"OUTBOX_MAIL_LEASE_SECONDS": "60", "OUTBOX_MAIL_SEND_DEADLINE_SECONDS": "45"}
     engine = create_engine(shop.database_url.replace("postgresql://", "postgresql+psycopg://", 1))
-    story = Story(engine, tmp_path / "files")
-    story.open()
-    story.play(120, 10_000, threading.Event())
+    scenario = Scenario(engine, tmp_path / "files")
+    scenario.open()
+    scenario.play(120, 10_000, threading.Event())
     engine.dispose()
 
     run_until_all_is_done(shop)
@@ -51,16 +51,16 @@ def test_150_mails_in_a_burst(shop: Deployment, mail_server: MailServer, tmp_pat
             "SELECT id, status, error_code, attempt_count FROM email_messages"
         )
     }
-    promised = {f"<{promise.id.hex}@shop.example>": promise for promise in story.promises}
+    promised = {f"<{promise.id.hex}@shop.example>": promise for promise in scenario.expectations}
     assert ends == {
-        message_id: (promise.end, promise.error_code, promise.end is End.FAILED)
+        message_id: (promise.end, promise.error_code, promise.end is FinalState.FAILED)
         for message_id, promise in promised.items()
-        if promise.end is not End.NOWHERE
+        if promise.end is not FinalState.ROLLED_BACK
     }
     [(claims,)] = shop.query("SELECT sum(claims) FROM email_messages")
     assert claims <= 1.1 * len(ends)
     received = Counter(message_id for _, message_id in mail_server.copies().elements())
-    assert received == {message_id: 1 for message_id, promise in promised.items() if promise.end is End.SENT}
+    assert received == {message_id: 1 for message_id, promise in promised.items() if promise.end is FinalState.SENT}
 
 
 def test_100_readers_of_whom_30_are_unknown(

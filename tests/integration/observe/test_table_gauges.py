@@ -17,7 +17,7 @@ from outbox_mail.embedded import ports
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds.pause_resume import pause
-from outbox_mail.outbox.process_registry import report_progress
+from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import Failure
 from outbox_mail.outbox.signals import PublishFailed, Signals
 from outbox_mail.settings import load_settings
@@ -104,7 +104,7 @@ def test_they_tell_what_is_in_the_table(database_url: str, connection: Connectio
     )
     failure = Failure("operator", "smtp_535", "bad credentials", "smtp")
     open_circuit(connection, MAIL, "smtp", failure)
-    report_progress(connection, "relay", "idle", started=True)
+    record_heartbeat(connection, "relay", "idle", started=True)
 
     found = registry(TableGauges(connecting(database_url)))
 

@@ -19,7 +19,7 @@ from outbox_mail.constants import WAITS_FOR_BROKER
 from outbox_mail.embedded import ports
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.templates.sources import NONE_NEEDED
+from outbox_mail.mail.templates.sources import EMPTY_SOURCE
 from outbox_mail.operations.doctor import Check, Level, configuration, examine
 from outbox_mail.operations.migrate import _build_config, _open_transaction
 from outbox_mail.operations.status.processes import PROCESS_KINDS
@@ -400,7 +400,7 @@ def test_a_folder_without_templates_is_a_problem_as_all_mail_would_fail(settings
 
     assert check.level is Level.PROBLEM
     # A Django project whose mail Django writes needs none.
-    assert "templates" not in findings(settings, templates=(NONE_NEEDED,))
+    assert "templates" not in findings(settings, templates=(EMPTY_SOURCE,))
 
 
 def test_a_broken_template_is_named_and_a_missing_parameter_is_not(settings: Settings, tmp_path: Path) -> None:

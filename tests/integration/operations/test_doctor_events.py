@@ -10,7 +10,7 @@ import pytest
 from pydantic import SecretStr
 
 from outbox_mail import emit
-from outbox_mail.events.destinations.config import destinations_of
+from outbox_mail.events.destinations.config import load_destinations
 from outbox_mail.events.fan_out import route
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.doctor import Check, Level, events, examine
@@ -29,7 +29,7 @@ def settings(database_url: str, tmp_path: Path) -> Settings:
 
 def emitted(connection: Connection, settings: Settings, **data: str) -> None:
     emit(connection, "order.placed", data, entity=("order", 42))
-    route(connection, destinations_of(settings).described, limit=9)
+    route(connection, load_destinations(settings).described, limit=9)
 
 
 def found(connection: Connection, settings: Settings) -> list[Check]:

@@ -10,7 +10,7 @@ import psycopg
 import pytest
 
 from outbox_mail import emit, enqueue_many
-from outbox_mail.console.overview import Reader
+from outbox_mail.console.overview import OverviewReader
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.outbox.db.pool import Database
@@ -20,7 +20,7 @@ from outbox_mail.telemetry.gauges import TableGauges
 from outbox_mail.telemetry.setup import connecting
 from outbox_mail.testing.command import Command
 from outbox_mail.testing.deployment import Deployment
-from relay.database import relay_sessions
+from relay.database import build_session_factory
 from tests.handles import sqlalchemy_session
 
 HELLO: dict[str, Any] = {"to": "a@example.com", "template": "HELLO", "parameters": {"name": "Ayşe"}}
@@ -112,7 +112,7 @@ def test_mail_flows_and_commands_answer(service: Deployment) -> None:
     assert len(command("list", "--json").json["messages"]) == 35
     assert command("migrate", "--check").code == 0
     url = service.environment["OUTBOX_MAIL_DATABASE_URL"]
-    assert Reader(load_settings(database_url=url))().overview.counts.sent.rows == 35
+    assert OverviewReader(load_settings(database_url=url))().overview.counts.sent.rows == 35
     (up,) = [metric for metric in TableGauges(connecting(url)).collect() if metric.name == "outbox_mail_table_up"]
     assert [sample.value for sample in up.samples] == [1]
 
@@ -134,7 +134,7 @@ def test_what_the_url_sets_itself_holds_for_every_part(empty: str) -> None:
     migrate(url)
 
     database = Database(url, Signals(), process="test", pool_size=1, timeout_seconds=5)
-    with database.connection() as worker, relay_sessions(load_settings(database_url=url)).open() as relay:
+    with database.connection() as worker, build_session_factory(load_settings(database_url=url)).open() as relay:
         for session in (worker, relay):
             assert session.execute("SELECT count(*) FROM email_messages").fetchall() == [(0,)]
             assert session.execute("SHOW jit").fetchall() == [("off",)]

@@ -9,7 +9,7 @@ import threading
 import psycopg
 import pytest
 
-from outbox_mail.outbox.db.connections import BoundedConnection
+from outbox_mail.outbox.db.connections import TimeoutConnection
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.signals import Signals
 
@@ -53,7 +53,7 @@ def test_a_pooler_that_refuses_options_gets_none(words: str) -> None:
         thread.start()
         url = f"postgresql://shop@127.0.0.1:{listener.getsockname()[1]}/shop"
         with pytest.raises(psycopg.OperationalError, match="no such user"):
-            BoundedConnection.connect(url, options="-c jit=off")
+            TimeoutConnection.connect(url, options="-c jit=off")
         thread.join(60)
 
     assert [b"jit=off" in message for message in asked] == [True, False]

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 
 from outbox_mail import Priority, aemit, aenqueue, emit, enqueue, enqueue_many
 from outbox_mail.errors import TemplateError
-from outbox_mail.mail.templates.names import READY_MADE
+from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.testing.deliver_inline import Arriving
 from outbox_mail.testing.outbox import AskedOutbox
 from tests.handles import ASYNC_HANDLES, HANDLES, Handle, driver_url
@@ -130,7 +130,7 @@ def test_a_mail_that_would_fail_fails_the_test(connection: psycopg.Connection[An
 
 def test_a_mail_that_django_composed_can_be_read(connection: psycopg.Connection[Any], outbox: AskedOutbox) -> None:
     content = 'Content-Type: text/plain; charset="utf-8"\nContent-Transfer-Encoding: base64\n\nR8O8bmF5ZMSxbg==\n'
-    enqueue(connection, to="ada@example.com", template=READY_MADE, parameters={"subject": "Hi", "content": content})
+    enqueue(connection, to="ada@example.com", template=PRERENDERED, parameters={"subject": "Hi", "content": content})
 
     assert (outbox.mail().subject, outbox.mail().text) == ("Hi", "Günaydın")
 

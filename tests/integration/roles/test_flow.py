@@ -11,8 +11,8 @@ import pytest
 from outbox_mail import Attachment, emit, enqueue, enqueue_many
 from outbox_mail.events.inbox_store import record
 from outbox_mail.outbox.signals import Signals
-from outbox_mail.runtime.periodic_jobs import Upkeep
-from outbox_mail.runtime.wiring import compose_database, compose_stores
+from outbox_mail.runtime.periodic_jobs import PeriodicJobs
+from outbox_mail.runtime.wiring import build_attachment_stores, build_database
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.deployment import Deployment
 from tests.integration.roles.conftest import Login
@@ -87,8 +87,8 @@ def test_the_jobs_that_beat_plans(connection: psycopg.Connection[Any], login: Lo
         attachment_stores=store,
         retention_mode=mode,
     )
-    database = compose_database(settings, Signals(), process="worker")
-    upkeep = Upkeep(settings, database, compose_stores(settings), Signals(), lambda _seconds: False)
+    database = build_database(settings, Signals(), process="worker")
+    upkeep = PeriodicJobs(settings, database, build_attachment_stores(settings), Signals(), lambda _seconds: False)
 
     for job in (upkeep.fill_search, upkeep.reap, upkeep.retain, upkeep.sweep):
         job()

@@ -14,7 +14,7 @@ from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.events.tables import metadata as events
 from outbox_mail.mail.tables import metadata as mail
 from outbox_mail.operations.migrate import migrate
-from outbox_mail.operations.schema.grants import PARTS, roles_sql
+from outbox_mail.operations.schema.grants import DATABASE_ROLES, roles_sql
 from tests.integration.roles.conftest import Login
 
 _PARAMETERS = "SELECT parameters FROM email_messages"
@@ -45,7 +45,7 @@ REFUSED = {
 
 def test_what_a_part_must_not_do_is_refused(login: Login) -> None:
     allowed = []
-    for part in PARTS:
+    for part in DATABASE_ROLES:
         with psycopg.connect(login(part), autocommit=True) as connection:
             for statement in (*REFUSED[part], "CREATE TABLE mine ()", "TRUNCATE email_messages CASCADE"):
                 try:
@@ -59,7 +59,7 @@ def test_what_a_part_must_not_do_is_refused(login: Login) -> None:
 
 def test_each_table_is_somebody_s() -> None:
     tables = {*mail.tables, *events.tables, *inbox_metadata.tables}
-    granted = {table for part in PARTS.values() for right in part.rights for table in right.tables}
+    granted = {table for part in DATABASE_ROLES.values() for right in part.grants for table in right.tables}
 
     # Of outbox_turns the sequence alone is used.
     assert tables - granted == {"outbox_turns"}, "Say in outbox_mail/operations/schema/grants.py who may use it"

@@ -19,8 +19,8 @@ from hypothesis import strategies as st
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.addresses import canonical_mailbox, parse_mailbox
 from outbox_mail.mail.compose import LoadedAttachment, RenderedContent, compose
-from outbox_mail.mail.headers import checked_headers
-from outbox_mail.mail.headers.encoded_words import encoded_words
+from outbox_mail.mail.headers import validate_headers
+from outbox_mail.mail.headers.encoded_words import encode_words
 from outbox_mail.testing.sample_rows import claimed_message
 
 _CHARACTERS = st.characters(exclude_categories=["Cs"])
@@ -94,7 +94,7 @@ _MAILBOX = (
 )
 _HEADERS = st.dictionaries(
     st.sampled_from(["X-A", "X-Long-Name-Of-A-Field", "Organization", "x" * 76]),
-    _TEXT.filter(lambda value: _accepted(checked_headers, "headers", {"X-A": value})),
+    _TEXT.filter(lambda value: _accepted(validate_headers, "headers", {"X-A": value})),
     max_size=3,
 )
 
@@ -185,7 +185,7 @@ def test_a_head_comes_out_as_it_went_in(
     assert parsed["Subject"] == _subject(subject)
     assert parsedate_to_datetime(raw["Date"]) == date.replace(microsecond=0)
     assert raw["Message-ID"] == composed.message_id == f"<{id_.hex}@mail.x.test>"
-    for name, value in checked_headers("headers", headers).items():
+    for name, value in validate_headers("headers", headers).items():
         assert str(make_header(decode_header(re.sub(r"\r?\n", "", raw[name])))) == value
     assert composed.recipients == tuple(dict.fromkeys(address for _, address in _expected([*to, *cc, *bcc])))
     assert composed.envelope_sender == parse_mailbox(sender).envelope
@@ -252,6 +252,6 @@ def test_encoded_words_never_split_a_character(text: str) -> None:
 @example("🌷漢字" * 20)
 def test_readers_that_join_encoded_words_before_they_decode_them_lose_nothing(text: str) -> None:
     subject = f"aş{text}"
-    words = re.findall(r"=\?utf-8\?([qb])\?([^?]*)\?=", " ".join(encoded_words(subject, len("Subject: "))))
+    words = re.findall(r"=\?utf-8\?([qb])\?([^?]*)\?=", " ".join(encode_words(subject, len("Subject: "))))
     for kind, encoded in words[:-1]:
         assert kind == "q" or not encoded.endswith("=")

@@ -8,21 +8,21 @@ from uuid import uuid4
 
 import pytest
 
-from examples.demo.event_checks import WANTED, Emitted, judge
-from examples.demo.receivers.effect_log import Booking
+from examples.demo.event_checks import EVENT_TYPE_PREFIXES, EmittedEvent, check_events
+from examples.demo.receivers.effect_log import Effect
 
 
 def verdict(statuses: str, booked: list[int], *, stranger: bool = False) -> list[str]:
     """Of one order whose events are SENT, PENDING or FAILED, as the letters say."""
     named = {"S": "SENT", "P": "PENDING", "F": "FAILED"}
     emitted = [
-        Emitted("order.placed", "order/1", n, named[letter], "http_422" if letter == "F" else None)
+        EmittedEvent("order.placed", "order/1", n, named[letter], "http_422" if letter == "F" else None)
         for n, letter in enumerate(statuses, 1)
     ]
-    entries = [Booking(uuid4(), "order/1", sequence) for sequence in booked]
+    entries = [Effect(uuid4(), "order/1", sequence) for sequence in booked]
     if stranger:
-        entries.append(Booking(uuid4(), "order/2", 1))
-    return judge("erp", emitted, entries, 0).problems
+        entries.append(Effect(uuid4(), "order/2", 1))
+    return check_events("erp", emitted, entries, 0).problems
 
 
 @pytest.mark.parametrize(
@@ -58,5 +58,5 @@ def test_an_event_that_nobody_committed_is_wrong() -> None:
 def test_the_verdict_expects_what_the_file_of_destinations_says(root: Path) -> None:
     file = tomllib.loads((root / "examples/demo/receivers/destinations.toml").read_text())
     assert {name: table["events"] for name, table in file["destinations"].items()} == {
-        name: [f"{beginning}*"] for name, beginning in WANTED.items()
+        name: [f"{beginning}*"] for name, beginning in EVENT_TYPE_PREFIXES.items()
     }

@@ -7,40 +7,40 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from examples.demo.email_checks import Row, judge, unfinished
-from examples.demo.expectations import End, Promise
+from examples.demo.email_checks import Row, check_emails, count_unfinished
+from examples.demo.expectations import Expectation, FinalState
 
 SENT = Row("SENT", 0, None, None)
 REFUSED = Row("FAILED", 1, "smtp_550", "5.1.1 no such user")
 
 
 def verdict(
-    promise: Promise, row: Row | None, accepted: int, *, allowed: int = 0, others: dict[UUID, int] | None = None
+    promise: Expectation, row: Row | None, accepted: int, *, allowed: int = 0, others: dict[UUID, int] | None = None
 ) -> list[str]:
     rows = {} if row is None else {promise.id: row}
     counts = Counter({promise.id: accepted} if accepted else {}) + Counter(others or {})
-    outcome = judge([promise], rows, counts, copies_allowed=allowed)
+    outcome = check_emails([promise], rows, counts, copies_allowed=allowed)
     assert outcome.ok is not bool(outcome.problems)
     assert outcome.as_json()["ok"] is outcome.ok
     return outcome.problems
 
 
-def sent(*, after_retry: bool = False) -> Promise:
-    return Promise(uuid4(), "order confirmed", after_retry=after_retry)
+def sent(*, after_retry: bool = False) -> Expectation:
+    return Expectation(uuid4(), "order confirmed", after_retry=after_retry)
 
 
-def refused() -> Promise:
-    return Promise(uuid4(), "refused", End.FAILED, "smtp_550")
+def refused() -> Expectation:
+    return Expectation(uuid4(), "refused", FinalState.FAILED, "smtp_550")
 
 
-def rolled_back() -> Promise:
-    return Promise(uuid4(), "rolled back", End.NOWHERE)
+def rolled_back() -> Expectation:
+    return Expectation(uuid4(), "rolled back", FinalState.ROLLED_BACK)
 
 
 def test_all_that_went_as_promised_is_in_order() -> None:
-    promises = [sent(), sent(after_retry=True), refused(), rolled_back()]
-    rows = {promises[0].id: SENT, promises[1].id: Row("SENT", 2, None, None), promises[2].id: REFUSED}
-    outcome = judge(promises, rows, Counter([promises[0].id, promises[1].id]), copies_allowed=0)
+    expectations = [sent(), sent(after_retry=True), refused(), rolled_back()]
+    rows = {expectations[0].id: SENT, expectations[1].id: Row("SENT", 2, None, None), expectations[2].id: REFUSED}
+    outcome = check_emails(expectations, rows, Counter([expectations[0].id, expectations[1].id]), copies_allowed=0)
     assert outcome.ok
     assert (outcome.sent, outcome.failed, outcome.rolled_back, outcome.accepted, outcome.copies) == (2, 1, 1, 2, 0)
 
@@ -48,21 +48,21 @@ def test_all_that_went_as_promised_is_in_order() -> None:
 @pytest.mark.parametrize(
     ("promise", "row", "accepted", "complaint"),
     [
-        (sent(), None, 0, "row is gone"),
-        (sent(), SENT, 0, "never took it"),
+        (sent(), None, 0, "row is missing"),
+        (sent(), SENT, 0, "never accepted it"),
         (sent(), Row("PENDING", 0, None, None), 0, "is PENDING"),
         (sent(), Row("PENDING", 0, None, None), 1, "is PENDING"),
         (sent(), REFUSED, 0, "is FAILED (smtp_550"),
         (sent(after_retry=True), SENT, 1, "was not retried"),
         (refused(), SENT, 1, "is SENT"),
-        (refused(), REFUSED, 1, "the SMTP server took it"),
+        (refused(), REFUSED, 1, "the SMTP server accepted it"),
         (refused(), Row("FAILED", 5, "timeout", "too late"), 0, "failed with timeout"),
         (refused(), Row("FAILED", 1, "smtp_550", ""), 0, "failed with smtp_550"),
         (rolled_back(), SENT, 0, "rolled back"),
         (rolled_back(), None, 1, "rolled back"),
     ],
 )
-def test_each_broken_promise_is_named(promise: Promise, row: Row | None, accepted: int, complaint: str) -> None:
+def test_each_broken_promise_is_named(promise: Expectation, row: Row | None, accepted: int, complaint: str) -> None:
     problems = verdict(promise, row, accepted)
     assert len(problems) == 1
     assert complaint in problems[0]
@@ -70,20 +70,20 @@ def test_each_broken_promise_is_named(promise: Promise, row: Row | None, accepte
 
 
 def test_a_second_copy_is_wrong_unless_a_killed_worker_explains_it() -> None:
-    assert verdict(sent(), SENT, 2) == ["1 mails went out a second time; 0 are allowed"]
+    assert verdict(sent(), SENT, 2) == ["duplicate emails: 1, allowed: 0"]
     assert verdict(sent(), SENT, 2, allowed=1) == []
 
 
 def test_a_mail_that_nobody_was_promised_is_wrong() -> None:
     stranger = uuid4()
-    assert verdict(sent(), SENT, 1, others={stranger: 1}) == [f"{stranger}: was mailed, but nobody was promised it"]
+    assert verdict(sent(), SENT, 1, others={stranger: 1}) == [f"{stranger}: was sent unexpectedly"]
 
 
 def test_what_waits_or_is_being_sent_is_unfinished_and_what_was_rolled_back_is_not() -> None:
-    promises = [sent(), sent(), sent(), refused(), rolled_back()]
+    expectations = [sent(), sent(), sent(), refused(), rolled_back()]
     rows = {
-        promises[0].id: SENT,
-        promises[1].id: Row("SENDING", 0, None, None),
-        promises[3].id: REFUSED,
+        expectations[0].id: SENT,
+        expectations[1].id: Row("SENDING", 0, None, None),
+        expectations[3].id: REFUSED,
     }
-    assert unfinished(promises, rows) == 2
+    assert count_unfinished(expectations, rows) == 2

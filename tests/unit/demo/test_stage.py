@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.services import service_environment
+from examples.demo.services import build_service_environment
 from outbox_mail.settings import ENV_PREFIX, Settings, load_settings
 
 
 def test_every_setting_of_the_demo_exists_and_all_agree(monkeypatch: pytest.MonkeyPatch) -> None:
-    environment = service_environment(
+    environment = build_service_environment(
         "postgresql://a:b@127.0.0.1/c", "redis://:p@127.0.0.1:1/0", "smtp://127.0.0.1:25?tls=none", Path("/files")
     )
     for name, value in environment.items():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from outbox_mail.errors import ProviderError
-from outbox_mail.events.destinations.ssrf import read_allowed
+from outbox_mail.events.destinations.ssrf import parse_allowlist
 
 INTERNAL = [
     "0.0.0.0",
@@ -32,25 +32,25 @@ INTERNAL = [
 @pytest.mark.parametrize("address", INTERNAL)
 def test_an_address_that_is_not_public_is_not_connected_to(address: str) -> None:
     with pytest.raises(ProviderError, match="allow must name"):
-        read_allowed([], "erp.example", public=True).choose([address])
+        parse_allowlist([], "erp.example", public=True).choose([address])
 
 
 @pytest.mark.parametrize("address", ["1.1.1.1", "::ffff:1.1.1.1", "64:ff9b::101:101", "2606:4700::1"])
 def test_a_public_one_is(address: str) -> None:
-    allowed = read_allowed([], "erp.example", public=True)
+    allowed = parse_allowlist([], "erp.example", public=True)
     assert allowed.choose(["10.0.0.1", address]) == [address]
 
 
 def test_a_network_of_ipv4_covers_the_addresses_of_ipv6_that_stand_for_it() -> None:
-    allowed = read_allowed(["10.0.0.0/8"], "erp.example", public=True)
+    allowed = parse_allowlist(["10.0.0.0/8"], "erp.example", public=True)
     addresses = ["10.1.2.3", "::ffff:10.1.2.3", "64:ff9b::a01:203"]
     assert allowed.choose([*addresses, "192.168.1.1"]) == addresses
 
 
 def test_a_host_that_is_named_may_be_anywhere() -> None:
-    assert read_allowed(["ERP.example"], "erp.example", public=False).choose(INTERNAL) == INTERNAL
+    assert parse_allowlist(["ERP.example"], "erp.example", public=False).choose(INTERNAL) == INTERNAL
 
 
 def test_without_tls_public_is_not_enough() -> None:
-    allowed = read_allowed(["10.0.0.0/8"], "erp.example", public=False)
+    allowed = parse_allowlist(["10.0.0.0/8"], "erp.example", public=False)
     assert allowed.choose(["1.1.1.1", "10.0.0.1"]) == ["10.0.0.1"]

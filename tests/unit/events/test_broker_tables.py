@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.events.destinations.registry import destination_of
+from outbox_mail.events.destinations.registry import build_destination
 
 ENVIRONMENT = {"SECRET": "s3cret", "URL": "amqp://shop:s3cret@rabbit/"}
 
@@ -25,7 +25,7 @@ ENVIRONMENT = {"SECRET": "s3cret", "URL": "amqp://shop:s3cret@rabbit/"}
     ],
 )
 def test_a_broker_is_described_by_a_few_keys(table: dict[str, Any]) -> None:
-    destination = destination_of("bus", table, ENVIRONMENT)
+    destination = build_destination("bus", table, ENVIRONMENT)
 
     assert "s3cret" not in repr(destination)
     destination.close()
@@ -48,7 +48,7 @@ def test_a_broker_is_described_by_a_few_keys(table: dict[str, Any]) -> None:
 )
 def test_a_slip_is_named_and_no_secret_shown(table: dict[str, Any], words: str) -> None:
     with pytest.raises(ConfigurationError) as caught:
-        destination_of("bus", table, ENVIRONMENT)
+        build_destination("bus", table, ENVIRONMENT)
 
     assert words in str(caught.value)
     assert "s3cret" not in str(caught.value)

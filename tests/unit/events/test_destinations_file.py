@@ -10,7 +10,7 @@ import pytest
 from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destinations import registry
-from outbox_mail.events.destinations.config import Destinations, destinations_of, read_destinations
+from outbox_mail.events.destinations.config import Destinations, load_destinations, read_destinations
 from outbox_mail.outbox.deliver.rate_limits import Limit
 from outbox_mail.settings import Settings
 
@@ -44,7 +44,7 @@ class Sink:
 
 @pytest.fixture(autouse=True)
 def a_kind(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(registry._OWN, "sink", f"{__name__}:Sink")
+    monkeypatch.setitem(registry._BUILTIN_CLASSES, "sink", f"{__name__}:Sink")
 
 
 @pytest.fixture
@@ -69,10 +69,10 @@ def test_it_says_who_gets_what_how_fast_and_when_not(read, encoding) -> None:
 
 
 def test_without_a_file_there_are_no_destinations(tmp_path: Path) -> None:
-    assert destinations_of(Settings(database_url="postgresql://h/d")) == Destinations()
+    assert load_destinations(Settings(database_url="postgresql://h/d")) == Destinations()
     path = tmp_path / "destinations.toml"
     path.write_text('[destinations.bus]\nurl = "sink:"\nevents = "*"\n')
-    found = destinations_of(Settings(database_url="postgresql://h/d", destinations=str(path)))
+    found = load_destinations(Settings(database_url="postgresql://h/d", destinations=str(path)))
     assert found.described["bus"].after_failure == "wait"
     assert found.described["bus"].events == ("*",)
 
@@ -117,7 +117,7 @@ def test_a_mistake_is_told_by_its_key(read, old, new, said) -> None:
     ],
 )
 def test_a_destination_that_cannot_be_made_is_named_without_its_secrets(read, monkeypatch, old, new, said) -> None:
-    monkeypatch.setitem(registry._OWN, "python", f"{__name__}:Refusing")
+    monkeypatch.setitem(registry._BUILTIN_CLASSES, "python", f"{__name__}:Refusing")
     found = read(ERP.replace(old, new, 1), ERP_SECRET="s3cret")
     with pytest.raises(ConfigurationError, match=re.escape(said)) as error:
         found.make()

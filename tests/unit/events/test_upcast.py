@@ -11,7 +11,7 @@ import pytest
 from outbox_mail.errors import ConfigurationError, EventVersionError
 from outbox_mail.events.consumers import consumer
 from outbox_mail.events.event import Event
-from outbox_mail.events.upcast import BY_STEPS, in_newest_version, upcast
+from outbox_mail.events.upcast import INFER_VERSIONS, in_newest_version, upcast
 
 _numbers = itertools.count(1)
 
@@ -45,7 +45,7 @@ def test_an_old_event_takes_each_step_to_the_newest_version(cancelled: str) -> N
         return {"amount": data["sum"]}
 
     read = [
-        in_newest_version(event(cancelled, version, data), BY_STEPS)
+        in_newest_version(event(cancelled, version, data), INFER_VERSIONS)
         for version, data in [(1, {"sum": 5}), (2, {"amount": 5}), (3, {"amount": 500})]
     ]
 
@@ -54,7 +54,7 @@ def test_an_old_event_takes_each_step_to_the_newest_version(cancelled: str) -> N
 
 def test_an_event_newer_than_the_program_is_refused_by_name(cancelled: str) -> None:
     with pytest.raises(EventVersionError, match=rf"{cancelled} comes in version 2, and this program reads version 1"):
-        in_newest_version(event(cancelled, 2, {}), BY_STEPS)
+        in_newest_version(event(cancelled, 2, {}), INFER_VERSIONS)
 
 
 def test_a_program_says_which_version_it_reads(cancelled: str) -> None:

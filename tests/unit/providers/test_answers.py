@@ -7,7 +7,7 @@ import time
 import pytest
 
 from outbox_mail.errors import ErrorClass
-from outbox_mail.mail.providers.http.statuses import class_of_status
+from outbox_mail.mail.providers.http.statuses import classify_status
 from outbox_mail.net.http.response import Answer, pause_seconds, wait_seconds
 
 NOW = 1_800_000_000
@@ -40,7 +40,7 @@ NOW = 1_800_000_000
     ],
 )
 def test_a_status_has_a_class(status: int, error_class: ErrorClass) -> None:
-    assert class_of_status(status) is error_class
+    assert classify_status(status) is error_class
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose import compose
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.providers.base import Composed
-from outbox_mail.mail.providers.parts import Contact, parts_of
+from outbox_mail.mail.providers.parts import Contact, split_email
 from outbox_mail.testing.sample_emails import composed_mail
 from outbox_mail.testing.sample_rows import claimed_message
 from tests.support.random_mails import RandomMail, canonical, random_mails
@@ -42,7 +42,7 @@ def mails() -> list[RandomMail]:
 def test_every_part_of_a_mail_at_random_comes_back(mails: list[RandomMail], number: int) -> None:
     mail = mails[number]
     made = composed(mail)
-    parts = parts_of(made)
+    parts = split_email(made)
     row = mail.row
     assert [parts.sender] == contacts([str(row.sender)])
     assert list(parts.reply_to) == contacts(list(row.reply_to))
@@ -61,7 +61,7 @@ def test_every_part_of_a_mail_at_random_comes_back(mails: list[RandomMail], numb
     assert sorted((file.filename, file.data) for file in parts.files) == sorted(
         (file.filename, file.data) for file in mail.files
     )
-    assert parts == parts_of(made)
+    assert parts == split_email(made)
 
 
 def test_taking_a_large_mail_apart_costs_what_its_files_have() -> None:
@@ -73,10 +73,10 @@ def test_taking_a_large_mail_apart_costs_what_its_files_have() -> None:
         default_sender="s@x.test",
         message_id_domain="mail.x.test",
     )
-    parts_of(composed_mail())
+    split_email(composed_mail())
     tracemalloc.start()
     try:
-        assert parts_of(made).files[0].data == data
+        assert split_email(made).files[0].data == data
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
@@ -89,7 +89,7 @@ def test_only_who_is_left_to_be_served_is_in_it() -> None:
     mail = compose(
         row, RenderedContent("S", "text", None), [], default_sender="s@x.test", message_id_domain="mail.x.test"
     )
-    parts = parts_of(replace(mail, recipients=("b@x.test", "a@x.test", "e@x.test")))
+    parts = split_email(replace(mail, recipients=("b@x.test", "a@x.test", "e@x.test")))
     assert parts.to == (Contact("A", "a@x.test"), Contact("", "b@x.test"))
     assert parts.cc == ()
     assert parts.bcc == (Contact("", "e@x.test"),)
@@ -107,7 +107,7 @@ def test_pictures_have_their_ids_and_text_files_their_charset() -> None:
         default_sender="s@x.test",
         message_id_domain="mail.x.test",
     )
-    files = {file.filename: (file.content_type, file.content_id) for file in parts_of(mail).files}
+    files = {file.filename: (file.content_type, file.content_id) for file in split_email(mail).files}
     assert files == {
         "logo.png": ("image/png", "logo"),
         "not shown.png": ("image/png", None),
@@ -132,7 +132,7 @@ def test_a_files_type_keeps_its_parameters(given: str, kept: str) -> None:
         default_sender="s@x.test",
         message_id_domain="mail.x.test",
     )
-    [file] = parts_of(mail).files
+    [file] = split_email(mail).files
     assert file.content_type == kept
     assert file.media_type == kept.partition(";")[0]
 
@@ -152,7 +152,7 @@ def test_an_invitation_that_stands_in_the_body_as_well_is_one_file() -> None:
         message_id_domain="mail.x.test",
     )
     assert mail.data.count(b"method=REQUEST") == 2
-    parts = parts_of(mail)
+    parts = split_email(mail)
     assert [(file.filename, file.data[:15]) for file in parts.files] == [
         ("Toplantı.ics", CALENDAR[:15]),
         ("other.ics", CALENDAR[:15]),
@@ -166,7 +166,7 @@ def test_an_invitation_in_the_body_alone_is_a_file() -> None:
     mail["From"], mail["To"] = "s@x.test", "a@x.test"
     mail.set_content("Come!")
     mail.add_alternative(CALENDAR.decode(), subtype="calendar", params={"method": "REQUEST"})
-    parts = parts_of(replace(composed_mail("a@x.test"), data=bytes(mail)))
+    parts = split_email(replace(composed_mail("a@x.test"), data=bytes(mail)))
     [file] = parts.files
     assert (file.filename, file.content_type) == ("invite.ics", "text/calendar; charset=utf-8; method=REQUEST")
     assert (parts.invitation, parts.text) == (file, "Come!\n")
@@ -188,5 +188,5 @@ def test_a_contact_is_written_with_its_name_quoted_where_it_must_be(name: str, s
 
 def test_a_mail_without_one_sender_is_refused() -> None:
     with pytest.raises(ProviderError, match="sender") as caught:
-        parts_of(replace(composed_mail(), data=b"Subject: x\r\n\r\nHello.\r\n"))
+        split_email(replace(composed_mail(), data=b"Subject: x\r\n\r\nHello.\r\n"))
     assert caught.value.code == "mail_unreadable"

@@ -10,7 +10,7 @@ from django.core.management.base import BaseCommand
 
 from outbox_mail.cli.main import run
 from outbox_mail.django.database import build_outbox_url
-from outbox_mail.mail.templates.sources import NONE_NEEDED
+from outbox_mail.mail.templates.sources import EMPTY_SOURCE
 
 
 class Command(BaseCommand):
@@ -24,6 +24,6 @@ class Command(BaseCommand):
             os.environ.setdefault("OUTBOX_MAIL_DATABASE_URL", build_outbox_url())
         if not Path("templates").is_dir():
             # Otherwise the missing default directory would cause an error.
-            os.environ.setdefault("OUTBOX_MAIL_TEMPLATES", NONE_NEEDED)
+            os.environ.setdefault("OUTBOX_MAIL_TEMPLATES", EMPTY_SOURCE)
         sys.argv = ["outbox-mail", *argv[2:]]
         run()

@@ -1,1 +1,1 @@
-"""What providers with an HTTP API share: ``provider.py`` is the base of theirs, ``net/http/client.py`` talks."""
+"""Shared code for HTTP providers. The base class is in ``provider.py`` and the client in ``net/http/client.py``."""

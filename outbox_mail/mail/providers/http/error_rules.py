@@ -1,4 +1,4 @@
-"""What an API documents of its refusals, as data: providers decide by it, and the reference is made of it."""
+"""Declarative rules that classify API errors. The reference documentation is generated from them."""
 
 from __future__ import annotations
 
@@ -10,31 +10,31 @@ from outbox_mail.errors import ErrorClass, Reach
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rule:
-    """One kind of refusal, told by all that is given here: the API's code, words in its text, the status."""
+    """A rule that classifies an API error. All given conditions (code, phrase and status) must match."""
 
     error_class: ErrorClass
     meaning: str
-    """In a few words, for the reference."""
+    """A short description for the reference documentation."""
     codes: tuple[str, ...] = ()
-    words: str = ""
-    """In lower case."""
+    message: str = ""
+    """A lowercase phrase that the error message must contain."""
     status: int | None = None
     pause_seconds: float = 0.0
-    """All mail had better wait so long, where the answer does not say for how long."""
+    """The time to pause the provider if the response does not specify one."""
     reach: Reach | None = None
-    """``ALL`` where any mail would meet it, ``ONE`` where it can only be about this one; None: as its class says."""
+    """``ALL`` if every email is affected, ``ONE`` if only this one is, or None for the error class's default."""
     hint: str = ""
-    """What to do about it. It stands behind the API's own words."""
+    """A remedy, appended to the API's error message."""
 
-    def fits(self, status: int, code: str, words: str) -> bool:
-        """Whether a refusal is of this kind."""
+    def matches(self, status: int, code: str, message: str) -> bool:
+        """Return whether this rule matches an API error."""
         return (
             (not self.codes or code in self.codes)
-            and self.words in words.lower()
+            and self.words in message.lower()
             and (self.status is None or self.status == status)
         )
 
 
-def first_fitting(rules: Iterable[Rule], status: int, code: str, words: str) -> Rule | None:
-    """The first of ``rules`` that fits; None: the status decides."""
-    return next((rule for rule in rules if rule.fits(status, code, words)), None)
+def find_matching_rule(rules: Iterable[Rule], status: int, code: str, message: str) -> Rule | None:
+    """Return the first matching rule, or None if the HTTP status should decide."""
+    return next((rule for rule in rules if rule.matches(status, code, message)), None)

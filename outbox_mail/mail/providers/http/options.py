@@ -1,4 +1,4 @@
-"""What the URL of a provider with an HTTP API says."""
+"""URL options shared by HTTP providers."""
 
 from __future__ import annotations
 
@@ -10,35 +10,35 @@ from outbox_mail.mail.providers.url import Query
 from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.net.tcp import is_loopback
 
-_NO_KEY: Final = "Percent-encode special characters in it (@ is %40, / is %2F, # is %23)"
+_ENCODING_HINT: Final = "Percent-encode special characters in the key (@ is %40, / is %2F, # is %23)"
 
 
-def key_of(url: SplitResult) -> str:
-    """The key that stands before the ``@``, percent-decoded. Raises ``ConfigurationError`` when there is none."""
+def parse_api_key(url: SplitResult) -> str:
+    """Return the percent-decoded API key before the ``@``. Raises ``ConfigurationError`` if missing or invalid."""
     key = unquote(url.username or "")
     if not key or url.password is not None:
-        raise ConfigurationError(f"provider URL: write the key before an @: {url.scheme}://key@. {_NO_KEY}")
+        raise ConfigurationError(f"provider URL: write the key before an @: {url.scheme}://key@. {_ENCODING_HINT}")
     if not key.isascii() or not key.isprintable() or " " in key:
-        raise ConfigurationError("provider URL: the key has a space, control or non-ASCII character")
+        raise ConfigurationError("provider URL: the key must not contain a space, control or non-ASCII character")
     return key
 
 
-def refuse_all_but_key(url: SplitResult) -> None:
-    """Raise ``ConfigurationError`` when there is a host or path behind the key."""
+def reject_host_and_path(url: SplitResult) -> None:
+    """Raise ``ConfigurationError`` if a host or path follows the key."""
     if url.netloc.rpartition("@")[2] or url.path:
         raise ConfigurationError(
-            f"provider URL: write the key before an @, and no host or path behind it: {url.scheme}://key@. {_NO_KEY}"
+            f"provider URL: write the key before an @, with no host or path: {url.scheme}://key@. {_ENCODING_HINT}"
         )
 
 
-def http_options(query: Query, api: str, key: str = "", *, keep_seconds: float = 15.0) -> HttpOptions:
-    """The options that all such providers take: ``api``, ``ca_file``, ``proxy``, ``connect_seconds``, ``keep_seconds``.
+def parse_http_options(query: Query, api: str, key: str = "", *, keep_seconds: float = 15.0) -> HttpOptions:
+    """Read the common options: ``api``, ``ca_file``, ``proxy``, ``connect_seconds`` and ``keep_seconds``.
 
-    Raises ``ConfigurationError``. What is left in ``query`` is the caller's.
+    Other options stay in ``query`` for the caller. Raises ``ConfigurationError`` for an invalid value.
     """
-    proxy = proxy_of(query)
+    proxy = parse_proxy(query)
     return HttpOptions(
-        api=checked_api(query.text("api") or api),
+        api=validate_api_url(query.text("api") or api),
         key=key,
         ca_file=query.text("ca_file"),
         proxy=proxy,
@@ -47,32 +47,34 @@ def http_options(query: Query, api: str, key: str = "", *, keep_seconds: float =
     )
 
 
-def proxy_of(query: Query) -> str | None:
-    """The option ``proxy``. Raises ``ConfigurationError`` for one that HTTP can't go through."""
+def parse_proxy(query: Query) -> str | None:
+    """Return the ``proxy`` option. Raises ``ConfigurationError`` unless it is an HTTP or HTTPS URL."""
     proxy = query.text("proxy")
-    if proxy is not None and _parts(proxy, "proxy").scheme not in {"http", "https"}:
+    if proxy is not None and _split_url(proxy, "proxy").scheme not in {"http", "https"}:
         raise ConfigurationError("provider URL: proxy must be http://host:port")
     return proxy
 
 
-def checked_api(api: str, name: str = "api") -> str:
-    """``api`` without a slash at its end. Raises ``ConfigurationError`` for one that would show the key on the way."""
-    parts = _parts(api, name)
+def validate_api_url(api: str, name: str = "api") -> str:
+    """Return ``api`` without a trailing slash. Raises ``ConfigurationError`` if it is invalid or would expose the key."""
+    parts = _split_url(api, name)
     if "@" in parts.netloc or parts.query or parts.fragment or not parts.hostname:
         raise ConfigurationError(
-            f"provider URL: {name} must be https://host or https://host:port, with a path if need be"
+            f"provider URL: {name} must be https://host or https://host:port, with an optional path"
         )
     if parts.scheme != "https" and not (parts.scheme == "http" and is_loopback(parts.hostname)):
-        raise ConfigurationError(f"provider URL: {name} must begin with https://; http:// leads to this machine only")
+        raise ConfigurationError(
+            f"provider URL: {name} must begin with https://; http:// is only allowed for localhost"
+        )
     return api.rstrip("/")
 
 
-def _parts(url: str, name: str) -> SplitResult:
+def _split_url(url: str, name: str) -> SplitResult:
     try:
         parts = urlsplit(url)
         usable = parts.port != 0
     except ValueError:
         usable = False
     if not usable:
-        raise ConfigurationError(f"provider URL: {name} can't be read as a URL")
+        raise ConfigurationError(f"provider URL: {name} is not a valid URL")
     return parts

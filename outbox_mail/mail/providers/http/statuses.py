@@ -1,4 +1,4 @@
-"""What a status means for a mail, where the API does not say more."""
+"""The default classification of HTTP statuses for email providers."""
 
 from __future__ import annotations
 
@@ -8,23 +8,25 @@ from outbox_mail.errors import ErrorClass, Reach
 from outbox_mail.net.http.response import StatusRule, first_rule
 
 STATUSES: Final = (
-    StatusRule("502 504 520 522 524", ErrorClass.UNKNOWN, "a gateway got no answer from the server that may have it"),
-    StatusRule("408 425 429 503", ErrorClass.UNAVAILABLE, "too early, too often or too busy for any mail"),
-    StatusRule("521 523 525 526 530", ErrorClass.UNAVAILABLE, "a gateway did not reach the server behind it"),
-    StatusRule("401 402 407", ErrorClass.OPERATOR, "key or credit", Reach.ALL),
-    StatusRule("403 404 405 421 426", ErrorClass.OPERATOR, "permission, sender or address of the API"),
-    StatusRule("3xx", ErrorClass.OPERATOR, "no redirect is followed: it would take the key along", Reach.ALL),
-    StatusRule("4xx", ErrorClass.PERMANENT, "the request itself is refused", Reach.PERHAPS_ALL),
-    StatusRule("5xx", ErrorClass.TRANSIENT, "the server's fault, perhaps with this mail alone"),
+    StatusRule(
+        "502 504 520 522 524", ErrorClass.UNKNOWN, "no response from the upstream server, which may have the email"
+    ),
+    StatusRule("408 425 429 503", ErrorClass.UNAVAILABLE, "timed out, too early, rate limited or overloaded"),
+    StatusRule("521 523 525 526 530", ErrorClass.UNAVAILABLE, "a gateway could not reach the upstream server"),
+    StatusRule("401 402 407", ErrorClass.OPERATOR, "invalid credentials or no credit", Reach.ALL),
+    StatusRule("403 404 405 421 426", ErrorClass.OPERATOR, "missing permission, or wrong From address or API URL"),
+    StatusRule("3xx", ErrorClass.OPERATOR, "redirects are not followed, to avoid leaking the key", Reach.ALL),
+    StatusRule("4xx", ErrorClass.PERMANENT, "the request was rejected", Reach.PERHAPS_ALL),
+    StatusRule("5xx", ErrorClass.TRANSIENT, "server error, possibly specific to this email"),
 )
-"""The first that fits counts. 502 and 504 are those of RFC 9110 (15.6.3, 15.6.5), 520 to 530 Cloudflare's."""
+"""The first match wins. RFC 9110 defines 502 and 504 (15.6.3, 15.6.5); Cloudflare defines 520 to 530."""
 
 
-def rule_of_status(status: int) -> StatusRule:
-    """What a status means that is not 2xx."""
+def get_status_rule(status: int) -> StatusRule:
+    """Return the rule for a non-2xx status."""
     return first_rule(STATUSES, status)
 
 
-def class_of_status(status: int) -> ErrorClass:
-    """The class of a status that is not 2xx."""
-    return rule_of_status(status).error_class
+def classify_status(status: int) -> ErrorClass:
+    """Return the error class for a non-2xx status."""
+    return get_status_rule(status).error_class

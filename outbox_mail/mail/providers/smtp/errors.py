@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Final
 
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
-from outbox_mail.mail.providers.quota import QUOTA_SECONDS
+from outbox_mail.mail.providers.quota import QUOTA_PAUSE_SECONDS
 from outbox_mail.mail.providers.smtp.classify import Fault, Stage, fault_of
 from outbox_mail.mail.providers.smtp.options import SmtpOptions
 from outbox_mail.mail.providers.smtp.replies import Reply, class_of, wait_hint_seconds
 from outbox_mail.mail.providers.smtp.transport import Trouble
 
-_PAUSE_SECONDS: Final = {Fault.QUOTA: QUOTA_SECONDS, Fault.PACE: 1.0}
+_PAUSE_SECONDS: Final = {Fault.QUOTA: QUOTA_PAUSE_SECONDS, Fault.PACE: 1.0}
 """How long all mail waits where the server does not say it."""
 
 

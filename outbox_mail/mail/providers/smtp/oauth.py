@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.mail.providers.http.options import checked_api, proxy_of
+from outbox_mail.mail.providers.http.options import parse_proxy, validate_api_url
 from outbox_mail.mail.providers.url import Query, Secret
 
 
@@ -63,7 +63,7 @@ def oauth_from_query(query: Query, service_name: str, mailbox: str, ca_file: str
     key = query.secret("service_account_key") if service_name == "google" else None
     client_id = query.text("client_id", pattern=r"[!-~]+")
     secret, refresh_token = query.secret("client_secret"), query.secret("refresh_token")
-    scope, proxy = query.text("scope"), proxy_of(query)
+    scope, proxy = query.text("scope"), parse_proxy(query)
     query.refuse_the_rest()
     if token_url is None and service_name == "microsoft" and tenant is None:
         raise _missing("tenant=… (the directory's id or domain)")
@@ -78,7 +78,7 @@ def oauth_from_query(query: Query, service_name: str, mailbox: str, ca_file: str
             "provider URL: a service account needs its key alone: leave out client_id, client_secret and refresh_token"
         )
     url = token_url or service.token_url.format(tenant=tenant)
-    checked_api(url, "token_url")
+    validate_api_url(url, "token_url")
     return OAuthOptions(
         token_url=url,
         mailbox=mailbox,

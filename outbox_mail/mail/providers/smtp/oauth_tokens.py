@@ -18,13 +18,13 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError, Reach
 from outbox_mail.mail.providers.base import Deadline
-from outbox_mail.mail.providers.http.statuses import class_of_status
+from outbox_mail.mail.providers.http.statuses import classify_status
 from outbox_mail.mail.providers.smtp.oauth import OAuthOptions
 from outbox_mail.mail.providers.url import Secret
 from outbox_mail.net.http.client import HttpClient
 from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.net.http.response import Answer, wait_seconds
-from outbox_mail.text import printable, without
+from outbox_mail.text import mask_secrets, printable
 
 _TOKEN: Final = re.compile(r"[!-~]+")
 _LIFETIME_SECONDS: Final = 3600.0
@@ -167,7 +167,7 @@ class TokenSource:
         if answer.accepted and not error:
             return self._unavailable(f"it answered {answer.status} without a token")
         code = error if isinstance(error, str) else ""
-        passing = class_of_status(answer.status) not in {ErrorClass.PERMANENT, ErrorClass.OPERATOR}
+        passing = classify_status(answer.status) not in {ErrorClass.PERMANENT, ErrorClass.OPERATOR}
         if code in _FOR_NOW or (passing and not answer.accepted):
             return self._unavailable(f"it answered {answer.status}", wait_seconds(answer))
         # The refresh token in the options may still be valid.
@@ -175,7 +175,7 @@ class TokenSource:
         secrets = [form[name] for name in ("client_secret", "refresh_token", "assertion") if name in form]
         described = answer.object.get("error_description")
         words = [code, described] if isinstance(described, str) else [code]
-        told = printable(without(": ".join(filter(None, words)), secrets)) or str(answer.status)
+        told = printable(mask_secrets(": ".join(filter(None, words)), secrets)) or str(answer.status)
         advice = _ADVICE.get(code, "Mend the oauth options of the provider URL")
         return _refusal(f"{self._host} gives no token ({told}). {advice}")
 

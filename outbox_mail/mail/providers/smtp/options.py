@@ -11,8 +11,14 @@ from urllib.parse import SplitResult
 
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.providers.smtp.oauth import OAUTH_OPTIONS, SERVICES, oauth_from_query
-from outbox_mail.mail.providers.url import Query, credentials_of, host_and_port_of, lone_user_of, refuse_path
-from outbox_mail.text import without
+from outbox_mail.mail.providers.url import (
+    Query,
+    parse_credentials,
+    parse_host_and_port,
+    parse_oauth_username,
+    reject_path,
+)
+from outbox_mail.text import mask_secrets
 
 if TYPE_CHECKING:
     from outbox_mail.mail.providers.smtp.oauth_tokens import TokenSource
@@ -85,7 +91,7 @@ class SmtpOptions:
             return text
         messages = [self.bearer_message(mechanism) for mechanism in BY_TOKEN] if self.tokens else [self.plain_token()]
         encoded = [base64.b64encode(secret).decode() for secret in (*messages, self.password.encode())]
-        return without(text, [*encoded, self.password])
+        return mask_secrets(text, [*encoded, self.password])
 
     @property
     def mechanisms(self) -> tuple[Auth, ...]:
@@ -118,8 +124,8 @@ class SmtpOptions:
 
 def options_from_url(url: SplitResult) -> SmtpOptions:
     """The options in a URL. Raises ``ConfigurationError`` that names what is allowed and shows no password."""
-    refuse_path(url)
-    host, port = host_and_port_of(url, _PORTS[url.scheme])
+    reject_path(url)
+    host, port = parse_host_and_port(url, _PORTS[url.scheme])
     query = Query(url)
     explicit = url.scheme == "smtp"
     modes = (Tls.REQUIRED, Tls.OPTIONAL, Tls.NONE) if explicit else (Tls.IMPLICIT,)
@@ -154,9 +160,9 @@ def _with_login(options: SmtpOptions, url: SplitResult, query: Query) -> SmtpOpt
             raise ConfigurationError(
                 f"provider URL: OAuth 2 needs to know whose it is. Add oauth= and one of {', '.join(SERVICES)}"
             )
-        username, password = credentials_of(url)
+        username, password = parse_credentials(url)
         return replace(options, username=username, password=password, auth=auth)
-    mailbox = lone_user_of(url)
+    mailbox = parse_oauth_username(url)
     oauth = oauth_from_query(query, service, mailbox, options.ca_file)
     # It needs an extra, which nobody else does.
     from outbox_mail.mail.providers.smtp.oauth_tokens import TokenSource  # noqa: PLC0415
