@@ -25,7 +25,7 @@ from outbox_mail.errors import MigrationError, UsageError
 from outbox_mail.operations.formatting import ago
 from outbox_mail.operations.schema.revisions import Revision, after, enter, migrations_folder
 from outbox_mail.operations.schema.search_path import Ask, identifier
-from outbox_mail.operations.schema.version_check import read_versions
+from outbox_mail.operations.schema.version import read_versions
 from outbox_mail.outbox.db.connections import LOOK_SECONDS, BoundedConnection, open_session
 from outbox_mail.outbox.db.locks import AdvisoryLock
 

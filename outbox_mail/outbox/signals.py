@@ -90,10 +90,7 @@ class Claimed(OfMessage):
 
 @dataclass(frozen=True, slots=True)
 class Withdrawn(OfChannel):
-    """A claim found nothing to do: ``reason`` is finished, taken, not_due, held, out_of_turn, expired or gone.
-
-    With the reason suspect, the worker claims the message later, in isolation.
-    """
+    """A claim took nothing: ``reason`` is finished, taken, not_due, held, out_of_turn, expired, suspect or gone."""
 
     message_id: UUID
     reason: str

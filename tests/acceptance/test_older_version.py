@@ -239,6 +239,8 @@ def test_the_commands_of_both_versions_work_on_one_outbox(deployment: Deployment
         (["cancel", waiting, *why], ["cancel", other_waiting, *why]),
         (["requeue", other_waiting, *why], ["requeue", waiting, *why]),
     )
+    # A requeue keeps send_at, which 0.1.0 did not.
+    deployment.query("UPDATE email_messages SET due_at = now() WHERE status = 'PENDING' RETURNING id")
     deployment.until(lambda: parked(deployment) == 2)
     both((["resume", "tag", "shop"], ["resume", "template", "HELLO"]))
     deployment.until(lambda: deployment.statuses() == {"FAILED": 2, "SENT": 2})

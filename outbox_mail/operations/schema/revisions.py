@@ -18,7 +18,7 @@ import outbox_mail
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
 from outbox_mail.operations.schema.search_path import Ask, chosen, identifier
-from outbox_mail.operations.schema.version_check import read_versions
+from outbox_mail.operations.schema.version import read_versions
 
 _BY_REVISIONS: Final = "kept by the revisions of the application"
 """The comment on the version table by which others know that it is so."""

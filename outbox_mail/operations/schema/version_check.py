@@ -9,47 +9,18 @@ from typing import TYPE_CHECKING, Any, Final
 
 import psycopg
 
-from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
-from outbox_mail.operations.schema.search_path import Ask
+from outbox_mail.operations.schema.version import REQUIRED_VERSION, read_versions
 from outbox_mail.outbox.db.connections import open_session
 from outbox_mail.outbox.signals import DatabaseUnavailable, Signals
 
 if TYPE_CHECKING:
     from outbox_mail.settings import Settings
 
-_MARKERS: Final = {
-    "0003": ("outbox_turns", "ctid"),
-    "0004": ("outbox_event_deliveries", "ctid"),
-    "0005": ("outbox_journal", "ctid"),
-    "0006": ("email_template_retention", "ctid"),
-    "0007": ("email_search", "sent_at"),
-    "0008": ("outbox_event_routes", "ctid"),
-}
-"""A table and column that each revision adds. Every table has ``ctid``."""
-
-REQUIRED_VERSION: Final = max(_MARKERS)
-
 _POLL_SECONDS: Final = 1.0
 _LOG_INTERVAL_SECONDS: Final = 30.0
 
 _log = logging.getLogger(__name__)
-
-
-def read_versions(ask: Ask) -> list[str]:
-    """Return the database's current revision in a list, which is empty if no migration has run.
-
-    The revision is inferred from the system catalog if the role cannot read the version table, or if there is none
-    because the application created the tables from their metadata.
-    """
-    if any(ask(f"SELECT has_table_privilege(to_regclass('{VERSION_TABLE}'), 'SELECT')")):
-        return list(ask(f"SELECT version_num FROM {VERSION_TABLE}"))
-    markers = ", ".join(f"('{version}', '{table}', '{column}')" for version, (table, column) in _MARKERS.items())
-    found = ask(
-        f"""SELECT m.version FROM (VALUES {markers}) AS m (version, table_name, column_name)
-            JOIN pg_attribute ON attrelid = to_regclass(m.table_name) AND attname = m.column_name"""
-    )
-    return [max(found)] if min(_MARKERS) in found else []
 
 
 def find_schema_problem(connection: psycopg.Connection[Any]) -> str | None:
