@@ -20,6 +20,11 @@ if TYPE_CHECKING:
 _POLL_SECONDS: Final = 1.0
 _LOG_INTERVAL_SECONDS: Final = 30.0
 
+# Every role that publishes or claims messages reads the routes, unless its grants predate that table.
+_HAS_OUTDATED_GRANTS: Final = """
+    SELECT has_column_privilege(to_regclass('email_messages'), 'published_at', 'UPDATE')
+        AND NOT has_table_privilege(to_regclass('outbox_event_routes'), 'SELECT')"""
+
 _log = logging.getLogger(__name__)
 
 
@@ -30,6 +35,12 @@ def find_schema_problem(connection: psycopg.Connection[Any]) -> str | None:
     """
     version = max(read_versions(lambda query: [row[0] for row in connection.execute(query.encode())]), default="")
     if version >= REQUIRED_VERSION:
+        [(outdated,)] = connection.execute(_HAS_OUTDATED_GRANTS).fetchall()
+        if outdated:
+            return (
+                "database: this role has no privileges on the new table outbox_event_routes. "
+                "Run the SQL from outbox-mail migrate --roles as the owner of the tables"
+            )
         return None
     found = f"the schema is at revision {version}" if version else "the outbox tables are missing"
     return (

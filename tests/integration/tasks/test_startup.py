@@ -96,6 +96,17 @@ def test_the_local_probe_fails_beside_a_worker_of_the_previous_release(
     assert "outbox-mail migrate" in probe.err
 
 
+@pytest.mark.parametrize("role", ["worker", "relay"])
+def test_roles_wait_for_their_grants_after_a_migration(connection: Connection, database_url: str, role: str) -> None:
+    with psycopg.connect(url_of(role, database_url), autocommit=True) as restricted:
+        downgrade(database_url)
+        migrate(database_url)
+        assert "migrate --roles" in (find_schema_problem(restricted) or "")
+
+        connection.execute(roles_sql().encode())
+        assert find_schema_problem(restricted) is None
+
+
 @pytest.mark.parametrize("role", ["worker", "relay", "beat"])
 def test_newer_and_unversioned_schemas_are_accepted(connection: Connection, database_url: str, role: str) -> None:
     with psycopg.connect(url_of(role, database_url), autocommit=True) as restricted:
