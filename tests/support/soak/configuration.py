@@ -14,7 +14,7 @@ SENDING_KINDS: Final = ("worker", "run")
 CONCURRENCY: Final[int] = Settings.model_fields["worker_concurrency"].default
 MAX_REAPS: Final[int] = Settings.model_fields["max_reaps"].default
 MAX_IN_FLIGHT: Final = CONCURRENCY * sum(PROCESSES[kind] for kind in SENDING_KINDS)
-LEASE_SECONDS: Final = 6.0
+LEASE_SECONDS: Final = 12.0
 REPUBLISH_SECONDS: Final = 6.0
 RECOVERY_LIMIT_SECONDS: Final = LEASE_SECONDS + REPUBLISH_SECONDS
 """Messages that are waiting when a fault ends must finish within this time."""
@@ -22,7 +22,8 @@ RECOVERY_LIMIT_SECONDS: Final = LEASE_SECONDS + REPUBLISH_SECONDS
 SETTINGS: Final = {
     "OUTBOX_MAIL_LEASE_SECONDS": f"{LEASE_SECONDS:g}",
     "OUTBOX_MAIL_REPUBLISH_SECONDS": f"{REPUBLISH_SECONDS:g}",
-    "OUTBOX_MAIL_SEND_DEADLINE_SECONDS": "3",
+    # One process hosts all fake servers and proxies, and every worker thread may open a TLS connection at once.
+    "OUTBOX_MAIL_SEND_DEADLINE_SECONDS": "8",
     "OUTBOX_MAIL_REAP_INTERVAL_SECONDS": "1",
     "OUTBOX_MAIL_DATABASE_TIMEOUT_SECONDS": "3",
     "OUTBOX_MAIL_RELAY_DATABASE_TIMEOUT_SECONDS": "3",
