@@ -1,8 +1,8 @@
-# One image for relay, worker, beat, Flower and the command line; docker-compose.yml says which it becomes.
+# One image for relay, worker, beat, Flower and the command line; docker-compose.yml selects the role.
 
 FROM python:3.13.18-slim-trixie AS build
 WORKDIR /src
-# Nothing gets in but the files whose hashes stand there. `make lock` renews them.
+# Install only hash-pinned packages. `make lock` updates the pins.
 COPY requirements requirements
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 RUN python -m venv /opt/build \
@@ -28,9 +28,9 @@ ENV PATH=/opt/outbox-mail/bin:$PATH \
     PYTHONUNBUFFERED=1 \
     PYTHONDONTWRITEBYTECODE=1 \
     PYTHONPATH=/app
-# A volume that is mounted here for the first time belongs to this user, too.
+# New volumes mounted at these paths inherit this ownership.
 RUN install --directory --owner=outbox --group=outbox /stored /erasures
 USER outbox
-# By progress: a relay that hangs is unhealthy though its process is there. docker-compose.yml has one for each role.
+# Checks the heartbeat, so a hung relay is unhealthy. docker-compose.yml defines a check for each role.
 HEALTHCHECK --interval=30s --timeout=15s --start-period=60s --retries=3 CMD ["python", "-m", "outbox_mail.service.relay", "--health"]
 CMD ["python", "-m", "outbox_mail.service.relay"]

@@ -10,7 +10,7 @@ PYTHON := $(shell for python in python3 python3.14 python3.13 python3.12 python3
 	$$python -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && { echo $$python; break; }; done)
 endif
 
-# The environment's own name for itself, so that it works wherever the checkout is and however its path is written.
+# A relative path works wherever the checkout is, even if its path contains special characters.
 RUN := .venv/bin/python
 ARGS ?=
 export CHECKOUT := $(CURDIR)
@@ -18,10 +18,10 @@ export CHECKOUT := $(CURDIR)
 EXTRAS_demo := service,http,flower,console,embedded
 EXTRAS_dev := dev
 EXTRAS_docs := docs
-# Of the Docker image: all but those of tests, demos and applications.
+# The Docker image includes every extra except those for tests, demos and applications.
 EXTRAS_image := service http ses oauth schema flower console api dkim encryption
 
-# An editable install points at one checkout: in a copy or after a move it is made again.
+# An editable install points at one checkout, so reinstall after a copy or move.
 ifneq ($(shell cat .venv/.checkout 2>/dev/null),$(CURDIR))
 $(shell rm -f .venv/.installed-*)
 endif
@@ -30,28 +30,28 @@ endif
 .DELETE_ON_ERROR:
 
 help:
-	@echo 'make demo    watch mail travel the whole way; Ctrl-C ends it   ARGS="--orders 200 --exit"'
-	@echo 'make check   after each change, in about a minute: lint, unit and contract tests'
-	@echo 'make test    every test, with a private PostgreSQL and Redis   ARGS="tests/unit -x"'
-	@echo 'make soak    faults at random while mail and events flow   ARGS="--seconds 60 --seed 7 --json"'
-	@echo 'make bench   measure against named peers   ARGS="relay --json"; names: ARGS=--help'
-	@echo 'make lint    ruff, mypy and the import contracts'
+	@echo 'make demo    run the end-to-end demo until Ctrl-C   ARGS="--orders 200 --exit"'
+	@echo 'make check   run lint, unit and contract tests (about a minute)'
+	@echo 'make test    run all tests, with a private PostgreSQL and Redis   ARGS="tests/unit -x"'
+	@echo 'make soak    inject random faults under email and event load   ARGS="--seconds 60 --seed 7 --json"'
+	@echo 'make bench   benchmark against comparable projects   ARGS="relay --json"; names: ARGS=--help'
+	@echo 'make lint    run ruff, mypy and the import contracts'
 	@echo 'make docs    build the manual in .state/docs and check its links'
-	@echo 'make format  what ruff can mend by itself'
-	@echo 'make lock    the image'\''s packages by pyproject.toml   ARGS="--upgrade" for the newest'
+	@echo 'make format  format the code and apply automatic ruff fixes'
+	@echo 'make lock    pin the image'\''s packages from pyproject.toml   ARGS="--upgrade" for the newest'
 	@echo 'make clean   remove .venv, .state and the caches'
 
 demo: .venv/.installed-demo
 	@exec $(RUN) -m examples.demo $(ARGS)
 
-# By files, in the order of tests/conftest.py: what a file's tests share is made once. Tests start hundreds of processes,
-# which would compile the whole package each where PYTHONDONTWRITEBYTECODE is set, as it is in many images.
+# Distribute by file, in the order set by tests/conftest.py, so that shared fixtures are built once. Many images set
+# PYTHONDONTWRITEBYTECODE, which would make each of the hundreds of test subprocesses recompile the package.
 TESTS := unset PYTHONDONTWRITEBYTECODE; exec $(RUN) -m pytest --dist=loadfile --no-loadscope-reorder
 
 check: lint
 	@$(TESTS) --numprocesses=2 --quiet tests/unit tests/contract $(ARGS)
 
-# Six at a time, for two cores: each has servers of its own, and the longest tests wait for something.
+# Six processes suit two cores: each has its own servers, and the longest tests mostly wait.
 test: .venv/.installed-dev
 	@$(TESTS) --numprocesses=6 $(ARGS)
 
@@ -76,7 +76,7 @@ format: .venv/.installed-dev
 	@$(RUN) -m ruff check --fix-only --quiet .
 	@$(RUN) -m ruff format .
 
-# Versions stay as they are where pyproject.toml allows. No host of this machine's gets into the files.
+# Existing pins are kept where pyproject.toml allows. Local index URLs are not written to the lock files.
 LOCK = $(RUN) -m uv pip compile --quiet --no-config --universal --python-version 3.13 --generate-hashes --no-annotate \
 	--custom-compile-command 'make lock' $(ARGS)
 
@@ -88,7 +88,7 @@ lock: .venv/.installed-dev
 clean:
 	rm -rf .venv .venv-bench .state .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
-# .installing is there while pip works: an install that was cut off starts from an empty environment.
+# .installing exists while pip runs, so that an interrupted install restarts from an empty environment.
 .venv/.installed-%: pyproject.toml
 	@test -n "$(PYTHON)" || { echo 'No Python 3.11 or newer was found. Install one, or name it: make $(MAKECMDGOALS) PYTHON=/path/to/python3' >&2; exit 1; }
 	@if [ -e .venv/.installing ] || ! $(RUN) -c 'import pip' 2>/dev/null; then \

@@ -1,25 +1,25 @@
-# Production on one machine: docker compose up -d --build. Secrets and choices stand in .env (see .env.example).
-# `docker compose --profile mail up` adds a mail catcher to look at what would have been sent, `--profile api` the HTTP
-# service, `--profile console` the web pages.
+# Single-host production setup: docker compose up -d --build. Secrets and settings are in .env (see .env.example).
+# `docker compose --profile mail up` adds a mail catcher for inspecting outgoing email, `--profile api` the HTTP
+# service, and `--profile console` the web console.
 
 name: outbox-mail
 
 x-environment: &environment
-  # Beat's login, which reads no message. Those that do have their own.
+  # Beat's database role, which cannot read messages. Services that read them override this URL.
   OUTBOX_MAIL_DATABASE_URL: postgresql://outbox${BEAT_DATABASE_PASSWORD:+_beat}:${BEAT_DATABASE_PASSWORD:-${POSTGRES_PASSWORD}}@postgres:5432/outbox
-  # For outbox-mail doctor. Those who work with Redis have logins of their own.
+  # For outbox-mail doctor. Services that use Redis have their own credentials.
   OUTBOX_MAIL_BROKER_URL: redis://${DOCTOR_REDIS_PASSWORD:+doctor}:${DOCTOR_REDIS_PASSWORD:-${REDIS_PASSWORD}}@redis:6379/0
-  # Workers alone log in there.
+  # Only workers receive these credentials.
   OUTBOX_MAIL_PROVIDER_URL: ""
   OUTBOX_MAIL_PROVIDER_URL_FILE: ""
   OUTBOX_MAIL_PROVIDERS: ""
   OUTBOX_MAIL_DEFAULT_SENDER: ${OUTBOX_MAIL_DEFAULT_SENDER:?set it in .env}
   OUTBOX_MAIL_MESSAGE_ID_DOMAIN: ${OUTBOX_MAIL_MESSAGE_ID_DOMAIN:?set it in .env}
   OUTBOX_MAIL_TEMPLATES: /templates
-  # Your files, and those that the outbox stores: the HTTP service writes them, workers remove them.
+  # Your own attachments, and uploads that the HTTP service writes and workers delete.
   OUTBOX_MAIL_ATTACHMENT_STORES: file:///attachments,file:///stored
   OUTBOX_MAIL_METRICS_HOST: 0.0.0.0
-  # All of .env reaches each container. What follows is in the URLs above for those that need it, and for nobody else.
+  # Every container receives all of .env, so blank these secrets. Services that need one get it in a URL.
   POSTGRES_PASSWORD: ""
   PRODUCER_DATABASE_PASSWORD: ""
   RELAY_DATABASE_PASSWORD: ""
@@ -42,10 +42,10 @@ x-environment: &environment
   OUTBOX_MAIL_DKIM_WITHOUT_KEY: send
 
 x-service: &service
-  # migrate builds it, for all: several builds of one name at a time fail.
+  # Only migrate builds the image, because concurrent builds of the same tag fail.
   image: outbox-mail:latest
   pull_policy: never
-  # Every other setting in .env counts, too, and a misspelt one stops the container.
+  # All other settings in .env also apply. A misspelt name prevents the container from starting.
   env_file: [{path: .env, required: false}]
   environment: *environment
   init: true
@@ -98,7 +98,7 @@ services:
       FLOWER_REDIS_PASSWORD: ${FLOWER_REDIS_PASSWORD:-}
       DOCTOR_REDIS_PASSWORD: ${DOCTOR_REDIS_PASSWORD:-}
     user: redis
-    # By standard input, so that no password is in a process list. noeviction: a broker must refuse, never forget.
+    # Configure through stdin to keep passwords out of the process list. noeviction: reject writes, never drop tasks.
     command:
       - sh
       - -c
@@ -133,7 +133,7 @@ services:
     depends_on:
       postgres: {condition: service_healthy}
 
-  # For each RELAY_DATABASE_PASSWORD and the like in .env, a login that may do no more than that service's work. A
+  # Creates a least-privilege database role for each password in .env, such as RELAY_DATABASE_PASSWORD. A
   # service without a password connects as the owner of the tables.
   logins:
     image: *postgres
@@ -158,7 +158,7 @@ services:
           env | sed -n "s/^\([A-Z]*\)_DATABASE_PASSWORD=\(..*\)/ALTER ROLE outbox_\1 LOGIN PASSWORD '\2';/p"
         } | psql --quiet --no-psqlrc --set=ON_ERROR_STOP=1
     volumes: ["./docs/reference/roles.sql:/roles.sql:ro"]
-    # Where the image has its data. Else each run would leave an empty volume behind.
+    # Covers the image's data folder. Otherwise each run would leave an empty volume behind.
     tmpfs: [/var/lib/postgresql]
     restart: "no"
     depends_on:
@@ -203,7 +203,7 @@ services:
       - *settings
       - ${SECRETS_FOLDER:-./secrets}:/secrets:ro
       - stored:/stored
-    # Above the send deadline: what is being sent when the container stops is finished and recorded.
+    # Longer than the send deadline, so that in-flight messages are finished and recorded on shutdown.
     stop_grace_period: 75s
     healthcheck: {<<: *health, test: [CMD, outbox-mail, health, worker, --here]}
     depends_on: *after-migration
@@ -251,14 +251,14 @@ services:
       - *settings
       - stored:/stored
       - ${API_TOKENS_FILE:-./tokens.toml}:/tokens.toml:ro
-    # What it was asked for before it stops is committed and answered.
+    # Allows in-flight requests to commit and respond on shutdown.
     stop_grace_period: 40s
     healthcheck:
       <<: *health
       test: python -c "import urllib.request; urllib.request.urlopen('http://127.0.0.1:8901/health', timeout=12)"
     depends_on: *after-migration
 
-  # Web pages to see and act: docker compose --profile console up -d
+  # The web console: docker compose --profile console up -d
   console:
     <<: *service
     profiles: [console]
@@ -267,7 +267,7 @@ services:
       <<: *environment
       OUTBOX_MAIL_DATABASE_URL: postgresql://outbox${CONSOLE_DATABASE_PASSWORD:+_console}:${CONSOLE_DATABASE_PASSWORD:-${POSTGRES_PASSWORD}}@postgres:5432/outbox
       OUTBOX_MAIL_CONSOLE_USERS: /users.toml
-      # What was erased, for after a restore of PostgreSQL.
+      # The erasure log, used to repeat erasures after a PostgreSQL restore.
       OUTBOX_MAIL_ERASURE_LIST: /erasures/erased.jsonl
       OUTBOX_MAIL_CONSOLE_PASSWORD: ${OUTBOX_MAIL_CONSOLE_PASSWORD:-}
     ports: ["127.0.0.1:8900:8900"]

@@ -1,9 +1,8 @@
 #!/usr/bin/env python3
-"""Fails when the image would have a package with a known fault, unless requirements/exceptions.toml lets it.
+"""Fail if a package in the image has a known vulnerability that requirements/exceptions.toml does not exempt.
 
-PyPI knows the faults, and pip-audit asks it. Where PyPI's answer can't be had, this says so and passes, but for
-exceptions whose time is over; with ``--strict`` it fails there, too. ``--report FILE`` judges what
-``pip-audit --format json`` wrote elsewhere.
+pip-audit queries PyPI. If PyPI is unavailable, this prints a warning and fails only for invalid or expired exceptions,
+unless ``--strict`` is given. ``--report FILE`` checks existing ``pip-audit --format json`` output.
 """
 
 from __future__ import annotations
@@ -27,75 +26,79 @@ TOOL = ROOT / ".state/audit"
 Exceptions = Mapping[str, Mapping[str, Any]]
 
 
-def wrong(exceptions: Exceptions, today: date) -> Iterator[str]:
-    """What is wrong with the exceptions themselves; nobody is asked."""
-    for fault, given in exceptions.items():
-        until = given.get("until")
-        if not str(given.get("reason", "")).strip() or type(until) is not date:
-            yield f"{fault}: the exception lacks a reason, or a day until which it holds"
+def validate_exceptions(exceptions: Exceptions, today: date) -> Iterator[str]:
+    """Yield a message for each incomplete or expired exception, without network access."""
+    for advisory, options in exceptions.items():
+        until = options.get("until")
+        if not str(options.get("reason", "")).strip() or type(until) is not date:
+            yield f"{advisory}: the exception lacks a reason or an until date"
         elif until < today:
-            yield f"{fault}: the exception held until {until}. Upgrade the package, or say why it may stay"
+            yield f"{advisory}: the exception expired after {until}. Upgrade the package, or renew the exception"
 
 
-def faults(report: Mapping[str, Any], exceptions: Exceptions) -> Iterator[str]:
-    """The known faults without an exception."""
+def find_vulnerabilities(report: Mapping[str, Any], exceptions: Exceptions) -> Iterator[str]:
+    """Yield a message for each known vulnerability that has no exception."""
     for package in report["dependencies"]:
-        for fault in package.get("vulns", ()):
-            if not exceptions.keys() & {fault["id"], *fault["aliases"]}:
-                mended = ", ".join(fault["fix_versions"]) or "no version yet"
-                yield f"{package['name']} {package['version']}: {fault['id']}, mended in {mended}"
+        for advisory in package.get("vulns", ()):
+            if not exceptions.keys() & {advisory["id"], *advisory["aliases"]}:
+                fix_versions = ", ".join(advisory["fix_versions"]) or "no version yet"
+                yield f"{package['name']} {package['version']}: {advisory['id']}, fixed in {fix_versions}"
 
 
-def unanswered(report: Mapping[str, Any]) -> list[str]:
-    """Packages that nobody could tell about: pip-audit calls them free of faults."""
+def list_skipped(report: Mapping[str, Any]) -> list[str]:
+    """Return the packages that could not be checked, which pip-audit treats as not vulnerable."""
     return [package["name"] for package in report["dependencies"] if "skip_reason" in package]
 
 
-def ask(requirements: Path) -> list[dict[str, Any]]:
-    """What pip-audit says of each package in the file; it installs nothing."""
+def audit_file(requirements: Path) -> list[dict[str, Any]]:
+    """Run pip-audit on a requirements file, without installing its packages."""
     command = [TOOL / "bin/pip-audit", "--disable-pip", "--no-deps", "--progress-spinner=off", "--format=json"]
-    ran = subprocess.run(
+    result = subprocess.run(
         [*command, f"--requirement={requirements}"], capture_output=True, text=True, timeout=600, check=False
     )
     try:
-        return list(json.loads(ran.stdout)["dependencies"])
+        return list(json.loads(result.stdout)["dependencies"])
     except ValueError:
-        return [{"name": requirements.name, "skip_reason": ran.stderr}]
+        return [{"name": requirements.name, "skip_reason": result.stderr}]
 
 
-def ask_all() -> dict[str, Any]:
-    """As ``ask``, for all that is locked; first for one package, so that a service that is away is asked once."""
+def audit_all() -> dict[str, Any]:
+    """Audit all lock files. Try one package first, to fail fast if PyPI is unavailable."""
     if not (TOOL / "bin/pip-audit").exists():
         subprocess.run([sys.executable, "-m", "venv", "--clear", TOOL], check=True)
         subprocess.run([TOOL / "bin/pip", "install", "--quiet", "pip-audit"], check=True)
     with TemporaryDirectory() as folder:
         first = Path(folder) / "first.txt"
         first.write_text(next(line for line in LOCKED[0].read_text().splitlines() if "==" in line).rstrip(" \\"))
-        report = {"dependencies": ask(first)}
-    return report if unanswered(report) else {"dependencies": [package for path in LOCKED for package in ask(path)]}
+        report = {"dependencies": audit_file(first)}
+    return (
+        report
+        if list_skipped(report)
+        else {"dependencies": [package for path in LOCKED for package in audit_file(path)]}
+    )
 
 
 def main() -> int:
-    """Print what is wrong; 1: something is."""
+    """Print all problems and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--strict", action="store_true")
     parser.add_argument("--report", type=Path)
     parser.add_argument("--exceptions", type=Path, default=EXCEPTIONS)
-    given = parser.parse_args()
+    options = parser.parse_args()
 
-    exceptions = tomllib.loads(given.exceptions.read_text())
-    problems = list(wrong(exceptions, datetime.now(UTC).date()))
+    exceptions = tomllib.loads(options.exceptions.read_text())
+    problems = list(validate_exceptions(exceptions, datetime.now(UTC).date()))
     try:
-        report = json.loads(given.report.read_text()) if given.report else ask_all()
+        report = json.loads(options.report.read_text()) if options.report else audit_all()
     except subprocess.SubprocessError as error:
         report = {"dependencies": [{"name": "pip-audit", "skip_reason": str(error)}]}
-    problems += faults(report, exceptions)
+    problems += find_vulnerabilities(report, exceptions)
     for problem in problems:
         print(problem)
-    if missing := unanswered(report):
-        print(f"Known faults: NOT CHECKED, nobody answered for {', '.join(missing)}")
-        return 1 if problems or given.strict else 0
-    print(f"Known faults: {len(problems) or 'none'} in {len(report['dependencies'])} packages")
+    if missing := list_skipped(report):
+        print(f"Known vulnerabilities: NOT CHECKED, no data for {', '.join(missing)}")
+        return 1 if problems or options.strict else 0
+    print(f"Known vulnerabilities: {len(problems) or 'none'} in {len(report['dependencies'])} packages")
     return 1 if problems else 0
 
 

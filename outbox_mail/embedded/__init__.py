@@ -1,6 +1,7 @@
-"""Private PostgreSQL and Redis servers for the demo and the tests: no Docker, no system service, standard library only.
+"""Private PostgreSQL and Redis servers for the demo and tests, managed with only the standard library.
 
-Both listen on 127.0.0.1 only and want a password. They die with the process that started them, however it dies.
+They need no Docker or system service, listen only on 127.0.0.1 and require a password. They exit when the process that
+started them (their owner) exits for any reason.
 """
 
 from outbox_mail.embedded.postgres import PostgresServer

@@ -1,4 +1,4 @@
-"""Both servers until Ctrl-C: ``python -m outbox_mail.embedded --folder .state``."""
+"""Run PostgreSQL and Redis until Ctrl-C: ``python -m outbox_mail.embedded --folder .state``."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from outbox_mail.embedded.postgres import PostgresServer
 from outbox_mail.embedded.redis import RedisServer
 from outbox_mail.errors import EmbeddedError
 
-_LOOK_SECONDS = 0.5
+_POLL_SECONDS = 0.5
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Print the two URLs as shell exports, then wait. 0 after Ctrl-C or SIGTERM; 1 when a server fails or ends."""
+    """Print both URLs as shell exports and wait. Return 0 on Ctrl-C or SIGTERM, or 1 if a server fails or exits."""
     parser = argparse.ArgumentParser(prog="python -m outbox_mail.embedded", description=__doc__)
     parser.add_argument(
-        "--folder", type=Path, default=Path(".state"), help="where data stays between runs (%(default)s)"
+        "--folder", type=Path, default=Path(".state"), help="folder for persistent data (default: %(default)s)"
     )
-    parser.add_argument("--postgres-port", type=int, help="default: a free one, kept between runs")
-    parser.add_argument("--redis-port", type=int, help="default: a free one, kept between runs")
+    parser.add_argument("--postgres-port", type=int, help="default: a free port, reused between runs")
+    parser.add_argument("--redis-port", type=int, help="default: a free port, reused between runs")
     options = parser.parse_args(arguments)
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
@@ -32,21 +32,21 @@ def main(arguments: list[str] | None = None) -> int:
             PostgresServer(options.folder / "postgres", port=options.postgres_port) as postgres,
             RedisServer(options.folder / "redis", port=options.redis_port, persistent=True) as redis,
         ):
-            sys.stderr.write("Both run until Ctrl-C\n")
+            sys.stderr.write("Both servers are running. Press Ctrl-C to stop.\n")
             sys.stdout.write(
                 f"export OUTBOX_MAIL_DATABASE_URL={postgres.url}\nexport OUTBOX_MAIL_BROKER_URL={redis.url}\n"
             )
             sys.stdout.flush()
             pause = threading.Event()
             while postgres.running and redis.running:
-                pause.wait(_LOOK_SECONDS)
+                pause.wait(_POLL_SECONDS)
     except EmbeddedError as error:
         sys.stderr.write(f"{error}\n")
         return 1
     except KeyboardInterrupt:
         return 0
     sys.stderr.write(
-        f"A server ended by itself; see server.log in {options.folder}/postgres and {options.folder}/redis.\n"
+        f"A server exited unexpectedly; see server.log in {options.folder}/postgres and {options.folder}/redis.\n"
     )
     return 1
 

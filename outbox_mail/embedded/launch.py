@@ -1,10 +1,10 @@
-"""A small program that prepares a process and then becomes the server by exec. Run by path, never imported.
+"""A launcher that prepares its process and then execs the server. It is run by path and never imported.
 
-It exists because none of this may happen in the owner itself, and because Python code between fork and exec of a
-process with threads can deadlock. Arguments: the owner's pid, the signal to get when the owner dies, the data folder
-of a server that refuses to run as root (or ""), then the server's command.
+The setup must not affect the owner process, and running Python between fork and exec can deadlock in a threaded
+process. The arguments are the owner's pid, the parent-death signal, the data folder if the server cannot run as root
+(otherwise ""), and the server command.
 
-Standard library only: it runs isolated (``-I -S``), so that it starts in milliseconds.
+It uses only the standard library and runs isolated (``-I -S``), so it starts in milliseconds.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import signal
 import sys
 from pathlib import Path
 
-# Constants of the Linux kernel's user interface: prctl(2), unshare(2), capset(2).
+# Linux userspace API constants; see prctl(2), unshare(2) and capset(2).
 _PR_SET_PDEATHSIG = 1
 _PR_SET_KEEPCAPS = 8
 _PR_CAP_AMBIENT = 47
@@ -30,49 +30,49 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def main(arguments: list[str]) -> None:
-    """Tie this process to its owner, leave root where asked, and become the server."""
+    """Drop root if requested, set the parent-death signal, and exec the server."""
     owner, death_signal, folder, *command = arguments
-    # A shell that starts its jobs with signals ignored, or an owner that blocks some, must not make a server deaf.
+    # Reset ignored and blocked signals inherited from the shell or the owner, so that the server can be stopped.
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
         signal.signal(number, signal.SIG_DFL)
     os.umask(0o077)
     if folder:
-        _be_somebody_else_than_root(Path(folder))
-    # After the change of user, which clears it.
+        _drop_root(Path(folder))
+    # Changing the user clears the parent-death signal, so set it afterwards.
     if _LINUX:
-        _call("prctl", _PR_SET_PDEATHSIG, int(death_signal), 0, 0, 0)
+        _call_libc("prctl", _PR_SET_PDEATHSIG, int(death_signal), 0, 0, 0)
     if os.getppid() != int(owner):
-        sys.exit("the process that started this is gone already")
-    os.execv(command[0], command)  # noqa: S606 - no shell is wanted
+        sys.exit("the parent process has already exited")
+    os.execv(command[0], command)  # noqa: S606 - deliberately runs without a shell
 
 
-def _be_somebody_else_than_root(folder: Path) -> None:
-    """PostgreSQL's programs refuse uid 0, and initdb also refuses a uid that has no name.
+def _drop_root(folder: Path) -> None:
+    """Switch to a user that PostgreSQL accepts: not uid 0 and, for initdb, not a uid without a name.
 
-    Whoever owns the data stays its owner. Root's own data is served from a private user namespace in which root has
-    another number; where that is denied (many containers) the data is given to a user without privileges.
+    The server runs as the owner of the data. If that is root, it runs in a private user namespace that maps root to
+    another uid. Where namespaces are denied, as in many containers, the data is transferred to an unprivileged user.
     """
     uid = os.geteuid()
     if uid != 0:
-        if not _has_name(uid) and _namespace_allowed():
+        if not _has_name(uid) and _can_enter_namespace():
             _enter_namespace()
         return
     owner = folder.stat().st_uid
     if owner == 0:
-        if _namespace_allowed():
+        if _can_enter_namespace():
             _enter_namespace()
             return
-        owner = _nobody().pw_uid
+        owner = _find_unprivileged_user().pw_uid
         for path, folders, files in os.walk(folder):
             for name in (*folders, *files):
                 os.chown(Path(path, name), owner, -1, follow_symlinks=False)
         os.chown(folder, owner, -1)
-    _become(owner)
+    _switch_user(owner)
 
 
-def _namespace_allowed() -> bool:
-    # Tried in a child: after a half-way failure there is no way back.
+def _can_enter_namespace() -> bool:
+    # Test in a child process, because a partial failure cannot be undone.
     if not _LINUX:
         return False
     child = os.fork()
@@ -86,24 +86,24 @@ def _namespace_allowed() -> bool:
 
 
 def _enter_namespace() -> None:
-    """See user_namespaces(7): one user is mapped, and setgroups must be denied before gid_map may be written."""
-    uid, gid, inside = os.geteuid(), os.getegid(), _nobody().pw_uid
-    _call("unshare", _CLONE_NEWUSER)
+    """Enter a namespace that maps one user. user_namespaces(7) requires denying setgroups before writing gid_map."""
+    uid, gid, inside = os.geteuid(), os.getegid(), _find_unprivileged_user().pw_uid
+    _call_libc("unshare", _CLONE_NEWUSER)
     Path("/proc/self/setgroups").write_text("deny", "ascii")
     Path("/proc/self/uid_map").write_text(f"{inside} {uid} 1", "ascii")
     Path("/proc/self/gid_map").write_text(f"{inside} {gid} 1", "ascii")
 
 
-def _become(uid: int) -> None:
+def _switch_user(uid: int) -> None:
     gid = pwd.getpwuid(uid).pw_gid if _has_name(uid) else uid
     if _LINUX:
-        _call("prctl", _PR_SET_KEEPCAPS, 1, 0, 0, 0)
+        _call_libc("prctl", _PR_SET_KEEPCAPS, 1, 0, 0, 0)
     os.setgroups([])
     os.setgid(gid)
     os.setuid(uid)
     if _LINUX:
-        # The programs and the data may lie below a folder that only root may enter, such as /root. Root could open
-        # them itself, so the server keeps this one power of root's; where even root lacks it, it does without.
+        # The binaries and data may be under a folder that only root can enter, such as /root. Root could already open
+        # them, so keep CAP_DAC_OVERRIDE if it is available.
         header = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION_3, 0)
         bit = 1 << _CAP_DAC_OVERRIDE
         sets = (ctypes.c_uint32 * 6)(bit, bit, bit, 0, 0, 0)
@@ -111,7 +111,7 @@ def _become(uid: int) -> None:
             _libc.prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_RAISE, _CAP_DAC_OVERRIDE, 0, 0)
 
 
-def _nobody() -> pwd.struct_passwd:
+def _find_unprivileged_user() -> pwd.struct_passwd:
     users = [user for user in pwd.getpwall() if user.pw_uid != 0]
     if not users:
         sys.exit("PostgreSQL refuses to run as root, and this system has no other user: add one")
@@ -126,7 +126,7 @@ def _has_name(uid: int) -> bool:
     return True
 
 
-def _call(function: str, *arguments: int) -> None:
+def _call_libc(function: str, *arguments: int) -> None:
     if getattr(_libc, function)(*arguments) != 0:
         number = ctypes.get_errno()
         raise OSError(number, f"{function}: {os.strerror(number)}")

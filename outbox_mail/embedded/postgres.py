@@ -15,32 +15,32 @@ from urllib.parse import quote
 from outbox_mail.embedded.binaries import POSTGRES_OVERRIDE, PostgresBinaries, find_postgres
 from outbox_mail.embedded.ports import LOOPBACK
 from outbox_mail.embedded.process import kill_with_children, spawn
-from outbox_mail.embedded.server import Server, log_since
+from outbox_mail.embedded.server import Server, read_log_tail
 from outbox_mail.errors import EmbeddedError
 
 _USER = "outbox"
 _DATABASE = "outbox"
 _INITDB_SECONDS = 120.0
-_ANSWER_SECONDS = 1.0
+_RESPONSE_TIMEOUT_SECONDS = 1.0
 _PROTOCOL_3 = 196_608
 # Lines of postmaster.pid, as pg_ctl reads them (PostgreSQL: src/include/utils/pidfile.h).
 _PID_LINE = 0
 _STATUS_LINE = 7
 # PID_MAX_LIMIT of Linux.
 _LARGEST_PID = 2**22
-_FIRST_WITH_STRATEGIES = 15
-_FIRST_WITH_BUILTIN_LOCALES = 17
+_MIN_STRATEGY_VERSION = 15
+_MIN_BUILTIN_LOCALE_VERSION = 17
 
 
 class PostgresServer(Server):
-    """PostgreSQL on 127.0.0.1, no Unix socket, with the superuser and the database ``outbox``.
+    """A PostgreSQL server on 127.0.0.1 with no Unix socket. The superuser and database are both named ``outbox``.
 
-    UTF-8, the locale C.UTF-8 and the time zone UTC, whatever the caller's are. ``settings`` are server parameters
-    (``{"fsync": "off"}``). When its owner is killed it shuts down at once and recovers at the next start.
+    It always uses UTF-8, the C.UTF-8 locale and UTC. ``settings`` are server parameters, such as ``{"fsync": "off"}``.
+    If its owner is killed, it shuts down immediately and recovers on the next start.
     """
 
     _name: ClassVar[str] = "PostgreSQL"
-    # Fast shutdown for a stop; immediate shutdown when the owner is gone, since nobody is left who would wait for it.
+    # Use fast shutdown for stop(), and immediate shutdown when the owner has died and cannot wait for the server.
     _stop_signal: ClassVar[signal.Signals] = signal.SIGINT
     _death_signal: ClassVar[signal.Signals] = signal.SIGQUIT
 
@@ -54,16 +54,16 @@ class PostgresServer(Server):
         return self.url_for(_DATABASE)
 
     def url_for(self, database: str) -> str:
-        """The URL of another database of this server, whether it exists or not."""
+        """Return the URL of a database on this server, whether or not it exists."""
         return f"postgresql://{_USER}:{self._secret}@{LOOPBACK}:{self.port}/{quote(database, safe='')}"
 
     def create_database(self, name: str, template: str | None = None) -> None:
-        """Create a database, as a copy of ``template`` where one is given; nobody may be connected to that one.
+        """Create a database, optionally as a copy of ``template``, which must have no open connections.
 
-        Needs psycopg (extra ``service``), else EmbeddedError; raises psycopg.Error when the server refuses.
+        Raises EmbeddedError if psycopg (the ``service`` extra) is missing, and psycopg.Error if the statement fails.
         """
         try:
-            import psycopg  # noqa: PLC0415 - the servers themselves do without it
+            import psycopg  # noqa: PLC0415 - not needed to run the server
             from psycopg import sql  # noqa: PLC0415
         except ImportError as error:
             raise EmbeddedError(
@@ -72,8 +72,8 @@ class PostgresServer(Server):
         statement = sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name))
         if template is not None:
             statement += sql.SQL(" TEMPLATE {}").format(sql.Identifier(template))
-            if (self._binaries or find_postgres()).major >= _FIRST_WITH_STRATEGIES:
-                # Half the work of copying block by block through the log, which is the default.
+            if (self._binaries or find_postgres()).major >= _MIN_STRATEGY_VERSION:
+                # This does half the work of the default strategy, which copies each block through the WAL.
                 statement += sql.SQL(" STRATEGY file_copy")
         with psycopg.connect(self.url, autocommit=True) as connection:
             connection.execute(statement)
@@ -83,43 +83,43 @@ class PostgresServer(Server):
         if self._data.exists():
             self._check_version(binaries)
             return
-        # Made beside its place and then renamed: a first start that was cut off leaves nothing half-made there.
-        unfinished = self._folder / "data.new"
-        shutil.rmtree(unfinished, ignore_errors=True)
-        unfinished.mkdir(mode=0o700)
+        # Initialise in a temporary folder and rename it, so that an interrupted first start leaves no partial cluster.
+        staging = self._folder / "data.new"
+        shutil.rmtree(staging, ignore_errors=True)
+        staging.mkdir(mode=0o700)
         locale = ["--locale=C.UTF-8"]
-        if binaries.major >= _FIRST_WITH_BUILTIN_LOCALES:
+        if binaries.major >= _MIN_BUILTIN_LOCALE_VERSION:
             locale = ["--locale=C", "--locale-provider=builtin", "--builtin-locale=C.UTF-8"]
         arguments = [f"--username={_USER}", f"--pwfile={self._folder / 'password'}", "--auth=scram-sha-256"]
         if self._settings.get("fsync") == "off":
             arguments.append("--no-sync")
-        self._run_once([binaries.initdb, f"--pgdata={unfinished}", "--encoding=UTF8", *locale, *arguments], unfinished)
+        self._run_once([binaries.initdb, f"--pgdata={staging}", "--encoding=UTF8", *locale, *arguments], staging)
         self._run_once(
-            [binaries.postgres, "--single", "-D", unfinished, *self._parameters(), "postgres"],
-            unfinished,
+            [binaries.postgres, "--single", "-D", staging, *self._build_options(), "postgres"],
+            staging,
             stdin=f"CREATE DATABASE {_DATABASE}\n",
         )
-        unfinished.rename(self._data)
+        staging.rename(self._data)
 
     def _check_version(self, binaries: PostgresBinaries) -> None:
         try:
-            made_by = (self._data / "PG_VERSION").read_text("ascii", "replace").strip()
+            data_version = (self._data / "PG_VERSION").read_text("ascii", "replace").strip()
         except OSError as error:
             raise EmbeddedError(
                 f"PostgreSQL: the data in {self._data} can't be read ({error.strerror or error}). "
-                "Start as the user who made it, or delete the folder to start afresh."
+                "Start as the user who created it, or delete the folder to start afresh."
             ) from error
-        if made_by != str(binaries.major):
+        if data_version != str(binaries.major):
             raise EmbeddedError(
-                f"PostgreSQL: the data in {self._data} was made by version {made_by}, and {binaries.postgres} is "
-                f"version {binaries.major}. Set {POSTGRES_OVERRIDE} to the programs of version {made_by}, "
+                f"PostgreSQL: the data in {self._data} was made by version {data_version}, and {binaries.postgres} is "
+                f"version {binaries.major}. Set {POSTGRES_OVERRIDE} to the programs of version {data_version}, "
                 "or delete the folder to start afresh."
             )
 
     def _run_once(self, command: Sequence[str | Path], data: Path, *, stdin: str = "") -> None:
         path = self._folder / "initdb.log"
         with self._open_log(path) as log:
-            begun = log.tell()
+            log_offset = log.tell()
             process = spawn(
                 command, log=log, death_signal=signal.SIGKILL, data=data, lock=self._server_lock, stdin=subprocess.PIPE
             )
@@ -131,10 +131,10 @@ class PostgresServer(Server):
         if process.returncode != 0:
             raise EmbeddedError(
                 f"PostgreSQL: {Path(command[0]).name} failed with code {process.returncode}. "
-                f"Its log: {log_since(path, begun)}"
+                f"Its log: {read_log_tail(path, log_offset)}"
             )
 
-    def _parameters(self) -> list[str]:
+    def _build_options(self) -> list[str]:
         parameters = {
             "listen_addresses": LOOPBACK,
             "unix_socket_directories": "",
@@ -146,22 +146,22 @@ class PostgresServer(Server):
 
     def _spawn(self, port: int, log: BinaryIO) -> subprocess.Popen[bytes]:
         binaries = self._binaries or find_postgres()
-        command: list[str | Path] = [binaries.postgres, "-D", self._data, *self._parameters(), "-c", f"port={port}"]
+        command: list[str | Path] = [binaries.postgres, "-D", self._data, *self._build_options(), "-c", f"port={port}"]
         return spawn(
             command,
             log=log,
             death_signal=self._death_signal,
             data=self._data,
             lock=self._server_lock,
-            environ=self._stale_pid(),
+            environ=self._handle_stale_pid_file(),
         )
 
-    def _stale_pid(self) -> dict[str, str]:
-        """What lets PostgreSQL pass over a postmaster.pid that was left behind.
+    def _handle_stale_pid_file(self) -> dict[str, str]:
+        """Return environment variables that make PostgreSQL ignore a stale postmaster.pid.
 
-        It takes any living process of that number, started long after a crash, for a running server. Our lock tells
-        that no server of ours is left, so a process that does not work in the data folder can't be one.
-        PG_GRANDPARENT_PID names a process that is no server; PostgreSQL's own check of shared memory stays in force.
+        PostgreSQL mistakes any process that reuses the pid for a running server. The server lock proves that no
+        embedded server remains, so a process with another working directory is not one. PG_GRANDPARENT_PID exempts that
+        pid; PostgreSQL's shared memory check still applies.
         """
         path = self._data / "postmaster.pid"
         try:
@@ -169,17 +169,17 @@ class PostgresServer(Server):
         except FileNotFoundError:
             return {}
         if not number.isdigit() or int(number) > _LARGEST_PID:
-            # Cut off by a crash of the machine. PostgreSQL would want a person to remove it.
+            # A machine crash truncated the file, and PostgreSQL would require manual removal.
             path.unlink()
             return {}
-        if _works_in(int(number), self._data):
+        if _runs_in_folder(int(number), self._data):
             raise EmbeddedError(
-                f"PostgreSQL: process {number}, not started by this program, serves {self._data}. Stop that one first."
+                f"PostgreSQL: process {number}, not started by this program, serves {self._data}. Stop it first."
             )
         return {"PG_GRANDPARENT_PID": number}
 
     def _is_ready(self, pid: int, port: int) -> bool:
-        """As pg_ctl and pg_isready judge it together: the pid file says so for this process, and a login is begun."""
+        """Check the status in the pid file, as pg_ctl does, and then begin a connection, as pg_isready does."""
         try:
             lines = (self._data / "postmaster.pid").read_text("ascii", "replace").split("\n")
         except OSError:
@@ -188,16 +188,16 @@ class PostgresServer(Server):
             return False
         parameters = f"user\0{_USER}\0database\0{_DATABASE}\0\0".encode()
         try:
-            with socket.create_connection((LOOPBACK, port), _ANSWER_SECONDS) as connection:
+            with socket.create_connection((LOOPBACK, port), _RESPONSE_TIMEOUT_SECONDS) as connection:
                 connection.sendall(struct.pack("!II", 8 + len(parameters), _PROTOCOL_3) + parameters)
-                # R asks for the password; E refuses, for example since the database system is starting up.
+                # R is an authentication request. E is an error, such as "the database system is starting up".
                 return connection.recv(4096)[:1] == b"R"
         except OSError:
             return False
 
 
-def _works_in(pid: int, folder: Path) -> bool:
-    """Whether the process's working directory is ``folder``, as a postmaster's is; when in doubt, by its name."""
+def _runs_in_folder(pid: int, folder: Path) -> bool:
+    """Return whether the process runs in ``folder``, as a postmaster does. Falls back to its command line and uid."""
     process = Path("/proc") / str(pid)
     try:
         return (process / "cwd").samefile(folder)

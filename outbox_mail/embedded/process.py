@@ -1,4 +1,4 @@
-"""Starting and ending a server's process, and the locks that tell whether one is there."""
+"""Spawns and kills server processes, and manages the file locks that show whether one is running."""
 
 from __future__ import annotations
 
@@ -32,13 +32,14 @@ def spawn(
     lock: int | None = None,
     stdin: int = subprocess.DEVNULL,
 ) -> subprocess.Popen[bytes]:
-    """Start ``command`` in a session of its own, so that a terminal's Ctrl-C reaches the owner alone.
+    """Start ``command`` in a new session, so that Ctrl-C in a terminal reaches only the owner.
 
-    It gets ``death_signal`` when this process dies, however it dies (Linux only: prctl(2), PR_SET_PDEATHSIG). The
-    kernel ties that to the thread that forked, hence EmbeddedError when called outside the main thread.
-    ``data`` is the data folder of a program that refuses root. ``lock`` is a file descriptor that the process keeps
-    open, and its children too. ``environ`` adds to an environment that is otherwise the same whoever calls. ``folder``
-    is where the program works, if not here. ``log`` is a file, or ``subprocess.PIPE``.
+    The child receives ``death_signal`` when this process exits for any reason (Linux only: PR_SET_PDEATHSIG). The
+    kernel ties that signal to the forking thread, so calling this outside the main thread raises EmbeddedError.
+
+    ``data`` is the data folder of a program that cannot run as root. ``lock`` is a file descriptor inherited by the
+    child and its descendants. ``environ`` extends a fixed minimal environment. ``folder`` is the working directory.
+    ``log`` is a file or ``subprocess.PIPE``.
     """
     if threading.current_thread() is not threading.main_thread():
         raise EmbeddedError("An embedded server must be started from the main thread: it dies with the thread.")
@@ -57,16 +58,16 @@ def spawn(
 
 
 def kill_with_children(process: subprocess.Popen[bytes]) -> None:
-    """SIGKILL to the process and to the children it has, and wait for the process itself.
+    """Send SIGKILL to the process and its children, then wait for the process.
 
-    PostgreSQL's children have sessions of their own, and a busy one outlives a killed postmaster for a while.
+    PostgreSQL's children run in their own sessions, and a busy one can outlive a killed postmaster.
     """
     handles: list[int] = []
     if process.poll() is None:
         with suppress(OSError):
             children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text("ascii").split()
             for child in children:
-                # A handle, unlike a number, can't come to mean another process.
+                # Unlike a pid, a pidfd cannot be reused for another process.
                 with suppress(OSError):
                     handles.append(os.pidfd_open(int(child)))
         process.kill()
@@ -78,10 +79,10 @@ def kill_with_children(process: subprocess.Popen[bytes]) -> None:
 
 
 def lock_file(path: Path, *, patience_seconds: float) -> int | None:
-    """Lock ``path`` (made if missing) and return the open file descriptor; None if others hold it to the end.
+    """Lock ``path``, creating it if needed. Return the file descriptor, or None on timeout.
 
-    This is flock(2): the lock lasts until it is released by name or until every process that inherited the
-    descriptor is gone. So it can't be stale, unlike a file with a process number in it.
+    An flock(2) lock lasts until it is explicitly released or every process that inherited the descriptor exits, so
+    unlike a pid file it cannot go stale.
     """
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     deadline = time.monotonic() + patience_seconds
@@ -103,6 +104,6 @@ def lock_file(path: Path, *, patience_seconds: float) -> int | None:
 
 
 def release(descriptor: int) -> None:
-    """Give up a lock even if a forked child still has the descriptor."""
+    """Release the lock, even if a forked child still has the descriptor."""
     fcntl.flock(descriptor, fcntl.LOCK_UN)
     os.close(descriptor)

@@ -1,4 +1,4 @@
-"""A private Redis server (Valkey, where the wheel brings it)."""
+"""A private Redis server, which is Valkey when installed from the wheel."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from outbox_mail.embedded.process import spawn
 from outbox_mail.embedded.server import Server
 from outbox_mail.errors import EmbeddedError
 
-_ANSWER_SECONDS = 1.0
+_RESPONSE_TIMEOUT_SECONDS = 1.0
 _COMMAND_SECONDS = 5.0
 
 
 class RedisServer(Server):
-    """Redis on 127.0.0.1 with a password.
+    """A password-protected Redis server on 127.0.0.1.
 
-    Keeps its contents in memory alone, unless ``persistent``: then in an append-only file that is synced once a second.
-    ``settings`` are lines of redis.conf, the value written as it would stand there; they win over the defaults here.
+    Data is kept only in memory unless ``persistent`` enables an append-only file, synced once a second. ``settings``
+    are directives in redis.conf syntax and override the defaults.
     """
 
     _name: ClassVar[str] = "Redis"
@@ -47,33 +47,33 @@ class RedisServer(Server):
         return f"redis://:{self._secret}@{LOOPBACK}:{self.port}/0"
 
     def command(self, *words: str) -> str:
-        """Run one command that answers with a line, such as ``FLUSHALL`` or ``CONFIG SET``, and return the answer.
+        """Run a command with a single-line response, such as ``FLUSHALL`` or ``CONFIG SET``, and return the response.
 
-        Raises EmbeddedError when the server refuses it, can't be reached, or answers with more than a line.
+        Raises EmbeddedError if the server is unreachable, returns an error or sends a multi-line response.
         """
-        questions = (("AUTH", self._secret), words)
+        commands = (("AUTH", self._secret), words)
         try:
             with socket.create_connection((LOOPBACK, self.port), _COMMAND_SECONDS) as connection:
                 connection.settimeout(_COMMAND_SECONDS)
-                connection.sendall(b"".join(map(_request, questions)))
-                answers = connection.makefile("rb")
-                login, answer = answers.readline(), answers.readline()
+                connection.sendall(b"".join(map(_encode_command, commands)))
+                reader = connection.makefile("rb")
+                auth_response, response = reader.readline(), reader.readline()
         except OSError as error:
-            raise EmbeddedError(f"Redis: {words[0]} got no answer ({error}). Is the server running?") from error
-        if login != b"+OK\r\n" or answer[:1] not in (b"+", b":"):
-            raise EmbeddedError(f"Redis: {words[0]} was answered by {answer.decode('ascii', 'replace').strip()!r}.")
-        return answer[1:].decode("utf-8", "replace").strip()
+            raise EmbeddedError(f"Redis: {words[0]} got no response ({error}). Is the server running?") from error
+        if auth_response != b"+OK\r\n" or response[:1] not in (b"+", b":"):
+            raise EmbeddedError(f"Redis: {words[0]} returned {response.decode('ascii', 'replace').strip()!r}.")
+        return response[1:].decode("utf-8", "replace").strip()
 
     def _prepare(self) -> None:
         self._data.mkdir(mode=0o700, exist_ok=True)
 
     def _spawn(self, port: int, log: BinaryIO) -> subprocess.Popen[bytes]:
-        # In a file that only its owner reads: a command line is for everybody to see.
+        # Pass the password in a private file, because command lines are visible to all users.
         lines = {
             "bind": LOOPBACK,
             "port": str(port),
             "requirepass": self._secret,
-            "dir": _quoted(str(self._data)),
+            "dir": _quote(str(self._data)),
             "save": '""',
             "appendonly": "yes" if self._persistent else "no",
             "daemonize": "no",
@@ -84,29 +84,29 @@ class RedisServer(Server):
         return spawn(command, log=log, death_signal=self._death_signal, lock=self._server_lock)
 
     def _is_ready(self, pid: int, port: int) -> bool:
-        # Other servers refuse the password; one on a copy of this folder tells another process. While data is being
-        # loaded, PING is answered by LOADING.
-        question = (
+        # An unrelated server rejects the password, and one running on a copy of this folder reports another pid. PING
+        # returns LOADING until the data is loaded.
+        request = (
             f"*2\r\n$4\r\nAUTH\r\n${len(self._secret)}\r\n{self._secret}\r\n"
             "*1\r\n$4\r\nPING\r\n*2\r\n$4\r\nINFO\r\n$6\r\nserver\r\n"
         )
-        itself = f"\r\nprocess_id:{pid}\r\n".encode("ascii")
-        answer = b""
+        pid_line = f"\r\nprocess_id:{pid}\r\n".encode("ascii")
+        response = b""
         try:
-            with socket.create_connection((LOOPBACK, port), _ANSWER_SECONDS) as connection:
-                connection.sendall(question.encode("ascii"))
-                while itself not in answer and (part := connection.recv(4096)):
-                    answer += part
+            with socket.create_connection((LOOPBACK, port), _RESPONSE_TIMEOUT_SECONDS) as connection:
+                connection.sendall(request.encode("ascii"))
+                while pid_line not in response and (part := connection.recv(4096)):
+                    response += part
         except OSError:
             return False
-        return answer.startswith(b"+OK\r\n+PONG\r\n") and itself in answer
+        return response.startswith(b"+OK\r\n+PONG\r\n") and pid_line in response
 
 
-def _request(words: Sequence[str]) -> bytes:
-    """A command as the protocol wants it: https://redis.io/docs/latest/develop/reference/protocol-spec/."""
+def _encode_command(words: Sequence[str]) -> bytes:
+    """Encode a command in RESP: https://redis.io/docs/latest/develop/reference/protocol-spec/."""
     parts = [word.encode() for word in words]
     return b"*%d\r\n" % len(parts) + b"".join(b"$%d\r\n%s\r\n" % (len(part), part) for part in parts)
 
 
-def _quoted(value: str) -> str:
+def _quote(value: str) -> str:
     return '"' + value.replace("\\", "\\\\").replace('"', '\\"') + '"'

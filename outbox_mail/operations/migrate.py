@@ -25,7 +25,7 @@ from outbox_mail.errors import MigrationError, UsageError
 from outbox_mail.operations.formatting import format_age
 from outbox_mail.operations.schema.revisions import Revision, enter_schema, find_migrations_folder, list_revisions_after
 from outbox_mail.operations.schema.search_path import QueryRunner, quote_schema
-from outbox_mail.operations.schema.version_check import read_versions
+from outbox_mail.operations.schema.version import read_versions
 from outbox_mail.outbox.db.connections import WAIT_CALLBACK_SECONDS, TimeoutConnection, open_session
 from outbox_mail.outbox.db.locks import AdvisoryLock
 

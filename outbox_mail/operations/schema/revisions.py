@@ -18,7 +18,7 @@ import outbox_mail
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
 from outbox_mail.operations.schema.search_path import QueryRunner, quote_schema, resolve_schema
-from outbox_mail.operations.schema.version_check import read_versions
+from outbox_mail.operations.schema.version import read_versions
 
 _APPLICATION_MANAGED_COMMENT: Final = "kept by the revisions of the application"
 """The comment on the version table that marks the schema as managed by the application's Alembic."""
