@@ -209,7 +209,8 @@ class Server(ABC):
                 return True
             if time.monotonic() >= deadline:
                 raise EmbeddedError(
-                    f"{self._name} was not ready after {self._start_seconds:.0f} s. Its log: {read_log_tail(path, offset)}"
+                    f"{self._name} was not ready after {self._start_seconds:.0f} s. "
+                    f"Its log: {read_log_tail(path, offset)}"
                 )
             time.sleep(_POLL_SECONDS)
         output = read_log_tail(path, offset)
@@ -222,10 +223,8 @@ class Server(ABC):
         lock = lock_file(self._folder / "server.lock", patience_seconds=_PREDECESSOR_SECONDS)
         if lock is None:
             raise EmbeddedError(
-                (
-                    f"{self._name}: an orphaned server is still running in {self._folder} "
-                    f"(pid {self._read('server.pid') or 'not recorded'}). Stop it, then start again."
-                )
+                f"{self._name}: an orphaned server is still running in {self._folder} "
+                f"(pid {self._read('server.pid') or 'not recorded'}). Stop it, then start again."
             )
         return lock
 

@@ -105,11 +105,13 @@ _STATUSES: Final = f"""
 # Maintenance windows and pauses take precedence over the circuit breaker: failures are expected during maintenance.
 _HOLDS: Final = f"""
     SELECT * FROM (SELECT h.value, CASE WHEN h.kind = 'breaker' THEN '{DestinationState.HELD}'
-            WHEN h.kind = 'maintenance' OR starts_with(lower(h.reason), 'maintenance') THEN '{DestinationState.MAINTENANCE}'
+            WHEN h.kind = 'maintenance' OR starts_with(lower(h.reason), 'maintenance')
+                THEN '{DestinationState.MAINTENANCE}'
             ELSE '{DestinationState.PAUSED}' END AS state,
         h.until, CASE WHEN h.kind = 'breaker' THEN coalesce(h.error_code, '') ELSE h.reason END AS reason
     FROM {EVENTS.holds} h WHERE h.scope IN ('all', 'provider') AND h.kind <> 'pace' AND {hold_is_active_sql("h")}) found
-    ORDER BY array_position(ARRAY['{DestinationState.MAINTENANCE}', '{DestinationState.PAUSED}', '{DestinationState.HELD}'], state),
+    ORDER BY array_position(
+            ARRAY['{DestinationState.MAINTENANCE}', '{DestinationState.PAUSED}', '{DestinationState.HELD}'], state),
         until DESC NULLS FIRST"""
 
 

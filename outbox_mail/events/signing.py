@@ -11,7 +11,7 @@ from secrets import token_bytes
 from typing import Final
 
 from outbox_mail.errors import ConfigurationError, SignatureError
-from outbox_mail.net.http.signatures import PREFIX, signed, standard_key
+from outbox_mail.net.http.signatures import PREFIX, compute_signature, decode_webhook_secret
 
 _VERSION: Final = "v1,"
 _KEY_BYTES: Final = range(24, 65)
@@ -37,7 +37,9 @@ def sign(secrets: Iterable[str], id_: str, timestamp: int, body: bytes) -> dict[
     """
     timestamp_text = str(timestamp)
     headers = {"webhook-id": id_, "webhook-timestamp": timestamp_text}
-    if signatures := [_VERSION + signed(_decode_key(secret), id_, timestamp_text, body) for secret in secrets]:
+    if signatures := [
+        _VERSION + compute_signature(_decode_key(secret), id_, timestamp_text, body) for secret in secrets
+    ]:
         headers["webhook-signature"] = " ".join(signatures)
     return headers
 
@@ -68,7 +70,9 @@ def verify(
             f"webhook-timestamp: the request is {abs(age_seconds):.0f} s {'old' if age_seconds > 0 else 'ahead'}. "
             "Check both clocks; old requests are rejected to prevent replay attacks"
         )
-    expected = [(_VERSION + signed(_decode_key(secret), id_, timestamp_text, body)).encode() for secret in secrets]
+    expected = [
+        (_VERSION + compute_signature(_decode_key(secret), id_, timestamp_text, body)).encode() for secret in secrets
+    ]
     if not any(hmac.compare_digest(actual.encode(), valid) for actual in signatures.split(" ") for valid in expected):
         raise SignatureError(
             "webhook-signature: no signature matches. Check the secrets, and verify the raw request body"
@@ -77,7 +81,7 @@ def verify(
 
 def _decode_key(secret: str) -> bytes:
     try:
-        key = standard_key(secret)
+        key = decode_webhook_secret(secret)
     except ValueError:
         raise ConfigurationError("must be whsec_ followed by base64. Copy the whole secret") from None
     if len(key) not in _KEY_BYTES:

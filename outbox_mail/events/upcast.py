@@ -36,7 +36,8 @@ def upcast(type_: str, version: int) -> Callable[[StepT], StepT]:
         steps = _steps[type_]
         if version in steps and get_function_path(steps[version]) != get_function_path(step):
             raise ConfigurationError(
-                f"upcast: {type_} version {version} has duplicate steps, {get_function_path(steps[version])} and {get_function_path(step)}:"
+                f"upcast: {type_} version {version} has duplicate steps,"
+                f" {get_function_path(steps[version])} and {get_function_path(step)}:"
                 " keep one"
             )
         steps[version] = step

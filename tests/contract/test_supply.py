@@ -91,7 +91,7 @@ FAULTY = {
 def test_a_known_fault_stops_ci_unless_somebody_said_why_it_may_stay_and_until_when(audit: Audit) -> None:
     code, said = audit(**FAULTY)
     assert code == 1
-    assert "starlette 1.0: PYSEC-2026-1, mended in 1.1" in said
+    assert "starlette 1.0: PYSEC-2026-1, fixed in 1.1" in said
     assert audit(exception(days=2), **FAULTY)[0] == 0
     assert audit(version="1.1", vulns=[])[0] == 0
 

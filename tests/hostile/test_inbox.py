@@ -58,5 +58,5 @@ def test_thousands_of_signatures_are_refused() -> None:
         "webhook-timestamp": str(int(time.time())),
         "webhook-signature": "v1,AAAA " * 10_000,
     }
-    with pytest.raises(SignatureError, match="no signature fits"):
+    with pytest.raises(SignatureError, match="no signature matches"):
         verify([new_secret()], headers, b"x" * LONG)

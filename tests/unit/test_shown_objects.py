@@ -68,5 +68,5 @@ def test_no_part_of_a_worker_shows_a_secret(url: str, tmp_path: Path, monkeypatc
     finally:
         delivery.database.close()
     shown |= {"named": repr(load_provider_config(settings)), "access": repr(AccessPolicy(password=SECRET, users=None))}
-    assert {"Settings", "Delivery", "Database", "MailChannel", "Described", "HttpDestination"} <= shown.keys()
+    assert {"Settings", "Delivery", "Database", "MailChannel", "DestinationConfig", "HttpDestination"} <= shown.keys()
     assert [name for name, text in shown.items() if SECRET in text] == []

@@ -14,7 +14,7 @@ from urllib.parse import unquote, urlsplit
 
 from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError, Reach
-from outbox_mail.net.tcp import DialError, dial, reason_of
+from outbox_mail.net.tcp import DialError, describe_os_error, dial
 from outbox_mail.outbox.deliver.pre_send_errors import guard_unsent
 from outbox_mail.outbox.deliver.provider import Deadline
 
@@ -132,7 +132,9 @@ class DeadlineSocket:
         except OSError as error:
             plain.close()
             refused = isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError)
-            reason = error.verify_message if isinstance(error, ssl.SSLCertVerificationError) else reason_of(error)
+            reason = (
+                error.verify_message if isinstance(error, ssl.SSLCertVerificationError) else describe_os_error(error)
+            )
             raise make_connect_error(f"TLS handshake with {host} failed ({reason})", operator=refused) from None
 
     def _apply_timeout(self) -> None:

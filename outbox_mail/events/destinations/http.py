@@ -21,7 +21,7 @@ from outbox_mail.events.event import Outgoing
 from outbox_mail.events.signing import check_secret, sign
 from outbox_mail.net.http.client import HttpClient
 from outbox_mail.net.http.options import HttpOptions
-from outbox_mail.net.http.response import Answer, StatusRule, first_rule, wait_seconds
+from outbox_mail.net.http.response import HttpResponse, StatusRule, find_status_rule, get_retry_seconds
 from outbox_mail.outbox.deliver.pre_send_errors import guard_unsent
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.text import mask_secrets, printable
@@ -116,9 +116,9 @@ class HttpDestination:
         """Close pooled connections."""
         self._client.close()
 
-    def _classify_response(self, response: Answer) -> ProviderError:
-        rule = first_rule(STATUSES, response.status)
-        seconds = wait_seconds(response)
+    def _classify_response(self, response: HttpResponse) -> ProviderError:
+        rule = find_status_rule(STATUSES, response.status)
+        seconds = get_retry_seconds(response)
         busy = rule.error_class is ErrorClass.UNAVAILABLE
         # PHP escapes slashes in JSON as \/, which would stop a secret that contains one from being masked.
         body_text = response.body[:4096].decode("utf-8", "replace").replace("\\/", "/")

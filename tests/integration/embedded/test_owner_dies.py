@@ -139,7 +139,7 @@ def test_a_polite_end_leaves_no_process_and_is_no_failure(
     owner.process.send_signal(number)
     out, err = owner.process.communicate(timeout=_DEADLINE_SECONDS)
     assert (owner.process.returncode, out) == (0, "")
-    assert err == f"Starting PostgreSQL and Redis in {folder}\nBoth run until Ctrl-C\n"
+    assert err == f"Starting PostgreSQL and Redis in {folder}\nBoth servers are running. Press Ctrl-C to stop.\n"
     assert _all_gone(owner.everything)
     log = (folder / "postgres" / "server.log").read_text()
     assert log.rstrip().endswith("database system is shut down")
@@ -168,7 +168,7 @@ def test_when_a_server_ends_by_itself_the_run_ends_with_the_other_one(
     os.kill(owner.servers[which], signal.SIGKILL)
     _, err = owner.process.communicate(timeout=_DEADLINE_SECONDS)
     assert owner.process.returncode == 1
-    assert "ended by itself" in err
+    assert "exited unexpectedly" in err
     until(lambda: _all_gone(owner.everything))
 
 

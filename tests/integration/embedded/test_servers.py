@@ -271,7 +271,7 @@ def test_a_second_start_in_the_same_folder_is_refused_and_names_the_process(eith
     with either() as running:
         with pytest.raises(EmbeddedError, match=rf"in use by process {os.getpid()}\b"):
             either().start()
-        with pytest.raises(EmbeddedError, match="started already"):
+        with pytest.raises(EmbeddedError, match="is already running"):
             running.start()
         assert running.running
     with either():
@@ -289,7 +289,7 @@ def test_a_server_whose_owner_is_gone_is_waited_for_and_then_named(
     orphan._owner_lock = None
     with monkeypatch.context() as patch:
         patch.setattr(server, "_PREDECESSOR_SECONDS", 0.1)
-        with pytest.raises(EmbeddedError, match=rf"still runs in .*its process was {pid}\. End it"):
+        with pytest.raises(EmbeddedError, match=rf"still running in .*\(pid {pid}\)\. Stop it"):
             either().start()
     assert orphan_process.poll() is None
     ending = threading.Timer(0.3, os.kill, (pid, signal.SIGTERM if isinstance(orphan, RedisServer) else signal.SIGQUIT))
@@ -361,7 +361,7 @@ def test_a_port_that_can_not_be_is_refused(tmp_path: Path, port: int) -> None:
 
 @pytest.mark.parametrize("value", ["yes\nrequirepass x", "yes\r", "a\0b"])
 def test_a_setting_can_not_smuggle_in_another_line(tmp_path: Path, value: str) -> None:
-    with pytest.raises(EmbeddedError, match=r"settings\['appendonly'\] holds a line break or NUL"):
+    with pytest.raises(EmbeddedError, match=r"settings\['appendonly'\] contains a line break or NUL"):
         RedisServer(tmp_path, settings={"appendonly": value})
 
 
@@ -373,7 +373,7 @@ def test_a_first_start_that_failed_says_why_and_is_begun_anew(tmp_path: Path) ->
 
 
 def test_a_start_that_fails_shows_the_servers_own_words(either: Callable[..., Server]) -> None:
-    with pytest.raises(EmbeddedError, match=r"ended at once(.|\n)*no_such_setting"):
+    with pytest.raises(EmbeddedError, match=r"exited during startup(.|\n)*no_such_setting"):
         either(settings={"no_such_setting": "1"}).start()
     with either():
         pass

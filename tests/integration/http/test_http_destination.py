@@ -153,7 +153,7 @@ def test_a_status_says_whose_fault_it_is(
     server.next(Reply(status, {"error": "no such order"}))
     error = refused(destination)
     assert (error.code, error.error_class, error.reach) == (f"http_{status}", error_class, reach)
-    assert str(error) == f'erp answered {status}: {{"error": "no such order"}}'
+    assert str(error) == f'erp returned {status}: {{"error": "no such order"}}'
 
 
 @pytest.mark.parametrize(
@@ -315,22 +315,22 @@ class TestAddresses:
 @pytest.mark.parametrize(
     ("keys", "words"),
     [
-        ({"url": "http://erp.example", "allow": []}, "url: write https://"),
-        ({"url": "https://"}, "url: it can't be read"),
-        ({"url": "https://müşteri.example"}, "url: it can't be read"),
-        ({"url": "https://a:b@erp.example"}, "url: it has a name or password"),
-        ({"url": "https://erp.example/#x"}, "url: it has a #"),
+        ({"url": "http://erp.example", "allow": []}, "url: use https://"),
+        ({"url": "https://"}, "url: must be a valid URL"),
+        ({"url": "https://müşteri.example"}, "url: must be a valid URL"),
+        ({"url": "https://a:b@erp.example"}, "url: must not contain credentials"),
+        ({"url": "https://erp.example/#x"}, "url: must not contain a fragment"),
         ({"secrets": ["whsec_abc"]}, "secrets: secrets must not be stored in the file"),
-        ({"secrets": ["env:TOKEN"]}, "secrets: it must be whsec_"),
+        ({"secrets": ["env:TOKEN"]}, "secrets: must be whsec_"),
         ({"secrets": ["env:NONE"]}, "secrets: the variable NONE is not set"),
-        ({"headers": {"Webhook-Id": "1"}}, "headers.Webhook-Id: this header"),
-        ({"headers": {"X-A": "a\nb"}}, "headers.X-A: it has a control"),
+        ({"headers": {"Webhook-Id": "1"}}, "headers.Webhook-Id: invalid or reserved"),
+        ({"headers": {"X-A": "a\nb"}}, "headers.X-A: must not contain control"),
         ({"headers": ["X-A"]}, "headers: must be a table"),
-        ({"allow": ["10.0.0.1/8"]}, "allow: '10.0.0.1/8' is no network"),
+        ({"allow": ["10.0.0.1/8"]}, "allow: '10.0.0.1/8' is not a valid network"),
         ({"allow": ["other.example"]}, "allow: 'other.example' is neither"),
         ({"ca_file": "/no/such/file"}, "ca_file"),
-        ({"proxy": "socks5://127.0.0.1"}, "proxy: it must be"),
-        ({"proxy": "http://127.0.0.1:port"}, "proxy: it can't be read"),
+        ({"proxy": "socks5://127.0.0.1"}, "proxy: must be"),
+        ({"proxy": "http://127.0.0.1:port"}, "proxy: must be a valid URL"),
         ({"secret": "env:OLD"}, "secret: there is no such key. Did you mean secrets"),
     ],
 )

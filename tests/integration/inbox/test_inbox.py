@@ -84,7 +84,7 @@ def test_a_handle_in_autocommit_is_refused_before_it_loses_an_event(
         async with for_async.connect() as connection:
             await inbox.aaccept(connection, *request)
 
-    with pytest.raises(InvalidRequestError, match="handle: it is in autocommit"):
+    with pytest.raises(InvalidRequestError, match="handle: must not be in autocommit"):
         inbox.accept(finance, *request)
     with engine.connect() as connection, pytest.raises(InvalidRequestError, match="autocommit"):
         inbox.accept(connection, *request)
@@ -164,7 +164,7 @@ def test_a_missing_table_is_named(inbox: Inbox, finance_url: str, finance: Any, 
 
     with psycopg.connect(finance_url) as connection, pytest.raises(psycopg.errors.UndefinedTable) as caught:
         inbox.accept(connection, *signed(cancelled(7)))
-    assert "The table outbox_inbox is not there" in caught.value.__notes__[0]
+    assert "The table outbox_inbox does not exist" in caught.value.__notes__[0]
 
     engine = sa.create_engine(driver_url(finance_url, "psycopg"))
     inbox_metadata.create_all(engine)
@@ -174,12 +174,12 @@ def test_a_missing_table_is_named(inbox: Inbox, finance_url: str, finance: Any, 
 
 
 def test_mistakes_are_told_at_once(inbox: Inbox, cancelled: Any, finance: Any) -> None:
-    with pytest.raises(ConfigurationError, match="there is none"):
+    with pytest.raises(ConfigurationError, match="secrets: must not be empty"):
         Inbox("finance", secrets=[])
     with pytest.raises(ConfigurationError, match="whsec_"):
         Inbox("finance", secrets=["password"])
     headers, body = signed(cancelled(7))
-    with pytest.raises(InvalidRequestError, match="body: it is str"):
+    with pytest.raises(InvalidRequestError, match="body: must be bytes, not str"):
         inbox.accept(finance, headers, body.decode())  # type: ignore[arg-type]
 
 

@@ -266,12 +266,12 @@ def test_a_function_may_work_with_sqlalchemys_session(
 @pytest.mark.parametrize(
     ("table", "complaint"),
     [
-        ({"python": "finance_events"}, 'write "module:function"'),
+        ({"python": "finance_events"}, 'must be "module:function"'),
         ({"python": "no_such_module:function"}, "no_such_module can't be loaded: ModuleNotFoundError"),
-        ({"python": "finance_events:missing"}, "there is no such function"),
-        ({"python": "finance_events:plain"}, "it is not marked"),
+        ({"python": "finance_events:missing"}, "no such function"),
+        ({"python": "finance_events:plain"}, "not a consumer"),
         ({"python": "finance_events:unset"}, "the variable FINANCE_DATABASE_URL is not set"),
-        ({"python": "finance_events:wrong"}, "FINANCE_MYSQL_URL: it must start with postgresql://"),
+        ({"python": "finance_events:wrong"}, "FINANCE_MYSQL_URL: must start with postgresql://"),
         ({"python": "finance_events:unset", "pythn": 1}, "there is no such key"),
     ],
 )

@@ -62,7 +62,7 @@ def test_an_old_event_leaves_in_the_newest_version_and_others_as_they_are(
 
     for version, data in [(1, '{"reason": "ödenmedi"}'), (2, '{ "reason": 1e-3000 }'), (3, "{ }")]:
         destination.send(cancelled(7, version=version, data=data, type_=type_), Deadline.after(5))
-    with pytest.raises(ProviderError, match=r"step from version 1 .* raised KeyError$") as caught:
+    with pytest.raises(ProviderError, match=r"upcasting from version 1 .* raised KeyError$") as caught:
         destination.send(cancelled(7, data='{"card": "private"}', type_=type_), Deadline.after(5))
 
     assert [(event.version, event.data) for event in taken] == [

@@ -31,7 +31,7 @@ INTERNAL = [
 
 @pytest.mark.parametrize("address", INTERNAL)
 def test_an_address_that_is_not_public_is_not_connected_to(address: str) -> None:
-    with pytest.raises(ProviderError, match="allow must name"):
+    with pytest.raises(ProviderError, match="add it to allow"):
         parse_allowlist([], "erp.example", public=True).choose([address])
 
 

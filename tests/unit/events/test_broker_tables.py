@@ -36,13 +36,13 @@ def test_a_broker_is_described_by_a_few_keys(table: dict[str, Any]) -> None:
     [
         ({"url": "amqp://shop@rabbit/", "password": "s3cret"}, "password: secrets must not be stored in the file"),
         ({"url": "amqp://shop@rabbit/", "password": "env:NOTHING"}, "password: the variable NOTHING is not set"),
-        ({"url": "amqp://shop@rabbit/?heartbeat=5"}, "url: write amqp://user@host:port/"),
-        ({"url": "amqp:///"}, "url: write amqp://user@host:port/"),
-        ({"url": "amqp://rabbit:port/"}, "url: it can't be read"),
+        ({"url": "amqp://shop@rabbit/?heartbeat=5"}, "url: use the form amqp://user@host:port/"),
+        ({"url": "amqp:///"}, "url: use the form amqp://user@host:port/"),
+        ({"url": "amqp://rabbit:port/"}, "url: must be a valid URL"),
         ({"url": "amqp://rabbit/", "exchnge": "orders"}, "exchnge: there is no such key. Did you mean exchange?"),
-        ({"url": "amqps://rabbit/", "ca_file": "/nowhere/ca.pem"}, "ca_file: /nowhere/ca.pem can't be read"),
+        ({"url": "amqps://rabbit/", "ca_file": "/nowhere/ca.pem"}, "ca_file: cannot read /nowhere/ca.pem"),
         ({"url": "redis://redis/"}, "stream: is required"),
-        ({"url": "redis://redis/orders", "stream": "orders"}, "url: behind host and port stands the number"),
+        ({"url": "redis://redis/orders", "stream": "orders"}, "url: the path must be a database number"),
         ({"url": "redis://redis/", "stream": "orders", "max_length": "1000"}, "max_length: must be a number"),
     ],
 )
@@ -64,8 +64,8 @@ def test_a_slip_is_named_and_no_secret_shown(table: dict[str, Any], words: str) 
 )
 def test_a_brokers_client_is_loaded_for_that_broker_alone(table: dict[str, Any], strangers: set[str]) -> None:
     code = f"""import sys
-from outbox_mail.events.destinations.registry import destination_of
-destination_of("bus", {table}, {{}})
+from outbox_mail.events.destinations.registry import build_destination
+build_destination("bus", {table}, {{}})
 sys.exit(bool({strangers} & set(sys.modules)))"""
 
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

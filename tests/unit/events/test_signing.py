@@ -38,8 +38,8 @@ def test_one_secret_in_common_is_enough(signers: list[str], known: list[str]) ->
         ({"webhook-signature": "v1,"}, "webhook-signature"),
         ({"webhook-signature": "ü " * 9}, "webhook-signature"),
         ({"webhook-signature": ""}, "webhook-signature: the header is missing"),
-        ({"webhook-timestamp": "١٢٣"}, "webhook-timestamp: it is no number"),
-        ({"webhook-timestamp": "-1"}, "webhook-timestamp: it is no number"),
+        ({"webhook-timestamp": "١٢٣"}, "webhook-timestamp: must be a Unix timestamp"),
+        ({"webhook-timestamp": "-1"}, "webhook-timestamp: must be a Unix timestamp"),
     ],
 )
 def test_a_changed_header_is_refused(changed: dict[str, str], words: str) -> None:
@@ -50,7 +50,7 @@ def test_a_changed_header_is_refused(changed: dict[str, str], words: str) -> Non
 def test_another_body_or_secret_is_refused() -> None:
     headers = sign([OLD], "1", NOW, BODY)
     for secret, body in ((OLD, BODY + b" "), (NEW, BODY)):
-        with pytest.raises(SignatureError, match="no signature fits"):
+        with pytest.raises(SignatureError, match="no signature matches"):
             verify([secret], headers, body, now=NOW)
 
 

@@ -53,7 +53,7 @@ def test_an_old_event_takes_each_step_to_the_newest_version(cancelled: str) -> N
 
 
 def test_an_event_newer_than_the_program_is_refused_by_name(cancelled: str) -> None:
-    with pytest.raises(EventVersionError, match=rf"{cancelled} comes in version 2, and this program reads version 1"):
+    with pytest.raises(EventVersionError, match=rf"{cancelled} has version 2, but this receiver expects version 1"):
         in_newest_version(event(cancelled, 2, {}), INFER_VERSIONS)
 
 
@@ -62,14 +62,14 @@ def test_a_program_says_which_version_it_reads(cancelled: str) -> None:
 
     assert in_newest_version(newest, {cancelled: 3}) is newest
     assert in_newest_version(newest, None) is newest
-    with pytest.raises(EventVersionError, match=rf'Write the step @upcast\("{cancelled}", 2\)'):
+    with pytest.raises(EventVersionError, match=rf'Add the step @upcast\("{cancelled}", 2\)'):
         in_newest_version(event(cancelled, 2, {}), {cancelled: 3})
 
 
 def test_two_steps_from_one_version_are_refused(cancelled: str) -> None:
     upcast(cancelled, 1)(dict)
 
-    with pytest.raises(ConfigurationError, match="has two steps, builtins:dict and builtins:list"):
+    with pytest.raises(ConfigurationError, match="has duplicate steps, builtins:dict and builtins:list"):
         upcast(cancelled, 1)(list)
 
 
@@ -80,7 +80,7 @@ def test_two_functions_can_not_be_one_consumer() -> None:
     def cancel(event: Event, connection: Any) -> str:
         return f"{event.type} on {connection}"
 
-    with pytest.raises(ConfigurationError, match="a name of its own"):
+    with pytest.raises(ConfigurationError, match="a unique name"):
 
         @consumer(name, database="FINANCE_DATABASE_URL")
         def place(event: Event, connection: Any) -> None: ...
