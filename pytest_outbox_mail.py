@@ -1,7 +1,7 @@
-"""The pytest plugin of outbox-mail: fixtures for the tests of an application that asks for mails.
+"""The outbox-mail pytest plugin, which provides fixtures for testing applications that enqueue emails.
 
-pytest loads this file in every project that has outbox-mail installed. So it stands outside the package, and imports
-the package when a test uses a fixture.
+pytest loads this module in every project that has outbox-mail installed. It therefore lives outside the package and
+imports the package only when a test uses a fixture.
 """
 
 from __future__ import annotations
@@ -12,20 +12,20 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 if TYPE_CHECKING:
-    from outbox_mail.testing.deliver_inline import Arriving
-    from outbox_mail.testing.outbox import AskedOutbox
-    from outbox_mail.testing.recorder import Record
+    from outbox_mail.testing.deliver_inline import InlineDelivery
+    from outbox_mail.testing.outbox import RecordedOutbox
+    from outbox_mail.testing.recorder import Recorder
 
 
 @pytest.fixture(scope="session")
 def outbox_settings() -> Mapping[str, Any]:
-    """Settings of outbox-mail by name, such as ``templates``. Override it; the environment has the others."""
+    """Return outbox-mail settings, such as ``templates``. Override this fixture to replace environment values."""
     return {}
 
 
 @pytest.fixture(scope="session")
 def outbox_database_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """A private PostgreSQL with the tables of outbox-mail, for as long as the tests run."""
+    """Provide the URL of a temporary PostgreSQL database with the outbox tables for the test session."""
     from outbox_mail.testing.database import private_database
 
     with private_database(tmp_path_factory.mktemp("outbox")) as url:
@@ -33,27 +33,27 @@ def outbox_database_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[st
 
 
 @pytest.fixture
-def _outbox_record() -> Iterator[Record]:
-    # Under a name of its own: a project may have a fixture "outbox" that is something else.
-    from outbox_mail.testing.recorder import Record
+def _outbox_record() -> Iterator[Recorder]:
+    # This is a separate fixture because a project may define an unrelated fixture named "outbox".
+    from outbox_mail.testing.recorder import Recorder
 
-    record = Record()
+    record = Recorder()
     with record.recording():
         yield record
     record.remove_committed()
 
 
 @pytest.fixture
-def outbox(_outbox_record: Record, outbox_settings: Mapping[str, Any]) -> AskedOutbox:
-    """The mails and events that this test's code asked for."""
-    from outbox_mail.testing.outbox import AskedOutbox
+def outbox(_outbox_record: Recorder, outbox_settings: Mapping[str, Any]) -> RecordedOutbox:
+    """Provide the emails and events that the current test has enqueued or emitted."""
+    from outbox_mail.testing.outbox import RecordedOutbox
 
-    return AskedOutbox(_outbox_record, outbox_settings)
+    return RecordedOutbox(_outbox_record, outbox_settings)
 
 
 @pytest.fixture
-def outbox_delivers(_outbox_record: Record, outbox_settings: Mapping[str, Any]) -> Arriving:
-    """Call it: it sends the mails that this test's code committed, and returns those that arrived."""
-    from outbox_mail.testing.deliver_inline import Arriving
+def outbox_delivers(_outbox_record: Recorder, outbox_settings: Mapping[str, Any]) -> InlineDelivery:
+    """Provide a callable that delivers this test's committed emails and returns them."""
+    from outbox_mail.testing.deliver_inline import InlineDelivery
 
-    return Arriving(_outbox_record, outbox_settings)
+    return InlineDelivery(_outbox_record, outbox_settings)

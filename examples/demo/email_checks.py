@@ -30,7 +30,7 @@ class Row(NamedTuple):
 class CaseOutcome:
     """The results for all emails of one case in the scenario."""
 
-    scene: str
+    case: str
     expected: str
     enqueued: int = 0
     passed: int = 0
@@ -50,7 +50,7 @@ class Outcome:
     killed workers had in flight.
     """
 
-    scenes: list[CaseOutcome]
+    cases: list[CaseOutcome]
     sent: int
     failed: int
     rolled_back: int
@@ -78,8 +78,8 @@ class Outcome:
             "copies": self.copies,
             "copies_allowed": self.copies_allowed,
             "scenes": {
-                scene.scene: {"asked": scene.enqueued, "as_it_should_be": scene.passed, "retried": scene.retried}
-                for scene in self.scenes
+                case.case: {"asked": case.enqueued, "as_it_should_be": case.passed, "retried": case.retried}
+                for case in self.cases
             },
             "destinations": {
                 each.destination: {"emitted": each.emitted, "taken": each.processed, "repeated": each.duplicates}
@@ -101,33 +101,33 @@ def check_emails(
     expectations: Iterable[Expectation], rows: Mapping[UUID, Row], accepted: Counter[UUID], *, copies_allowed: int
 ) -> Outcome:
     """Compare expected and actual results. ``accepted`` counts how often the SMTP server accepted each message."""
-    scenes: dict[str, CaseOutcome] = {}
+    cases: dict[str, CaseOutcome] = {}
     problems: list[str] = []
     known = set()
     for expectation in expectations:
         known.add(expectation.id)
-        scene = scenes.setdefault(expectation.scene, CaseOutcome(expectation.scene, _format_expectation(expectation)))
+        case = cases.setdefault(expectation.case, CaseOutcome(expectation.case, _format_expectation(expectation)))
         row = rows.get(expectation.id)
-        scene.enqueued += 1
-        scene.statuses[row.status if row else FinalState.ROLLED_BACK] += 1
+        case.enqueued += 1
+        case.statuses[row.status if row else FinalState.ROLLED_BACK] += 1
         if row and row.attempt_count and expectation.end is FinalState.SENT:
-            scene.retried += 1
+            case.retried += 1
         if row and row.error_code and expectation.end is FinalState.FAILED:
-            scene.reasons.add(f"{row.error_code}: {row.error_message}")
+            case.reasons.add(f"{row.error_code}: {row.error_message}")
         if problem := _find_problem(expectation, row, accepted[expectation.id]):
-            problems.append(f"{expectation.scene}, {expectation.id}: {problem}")
+            problems.append(f"{expectation.case}, {expectation.id}: {problem}")
         else:
-            scene.passed += 1
+            case.passed += 1
     problems += [f"{id_}: was sent unexpectedly" for id_ in accepted if id_ not in known]
     copies = sum(count - 1 for count in accepted.values() if count > 1)
     if copies > copies_allowed:
         problems.append(f"duplicate emails: {copies}, allowed: {copies_allowed}")
     statuses = Counter(rows[id_].status for id_ in known if id_ in rows)
     return Outcome(
-        scenes=list(scenes.values()),
+        cases=list(cases.values()),
         sent=statuses["SENT"],
         failed=statuses["FAILED"],
-        rolled_back=sum(scene.enqueued for scene in scenes.values() if scene.expected == FinalState.ROLLED_BACK),
+        rolled_back=sum(case.enqueued for case in cases.values() if case.expected == FinalState.ROLLED_BACK),
         accepted=accepted.total(),
         copies=copies,
         copies_allowed=copies_allowed,

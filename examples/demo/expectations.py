@@ -21,7 +21,7 @@ class Expectation:
     """The expected result of one email. ``error_code`` applies if the email is expected to fail."""
 
     id: UUID
-    scene: str
+    case: str
     end: FinalState = FinalState.SENT
     error_code: str | None = None
     after_retry: bool = False

@@ -126,7 +126,7 @@ class DemoServices:
         """URLs and commands for inspecting the running demo, keyed by label."""
         flower = {"Flower": f"http://demo:{self._flower_password}@127.0.0.1:{self._flower_port}/"}
         return (flower if self._broker else {}) | {
-            "Shell": f"set -a; . {shlex.quote(_shorten_path(self.folder / 'environment'))}; .venv/bin/outbox-mail status",
+            "Shell": f"set -a; . {shlex.quote(_shorten(self.folder / 'environment'))}; .venv/bin/outbox-mail status",
         }
 
     @property
@@ -263,6 +263,6 @@ def build_service_environment(
     return {f"{ENV_PREFIX}{name}": value for name, value in settings.items()}
 
 
-def _shorten_path(path: Path) -> str:
+def _shorten(path: Path) -> str:
     """Return ``path`` relative to the working directory if it lies inside that directory."""
     return str(path.relative_to(Path.cwd())) if path.is_relative_to(Path.cwd()) else str(path)

@@ -35,7 +35,7 @@ class Program:
 
 
 @dataclass
-class _Running:
+class _Child:
     program: Program
     process: subprocess.Popen[bytes]
     started_at: float

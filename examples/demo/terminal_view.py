@@ -45,7 +45,7 @@ class View(Protocol):
     def log(self, line: str) -> None:
         """Display a message."""
 
-    def show(self, scene: Snapshot) -> None:
+    def show(self, snapshot: Snapshot) -> None:
         """Display the current state. Called several times a second."""
 
     def close(self) -> None:
@@ -63,13 +63,13 @@ class PlainView:
         """Print a message to standard error."""
         print(line, file=sys.stderr, flush=True)
 
-    def show(self, scene: Snapshot) -> None:
+    def show(self, snapshot: Snapshot) -> None:
         """Print the counts periodically if they have changed."""
-        counts = "  ".join(f"{status} {scene.stats.counts.get(status, 0)}" for status in _STATUS_STYLES)
-        down = [name for name, pid in scene.processes.items() if pid is None]
+        counts = "  ".join(f"{status} {snapshot.stats.counts.get(status, 0)}" for status in _STATUS_STYLES)
+        down = [name for name, pid in snapshot.processes.items() if pid is None]
         line = (
-            f"orders {scene.orders}  {counts}"
-            + format_pending_events(scene.destinations)
+            f"orders {snapshot.orders}  {counts}"
+            + format_pending_events(snapshot.destinations)
             + (f"  down: {', '.join(down)}" if down else "")
         )
         if time.monotonic() - self._shown_at >= _PROGRESS_SECONDS and line != self._last:
@@ -96,15 +96,15 @@ class LiveView:
         """Add a line to the list of recent messages."""
         self._messages.append(f"{time.strftime('%H:%M:%S')}  {line}")
 
-    def show(self, scene: Snapshot) -> None:
+    def show(self, snapshot: Snapshot) -> None:
         """Redraw the display."""
         self._live.update(
             Group(
                 _render_addresses(self.addresses),
-                Panel(_render_counts(scene), title="emails", title_align="left"),
-                Panel(build_destination_table(scene.destinations), title="events", title_align="left"),
-                Panel(_render_processes(scene), title="processes", title_align="left"),
-                Panel(_render_emails(scene.last_mails), title="recent emails", title_align="left"),
+                Panel(_render_counts(snapshot), title="emails", title_align="left"),
+                Panel(build_destination_table(snapshot.destinations), title="events", title_align="left"),
+                Panel(_render_processes(snapshot), title="processes", title_align="left"),
+                Panel(_render_emails(snapshot.last_mails), title="recent emails", title_align="left"),
                 Text("\n".join(self._messages), style="yellow"),
                 Text("Press Ctrl-C to stop", style="dim"),
             ),
@@ -123,34 +123,34 @@ def _render_addresses(addresses: Mapping[str, str]) -> Table:
     return table
 
 
-def _render_counts(scene: Snapshot) -> Table:
+def _render_counts(snapshot: Snapshot) -> Table:
     table = Table.grid(padding=(0, 3))
     table.add_row(
         *(
-            Text.assemble((f"{scene.stats.counts.get(status, 0):>6} ", f"bold {style}"), (status, style))
+            Text.assemble((f"{snapshot.stats.counts.get(status, 0):>6} ", f"bold {style}"), (status, style))
             for status, style in _STATUS_STYLES.items()
         )
     )
-    age = scene.stats.oldest_due_seconds
+    age = snapshot.stats.oldest_due_seconds
     table.add_row(
         Text(f"oldest due PENDING: {'none' if age is None else f'{age:.1f} s'}"),
-        Text(f"queued in broker: {scene.stats.published}"),
-        Text(f"waiting for a retry: {scene.stats.retrying}"),
-        Text(f"orders: {scene.orders}, emails enqueued: {scene.enqueued}"),
+        Text(f"queued in broker: {snapshot.stats.published}"),
+        Text(f"waiting for a retry: {snapshot.stats.retrying}"),
+        Text(f"orders: {snapshot.orders}, emails enqueued: {snapshot.enqueued}"),
     )
     return table
 
 
-def _render_processes(scene: Snapshot) -> Table:
+def _render_processes(snapshot: Snapshot) -> Table:
     table = Table.grid(padding=(0, 3))
     cells = [
         Text.assemble(
             ("● ", "green" if pid else "red"),
             (name, "bold"),
             f" {pid or 'down'}",
-            (f" restarted {scene.restarts[name]}×" if scene.restarts.get(name) else "", "yellow"),
+            (f" restarted {snapshot.restarts[name]}×" if snapshot.restarts.get(name) else "", "yellow"),
         )
-        for name, pid in scene.processes.items()
+        for name, pid in snapshot.processes.items()
     ]
     for start in range(0, len(cells), 4):
         table.add_row(*cells[start : start + 4])
@@ -169,19 +169,19 @@ def print_outcome(console: Console, outcome: Outcome, seconds: float) -> None:
     table = Table(title=f"After {seconds:.1f} s", title_justify="left")
     for heading in ("email", "expected", "enqueued", "passed", "retried"):
         table.add_column(heading, justify="left" if heading in {"email", "expected"} else "right")
-    for scene in outcome.scenes:
-        style = "green" if scene.passed == scene.enqueued else "bold red"
+    for case in outcome.cases:
+        style = "green" if case.passed == case.enqueued else "bold red"
         table.add_row(
-            scene.scene,
-            scene.expected,
-            str(scene.enqueued),
-            Text(str(scene.passed), style=style),
-            str(scene.retried or ""),
+            case.case,
+            case.expected,
+            str(case.enqueued),
+            Text(str(case.passed), style=style),
+            str(case.retried or ""),
         )
     console.print(table)
-    for scene in outcome.scenes:
-        for reason in sorted(scene.reasons)[:_REASONS_SHOWN]:
-            console.print(Text(f"FAILED, {scene.scene}: {reason}", style="dim"))
+    for case in outcome.cases:
+        for reason in sorted(case.reasons)[:_REASONS_SHOWN]:
+            console.print(Text(f"FAILED, {case.case}: {reason}", style="dim"))
     copies = f"including {outcome.copies} duplicates" if outcome.copies else "each exactly once"
     console.print(f"The SMTP server accepted {outcome.accepted} emails for {outcome.sent} SENT rows, {copies}.")
     if outcome.copies and outcome.copies <= outcome.copies_allowed:

@@ -29,7 +29,7 @@ class CartLine(NamedTuple):
     unit_price: int
 
 
-class Placed(NamedTuple):
+class PlacedOrder(NamedTuple):
     """An order and the id of its confirmation email."""
 
     order: Order

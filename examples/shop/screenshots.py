@@ -35,7 +35,7 @@ FLAGS: Final = (
 _TIMEOUT_SECONDS: Final = 60
 
 
-class Picture(NamedTuple):
+class Screenshot(NamedTuple):
     """The template, locale and viewport of a screenshot. Sizes are in CSS pixels."""
 
     name: str

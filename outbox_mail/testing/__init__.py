@@ -1,1 +1,1 @@
-"""Machinery for the tests of applications that use this library, and for its own."""
+"""Testing tools for outbox-mail and for applications that use it."""

@@ -1,4 +1,4 @@
-"""The real command ``outbox-mail`` in a process of its own."""
+"""Runs the ``outbox-mail`` command in a subprocess."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from outbox_mail.settings import ENV_PREFIX
 from outbox_mail.testing.fork_server import python
 
 COMMAND: Final = Path(sys.executable).parent / "outbox-mail"
-_MOST_SECONDS: Final = 60
+_TIMEOUT_SECONDS: Final = 60
 
 
 @dataclass(frozen=True)
-class Ran:
-    """What the command said."""
+class CommandResult:
+    """The exit code and output of a command."""
 
     code: int
     out: str
@@ -28,37 +28,37 @@ class Ran:
 
     @property
     def json(self) -> Any:
-        """Standard output, which must be one line of JSON and nothing else."""
+        """The parsed standard output, which must be exactly one line of JSON."""
         if self.out.count("\n") != 1:
             raise AssertionError(self)
         return json.loads(self.out)
 
 
 class Command:
-    """``run("list", "--json")``; more settings by keyword, None takes one away."""
+    """A CLI runner, called as ``run("list", "--json")``. Keywords set environment variables; None unsets one."""
 
     def __init__(self, **settings: str | None) -> None:
         self._settings = settings
 
-    def __call__(self, *arguments: str, stdin: str | None = None, **settings: str | None) -> Ran:
-        """Run it and wait for its end. A traceback is an ``AssertionError``."""
-        with TemporaryFile() as typed, TemporaryFile() as out, TemporaryFile() as err:
-            typed.write((stdin or "").encode())
-            typed.seek(0)
+    def __call__(self, *arguments: str, stdin: str | None = None, **settings: str | None) -> CommandResult:
+        """Run the command to completion. Raise ``AssertionError`` if it prints a traceback."""
+        with TemporaryFile() as input_file, TemporaryFile() as out, TemporaryFile() as err:
+            input_file.write((stdin or "").encode())
+            input_file.seek(0)
             environ = self.environment(**settings)
-            process = python(str(COMMAND), *arguments, files=(typed, out, err), environ=environ, folder=Path.cwd())
+            process = python(str(COMMAND), *arguments, files=(input_file, out, err), environ=environ, folder=Path.cwd())
             try:
-                process.wait(_MOST_SECONDS)
+                process.wait(_TIMEOUT_SECONDS)
             finally:
                 process.kill()
             out.seek(0)
             err.seek(0)
-            ran = Ran(process.returncode, out.read().decode(), err.read().decode())
-        if "Traceback" in ran.err:
-            raise AssertionError(ran.err)
-        return ran
+            result = CommandResult(process.returncode, out.read().decode(), err.read().decode())
+        if "Traceback" in result.err:
+            raise AssertionError(result.err)
+        return result
 
     def environment(self, **settings: str | None) -> Mapping[str, str]:
-        """This process's environment with no settings but those given."""
+        """Return the current environment with its outbox-mail settings replaced by the given ones."""
         kept = {name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)}
         return kept | {name: value for name, value in (self._settings | settings).items() if value is not None}

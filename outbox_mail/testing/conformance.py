@@ -1,4 +1,4 @@
-"""What every provider must do. A new one, also in another package, subclasses ``ProviderConformance`` and passes.
+"""Conformance tests for email providers. Subclass ``ProviderConformance`` to test a built-in or third-party one.
 
 ```python
 pytest.register_assert_rewrite("outbox_mail.testing.conformance")
@@ -35,26 +35,26 @@ from outbox_mail.testing.sample_rows import claimed_message
 
 __all__ = ["Arrived", "Case", "Fault", "ProviderConformance"]
 
-_UNKNOWN = (Fault.LOST_AFTER, Fault.SILENT, Fault.DRIP, Fault.GARBAGE)
-_BEFORE = (Fault.LOST_BEFORE,)
-_MAY_PASS = frozenset({ErrorClass.TRANSIENT, ErrorClass.UNAVAILABLE})
+_FAULTS_AFTER_SEND = (Fault.LOST_AFTER, Fault.SILENT, Fault.DRIP, Fault.GARBAGE)
+_FAULTS_BEFORE_SEND = (Fault.LOST_BEFORE,)
+_TEMPORARY_ERRORS = frozenset({ErrorClass.TRANSIENT, ErrorClass.UNAVAILABLE})
 _BINARY = bytes(range(14, 256)) + b"\r\n"
 
 
 @dataclass
 class Case:
-    """A provider, and a look at what arrived on the other side."""
+    """The provider under test, with hooks to inspect and control its server."""
 
     provider: Provider
     arrived: Callable[[], Sequence[Arrived]]
-    """The mails that the other side took, in their order. What the other side can't tell is None."""
+    """Returns the emails that the server accepted, in order. Fields that the server cannot report are None."""
     fail_next: Callable[[Fault], None] | None = None
-    """Let the next request end so, where the other side can; None: the tests of faults are skipped."""
+    """Injects a fault into the next request. If None, the fault tests are skipped."""
     refuse_next: Mapping[ErrorClass, Callable[[], None]] = field(default_factory=dict)
-    """Let the next request be refused for a reason of this class."""
+    """For each error class, a function that makes the server reject the next request with such an error."""
 
 
-def a_mail(
+def build_email(
     *,
     to: Sequence[str] = ("Ayşe Yılmaz <ayse@example.com>",),
     files: bool = False,
@@ -62,9 +62,9 @@ def a_mail(
     attachments: Sequence[LoadedAttachment] = (),
     **row: object,
 ) -> Composed:
-    """A mail as the composer makes it, with text and HTML.
+    """Compose a sample email with text and HTML bodies.
 
-    ``files``: with an attachment and a picture, too; ``large``: more than the kernel takes while nobody reads.
+    ``files`` adds an attachment and an inline image. ``large`` makes the email exceed the kernel's socket buffers.
     """
     given = [*attachments]
     if files:
@@ -89,13 +89,13 @@ def _assert_all_accepted(result: SendResult, mail: Composed) -> None:
 
 
 class ProviderConformance:
-    """The tests. A subclass has a fixture ``case`` that returns a ``Case``, each with a provider of its own."""
+    """The provider test suite. Subclasses define a ``case`` fixture that returns a ``Case`` with a new provider."""
 
     def test_the_name_is_short_and_fit_for_a_metric_label(self, case: Case) -> None:
         assert re.fullmatch(r"[a-z][a-z0-9_]{1,30}", case.provider.name)
 
     def test_every_recipient_is_served_once_and_has_an_outcome(self, case: Case) -> None:
-        mail = a_mail(to=["a@example.com", "b@example.com"], cc=["C <c@example.com>", "a@example.com"])
+        mail = build_email(to=["a@example.com", "b@example.com"], cc=["C <c@example.com>", "a@example.com"])
         result = check_and_send(case.provider, mail, Deadline.after(10))
         _assert_all_accepted(result, mail)
         [arrived] = case.arrived()
@@ -105,7 +105,7 @@ class ProviderConformance:
             assert result.provider_message_id.isprintable()
 
     def test_nobody_sees_who_is_hidden(self, case: Case) -> None:
-        mail = a_mail(to=["a@example.com"], cc=["c@example.com"], bcc=["hidden@example.com"])
+        mail = build_email(to=["a@example.com"], cc=["c@example.com"], bcc=["hidden@example.com"])
         _assert_all_accepted(check_and_send(case.provider, mail, Deadline.after(10)), mail)
         [arrived] = case.arrived()
         assert "hidden@example.com" not in arrived.shown
@@ -114,7 +114,7 @@ class ProviderConformance:
         assert "hidden@" not in repr(arrived.headers)
 
     def test_a_mail_to_hidden_recipients_shows_none_of_them_to_another(self, case: Case) -> None:
-        mail = a_mail(to=[], bcc=["x@example.com", "y@example.com"])
+        mail = build_email(to=[], bcc=["x@example.com", "y@example.com"])
         if not case.provider.capabilities.hidden_only:
             with pytest.raises(ProviderError, match="to") as caught:
                 check_and_send(case.provider, mail, Deadline.after(10))
@@ -125,16 +125,18 @@ class ProviderConformance:
         assert all(not arrived.shown for arrived in case.arrived())
 
     def test_who_is_settled_is_not_served_again(self, case: Case) -> None:
-        mail = replace(a_mail(to=["a@example.com", "b@example.com"]), recipients=("b@example.com",))
+        mail = replace(build_email(to=["a@example.com", "b@example.com"]), recipients=("b@example.com",))
         _assert_all_accepted(check_and_send(case.provider, mail, Deadline.after(10)), mail)
         [arrived] = case.arrived()
         assert arrived.recipients in {frozenset({"b@example.com"}), frozenset()}
 
     def test_the_reader_gets_what_was_written(self, case: Case) -> None:
-        can = case.provider.capabilities
-        headers = {"X-Order": "42"} if can.headers else {}
-        mail = a_mail(
-            files=can.attachments and can.inline_images, headers=headers, reply_to=["Help, Desk <help@example.com>"]
+        capabilities = case.provider.capabilities
+        headers = {"X-Order": "42"} if capabilities.headers else {}
+        mail = build_email(
+            files=capabilities.attachments and capabilities.inline_images,
+            headers=headers,
+            reply_to=["Help, Desk <help@example.com>"],
         )
         check_and_send(case.provider, mail, Deadline.after(10))
         [arrived] = case.arrived()
@@ -145,19 +147,21 @@ class ProviderConformance:
             assert arrived.text == "Hello,\nyour order is on its way. İyi günler!\n.\n"
             assert "<p>Hello, <b>Ayşe</b></p>" in str(arrived.html)
             assert all(arrived.headers.get(name) == value for name, value in headers.items())
-            if can.keeps_message_id:
+            if capabilities.keeps_message_id:
                 assert arrived.message_id == mail.message_id
-            if can.attachments and can.inline_images:
+            if capabilities.attachments and capabilities.inline_images:
                 assert dict(arrived.files)["bill 1.pdf"] == bytes(range(256)) * 30
                 assert set(dict(arrived.files)) == {"bill 1.pdf", "logo.png"}
 
     def test_one_address_in_two_spellings_gets_one_mail_and_both_have_an_outcome(self, case: Case) -> None:
-        mail = a_mail(to=["Ayse@example.com"], cc=["ayse@example.com"], bcc=["AYSE@example.com", "b@example.com"])
+        mail = build_email(to=["Ayse@example.com"], cc=["ayse@example.com"], bcc=["AYSE@example.com", "b@example.com"])
         _assert_all_accepted(check_and_send(case.provider, mail, Deadline.after(10)), mail)
         assert len(case.arrived()) == 1
 
     def test_names_in_any_letters_are_shown(self, case: Case) -> None:
-        mail = a_mail(to=['"Yılmaz, Ayşe" <ayse@example.com>', "Çağrı <b@example.com>", '"Doe, J." <c@example.com>'])
+        mail = build_email(
+            to=['"Yılmaz, Ayşe" <ayse@example.com>', "Çağrı <b@example.com>", '"Doe, J." <c@example.com>']
+        )
         check_and_send(case.provider, mail, Deadline.after(10))
         [arrived] = case.arrived()
         if arrived.names:
@@ -165,16 +169,16 @@ class ProviderConformance:
             assert names.items() <= arrived.names.items()
 
     def test_a_header_field_in_any_letters_arrives_or_is_refused_by_name(self, case: Case) -> None:
-        mail = a_mail(headers={"X-Shop": "çay evi"})
-        if not self._arrives_or_is_refused(case, mail, "X-Shop"):
+        mail = build_email(headers={"X-Shop": "çay evi"})
+        if not self._try_send(case, mail, "X-Shop"):
             return
         [arrived] = case.arrived()
         assert arrived.headers.get("X-Shop", "çay evi") == "çay evi"
 
     def test_a_text_file_may_name_its_charset(self, case: Case) -> None:
         if not case.provider.capabilities.attachments:
-            pytest.skip("it carries no files")
-        mail = a_mail(attachments=[LoadedAttachment("prices.csv", "text/csv; charset=utf-8", "çay;1\n".encode())])
+            pytest.skip("the provider does not support attachments")
+        mail = build_email(attachments=[LoadedAttachment("prices.csv", "text/csv; charset=utf-8", "çay;1\n".encode())])
         _assert_all_accepted(check_and_send(case.provider, mail, Deadline.after(10)), mail)
         [arrived] = case.arrived()
         assert dict(arrived.files).get("prices.csv", "çay;1\n".encode()) == "çay;1\n".encode()
@@ -190,29 +194,29 @@ class ProviderConformance:
     )
     def test_no_file_makes_a_mail_vanish(self, filename: str, content_type: str, case: Case) -> None:
         if not case.provider.capabilities.attachments:
-            pytest.skip("it carries no files")
-        mail = a_mail(attachments=[LoadedAttachment(filename, content_type, b"x;y")])
-        if self._arrives_or_is_refused(case, mail, filename):
+            pytest.skip("the provider does not support attachments")
+        mail = build_email(attachments=[LoadedAttachment(filename, content_type, b"x;y")])
+        if self._try_send(case, mail, filename):
             assert len(case.arrived()) == 1
 
     @staticmethod
-    def _arrives_or_is_refused(case: Case, mail: Composed, words: str) -> bool:
-        """Whether it was taken; else it was refused for good, by its provider or by name before that was asked."""
+    def _try_send(case: Case, mail: Composed, expected_text: str) -> bool:
+        """Return whether the email was accepted. A rejection must be permanent and name any unsupported item."""
         try:
             _assert_all_accepted(check_and_send(case.provider, mail, Deadline.after(10)), mail)
         except ProviderError as error:
             assert error.error_class is ErrorClass.PERMANENT
-            assert error.code != "not_supported" or words in str(error)
+            assert error.code != "not_supported" or expected_text in str(error)
             assert list(case.arrived()) == []
             return False
         return True
 
     def test_an_invitation_is_shown_as_one(self, case: Case) -> None:
         if not case.provider.capabilities.attachments:
-            pytest.skip("it carries no files")
+            pytest.skip("the provider does not support attachments")
         calendar = b"BEGIN:VCALENDAR\r\nMETHOD:REQUEST\r\nEND:VCALENDAR\r\n"
         invitation = LoadedAttachment("invite.ics", "text/calendar; charset=utf-8; method=REQUEST", calendar)
-        mail = a_mail(attachments=[invitation])
+        mail = build_email(attachments=[invitation])
         _assert_all_accepted(check_and_send(case.provider, mail, Deadline.after(10)), mail)
         [arrived] = case.arrived()
         assert arrived.invites in {True, None}
@@ -231,11 +235,11 @@ class ProviderConformance:
     def test_the_bytes_of_a_raw_mail_arrive_as_they_were_composed(self, body: bytes, case: Case) -> None:
         mail = composed_mail(body=body)
         if not case.provider.capabilities.raw:
-            pytest.skip("it writes mails anew")
+            pytest.skip("the provider does not send raw MIME")
         try:
             check_and_send(case.provider, mail, Deadline.after(20))
         except ProviderError as error:
-            # What is neither ASCII nor UTF-8 goes through no JSON; the composer writes no such mails.
+            # JSON cannot carry bytes that are not valid UTF-8. The composer never produces such emails.
             assert error.code == "8bitmime_not_supported"
             assert body == _BINARY
             return
@@ -244,14 +248,14 @@ class ProviderConformance:
 
     def test_a_deadline_that_has_passed_is_no_mails_fault_and_nothing_is_sent(self, case: Case) -> None:
         with pytest.raises(ProviderError) as caught:
-            check_and_send(case.provider, a_mail(), Deadline.after(-1))
-        assert caught.value.error_class in _MAY_PASS
+            check_and_send(case.provider, build_email(), Deadline.after(-1))
+        assert caught.value.error_class in _TEMPORARY_ERRORS
         assert list(case.arrived()) == []
-        check_and_send(case.provider, a_mail(), Deadline.after(10))
+        check_and_send(case.provider, build_email(), Deadline.after(10))
         assert len(case.arrived()) == 1
 
     def test_threads_may_send_at_once(self, case: Case) -> None:
-        mails = [a_mail(to=[f"r{number}@example.com"]) for number in range(40)]
+        mails = [build_email(to=[f"r{number}@example.com"]) for number in range(40)]
         with ThreadPoolExecutor(8) as pool:
             results = list(pool.map(lambda mail: check_and_send(case.provider, mail, Deadline.after(20)), mails))
         for mail, result in zip(mails, results, strict=True):
@@ -262,89 +266,93 @@ class ProviderConformance:
         assert served in ({f"r{number}@example.com" for number in range(40)}, set())
 
     def test_it_may_be_closed_twice_and_used_again(self, case: Case) -> None:
-        check_and_send(case.provider, a_mail(), Deadline.after(10))
+        check_and_send(case.provider, build_email(), Deadline.after(10))
         case.provider.close()
         case.provider.close()
-        check_and_send(case.provider, a_mail(), Deadline.after(10))
+        check_and_send(case.provider, build_email(), Deadline.after(10))
         assert len(case.arrived()) == 2
 
     def test_nothing_of_a_mail_is_in_its_repr(self, case: Case) -> None:
-        check_and_send(case.provider, a_mail(to=["someone-private@example.com"]), Deadline.after(10))
+        check_and_send(case.provider, build_email(to=["someone-private@example.com"]), Deadline.after(10))
         assert "someone-private" not in repr(case.provider)
 
     def test_a_repeat_within_the_tokens_life_reaches_nobody_twice(self, case: Case) -> None:
         if not case.provider.capabilities.idempotency_seconds:
-            pytest.skip("it has no token")
-        mail = a_mail()
+            pytest.skip("the provider does not support idempotency keys")
+        mail = build_email()
         check_and_send(case.provider, mail, Deadline.after(10))
         try:
             _assert_all_accepted(check_and_send(case.provider, mail, Deadline.after(10)), mail)
         except ProviderError as error:
-            # The other side knows that it was there before, and not what became of it.
+            # The server recognises the duplicate but cannot report the original outcome.
             assert error.error_class is ErrorClass.UNKNOWN
         assert len(case.arrived()) == 1
-        check_and_send(case.provider, a_mail(), Deadline.after(10))
+        check_and_send(case.provider, build_email(), Deadline.after(10))
         assert len(case.arrived()) == 2
 
     def test_what_is_beyond_its_limits_is_refused_for_good_and_named(self, case: Case) -> None:
-        can = case.provider.capabilities
-        if can.max_recipients is not None:
-            many = [f"r{number}@example.com" for number in range(can.max_recipients + 1)]
-            self._refused_for_good(case, composed_mail(*many), "too_many_recipients", str(can.max_recipients))
-        if can.max_bytes is not None:
-            large = replace(a_mail(), data=bytes(can.max_bytes + 1))
-            self._refused_for_good(case, large, "message_too_large", str(can.max_bytes))
-        if not can.utf8_addresses:
-            sender = replace(a_mail(), envelope_sender="gönderen@example.com")
-            self._refused_for_good(case, sender, "smtputf8_not_supported", "sender")
-        if not can.inline_images:
-            self._refused_for_good(case, a_mail(files=True), "not_supported", "content_id")
-        for name in can.refused_headers:
-            self._refused_for_good(case, a_mail(headers={name: "x"}), "not_supported", name)
+        capabilities = case.provider.capabilities
+        if capabilities.max_recipients is not None:
+            many = [f"r{number}@example.com" for number in range(capabilities.max_recipients + 1)]
+            self._assert_permanent_error(
+                case, composed_mail(*many), "too_many_recipients", str(capabilities.max_recipients)
+            )
+        if capabilities.max_bytes is not None:
+            large = replace(build_email(), data=bytes(capabilities.max_bytes + 1))
+            self._assert_permanent_error(case, large, "message_too_large", str(capabilities.max_bytes))
+        if not capabilities.utf8_addresses:
+            sender = replace(build_email(), envelope_sender="gönderen@example.com")
+            self._assert_permanent_error(case, sender, "smtputf8_not_supported", "sender")
+        if not capabilities.inline_images:
+            self._assert_permanent_error(case, build_email(files=True), "not_supported", "content_id")
+        for name in capabilities.refused_headers:
+            self._assert_permanent_error(case, build_email(headers={name: "x"}), "not_supported", name)
 
-    def _refused_for_good(self, case: Case, mail: Composed, code: str, words: str) -> None:
-        with pytest.raises(ProviderError, match=re.escape(words)) as caught:
+    def _assert_permanent_error(self, case: Case, mail: Composed, code: str, expected_text: str) -> None:
+        with pytest.raises(ProviderError, match=re.escape(expected_text)) as caught:
             check_and_send(case.provider, mail, Deadline.after(10))
         assert (caught.value.error_class, caught.value.code) == (ErrorClass.PERMANENT, code)
         assert list(case.arrived()) == []
 
     def test_one_address_that_it_can_not_carry_is_refused_alone(self, case: Case) -> None:
         if case.provider.capabilities.utf8_addresses:
-            pytest.skip("it carries all")
-        mail = a_mail(to=["a@example.com", "ayşe@example.com"])
+            pytest.skip("the provider supports UTF-8 addresses")
+        mail = build_email(to=["a@example.com", "ayşe@example.com"])
         result = check_and_send(case.provider, mail, Deadline.after(10))
         assert result.outcomes["a@example.com"].state is State.ACCEPTED
         assert result.outcomes["ayşe@example.com"].state is State.REFUSED
         [arrived] = case.arrived()
         assert arrived.recipients == {"a@example.com"}
 
-    @pytest.mark.parametrize("fault", _UNKNOWN, ids=lambda fault: fault.name.lower())
+    @pytest.mark.parametrize("fault", _FAULTS_AFTER_SEND, ids=lambda fault: fault.name.lower())
     def test_what_happens_after_the_mail_was_sent_is_unknown(self, fault: Fault, case: Case) -> None:
-        self._fails(case, fault, {ErrorClass.UNKNOWN})
+        self._assert_fails_and_recovers(case, fault, {ErrorClass.UNKNOWN})
 
-    @pytest.mark.parametrize("fault", _BEFORE, ids=lambda fault: fault.name.lower())
+    @pytest.mark.parametrize("fault", _FAULTS_BEFORE_SEND, ids=lambda fault: fault.name.lower())
     def test_what_happens_before_may_pass(self, fault: Fault, case: Case) -> None:
-        self._fails(case, fault, _MAY_PASS, a_mail(large=True))
+        self._assert_fails_and_recovers(case, fault, _TEMPORARY_ERRORS, build_email(large=True))
 
-    def _fails(self, case: Case, fault: Fault, classes: Container[ErrorClass], mail: Composed | None = None) -> None:
+    def _assert_fails_and_recovers(
+        self, case: Case, fault: Fault, classes: Container[ErrorClass], mail: Composed | None = None
+    ) -> None:
         if case.fail_next is None:
-            pytest.skip("the other side can't fail so")
+            pytest.skip("the server does not support fault injection")
         case.fail_next(fault)
         with pytest.raises(ProviderError) as caught:
-            check_and_send(case.provider, mail or a_mail(), Deadline.after(10 if mail else 0.6))
+            check_and_send(case.provider, mail or build_email(), Deadline.after(10 if mail else 0.6))
         assert caught.value.error_class in classes
-        # The provider is as good as new afterwards.
-        check_and_send(case.provider, a_mail(), Deadline.after(10))
+        # The provider must recover after the fault.
+        check_and_send(case.provider, build_email(), Deadline.after(10))
         assert len(case.arrived()) == 1
 
     @pytest.mark.parametrize("error_class", ErrorClass, ids=lambda error_class: error_class.value)
     def test_a_refusal_has_the_class_of_its_reason(self, error_class: ErrorClass, case: Case) -> None:
         if error_class not in case.refuse_next:
-            pytest.skip("the other side does not refuse so")
+            pytest.skip("the server cannot simulate this error class")
         case.refuse_next[error_class]()
         with pytest.raises(ProviderError) as caught:
-            check_and_send(case.provider, a_mail(), Deadline.after(10))
+            check_and_send(case.provider, build_email(), Deadline.after(10))
         assert caught.value.error_class is error_class
         assert re.fullmatch(r"[a-z0-9_]{3,80}", caught.value.code)
-        check_and_send(case.provider, a_mail(), Deadline.after(10))
+        check_and_send(case.provider, build_email(), Deadline.after(10))
         assert len(case.arrived()) == 1

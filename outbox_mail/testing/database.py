@@ -1,4 +1,4 @@
-"""A database for tests that have none."""
+"""A temporary PostgreSQL database for tests."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from outbox_mail.embedded import PostgresServer
 from outbox_mail.operations.migrate import migrate
 
 _UNSAFE: Final = {"fsync": "off", "synchronous_commit": "off", "full_page_writes": "off"}
-"""Nothing in it outlives the tests."""
+"""Durability is disabled because the data is discarded after the tests."""
 
 
 @contextmanager
 def private_database(folder: Path) -> Iterator[str]:
-    """The URL of a PostgreSQL server of its own with the tables, for as long as the block lasts.
+    """Start a temporary PostgreSQL server, create the outbox tables and yield its URL.
 
-    Needs the extra ``embedded``. Raises ``EmbeddedError`` if the server does not start.
+    Requires the ``embedded`` extra. Raises ``EmbeddedError`` if the server does not start.
     """
     with PostgresServer(folder, settings=_UNSAFE) as server:
         migrate(server.url)

@@ -1,4 +1,4 @@
-"""Sends the mails of a test as the service would, within the test's own process, into a list."""
+"""Delivers a test's emails in-process, using the real delivery code and an in-memory provider."""
 
 from __future__ import annotations
 
@@ -12,32 +12,32 @@ from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.testing.inbox.received import Received
-from outbox_mail.testing.recorder import MAILS, Outcome, Record, Written
+from outbox_mail.testing.recorder import MAILS, Outcome, RecordedRow, Recorder
 
-# pytest shows the test's own line, and what the error says.
+# Hide this module's frames from assertion tracebacks, so that pytest points at the test.
 __tracebackhide__ = methodcaller("errisinstance", AssertionError)
 
 
-class Arriving:
-    """Call it to have the mails sent."""
+class InlineDelivery:
+    """A callable that delivers the emails that the current test has committed."""
 
-    def __init__(self, record: Record, settings: Mapping[str, Any]) -> None:
+    def __init__(self, record: Recorder, settings: Mapping[str, Any]) -> None:
         self._record, self._settings = record, settings
         self._provider: Final = MemoryProvider()
 
     def __call__(self) -> list[Received]:
-        """Send what this test has committed and what is due, and return all mails that arrived so far.
+        """Deliver this test's committed emails that are due, and return all emails delivered so far.
 
-        Claim, template, composing and the row's status are the service's own; only the provider is a list. Fails the
-        test if a mail could not be sent, or waits in a transaction that is still open.
+        Claiming, rendering, composition and status updates use the production code; only the provider is replaced. The
+        test fails if an email cannot be sent or its transaction is still open.
         """
-        looks = [look for look in self._record.look(MAILS) if not look.written.repeats]
-        if waiting := [_named(look.written) for look in looks if look.outcome is Outcome.OPEN]:
+        states = [state for state in self._record.fetch_states(MAILS) if not state.written.repeats]
+        if waiting := [_describe_email(state.written) for state in states if state.outcome is Outcome.OPEN]:
             raise AssertionError(
-                f"Not committed yet: {', '.join(waiting)}. A mail leaves after the commit. If your tests run in "
-                "transactions that are rolled back, use the fixture outbox, or have this test commit."
+                f"Not committed yet: {', '.join(waiting)}. Emails are sent only after a commit. Commit in this test, "
+                "or use the `outbox` fixture if your tests run in transactions that are rolled back."
             )
-        committed = [look.written for look in looks if look.outcome is Outcome.COMMITTED]
+        committed = [state.written for state in states if state.outcome is Outcome.COMMITTED]
         for url in dict.fromkeys(written.database_url for written in committed):
             self._send([written for written in committed if written.database_url == url])
         return [
@@ -45,7 +45,7 @@ class Arriving:
             for number, mail in enumerate(self._provider.sent, start=1)
         ]
 
-    def _send(self, written: list[Written]) -> None:
+    def _send(self, written: list[RecordedRow]) -> None:
         delivery = build_email_delivery(written[0].settings(self._settings), Signals(), process="test")
         dispatch = replace(delivery.dispatch, providers=dict.fromkeys(delivery.dispatch.providers, self._provider))
         delivery = replace(delivery, dispatch=dispatch)
@@ -59,11 +59,11 @@ class Arriving:
                     [[each.id for each in written]],
                 ).fetchall()
         if failed:
-            named = {each.id: _named(each) for each in written}
+            named = {each.id: _describe_email(each) for each in written}
             raise AssertionError(
                 "\n".join(f"{named[id_]} is {status}, {code}: {message}" for id_, status, code, message in failed)
             )
 
 
-def _named(written: Written) -> str:
+def _describe_email(written: RecordedRow) -> str:
     return f"{written.row['template']} to {', '.join(written.row['to'])}"

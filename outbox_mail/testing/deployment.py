@@ -1,4 +1,4 @@
-"""The service's real processes for tests: relay, Celery worker and beat as children, and what they did."""
+"""Runs the relay, Celery worker and beat as child processes for tests, and inspects the results."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from outbox_mail.embedded.process import spawn
 from outbox_mail.testing.fork_server import can_fork, python
 from outbox_mail.testing.sink import Sink
 
-_LEAVE_SECONDS = 60
+_SHUTDOWN_TIMEOUT_SECONDS = 60
 _LOG_CHARS = 3000
 
 
 @dataclass(frozen=True, slots=True)
-class Ledger:
-    """What the table says against what the SMTP server wrote down."""
+class DeliveryReport:
+    """A comparison of the outbox table with the emails that the SMTP server accepted."""
 
     statuses: dict[str, int]
     lost: int
@@ -33,12 +33,12 @@ class Ledger:
     sent_but_not_accepted: int
     accepted_but_not_sent: int
     copies: int
-    """Mails beyond the first for a message."""
+    """The number of duplicate deliveries."""
 
 
 @dataclass
 class Deployment:
-    """Starts the service's processes from the checkout ``root``; their logs go to ``folder``."""
+    """Starts service processes from the checkout at ``root`` and writes their logs to ``folder``."""
 
     root: Path
     folder: Path
@@ -47,12 +47,12 @@ class Deployment:
     sink: Sink
     children: list[subprocess.Popen[bytes]] = field(default_factory=list)
     within: Sequence[str] = ()
-    """A command that is put before each of the service's, such as ``nsenter``."""
+    """A prefix for every service command, such as ``nsenter``."""
 
     def start(self, *arguments: str, **environment: str) -> subprocess.Popen[bytes]:
-        """Start ``python -m arguments`` with further environment variables; it dies with this process.
+        """Start ``python -m arguments`` with additional environment variables.
 
-        Call it from the main thread.
+        The child exits with this process. Must be called from the main thread.
         """
         environ = self.environment | environment
         with (self.folder / f"{len(self.children)}.log").open("wb") as log:
@@ -74,41 +74,41 @@ class Deployment:
         return self.start("relay", **environment)
 
     def beat(self, **environment: str) -> subprocess.Popen[bytes]:
-        """Start a beat."""
+        """Start Celery beat."""
         return self.start("celery", "-A", "tasks", "beat", **environment)
 
     def log(self, child: subprocess.Popen[bytes]) -> str:
-        """What a child printed so far."""
+        """Return a child's output so far."""
         return (self.folder / f"{self.children.index(child)}.log").read_text(errors="replace")
 
     def query(self, sql: str, parameters: Any = None) -> list[tuple[Any, ...]]:
-        """Ask the database, on a connection of its own."""
+        """Run a query on a new connection and return all rows."""
         with psycopg.connect(self.database_url, autocommit=True, connect_timeout=5) as connection:
             return connection.execute(sql.encode(), parameters).fetchall()
 
     def statuses(self) -> dict[str, int]:
-        """How many messages are in each status."""
+        """Count messages by status."""
         return dict(self.query("SELECT status, count(*) FROM email_messages GROUP BY 1"))
 
     def until(self, condition: Callable[[], object], seconds: float = 90) -> float:
-        """Wait until ``condition`` holds and return how long it took; fails with everybody's log after ``seconds``."""
+        """Wait for ``condition`` and return the elapsed time. After ``seconds``, fail with all child logs."""
         started_at = time.monotonic()
         while not condition():
             if time.monotonic() - started_at > seconds:
                 logs = "\n".join(f"--- {child.args!r}\n{self.log(child)[-_LOG_CHARS:]}" for child in self.children)
-                raise AssertionError(f"not within {seconds} s: {self.statuses()}\n{logs}")
+                raise AssertionError(f"timed out after {seconds} s: {self.statuses()}\n{logs}")
             time.sleep(0.05)
         return time.monotonic() - started_at
 
     def all_sent(self, count: int) -> Callable[[], bool]:
-        """Whether there are ``count`` messages and all are SENT."""
+        """Return a predicate that is true when there are exactly ``count`` messages and all are SENT."""
         return lambda: self.statuses() == {"SENT": count}
 
-    def ledger(self) -> Ledger:
-        """Compare the table with what the sink wrote down."""
+    def ledger(self) -> DeliveryReport:
+        """Compare the outbox table with the emails that the sink accepted."""
         rows = {f"<{id_.hex}@": status for id_, status in self.query("SELECT id, status FROM email_messages")}
         accepted = Counter(mail.message_id.partition("@")[0] + "@" for mail in self.sink.accepted)
-        return Ledger(
+        return DeliveryReport(
             statuses=dict(Counter(rows.values())),
             lost=sum(status not in ("SENT", "FAILED") for status in rows.values()),
             sent_but_not_accepted=sum(status == "SENT" and id_ not in accepted for id_, status in rows.items()),
@@ -117,21 +117,21 @@ class Deployment:
         )
 
     def end(self) -> None:
-        """Tell all that still run to leave, and kill those that don't."""
+        """Terminate all running children, and kill any that do not exit in time."""
         for child in self.children:
             if child.poll() is None:
                 child.send_signal(signal.SIGCONT)
                 child.send_signal(signal.SIGTERM)
         for child in self.children:
             try:
-                child.wait(_LEAVE_SECONDS)
+                child.wait(_SHUTDOWN_TIMEOUT_SECONDS)
             except subprocess.TimeoutExpired:
                 child.kill()
                 child.wait()
 
 
 def environment_for(database_url: str, broker_url: str, provider_url: str, templates: Path) -> dict[str, str]:
-    """An environment in which retries, reaping and republishing are quick."""
+    """Build an environment with short retry, probe and republish intervals."""
     return dict(os.environ) | {
         "OUTBOX_MAIL_DATABASE_URL": database_url,
         "OUTBOX_MAIL_BROKER_URL": broker_url,

@@ -1,4 +1,4 @@
-"""What every destination of events must do. A new one, also in another package, subclasses ``DestinationConformance``.
+"""Conformance tests for event destinations. Subclass ``DestinationConformance`` to test a built-in or custom one.
 
 ```python
 pytest.register_assert_rewrite("outbox_mail.testing.destinations")
@@ -36,34 +36,34 @@ from outbox_mail.testing.waiting import until
 
 __all__ = ["Arrived", "Case", "DestinationConformance", "an_event"]
 
-_MAY_PASS = frozenset({ErrorClass.TRANSIENT, ErrorClass.UNAVAILABLE})
-_TRIED_AGAIN = _MAY_PASS | {ErrorClass.UNKNOWN}
-_LARGEST_BYTES = 65_536
+_TEMPORARY_ERRORS = frozenset({ErrorClass.TRANSIENT, ErrorClass.UNAVAILABLE})
+_RETRYABLE_ERRORS = _TEMPORARY_ERRORS | {ErrorClass.UNKNOWN}
+_MAX_DATA_BYTES = 65_536
 
 
 @dataclass(frozen=True, slots=True)
 class Arrived:
-    """An event that the other side took."""
+    """An event that the receiver accepted."""
 
     event: Event
-    """As its receiver reads it."""
+    """The event as parsed by the receiver."""
     body: bytes | None = field(default=None, repr=False)
-    """What it was read from, where the other side gets bytes."""
+    """The raw body, if the receiver gets bytes."""
 
 
 @dataclass
 class Case:
-    """A destination, and a look at what arrived on the other side."""
+    """The destination under test, with hooks to inspect and control its receiver."""
 
     destination: Destination
     arrived: Callable[[], Sequence[Arrived]]
-    """Everything that the other side took so far, in its order."""
+    """Returns the events that the receiver has accepted, in order."""
     restart: Callable[[], None] | None = None
-    """End the other side and start it again, where that can be; it keeps what it took."""
+    """Restarts the receiver without losing accepted events. None if unsupported."""
     silenced: Callable[[], AbstractContextManager[object]] | None = None
-    """Within it the other side can be reached, and says nothing."""
+    """Returns a context manager in which the receiver is reachable but does not respond."""
     refusing: Mapping[ErrorClass, Callable[[], AbstractContextManager[object]]] = field(default_factory=dict)
-    """Within it the other side refuses events for a reason of this class."""
+    """For each error class, a context manager factory that makes the receiver reject events with such an error."""
 
 
 def an_event(
@@ -74,7 +74,7 @@ def an_event(
     entity: tuple[str, str] = ("order", "42"),
     sequence: int = 1,
 ) -> Outgoing:
-    """An event on its way. ``data`` is JSON."""
+    """Build a sample outgoing event. ``data`` is a JSON string."""
     return Outgoing(
         id=id_ or uuid4(),
         source="/shop",
@@ -88,7 +88,7 @@ def an_event(
     )
 
 
-def _taken(case: Case, event: Outgoing, seconds: float = 20) -> SendResult:
+def _assert_sends(case: Case, event: Outgoing, seconds: float = 20) -> SendResult:
     result = case.destination.send(event, Deadline.after(seconds))
     assert {name: outcome.state for name, outcome in result.outcomes.items()} == {event.recipients[0]: State.ACCEPTED}
     if result.provider_message_id is not None:
@@ -97,12 +97,12 @@ def _taken(case: Case, event: Outgoing, seconds: float = 20) -> SendResult:
     return result
 
 
-def _ids(case: Case) -> list[str]:
+def _list_received_ids(case: Case) -> list[str]:
     return [arrived.event.id for arrived in case.arrived()]
 
 
 class DestinationConformance:
-    """The tests. A subclass has a fixture ``case`` that returns a ``Case`` whose other side took nothing yet."""
+    """The destination test suite. Subclasses define a ``case`` fixture returning a ``Case`` with an empty receiver."""
 
     @pytest.mark.parametrize(
         "data",
@@ -111,13 +111,13 @@ class DestinationConformance:
             '{ "small" : 1e-3000,"large":12345678901234567890123 ,"twice":1.10 }',
             '"\\u2028 \\t <b>&amp;</b> \\\\ \'\\""',
             "null",
-            json.dumps("x" * (_LARGEST_BYTES - 2)),
+            json.dumps("x" * (_MAX_DATA_BYTES - 2)),
         ],
         ids=["letters", "numbers", "signs", "nothing", "64 KiB"],
     )
     def test_an_event_arrives_as_it_was_emitted(self, data: str, case: Case) -> None:
         event = an_event(data)
-        _taken(case, event)
+        _assert_sends(case, event)
         [arrived] = case.arrived()
         assert arrived.event == event.received()
         if arrived.body is not None:
@@ -126,75 +126,75 @@ class DestinationConformance:
     @pytest.mark.parametrize("entity_id", ["42/7", "Ayşe Yılmaz", "100 %", 'a"b\\c', "x" * 150])
     def test_any_entity_arrives(self, entity_id: str, case: Case) -> None:
         event = an_event(entity=("order-line", entity_id))
-        _taken(case, event)
+        _assert_sends(case, event)
         [arrived] = case.arrived()
         assert arrived.event.entity == ("order-line", entity_id)
 
     def test_any_type_arrives(self, case: Case) -> None:
         event = an_event(type_=f"{'Order-2_' * 18}.moved")
-        _taken(case, event)
+        _assert_sends(case, event)
         [arrived] = case.arrived()
         assert arrived.event.type == event.type
 
     def test_events_of_one_entity_keep_their_order(self, case: Case) -> None:
         for sequence in range(1, 21):
-            _taken(case, an_event(sequence=sequence))
+            _assert_sends(case, an_event(sequence=sequence))
         assert [arrived.event.sequence for arrived in case.arrived()] == list(range(1, 21))
 
     def test_threads_may_send_at_once(self, case: Case) -> None:
         events = [an_event(entity=("order", str(number))) for number in range(40)]
         with ThreadPoolExecutor(8) as pool:
-            list(pool.map(lambda event: _taken(case, event), events))
-        assert sorted(_ids(case)) == sorted(str(event.id) for event in events)
+            list(pool.map(lambda event: _assert_sends(case, event), events))
+        assert sorted(_list_received_ids(case)) == sorted(str(event.id) for event in events)
 
     def test_a_deadline_that_has_passed_is_no_events_fault_and_nothing_is_sent(self, case: Case) -> None:
         with pytest.raises(ProviderError) as caught:
             case.destination.send(an_event(), Deadline.after(-1))
-        assert caught.value.error_class in _MAY_PASS
+        assert caught.value.error_class in _TEMPORARY_ERRORS
         assert list(case.arrived()) == []
-        _taken(case, an_event())
+        _assert_sends(case, an_event())
         assert len(case.arrived()) == 1
 
     @pytest.mark.parametrize("used", [False, True], ids=["new", "used before"])
     def test_silence_ends_with_the_deadline(self, used: bool, case: Case) -> None:
         if case.silenced is None:
-            pytest.skip("the other side can't be silent")
+            pytest.skip("the receiver cannot simulate a timeout")
         if used:
-            _taken(case, an_event())
+            _assert_sends(case, an_event())
         with case.silenced(), pytest.raises(ProviderError) as caught:
             case.destination.send(an_event(), Deadline.after(0.5))
-        assert caught.value.error_class in _TRIED_AGAIN
-        self._works_again(case)
+        assert caught.value.error_class in _RETRYABLE_ERRORS
+        self._assert_recovers(case)
 
     def test_events_go_on_after_the_other_side_was_restarted(self, case: Case) -> None:
         if case.restart is None:
-            pytest.skip("the other side can't be restarted")
+            pytest.skip("the receiver cannot be restarted")
         before = an_event()
-        _taken(case, before)
+        _assert_sends(case, before)
         case.restart()
-        self._works_again(case)
-        assert _ids(case)[0] == str(before.id)
+        self._assert_recovers(case)
+        assert _list_received_ids(case)[0] == str(before.id)
 
     @staticmethod
-    def _works_again(case: Case) -> None:
-        """One may fail for now, or with an unknown outcome. What is said to be taken did arrive."""
+    def _assert_recovers(case: Case) -> None:
+        """Retry through temporary errors and unknown outcomes until an event is accepted, then check it arrived."""
         event = an_event()
 
-        def is_taken() -> bool:
+        def try_send() -> bool:
             try:
-                _taken(case, event)
+                _assert_sends(case, event)
             except ProviderError as error:
-                assert error.error_class in _TRIED_AGAIN, str(error)
+                assert error.error_class in _RETRYABLE_ERRORS, str(error)
                 return False
             return True
 
-        until(is_taken, what="an event is taken")
-        assert str(event.id) in _ids(case)
+        until(try_send, what="an event is accepted")
+        assert str(event.id) in _list_received_ids(case)
 
     @pytest.mark.parametrize("error_class", ErrorClass, ids=lambda error_class: error_class.value)
     def test_a_refusal_has_the_class_of_its_reason(self, error_class: ErrorClass, case: Case) -> None:
         if error_class not in case.refusing:
-            pytest.skip("the other side does not refuse so")
+            pytest.skip("the receiver cannot simulate this error class")
         refused = an_event('{"card": "private"}')
         with case.refusing[error_class](), pytest.raises(ProviderError) as caught:
             case.destination.send(refused, Deadline.after(10))
@@ -202,24 +202,24 @@ class DestinationConformance:
         assert re.fullmatch(r"[a-z0-9_]{3,80}", caught.value.code)
         assert "private" not in str(caught.value)
         if error_class is not ErrorClass.UNKNOWN:
-            assert str(refused.id) not in _ids(case)
-        self._works_again(case)
+            assert str(refused.id) not in _list_received_ids(case)
+        self._assert_recovers(case)
 
     def test_it_may_be_closed_twice_and_used_again(self, case: Case) -> None:
-        _taken(case, an_event())
+        _assert_sends(case, an_event())
         case.destination.close()
         case.destination.close()
-        _taken(case, an_event())
+        _assert_sends(case, an_event())
         assert len(case.arrived()) == 2
 
     def test_nothing_of_an_event_is_in_its_repr(self, case: Case) -> None:
-        _taken(case, an_event('{"card": "private"}'))
+        _assert_sends(case, an_event('{"card": "private"}'))
         assert "private" not in repr(case.destination)
 
     def test_a_repeat_within_its_promise_has_no_second_effect(self, case: Case) -> None:
         if not case.destination.capabilities.idempotency_seconds:
-            pytest.skip("it promises nothing")
+            pytest.skip("the destination does not deduplicate events")
         event = an_event()
-        _taken(case, event)
-        _taken(case, event)
-        assert _ids(case) == [str(event.id)]
+        _assert_sends(case, event)
+        _assert_sends(case, event)
+        assert _list_received_ids(case) == [str(event.id)]

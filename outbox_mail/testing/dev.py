@@ -1,4 +1,4 @@
-"""``python -m outbox_mail.testing.dev COMMAND``: your application, and beside it all that its mails need."""
+"""``python -m outbox_mail.testing.dev COMMAND``: runs an application with a local email delivery stack."""
 
 from __future__ import annotations
 
@@ -39,24 +39,24 @@ _LIBPQ: Final = {
 }
 _FOLDER: Final = Path(".state")
 _PAGE_PORT: Final = 8025
-_LOOK_SECONDS: Final = 0.1
-_LEAVE_SECONDS: Final = 15
+_POLL_SECONDS: Final = 0.1
+_SHUTDOWN_TIMEOUT_SECONDS: Final = 15
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run until the command ends. Returns its exit code, or 1 if something beside it fails."""
+    """Run the command and return its exit code, or 1 if a supporting service fails."""
     parser = argparse.ArgumentParser(
         prog="python -m outbox_mail.testing.dev",
         usage="%(prog)s COMMAND, such as: %(prog)s flask --app shop run",
-        description="Runs COMMAND, until it ends or Ctrl-C, beside a PostgreSQL that has the outbox's tables, and a "
-        "Redis. The command finds them by OUTBOX_MAIL_DATABASE_URL, by PGHOST and the like, and by REDIS_URL. Their "
-        "data stays in the folder .state. Mails are sent at once, to an inbox on a web page and nowhere else.",
+        description="Run COMMAND with a local Redis and a PostgreSQL database that has the outbox tables, until it "
+        "exits or you press Ctrl-C. OUTBOX_MAIL_DATABASE_URL, REDIS_URL and the libpq variables (such as PGHOST) are "
+        "set for it. Data is kept in .state. Emails are delivered immediately, and only to a local mail viewer.",
     )
     parser.add_argument("command", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
     command = parser.parse_args(arguments).command or parser.error("COMMAND is missing")
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
-    _say(f"Starting PostgreSQL and Redis in {_FOLDER}")
+    _print_stderr(f"Starting PostgreSQL and Redis in {_FOLDER}")
     try:
         with (
             PostgresServer(_FOLDER / "postgres") as postgres,
@@ -65,93 +65,95 @@ def main(arguments: list[str] | None = None) -> int:
         ):
             ran = migrate(postgres.url)
             if needs_alembic_warning(postgres.url, Path.cwd(), ran=bool(ran)):
-                _say(ALEMBIC_WARNING)
-            found = {
+                _print_stderr(ALEMBIC_WARNING)
+            variables = {
                 "OUTBOX_MAIL_DATABASE_URL": postgres.url,
                 "OUTBOX_MAIL_PROVIDER_URL": sink.url,
                 "REDIS_URL": redis.url,
                 **libpq_variables(postgres.url),
             }
-            _say(f"Received mail: {_inbox(sink).url}", f"In another shell: . {_write(found)}")
-            return _run(command, os.environ | found | {"PATH": _path()})
+            _print_stderr(
+                f"Received mail: {_start_mail_viewer(sink).url}", f"In another shell: . {_write_env_file(variables)}"
+            )
+            return _run(command, os.environ | variables | {"PATH": _build_path()})
     except OutboxMailError as error:
-        _say(str(error))
+        _print_stderr(str(error))
         return 1
     except KeyboardInterrupt:
-        return _code(-signal.SIGINT)
+        return _to_exit_status(-signal.SIGINT)
 
 
 def libpq_variables(database_url: str) -> dict[str, str]:
-    """By which psql, Django and others find a database that nobody names to them."""
+    """Convert a URL to the libpq environment variables that psql, Django and other clients use by default."""
     return {_LIBPQ[name]: str(value) for name, value in conninfo_to_dict(database_url).items()}
 
 
 def sender_defaults() -> dict[str, str]:
-    """Settings of the sender, for this folder, that the environment may change."""
+    """Return the delivery process's default settings for this directory. The environment overrides them."""
     defaults = {"OUTBOX_MAIL_LOG_FORMAT": "console"}
     if not Path("templates").is_dir() and find_spec("django"):
         defaults["OUTBOX_MAIL_TEMPLATES"] = EMPTY_SOURCE
     return defaults
 
 
-def _inbox(sink: Sink) -> Inbox:
+def _start_mail_viewer(sink: Sink) -> Inbox:
     for port in (_PAGE_PORT, 0):
         with suppress(OSError):
             return Inbox(lambda: received_by(sink), port=port)
     raise AssertionError
 
 
-def _write(variables: Mapping[str, str]) -> Path:
-    """For other programs that want these servers. With passwords, and so for this user alone."""
+def _write_env_file(variables: Mapping[str, str]) -> Path:
+    """Write the variables to a shell script. Only the owner can read it, because it contains passwords."""
     path = _FOLDER / "settings.env"
     path.touch(mode=0o600)
     path.write_text("".join(f"export {name}={shlex.quote(value)}\n" for name, value in variables.items()))
     return path
 
 
-def _path() -> str:
-    """With the programs of this environment, which may not be activated, and with psql."""
+def _build_path() -> str:
+    """Return a PATH that includes psql and this virtual environment, which may not be activated."""
     folders = [Path(sys.executable).parent, os.environ.get("PATH", os.defpath), find_postgres().initdb.parent]
     return os.pathsep.join(map(str, folders))
 
 
 def _run(command: Sequence[str], environment: Mapping[str, str]) -> int:
-    sender = spawn(
+    worker = spawn(
         [sys.executable, "-c", "from outbox_mail.cli.main import run; run()", "run"],
         log=sys.stderr.fileno(),
         death_signal=signal.SIGTERM,
         environ=sender_defaults() | dict(environment),
     )
     try:
-        # In this process's group: Ctrl-C reaches the application by itself, and it may read from the terminal.
-        application = subprocess.Popen(command, env=environment)  # noqa: S603 - what the caller wants to run
+        # Share this process group, so that the application receives Ctrl-C and can read from the terminal.
+        application = subprocess.Popen(command, env=environment)  # noqa: S603 - the user's own command
         signal.signal(signal.SIGINT, lambda *_: None)
         signal.signal(signal.SIGTERM, lambda *_: application.terminate())
         while application.poll() is None:
-            if sender.poll() is not None:
+            if worker.poll() is not None:
                 application.terminate()
                 application.wait()
                 return 1
-            time.sleep(_LOOK_SECONDS)
+            time.sleep(_POLL_SECONDS)
     except OSError as error:
-        _say(f"{command[0]} can't be started: {error.strerror}")
+        _print_stderr(f"{command[0]} can't be started: {error.strerror}")
         return 1
     else:
-        return _code(application.returncode)
+        return _to_exit_status(application.returncode)
     finally:
-        sender.terminate()
+        worker.terminate()
         try:
-            sender.wait(_LEAVE_SECONDS)
+            worker.wait(_SHUTDOWN_TIMEOUT_SECONDS)
         except subprocess.TimeoutExpired:
-            sender.kill()
+            worker.kill()
 
 
-def _code(returned: int) -> int:
-    """As a shell has it for a command that a signal ended."""
+def _to_exit_status(returned: int) -> int:
+    """Convert a return code to a shell exit status, which is 128 + N for signal N."""
     return returned if returned >= 0 else 128 - returned
 
 
-def _say(*lines: str) -> None:
+def _print_stderr(*lines: str) -> None:
     sys.stderr.write("".join(f"{line}\n" for line in lines))
 
 

@@ -1,4 +1,4 @@
-"""For tests of applications: which mails were asked for in a transaction, and what they will say."""
+"""Functions for application tests to list and render the emails enqueued in a transaction."""
 
 from __future__ import annotations
 
@@ -17,34 +17,34 @@ from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.outbox.write.drivers import Statement, make_runner
 from outbox_mail.testing.inbox.received import Received
 
-# As text, because Django's connections read JSON and arrays otherwise than a driver alone.
+# Select text, because Django decodes JSON and arrays differently from a plain driver.
 _SQL = "SELECT row_to_json(m)::text FROM email_messages m ORDER BY created_at, id"
 _TIMES = ("created_at", "send_at")
 
 
 def asked_for(handle: Any) -> list[Message]:
-    """All messages that ``handle``'s transaction sees, its own before their commit included, in the order of asking.
+    """Return all messages visible to ``handle``'s transaction, including its uncommitted ones, oldest first.
 
-    ``handle`` is whatever ``enqueue`` takes. Meant for tests: it reads the whole table.
+    ``handle`` is anything that ``enqueue`` accepts. This reads the whole table, so use it only in tests.
     """
-    return [_message(json.loads(text)) for (text,) in make_runner(handle)(Statement(_SQL, {}))]
+    return [_build_message(json.loads(text)) for (text,) in make_runner(handle)(Statement(_SQL, {}))]
 
 
 def rendered(message: Message, *places: str | Path) -> RenderedContent:
-    """What a worker would make of it: ``subject``, ``text`` and ``html``. ``places`` are folders of templates.
+    """Render a message's subject, text and HTML as a worker would. ``places`` are template directories.
 
-    Raises ``TemplateError`` where the message would end FAILED: a parameter or the template is missing.
+    Raises ``TemplateError`` if the message would fail, for example because a parameter or the template is missing.
     """
     if message.template == PRERENDERED:
-        return of_ready_made(message.parameters)
+        return extract_prerendered_content(message.parameters)
     templates = Templates([Path(place) for place in places])
     return templates.render(
         message.template, message.parameters, locale=message.locale, schema_version=message.schema_version
     )
 
 
-def of_ready_made(parameters: Mapping[str, Any]) -> RenderedContent:
-    """What a mail says that its producer composed, with the bodies that stand in its parts."""
+def extract_prerendered_content(parameters: Mapping[str, Any]) -> RenderedContent:
+    """Return the content of a prerendered email, extracting the bodies from its MIME parts."""
     content = parse_prerendered_content(parameters, ())
     if content.entity is None:
         return content
@@ -54,7 +54,7 @@ def of_ready_made(parameters: Mapping[str, Any]) -> RenderedContent:
     return replace(content, text=mail.text, html=mail.html)
 
 
-def _message(row: dict[str, Any]) -> Message:
+def _build_message(row: dict[str, Any]) -> Message:
     row |= {name: datetime.fromisoformat(row[name]) for name in _TIMES if row[name]}
-    # What only a claim brings along keeps its default.
+    # Fields that are set only when a message is claimed keep their defaults.
     return Message(**{field.name: row[field.name] for field in fields(Message) if field.name in row})

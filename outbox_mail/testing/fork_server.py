@@ -1,8 +1,8 @@
-"""Python programs that start in a tenth of their time: forked off by a process that has loaded what they load.
+"""A fork server that starts Python programs about ten times faster by preloading their imports.
 
-``main`` runs in that process. Its standard input is a socket, by which it is told what to start. Its children are given
-to who asked: they see their own arguments, environment, folder and files, and differ from what ``python`` starts by
-nothing but what was loaded already.
+``main`` runs in the server process and reads requests from a socket on standard input. Each child is reparented to the
+requesting process and has its own arguments, environment, working directory and standard streams. It differs from a new
+interpreter only in the preloaded modules.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import IO, Any, Final
 
-# Not ``tasks``, which reads its settings as it is loaded.
-_LOADED: Final = (
+# ``tasks`` is excluded because it reads its settings at import time.
+_PRELOADED_MODULES: Final = (
     "alembic.command",
     "celery.app.amqp",
     "celery.app.log",
@@ -75,8 +75,8 @@ _LOADED: Final = (
 )
 _CHECKOUT: Final = Path(__file__).parents[2]
 _PROGRAM: Final = f"from {__name__} import main; main()"
-_MOST_BYTES: Final = 1_000_000
-# Constants of the Linux kernel's user interface: prctl(2).
+_MAX_REQUEST_BYTES: Final = 1_000_000
+# Linux constants from prctl(2).
 _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_CHILD_SUBREAPER: Final = 36
 
@@ -84,46 +84,46 @@ _PR_SET_CHILD_SUBREAPER: Final = 36
 def python(
     *arguments: str, files: Sequence[IO[bytes]], environ: Mapping[str, str], folder: Path
 ) -> subprocess.Popen[bytes]:
-    """Start ``python arguments``, of which the first is ``-m`` or a script.
+    """Start ``python arguments``. The first argument must be ``-m`` or a script.
 
-    ``files`` are its standard input, output and error. If forked it dies with this process.
+    ``files`` are the standard input, output and error. A forked child exits with this process.
     """
     if can_fork(environ):
-        return _Forked(arguments, files, environ, folder)
+        return _ForkedProcess(arguments, files, environ, folder)
     stdin, stdout, stderr = files
-    return subprocess.Popen(  # noqa: S603 - a test's own program
+    return subprocess.Popen(  # noqa: S603 - the command comes from a test
         [sys.executable, *arguments], stdin=stdin, stdout=stdout, stderr=stderr, env=environ, cwd=folder
     )
 
 
 def can_fork(environ: Mapping[str, str]) -> bool:
-    """Whether ``python`` forks here: what is read once, at the start, can't be changed later, as where modules are."""
-    return sys.platform == "linux" and _read_once(environ) == _read_once(os.environ)
+    """Return whether forking is possible. It requires Linux and unchanged startup variables, such as PYTHONPATH."""
+    return sys.platform == "linux" and _get_startup_variables(environ) == _get_startup_variables(os.environ)
 
 
-def _read_once(environ: Mapping[str, str]) -> dict[str, str]:
-    """By Python and by prometheus_client."""
+def _get_startup_variables(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that Python and prometheus_client read only at startup."""
     return {name: value for name, value in environ.items() if name.startswith(("PYTHON", "PROMETHEUS"))}
 
 
-class _Forked(subprocess.Popen[bytes]):
+class _ForkedProcess(subprocess.Popen[bytes]):
     _lock = threading.Lock()
     _forker: socket.socket | None = None
 
     def __init__(
         self, arguments: Sequence[str], files: Sequence[IO[bytes]], environ: Mapping[str, str], folder: Path
     ) -> None:
-        self._asked = json.dumps([arguments, dict(environ), str(folder)]).encode()
+        self._request = json.dumps([arguments, dict(environ), str(folder)]).encode()
         self._files = [file.fileno() for file in files]
         super().__init__([sys.executable, *arguments])
 
     def _execute_child(self, *_: Any) -> None:
-        """By this Popen makes the process that it then looks after."""
+        """Override Popen's process creation to request a child from the fork server."""
         with self._lock:
-            forker = _Forked._forker = self._forker or _start_forker()
+            forker = _ForkedProcess._forker = self._forker or _start_forker()
             _prctl(_PR_SET_CHILD_SUBREAPER, 1)
             try:
-                socket.send_fds(forker, [self._asked], self._files)
+                socket.send_fds(forker, [self._request], self._files)
                 self.pid = int(forker.recv(100))
             finally:
                 _prctl(_PR_SET_CHILD_SUBREAPER, 0)
@@ -133,27 +133,27 @@ class _Forked(subprocess.Popen[bytes]):
 def _start_forker() -> socket.socket:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
-        # It ends when our socket does.
+        # The server exits when this end of the socket is closed.
         process = subprocess.Popen([sys.executable, "-c", _PROGRAM], stdin=theirs.fileno(), cwd=_CHECKOUT)  # noqa: S603
-    # Nobody waits for it, and Popen would complain.
+    # The server is never waited for, so prevent Popen's ResourceWarning.
     process.returncode = 0
     return ours
 
 
 def main() -> None:
-    """Fork until nobody asks any more; in the child, become what was asked for."""
+    """Serve fork requests until the socket closes. In each child, run the requested program."""
     code: list[int] = []
-    # Called last, since registered first.
-    atexit.register(_leave, code)
+    # Registered first so that it runs last.
+    atexit.register(_exit_immediately, code)
     gc.disable()
-    for module in _LOADED:
+    for module in _PRELOADED_MODULES:
         import_module(module)
-    # What the collector does not touch stays shared.
+    # Freezing stops the garbage collector from writing to pages that the children share.
     gc.freeze()
     gc.enable()
-    if (asked := _await_request()) is None:
+    if (request := _await_request()) is None:
         return
-    (first, *others), environ, folder = json.loads(asked)
+    (first, *others), environ, folder = json.loads(request)
     os.chdir(folder)
     os.environ.clear()
     os.environ.update(environ)
@@ -161,53 +161,53 @@ def main() -> None:
     try:
         if first == "-m":
             sys.argv, sys.path[0] = others, folder
-            # As -m itself does. What is public puts sys.argv back, which Celery reads when it starts a worker anew.
+            # This is what -m calls. The public API restores sys.argv, which Celery needs to restart a worker.
             runpy._run_module_as_main(others[0])  # type: ignore[attr-defined]  # noqa: SLF001
         else:
             sys.argv, sys.path[0] = [first, *others], str(Path(first).parent)
             runpy.run_path(first, run_name="__main__")
     except SystemExit as end:
-        # Python prints a text.
+        # For a string exit code, Python prints it and exits with status 1.
         code.append(end.code & 0xFF if isinstance(end.code, int) else int(end.code is not None))
         raise
     code.append(0)
 
 
 def _await_request() -> bytes | None:
-    """In each child what it is asked for; in the process itself None, when nobody asks any more."""
-    asker = os.getppid()
+    """Fork for each request and return the request in the child. Return None in the server at end of input."""
+    requester_pid = os.getppid()
     with socket.socket(fileno=os.dup(0)) as server:
         while True:
-            asked, files, _, _ = socket.recv_fds(server, _MOST_BYTES, 3)
-            if not asked:
+            request, files, _, _ = socket.recv_fds(server, _MAX_REQUEST_BYTES, 3)
+            if not request:
                 return None
-            between = os.fork()
-            if not between:
+            intermediate_pid = os.fork()
+            if not intermediate_pid:
                 if os.fork():
-                    # By its end the child is left to who asked.
+                    # Exiting the intermediate process reparents the child to the requester.
                     os._exit(0)
                 break
-            os.waitpid(between, 0)
+            os.waitpid(intermediate_pid, 0)
             for file in files:
                 os.close(file)
-        while os.getppid() != asker:
+        while os.getppid() != requester_pid:
             time.sleep(0.001)
         _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         os.setsid()
         for number, (file, name) in enumerate(zip(files, ("stdin", "stdout", "stderr"), strict=True)):
             os.dup2(file, number)
             os.close(file)
-            # What this number stood for may have been another kind of file.
+            # Reopen the stream, because the descriptor may now refer to a different kind of file.
             old = getattr(sys, name)
             new = open(number, old.mode, 1, encoding=old.encoding, errors=old.errors, closefd=False)  # noqa: SIM115
             setattr(sys, name, new)
             setattr(sys, f"__{name}__", new)
         server.send(str(os.getpid()).encode())
-    return asked
+    return request
 
 
-def _leave(code: Sequence[int]) -> None:
-    """Have the kernel take the memory: to take all modules apart takes Python longer than most programs last."""
+def _exit_immediately(code: Sequence[int]) -> None:
+    """Exit without interpreter teardown, which takes longer than most of these programs run."""
     if code:
         for stream in (sys.stdout, sys.stderr):
             with suppress(OSError, ValueError):

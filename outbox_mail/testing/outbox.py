@@ -1,4 +1,4 @@
-"""What a test sees of the outbox: the mails and events that the tested code asked for."""
+"""The ``outbox`` fixture's view of the emails and events that the code under test produced."""
 
 from __future__ import annotations
 
@@ -23,79 +23,79 @@ from outbox_mail.mail.templates.database_source import DatabaseSource
 from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.mail.templates.sources import open_sources
 from outbox_mail.outbox.write.json_object import encode_json_object
-from outbox_mail.testing.enqueued import of_ready_made
-from outbox_mail.testing.recorder import EVENTS, MAILS, Look, Outcome, Record, Written
+from outbox_mail.testing.enqueued import extract_prerendered_content
+from outbox_mail.testing.recorder import EVENTS, MAILS, Outcome, RecordedRow, Recorder, RowState
 
-# pytest shows the test's own line, and what the error says.
+# Hide this module's frames from assertion tracebacks, so that pytest points at the test.
 __tracebackhide__ = methodcaller("errisinstance", AssertionError)
 _SHORT: Final = reprlib.Repr()
 _SHORT.maxdict, _SHORT.maxstring, _SHORT.maxother = 20, 100, 100
-_GONE: Final = Outcome.ROLLED_BACK
-_WORDS: Final = {Outcome.COMMITTED: "", Outcome.OPEN: "not committed", _GONE: "rolled back"}
+_ROLLED_BACK: Final = Outcome.ROLLED_BACK
+_OUTCOME_LABELS: Final = {Outcome.COMMITTED: "", Outcome.OPEN: "not committed", _ROLLED_BACK: "rolled back"}
 
 
 @dataclass(frozen=True)
-class Asked:
-    """What mails and events have in common."""
+class RecordedMessage:
+    """The base class for recorded emails and events."""
 
-    written: Written
+    written: RecordedRow
     outcome: Outcome
 
     @property
     def row(self) -> Mapping[str, Any]:
-        """All columns as they were written, times as text."""
+        """The column values at the time of insertion, with timestamps as strings."""
         return self.written.row
 
     @property
     def id(self) -> UUID:
-        """What the call returned."""
+        """The id that ``enqueue`` or ``emit`` returned."""
         return self.written.id
 
     @property
     def committed(self) -> bool:
-        """Whether the transaction was committed when the test asked the fixture for this."""
+        """Whether the transaction had committed when this object was retrieved from the fixture."""
         return self.outcome is Outcome.COMMITTED
 
     @property
     def entity(self) -> tuple[str, str] | None:
-        """The business entity, as (type, id). An id that was a number is text here."""
+        """The business entity as (type, id). Numeric ids are converted to strings."""
         return (self.row["entity_type"], self.row["entity_id"]) if self.row["entity_type"] else None
 
     @property
     def idempotency_key(self) -> str | None:
-        """As it was given."""
+        """The idempotency key, if one was given."""
         key: str | None = self.row["idempotency_key"]
         return key
 
-    def _described(self, *words: str) -> str:
+    def _format_repr(self, *parts: str) -> str:
         more = (
             self.entity and f"entity {' '.join(self.entity)}",
             self.idempotency_key and f"key {self.idempotency_key}",
-            _WORDS[self.outcome],
+            _OUTCOME_LABELS[self.outcome],
         )
-        return f"<{', '.join(filter(None, (*words, *more)))}>"
+        return f"<{', '.join(filter(None, (*parts, *more)))}>"
 
 
 @dataclass(frozen=True, repr=False)
-class AskedMail(Asked):
-    """A mail that was asked for."""
+class RecordedEmail(RecordedMessage):
+    """An email that was enqueued during a test."""
 
     settings: Mapping[str, Any] = field(compare=False)
 
     @property
     def template(self) -> str:
-        """Its name."""
+        """The template name."""
         return str(self.row["template"])
 
     @property
     def to(self) -> Sequence[str]:
-        """``ayse@example.com`` or ``Ayşe <ayse@example.com>``; ``row`` has cc and bcc."""
+        """The To recipients, as ``ayse@example.com`` or ``Ayşe <ayse@example.com>``. See ``row`` for Cc and Bcc."""
         to: list[str] = self.row["to"]
         return to
 
     @property
     def parameters(self) -> Mapping[str, Any]:
-        """JSON values by name, the secret ones, too."""
+        """The template parameters, with secret values decrypted."""
         parameters: dict[str, Any] = self.row["parameters"]
         return (
             decrypt_parameters(self.row["id"], parameters, load_producer_keys())
@@ -105,9 +105,9 @@ class AskedMail(Asked):
 
     @cached_property
     def content(self) -> RenderedContent:
-        """What a worker would make of it. Raises ``TemplateError`` where the mail would end FAILED."""
+        """The content as a worker would render it. Raises ``TemplateError`` if rendering fails."""
         if self.template == PRERENDERED:
-            return of_ready_made(self.parameters)
+            return extract_prerendered_content(self.parameters)
         settings = self.written.settings(self.settings)
         stored = DatabaseSource(partial(psycopg.connect, self.written.database_url, autocommit=True))
         templates = Templates(open_sources(settings.templates, stored), default_locale=settings.default_locale)
@@ -117,7 +117,7 @@ class AskedMail(Asked):
 
     @property
     def subject(self) -> str:
-        """Rendered."""
+        """The rendered subject."""
         return self.content.subject
 
     @property
@@ -131,47 +131,47 @@ class AskedMail(Asked):
         return self.content.html or ""
 
     def __repr__(self) -> str:
-        readers = ", ".join([*self.to, *self.row["cc"], *self.row["bcc"]])
-        return self._described(f"{self.template} to {readers}", f"parameters {_SHORT.repr(self.parameters)}")
+        recipients = ", ".join([*self.to, *self.row["cc"], *self.row["bcc"]])
+        return self._format_repr(f"{self.template} to {recipients}", f"parameters {_SHORT.repr(self.parameters)}")
 
 
 @dataclass(frozen=True, repr=False)
-class AskedEvent(Asked):
+class RecordedEvent(RecordedMessage):
     """An event that was emitted."""
 
     @property
     def type(self) -> str:
-        """What happened."""
+        """The event type."""
         return str(self.row["type"])
 
     @property
     def data(self) -> Mapping[str, Any]:
-        """JSON values by name."""
+        """The event payload."""
         data: dict[str, Any] = self.row["data"]
         return data
 
     def __repr__(self) -> str:
-        return self._described(self.type, f"data {_SHORT.repr(self.data)}")
+        return self._format_repr(self.type, f"data {_SHORT.repr(self.data)}")
 
 
-T = TypeVar("T", bound=Asked)
+T = TypeVar("T", bound=RecordedMessage)
 
 
-class AskedOutbox:
-    """The mails and events of one test. What was rolled back is not among them."""
+class RecordedOutbox:
+    """The emails and events of one test, excluding those that were rolled back."""
 
-    def __init__(self, record: Record, settings: Mapping[str, Any]) -> None:
+    def __init__(self, record: Recorder, settings: Mapping[str, Any]) -> None:
         self._record, self._settings = record, settings
 
     @property
-    def mails(self) -> list[AskedMail]:
-        """All, in the order of asking."""
-        return [mail for mail in self._mails() if mail.outcome is not _GONE]
+    def mails(self) -> list[RecordedEmail]:
+        """All emails, in the order they were enqueued."""
+        return [mail for mail in self._mails() if mail.outcome is not _ROLLED_BACK]
 
     @property
-    def events(self) -> list[AskedEvent]:
-        """All, in the order of their calls."""
-        return [event for event in self._events() if event.outcome is not _GONE]
+    def events(self) -> list[RecordedEvent]:
+        """All events, in the order they were emitted."""
+        return [event for event in self._events() if event.outcome is not _ROLLED_BACK]
 
     def mail(
         self,
@@ -181,19 +181,19 @@ class AskedOutbox:
         parameters: Mapping[str, Any] | None = None,
         entity: tuple[str, object] | None = None,
         idempotency_key: str | None = None,
-    ) -> AskedMail:
-        """The one mail that fits all that is given. Fails the test if there is none, or more than one.
+    ) -> RecordedEmail:
+        """Return the email that matches all given criteria. Fail the test unless exactly one matches.
 
-        ``to``: names beside the addresses don't count, nor do capitals. ``parameters``: the mail may have others, too.
+        ``to`` ignores display names and case. ``parameters`` may be a subset of the email's parameters.
         """
-        wanted = {
+        criteria = {
             "template": template,
-            "to": None if to is None else _addresses(normalize_mailboxes("to", to)),
+            "to": None if to is None else _normalize_addresses(normalize_mailboxes("to", to)),
             "parameters": _as_json("parameters", parameters),
             "entity": entity and _as_text(entity),
             "idempotency_key": idempotency_key,
         }
-        return _only("mail", self._mails(), wanted, self._repeated(MAILS))
+        return _find_one("email", self._mails(), criteria, self._list_duplicate_keys(MAILS))
 
     def event(
         self,
@@ -202,63 +202,67 @@ class AskedOutbox:
         data: Mapping[str, Any] | None = None,
         entity: tuple[str, object] | None = None,
         idempotency_key: str | None = None,
-    ) -> AskedEvent:
-        """The one event that fits all that is given, as ``mail`` does it. ``data``: the event may have more."""
-        wanted = {
+    ) -> RecordedEvent:
+        """Return the only event that matches all given criteria, like ``mail``. ``data`` may be a subset."""
+        criteria = {
             "type": type,
             "data": _as_json("data", data),
             "entity": entity and _as_text(entity),
             "idempotency_key": idempotency_key,
         }
-        return _only("event", self._events(), wanted, self._repeated(EVENTS))
+        return _find_one("event", self._events(), criteria, self._list_duplicate_keys(EVENTS))
 
-    def _looks(self, table: str, *, repeats: bool = False) -> list[Look]:
-        return [look for look in self._record.look(table) if look.written.repeats is repeats]
+    def _fetch_states(self, table: str, *, repeats: bool = False) -> list[RowState]:
+        return [state for state in self._record.fetch_states(table) if state.written.repeats is repeats]
 
-    def _mails(self) -> list[AskedMail]:
-        return [AskedMail(look.written, look.outcome, self._settings) for look in self._looks(MAILS)]
+    def _mails(self) -> list[RecordedEmail]:
+        return [RecordedEmail(state.written, state.outcome, self._settings) for state in self._fetch_states(MAILS)]
 
-    def _events(self) -> list[AskedEvent]:
-        return [AskedEvent(look.written, look.outcome) for look in self._looks(EVENTS)]
+    def _events(self) -> list[RecordedEvent]:
+        return [RecordedEvent(state.written, state.outcome) for state in self._fetch_states(EVENTS)]
 
-    def _repeated(self, table: str) -> list[str]:
-        return [str(look.written.row["idempotency_key"]) for look in self._looks(table, repeats=True)]
+    def _list_duplicate_keys(self, table: str) -> list[str]:
+        return [str(state.written.row["idempotency_key"]) for state in self._fetch_states(table, repeats=True)]
 
 
-def _only(what: str, asked: Sequence[T], wanted: Mapping[str, Any], repeated: Sequence[str]) -> T:
-    given = {name: value for name, value in wanted.items() if value is not None}
-    others = [[name for name, value in given.items() if not _fits(each, name, value)] for each in asked]
-    found = [each for each, other in zip(asked, others, strict=True) if not other and each.outcome is not _GONE]
+def _find_one(description: str, recorded: Sequence[T], criteria: Mapping[str, Any], repeated: Sequence[str]) -> T:
+    given = {name: value for name, value in criteria.items() if value is not None}
+    mismatches = [[name for name, value in given.items() if not _matches(each, name, value)] for each in recorded]
+    found = [
+        each
+        for each, mismatch in zip(recorded, mismatches, strict=True)
+        if not mismatch and each.outcome is not _ROLLED_BACK
+    ]
     if len(found) == 1:
         return found[0]
     if given:
-        what += f" with {', '.join(f'{name} {_shown(value)}' for name, value in given.items())}"
+        description += f" with {', '.join(f'{name} {_format_value(value)}' for name, value in given.items())}"
     if found:
-        lines = [f"There are {len(found)}, and one was expected: {what}", *(f"  {each}" for each in found)]
+        lines = [f"Expected one {description}, found {len(found)}:", *(f"  {each}" for each in found)]
     else:
-        lines = [f"There is no {what}. This test asked for{':' if asked else ' none.'}"]
-        for each, other in zip(asked, others, strict=True):
-            lines.append(f"  {each} (other {', '.join(other)})" if other else f"  {each}")
-    lines += [f"  Nothing was written for the idempotency key {key}: an earlier row has it" for key in repeated]
+        lines = [f"Found no {description}. Recorded in this test:{'' if recorded else ' none.'}"]
+        for each, mismatch in zip(recorded, mismatches, strict=True):
+            lines.append(f"  {each} (mismatched: {', '.join(mismatch)})" if mismatch else f"  {each}")
+    lines += [f"  Skipped as a duplicate: an earlier row has the idempotency key {key}" for key in repeated]
     raise AssertionError("\n".join(lines))
 
 
-def _shown(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, set):
         return ", ".join(sorted(value))
     return " ".join(value) if isinstance(value, tuple) else str(value)
 
 
-def _fits(asked: Asked, name: str, value: Any) -> bool:
-    there = getattr(asked, name)
+def _matches(recorded: RecordedMessage, name: str, value: Any) -> bool:
+    actual = getattr(recorded, name)
     if name == "to":
-        return bool(value <= _addresses(there))
+        return bool(value <= _normalize_addresses(actual))
     if isinstance(value, Mapping):
-        return all(key in there and there[key] == part for key, part in value.items())
-    return bool(there == value)
+        return all(key in actual and actual[key] == part for key, part in value.items())
+    return bool(actual == value)
 
 
-def _addresses(mailboxes: Iterable[str]) -> set[str]:
+def _normalize_addresses(mailboxes: Iterable[str]) -> set[str]:
     return {parse_mailbox(mailbox).envelope.lower() for mailbox in mailboxes}
 
 
@@ -267,5 +271,5 @@ def _as_text(entity: tuple[str, object]) -> tuple[str, str]:
 
 
 def _as_json(name: str, values: Mapping[str, Any] | None) -> dict[str, Any] | None:
-    """``values`` as a row has them."""
+    """Convert ``values`` to the JSON form in which they are stored."""
     return None if values is None else json.loads(encode_json_object(name, values))

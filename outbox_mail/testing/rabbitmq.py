@@ -1,4 +1,4 @@
-"""A private RabbitMQ server, where Debian's package ``rabbitmq-server`` is installed."""
+"""A temporary RabbitMQ server for tests. Requires Debian's ``rabbitmq-server`` package."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from outbox_mail.embedded.process import spawn
 from outbox_mail.embedded.server import Server
 from outbox_mail.errors import EmbeddedError
 
-# The one on PATH changes to the user and the folder of the system's own server.
+# Avoid the wrapper on PATH, which switches to the system server's user and directory.
 _PROGRAM: Final = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")
-_ANSWER_SECONDS: Final = 1.0
+_RESPONSE_TIMEOUT_SECONDS: Final = 1.0
 _CALL_SECONDS: Final = 20.0
 _GREETING: Final = b"AMQP\x00\x00\x09\x01"
 
 
 class RabbitServer(Server):
-    """RabbitMQ on 127.0.0.1, with one user who may do everything in the virtual host ``/``.
+    """A RabbitMQ server on 127.0.0.1 with one user, who has full permissions on the virtual host ``/``.
 
-    ``settings`` are lines of rabbitmq.conf. It needs no epmd, and starts none.
+    ``settings`` are rabbitmq.conf entries. The server runs without epmd.
     """
 
     _name: ClassVar[str] = "RabbitMQ"
@@ -35,7 +35,7 @@ class RabbitServer(Server):
 
     @staticmethod
     def is_installed() -> bool:
-        """Whether this machine has it."""
+        """Return whether RabbitMQ is installed."""
         return _PROGRAM.exists()
 
     @property
@@ -45,13 +45,13 @@ class RabbitServer(Server):
 
     @property
     def password(self) -> str:
-        """The user's."""
+        """The password of the ``shop`` user."""
         return self._secret
 
     def call(self, function: str, arguments: str = "") -> str:
-        """Run one of the server's own functions, such as ``rabbit stop``, and return its answer, in Erlang's words."""
+        """Call an Erlang function on the server, such as ``rabbit stop``, and return the resulting term as text."""
         command = ["erl_call", "-address", f"{ports.LOOPBACK}:{self._control_port}", "-a", f"{function} [{arguments}]"]
-        done = subprocess.run(  # noqa: S603 - Erlang's own program, with words of a test
+        done = subprocess.run(  # noqa: S603 - runs erl_call with arguments from a test
             command,
             env={"HOME": str(self._folder), "PATH": "/usr/bin:/bin"},
             capture_output=True,
@@ -90,13 +90,13 @@ class RabbitServer(Server):
             "RABBITMQ_MNESIA_BASE": self._data,
             "RABBITMQ_NODENAME": node,
             "RABBITMQ_PID_FILE": self._folder / "beam.pid",
-            # One scheduler: the tests' own processes need the cores.
+            # Use one scheduler to leave CPU cores for the test processes.
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": f"-sname {node} -erl_epmd_port "
             f"{self._control_port} -kernel inet_dist_use_interface {{127,0,0,1}} +S 1:1",
-            # For every Erlang below it, too: each minute the server would start an epmd that listens to the world.
+            # Child Erlang VMs inherit this. Otherwise the server starts an epmd on all interfaces every minute.
             "ERL_FLAGS": "-start_epmd false",
             "ERL_CRASH_DUMP_BYTES": "0",
-            # The script becomes the server, where it would start one and wait.
+            # Make the script exec the server instead of starting a child and waiting for it.
             "detached": "yes",
         }
         return spawn(
@@ -108,8 +108,11 @@ class RabbitServer(Server):
             lock=self._server_lock,
         )
 
-    def _is_ready(self, pid: int, port: int) -> bool:  # noqa: ARG002 - it ends by itself when the port is another's
-        with suppress(OSError), socket.create_connection((ports.LOOPBACK, port), _ANSWER_SECONDS) as connection:
+    def _is_ready(self, pid: int, port: int) -> bool:  # noqa: ARG002 - the server exits if the port is in use
+        with (
+            suppress(OSError),
+            socket.create_connection((ports.LOOPBACK, port), _RESPONSE_TIMEOUT_SECONDS) as connection,
+        ):
             connection.sendall(_GREETING)
             return connection.recv(1) == b"\x01"
         return False

@@ -1,4 +1,4 @@
-"""Composed mails to test providers with."""
+"""Sample composed emails for provider tests."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ def composed_mail(
     *recipients: str,
     sender: str = "shop@example.com",
     body: bytes = b"Hello.\r\n",
-    id: UUID | None = None,  # noqa: A002 - the row's name for it
+    id: UUID | None = None,  # noqa: A002 - matches the column name
     needs_smtputf8: bool = False,
 ) -> Composed:
-    """A small legal mail to ``recipients`` (``someone@example.com`` if none), with a new id if none is given."""
+    """Build a minimal valid email. By default it has a random id and is addressed to ``someone@example.com``."""
     id = id or uuid4()  # noqa: A001
     message_id = f"<{id}@shop.example.com>"
     header = f"From: {sender}\r\nTo: undisclosed-recipients:;\r\nSubject: A mail\r\nMessage-ID: {message_id}\r\n\r\n"

@@ -1,4 +1,4 @@
-"""Claimed rows to test with."""
+"""Sample claimed messages for tests."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from outbox_mail.mail.message import Message
 
 
 def claimed_message(**changes: Any) -> Message:
-    """A small row as delivery sees it; ``changes`` are fields of ``Message``, of whatever type a row may hold."""
+    """Build a minimal claimed message. ``changes`` override ``Message`` fields with any value a row can hold."""
     fields: dict[str, Any] = {
         "id": UUID("0198f0a1-2b3c-7d4e-8f50-61728394a5b6"),
         "to": ["ayse@example.com"],

@@ -1,4 +1,4 @@
-"""Waiting for something to come about instead of hoping that it has."""
+"""Polling for conditions in tests."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Any
 
 
 def until(condition: Callable[[], Any], seconds: float = 30, what: str = "", *, every_seconds: float = 0.01) -> Any:
-    """Ask until ``condition`` returns something true, and return that; raises ``TimeoutError`` after ``seconds``.
+    """Poll ``condition`` until it returns a truthy value, and return that value.
 
-    ``what`` is named in the error: what did not come about.
+    Raises ``TimeoutError`` after ``seconds``. ``what`` describes the condition in the error message.
     """
     give_up_at = time.monotonic() + seconds
     while not (value := condition()):
         if time.monotonic() > give_up_at:
-            raise TimeoutError(f"not within {seconds:g} s{what and ': '}{what}")
+            raise TimeoutError(f"timed out after {seconds:g} s{what and ': '}{what}")
         time.sleep(every_seconds)
     return value

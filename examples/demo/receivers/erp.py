@@ -52,7 +52,7 @@ class Erp(ThreadingHTTPServer):
         self.server_close()
 
 
-class _Request(BaseHTTPRequestHandler):
+class _RequestHandler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     server: Erp
 

@@ -1,1 +1,1 @@
-"""Servers on 127.0.0.1 that speak the APIs of providers as these document them, and misbehave as told."""
+"""Fake servers that implement the providers' documented HTTP APIs on 127.0.0.1, with fault injection."""

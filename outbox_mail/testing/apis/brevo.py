@@ -9,7 +9,7 @@ from email.header import decode_header, make_header
 from typing import Any, Final
 from uuid import UUID
 
-from outbox_mail.testing.apis.server import Api, Arrived, Received, Reply, shown_of
+from outbox_mail.testing.apis.server import Api, Arrived, Received, Reply, merge_addresses
 
 _FIELDS: Final = frozenset(
     {"sender", "to", "cc", "bcc", "replyTo", "subject", "htmlContent", "textContent", "attachment", "headers"}
@@ -19,20 +19,20 @@ _EXTENSIONS: Final = (
     "tar/ez/ics/mobi/msg/pub/eps/odt/mp3/m4a/m4v/wma/ogg/flac/wav/aif/aifc/aiff/mp4/mov/avi/mkv/mpeg/mpg/wmv/pkpass/"
     "xlsm/"
 )
-"""Of the files that it takes; their types follow from these."""
+"""The attachment extensions that Brevo accepts. Brevo derives the content type from the extension."""
 _SPECIALS: Final = re.compile(r'[()<>@,:;."\[\]\\]')
 
 
 def error(status: int, code: str, message: str) -> Reply:
-    """An error as the API writes it."""
+    """Build an error response in the API's format."""
     return Reply(status, {"code": code, "message": message})
 
 
 class BrevoApi(Api):
-    """``POST /v3/smtp/email``."""
+    """A fake ``POST /v3/smtp/email``."""
 
     def answer(self, received: Received) -> Reply:
-        """Take or refuse one request."""
+        """Validate a request and return the API's response."""
         if received.headers.get("api-key") != self.key:
             return error(401, "unauthorized", "Key not found")
         self.check(holds=received.path == "/v3/smtp/email", rule="POST /v3/smtp/email")
@@ -41,12 +41,12 @@ class BrevoApi(Api):
         duplicate = error(400, "duplicate_parameter", "idempotencyKey is already used")
         if self.once(token, received, duplicate):
             return duplicate
-        reply = self._take(mail)
+        reply = self._accept(mail)
         if reply.status == 201:
             self.remember(token, received, reply)
         return reply
 
-    def _take(self, mail: dict[str, Any]) -> Reply:
+    def _accept(self, mail: dict[str, Any]) -> Reply:
         self.check(holds=set(mail) <= _FIELDS, rule=f"unknown fields in {sorted(mail)}")
         to, cc, bcc = ([item["email"] for item in mail.get(name, [])] for name in ("to", "cc", "bcc"))
         if not to:
@@ -56,39 +56,43 @@ class BrevoApi(Api):
         files = mail.get("attachment", [])
         if any(f"/{item['name'].rpartition('.')[2].lower()}/" not in _EXTENSIONS for item in files):
             return error(400, "invalid_parameter", "Unsupported file format")
-        headers = {name: _written(value) for name, value in mail["headers"].items()}
-        self.check(holds=all(value.isascii() for value in headers.values()), rule="header fields go out as 8-bit data")
-        self.check(holds=not _is_8_bit(mail.get("replyTo", {})), rule="so does the name of replyTo")
+        headers = {name: _decode_header_value(value) for name, value in mail["headers"].items()}
+        self.check(holds=all(value.isascii() for value in headers.values()), rule="headers must be ASCII")
+        self.check(holds=not _is_8_bit(mail.get("replyTo", {})), rule="the replyTo name must not produce 8-bit data")
         self.taken.append(
             Arrived(
                 recipients=frozenset((*to, *cc, *bcc)),
                 subject=mail["subject"],
                 text=mail.get("textContent"),
                 html=mail["htmlContent"],
-                shown=shown_of(to, cc),
+                shown=merge_addresses(to, cc),
                 files=tuple((item["name"], b64decode(item["content"])) for item in files),
                 headers=headers,
-                names=_names([mail["sender"], *mail.get("to", []), *mail.get("cc", [])]),
+                names=_extract_display_names([mail["sender"], *mail.get("to", []), *mail.get("cc", [])]),
             )
         )
         return Reply(201, {"messageId": f"<20260101{len(self.taken):06}@smtp-relay.mailin.fr>"})
 
 
-def _written(value: str) -> str:
-    """A header field as it goes out: what was encoded is decoded, and stays so."""
+def _decode_header_value(value: str) -> str:
+    """Decode a header value as Brevo does. Brevo sends the result without encoding it again."""
     decoded = re.sub(r"\\u([0-9a-fA-F]{4})", lambda found: chr(int(found[1], 16)), value)
     return str(make_header(decode_header(decoded))) if "=?" in decoded else decoded
 
 
-def _names(contacts: Iterable[Mapping[str, str]]) -> dict[str, str]:
-    """The names that readers see. One with other letters than ASCII and a comma or the like is dropped."""
+def _extract_display_names(contacts: Iterable[Mapping[str, str]]) -> dict[str, str]:
+    """Return the display names, omitting non-ASCII names with special characters, which Brevo drops."""
     named = {contact["email"]: contact["name"] for contact in contacts if "name" in contact}
-    return {address: str(make_header(decode_header(name))) for address, name in named.items() if not _is_odd(name)}
+    return {
+        address: str(make_header(decode_header(name)))
+        for address, name in named.items()
+        if not _is_unsupported_name(name)
+    }
 
 
-def _is_odd(name: str) -> bool:
+def _is_unsupported_name(name: str) -> bool:
     return not name.isascii() and _SPECIALS.search(name) is not None
 
 
 def _is_8_bit(contact: Mapping[str, str]) -> bool:
-    return _is_odd(contact.get("name", ""))
+    return _is_unsupported_name(contact.get("name", ""))

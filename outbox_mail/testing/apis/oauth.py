@@ -1,4 +1,4 @@
-"""An endpoint that gives access tokens, as RFC 6749 and 7523, Microsoft and Google have it."""
+"""A fake OAuth 2.0 token endpoint that follows RFC 6749 and RFC 7523 as Microsoft and Google implement them."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ JWT_BEARER: Final = "urn:ietf:params:oauth:grant-type:jwt-bearer"
 
 
 def error(status: int, code: str, description: str) -> Reply:
-    """An error as RFC 6749 §5.2 writes it."""
+    """Build an error response as specified in RFC 6749 §5.2."""
     return Reply(status, {"error": code, "error_description": description})
 
 
 class TokenApi(Api):
-    """Gives tokens for ``mailbox`` and knows those that live. Its fields may be changed while it runs."""
+    """Issues and tracks access tokens for ``mailbox``. Attributes may be changed while the server runs."""
 
     key = "client-secret-of-tests"
 
@@ -26,11 +26,11 @@ class TokenApi(Api):
         super().__init__()
         self.mailbox = mailbox
         self.client_id = "client-of-tests"
-        self.refresh_token = "refresh-token-of-tests"  # noqa: S105 - of tests
+        self.refresh_token = "refresh-token-of-tests"  # noqa: S105 - test credential
         self.rotates = False
-        """Each answer has another refresh token, and the old one is known no more."""
+        """If true, each response issues a new refresh token and invalidates the previous one."""
         self.public_key: Any = None
-        """Of the service account whose assertions it takes."""
+        """The service account's public key, used to verify JWT assertions."""
         self.lifetime_seconds: object = 3600
         self.token_bytes = 100
         self.given: list[str] = []
@@ -38,20 +38,23 @@ class TokenApi(Api):
         self.forms: list[dict[str, str]] = []
 
     def knows(self, mailbox: str, token: str) -> bool:
-        """Whether a mail server takes ``token`` for ``mailbox``."""
+        """Return whether ``token`` is valid for ``mailbox``."""
         return mailbox == self.mailbox and token in self.alive
 
     def answer(self, received: Received) -> Reply:
-        """Give a token or refuse it."""
+        """Issue a token or return an error response."""
         form = {name: values[0] for name, values in parse_qs(received.body.decode(), keep_blank_values=True).items()}
         self.forms.append(form)
         self.check(
-            holds=received.headers.get("content-type") == "application/x-www-form-urlencoded", rule="a form is posted"
+            holds=received.headers.get("content-type") == "application/x-www-form-urlencoded",
+            rule="the body must be a form",
         )
-        refusal = self._assertion(form) if form.get("grant_type") == JWT_BEARER else self._client(form)
-        return refusal or self._give()
+        refusal = (
+            self._validate_assertion(form) if form.get("grant_type") == JWT_BEARER else self._validate_client(form)
+        )
+        return refusal or self._issue_token()
 
-    def _client(self, form: dict[str, str]) -> Reply | None:
+    def _validate_client(self, form: dict[str, str]) -> Reply | None:
         if (form.get("client_id"), form.get("client_secret")) != (self.client_id, self.key):
             return error(401, "invalid_client", f"Invalid client secret provided: {form.get('client_secret')}")
         if form.get("grant_type") == "client_credentials":
@@ -62,7 +65,7 @@ class TokenApi(Api):
             return error(400, "invalid_grant", "Token has been expired or revoked.")
         return None
 
-    def _assertion(self, form: dict[str, str]) -> Reply | None:
+    def _validate_assertion(self, form: dict[str, str]) -> Reply | None:
         try:
             claims = jwt.decode(
                 form["assertion"],
@@ -73,11 +76,11 @@ class TokenApi(Api):
         except jwt.PyJWTError as problem:
             return error(400, "invalid_grant", f"Invalid JWT: {problem}")
         self.check(
-            holds={"iss", "sub", "aud", "iat", "exp", "scope"} <= set(claims), rule="an assertion has six claims"
+            holds={"iss", "sub", "aud", "iat", "exp", "scope"} <= set(claims), rule="a required claim is missing"
         )
         return None if claims["sub"] == self.mailbox else error(400, "invalid_grant", "Invalid email or User ID")
 
-    def _give(self) -> Reply:
+    def _issue_token(self) -> Reply:
         token = f"token-{len(self.given)}-".ljust(self.token_bytes, "x")
         self.given.append(token)
         self.alive.add(token)

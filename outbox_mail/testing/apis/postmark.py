@@ -1,4 +1,4 @@
-"""Postmark's e-mail API (https://postmarkapp.com/developer/api/email-api)."""
+"""Postmark's email API (https://postmarkapp.com/developer/api/email-api)."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from outbox_mail.testing.apis.server import (
     Arrived,
     Received,
     Reply,
-    bare,
     is_invitation,
-    names_of,
-    shown_of,
+    merge_addresses,
+    parse_addresses,
+    parse_display_names,
 )
 
 _FIELDS: Final = frozenset(
@@ -22,14 +22,14 @@ _FIELDS: Final = frozenset(
 
 
 def error(code: int, message: str, status: int = 422) -> Reply:
-    """An error as the API writes it."""
+    """Build an error response in the API's format."""
     return Reply(status, {"ErrorCode": code, "Message": message}, {"Content-Type": "application/json"})
 
 
 class PostmarkApi(Api):
-    """``POST /email``. Addresses in ``inactive`` are not delivered to, and ``streams`` are the message streams.
+    """A fake ``POST /email``. ``inactive`` holds suppressed addresses and ``streams`` the message streams.
 
-    Every other mail is taken with the words for a delay, as when Postmark is slow: they come without ``ErrorCode``.
+    Every second email gets Postmark's delayed-delivery response, which has no ``ErrorCode``.
     """
 
     def __init__(self) -> None:
@@ -38,7 +38,7 @@ class PostmarkApi(Api):
         self.streams = {"outbound": "Transactional", "broadcast": "Broadcasts", "inbound": "Inbound"}
 
     def answer(self, received: Received) -> Reply:
-        """Take or refuse one request."""
+        """Validate a request and return the API's response."""
         if received.headers.get("x-postmark-server-token") != self.key:
             return error(10, "No Account or Server API tokens were supplied in the HTTP headers.", 401)
         self.check(holds=received.path == "/email" and received.method == "POST", rule="POST /email")
@@ -48,9 +48,9 @@ class PostmarkApi(Api):
         except ValueError:
             return error(402, "Received invalid JSON input.")
         self.check(holds=set(mail) <= _FIELDS, rule=f"unknown fields in {sorted(mail)}")
-        return self._take(mail)
+        return self._accept(mail)
 
-    def _refusal(self, mail: dict[str, Any], recipients: list[str]) -> Reply | None:
+    def _validate(self, mail: dict[str, Any], recipients: list[str]) -> Reply | None:
         if not recipients:
             return error(300, "Zero recipients specified.")
         if len(recipients) > 50:
@@ -64,21 +64,21 @@ class PostmarkApi(Api):
             return error(1221, "The 'MessageStreamType' associated with this request was invalid.")
         return None
 
-    def _refusal_of_one(self, mail: dict[str, Any]) -> Reply | None:
+    def _validate_addresses(self, mail: dict[str, Any]) -> Reply | None:
         for name in ("To", "Cc", "Bcc"):
-            if illegal := self.illegal.intersection(bare(mail.get(name, ""))):
+            if illegal := self.illegal.intersection(parse_addresses(mail.get(name, ""))):
                 return error(300, f"Error parsing '{name}': Illegal email address '{min(illegal)}'.")
         return None
 
-    def _take(self, mail: dict[str, Any]) -> Reply:
-        to, cc, bcc = (bare(mail.get(name, "")) for name in ("To", "Cc", "Bcc"))
+    def _accept(self, mail: dict[str, Any]) -> Reply:
+        to, cc, bcc = (parse_addresses(mail.get(name, "")) for name in ("To", "Cc", "Bcc"))
         recipients = [*to, *cc, *bcc]
-        if refusal := self._refusal(mail, recipients) or self._refusal_of_one(mail):
+        if refusal := self._validate(mail, recipients) or self._validate_addresses(mail):
             return refusal
         inactive = [address for address in recipients if address in self.inactive]
-        words = f"inactive addresses: {', '.join(inactive).lower()}. Inactive recipients are ones that have bounced."
+        detail = f"inactive addresses: {', '.join(inactive).lower()}. Inactive recipients are ones that have bounced."
         if len(inactive) == len(recipients):
-            return error(406, f"You tried to send to recipient(s) that have been marked as inactive. Found {words}")
+            return error(406, f"You tried to send to recipient(s) that have been marked as inactive. Found {detail}")
         headers = {item["Name"]: item["Value"] for item in mail.get("Headers", [])}
         self.check(holds=headers.get("X-PM-KeepID") == "true", rule="X-PM-KeepID")
         files = mail.get("Attachments", [])
@@ -89,10 +89,10 @@ class PostmarkApi(Api):
                 text=mail.get("TextBody"),
                 html=mail.get("HtmlBody"),
                 message_id=headers.get("Message-ID"),
-                shown=shown_of(to, cc),
+                shown=merge_addresses(to, cc),
                 files=tuple((item["Name"], b64decode(item["Content"])) for item in files),
                 headers=headers,
-                names=names_of(mail["From"], mail.get("To", ""), mail.get("Cc", "")),
+                names=parse_display_names(mail["From"], mail.get("To", ""), mail.get("Cc", "")),
                 invites=any(is_invitation(item["ContentType"]) for item in files),
             )
         )
@@ -102,9 +102,9 @@ class PostmarkApi(Api):
             "MessageID": f"b7bc2f4a-e38e-4336-af7d-{len(self.taken):012}",
         }
         if inactive:
-            said = f"Message OK, but will not deliver to these {words}"
+            message = f"Message OK, but will not deliver to these {detail}"
         elif len(self.taken) % 2:
             return Reply(200, answer | {"Message": "Message accepted, but delivery may be delayed."})
         else:
-            said = "OK"
-        return Reply(200, answer | {"ErrorCode": 0, "Message": said})
+            message = "OK"
+        return Reply(200, answer | {"ErrorCode": 0, "Message": message})

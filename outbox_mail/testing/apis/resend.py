@@ -10,10 +10,10 @@ from outbox_mail.testing.apis.server import (
     Arrived,
     Received,
     Reply,
-    bare,
     is_invitation,
-    names_of,
-    shown_of,
+    merge_addresses,
+    parse_addresses,
+    parse_display_names,
 )
 
 _FIELDS: Final = frozenset(
@@ -31,17 +31,17 @@ _TYPES: Final = {
 
 
 def error(status: int, name: str, message: str) -> Reply:
-    """An error as the API writes it."""
+    """Build an error response in the API's format."""
     return Reply(status, {"statusCode": status, "name": name, "message": message})
 
 
 class ResendApi(Api):
-    """``POST /emails``. A mail is taken and never sent when a file's extension does not fit its type."""
+    """A fake ``POST /emails``. Silently drops an email if an attachment's extension and type do not match."""
 
     key = "re_a_key_of_tests"
 
     def answer(self, received: Received) -> Reply:
-        """Take or refuse one request."""
+        """Validate a request and return the API's response."""
         if received.headers.get("authorization") != f"Bearer {self.key}":
             return error(401, "validation_error", "API key is invalid")
         self.check(holds=received.path == "/emails", rule="POST /emails")
@@ -51,15 +51,16 @@ class ResendApi(Api):
         conflict = error(409, "invalid_idempotent_request", "Same idempotency key used with a different payload.")
         if earlier := self.once(token, received, conflict):
             return earlier
-        reply = self._take(received.json())
+        reply = self._accept(received.json())
         if reply.status == 200:
             self.remember(token, received, reply)
         return reply
 
-    def _take(self, mail: dict[str, Any]) -> Reply:
+    def _accept(self, mail: dict[str, Any]) -> Reply:
         self.check(holds=set(mail) <= _FIELDS, rule=f"unknown fields in {sorted(mail)}")
         to, cc, bcc = (
-            tuple(address for item in mail.get(name, []) for address in bare(item)) for name in ("to", "cc", "bcc")
+            tuple(address for item in mail.get(name, []) for address in parse_addresses(item))
+            for name in ("to", "cc", "bcc")
         )
         if not to:
             return error(422, "missing_required_field", "Missing `to` field.")
@@ -67,7 +68,7 @@ class ResendApi(Api):
             return error(422, "validation_error", "The `to` field has more than 50 recipients.")
         files = mail.get("attachments", [])
         accepted = Reply(200, {"id": f"49a3999c-0ce1-4ea6-ab68-{len(self.taken) + 1:012}"})
-        if not all(_fits(item) for item in files):
+        if not all(_extension_matches_type(item) for item in files):
             return accepted
         self.taken.append(
             Arrived(
@@ -75,16 +76,16 @@ class ResendApi(Api):
                 subject=mail["subject"],
                 text=mail.get("text"),
                 html=mail.get("html"),
-                shown=shown_of(to, cc),
+                shown=merge_addresses(to, cc),
                 files=tuple((item["filename"], b64decode(item["content"])) for item in files),
                 headers=mail.get("headers", {}),
-                names=names_of(mail["from"], *mail["to"], *mail.get("cc", [])),
+                names=parse_display_names(mail["from"], *mail["to"], *mail.get("cc", [])),
                 invites=any(is_invitation(item["content_type"]) for item in files),
             )
         )
         return accepted
 
 
-def _fits(file: dict[str, str]) -> bool:
+def _extension_matches_type(file: dict[str, str]) -> bool:
     media_type = file["content_type"].partition(";")[0]
     return _TYPES.get(file["filename"].rpartition(".")[2].lower(), media_type) == media_type

@@ -20,30 +20,30 @@ _CALENDAR: Final = re.compile(r"text/calendar; ?method=[A-Z]+")
 
 
 def error(status: int, message: str, field: str | None = None) -> Reply:
-    """An error as the API writes it."""
+    """Build an error response in the API's format."""
     return Reply(status, {"errors": [{"message": message, "field": field, "help": None}]})
 
 
 class SendGridApi(Api):
-    """``POST /v3/mail/send``."""
+    """A fake ``POST /v3/mail/send``."""
 
     def answer(self, received: Received) -> Reply:
-        """Take or refuse one request."""
+        """Validate a request and return the API's response."""
         if received.headers.get("authorization") != f"Bearer {self.key}":
             return error(401, "The provided authorization grant is invalid, expired, or revoked")
         self.check(holds=received.path == "/v3/mail/send", rule="POST /v3/mail/send")
         mail = received.json()
         self.check(holds=set(mail) <= _FIELDS, rule=f"unknown fields in {sorted(mail)}")
-        return self._refusal(mail) or self._take(mail)
+        return self._validate(mail) or self._accept(mail)
 
-    def _refusal(self, mail: dict[str, Any]) -> Reply | None:
-        addresses = [item["email"] for one in mail["personalizations"] for field in one.values() for item in field]
-        if not all(one.get("to") for one in mail["personalizations"]):
+    def _validate(self, mail: dict[str, Any]) -> Reply | None:
+        addresses = [item["email"] for group in mail["personalizations"] for field in group.values() for item in field]
+        if not all(group.get("to") for group in mail["personalizations"]):
             return error(400, "The to array is required for all personalization objects", "personalizations.0.to")
         if len({address.lower() for address in addresses}) != len(addresses):
             return error(400, "Each email address in the personalization block should be unique", "personalizations")
-        for index, one in enumerate(mail["personalizations"]):
-            for kind, contacts in one.items():
+        for index, group in enumerate(mail["personalizations"]):
+            for kind, contacts in group.items():
                 for number, contact in enumerate(contacts):
                     if contact["email"] in self.illegal:
                         place = f"personalizations.{index}.{kind}.{number}.email"
@@ -53,9 +53,9 @@ class SendGridApi(Api):
         self.check(holds=bool(mail.get("subject")), rule="the subject is required")
         if any(";" in item["type"] for item in mail.get("attachments", [])):
             return error(400, "The attachment type cannot contain ';', or CRLF characters.", "attachments.0.type")
-        return self._refusal_of_content(mail)
+        return self._validate_content(mail)
 
-    def _refusal_of_content(self, mail: dict[str, Any]) -> Reply | None:
+    def _validate_content(self, mail: dict[str, Any]) -> Reply | None:
         kinds = [item["type"] for item in mail["content"]]
         if not kinds or kinds != sorted(kinds, key=lambda kind: _ORDER.get(kind, 2)):
             return error(400, "If present, text/plain must be first, followed by text/html.", "content")
@@ -67,35 +67,40 @@ class SendGridApi(Api):
             return error(400, "The header is a reserved header.", "headers")
         return None
 
-    def _take(self, mail: dict[str, Any]) -> Reply:
+    def _accept(self, mail: dict[str, Any]) -> Reply:
         content = {item["type"]: item["value"] for item in mail["content"]}
         files = mail.get("attachments", [])
         self.check(
             holds=all((item["disposition"] == "inline") == ("content_id" in item) for item in files),
             rule="content_id is for inline attachments",
         )
-        served = [
-            {kind: [item["email"] for item in one.get(kind, [])] for kind in ("to", "cc", "bcc")}
-            for one in mail["personalizations"]
+        recipient_groups = [
+            {kind: [item["email"] for item in group.get(kind, [])] for kind in ("to", "cc", "bcc")}
+            for group in mail["personalizations"]
         ]
-        alone = len(served) > 1
-        self.check(holds=not alone or all(len(one["to"]) == 1 for one in served), rule="one each")
+        separate = len(recipient_groups) > 1
+        self.check(
+            holds=not separate or all(len(group["to"]) == 1 for group in recipient_groups),
+            rule="one To address per personalization",
+        )
         self.taken.append(
             Arrived(
-                recipients=frozenset(address for one in served for kind in one.values() for address in kind),
+                recipients=frozenset(
+                    address for group in recipient_groups for kind in group.values() for address in kind
+                ),
                 subject=mail["subject"],
                 text=content.get("text/plain"),
                 html=content.get("text/html"),
                 message_id=mail.get("headers", {}).get("Message-ID"),
-                # Each personalization is a mail of its own: who is alone in one sees nobody else.
-                shown=frozenset() if alone else frozenset(served[0]["to"] + served[0]["cc"]),
+                # Each personalization is a separate email, so its only recipient sees no other addresses.
+                shown=frozenset() if separate else frozenset(recipient_groups[0]["to"] + recipient_groups[0]["cc"]),
                 files=tuple((item["filename"], b64decode(item["content"])) for item in files),
                 headers=mail.get("headers", {}),
                 names={
                     contact["email"]: contact["name"]
-                    for one in mail["personalizations"]
+                    for group in mail["personalizations"]
                     for kind in ("to", "cc")
-                    for contact in one.get(kind, [])
+                    for contact in group.get(kind, [])
                     if "name" in contact
                 },
                 invites=any(is_invitation(kind) for kind in content),

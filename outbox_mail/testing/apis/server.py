@@ -1,4 +1,4 @@
-"""An API over real HTTP: keeps what it was sent, answers as its documentation says, or fails as it is told."""
+"""An HTTP server that hosts a fake provider API, records requests and injects faults."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _DRIP_SECONDS: Final = 0.02
 
 
 class Fault(Enum):
-    """How the next request ends instead of being answered."""
+    """A network or protocol failure to simulate in place of a normal response."""
 
     LOST_BEFORE = "the connection is reset before the request's body is read"
     LOST_AFTER = "the connection is closed when the request is read"
@@ -35,20 +35,20 @@ class Fault(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """An answer. ``body``: bytes as they are, anything else as JSON."""
+    """An HTTP response. A ``body`` that is not bytes is encoded as JSON."""
 
     status: int
     body: Any = b""
     headers: Mapping[str, str] = field(default_factory=dict)
 
     def content(self) -> bytes:
-        """The body's bytes."""
+        """Return the encoded body."""
         return self.body if isinstance(self.body, bytes) else json.dumps(self.body).encode()
 
 
 @dataclass(frozen=True, slots=True)
 class Received:
-    """One request. ``headers`` has lower-case names."""
+    """A received HTTP request. Header names are in lower case."""
 
     method: str
     path: str
@@ -56,13 +56,13 @@ class Received:
     body: bytes = field(repr=False)
 
     def json(self) -> Any:
-        """The body as JSON; raises ``ValueError``."""
+        """Parse the body as JSON. Raise ``ValueError`` if it is invalid."""
         return json.loads(self.body)
 
 
 @dataclass(frozen=True, slots=True)
 class Arrived:
-    """A mail that the other side took."""
+    """An email that the fake server accepted."""
 
     recipients: frozenset[str]
     subject: str | None = None
@@ -70,63 +70,63 @@ class Arrived:
     html: str | None = None
     message_id: str | None = None
     shown: frozenset[str] = frozenset()
-    """Addresses that a reader sees."""
+    """The addresses that are visible to recipients."""
     files: tuple[tuple[str, bytes], ...] = ()
     headers: Mapping[str, str] = field(default_factory=dict)
     names: Mapping[str, str] = field(default_factory=dict)
-    """What a reader sees beside the addresses, where they have names."""
+    """Display names, keyed by address."""
     invites: bool | None = None
-    """Whether its reader is shown an invitation; None: that can't be told."""
+    """Whether the email is displayed as a calendar invitation, or None if unknown."""
     raw: bytes | None = field(default=None, repr=False)
-    """Its bytes, where the API takes raw mails."""
+    """The raw MIME message, if the API accepts that format."""
 
 
 class Api(ABC):
-    """What one provider's API takes, and what it answers."""
+    """The base class for fake provider APIs."""
 
     key: str = "a-key-of-tests"
 
     def __init__(self) -> None:
         self.taken: list[Arrived] = []
         self.illegal: set[str] = set()
-        """Addresses for which it refuses the whole mail, where its words then name one."""
+        """Addresses that cause the whole email to be rejected, for APIs whose error names the address."""
         self.violations: list[str] = []
-        """What a client did that the API does not document."""
-        self._known: dict[str, tuple[bytes, Reply]] = {}
+        """The client's violations of the documented API."""
+        self._stored_responses: dict[str, tuple[bytes, Reply]] = {}
 
     @abstractmethod
     def answer(self, received: Received) -> Reply:
-        """Take or refuse one request."""
+        """Validate a request and return the API's response."""
 
     def check(self, *, holds: bool, rule: str) -> None:
-        """Note a violation of ``rule`` unless it ``holds``."""
+        """Record a violation of ``rule`` if ``holds`` is false."""
         if not holds:
             self.violations.append(rule)
 
     def once(self, token: str, received: Received, conflict: Reply) -> Reply | None:
-        """The answer to an earlier request with this token; ``conflict`` when its body was another."""
-        if token not in self._known:
+        """Return the stored response for an idempotency key, ``conflict`` if the body differs, or None if it is new."""
+        if token not in self._stored_responses:
             return None
-        body, reply = self._known[token]
+        body, reply = self._stored_responses[token]
         return reply if body == received.body else conflict
 
     def remember(self, token: str, received: Received, reply: Reply) -> None:
-        """``reply`` is what repeats of this request are told."""
-        self._known[token] = (received.body, reply)
+        """Store ``reply`` as the response to retries of this request."""
+        self._stored_responses[token] = (received.body, reply)
 
 
 class ApiServer:
-    """Listens on 127.0.0.1 within ``with``."""
+    """A context manager that serves a fake API on 127.0.0.1."""
 
     def __init__(self, api: Api) -> None:
         self.api = api
         self.received: list[Received] = []
-        """The requests that the API was asked."""
+        """The requests that were passed to the API."""
         self.seen: list[Received] = []
-        """Those and the ones that ended as told."""
+        """All complete requests, including those that got an injected fault or response."""
         self.connections = 0
         self.always: Fault | Reply | None = None
-        """How every request ends, until it is None again."""
+        """A fault or response to apply to every request until this is reset to None."""
         self.stopping = threading.Event()
         self._next: deque[Fault | Reply] = deque()
         self._lock = threading.Lock()
@@ -136,16 +136,16 @@ class ApiServer:
 
     @property
     def url(self) -> str:
-        """Where it listens: ``http://127.0.0.1:port``."""
+        """The base URL, ``http://127.0.0.1:port``."""
         return f"http://127.0.0.1:{self._server.server_address[1]}"
 
     def next(self, *what: Fault | Reply) -> None:
-        """Let the next requests end so, one each."""
+        """Queue faults or responses for the next requests, one per request."""
         with self._lock:
             self._next.extend(what)
 
     def drop_idle(self) -> None:
-        """Close every open connection, as a server does that kept them for long enough."""
+        """Close all open connections to simulate an idle timeout."""
         with self._lock:
             for connection in self._open:
                 with contextlib.suppress(OSError):
@@ -164,37 +164,37 @@ class ApiServer:
         self._server.server_close()
 
     def pop(self) -> Fault | Reply | None:
-        """What the next request ends with, if anything was told."""
+        """Return the fault or response to inject for the next request, if any."""
         with self._lock:
             return self._next.popleft() if self._next else self.always
 
     def opened(self, connection: socket.socket) -> None:
-        """A connection was opened."""
+        """Register a new connection."""
         with self._lock:
             self.connections += 1
             self._open.add(connection)
 
     def closed(self, connection: socket.socket) -> None:
-        """A connection is closed."""
+        """Unregister a closed connection."""
         with self._lock:
             self._open.discard(connection)
 
     def take(self, received: Received) -> Reply:
-        """What the API says to a request."""
+        """Record a request and return the API's response."""
         with self._lock:
             self.received.append(received)
             return self.api.answer(received)
 
 
 class _Server(ThreadingHTTPServer):
-    # Waited for at the end: a thread that is left over would disturb whoever measures memory next.
+    # Join threads on shutdown, because leftover threads would distort later memory measurements.
     daemon_threads = False
     owner: ApiServer
 
 
 class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
-    # Head and body are two writes, and must not wait for each other's acknowledgement.
+    # Headers and body are written separately, and Nagle's algorithm would delay the second write.
     disable_nagle_algorithm = True
     server: _Server
 
@@ -214,26 +214,26 @@ class _Handler(BaseHTTPRequestHandler):
             self.close_connection = True
 
     def do_POST(self) -> None:
-        told = self.server.owner.pop()
-        if told is Fault.LOST_BEFORE:
+        injected = self.server.owner.pop()
+        if injected is Fault.LOST_BEFORE:
             self.close_connection = True
             self._reset()
             return
         length = int(self.headers.get("Content-Length", "0"))
         body = self.rfile.read(length)
         if len(body) < length:
-            # The client broke off: nobody takes half a request.
+            # The client disconnected, so discard the incomplete request.
             self.close_connection = True
             return
         received = Received(
             self.command, self.path, {name.lower(): value for name, value in self.headers.items()}, body
         )
         self.server.owner.seen.append(received)
-        if isinstance(told, Fault):
+        if isinstance(injected, Fault):
             self.close_connection = True
-            self._fail(told, received)
+            self._fail(injected, received)
             return
-        self._send(told or self.server.owner.take(received))
+        self._send(injected or self.server.owner.take(received))
 
     def _send(self, reply: Reply) -> None:
         content = reply.content()
@@ -249,7 +249,7 @@ class _Handler(BaseHTTPRequestHandler):
             case Fault.UNANSWERED:
                 self.server.owner.take(received)
             case Fault.SILENT:
-                self._until_gone(stopping)
+                self._wait_for_disconnect(stopping)
             case Fault.DRIP:
                 self.wfile.write(b"HTTP/1.1 200 OK\r\nX-Drip: ")
                 while not stopping.wait(_DRIP_SECONDS):
@@ -267,8 +267,8 @@ class _Handler(BaseHTTPRequestHandler):
             case _:
                 return
 
-    def _until_gone(self, stopping: threading.Event) -> None:
-        """Wait for the client to go away."""
+    def _wait_for_disconnect(self, stopping: threading.Event) -> None:
+        """Wait for the client to disconnect."""
         self.connection.settimeout(0.05)
         while not stopping.is_set():
             try:
@@ -278,37 +278,37 @@ class _Handler(BaseHTTPRequestHandler):
                 continue
 
     def _reset(self) -> None:
-        """Close so that what was not read breaks the client's writing, too."""
+        """Reset the TCP connection, so that the client's pending writes fail too."""
         with contextlib.suppress(OSError):
             self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\x01\0\0\0\0\0\0\0")
             self.connection.close()
 
     def log_message(self, *_: object) -> None:
-        """Says nothing."""
+        """Suppress request logging."""
 
 
-def bare(value: str) -> tuple[str, ...]:
-    """The bare addresses of ``Name <address>, …``."""
+def parse_addresses(value: str) -> tuple[str, ...]:
+    """Extract the addresses from a ``Name <address>, …`` list."""
     return tuple(address for _, address in getaddresses([value]) if "@" in address)
 
 
-def names_of(*values: str) -> dict[str, str]:
-    """The names that stand beside the addresses of ``Name <address>, …``."""
+def parse_display_names(*values: str) -> dict[str, str]:
+    """Extract the display names from ``Name <address>, …`` lists, keyed by address."""
     return {address: name for name, address in getaddresses(values) if name}
 
 
 def is_invitation(content_type: str) -> bool:
-    """Whether readers take a part of this type for an invitation: a calendar with its ``method`` (RFC 6047 §2.4)."""
+    """Return whether the content type denotes an invitation: a calendar with a ``method`` (RFC 6047 §2.4)."""
     return re.match(r"text/calendar;(.*;)? *method=\w", content_type, re.IGNORECASE) is not None
 
 
-def shown_of(*values: Iterable[str]) -> frozenset[str]:
-    """All addresses of some lists."""
+def merge_addresses(*values: Iterable[str]) -> frozenset[str]:
+    """Merge address lists into one set."""
     return frozenset(address for value in values for address in value)
 
 
-def raw_mail(data: bytes, recipients: Iterable[str]) -> Arrived:
-    """A mail that was handed over as its bytes."""
+def parse_raw_email(data: bytes, recipients: Iterable[str]) -> Arrived:
+    """Build an ``Arrived`` record from a raw MIME message."""
     head = message_from_bytes(data)
-    visible = (bare(str(value)) for name in ("To", "Cc") for value in head.get_all(name, []))
-    return Arrived(frozenset(recipients), message_id=head["Message-ID"], shown=shown_of(*visible), raw=data)
+    visible = (parse_addresses(str(value)) for name in ("To", "Cc") for value in head.get_all(name, []))
+    return Arrived(frozenset(recipients), message_id=head["Message-ID"], shown=merge_addresses(*visible), raw=data)

@@ -7,23 +7,23 @@ from base64 import b64decode
 from hashlib import sha256
 from hmac import digest
 
-from outbox_mail.testing.apis.server import Api, Received, Reply, raw_mail
+from outbox_mail.testing.apis.server import Api, Received, Reply, parse_raw_email
 
 
 def error(status: int, kind: str, message: str) -> Reply:
-    """An error as the API writes it."""
+    """Build an error response in the API's format."""
     return Reply(status, {"message": message}, {"x-amzn-ErrorType": f"{kind}:http://internal.amazon.com/coral/"})
 
 
 class SesApi(Api):
-    """``POST /v2/email/outbound-emails``, signed by Signature Version 4."""
+    """A fake ``POST /v2/email/outbound-emails`` that requires AWS Signature Version 4."""
 
     access_key = "AKIDEXAMPLE"
     key = "wJalrXUtnFEMI-K7MDENG-bPxRfiCYEXAMPLEKEY"
     region = "eu-west-1"
 
     def answer(self, received: Received) -> Reply:
-        """Take or refuse one request."""
+        """Validate a request and return the API's response."""
         if not self._is_signed(received):
             return error(403, "SignatureDoesNotMatch", "The request signature does not match.")
         self.check(holds=received.path == "/v2/email/outbound-emails", rule="POST /v2/email/outbound-emails")
@@ -32,11 +32,14 @@ class SesApi(Api):
         recipients = mail["Destination"]["ToAddresses"]
         if not 1 <= len(recipients) <= 50:
             return error(400, "BadRequestException", "Recipient count exceeds 50.")
-        self.taken.append(raw_mail(b64decode(mail["Content"]["Raw"]["Data"], validate=True), recipients))
+        self.taken.append(parse_raw_email(b64decode(mail["Content"]["Raw"]["Data"], validate=True), recipients))
         return Reply(200, {"MessageId": f"0102018f-{len(self.taken):08}-000000"})
 
     def _is_signed(self, received: Received) -> bool:
-        """By https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_sigv-create-signed-request.html."""
+        """Verify the request signature.
+
+        See https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_sigv-create-signed-request.html.
+        """
         found = re.fullmatch(
             r"AWS4-HMAC-SHA256 Credential=([^/]+)/(\d{8})/([^/]+)/ses/aws4_request, "
             r"SignedHeaders=([a-z0-9;-]+), Signature=([0-9a-f]{64})",

@@ -5,18 +5,18 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from outbox_mail.testing.apis.server import Api, Received, Reply, bare, raw_mail
+from outbox_mail.testing.apis.server import Api, Received, Reply, parse_addresses, parse_raw_email
 
 
 def error(status: int, code: str, message: str) -> Reply:
-    """An error as the API writes it."""
+    """Build an error response in the API's format."""
     return Reply(status, {"errors": [{"message": message, "description": "See the documentation.", "code": code}]})
 
 
 class SparkPostApi(Api):
-    """``POST /api/v1/transmissions`` with ``email_rfc822``. Addresses in ``rejected`` are not delivered to.
+    """A fake ``POST /api/v1/transmissions`` for ``email_rfc822`` content.
 
-    ``names_rejected``: whether the answer tells whose they are.
+    Addresses in ``rejected`` receive nothing. The response lists them if ``names_rejected`` is true.
     """
 
     def __init__(self) -> None:
@@ -25,7 +25,7 @@ class SparkPostApi(Api):
         self.names_rejected = True
 
     def answer(self, received: Received) -> Reply:
-        """Take or refuse one request."""
+        """Validate a request and return the API's response."""
         if received.headers.get("authorization") != self.key:
             return Reply(401, {"errors": [{"message": "Unauthorized."}]})
         self.check(holds=received.path == "/api/v1/transmissions", rule="POST /api/v1/transmissions")
@@ -33,16 +33,16 @@ class SparkPostApi(Api):
         conflict = error(409, "1600", "the key was used with another request")
         if earlier := self.once(token, received, conflict):
             return earlier
-        reply = self._take(received.json())
+        reply = self._accept(received.json())
         self.remember(token, received, reply)
         return reply
 
-    def _take(self, mail: dict[str, Any]) -> Reply:
+    def _accept(self, mail: dict[str, Any]) -> Reply:
         self.check(holds=set(mail) == {"options", "recipients", "content"}, rule=f"fields {sorted(mail)}")
-        self.check(holds=mail["options"]["perform_substitutions"] is False, rule="braces are braces")
+        self.check(holds=mail["options"]["perform_substitutions"] is False, rule="substitutions must be disabled")
         addresses = [item["address"] for item in mail["recipients"]]
-        arrived = raw_mail(mail["content"]["email_rfc822"].encode(), [address["email"] for address in addresses])
-        shown = {bare(address.get("header_to", "")) for address in addresses}
+        arrived = parse_raw_email(mail["content"]["email_rfc822"].encode(), [address["email"] for address in addresses])
+        shown = {parse_addresses(address.get("header_to", "")) for address in addresses}
         self.check(holds=shown == {()} or all(set(one) <= arrived.shown for one in shown), rule="header_to hides Bcc")
         rejected = arrived.recipients & self.rejected
         self.taken.append(replace(arrived, recipients=arrived.recipients - rejected))
@@ -53,10 +53,10 @@ class SparkPostApi(Api):
         }
         if not rejected:
             return Reply(200, {"results": results})
-        told = [
+        recipient_errors = [
             {"message": "invalid data format/type", "description": f"Invalid email address: {address}", "code": "1300"}
             for address in sorted(rejected)
             if self.names_rejected
         ]
         errors = [{"message": "transmission created, but with validation errors", "code": "2000"}]
-        return Reply(200, {"errors": errors, "results": results | {"rcpt_to_errors": told}})
+        return Reply(200, {"errors": errors, "results": results | {"rcpt_to_errors": recipient_errors}})

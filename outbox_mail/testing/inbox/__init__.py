@@ -1,1 +1,1 @@
-"""A page that shows what an SMTP server on this machine took, as a reader sees it."""
+"""A web-based viewer for the emails that a local fake SMTP server accepts."""

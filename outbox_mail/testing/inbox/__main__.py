@@ -1,4 +1,4 @@
-"""``python -m outbox_mail.testing.inbox``: an SMTP server that delivers nothing, and a page with what it took."""
+"""``python -m outbox_mail.testing.inbox``: runs a fake SMTP server and a mail viewer."""
 
 from __future__ import annotations
 
@@ -16,28 +16,28 @@ except ModuleNotFoundError as error:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Serve until Ctrl-C or SIGTERM; 1 when a port is taken."""
+    """Serve until Ctrl-C or SIGTERM. Return 1 if a port is in use."""
     parser = argparse.ArgumentParser(
         prog="python -m outbox_mail.testing.inbox",
-        description="An SMTP server on 127.0.0.1 that takes mail and delivers none, and a page that shows it. "
-        "Addresses that begin with refused get 550, with deferred 451, with greylisted 451 the first two times.",
+        description="Run a fake SMTP server on 127.0.0.1 and show its emails in a browser. Nothing is delivered. "
+        "Addresses starting with 'refused' get 550, 'deferred' 451, and 'greylisted' 451 on the first two attempts.",
     )
-    parser.add_argument("--smtp-port", type=int, default=2525, help="0: any free one (%(default)s)")
-    parser.add_argument("--port", type=int, default=8025, help="of the page; 0: any free one (%(default)s)")
-    given = parser.parse_args(arguments)
-    ended = {signal.SIGTERM, signal.SIGINT}
-    # Blocked before the threads begin, which inherit it: the signals wait for sigwait.
-    signal.pthread_sigmask(signal.SIG_BLOCK, ended)
-    sink = Sink(port=given.smtp_port)
+    parser.add_argument("--smtp-port", type=int, default=2525, help="SMTP port, or 0 for any (default: %(default)s)")
+    parser.add_argument("--port", type=int, default=8025, help="HTTP port, or 0 for any (default: %(default)s)")
+    options = parser.parse_args(arguments)
+    stop_signals = {signal.SIGTERM, signal.SIGINT}
+    # Block the signals before starting threads, which inherit the mask, so that only sigwait receives them.
+    signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals)
+    sink = Sink(port=options.smtp_port)
     try:
         with sink:
-            inbox = Inbox(lambda: received_by(sink), port=given.port)
+            inbox = Inbox(lambda: received_by(sink), port=options.port)
             sys.stdout.write(f"OUTBOX_MAIL_PROVIDER_URL={sink.url}\nReceived mail: {inbox.url}\n")
             sys.stdout.flush()
-            signal.sigwait(ended)
+            signal.sigwait(stop_signals)
             inbox.close()
     except OSError as error:
-        sys.stderr.write(f"{error}. End what uses the port, or choose others: --smtp-port 0 --port 0\n")
+        sys.stderr.write(f"{error}. Stop the process that uses the port, or pick free ports: --smtp-port 0 --port 0\n")
         return 1
     return 0
 

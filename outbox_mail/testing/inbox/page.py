@@ -1,4 +1,4 @@
-"""A web page on 127.0.0.1 that shows the received mails as a reader sees them."""
+"""The mail viewer's HTTP server, which displays received emails on 127.0.0.1."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from outbox_mail.testing.inbox.received import SHOWN_HEADERS, Received
 _PAGE_POLICY: Final = (
     "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; frame-src 'self'; base-uri 'none'"
 )
-# Mail is written by strangers: no scripts, no network, no forms, an origin of its own.
+# Email content is untrusted: block scripts, network access and forms, and isolate its origin.
 _MAIL_POLICY: Final = "sandbox; default-src 'none'; style-src 'unsafe-inline'; img-src data:; base-uri 'none'"
-_LISTED: Final = 200
+_MAX_LISTED_EMAILS: Final = 200
 _HTML: Final = "text/html; charset=utf-8"
 _STATIC: Final = {"/style.css": "text/css", "/list.js": "text/javascript"}
 _MAIL: Final = re.compile(r"/mail/(?P<number>\d{1,9})(?:/(?P<part>html|source|attachment/(?P<place>\d{1,3})))?")
@@ -31,8 +31,8 @@ _pages = Environment(loader=FileSystemLoader(_folder), autoescape=True, undefine
 
 
 @dataclass(frozen=True)
-class Answer:
-    """One HTTP answer."""
+class Response:
+    """An HTTP response."""
 
     status: HTTPStatus
     content_type: str
@@ -41,43 +41,43 @@ class Answer:
     disposition: str | None = None
 
 
-_MISSING: Final = Answer(HTTPStatus.NOT_FOUND, "text/plain", b"there is no such page\n")
+_NOT_FOUND: Final = Response(HTTPStatus.NOT_FOUND, "text/plain", b"there is no such page\n")
 
 
-def answer(host: str, path: str, mails: Sequence[Received]) -> Answer:
-    """What a GET of ``path`` gets. ``mails`` in the order of arrival."""
-    # A page of another site that points its own name at 127.0.0.1 must not read mail.
+def build_response(host: str, path: str, mails: Sequence[Received]) -> Response:
+    """Build the response to a GET request for ``path``. ``mails`` must be in order of arrival."""
+    # Check the host so that other sites cannot read emails through DNS rebinding.
     if host.partition(":")[0] not in {"127.0.0.1", "localhost"}:
-        return Answer(HTTPStatus.FORBIDDEN, "text/plain", b"use 127.0.0.1\n")
+        return Response(HTTPStatus.FORBIDDEN, "text/plain", b"use 127.0.0.1\n")
     if path in {"/", "/list"}:
-        return _page("page.html" if path == "/" else "list.html", mails)
+        return _render_page("page.html" if path == "/" else "list.html", mails)
     if path in _STATIC:
-        return Answer(HTTPStatus.OK, _STATIC[path], (_folder / path[1:]).read_bytes())
+        return Response(HTTPStatus.OK, _STATIC[path], (_folder / path[1:]).read_bytes())
     found = _MAIL.fullmatch(path)
     mail = found and next((mail for mail in mails if mail.number == int(found["number"])), None)
     if not found or not mail:
-        return _MISSING
+        return _NOT_FOUND
     if found["part"] is None:
-        return _page("page.html", mails, mail)
-    return _part(mail, found["part"], int(found["place"] or 0))
+        return _render_page("page.html", mails, mail)
+    return _serve_part(mail, found["part"], int(found["place"] or 0))
 
 
-def _page(template: str, mails: Sequence[Received], mail: Received | None = None) -> Answer:
-    listed = list(reversed(mails))[:_LISTED]
+def _render_page(template: str, mails: Sequence[Received], mail: Received | None = None) -> Response:
+    listed = list(reversed(mails))[:_MAX_LISTED_EMAILS]
     html = _pages.get_template(template).render(mails=listed, mail=mail, shown=SHOWN_HEADERS)
-    return Answer(HTTPStatus.OK, _HTML, html.encode())
+    return Response(HTTPStatus.OK, _HTML, html.encode())
 
 
-def _part(mail: Received, part: str, place: int) -> Answer:
+def _serve_part(mail: Received, part: str, index: int) -> Response:
     if part == "html":
-        return Answer(HTTPStatus.OK, _HTML, (mail.html or "").encode(), policy=_MAIL_POLICY)
+        return Response(HTTPStatus.OK, _HTML, (mail.html or "").encode(), policy=_MAIL_POLICY)
     if part == "source":
-        return Answer(HTTPStatus.OK, "text/plain; charset=utf-8", mail.data)
-    if place >= len(mail.attachments):
-        return _MISSING
-    attached = mail.attachments[place]
-    # Always a download: shown in place, a stranger's HTML or SVG would run with this page's origin.
-    return Answer(
+        return Response(HTTPStatus.OK, "text/plain; charset=utf-8", mail.data)
+    if index >= len(mail.attachments):
+        return _NOT_FOUND
+    attached = mail.attachments[index]
+    # Force a download. Displayed inline, untrusted HTML or SVG would run with this page's origin.
+    return Response(
         HTTPStatus.OK,
         "application/octet-stream",
         attached.content,
@@ -89,19 +89,22 @@ class _Server(ThreadingHTTPServer):
     daemon_threads = True
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """Say nothing of browsers that went away: the terminal is the demo's."""
+        """Suppress errors from disconnected browsers, which would clutter the terminal."""
 
 
 class Inbox:
-    """Serves the page from a thread until ``close``; port 0 is any free one. Each request asks ``mails`` anew."""
+    """Serves the mail viewer in a thread until ``close`` is called.
+
+    Port 0 selects a free port. ``mails`` is called on every request.
+    """
 
     def __init__(self, mails: Callable[[], Sequence[Received]], *, port: int = 0) -> None:
-        self._server = _Server(("127.0.0.1", port), _handler(mails))
+        self._server = _Server(("127.0.0.1", port), _create_handler(mails))
         threading.Thread(target=self._server.serve_forever, name="inbox", daemon=True).start()
 
     @property
     def url(self) -> str:
-        """Where to look."""
+        """The URL of the mail viewer."""
         return f"http://127.0.0.1:{self._server.server_port}/"
 
     def close(self) -> None:
@@ -110,25 +113,25 @@ class Inbox:
         self._server.server_close()
 
 
-def _handler(mails: Callable[[], Sequence[Received]]) -> type[BaseHTTPRequestHandler]:
+def _create_handler(mails: Callable[[], Sequence[Received]]) -> type[BaseHTTPRequestHandler]:
     class Handler(BaseHTTPRequestHandler):
         server_version = "inbox"
 
         def do_GET(self) -> None:
-            given = answer(self.headers.get("Host", ""), urlsplit(self.path).path, mails())
-            self.send_response(given.status)
-            self.send_header("Content-Type", given.content_type)
-            self.send_header("Content-Length", str(len(given.body)))
-            self.send_header("Content-Security-Policy", given.policy)
+            response = build_response(self.headers.get("Host", ""), urlsplit(self.path).path, mails())
+            self.send_response(response.status)
+            self.send_header("Content-Type", response.content_type)
+            self.send_header("Content-Length", str(len(response.body)))
+            self.send_header("Content-Security-Policy", response.policy)
             self.send_header("X-Content-Type-Options", "nosniff")
             self.send_header("Referrer-Policy", "no-referrer")
             self.send_header("Cache-Control", "no-store")
-            if given.disposition:
-                self.send_header("Content-Disposition", given.disposition)
+            if response.disposition:
+                self.send_header("Content-Disposition", response.disposition)
             self.end_headers()
-            self.wfile.write(given.body)
+            self.wfile.write(response.body)
 
-        def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - the base class's name
-            """Say nothing, likewise."""
+        def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - inherited signature
+            """Suppress request logging."""
 
     return Handler

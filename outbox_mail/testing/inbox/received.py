@@ -1,4 +1,4 @@
-"""Mails as the SMTP server took them, parsed for a reader."""
+"""Parses the emails that the SMTP server accepted, for display."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ _CID = re.compile(r"cid:([^\s\"'<>)]+)")
 
 
 @dataclass(frozen=True)
-class Attached:
-    """A part that is not the text to read."""
+class ReceivedAttachment:
+    """An attachment of a received email."""
 
     filename: str
     content_type: str
@@ -28,7 +28,7 @@ class Attached:
 
 @dataclass(frozen=True)
 class Received:
-    """One accepted mail; ``number`` is its place in the order of arrival."""
+    """A received email. ``number`` is its position in order of arrival."""
 
     number: int
     envelope_sender: str
@@ -37,11 +37,11 @@ class Received:
 
     @cached_property
     def message(self) -> EmailMessage:
-        """The mail, parsed by the standard library."""
+        """The email as a standard library ``EmailMessage``."""
         return message_from_bytes(self.data, policy=policy.default)
 
     def header(self, name: str) -> str:
-        """A header as text; empty when it is missing."""
+        """Return a header's value, or an empty string if it is missing."""
         return str(self.message.get(name, ""))
 
     @cached_property
@@ -52,45 +52,45 @@ class Received:
     @cached_property
     def text(self) -> str | None:
         """The text alternative."""
-        return self._body("plain")
+        return self._decode_body("plain")
 
     @cached_property
     def html(self) -> str | None:
-        """The HTML alternative, its inline images put in place as data: URLs."""
-        html = self._body("html")
-        return html and _CID.sub(lambda found: self._inline(found.group(1)) or found.group(0), html)
+        """The HTML alternative, with inline images embedded as data: URLs."""
+        html = self._decode_body("html")
+        return html and _CID.sub(lambda found: self._build_data_url(found.group(1)) or found.group(0), html)
 
     @cached_property
-    def attachments(self) -> list[Attached]:
-        """What can be downloaded."""
+    def attachments(self) -> list[ReceivedAttachment]:
+        """The email's attachments."""
         return [
-            Attached(part.get_filename() or f"part-{place}", part.get_content_type(), _bytes(part))
-            for place, part in enumerate(self.message.iter_attachments(), start=1)
+            ReceivedAttachment(part.get_filename() or f"part-{index}", part.get_content_type(), _decode_payload(part))
+            for index, part in enumerate(self.message.iter_attachments(), start=1)
         ]
 
-    def _body(self, kind: str) -> str | None:
+    def _decode_body(self, kind: str) -> str | None:
         part = self.message.get_body((kind,))
         if not isinstance(part, EmailMessage):
             return None
         try:
-            return _bytes(part).decode(part.get_content_charset("utf-8"), "replace")
-        except LookupError:  # a charset that nobody knows
-            return _bytes(part).decode("utf-8", "replace")
+            return _decode_payload(part).decode(part.get_content_charset("utf-8"), "replace")
+        except LookupError:  # Unknown charset.
+            return _decode_payload(part).decode("utf-8", "replace")
 
-    def _inline(self, content_id: str) -> str | None:
+    def _build_data_url(self, content_id: str) -> str | None:
         for part in self.message.walk():
             if part.get("Content-ID", "").strip("<> ") == content_id and part.get_content_maintype() == "image":
-                return f"data:{part.get_content_type()};base64,{base64.b64encode(_bytes(part)).decode()}"
+                return f"data:{part.get_content_type()};base64,{base64.b64encode(_decode_payload(part)).decode()}"
         return None
 
 
-def _bytes(part: EmailMessage) -> bytes:
+def _decode_payload(part: EmailMessage) -> bytes:
     content = part.get_payload(decode=True)
     return content if isinstance(content, bytes) else part.as_bytes()
 
 
 def received_by(sink: Sink) -> list[Received]:
-    """All that it accepted so far, in the order of arrival."""
+    """Return all emails that ``sink`` has accepted, in order of arrival."""
     return [
         Received(number, mail.sender, mail.recipients, mail.data) for number, mail in enumerate(sink.accepted, start=1)
     ]

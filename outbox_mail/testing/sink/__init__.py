@@ -1,7 +1,8 @@
-"""An SMTP server that keeps account of every mail it accepts, and misbehaves as told.
+"""A fake SMTP server that records every accepted email and supports fault injection.
 
-In a test: ``with Sink() as sink: provider_from_url(sink.url)``. As a process of its own:
-``python -m outbox_mail.testing.sink --port 0 --journal FILE``. For 127.0.0.1 only: it takes mail from anybody.
+In a test, use ``with Sink() as sink: provider_from_url(sink.url)``. To start a separate process, run ``python -m
+outbox_mail.testing.sink --port 0 --journal FILE``. The server accepts email from any client, so it listens only on
+127.0.0.1.
 """
 
 from outbox_mail.testing.sink.behaviour import Behaviour, Fault, Step, Way

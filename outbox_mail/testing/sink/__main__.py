@@ -1,4 +1,4 @@
-"""``python -m outbox_mail.testing.sink``: a sink as a process; its port is the first line that it prints."""
+"""``python -m outbox_mail.testing.sink``: runs the fake SMTP server and prints its port on the first line."""
 
 from __future__ import annotations
 
@@ -16,84 +16,86 @@ def main(arguments: list[str] | None = None) -> int:
     """Serve until SIGTERM or SIGINT."""
     parser = argparse.ArgumentParser(
         prog="python -m outbox_mail.testing.sink",
-        description="An SMTP server on 127.0.0.1 that accepts mail, writes it down, and delivers none. Addresses that "
-        "begin with refused get 550, with deferred 451, with greylisted 451 for a while.",
+        description="Run a fake SMTP server on 127.0.0.1 that records emails without delivering them. Addresses "
+        "starting with 'refused' get 550, 'deferred' 451, and 'greylisted' 451 on the first attempts.",
     )
-    parser.add_argument("--port", type=int, default=0, help="0: any free one")
-    parser.add_argument("--journal", type=Path, help="append each accepted mail to this file, one line of JSON each")
-    parser.add_argument("--journal-data", action="store_true", help="with the whole mail in base64")
-    parser.add_argument("--latency-ms", type=float, default=0.0, help="before the final reply of each mail")
-    parser.add_argument("--round-trip-ms", type=float, default=0.0, help="before each answer or group of answers")
-    parser.add_argument("--greylist-times", type=int, default=2, help="451s for each greylisted address")
-    parser.add_argument("--greylist-seconds", type=int, default=1, help="what the 451 asks the client to wait")
-    parser.add_argument("--recipients-per-mail", type=int, help="452 to those beyond")
-    parser.add_argument("--recipients-per-connection", type=int, help="close the connection at the next one")
+    parser.add_argument("--port", type=int, default=0, help="port to listen on (default: any free port)")
+    parser.add_argument("--journal", type=Path, help="append each accepted email to this file as a line of JSON")
+    parser.add_argument("--journal-data", action="store_true", help="include the full email in the journal, in base64")
+    parser.add_argument("--latency-ms", type=float, default=0.0, help="delay before the final reply to each email")
+    parser.add_argument("--round-trip-ms", type=float, default=0.0, help="delay before each reply or group of replies")
+    parser.add_argument("--greylist-times", type=int, default=2, help="number of 451 replies per greylisted address")
+    parser.add_argument("--greylist-seconds", type=int, default=1, help="retry delay to suggest in the 451 reply")
+    parser.add_argument("--recipients-per-mail", type=int, help="reply 452 to recipients over this limit")
+    parser.add_argument(
+        "--recipients-per-connection", type=int, help="close the connection when this limit is exceeded"
+    )
     parser.add_argument(
         "--errors",
-        type=_pair,
+        type=_parse_error_limits,
         metavar="SOFT:HARD",
-        help="slow answers after more than SOFT errors without a mail, 421 after more than HARD; Postfix has 10:20",
+        help="delay replies above SOFT errors since the last email and reply 421 above HARD (Postfix uses 10:20)",
     )
-    parser.add_argument("--connections", type=int, help="so many at a time; the others are refused")
+    parser.add_argument("--connections", type=int, help="maximum number of concurrent connections")
     parser.add_argument(
         "--connections-at",
         choices=[Step.CONNECT.value, Step.DATA.value],
         default=Step.CONNECT.value,
-        help="connect: by 421, as Exim; data: by 432, as Microsoft",
+        help="when to enforce --connections: connect (421, like Exim) or data (432, like Microsoft)",
     )
     parser.add_argument("--no-pipelining", action="store_true", help="do not offer PIPELINING")
     parser.add_argument("--no-smtputf8", action="store_true", help="do not offer SMTPUTF8")
     parser.add_argument("--certificate", type=Path, help="offer STARTTLS with this PEM file (certificate and key)")
-    parser.add_argument("--implicit-tls", action="store_true", help="speak TLS from the first byte")
+    parser.add_argument("--implicit-tls", action="store_true", help="use implicit TLS instead of STARTTLS")
     parser.add_argument(
         "--fault",
         action="append",
         default=[],
-        type=_fault,
+        type=_parse_fault,
         metavar="STEP:WAY[:TIMES[:SKIP]]",
-        help=f"misbehave TIMES times (default: always), after SKIP passes. STEP: {', '.join(Step)}. "
+        help=f"inject a fault TIMES times (default: always), skipping the first SKIP. STEP: {', '.join(Step)}. "
         "WAY: silence, close, or a reply code after which the connection is closed, such as 421",
     )
-    given = parser.parse_args(arguments)
-    if given.implicit_tls and not given.certificate:
+    options = parser.parse_args(arguments)
+    if options.implicit_tls and not options.certificate:
         parser.error("--implicit-tls needs --certificate")
-    hidden = {name for name, hide in (("PIPELINING", given.no_pipelining), ("SMTPUTF8", given.no_smtputf8)) if hide}
+    hidden = {name for name, hide in (("PIPELINING", options.no_pipelining), ("SMTPUTF8", options.no_smtputf8)) if hide}
     behaviour = Behaviour(
         extensions=tuple(extension for extension in EXTENSIONS if extension not in hidden),
-        latency_seconds=given.latency_ms / 1000,
-        round_trip_seconds=given.round_trip_ms / 1000,
-        greylist_times=given.greylist_times,
-        greylist_hint_seconds=given.greylist_seconds,
-        implicit_tls=given.implicit_tls,
-        faults=given.fault,
-        recipients_per_mail=given.recipients_per_mail,
-        recipients_per_connection=given.recipients_per_connection,
-        errors=given.errors,
-        connections=given.connections,
-        place_taken_at=Step(given.connections_at),
+        latency_seconds=options.latency_ms / 1000,
+        round_trip_seconds=options.round_trip_ms / 1000,
+        greylist_times=options.greylist_times,
+        greylist_hint_seconds=options.greylist_seconds,
+        implicit_tls=options.implicit_tls,
+        faults=options.fault,
+        recipients_per_mail=options.recipients_per_mail,
+        recipients_per_connection=options.recipients_per_connection,
+        errors=options.errors,
+        connections=options.connections,
+        place_taken_at=Step(options.connections_at),
     )
-    if given.certificate:
+    if options.certificate:
         behaviour.tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-        behaviour.tls.load_cert_chain(given.certificate)
-    ended = {signal.SIGTERM, signal.SIGINT}
-    # Blocked before the server's thread begins, which inherits it: the signals wait for sigwait.
-    signal.pthread_sigmask(signal.SIG_BLOCK, ended)
-    sink = Sink(behaviour, port=given.port, journal=given.journal, journal_data=given.journal_data, keep=False)
+        behaviour.tls.load_cert_chain(options.certificate)
+    stop_signals = {signal.SIGTERM, signal.SIGINT}
+    # Block the signals before starting the server thread, which inherits the mask, so only sigwait receives them.
+    signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals)
+    sink = Sink(behaviour, port=options.port, journal=options.journal, journal_data=options.journal_data, keep=False)
     with sink:
         sys.stdout.write(f"{sink.port}\n")
         sys.stdout.flush()
-        signal.sigwait(ended)
+        signal.sigwait(stop_signals)
     for violation in sorted(set(sink.violations)):
         sys.stderr.write(f"violation: {violation}\n")
     return 0
 
 
-def _pair(text: str) -> tuple[int, int]:
+def _parse_error_limits(text: str) -> tuple[int, int]:
     soft, hard = text.split(":")
     return int(soft), int(hard)
 
 
-def _fault(text: str) -> Fault:
+def _parse_fault(text: str) -> Fault:
     step, way, *numbers = text.split(":")
     times = int(numbers[0]) if numbers else None
     skip = int(numbers[1]) if len(numbers) > 1 else 0

@@ -1,4 +1,4 @@
-"""What a sink offers, whom it refuses, and where it misbehaves."""
+"""Configuration of the fake SMTP server's extensions, rejections and faults."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ EXTENSIONS: Final = ("PIPELINING", "SIZE 52428800", "8BITMIME", "SMTPUTF8", "ENH
 
 
 class Step(StrEnum):
-    """Where a fault can strike: at a command, or at a moment in a mail's way."""
+    """An SMTP command or stage of a transaction at which a fault can be injected."""
 
     CONNECT = "connect"
-    """Instead of the greeting."""
+    """Before the greeting is sent."""
     EHLO = "ehlo"
     HELO = "helo"
     STARTTLS = "starttls"
@@ -26,36 +26,36 @@ class Step(StrEnum):
     RCPT = "rcpt"
     DATA = "data"
     BODY = "body"
-    """When the first bytes of the body are in; the rest is not read."""
+    """After the first bytes of the body arrive. The rest is not read."""
     END = "end"
-    """The whole mail is in, nothing is written down yet."""
+    """After the whole email arrives, but before it is recorded."""
     ACCEPTED = "accepted"
-    """The mail is written down, the final reply is not yet sent."""
+    """After the email is recorded, but before the final reply."""
     REPLIED = "replied"
-    """The final reply is out."""
+    """After the final reply is sent."""
     RSET = "rset"
     NOOP = "noop"
     QUIT = "quit"
 
 
 class Way(StrEnum):
-    """What happens instead of the ordinary answer."""
+    """The action that a fault performs instead of the normal reply."""
 
     REPLY = "reply"
     """``reply`` is sent; the command has no other effect."""
     REPLY_AND_CLOSE = "reply_and_close"
     CLOSE = "close"
     SILENCE = "silence"
-    """Nothing more is said; the connection stays open."""
+    """The server stops responding but keeps the connection open."""
     DRIP = "drip"
     """``reply`` is sent one byte at a time, ``seconds`` apart."""
     DELAY = "delay"
-    """``seconds`` pass, then all goes on as usual."""
+    """The server waits ``seconds`` and then continues normally."""
 
 
 @dataclass
 class Fault:
-    """One misbehaviour: at ``at``, after it was passed ``skip`` times, for ``times`` times (None: always)."""
+    """A fault at step ``at``. It skips ``skip`` occurrences, then triggers ``times`` times (always if None)."""
 
     at: Step
     way: Way
@@ -64,10 +64,10 @@ class Fault:
     times: int | None = 1
     skip: int = 0
     struck: int = field(default=0, init=False)
-    """How often it has shown so far."""
+    """The number of times the fault has triggered."""
 
     def strikes(self) -> bool:
-        """Count one pass; whether the fault shows this time."""
+        """Count one occurrence of the step and return whether the fault triggers."""
         if self.skip:
             self.skip -= 1
             return False
@@ -79,44 +79,50 @@ class Fault:
 
 @dataclass
 class Behaviour:
-    """May be changed while the sink runs; what is under way is not affected.
+    """The sink's configuration. It can be changed at runtime without affecting operations in progress.
 
-    Recipients whose local part begins with ``refused`` get 550, with ``deferred`` always 451, with ``greylisted`` 451
-    for the first ``greylist_times`` times each; ``replies`` says otherwise for whole addresses. Behind a 421 the
-    connection is closed; an empty reply closes it without a word.
+    Recipients whose local part starts with ``refused`` get 550, and ``deferred`` always gets 451. Each ``greylisted``
+    recipient gets 451 on the first ``greylist_times`` attempts. ``replies`` overrides this for specific addresses. The
+    connection is closed after a 421, and an empty reply closes it silently.
     """
 
     extensions: tuple[str, ...] = EXTENSIONS
-    """EHLO keywords besides STARTTLS and AUTH; empty: EHLO is not known, only HELO."""
+    """EHLO keywords other than STARTTLS and AUTH. If empty, the server supports only HELO."""
     latency_seconds: float = 0.0
-    """Before the final reply of each mail."""
+    """The delay before the final reply to each email."""
     round_trip_seconds: float = 0.0
-    """Before each answer, or group of answers."""
+    """The delay before each reply or group of replies."""
     greylist_times: int = 2
     greylist_hint_seconds: int = 1
     replies: dict[str, bytes] = field(default_factory=dict)
     tls: ssl.SSLContext | None = None
-    """Offers STARTTLS, or speaks TLS from the first byte if ``implicit_tls``."""
+    """Enables STARTTLS, or implicit TLS if ``implicit_tls`` is true."""
     implicit_tls: bool = False
     credentials: tuple[str, str] | None = None
-    """Offers AUTH, and takes mail only after it."""
+    """A username and password. If set, clients must authenticate."""
     knows_token: Callable[[str, str], bool] | None = None
-    """Offers AUTH, and takes mail only after it. Given the user name and access token of XOAUTH2 or OAUTHBEARER."""
+    """Validates the username and access token for XOAUTH2 or OAUTHBEARER. If set, clients must authenticate."""
     mechanisms: tuple[str, ...] = ("PLAIN", "LOGIN")
     faults: list[Fault] = field(default_factory=list)
     recipients_per_mail: int | None = None
-    """From there on RCPT is answered by 452."""
+    """The recipient limit per email. Further RCPT commands get 452."""
     recipients_per_connection: int | None = None
-    """The connection is closed at the RCPT behind the last of so many that were accepted."""
+    """The limit on accepted recipients per connection. The next RCPT closes the connection."""
     errors: tuple[int, int] | None = None
-    """Postfix's soft and hard limit: after more errors than the first each answer takes ``error_seconds``, after more
-    than the second the connection is closed with 421. An accepted mail clears the count."""
+    """Soft and hard error limits, as in Postfix.
+
+    Above the soft limit, each reply is delayed by ``error_seconds``. Above the hard limit, the connection is closed
+    with 421. An accepted email resets the count.
+    """
     error_seconds: float = 1.0
     connections: int | None = None
-    """So many have a place at one time; the others are refused."""
+    """The maximum number of concurrent connections."""
     place_taken_at: Step = Step.CONNECT
-    """Where: at CONNECT by 421 (as Exim and Postfix do), at AUTH or DATA by 432 (as Microsoft does). A connection keeps
-    its place until it is closed."""
+    """The step at which the connection limit is enforced.
+
+    CONNECT replies 421, like Exim and Postfix. AUTH and DATA reply 432, like Microsoft. A connection holds its slot
+    until it closes.
+    """
     connection_limit_reply: bytes | None = None
     """Replaces the default reply to a connection over the limit. An empty greeting closes it silently."""
     session_limit: tuple[int, Fault] | None = None
@@ -125,14 +131,14 @@ class Behaviour:
     _lock: threading.Lock = field(default_factory=threading.Lock, repr=False)
 
     def fault_at(self, step: Step) -> Fault | None:
-        """The fault that strikes at this pass of ``step``, if any."""
+        """Return the fault that triggers at this occurrence of ``step``, if any."""
         if not self.faults:
             return None
         with self._lock:
             return next((fault for fault in self.faults if fault.at is step and fault.strikes()), None)
 
     def reply_to(self, recipient: str) -> bytes:
-        """The answer to RCPT."""
+        """Return the reply to a RCPT command for ``recipient``."""
         if recipient in self.replies:
             return self.replies[recipient]
         local = recipient.partition("@")[0].lower()
@@ -149,9 +155,9 @@ class Behaviour:
 
     @property
     def asks_for_login(self) -> bool:
-        """Whether mail is taken only after AUTH."""
+        """Whether clients must authenticate before sending."""
         return bool(self.credentials or self.knows_token)
 
     def offers(self, keyword: str) -> bool:
-        """Whether an extension is offered."""
+        """Return whether the server advertises an extension."""
         return any(extension.split(" ")[0] == keyword for extension in self.extensions)

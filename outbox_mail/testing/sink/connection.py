@@ -1,4 +1,4 @@
-"""One SMTP dialogue, strict in what it takes: whatever a client may not do is written down as a violation."""
+"""A strict SMTP session handler that records the client's protocol violations."""
 
 from __future__ import annotations
 
@@ -16,33 +16,33 @@ _RCPT: Final = re.compile(rb'RCPT TO:<("(?:[^"\\]|\\.)*"@[^<>]+|[^<>]+)>', re.IG
 _TOKEN: Final = re.compile(
     "(?:user=(?P<user>[^\1]+)|n,a=(?P<name>[^\1,]+),\1host=[^\1]+\1port=[0-9]+)\1auth=Bearer (?P<token>[!-~]+)\1\1"
 )
-# Commands behind which nothing may follow in the same write (RFC 2920 §3.1).
+# Commands that must be last in a pipelined group (RFC 2920 §3.1).
 _LAST_IN_GROUP: Final = frozenset({b"EHLO", b"HELO", b"DATA", b"NOOP", b"QUIT", b"STARTTLS", b"AUTH"})
 
 _LIMIT_GREETING: Final = b"421 Too many concurrent SMTP connections; please try again later.\r\n"
 _TOO_MANY_CONNECTIONS: Final = b"432 4.3.2 Concurrent connections limit exceeded\r\n"
 
 
-class Ledger(Protocol):
-    """Where a dialogue writes what happened."""
+class SessionRecorder(Protocol):
+    """The interface through which a session reports to its server."""
 
     behaviour: Behaviour
 
     def accept(self, sender: str, recipients: list[str], data: bytes) -> str:
-        """Write an accepted mail down; returns its queue id."""
+        """Record an accepted email and return its queue id."""
         ...
 
     def violate(self, what: str) -> None:
-        """Write down what the client should not have done."""
+        """Record a protocol violation by the client."""
         ...
 
     def take_place(self, connection: Connection) -> bool:
-        """Whether ``connection`` has one of the places that the behaviour allows; it keeps it until it is closed."""
+        """Reserve a slot for ``connection`` until it closes. Return False if the connection limit is reached."""
         ...
 
 
 class _ClosedError(Exception):
-    """The dialogue is over."""
+    """The SMTP session has ended."""
 
 
 @dataclass
@@ -53,18 +53,18 @@ class _Envelope:
 
 
 class Connection:
-    """Serves one client until it leaves, or a fault ends it."""
+    """Serves one client until it disconnects or a fault closes the connection."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, ledger: Ledger) -> None:
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, recorder: SessionRecorder) -> None:
         self._reader = reader
         self._writer = writer
-        self._ledger = ledger
-        self._behaviour = ledger.behaviour
+        self._recorder = recorder
+        self._behaviour = recorder.behaviour
         self._buffer = bytearray()
-        self._answers: list[bytes] = []
+        self._replies: list[bytes] = []
         self._envelope: _Envelope | None = None
-        self._protected = self._behaviour.implicit_tls
-        self._known = False
+        self._encrypted = self._behaviour.implicit_tls
+        self._authenticated = False
         self._recipients = 0
         self._accepted = 0
         self._errors = 0
@@ -82,24 +82,24 @@ class Connection:
         }
 
     async def serve(self) -> None:
-        """The whole dialogue."""
+        """Run the SMTP session to completion."""
         try:
-            if not await self._struck(Step.CONNECT):
-                if not self._has_place(Step.CONNECT):
+            if not await self._inject_fault(Step.CONNECT):
+                if not self._reserve_slot(Step.CONNECT):
                     reply = self._behaviour.connection_limit_reply
-                    await self._part(_LIMIT_GREETING if reply is None else reply)
-                self._say(b"220 sink.test ESMTP\r\n")
+                    await self._reply_and_close(_LIMIT_GREETING if reply is None else reply)
+                self._queue_reply(b"220 sink.test ESMTP\r\n")
             while True:
-                line = await self._line()
-                await self._lose_patience()
+                line = await self._read_line()
+                await self._enforce_error_limits()
                 verb = line.split(b" ", 1)[0].upper()
                 command = self._commands.get(verb)
                 if command is None:
-                    self._say(b"500 5.5.1 not a command\r\n")
+                    self._queue_reply(b"500 5.5.1 not a command\r\n")
                     continue
                 if verb in _LAST_IN_GROUP and self._buffer:
-                    self._ledger.violate(f"{verb.decode()} was not the last of its group")
-                if Step.__members__.get(verb.decode()) and await self._struck(Step(verb.decode().lower())):
+                    self._recorder.violate(f"{verb.decode()} was not the last of its group")
+                if Step.__members__.get(verb.decode()) and await self._inject_fault(Step(verb.decode().lower())):
                     continue
                 await command(line)
         except (_ClosedError, ConnectionError, OSError):
@@ -107,35 +107,35 @@ class Connection:
         finally:
             self._writer.close()
 
-    def _say(self, answer: bytes) -> None:
-        self._answers.append(answer)
-        if answer[:1] in b"45":
+    def _queue_reply(self, reply: bytes) -> None:
+        self._replies.append(reply)
+        if reply[:1] in b"45":
             self._errors += 1
 
-    async def _part(self, last_words: bytes) -> None:
-        self._answers.append(last_words)
+    async def _reply_and_close(self, reply: bytes) -> None:
+        self._replies.append(reply)
         await self._flush()
         raise _ClosedError
 
-    def _has_place(self, step: Step) -> bool:
-        return self._behaviour.place_taken_at is not step or self._ledger.take_place(self)
+    def _reserve_slot(self, step: Step) -> bool:
+        return self._behaviour.place_taken_at is not step or self._recorder.take_place(self)
 
-    async def _lose_patience(self) -> None:
+    async def _enforce_error_limits(self) -> None:
         if self._behaviour.errors is None:
             return
         soft, hard = self._behaviour.errors
         if self._errors > hard:
-            await self._part(b"421 4.7.0 sink.test Error: too many errors\r\n")
+            await self._reply_and_close(b"421 4.7.0 sink.test Error: too many errors\r\n")
         if self._errors > soft:
             await self._flush()
             await asyncio.sleep(self._behaviour.error_seconds)
 
     async def _flush(self) -> None:
-        if self._answers:
+        if self._replies:
             if self._behaviour.round_trip_seconds:
                 await asyncio.sleep(self._behaviour.round_trip_seconds)
-            self._writer.write(b"".join(self._answers))
-            self._answers.clear()
+            self._writer.write(b"".join(self._replies))
+            self._replies.clear()
             await self._writer.drain()
 
     async def _receive(self) -> None:
@@ -145,25 +145,25 @@ class Connection:
             raise _ClosedError
         self._buffer += received
 
-    async def _line(self) -> bytes:
-        if self._buffer and self._answers and not self._behaviour.offers("PIPELINING"):
-            self._ledger.violate("commands were pipelined without the offer")
+    async def _read_line(self) -> bytes:
+        if self._buffer and self._replies and not self._behaviour.offers("PIPELINING"):
+            self._recorder.violate("commands were pipelined without server support")
         while (end := self._buffer.find(b"\r\n")) < 0:
             if len(self._buffer) > 16384:
-                self._ledger.violate("a command line without end")
+                self._recorder.violate("the command line is too long")
                 raise _ClosedError
             await self._receive()
         line = bytes(self._buffer[:end])
         del self._buffer[: end + 2]
         return line
 
-    async def _struck(self, step: Step) -> bool:
-        """Whether a fault took the place of the ordinary answer."""
+    async def _inject_fault(self, step: Step) -> bool:
+        """Apply any fault for ``step`` and return whether it replaced the normal reply."""
         fault = self._behaviour.fault_at(step) or self._check_session_limit(step)
         if fault is None:
             return False
         await self._flush()
-        return await self._strike(fault)
+        return await self._apply_fault(fault)
 
     def _check_session_limit(self, step: Step) -> Fault | None:
         if self._behaviour.session_limit is None:
@@ -171,7 +171,7 @@ class Connection:
         limit, fault = self._behaviour.session_limit
         return fault if self._accepted >= limit and fault.at is step and fault.strikes() else None
 
-    async def _strike(self, fault: Fault) -> bool:
+    async def _apply_fault(self, fault: Fault) -> bool:
         if fault.way is Way.DELAY:
             await asyncio.sleep(fault.seconds)
             return False
@@ -194,155 +194,159 @@ class Connection:
     async def _on_ehlo(self, _line: bytes) -> None:
         behaviour = self._behaviour
         if not behaviour.extensions:
-            self._say(b"502 5.5.1 EHLO is not known here\r\n")
+            self._queue_reply(b"502 5.5.1 EHLO is not known here\r\n")
             return
         keywords = list(behaviour.extensions)
-        if behaviour.tls and not self._protected:
+        if behaviour.tls and not self._encrypted:
             keywords.append("STARTTLS")
         if behaviour.asks_for_login:
             keywords.append(f"AUTH {' '.join(behaviour.mechanisms)}")
         lines = ["sink.test", *keywords]
-        self._say("".join(f"250{'-' if line is not lines[-1] else ' '}{line}\r\n" for line in lines).encode())
+        self._queue_reply("".join(f"250{'-' if line is not lines[-1] else ' '}{line}\r\n" for line in lines).encode())
         self._envelope = None
 
     async def _on_helo(self, _line: bytes) -> None:
-        self._say(b"250 sink.test\r\n")
+        self._queue_reply(b"250 sink.test\r\n")
         self._envelope = None
 
     async def _on_starttls(self, _line: bytes) -> None:
-        if not self._behaviour.tls or self._protected:
-            self._say(b"503 5.5.1 no TLS\r\n")
+        if not self._behaviour.tls or self._encrypted:
+            self._queue_reply(b"503 5.5.1 no TLS\r\n")
             return
-        self._say(b"220 2.0.0 go ahead\r\n")
+        self._queue_reply(b"220 2.0.0 go ahead\r\n")
         await self._flush()
         self._buffer.clear()
         await self._writer.start_tls(self._behaviour.tls)
-        self._protected = True
+        self._encrypted = True
 
     async def _on_auth(self, line: bytes) -> None:
-        if not self._has_place(Step.AUTH):
-            self._say(self._behaviour.connection_limit_reply or _TOO_MANY_CONNECTIONS)
+        if not self._reserve_slot(Step.AUTH):
+            self._queue_reply(self._behaviour.connection_limit_reply or _TOO_MANY_CONNECTIONS)
             return
-        words = line.split(b" ")
-        if words[1:2] in ([b"XOAUTH2"], [b"OAUTHBEARER"]) and words[1].decode() in self._behaviour.mechanisms:
-            await self._on_token(words[2] if len(words) == 3 else None)
+        arguments = line.split(b" ")
+        if arguments[1:2] in ([b"XOAUTH2"], [b"OAUTHBEARER"]) and arguments[1].decode() in self._behaviour.mechanisms:
+            await self._on_token(arguments[2] if len(arguments) == 3 else None)
             return
-        if words[1:2] == [b"PLAIN"] and len(words) == 3:
-            given = base64.b64decode(words[2]).split(b"\0")[1:]
-        elif words[1:2] == [b"LOGIN"]:
+        if arguments[1:2] == [b"PLAIN"] and len(arguments) == 3:
+            given = base64.b64decode(arguments[2]).split(b"\0")[1:]
+        elif arguments[1:2] == [b"LOGIN"]:
             given = []
             for prompt in (b"334 VXNlcm5hbWU6\r\n", b"334 UGFzc3dvcmQ6\r\n"):
-                self._say(prompt)
-                given.append(base64.b64decode(await self._line()))
+                self._queue_reply(prompt)
+                given.append(base64.b64decode(await self._read_line()))
         else:
-            self._say(b"504 5.5.4 mechanism unknown\r\n")
+            self._queue_reply(b"504 5.5.4 mechanism unknown\r\n")
             return
-        if self._behaviour.tls and not self._protected:
-            self._ledger.violate("a password was sent in the clear although TLS is offered")
+        if self._behaviour.tls and not self._encrypted:
+            self._recorder.violate("a password was sent in the clear although TLS is offered")
         wanted = [part.encode() for part in self._behaviour.credentials or ()]
-        self._known = given == wanted
-        self._say(b"235 2.7.0 welcome\r\n" if self._known else b"535 5.7.8 wrong user name or password\r\n")
+        self._authenticated = given == wanted
+        self._queue_reply(
+            b"235 2.7.0 welcome\r\n" if self._authenticated else b"535 5.7.8 wrong user name or password\r\n"
+        )
 
     async def _on_token(self, message: bytes | None) -> None:
-        if self._behaviour.tls and not self._protected:
-            self._ledger.violate("a token was sent in the clear although TLS is offered")
+        if self._behaviour.tls and not self._encrypted:
+            self._recorder.violate("a token was sent in the clear although TLS is offered")
         if message is None:
-            self._say(b"334 \r\n")
-            message = await self._line()
+            self._queue_reply(b"334 \r\n")
+            message = await self._read_line()
         elif len(message) > 500:
-            self._ledger.violate("a token was sent within a command that it makes too long")
+            self._recorder.violate("an inline token made the AUTH command too long")
         found = _TOKEN.fullmatch(base64.b64decode(message).decode())
-        knows = self._behaviour.knows_token
-        self._known = bool(found and knows and knows(found["user"] or found["name"], found["token"]))
-        if self._known:
-            self._say(b"235 2.7.0 welcome\r\n")
+        validate_token = self._behaviour.knows_token
+        self._authenticated = bool(
+            found and validate_token and validate_token(found["user"] or found["name"], found["token"])
+        )
+        if self._authenticated:
+            self._queue_reply(b"235 2.7.0 welcome\r\n")
             return
-        self._say(b"334 " + base64.b64encode(b'{"status":"400","schemes":"Bearer"}') + b"\r\n")
-        if await self._line() != (b"" if found and found["user"] else b"AQ=="):
-            self._ledger.violate("a refused token was not acknowledged")
-        self._say(b"535 5.7.3 Authentication unsuccessful\r\n")
+        self._queue_reply(b"334 " + base64.b64encode(b'{"status":"400","schemes":"Bearer"}') + b"\r\n")
+        if await self._read_line() != (b"" if found and found["user"] else b"AQ=="):
+            self._recorder.violate("a refused token was not acknowledged")
+        self._queue_reply(b"535 5.7.3 Authentication unsuccessful\r\n")
 
     async def _on_mail(self, line: bytes) -> None:
         if self._envelope:
-            self._ledger.violate("MAIL inside a transaction")
-            self._say(b"503 5.5.1 nested MAIL\r\n")
+            self._recorder.violate("MAIL inside a transaction")
+            self._queue_reply(b"503 5.5.1 nested MAIL\r\n")
             return
-        if self._behaviour.asks_for_login and not self._known:
-            self._say(b"530 5.7.0 authentication required\r\n")
+        if self._behaviour.asks_for_login and not self._authenticated:
+            self._queue_reply(b"530 5.7.0 authentication required\r\n")
             return
         found = _MAIL.fullmatch(line)
         if not found:
-            self._ledger.violate(f"malformed: {line!r}")
-            self._say(b"501 5.5.4 malformed\r\n")
+            self._recorder.violate(f"malformed: {line!r}")
+            self._queue_reply(b"501 5.5.4 malformed\r\n")
             return
         parameters = found[2].decode().upper().split()
         for parameter in parameters:
             keyword = "8BITMIME" if parameter == "BODY=8BITMIME" else parameter.partition("=")[0]
             if not self._behaviour.offers(keyword):
-                self._ledger.violate(f"{parameter} without the offer")
-                self._say(b"555 5.5.4 parameter unknown\r\n")
+                self._recorder.violate(f"{parameter} without server support")
+                self._queue_reply(b"555 5.5.4 parameter unknown\r\n")
                 return
         if not line.isascii() and "SMTPUTF8" not in parameters:
-            self._ledger.violate("an address in UTF-8 without SMTPUTF8")
+            self._recorder.violate("an address in UTF-8 without SMTPUTF8")
         self._envelope = _Envelope(found[1].decode("utf-8", "replace"), [], "BODY=8BITMIME" in parameters)
-        self._say(b"250 2.1.0 OK\r\n")
+        self._queue_reply(b"250 2.1.0 OK\r\n")
 
     async def _on_rcpt(self, line: bytes) -> None:
         found = _RCPT.fullmatch(line)
         if not found:
-            self._ledger.violate(f"malformed: {line!r}")
-            self._say(b"501 5.5.4 malformed\r\n")
+            self._recorder.violate(f"malformed: {line!r}")
+            self._queue_reply(b"501 5.5.4 malformed\r\n")
         elif not self._envelope:
-            self._say(b"503 5.5.1 MAIL first\r\n")
+            self._queue_reply(b"503 5.5.1 MAIL first\r\n")
         else:
             if self._recipients == self._behaviour.recipients_per_connection:
-                await self._part(b"")
+                await self._reply_and_close(b"")
             if len(self._envelope.recipients) == self._behaviour.recipients_per_mail:
-                self._say(b"452 4.5.3 too many recipients\r\n")
+                self._queue_reply(b"452 4.5.3 too many recipients\r\n")
                 return
             recipient = found[1].decode("utf-8", "replace")
-            answer = self._behaviour.reply_to(recipient)
-            if not answer or answer.startswith(b"421"):
-                await self._part(answer)
-            if answer.startswith(b"2"):
+            reply = self._behaviour.reply_to(recipient)
+            if not reply or reply.startswith(b"421"):
+                await self._reply_and_close(reply)
+            if reply.startswith(b"2"):
                 self._recipients += 1
                 self._envelope.recipients.append(recipient)
-            self._say(answer)
+            self._queue_reply(reply)
 
     async def _on_data(self, _line: bytes) -> None:
         if not self._envelope:
-            self._say(b"503 5.5.1 MAIL first\r\n")
+            self._queue_reply(b"503 5.5.1 MAIL first\r\n")
             return
         if not self._envelope.recipients:
-            self._say(b"554 5.5.1 no valid recipients\r\n")
+            self._queue_reply(b"554 5.5.1 no valid recipients\r\n")
             return
-        if not self._has_place(Step.DATA):
-            self._say(self._behaviour.connection_limit_reply or _TOO_MANY_CONNECTIONS)
+        if not self._reserve_slot(Step.DATA):
+            self._queue_reply(self._behaviour.connection_limit_reply or _TOO_MANY_CONNECTIONS)
             return
-        self._say(b"354 go ahead\r\n")
-        data = await self._body()
+        self._queue_reply(b"354 go ahead\r\n")
+        data = await self._read_body()
         envelope, self._envelope = self._envelope, None
         self._inspect(data, envelope)
-        if await self._struck(Step.END):
-            # As Postfix does whose restrictions refuse a mail at its end.
+        if await self._inject_fault(Step.END):
+            # Keep the transaction open, as Postfix does when an end-of-data restriction rejects an email.
             self._envelope = envelope
             return
         if self._behaviour.latency_seconds:
             await asyncio.sleep(self._behaviour.latency_seconds)
-        queued = self._ledger.accept(envelope.sender, envelope.recipients, data)
+        queued = self._recorder.accept(envelope.sender, envelope.recipients, data)
         self._accepted += 1
         self._errors = 0
-        if await self._struck(Step.ACCEPTED):
+        if await self._inject_fault(Step.ACCEPTED):
             return
-        self._say(f"250 2.0.0 OK: queued as {queued}\r\n".encode())
+        self._queue_reply(f"250 2.0.0 OK: queued as {queued}\r\n".encode())
         if self._behaviour.faults:
             await self._flush()
-            await self._struck(Step.REPLIED)
+            await self._inject_fault(Step.REPLIED)
 
-    async def _body(self) -> bytes:
+    async def _read_body(self) -> bytes:
         while not self._buffer:
             await self._receive()
-        await self._struck(Step.BODY)
+        await self._inject_fault(Step.BODY)
         buffer = self._buffer
         searched = 0
         while not buffer.startswith(b".\r\n"):
@@ -357,18 +361,18 @@ class Connection:
 
     def _inspect(self, data: bytes, envelope: _Envelope) -> None:
         if not data.count(b"\n") == data.count(b"\r") == data.count(b"\r\n"):
-            self._ledger.violate("a lone CR or LF in the data")
+            self._recorder.violate("a lone CR or LF in the data")
         if not envelope.eight_bit and not data.isascii():
-            self._ledger.violate("8-bit data without BODY=8BITMIME")
+            self._recorder.violate("8-bit data without BODY=8BITMIME")
 
     async def _on_rset(self, _line: bytes) -> None:
         self._envelope = None
-        self._say(b"250 2.0.0 OK\r\n")
+        self._queue_reply(b"250 2.0.0 OK\r\n")
 
     async def _on_noop(self, _line: bytes) -> None:
-        self._say(b"250 2.0.0 OK\r\n")
+        self._queue_reply(b"250 2.0.0 OK\r\n")
 
     async def _on_quit(self, _line: bytes) -> None:
-        self._say(b"221 2.0.0 bye\r\n")
+        self._queue_reply(b"221 2.0.0 bye\r\n")
         await self._flush()
         raise _ClosedError

@@ -1,4 +1,4 @@
-"""The sink as a server in a thread, with its ledger."""
+"""The fake SMTP server, which runs in a background thread and records accepted emails."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _START_SECONDS: Final = 10.0
 
 @dataclass(frozen=True, slots=True)
 class Accepted:
-    """One mail that got, or was about to get, the final 250. ``accepted_at`` is in seconds since the epoch."""
+    """An email that received, or was about to receive, the final 250 reply. ``accepted_at`` is a Unix timestamp."""
 
     message_id: str
     sender: str
@@ -34,11 +34,12 @@ class Accepted:
 
 
 class Sink:
-    """Listens on 127.0.0.1 from ``start`` to ``stop``, or within ``with``.
+    """A fake SMTP server on 127.0.0.1. Use it as a context manager, or call ``start`` and ``stop``.
 
-    ``journal``: a file to which each accepted mail is appended as one line of JSON (``message_id``, ``accepted_at``,
-    ``sender``, ``recipients``, ``bytes``; ``data`` in base64 if ``journal_data``) before the client is told; it
-    outlives the death of this process, though not of the machine. ``keep``: also keep the mails in ``accepted``.
+    If ``journal`` is set, each email is appended to that file as a line of JSON before it is acknowledged. The keys are
+    ``message_id``, ``accepted_at``, ``sender``, ``recipients`` and ``bytes``, plus base64 ``data`` if ``journal_data``
+    is true. The journal survives a process crash but not a machine crash. If ``keep`` is true, emails are also
+    available in ``accepted``.
     """
 
     def __init__(
@@ -52,9 +53,9 @@ class Sink:
     ) -> None:
         self.behaviour = behaviour or Behaviour()
         self.port = port
-        """The port it listens on, once started."""
+        """The listening port, available once the server has started."""
         self.connections = 0
-        """How many were opened so far."""
+        """The total number of connections opened."""
         self._journal_path = journal
         self._journal_data = journal_data
         self._journal: BinaryIO | None = None
@@ -71,37 +72,37 @@ class Sink:
 
     @property
     def url(self) -> str:
-        """The provider URL that leads here, without credentials."""
+        """The provider URL for this server, without credentials."""
         if self.behaviour.implicit_tls:
             return f"smtps://localhost:{self.port}"
         return f"smtp://localhost:{self.port}" if self.behaviour.tls else f"smtp://127.0.0.1:{self.port}?tls=none"
 
     @property
     def accepted(self) -> list[Accepted]:
-        """Every accepted mail, in order."""
+        """All accepted emails, in order."""
         with self._changed:
             return list(self._accepted)
 
     @property
     def violations(self) -> list[str]:
-        """What clients did that no client may do."""
+        """The protocol violations that clients have committed."""
         with self._changed:
             return list(self._violations)
 
     @property
     def copies(self) -> Counter[str]:
-        """How many copies each recipient has, of all mails together."""
+        """The total number of emails accepted for each recipient."""
         return Counter(recipient for mail in self.accepted for recipient in mail.recipients)
 
     def wait_for(self, count: int, timeout_seconds: float = 10.0) -> list[Accepted]:
-        """Wait until ``count`` mails are accepted; raises ``TimeoutError`` that tells how many there are."""
+        """Wait until ``count`` emails have been accepted and return them, or raise ``TimeoutError``."""
         with self._changed:
             if not self._changed.wait_for(lambda: len(self._accepted) >= count, timeout_seconds):
-                raise TimeoutError(f"{len(self._accepted)} of {count} mails were accepted in {timeout_seconds:g} s")
+                raise TimeoutError(f"{len(self._accepted)} of {count} emails were accepted in {timeout_seconds:g} s")
             return list(self._accepted)
 
     def start(self) -> Self:
-        """Listen; returns when the port is open."""
+        """Start the server and wait until it is listening."""
         ready = threading.Event()
         failed: list[BaseException] = []
 
@@ -126,7 +127,7 @@ class Sink:
     def stop(self) -> None:
         """Close all connections and stop listening; ``start`` may be called again, on the same port."""
         if self._loop and self._stopping:
-            with contextlib.suppress(RuntimeError):  # the loop has ended by itself
+            with contextlib.suppress(RuntimeError):  # The loop has already stopped.
                 self._loop.call_soon_threadsafe(self._stopping.set)
         if self._thread:
             self._thread.join(_START_SECONDS)
@@ -135,7 +136,7 @@ class Sink:
         self._loop = self._stopping = self._thread = self._journal = None
 
     def drop_connections(self, last_words: bytes = b"") -> None:
-        """Close every open connection, as a server does with those that idle."""
+        """Send ``last_words`` and close all open connections, to simulate an idle timeout."""
 
         done = threading.Event()
 
@@ -157,7 +158,7 @@ class Sink:
         self.stop()
 
     def accept(self, sender: str, recipients: list[str], data: bytes) -> str:
-        """Write an accepted mail down; returns its queue id."""
+        """Record an accepted email and return its queue id."""
         found = _MESSAGE_ID.search(data, 0, data.find(b"\r\n\r\n") + 2)
         mail = Accepted(
             found[1].decode("ascii", "replace") if found else "", sender, tuple(recipients), time.time(), data
@@ -180,12 +181,12 @@ class Sink:
         return f"SINK{next(self._numbers):08d}"
 
     def violate(self, what: str) -> None:
-        """Write down what the client should not have done."""
+        """Record a protocol violation by the client."""
         with self._changed:
             self._violations.append(what)
 
     def take_place(self, connection: Connection) -> bool:
-        """Whether ``connection`` has one of the places that the behaviour allows; it keeps it until it is closed."""
+        """Reserve a slot for ``connection`` until it closes. Return False if the connection limit is reached."""
         if connection in self.placed:
             return True
         if self.behaviour.connections is not None and len(self.placed) >= self.behaviour.connections:
@@ -197,7 +198,7 @@ class Sink:
         self._loop = asyncio.get_running_loop()
         self._stopping = asyncio.Event()
         tls = self.behaviour.tls if self.behaviour.implicit_tls else None
-        server = await asyncio.start_server(self._connected, "127.0.0.1", self.port, ssl=tls, backlog=512)
+        server = await asyncio.start_server(self._handle_connection, "127.0.0.1", self.port, ssl=tls, backlog=512)
         self.port = server.sockets[0].getsockname()[1]
         ready.set()
         await self._stopping.wait()
@@ -205,12 +206,12 @@ class Sink:
         for writer in list(self._writers):
             writer.transport.abort()
 
-    async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connections += 1
         self._writers.add(writer)
         connection = Connection(reader, writer, self)
         try:
-            with contextlib.suppress(asyncio.CancelledError):  # only at stop; else asyncio logs it as a fault
+            with contextlib.suppress(asyncio.CancelledError):  # Raised on shutdown; asyncio would log an error.
                 await connection.serve()
         finally:
             self._writers.discard(writer)

@@ -39,7 +39,7 @@ def test_a_program_that_was_killed_is_started_again(tmp_path: Path) -> None:
             return supervisor.restarts()["sleeper"] == 1
 
         until(restarted)
-        assert said == ["sleeper ended (SIGKILL); starting it again"]
+        assert said == ["sleeper exited (SIGKILL); restarting"]
         assert supervisor.alive()["sleeper"] not in {None, first}
     finally:
         supervisor.stop(5)
@@ -55,7 +55,7 @@ def test_a_program_that_keeps_dying_is_started_less_and_less_often(tmp_path: Pat
             said += supervisor.poll()
             time.sleep(0.02)
         assert time.monotonic() - begun_at > 0.2 + 0.5 + 1.0
-        assert said[0] == "broken ended (exit code 3); starting it again"
+        assert said[0] == "broken exited (exit code 3); restarting"
     finally:
         supervisor.stop(5)
 
@@ -65,7 +65,7 @@ def test_waiting_for_a_program_that_ends_shows_its_last_words(tmp_path: Path) ->
     program = Program("broken", [sys.executable, "-c", "raise SystemExit('no such flag')"], {}, ready=lambda _: False)
     supervisor.start(program)
     try:
-        with pytest.raises(NotReadyError, match=r"broken ended.*\n.*no such flag"):
+        with pytest.raises(NotReadyError, match=r"broken exited.*\n.*no such flag"):
             supervisor.wait_ready(20)
     finally:
         supervisor.stop(5)

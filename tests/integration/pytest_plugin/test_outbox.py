@@ -17,8 +17,8 @@ from sqlalchemy.orm import Session
 from outbox_mail import Priority, aemit, aenqueue, emit, enqueue, enqueue_many
 from outbox_mail.errors import TemplateError
 from outbox_mail.mail.templates.names import PRERENDERED
-from outbox_mail.testing.deliver_inline import Arriving
-from outbox_mail.testing.outbox import AskedOutbox
+from outbox_mail.testing.deliver_inline import InlineDelivery
+from outbox_mail.testing.outbox import RecordedOutbox
 from tests.handles import ASYNC_HANDLES, HANDLES, Handle, driver_url
 
 
@@ -32,7 +32,9 @@ def ask(handle: Any, name: str, **more: Any) -> None:
 
 
 @pytest.mark.parametrize("handle", HANDLES, ids=lambda handle: handle.__name__)
-def test_it_tells_committed_from_asked_from_rolled_back(handle: Handle, database_url: str, outbox: AskedOutbox) -> None:
+def test_it_tells_committed_from_asked_from_rolled_back(
+    handle: Handle, database_url: str, outbox: RecordedOutbox
+) -> None:
     with handle(database_url) as mine:
         ask(mine, "Ada")
         mine.rollback()
@@ -52,7 +54,7 @@ def test_it_tells_committed_from_asked_from_rolled_back(handle: Handle, database
 
 
 @pytest.mark.parametrize("handle", ASYNC_HANDLES, ids=lambda handle: handle.__name__)
-def test_asynchronous_connections_are_seen_as_well(handle: Handle, database_url: str, outbox: AskedOutbox) -> None:
+def test_asynchronous_connections_are_seen_as_well(handle: Handle, database_url: str, outbox: RecordedOutbox) -> None:
     async def work() -> None:
         async with handle(database_url) as mine:
             await aenqueue(mine, to="ada@example.com", template="HELLO", parameters={"name": "Ada"})
@@ -67,7 +69,7 @@ def test_asynchronous_connections_are_seen_as_well(handle: Handle, database_url:
 
 
 def test_a_test_that_rolls_everything_back_sees_what_its_application_committed(
-    database_url: str, outbox: AskedOutbox
+    database_url: str, outbox: RecordedOutbox
 ) -> None:
     engine = create_engine(driver_url(database_url, "psycopg"))
     with engine.connect() as connection, connection.begin() as outer:
@@ -82,8 +84,8 @@ def test_a_test_that_rolls_everything_back_sees_what_its_application_committed(
     engine.dispose()
 
 
-def test_what_was_there_instead_is_said(connection: psycopg.Connection[Any], outbox: AskedOutbox) -> None:
-    with pytest.raises(AssertionError, match=r"^There is no mail\. This test asked for none\.$"):
+def test_what_was_there_instead_is_said(connection: psycopg.Connection[Any], outbox: RecordedOutbox) -> None:
+    with pytest.raises(AssertionError, match=r"^Found no email\. Recorded in this test: none\.$"):
         outbox.mail()
     ask(connection, "Ada")
     ask(connection, "Bob", entity=("order", 42), idempotency_key="order-42")
@@ -98,12 +100,13 @@ def test_what_was_there_instead_is_said(connection: psycopg.Connection[Any], out
     assert [entry.path for entry in several.traceback.filter(several)] == [Path(__file__)]
 
     assert str(none.value) == (
-        "There is no mail with template HELLO, to eve@example.com, parameters {'name': 'Bob'}. This test asked for:\n"
-        "  <HELLO to Ada <ada@example.com>, parameters {'name': 'Ada'}> (other to, parameters)\n"
-        "  <HELLO to Bob <bob@example.com>, parameters {'name': 'Bob'}, entity order 42, key order-42> (other to)\n"
-        "  <HELLO to Eve <eve@example.com>, parameters {'name': 'Eve'}, rolled back> (other parameters)"
+        "Found no email with template HELLO, to eve@example.com, parameters {'name': 'Bob'}. Recorded in this test:\n"
+        "  <HELLO to Ada <ada@example.com>, parameters {'name': 'Ada'}> (mismatched: to, parameters)\n"
+        "  <HELLO to Bob <bob@example.com>, parameters {'name': 'Bob'}, entity order 42, key order-42> "
+        "(mismatched: to)\n"
+        "  <HELLO to Eve <eve@example.com>, parameters {'name': 'Eve'}, rolled back> (mismatched: parameters)"
     )
-    assert str(several.value).startswith("There are 2, and one was expected: mail with template HELLO\n  <HELLO to Ada")
+    assert str(several.value).startswith("Expected one email with template HELLO, found 2:\n  <HELLO to Ada")
 
 
 @pytest.fixture
@@ -112,30 +115,33 @@ def of_an_earlier_test(connection: psycopg.Connection[Any]) -> None:
 
 
 def test_a_key_that_an_earlier_test_left_is_named(
-    of_an_earlier_test: None, connection: psycopg.Connection[Any], outbox: AskedOutbox, outbox_delivers: Arriving
+    of_an_earlier_test: None,
+    connection: psycopg.Connection[Any],
+    outbox: RecordedOutbox,
+    outbox_delivers: InlineDelivery,
 ) -> None:
     ask(connection, "Ada", idempotency_key="order-1")
 
     assert (outbox.mails, outbox_delivers()) == ([], [])
-    with pytest.raises(AssertionError, match="Nothing was written for the idempotency key order-1: an earlier row has"):
+    with pytest.raises(AssertionError, match="an earlier row has the idempotency key order-1"):
         outbox.mail("HELLO")
 
 
-def test_a_mail_that_would_fail_fails_the_test(connection: psycopg.Connection[Any], outbox: AskedOutbox) -> None:
+def test_a_mail_that_would_fail_fails_the_test(connection: psycopg.Connection[Any], outbox: RecordedOutbox) -> None:
     enqueue(connection, to="ada@example.com", template="HELLO")
 
     with pytest.raises(TemplateError, match="name"):
         _ = outbox.mail("HELLO").text
 
 
-def test_a_mail_that_django_composed_can_be_read(connection: psycopg.Connection[Any], outbox: AskedOutbox) -> None:
+def test_a_mail_that_django_composed_can_be_read(connection: psycopg.Connection[Any], outbox: RecordedOutbox) -> None:
     content = 'Content-Type: text/plain; charset="utf-8"\nContent-Transfer-Encoding: base64\n\nR8O8bmF5ZMSxbg==\n'
     enqueue(connection, to="ada@example.com", template=PRERENDERED, parameters={"subject": "Hi", "content": content})
 
     assert (outbox.mail().subject, outbox.mail().text) == ("Hi", "Günaydın")
 
 
-def test_mails_arrive_without_any_service(connection: psycopg.Connection[Any], outbox_delivers: Arriving) -> None:
+def test_mails_arrive_without_any_service(connection: psycopg.Connection[Any], outbox_delivers: InlineDelivery) -> None:
     ask(connection, "Ada", ordering_key="shop")
     ask(connection, "Bob", ordering_key="shop", priority=Priority.HIGH)
 
@@ -148,7 +154,7 @@ def test_mails_arrive_without_any_service(connection: psycopg.Connection[Any], o
     assert [mail.header("Subject") for mail in outbox_delivers()] == ["Hello Ada", "Hello Bob", "Hello Eve"]
 
 
-def test_a_mail_that_can_not_leave_fails_the_test(database_url: str, outbox_delivers: Arriving) -> None:
+def test_a_mail_that_can_not_leave_fails_the_test(database_url: str, outbox_delivers: InlineDelivery) -> None:
     with psycopg.connect(database_url) as connection:
         enqueue(connection, to="ada@example.com", template="HELLO")
         with pytest.raises(AssertionError, match="Not committed yet: HELLO to ada"):
@@ -160,7 +166,7 @@ def test_a_mail_that_can_not_leave_fails_the_test(database_url: str, outbox_deli
         assert [entry.path for entry in failed.traceback.filter(failed)] == [Path(__file__)]
 
 
-def test_many_are_seen_in_their_order(connection: psycopg.Connection[Any], outbox: AskedOutbox) -> None:
+def test_many_are_seen_in_their_order(connection: psycopg.Connection[Any], outbox: RecordedOutbox) -> None:
     many = [{"to": "ada@example.com", "template": "HELLO", "parameters": {"name": str(n)}} for n in range(300)]
 
     enqueue_many(connection, many)  # type: ignore[arg-type]

@@ -66,7 +66,7 @@ def test_it_ends_at_sigterm_and_says_what_clients_did_wrong(start: Start) -> Non
     process.send_signal(signal.SIGTERM)
     _, said = process.communicate(timeout=60)
     assert process.returncode == 0
-    assert "violation: commands were pipelined without the offer" in said
+    assert "violation: commands were pipelined without server support" in said
 
 
 def test_it_misbehaves_as_told(start: Start, connect: Connect) -> None:

@@ -1,9 +1,9 @@
-// Keeps the list fresh without touching the mail that is being read.
+// Refresh the list without reloading the open email.
 const list = document.getElementById("list");
 const here = location.pathname;
 setInterval(async () => {
-  const answer = await fetch("/list").catch(() => null);
-  if (!answer || !answer.ok) return;
-  list.innerHTML = await answer.text();
+  const response = await fetch("/list").catch(() => null);
+  if (!response || !response.ok) return;
+  list.innerHTML = await response.text();
   list.querySelector(`a[href="${here}"]`)?.setAttribute("aria-current", "page");
 }, 1500);
