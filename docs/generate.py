@@ -32,12 +32,12 @@ from outbox_mail.mail.providers.http.error_rules import Rule
 from outbox_mail.mail.providers.http.provider import HttpProvider
 from outbox_mail.mail.providers.http.statuses import STATUSES
 from outbox_mail.mail.providers.registry import capabilities_of, own_schemes
-from outbox_mail.mail.providers.smtp.classify import WORDS, Fault
+from outbox_mail.mail.providers.smtp.classify import REPLY_PATTERNS, RejectionCause
 from outbox_mail.net.http.response import StatusRule
 from outbox_mail.operations.schema.grants import DATABASE_ROLES, PREFIX, roles_sql
 from outbox_mail.settings import ENV_PREFIX, Settings
-from outbox_mail.telemetry.gauges import GAUGES, GAUGES_OF_EVENTS, GAUGES_OF_MAIL, Gauge
-from outbox_mail.telemetry.log_signals import LEVELS, event_name
+from outbox_mail.telemetry.gauges import EVENT_GAUGES, GAUGES, MAIL_GAUGES, Gauge
+from outbox_mail.telemetry.log_signals import LEVELS, get_event_name
 from outbox_mail.telemetry.metric_definitions import METRICS
 
 REFERENCE: Final = Path(__file__).parent / "reference"
@@ -259,7 +259,7 @@ def render_signals() -> str:
                         *(name for name, _ in inspect.getmembers(kind, lambda member: isinstance(member, property))),
                     ]
                 ),
-                f"`{event_name(kind)}`, {_LOG_LEVELS[LEVELS[kind]]}",
+                f"`{get_event_name(kind)}`, {_LOG_LEVELS[LEVELS[kind]]}",
             )
             for kind in LEVELS
         ),
@@ -341,13 +341,13 @@ def find_http_providers() -> dict[str, type[HttpProvider]]:
 
 
 _SMTP_RESULTS: Final = {
-    Fault.MESSAGE: "The email fails, or is retried after a 4xx reply.",
-    Fault.RECIPIENT: "The recipient is refused, or retried after a 4xx reply. Other recipients are unaffected.",
-    Fault.QUOTA: "Delivery waits for the time the server specifies, or until a probe succeeds. No attempt is counted.",
-    Fault.PACE: "Delivery is throttled. No attempt is counted.",
-    Fault.CONNECTIONS: "The email waits for a free connection. No attempt is counted.",
-    Fault.OPERATOR: "The circuit breaker opens and an alert fires. No attempt is counted.",
-    Fault.RELAY: "Opens the circuit breaker of an idle provider. Otherwise treated as an unrecognised rejection.",
+    RejectionCause.MESSAGE: "The email fails, or is retried after a 4xx reply.",
+    RejectionCause.RECIPIENT: "The recipient is refused, or retried after a 4xx reply. Other recipients are unaffected.",
+    RejectionCause.QUOTA: "Delivery waits for the time the server specifies, or until a probe succeeds. No attempt is counted.",
+    RejectionCause.PACE: "Delivery is throttled. No attempt is counted.",
+    RejectionCause.CONNECTIONS: "The email waits for a free connection. No attempt is counted.",
+    RejectionCause.OPERATOR: "The circuit breaker opens and an alert fires. No attempt is counted.",
+    RejectionCause.RELAY: "Opens the circuit breaker of an idle provider. Otherwise treated as an unrecognised rejection.",
 }
 
 
@@ -355,7 +355,7 @@ def render_smtp_faults() -> str:
     """Render example SMTP replies with their cause and result."""
     rows = (
         (phrase.fault.value, "<br>".join(f"`{example}`" for example in phrase.examples), _SMTP_RESULTS[phrase.fault])
-        for phrase in WORDS
+        for phrase in REPLY_PATTERNS
     )
     return render_table(("Cause", "Examples", "Result"), rows)
 
@@ -435,8 +435,8 @@ BLOCKS: Final[dict[str, Callable[[], str]]] = {
     "settings": render_settings,
     "rules": render_constraints,
     "gauges": partial(render_gauges, GAUGES),
-    "gauges_of_mail": partial(render_gauges, GAUGES_OF_MAIL),
-    "gauges_of_events": partial(render_gauges, GAUGES_OF_EVENTS),
+    "gauges_of_mail": partial(render_gauges, MAIL_GAUGES),
+    "gauges_of_events": partial(render_gauges, EVENT_GAUGES),
     "metrics": render_metrics,
     "signals": render_signals,
     "error_classes": render_error_classes,

@@ -16,7 +16,7 @@ from outbox_mail.mail.providers.base import (
 from outbox_mail.mail.providers.capability_check import require_carriable
 from outbox_mail.mail.providers.http.error_rules import Rule
 from outbox_mail.mail.providers.parts import Contact, File, Parts, split_email
-from outbox_mail.net.http.response import Answer
+from outbox_mail.net.http.response import HttpResponse
 
 if TYPE_CHECKING:
     from outbox_mail.mail.providers.http.provider import (
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     )
 
 __all__ = [
-    "Answer",
     "Capabilities",
     "Composed",
     "ConfigurationError",
@@ -38,6 +37,7 @@ __all__ = [
     "ErrorClass",
     "File",
     "HttpProvider",
+    "HttpResponse",
     "Parts",
     "Provider",
     "ProviderError",

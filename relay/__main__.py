@@ -21,7 +21,7 @@ from outbox_mail.operations.status.processes import list_processes
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.stats.per_minute import MinuteStats, MinuteStatsWriter
 from outbox_mail.settings import Settings, load_settings
-from outbox_mail.telemetry.setup import connecting, observe
+from outbox_mail.telemetry.setup import configure_telemetry, make_connection_factory
 
 from .broker import BrokerError, format_redacted_error
 from .database import build_session_factory
@@ -53,9 +53,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
             return _check_health(settings)
         signals = Signals()
         relay = build_celery_relay(settings, signals)
-        observe(settings, signals, port=settings.relay_metrics_port, table=True)
+        configure_telemetry(settings, signals, port=settings.relay_metrics_port, table=True)
         signals.subscribe(counts := MinuteStats())
-        stats_writer = MinuteStatsWriter(counts, connecting(settings.database_url.get_secret_value()))
+        stats_writer = MinuteStatsWriter(counts, make_connection_factory(settings.database_url.get_secret_value()))
     except OutboxMailError as error:
         print(f"relay: {error}", file=sys.stderr)  # noqa: T201 - the command's output
         return 2

@@ -43,7 +43,7 @@ from outbox_mail.runtime.wiring import (
     build_thread_pool,
 )
 from outbox_mail.settings import Settings, load_settings
-from outbox_mail.telemetry.setup import observe
+from outbox_mail.telemetry.setup import configure_telemetry
 
 from .broker import Broker, ChannelConfig, Task
 from .wiring import build_relay
@@ -108,7 +108,9 @@ def main() -> int:
         thread_pool = build_thread_pool(settings, settings.worker_concurrency)
         broker = InProcessBroker(thread_pool, deliveries, database.shared_connection)
         relay = build_relay(settings, signals, broker, mail=mail is not None)
-        observe(settings, signals, port=settings.worker_metrics_port or settings.relay_metrics_port, table=True)
+        configure_telemetry(
+            settings, signals, port=settings.worker_metrics_port or settings.relay_metrics_port, table=True
+        )
         warn_if_email_disabled(settings)
         tune_interpreter()
     except OutboxMailError as error:

@@ -36,9 +36,9 @@ from outbox_mail.runtime.wiring import (
     build_thread_pool,
 )
 from outbox_mail.settings import Settings, load_settings
-from outbox_mail.telemetry.log_signals import LogSignals
+from outbox_mail.telemetry.log_signals import SignalLogger
 from outbox_mail.telemetry.logs import configure_logging
-from outbox_mail.telemetry.setup import observe
+from outbox_mail.telemetry.setup import configure_telemetry
 
 from . import app
 from .celery_compat import create_redis_client, find_pool_problem, node_format, restrict_broker_input
@@ -194,7 +194,7 @@ class SchemaCheck(bootsteps.StartStopStep):
 @celery_signals.beat_init.connect
 def _start_beat(**_: Any) -> None:
     logged = Signals()
-    logged.subscribe(LogSignals())
+    logged.subscribe(SignalLogger())
     # Beat's signal handler ends the wait by raising SystemExit.
     wait_for_schema(get_settings(), logged, process="beat", wait=stopping.wait)
 
@@ -214,7 +214,7 @@ def _start(sender: Any, **_: Any) -> None:
     sender.app.steps["worker"].add(SchemaCheck)
     restrict_broker_input(allow_control=get_settings().remote_control == "all")
     port = get_settings().worker_metrics_port
-    observe(get_settings(), signals, port=port and port + worker_number - 1)
+    configure_telemetry(get_settings(), signals, port=port and port + worker_number - 1)
     signals.subscribe(_minute_stats)
     tune_interpreter()
     threading.Thread(target=_wait_for_shutdown, name="shutdown", daemon=True).start()

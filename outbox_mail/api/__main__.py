@@ -21,7 +21,7 @@ from outbox_mail.operations.auth.api_tokens import Caller, CallerRegistry, load_
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_attachment_stores, build_database
 from outbox_mail.settings import Settings, load_settings
-from outbox_mail.telemetry.setup import observe
+from outbox_mail.telemetry.setup import configure_telemetry
 
 _SHUTDOWN_TIMEOUT_SECONDS: Final = 30
 
@@ -50,7 +50,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except OutboxMailError as error:
         print(f"outbox-mail: {error}", file=sys.stderr)  # noqa: T201 - command output
         return 2
-    observe(settings, signals, port=settings.api_metrics_port)
+    configure_telemetry(settings, signals, port=settings.api_metrics_port)
     serve(
         create_app(service, callers, signals, threads=settings.database_pool_size),
         listener,

@@ -27,7 +27,7 @@ from outbox_mail.api.problem_details import Problem
 from outbox_mail.api.rate_limit import CallerRateLimiter
 from outbox_mail.api.response_models import build_status
 from outbox_mail.api.service import ApiService, build_retry_problem
-from outbox_mail.net.asgi_server import asks_this_machine
+from outbox_mail.net.asgi_server import is_local_request
 from outbox_mail.operations.auth.api_tokens import Caller, CallerRegistry
 from outbox_mail.outbox.signals import Answered, Signals
 
@@ -172,7 +172,7 @@ class _Api:
         """Authenticate the request and apply the caller's rate limit."""
         request.state.caller = ""
         if isinstance(self._callers, Caller):
-            if not asks_this_machine(request):
+            if not is_local_request(request):
                 raise Problem(403, "Without tokens only 127.0.0.1 and localhost are served")
             caller = self._callers
         else:

@@ -18,7 +18,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
 from outbox_mail.console.login_throttle import PERIOD_SECONDS, LoginThrottle
-from outbox_mail.net.asgi_server import asks_this_machine
+from outbox_mail.net.asgi_server import is_local_request
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.auth.console_users import User, UserRegistry
 
@@ -90,7 +90,7 @@ class AuthMiddleware:
     async def _authenticate(self, request: Request) -> User | Response:
         access, address = self._access, request.client.host if request.client else ""
         if access.is_open:
-            if asks_this_machine(request):
+            if is_local_request(request):
                 return User(access.acting, Role.OPERATOR if access.acting else Role.VIEWER)
             return PlainTextResponse(
                 "This console has no authentication and accepts only local requests. Use 127.0.0.1 or localhost, or "

@@ -1,4 +1,4 @@
-"""Where the console and the HTTP service may listen, and how they are served."""
+"""Binds and serves the console and the HTTP service."""
 
 from __future__ import annotations
 
@@ -16,28 +16,28 @@ if TYPE_CHECKING:
     from starlette.applications import Starlette
     from starlette.requests import Request
 
-_OF_PROXIES: Final = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Real-IP")
+_PROXY_HEADERS: Final = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Real-IP")
 _DEFAULTS: Final[dict[str, Any]] = {
     "access_log": False,
     "proxy_headers": False,
     "server_header": False,
-    # Load balancers close idle connections after 60 s: if we did first, a request could get lost between the two.
+    # Outlast the 60 s idle timeout of load balancers. Closing first could lose a request in transit.
     "timeout_keep_alive": 75,
 }
 
 
-def asks_this_machine(request: Request) -> bool:
-    """Whether somebody on this machine asked by a loopback name, as one must who needs no password.
+def is_local_request(request: Request) -> bool:
+    """Return whether the request appears to be local and uses a loopback name, as passwordless access requires.
 
-    A page of another site may point its own name at 127.0.0.1. By a proxy on this machine anybody may ask. Most proxies
-    say so in a header. nginx does not by default; before 1.29 it speaks HTTP/1.0, as no browser does. A newer one can't
-    be told from a browser, but for forms, which say from which site they are. So this is a net, and no lock.
+    This guards against DNS rebinding and against remote requests through a local proxy. Most proxies add a forwarding
+    header. nginx does not by default, but before 1.29 it uses HTTP/1.0, unlike any browser. Newer versions can be
+    detected only by the Origin of a form submission, so this is a safeguard, not access control.
     """
     headers = request.headers
     return (
         _is_loopback_name(headers.get("Host", ""))
         and ("Origin" not in headers or _is_loopback_name(headers["Origin"].partition("://")[2]))
-        and not any(name in headers for name in _OF_PROXIES)
+        and not any(name in headers for name in _PROXY_HEADERS)
         and request.scope["http_version"] != "1.0"
     )
 
@@ -50,7 +50,7 @@ def _is_loopback_name(host: str) -> bool:
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """Take the address; 0 is any free port. Raises ``ConfigurationError``."""
+    """Open a listening socket; port 0 selects a free port. Raises ``ConfigurationError`` on failure."""
     try:
         return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
     except OSError as error:
@@ -58,8 +58,8 @@ def listen(host: str, port: int) -> socket.socket:
 
 
 def serve(application: Starlette, listener: socket.socket, **options: Any) -> None:
-    """Print the address, and serve until a signal ends it; ``options`` are uvicorn's."""
+    """Print the URL and serve until stopped by a signal. ``options`` are passed to uvicorn."""
     host, port = listener.getsockname()[:2]
-    print(f"http://{f'[{host}]' if ':' in host else host}:{port}/", flush=True)  # noqa: T201 - the command's answer
+    print(f"http://{f'[{host}]' if ':' in host else host}:{port}/", flush=True)  # noqa: T201 - command output
     with suppress(KeyboardInterrupt):
         uvicorn.Server(uvicorn.Config(application, **_DEFAULTS | options)).run(sockets=[listener])

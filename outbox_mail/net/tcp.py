@@ -1,4 +1,4 @@
-"""TCP connections to named hosts, within a time that neither the resolver nor the server can stretch."""
+"""TCP connections with a deadline that covers DNS resolution and all I/O."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from typing import Final
 
 from outbox_mail.outbox.deliver.provider import Deadline
 
-Choose = Callable[[Sequence[str]], Collection[str]]
-"""Which of a host's addresses may be connected to. May raise where there is none."""
+AddressFilter = Callable[[Sequence[str]], Collection[str]]
+"""Selects the allowed IP addresses of a host. May raise if there are none."""
 
-Left = Callable[[], float]
-"""How many seconds there are left. It raises when there are none, and is asked before each wait."""
+RemainingSeconds = Callable[[], float]
+"""Returns the remaining seconds, or raises if the deadline has passed. Called before each wait."""
 
 _Address = tuple[socket.AddressFamily, tuple[str, int] | tuple[str, int, int, int] | tuple[int, bytes]]
 _CHUNK_BYTES: Final = 262_144
@@ -28,43 +28,43 @@ _TIMEVAL: Final = struct.Struct("ll")
 
 
 class DialError(Exception):
-    """No connection came about. ``host_unknown``: the resolver says that there is no such name."""
+    """The connection could not be established. ``host_unknown`` is True if the host name does not exist."""
 
     def __init__(self, text: str, *, host_unknown: bool = False) -> None:
         super().__init__(text)
         self.host_unknown = host_unknown
 
 
-def any_of(addresses: Sequence[str]) -> Collection[str]:
-    """All of them."""
+def allow_all_addresses(addresses: Sequence[str]) -> Collection[str]:
+    """Allow every address."""
     return addresses
 
 
-_NEXT_AFTER_SECONDS: Final = 2.0
-"""Networks without a way out for IPv6 often swallow it without a word. TCP sends a lost packet again after 1 s."""
+_PER_ADDRESS_TIMEOUT_SECONDS: Final = 2.0
+"""Networks without an IPv6 route often drop packets silently. This allows for one TCP retransmission, after 1 s."""
 
 
-def dial(host: str, port: int, deadline: Deadline, choose: Choose = any_of) -> socket.socket:
-    """Connect to the first address of ``host`` that answers. Each has little time, but for the last one.
+def dial(host: str, port: int, deadline: Deadline, choose: AddressFilter = allow_all_addresses) -> socket.socket:
+    """Connect to the first reachable address of ``host``. All but the last address get a short timeout.
 
-    Raises ``DialError``, and what ``choose`` raises.
+    Raises ``DialError``. Errors from ``choose`` propagate.
     """
     addresses = _resolve(host, port, deadline)
     chosen = choose([str(address[0]) for _, address in addresses])
     addresses = [found for found in addresses if str(found[1][0]) in chosen]
     problem = "no address"
-    for place, (family, address) in enumerate(addresses):
-        left = deadline.remaining_seconds()
-        if left <= 0:
+    for index, (family, address) in enumerate(addresses):
+        remaining = deadline.remaining_seconds()
+        if remaining <= 0:
             break
         candidate = socket.socket(family, socket.SOCK_STREAM)
         try:
-            others = len(addresses) - 1 - place
-            candidate.settimeout(min(left / (others + 1), _NEXT_AFTER_SECONDS) if others else left)
+            others = len(addresses) - 1 - index
+            candidate.settimeout(min(remaining / (others + 1), _PER_ADDRESS_TIMEOUT_SECONDS) if others else remaining)
             candidate.connect(address)
             candidate.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         except OSError as error:
-            problem = reason_of(error)
+            problem = describe_os_error(error)
             candidate.close()
         except BaseException:
             candidate.close()
@@ -82,71 +82,71 @@ def _resolve(host: str, port: int, deadline: Deadline) -> list[_Address]:
 
     def look_up() -> None:
         try:
-            answers = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            results = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         except (OSError, UnicodeError) as error:
             found.put(error if isinstance(error, OSError) else socket.gaierror(socket.EAI_NONAME, "not a host name"))
         else:
-            found.put([(answer[0], answer[4]) for answer in answers])
+            found.put([(result[0], result[4]) for result in results])
 
-    # getaddrinfo knows no timeout; a thread that it holds up is left behind and ends when the resolver gives up.
+    # getaddrinfo() has no timeout. A blocked thread is abandoned and exits when the resolver gives up.
     threading.Thread(target=look_up, name="resolve", daemon=True).start()
     try:
-        answer = found.get(timeout=deadline.remaining_seconds())
+        result = found.get(timeout=deadline.remaining_seconds())
     except queue.Empty:
         raise DialError(f"the name {host} was not resolved in time") from None
-    if isinstance(answer, OSError):
-        unknown = isinstance(answer, socket.gaierror) and answer.errno == socket.EAI_NONAME
-        raise DialError(f"the name {host} could not be resolved ({reason_of(answer)})", host_unknown=unknown)
-    return answer
+    if isinstance(result, OSError):
+        unknown = isinstance(result, socket.gaierror) and result.errno == socket.EAI_NONAME
+        raise DialError(f"the name {host} could not be resolved ({describe_os_error(result)})", host_unknown=unknown)
+    return result
 
 
 class TimedSocket:
-    """One socket, in the clear or with TLS. No server can stretch a wait by letting its bytes drip in.
+    """A plain or TLS socket whose deadline cannot be extended by a server that trickles bytes.
 
-    For a timeout of its own Python asks the kernel three times for each call, and lets go of the interpreter each time,
-    for which all other threads of a worker are waiting. So it has none here: the kernel ends the wait for an answer.
-    TLS can't be ended so. Its socket never blocks; only ``_wait`` does.
+    Python's socket timeouts cost three system calls per operation, each releasing the GIL, which is contended in a
+    worker. Plain sockets therefore use a kernel receive timeout. That does not work with TLS, so TLS sockets are
+    non-blocking and poll in ``_wait``.
     """
 
-    __slots__ = ("_now", "socket")
+    __slots__ = ("_nonblocking_flags", "socket")
 
     def __init__(self, connected: socket.socket) -> None:
         connected.setblocking(True)
         self.socket = connected
-        self._now: int = socket.MSG_DONTWAIT
-        """The flag for a call that must not block; TLS takes none."""
+        self._nonblocking_flags: int = socket.MSG_DONTWAIT
+        """The flags for a non-blocking call; 0 for TLS sockets, which accept none."""
 
-    def send(self, data: bytes | memoryview, left: Left) -> None:
-        """Hand all of ``data`` to the kernel. An error means that some of its end was not handed over."""
+    def send(self, data: bytes | memoryview, remaining: RemainingSeconds) -> None:
+        """Write all of ``data``. An error means that the end of it was not written."""
         view = memoryview(data)
-        left()
+        remaining()
         while view:
             try:
-                view = view[self.socket.send(view[:_CHUNK_BYTES], self._now) :]
+                view = view[self.socket.send(view[:_CHUNK_BYTES], self._nonblocking_flags) :]
             except (BlockingIOError, ssl.SSLWantWriteError):
-                self._wait(select.POLLOUT, left)
+                self._wait(select.POLLOUT, remaining)
             except ssl.SSLWantReadError:
-                self._wait(select.POLLIN, left)
+                self._wait(select.POLLIN, remaining)
 
-    def receive(self, most_bytes: int, left: Left) -> bytes:
-        """Some bytes; none at the end."""
+    def receive(self, max_bytes: int, remaining: RemainingSeconds) -> bytes:
+        """Read up to ``max_bytes``. An empty result means EOF."""
         while True:
             try:
                 if not isinstance(self.socket, ssl.SSLSocket):
-                    self._end_wait(left())
+                    self._set_receive_timeout(remaining())
                 elif not self.socket.pending():
-                    self._wait(select.POLLIN, left)
-                return self.socket.recv(most_bytes)
+                    self._wait(select.POLLIN, remaining)
+                return self.socket.recv(max_bytes)
             except (BlockingIOError, ssl.SSLWantReadError):
-                # The time is over, which ``left`` tells, or TLS has received what is of no interest here.
+                # Either the deadline passed, so ``remaining`` will raise, or a TLS record had no application data.
                 continue
             except ssl.SSLWantWriteError:
-                self._wait(select.POLLOUT, left)
+                self._wait(select.POLLOUT, remaining)
 
     def is_quiet(self) -> bool:
-        """Whether an idle connection is still open with nothing to read: no end of file, no parting words."""
+        """Return whether an idle connection is still open, with no pending data or EOF."""
         try:
-            self.socket.recv(1, self._now)
+            self.socket.recv(1, self._nonblocking_flags)
         except (BlockingIOError, ssl.SSLWantReadError):
             return True
         except OSError:
@@ -154,40 +154,40 @@ class TimedSocket:
         return False
 
     def start_tls(self, context: ssl.SSLContext, host: str | None, seconds: float) -> None:
-        """Shake hands within ``seconds``. Raises ``OSError``, of which ``ssl.SSLError`` is one."""
+        """Perform the TLS handshake within ``seconds``. Raises ``OSError``, including ``ssl.SSLError``."""
         self.socket.settimeout(seconds)
         wrapped = context.wrap_socket(self.socket, server_hostname=host, do_handshake_on_connect=False)
-        self.socket, self._now = wrapped, 0
+        self.socket, self._nonblocking_flags = wrapped, 0
         wrapped.do_handshake()
         wrapped.setblocking(False)
 
     def close(self) -> None:
-        """Close the socket without a word. Safe to call twice, and in a forked child."""
+        """Close the socket without sending anything. Safe to call twice or in a forked child."""
         with contextlib.suppress(OSError):
             self.socket.close()
 
-    def _end_wait(self, seconds: float) -> None:
-        """Have the kernel answer ``EAGAIN`` by then."""
+    def _set_receive_timeout(self, seconds: float) -> None:
+        """Make a blocking receive fail with ``EAGAIN`` after ``seconds``."""
         whole, rest = divmod(math.ceil(seconds * 1_000_000), 1_000_000)
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _TIMEVAL.pack(whole, rest))
 
-    def _wait(self, event: int, left: Left) -> None:
-        """Until the socket is ready or has failed, which the next call tells, or the time is over."""
+    def _wait(self, event: int, remaining: RemainingSeconds) -> None:
+        """Wait until the socket is ready, fails or times out. The next socket call reveals which."""
         poll = select.poll()
         poll.register(self.socket, event)
-        poll.poll(math.ceil(left() * 1000))
+        poll.poll(math.ceil(remaining() * 1000))
 
 
 def is_loopback(host: str) -> bool:
-    """Whether ``host`` is this machine."""
+    """Return whether ``host`` is localhost or a loopback address."""
     try:
         return host.lower() == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:
         return False
 
 
-def reason_of(error: OSError) -> str:
-    """The system's words for an error, without paths or objects."""
+def describe_os_error(error: OSError) -> str:
+    """Return the system's error message, without paths or object representations."""
     if isinstance(error, ssl.SSLError):
         return error.reason or type(error).__name__
     return error.strerror or str(error) or type(error).__name__

@@ -1,1 +1,1 @@
-"""What is seen from outside: metrics, logs and traces, all subscribers of the core's signals."""
+"""Metrics, logs and traces, driven by the outbox's signals."""

@@ -1,4 +1,4 @@
-"""Gauges of the table itself, asked when Prometheus asks. The relay serves them: one source for each outbox."""
+"""Gauges queried from the outbox tables at scrape time. The relay serves them, so each outbox has a single source."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from outbox_mail.errors import get_error_name
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.records import Outbox
-from outbox_mail.telemetry.gauge_queries import Reading, read
-from outbox_mail.telemetry.metric_definitions import name_of
+from outbox_mail.telemetry.gauge_queries import GaugeValues, read_gauges
+from outbox_mail.telemetry.metric_definitions import get_channel_metric_name
 
 CACHE_SECONDS: Final = 5.0
 TIMEOUT_SECONDS: Final = 2.0
@@ -31,7 +31,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Gauge:
-    """One gauge of the table."""
+    """The definition of a table gauge."""
 
     name: str
     meaning: str
@@ -41,76 +41,76 @@ class Gauge:
 GAUGES: Final = (
     Gauge(
         "outbox_mail_oldest_due_pending_age_seconds",
-        "How long the oldest due PENDING message has waited; held ones don't count.",
+        "Wait time of the oldest due PENDING message, excluding held messages.",
     ),
     Gauge("outbox_mail_oldest_sending_age_seconds", "Age of the oldest claim."),
     Gauge("outbox_mail_messages", "Rows by status; an estimate beyond 100,000.", ("status",)),
-    Gauge("outbox_mail_pending", "PENDING rows by what they wait for.", ("state",)),
+    Gauge("outbox_mail_pending", "PENDING rows by reason for waiting.", ("state",)),
     Gauge(
         "outbox_mail_hold_active",
-        "What people have paused. The label maintenance is true if the reason begins with this word.",
+        "Active operator pauses. The maintenance label is true if the reason starts with that word.",
         ("scope", "maintenance"),
     ),
     Gauge(
         "outbox_mail_provider_hold_active",
-        "1 while a provider is held because it fails, 0 afterwards. The error_class operator is yours to fix.",
+        "1 while a provider's circuit breaker is open, then 0. The error_class operator needs manual action.",
         ("provider", "error_class"),
     ),
-    Gauge("outbox_mail_processes", "Processes that ever reported, by whether they make progress.", ("kind", "state")),
+    Gauge("outbox_mail_processes", "Registered processes, by heartbeat state.", ("kind", "state")),
     Gauge(
         UP,
-        "1: these gauges come from the database. 0: it could not be asked, and the other gauges are missing.",
+        "1 if the database query succeeded. 0 if it failed, in which case the other gauges are missing.",
     ),
 )
 
-GAUGES_OF_MAIL: Final = (
+MAIL_GAUGES: Final = (
     Gauge(
         "outbox_mail_maintenance_active",
-        "1 for what is in maintenance. It has the template or the provider, and says whether it ends by itself.",
+        "1 for each active maintenance window, by template or provider and whether it ends automatically.",
         ("scope", "template", "provider", "ends"),
     ),
     Gauge(
         "outbox_mail_failed_lately",
-        "Messages that ended FAILED within 15 minutes, of the newest 10,000, by whose fault it is.",
+        "Messages that became FAILED in the last 15 minutes (the newest 10,000), by cause.",
         ("template", "cause"),
     ),
-    Gauge("outbox_mail_sent_lately", "Messages sent within 15 minutes."),
+    Gauge("outbox_mail_sent_lately", "Messages sent in the last 15 minutes."),
 )
-"""What alerts need of mail, from the first failure on: a counter that is born with it tells Prometheus of no rise."""
+"""Email gauges for alerting. Unlike a newly created counter, they let Prometheus detect the very first failure."""
 
-_OF_DESTINATION: Final = ("destination",)
-GAUGES_OF_EVENTS: Final = (
-    Gauge("outbox_events_destination_waiting", "Events that wait for it, counted up to 100,001.", _OF_DESTINATION),
+_DESTINATION_LABELS: Final = ("destination",)
+EVENT_GAUGES: Final = (
+    Gauge("outbox_events_destination_waiting", "Waiting events, counted up to 100,001.", _DESTINATION_LABELS),
     Gauge(
         "outbox_events_destination_oldest_waiting_age_seconds",
-        "How long the oldest event has waited for it, held ones included, those behind another of their entity not.",
-        _OF_DESTINATION,
+        "Age of the oldest waiting event, including held events but not those queued behind the same entity.",
+        _DESTINATION_LABELS,
     ),
     Gauge(
         "outbox_events_destination_blocked_entities",
-        "Entities whose later events wait behind a dead letter, counted likewise.",
-        _OF_DESTINATION,
+        "Entities whose later events are blocked by a dead letter, counted up to 100,001.",
+        _DESTINATION_LABELS,
     ),
     Gauge(
         "outbox_events_destination_state",
-        "1 for how it stands: open, held because it fails, paused by a person, or in planned maintenance.",
+        "1 for the current state: open, held by the circuit breaker, paused by an operator, or in maintenance.",
         ("destination", "state"),
     ),
     Gauge(
         "outbox_events_destination_accepted_timestamp_seconds",
-        "When it last took an event; missing until it does.",
-        _OF_DESTINATION,
+        "Time at which the destination last accepted an event; missing until the first one.",
+        _DESTINATION_LABELS,
     ),
-    Gauge("outbox_events_oldest_unrouted_age_seconds", "How long the oldest event has waited for a relay."),
+    Gauge("outbox_events_oldest_unrouted_age_seconds", "Age of the oldest event that no relay has routed yet."),
 )
-"""What no other channel has."""
+"""Gauges specific to the events channel."""
 
 
 class TableGauges(Collector):
-    """Asks at most every ``cache_seconds``, for ``timeout_seconds`` at most a statement; many scrapes ask once.
+    """Collects table gauges, caching them for ``cache_seconds`` and limiting each statement to ``timeout_seconds``.
 
-    ``connect`` gives a psycopg connection in autocommit for the length of a ``with``; whatever it raises makes
-    ``outbox_mail_table_up`` 0. ``stale_seconds``: a process without progress for longer counts as stale.
+    ``connect`` returns a context manager for an autocommit psycopg connection; any error sets ``outbox_mail_table_up``
+    to 0. A process is stale after ``stale_seconds`` without a heartbeat.
     """
 
     def __init__(
@@ -124,23 +124,23 @@ class TableGauges(Collector):
     ) -> None:
         self._connect = connect
         self._outbox = outbox
-        self._gauges = GAUGES + {MAIL: GAUGES_OF_MAIL, EVENTS: GAUGES_OF_EVENTS}.get(outbox, ())
+        self._gauges = GAUGES + {MAIL: MAIL_GAUGES, EVENTS: EVENT_GAUGES}.get(outbox, ())
         self._stale_seconds = stale_seconds
         self._cache_seconds = cache_seconds
         self._timeout_seconds = timeout_seconds
         self._lock = threading.Lock()
         self._read_at = float("-inf")
-        self._last: Reading | None = None
+        self._last: GaugeValues | None = None
 
     def describe(self) -> Iterable[Metric]:
-        """Empty gauges, so that registering asks no database."""
-        return [self._family(gauge) for gauge in self._gauges]
+        """Return empty gauges, so that registration does not query the database."""
+        return [self._build_family(gauge) for gauge in self._gauges]
 
     def collect(self) -> Iterator[Metric]:
-        """The gauges, none but ``outbox_mail_table_up`` when the database can't be asked."""
-        reading = self._reading()
+        """Yield the gauges, or only ``outbox_mail_table_up`` if the database query fails."""
+        reading = self._read_cached()
         for gauge in self._gauges:
-            family = self._family(gauge)
+            family = self._build_family(gauge)
             if gauge.name == UP:
                 family.add_metric([], 0 if reading is None else 1)
             elif reading is None:
@@ -150,21 +150,23 @@ class TableGauges(Collector):
                     family.add_metric(labels, value)
             yield family
 
-    def _family(self, gauge: Gauge) -> GaugeMetricFamily:
-        return GaugeMetricFamily(name_of(gauge.name, self._outbox.name), gauge.meaning, labels=gauge.labels)
+    def _build_family(self, gauge: Gauge) -> GaugeMetricFamily:
+        return GaugeMetricFamily(
+            get_channel_metric_name(gauge.name, self._outbox.name), gauge.meaning, labels=gauge.labels
+        )
 
-    def _reading(self) -> Reading | None:
+    def _read_cached(self) -> GaugeValues | None:
         with self._lock:
             if time.monotonic() - self._read_at >= self._cache_seconds:
                 try:
                     with self._connect() as connection:
-                        self._last = read(
+                        self._last = read_gauges(
                             connection,
                             self._outbox,
                             stale_seconds=self._stale_seconds,
                             timeout_seconds=self._timeout_seconds,
                         )
-                except Exception as error:  # noqa: BLE001 - a scrape must be answered whatever the database does
+                except Exception as error:  # noqa: BLE001 - a database error must not fail the scrape
                     _log.warning("table_gauges_not_read", extra={"error": get_error_name(error)})
                     self._last = None
                 self._read_at = time.monotonic()

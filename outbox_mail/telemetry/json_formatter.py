@@ -1,4 +1,4 @@
-"""A log record as one line of JSON. Written for speed: a worker writes one for each mail."""
+"""Formats log records as JSON lines. Optimised for speed, because a worker logs one per email."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from typing import Any, Final
 
 from outbox_mail.telemetry.redact import redact, redact_text
 
-# What every record has; the rest is what the caller passed as ``extra``.
-_STANDARD: Final = frozenset(logging.makeLogRecord({}).__dict__) | {"message", "asctime", "taskName"}
+# The standard record attributes. Any others were passed as ``extra``.
+_STANDARD_ATTRIBUTES: Final = frozenset(logging.makeLogRecord({}).__dict__) | {"message", "asctime", "taskName"}
 _encode: Final = json.JSONEncoder(default=str, separators=(", ", ": ")).encode
 
 
-class JsonLines(logging.Formatter):
-    """Event, logger, level, fields, time; then a traceback, if there is one. Redacted, and bounded in size."""
+class JsonFormatter(logging.Formatter):
+    """Formats the event, logger, level, fields, time and any traceback, redacted and limited in size."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """One line."""
+        """Return ``record`` as one line of JSON."""
         line: dict[str, Any] = {
             "event": redact_text(record.getMessage()),
             "logger": record.name,
             "level": record.levelname.lower(),
         }
         for key, value in record.__dict__.items():
-            if key not in _STANDARD:
+            if key not in _STANDARD_ATTRIBUTES:
                 line[key] = redact(value, key)
         at = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="microseconds")
         line["timestamp"] = f"{at.removesuffix('+00:00')}Z"

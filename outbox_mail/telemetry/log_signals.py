@@ -1,4 +1,4 @@
-"""One log record for each signal, at the level at which somebody wants to see it."""
+"""Logs each signal at an appropriate level."""
 
 from __future__ import annotations
 
@@ -33,53 +33,53 @@ LEVELS: Final[dict[type[Signal], int]] = {
     signals.Answered: logging.INFO,
 }
 
-# An attribute that every record has already.
-_RENAMED: Final = {"process": "process_kind"}
-_RENAMED_OF_MAIL: Final = _RENAMED | {"kind": "template"}
+# ``process`` is a reserved ``LogRecord`` attribute.
+_RENAMED_FIELDS: Final = {"process": "process_kind"}
+_RENAMED_MAIL_FIELDS: Final = _RENAMED_FIELDS | {"kind": "template"}
 
 
-def event_name(signal: type[Signal]) -> str:
-    """``PublishFailed`` is logged as ``publish_failed``."""
+def get_event_name(signal: type[Signal]) -> str:
+    """Return a signal's log event name, such as ``publish_failed`` for ``PublishFailed``."""
     return re.sub(r"(?<!^)(?=[A-Z])", "_", signal.__name__).lower()
 
 
-def _shape(kind: type[Signal], channel: str) -> tuple[str, tuple[tuple[str, str], ...]]:
-    """A signal's event name, and its fields as they are called in a record and by themselves."""
-    renamed = _RENAMED_OF_MAIL if channel == "mail" else _RENAMED
+def _build_layout(kind: type[Signal], channel: str) -> tuple[str, tuple[tuple[str, str], ...]]:
+    """Return a signal's event name and its (log field, signal attribute) pairs."""
+    renamed = _RENAMED_MAIL_FIELDS if channel == "mail" else _RENAMED_FIELDS
     fields = ((renamed.get(field.name, field.name), field.name) for field in dataclasses.fields(kind))
-    return event_name(kind), tuple(fields)
+    return get_event_name(kind), tuple(fields)
 
 
-_shapes: Final[dict[tuple[type[Signal], str], tuple[str, tuple[tuple[str, str], ...]]]] = {}
+_layouts: Final[dict[tuple[type[Signal], str], tuple[str, tuple[tuple[str, str], ...]]]] = {}
 
 
-class LogSignals:
-    """A subscriber of ``Signals`` that writes to ``logger``. A signal that tells of nothing is not logged."""
+class SignalLogger:
+    """A ``Signals`` subscriber that writes to ``logger``, skipping signals that report no activity."""
 
     def __init__(self, logger: logging.Logger | None = None) -> None:
         self._logger = logger or logging.getLogger("outbox_mail")
 
     def __call__(self, signal: Signal) -> None:
-        """Log it."""
+        """Log ``signal``."""
         kind = type(signal)
-        level = _EMPTY[kind](signal) if kind in _EMPTY else LEVELS.get(kind, logging.INFO)
+        level = _DYNAMIC_LEVELS[kind](signal) if kind in _DYNAMIC_LEVELS else LEVELS.get(kind, logging.INFO)
         if level is None or not self._logger.isEnabledFor(level):
             return
         key = kind, getattr(signal, "channel", "mail")
-        event, fields = _shapes.get(key) or _shapes.setdefault(key, _shape(*key))
-        extra = {name: _plain(getattr(signal, field)) for name, field in fields}
-        # As ``Logger.log`` does it, but for its search of the stack for who called: that is always this line.
+        event, fields = _layouts.get(key) or _layouts.setdefault(key, _build_layout(*key))
+        extra = {name: _to_log_value(getattr(signal, field)) for name, field in fields}
+        # Equivalent to ``Logger.log``, without the stack walk to find the caller, which is always this line.
         logger = self._logger
         logger.handle(logger.makeRecord(logger.name, level, __file__, 0, event, (), None, extra=extra))
 
 
-def _plain(value: object) -> object:
+def _to_log_value(value: object) -> object:
     if isinstance(value, UUID):
         return str(value)
     return round(value, 6) if isinstance(value, float) else value
 
 
-_EMPTY: Final[dict[type[Signal], Callable[[Any], int | None]]] = {
+_DYNAMIC_LEVELS: Final[dict[type[Signal], Callable[[Any], int | None]]] = {
     signals.Reaped: lambda s: LEVELS[signals.Reaped] if s.released or s.given_up else None,
     signals.Retained: lambda s: LEVELS[signals.Retained] if s.count else None,
     signals.FilesRemoved: lambda s: (

@@ -1,4 +1,4 @@
-"""Every log record of the process, whoever wrote it, as one line of JSON or for people."""
+"""Configures all logging in the process, as JSON lines or human-readable text."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from collections.abc import MutableMapping
 from typing import TYPE_CHECKING, Any, Final, Literal, TextIO
 
 from outbox_mail.telemetry.escape import safe
-from outbox_mail.telemetry.json_formatter import JsonLines
+from outbox_mail.telemetry.json_formatter import JsonFormatter
 from outbox_mail.telemetry.redact import redact, redact_text
 
 if TYPE_CHECKING:
     from structlog.typing import Processor
 
-# Written by this library and its logging, never by strangers.
-_OWN_KEYS: Final = frozenset({"level", "logger", "timestamp"})
-_QUIET: Final = ("fsspec", "asyncio", "urllib3", "botocore", "s3transfer")
+# These keys are set by the logging setup and never contain untrusted data.
+_TRUSTED_KEYS: Final = frozenset({"level", "logger", "timestamp"})
+_NOISY_LOGGERS: Final = ("fsspec", "asyncio", "urllib3", "botocore", "s3transfer")
 
 
-class _Lines(logging.StreamHandler[TextIO]):
-    """One system call a record and no lock, behind which a worker's dozens of threads would line up.
+class _LockFreeHandler(logging.StreamHandler[TextIO]):
+    """Writes each record with one system call and no lock, to avoid contention between worker threads.
 
-    The kernel keeps a line together in a file, and up to ``PIPE_BUF`` bytes in a pipe. Longer ones may be broken up by
-    those of others, as between processes.
+    Writes are atomic for files, and up to ``PIPE_BUF`` bytes for pipes. Longer lines may interleave, as they can
+    between processes.
     """
 
     def __init__(self, stream: TextIO) -> None:
@@ -33,11 +33,11 @@ class _Lines(logging.StreamHandler[TextIO]):
         try:
             self._file = int(stream.fileno())
         except (AttributeError, OSError, TypeError, ValueError):
-            # Whatever replaces standard error may be no file.
+            # A replacement for standard error may have no file descriptor.
             self._file = -1
 
     def handle(self, record: logging.LogRecord) -> bool:
-        """Write it, as the base class does where the stream is no file or somebody has filters here."""
+        """Write ``record``, deferring to the base class if there are filters or no file descriptor."""
         if self._file < 0 or self.filters:
             return bool(super().handle(record))
         try:
@@ -54,29 +54,31 @@ def configure_logging(
     log_format: Literal["json", "console"] = "json",
     stream: TextIO | None = None,
 ) -> None:
-    """Send all records of standard ``logging`` to ``stream`` (standard error), one line each.
+    """Replace the root logger's handlers with one that writes a line per record to ``stream`` (default: stderr).
 
-    Our own records have a static event name as ``event``, and fields; records of other libraries have their text
-    there. Secrets, addresses and bodies are hidden by key and by shape in both, tracebacks included: a net under the
-    rule that nothing of the kind is logged, not a reason to log it. Replaces the root logger's handlers.
+    ``event`` holds a static name for this library's records, and the message for those of other libraries. Secrets,
+    addresses and bodies are redacted by key and by pattern, including in tracebacks. Redaction is only a safety net;
+    such data should never be logged.
     """
     out = stream or sys.stderr
-    # A process that was started with its standard error closed has none.
-    handler = _Lines(out) if out else logging.NullHandler()
-    handler.setFormatter(JsonLines() if log_format == "json" else _for_people(colors=bool(out) and out.isatty()))
+    # sys.stderr is None if the process was started with it closed.
+    handler = _LockFreeHandler(out) if out else logging.NullHandler()
+    handler.setFormatter(
+        JsonFormatter() if log_format == "json" else _build_console_formatter(colors=bool(out) and out.isatty())
+    )
     root = logging.getLogger()
     for old in root.handlers[:]:
         root.removeHandler(old)
     root.addHandler(handler)
     root.setLevel(level)
-    for name in _QUIET:
+    for name in _NOISY_LOGGERS:
         logging.getLogger(name).setLevel(max(logging.WARNING, root.level))
     logging.captureWarnings(capture=True)
-    # Neither format shows them, and each record would look them up.
+    # Neither format shows these fields, so avoid looking them up for each record.
     logging.logThreads = logging.logProcesses = logging.logMultiprocessing = False
 
 
-def _for_people(*, colors: bool) -> logging.Formatter:
+def _build_console_formatter(*, colors: bool) -> logging.Formatter:
     import structlog  # noqa: PLC0415 - it loads rich and more, which no service needs
 
     before: list[Processor] = [
@@ -88,22 +90,22 @@ def _for_people(*, colors: bool) -> logging.Formatter:
     end: list[Processor] = [
         structlog.stdlib.ProcessorFormatter.remove_processors_meta,
         structlog.processors.format_exc_info,
-        _redacting,
-        _escaping,
+        _redact_event,
+        _escape_event,
         structlog.dev.ConsoleRenderer(colors=colors),
     ]
     return structlog.stdlib.ProcessorFormatter(foreign_pre_chain=before, processors=end)
 
 
-def _redacting(_: Any, __: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+def _redact_event(_: Any, __: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
     for key, value in event.items():
-        if key not in _OWN_KEYS:
+        if key not in _TRUSTED_KEYS:
             event[key] = redact_text(str(value)) if key in {"event", "exception"} else redact(value, key)
     return event
 
 
-def _escaping(_: Any, __: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-    """A terminal must be protected, and a line must stay one line but for a traceback."""
+def _escape_event(_: Any, __: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+    """Escape control characters, keeping line breaks only in tracebacks."""
     for key, value in event.items():
         if isinstance(value, str):
             event[key] = "\n".join(safe(line) for line in value.split("\n")) if key == "exception" else safe(value)

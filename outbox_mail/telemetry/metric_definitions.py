@@ -1,4 +1,4 @@
-"""Every metric that counts what happened: its name, kind, labels and meaning. The reference is checked against it."""
+"""Definitions of all counters and histograms. The metrics reference is checked against them."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final
 
-_SHORT_SECONDS: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
-_LONG_SECONDS: Final = (0.01, 0.05, 0.1, 0.5, 1, 5, 15, 30, 60, 120, 300, 600, 1800, 3600, 21600)
+_SHORT_BUCKETS: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
+_LONG_BUCKETS: Final = (0.01, 0.05, 0.1, 0.5, 1, 5, 15, 30, 60, 120, 300, 600, 1800, 3600, 21600)
 
 
-class Kind(StrEnum):
-    """What Prometheus calls it."""
+class MetricType(StrEnum):
+    """A Prometheus metric type."""
 
     COUNTER = "counter"
     HISTOGRAM = "histogram"
@@ -19,111 +19,122 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """One metric; a counter's name has its ``_total``."""
+    """A metric definition. Counter names include the ``_total`` suffix."""
 
     name: str
-    kind: Kind
+    kind: MetricType
     meaning: str
     labels: tuple[str, ...] = ()
     buckets: tuple[float, ...] = ()
     also_by_provider: bool = False
-    """Other channels than mail have the label ``provider``, too: their rows name who is to get them."""
+    """Whether channels other than email add a ``provider`` label, since their rows name a destination."""
 
-    def of(self, channel: str) -> Metric:
-        """The same of another channel's messages. Mail calls their kind a template."""
+    def for_channel(self, channel: str) -> Metric:
+        """Return this metric for ``channel``. Outside email, the ``template`` label is called ``kind``."""
         if channel == "mail":
             return self
         labels = tuple("kind" if label == "template" else label for label in self.labels)
         labels += ("provider",) if self.also_by_provider else ()
-        return replace(self, name=name_of(self.name, channel), labels=labels)
+        return replace(self, name=get_channel_metric_name(self.name, channel), labels=labels)
 
 
-def name_of(name: str, channel: str) -> str:
-    """``outbox_events_messages`` is to events what ``outbox_mail_messages`` is to mail."""
+def get_channel_metric_name(name: str, channel: str) -> str:
+    """Adapt a metric name to ``channel``: ``outbox_mail_messages`` becomes ``outbox_events_messages``."""
     return name.replace("_mail_", f"_{channel}_", 1)
 
 
-def _counter(name: str, meaning: str, *labels: str) -> Metric:
-    return Metric(f"outbox_mail_{name}_total", Kind.COUNTER, meaning, labels)
+def _define_counter(name: str, meaning: str, *labels: str) -> Metric:
+    return Metric(f"outbox_mail_{name}_total", MetricType.COUNTER, meaning, labels)
 
 
-def _histogram(
+def _define_histogram(
     name: str, meaning: str, *labels: str, buckets: tuple[float, ...], also_by_provider: bool = False
 ) -> Metric:
-    return Metric(f"outbox_mail_{name}", Kind.HISTOGRAM, meaning, labels, buckets, also_by_provider)
+    return Metric(f"outbox_mail_{name}", MetricType.HISTOGRAM, meaning, labels, buckets, also_by_provider)
 
 
-PUBLISHED: Final = _counter("published", "Ids that the relay handed to the broker.")
-REPUBLISHED: Final = _counter("republished", "Ids published again, because their task or countdown got lost.")
-PUBLISH_SECONDS: Final = _histogram(
-    "publish_seconds", "Duration of a relay's round that published something.", buckets=_SHORT_SECONDS
+PUBLISHED: Final = _define_counter("published", "Message ids that the relay published to the broker.")
+REPUBLISHED: Final = _define_counter("republished", "Message ids republished because their task or countdown was lost.")
+PUBLISH_SECONDS: Final = _define_histogram(
+    "publish_seconds", "Duration of relay rounds that published at least one message.", buckets=_SHORT_BUCKETS
 )
-RELAY_LATENCY: Final = _histogram(
-    "relay_latency_seconds", "From due to published, of the row published first in a round.", buckets=_LONG_SECONDS
+RELAY_LATENCY: Final = _define_histogram(
+    "relay_latency_seconds", "Time from due to published, for the first row of each round.", buckets=_LONG_BUCKETS
 )
-PUBLISH_ERRORS: Final = _counter("publish_errors", "Rounds in which the broker could not be reached; no row changed.")
-BROKER_LOST: Final = _counter("broker_lost", "Times that the relay found the broker without its contents.")
-BROKER_FREED: Final = _counter("broker_freed", "Messages published again because the broker lost its contents.")
-DATABASE_ERRORS: Final = _counter("database_errors", "Times that a process could not use the database.", "process")
-CLAIMED: Final = _counter("claimed", "Claims that won their row.", "template")
-CLAIM_WAIT: Final = _histogram("claim_wait_seconds", "From due to claimed.", buckets=_LONG_SECONDS)
-FIRST_TRY: Final = _histogram(
+PUBLISH_ERRORS: Final = _define_counter(
+    "publish_errors", "Rounds in which the broker could not be reached; no row changed."
+)
+BROKER_LOST: Final = _define_counter("broker_lost", "Times the relay detected that the broker had lost its data.")
+BROKER_FREED: Final = _define_counter("broker_freed", "Messages republished because the broker lost its data.")
+DATABASE_ERRORS: Final = _define_counter(
+    "database_errors", "Times that a process could not use the database.", "process"
+)
+CLAIMED: Final = _define_counter("claimed", "Successful claims.", "template")
+CLAIM_WAIT: Final = _define_histogram("claim_wait_seconds", "Time from due to claimed.", buckets=_LONG_BUCKETS)
+FIRST_TRY: Final = _define_histogram(
     "first_try_seconds",
-    "From enqueued, or its send_at, until a worker first had it.",
-    buckets=_LONG_SECONDS,
+    "Time from enqueue (or send_at) to the first claim.",
+    buckets=_LONG_BUCKETS,
     also_by_provider=True,
 )
-WITHDRAWN: Final = _counter("withdrawn", "Claims that won no row, by reason.", "reason")
-DUPLICATES_STOPPED: Final = _counter(
-    "duplicates_stopped", "Claims of a message that was taken or finished already: mails that did not go out twice."
+WITHDRAWN: Final = _define_counter("withdrawn", "Unsuccessful claims, by reason.", "reason")
+DUPLICATES_STOPPED: Final = _define_counter(
+    "duplicates_stopped", "Duplicates prevented: claims of a message that was already claimed or finished."
 )
-ACCEPTED: Final = _counter(
+ACCEPTED: Final = _define_counter(
     "accepted", "Messages that the provider accepted and that were recorded SENT.", "template", "provider"
 )
-SEND_SECONDS: Final = _histogram(
-    "send_seconds", "Duration of the provider's call, for accepted messages.", "provider", buckets=_SHORT_SECONDS
+SEND_SECONDS: Final = _define_histogram(
+    "send_seconds", "Duration of the provider's call, for accepted messages.", "provider", buckets=_SHORT_BUCKETS
 )
-ATTEMPTS: Final = _histogram(
+ATTEMPTS: Final = _define_histogram(
     "failed_attempts_before_accepted",
-    "How often accepted messages had failed before.",
+    "Number of failed attempts before a message was accepted.",
     buckets=(0, 1, 2, 3, 4, 6, 10),
     also_by_provider=True,
 )
-REFUSED_RECIPIENTS: Final = _counter("refused_recipients", "Addresses that were refused for good in accepted messages.")
-REMARKS: Final = _counter(
+REFUSED_RECIPIENTS: Final = _define_counter(
+    "refused_recipients", "Permanently refused recipients of accepted messages."
+)
+REMARKS: Final = _define_counter(
     "remarks",
-    "Accepted messages on which the provider remarked. seen_before: a consumer's inbox had the event, a duplicate.",
+    "Messages accepted with a provider remark. seen_before means that a consumer's inbox detected a duplicate.",
     "provider",
     "error_code",
 )
-PROVIDER_ERRORS: Final = _counter(
+PROVIDER_ERRORS: Final = _define_counter(
     "provider_errors", "Attempts that a provider did not accept, or that did not reach it.", "provider", "error_code"
 )
-ACCEPTED_AGAIN: Final = _counter(
-    "accepted_again", "Duplicates that did go out: accepted although SENT already.", "template"
+ACCEPTED_AGAIN: Final = _define_counter(
+    "accepted_again", "Duplicates sent: messages accepted when they were already SENT.", "template"
 )
-RETRIES: Final = _counter("retries", "Attempts that failed and will be repeated.", "template", "error_code")
-RELEASED: Final = _counter("released", "Messages given back without an attempt counted.", "error_code", "error_class")
-PROVIDER_HELD: Final = _counter(
-    "provider_held", "Times that a provider was held because it failed.", "provider", "error_class"
+RETRIES: Final = _define_counter("retries", "Failed attempts that will be retried.", "template", "error_code")
+RELEASED: Final = _define_counter(
+    "released", "Messages released without counting an attempt.", "error_code", "error_class"
 )
-PROVIDER_HELD_SECONDS: Final = _histogram(
-    "provider_held_seconds", "From held until a mail got through.", "provider", buckets=_LONG_SECONDS
+PROVIDER_HELD: Final = _define_counter(
+    "provider_held", "Times a provider's circuit breaker opened.", "provider", "error_class"
 )
-FAILED: Final = _counter("failed", "Messages that ended FAILED: new dead letters.", "template", "error_code")
-CLAIMS_LOST: Final = _counter(
-    "claims_lost", "Reports of a worker that had lost its claim: they changed nothing.", "transition"
+PROVIDER_HELD_SECONDS: Final = _define_histogram(
+    "provider_held_seconds",
+    "Time from the circuit breaker opening to the next accepted message.",
+    "provider",
+    buckets=_LONG_BUCKETS,
 )
-REAPED: Final = _counter("reaped", "Leases that ran out; given_up ended FAILED.", "result")
-RETAINED: Final = _counter("retained", "Finished rows that retention removed or archived.", "status", "action")
-FILES_REMOVED: Final = _counter(
-    "files_removed", "Owned attachment files: removed, or failed until the next sweep.", "result"
+FAILED: Final = _define_counter("failed", "Messages that ended FAILED: new dead letters.", "template", "error_code")
+CLAIMS_LOST: Final = _define_counter(
+    "claims_lost", "Results ignored because the worker had lost its claim.", "transition"
 )
-API_ANSWERS: Final = _counter("api_answers", "Answers of the HTTP service, by token and status.", "caller", "status")
-API_SECONDS: Final = _histogram("api_seconds", "How long its answers took.", buckets=_SHORT_SECONDS)
+REAPED: Final = _define_counter("reaped", "Expired leases. given_up means that the message became FAILED.", "result")
+RETAINED: Final = _define_counter("retained", "Finished rows that retention removed or archived.", "status", "action")
+FILES_REMOVED: Final = _define_counter(
+    "files_removed", "Deletions of owned attachment files. Failures are retried in the next sweep.", "result"
+)
+API_ANSWERS: Final = _define_counter("api_answers", "HTTP service responses, by token and status.", "caller", "status")
+API_SECONDS: Final = _define_histogram("api_seconds", "HTTP service response time.", buckets=_SHORT_BUCKETS)
 
 METRICS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Metric))
-OF_PROCESS: Final = (
+PROCESS_METRICS: Final = (
     PUBLISH_ERRORS,
     BROKER_LOST,
     BROKER_FREED,
@@ -132,4 +143,4 @@ OF_PROCESS: Final = (
     API_ANSWERS,
     API_SECONDS,
 )
-"""What no other channel has for itself."""
+"""Process-wide metrics, which have no per-channel variant."""

@@ -1,4 +1,4 @@
-"""Counts what the core's signals say, for Prometheus."""
+"""Records signals as Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ from prometheus_client.registry import Collector
 from outbox_mail.outbox import signals
 from outbox_mail.outbox.signals import Signal
 from outbox_mail.telemetry import metric_definitions
-from outbox_mail.telemetry.metric_definitions import Kind, Metric
+from outbox_mail.telemetry.metric_definitions import Metric, MetricType
 
 MULTIPROCESS_VARIABLE: Final = "PROMETHEUS_MULTIPROC_DIR"
-"""A folder in which the children of a prefork pool count together; to be set before the process starts, and empty."""
+"""Names the directory in which prefork children share metrics. It must be set, and the directory empty, at startup."""
 
 MAX_VALUES_PER_LABEL: Final = 200
 MAX_LABEL_CHARS: Final = 100
 OTHER: Final = "other"
 
-_NOT_ASKED: Final = {"provider_held", "limit_reached"}
-"""Codes of messages that wait for a provider, without having been handed to it."""
-_STOPPED: Final = {"taken", "finished"}
+_NOT_ATTEMPTED_CODES: Final = {"provider_held", "limit_reached"}
+"""Error codes of messages that were deferred without calling the provider."""
+_DUPLICATE_REASONS: Final = {"taken", "finished"}
 
 
-class _Bound:
-    """Lets the first values of a label through and calls the rest ``other``: rows may bring any number of them."""
+class _LabelLimiter:
+    """Limits label cardinality by reporting values beyond ``MAX_VALUES_PER_LABEL`` as ``other``."""
 
     def __init__(self) -> None:
         self._known: dict[str, set[str]] = {}
@@ -49,140 +49,140 @@ class _Bound:
 
 
 class Metrics:
-    """A subscriber of ``Signals``. One a process; children of a prefork pool may share the one made before the fork.
+    """A thread-safe ``Signals`` subscriber. Create one per process; prefork children may inherit the parent's.
 
-    With ``PROMETHEUS_MULTIPROC_DIR`` set, each process counts into files of that folder and whoever serves the metrics
-    adds them up. Safe from any thread.
+    If ``PROMETHEUS_MULTIPROC_DIR`` is set, each process writes to files in that directory, and the process that serves
+    the metrics aggregates them.
     """
 
     def __init__(self) -> None:
         self._multiprocess = MULTIPROCESS_VARIABLE in os.environ
-        self._own = CollectorRegistry()
+        self._local_registry = CollectorRegistry()
         self._collectors: list[Collector] = []
         self._lock = threading.Lock()
-        self._channels = {"mail": _Counts("mail", self._own)}
+        self._channels = {"mail": _ChannelMetrics("mail", self._local_registry)}
 
     def __call__(self, signal: Signal) -> None:
-        """Count it, under the names of its channel."""
+        """Record ``signal`` in the metrics of its channel."""
         channel = getattr(signal, "channel", "mail")
         counts = self._channels.get(channel)
         if counts is None:
             with self._lock:
-                counts = self._channels.get(channel) or _Counts(channel, self._own)
+                counts = self._channels.get(channel) or _ChannelMetrics(channel, self._local_registry)
                 self._channels[channel] = counts
         counts(signal)
 
     def add(self, collector: Collector) -> None:
-        """Serve what ``collector`` gives, too."""
+        """Include ``collector`` in the served metrics."""
         self._collectors.append(collector)
 
     def registry(self) -> CollectorRegistry:
-        """What is to be served: this process's metrics, or those of all that share the folder, and what was added."""
+        """Build the registry to serve: the local or multiprocess metrics, plus any added collectors."""
         served = CollectorRegistry()
         if self._multiprocess:
             MultiProcessCollector(served)  # type: ignore[no-untyped-call]
         else:
-            served.register(cast("Collector", self._own))
+            served.register(cast("Collector", self._local_registry))
             ProcessCollector(registry=served)
         for collector in self._collectors:
             served.register(collector)
         return served
 
 
-class _Counts:
-    """What is counted of one channel."""
+class _ChannelMetrics:
+    """The metrics of one channel."""
 
     def __init__(self, channel: str, registry: CollectorRegistry) -> None:
-        self._bound = _Bound()
-        described = {
-            metric.name: metric.of(channel)
+        self._limiter = _LabelLimiter()
+        definitions = {
+            metric.name: metric.for_channel(channel)
             for metric in metric_definitions.METRICS
-            if channel == "mail" or metric not in metric_definitions.OF_PROCESS
+            if channel == "mail" or metric not in metric_definitions.PROCESS_METRICS
         }
-        self._labels = {name: metric.labels for name, metric in described.items()}
-        self._metrics = {name: _made(metric, registry) for name, metric in described.items()}
+        self._labels = {name: metric.labels for name, metric in definitions.items()}
+        self._metrics = {name: _create_metric(metric, registry) for name, metric in definitions.items()}
         self._children: dict[tuple[str, tuple[str, ...]], Any] = {}
         self._handlers: dict[type[Signal], Callable[[Any], None]] = {
-            signals.Published: self._published,
+            signals.Published: self._on_published,
             signals.PublishFailed: lambda _: self._count(metric_definitions.PUBLISH_ERRORS),
-            signals.BrokerLost: self._broker_lost,
+            signals.BrokerLost: self._on_broker_lost,
             signals.DatabaseUnavailable: lambda s: self._count(metric_definitions.DATABASE_ERRORS, s.process),
-            signals.Claimed: self._claimed,
-            signals.Withdrawn: self._withdrawn,
-            signals.Accepted: self._accepted,
+            signals.Claimed: self._on_claimed,
+            signals.Withdrawn: self._on_withdrawn,
+            signals.Accepted: self._on_accepted,
             signals.AcceptedAgain: lambda s: self._count(metric_definitions.ACCEPTED_AGAIN, s.kind),
-            signals.Retried: self._retried,
-            signals.Released: self._released,
+            signals.Retried: self._on_retried,
+            signals.Released: self._on_released,
             signals.ProviderHeld: lambda s: self._count(metric_definitions.PROVIDER_HELD, s.provider, s.error_class),
             signals.ProviderRecovered: lambda s: self._observe(
                 metric_definitions.PROVIDER_HELD_SECONDS, s.held_seconds, s.provider
             ),
-            signals.Failed: self._failed,
+            signals.Failed: self._on_failed,
             signals.ClaimLost: lambda s: self._count(metric_definitions.CLAIMS_LOST, s.transition),
-            signals.Reaped: self._reaped,
-            signals.Retained: self._retained,
-            signals.FilesRemoved: self._files_removed,
-            signals.Answered: self._answered,
+            signals.Reaped: self._on_reaped,
+            signals.Retained: self._on_retained,
+            signals.FilesRemoved: self._on_files_removed,
+            signals.Answered: self._on_answered,
         }
-        # Prometheus sees no rise in a counter that is born with its first event.
+        # Initialise to zero, because Prometheus misses the increase in a counter created by its first event.
         for result in ("released", "given_up"):
-            self._labelled(metric_definitions.REAPED, (result,))
+            self._get_series(metric_definitions.REAPED, (result,))
 
     def __call__(self, signal: Signal) -> None:
         if handler := self._handlers.get(type(signal)):
             handler(signal)
 
-    def _labelled(self, metric: Metric, values: tuple[str, ...]) -> Any:
+    def _get_series(self, metric: Metric, values: tuple[str, ...]) -> Any:
         child = self._children.get((metric.name, values))
         if child is not None:
             return child
-        made, labels = self._metrics[metric.name], self._labels[metric.name]
+        parent, labels = self._metrics[metric.name], self._labels[metric.name]
         if not labels:
-            return made
-        bound = tuple(self._bound.value(label, value) for label, value in zip(labels, values, strict=True))
-        child = made.labels(*bound)
-        if bound == values:
-            # What is called "other" could be anything, and would fill the memory.
+            return parent
+        limited = tuple(self._limiter.value(label, value) for label, value in zip(labels, values, strict=True))
+        child = parent.labels(*limited)
+        if limited == values:
+            # Do not cache values reported as "other", because their number is unbounded.
             self._children[metric.name, values] = child
         return child
 
     def _count(self, metric: Metric, *labels: str, by: float = 1) -> None:
         if by > 0:
-            self._labelled(metric, labels).inc(by)
+            self._get_series(metric, labels).inc(by)
 
     def _observe(self, metric: Metric, value: float, *labels: str) -> None:
-        self._labelled(metric, labels).observe(max(0.0, value))
+        self._get_series(metric, labels).observe(max(0.0, value))
 
     def _observe_by_provider(self, metric: Metric, value: float, provider: str | None) -> None:
-        """For those that mail has without this label."""
+        """Observe a metric that has a provider label in every channel except email."""
         self._observe(metric, value, *([provider or ""] if self._labels[metric.name] else []))
 
-    def _published(self, signal: signals.Published) -> None:
+    def _on_published(self, signal: signals.Published) -> None:
         self._count(metric_definitions.PUBLISHED, by=signal.count)
         self._count(metric_definitions.REPUBLISHED, by=signal.republished)
         if signal.count:
             self._observe(metric_definitions.PUBLISH_SECONDS, signal.seconds)
             self._observe(metric_definitions.RELAY_LATENCY, signal.oldest_age_seconds)
 
-    def _broker_lost(self, signal: signals.BrokerLost) -> None:
+    def _on_broker_lost(self, signal: signals.BrokerLost) -> None:
         self._count(metric_definitions.BROKER_LOST)
         self._count(metric_definitions.BROKER_FREED, by=signal.freed)
 
-    def _claimed(self, signal: signals.Claimed) -> None:
+    def _on_claimed(self, signal: signals.Claimed) -> None:
         if (metric_definitions.CLAIMED.name, (signal.kind,)) not in self._children:
-            # As above: its first message may be the one that goes out twice.
-            self._labelled(metric_definitions.ACCEPTED_AGAIN, (signal.kind,))
+            # Initialise to zero, because the first message of this kind could be a duplicate.
+            self._get_series(metric_definitions.ACCEPTED_AGAIN, (signal.kind,))
         self._count(metric_definitions.CLAIMED, signal.kind)
         self._observe(metric_definitions.CLAIM_WAIT, signal.waited_seconds)
         if signal.first_try_seconds is not None:
             self._observe_by_provider(metric_definitions.FIRST_TRY, signal.first_try_seconds, signal.provider)
 
-    def _withdrawn(self, signal: signals.Withdrawn) -> None:
+    def _on_withdrawn(self, signal: signals.Withdrawn) -> None:
         self._count(metric_definitions.WITHDRAWN, signal.reason)
-        if signal.reason in _STOPPED:
+        if signal.reason in _DUPLICATE_REASONS:
             self._count(metric_definitions.DUPLICATES_STOPPED)
 
-    def _accepted(self, signal: signals.Accepted) -> None:
+    def _on_accepted(self, signal: signals.Accepted) -> None:
         self._count(metric_definitions.ACCEPTED, signal.kind, signal.provider)
         self._observe(metric_definitions.SEND_SECONDS, signal.send_seconds, signal.provider)
         self._observe_by_provider(metric_definitions.ATTEMPTS, signal.attempts, signal.provider)
@@ -190,42 +190,42 @@ class _Counts:
         if signal.remark_code:
             self._count(metric_definitions.REMARKS, signal.provider, signal.remark_code)
 
-    def _retried(self, signal: signals.Retried) -> None:
+    def _on_retried(self, signal: signals.Retried) -> None:
         self._count(metric_definitions.RETRIES, signal.kind, signal.error_code)
-        self._not_accepted(signal)
+        self._count_provider_error(signal)
 
-    def _released(self, signal: signals.Released) -> None:
+    def _on_released(self, signal: signals.Released) -> None:
         self._count(metric_definitions.RELEASED, signal.error_code, signal.error_class)
-        if signal.error_code not in _NOT_ASKED:
-            self._not_accepted(signal)
+        if signal.error_code not in _NOT_ATTEMPTED_CODES:
+            self._count_provider_error(signal)
 
-    def _failed(self, signal: signals.Failed) -> None:
+    def _on_failed(self, signal: signals.Failed) -> None:
         self._count(metric_definitions.FAILED, signal.kind, signal.error_code)
-        self._not_accepted(signal)
+        self._count_provider_error(signal)
 
-    def _not_accepted(self, signal: signals.Retried | signals.Released | signals.Failed) -> None:
+    def _count_provider_error(self, signal: signals.Retried | signals.Released | signals.Failed) -> None:
         if signal.provider is not None:
             self._count(metric_definitions.PROVIDER_ERRORS, signal.provider, signal.error_code)
 
-    def _reaped(self, signal: signals.Reaped) -> None:
+    def _on_reaped(self, signal: signals.Reaped) -> None:
         self._count(metric_definitions.REAPED, "released", by=signal.released)
         self._count(metric_definitions.REAPED, "given_up", by=signal.given_up)
 
-    def _retained(self, signal: signals.Retained) -> None:
+    def _on_retained(self, signal: signals.Retained) -> None:
         self._count(
             metric_definitions.RETAINED, signal.status, "archived" if signal.archived else "deleted", by=signal.count
         )
 
-    def _answered(self, signal: signals.Answered) -> None:
+    def _on_answered(self, signal: signals.Answered) -> None:
         self._count(metric_definitions.API_ANSWERS, signal.caller, str(signal.status))
         self._observe(metric_definitions.API_SECONDS, signal.seconds)
 
-    def _files_removed(self, signal: signals.FilesRemoved) -> None:
+    def _on_files_removed(self, signal: signals.FilesRemoved) -> None:
         self._count(metric_definitions.FILES_REMOVED, "removed", by=signal.removed)
         self._count(metric_definitions.FILES_REMOVED, "failed", by=signal.failed)
 
 
-def _made(metric: Metric, registry: CollectorRegistry) -> Counter | Histogram:
-    if metric.kind is Kind.COUNTER:
+def _create_metric(metric: Metric, registry: CollectorRegistry) -> Counter | Histogram:
+    if metric.kind is MetricType.COUNTER:
         return Counter(metric.name, metric.meaning, metric.labels, registry=registry)
     return Histogram(metric.name, metric.meaning, metric.labels, registry=registry, buckets=metric.buckets)

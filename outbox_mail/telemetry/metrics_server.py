@@ -1,4 +1,4 @@
-"""Serves the metrics over HTTP, in a thread of its own."""
+"""Serves the metrics over HTTP from a background thread."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ _STOP_SECONDS: Final = 5
 
 
 class _Handler(WSGIRequestHandler):
-    # A client that says nothing must not keep a thread.
+    # An idle client must not tie up a thread.
     timeout = _REQUEST_SECONDS
 
     def log_message(self, *_: Any) -> None:
-        """Say nothing of each scrape."""
+        """Suppress the access log."""
 
 
 class _Server(ThreadingMixIn, WSGIServer):
@@ -40,7 +40,7 @@ class _Server(ThreadingMixIn, WSGIServer):
         self.setup_environ()
 
     def handle_error(self, *_: Any) -> None:
-        """A client that goes away in the middle is nobody's fault."""
+        """Ignore errors such as a client disconnecting mid-request."""
 
 
 class _ServerV6(_Server):
@@ -48,7 +48,7 @@ class _ServerV6(_Server):
 
 
 class MetricsServer:
-    """A running endpoint; a context that closes it."""
+    """A running metrics endpoint. As a context manager, it closes on exit."""
 
     def __init__(self, server: WSGIServer) -> None:
         self._server = server
@@ -57,7 +57,7 @@ class MetricsServer:
 
     @property
     def port(self) -> int:
-        """The port that it listens on."""
+        """The listening port."""
         return int(self._server.server_address[1])
 
     def close(self) -> None:
@@ -76,11 +76,11 @@ class MetricsServer:
 
 
 def serve_metrics(metrics: Metrics, host: str, port: int) -> MetricsServer | None:
-    """Serve ``metrics`` at ``http://host:port/metrics``; port 0 takes a free one.
+    """Serve ``metrics`` at ``http://host:port/metrics``; port 0 selects a free port. Call after any fork.
 
-    Mail goes out without being measured rather than not at all: when the address can't be used (another worker on this
-    machine has the port), it is logged as ``metrics_not_served`` and None is returned. There is no password: listen
-    on an address that only Prometheus reaches. Start it after any fork.
+    If the address is unavailable, for example because another worker has the port, log ``metrics_not_served`` and
+    return None so that delivery continues. The endpoint has no authentication, so bind it to an address that only
+    Prometheus can reach.
     """
     kind = _ServerV6 if ":" in host else _Server
     try:
@@ -97,6 +97,6 @@ def serve_metrics(metrics: Metrics, host: str, port: int) -> MetricsServer | Non
         )
         return None
     server.set_app(make_wsgi_app(metrics.registry()))
-    made = MetricsServer(server)
-    _log.info("metrics_served", extra={"host": host, "port": made.port})
-    return made
+    endpoint = MetricsServer(server)
+    _log.info("metrics_served", extra={"host": host, "port": endpoint.port})
+    return endpoint

@@ -1,4 +1,4 @@
-"""Keeps out of the logs what must not be there, in records of other libraries, too."""
+"""Redacts secrets and personal data from log records, including those of other libraries."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _MAX_ITEMS: Final = 100
 _SECRET_KEY: Final = re.compile(
     r"pass(word|wd|phrase)?$|secret|token|api_?key|authori[sz]ation|credential|cookie|dsn$", re.IGNORECASE
 )
-# Personal by their name, whatever they hold.
+# Values under these keys are always treated as personal data.
 _PERSONAL_KEYS: Final = frozenset(
     {"to", "cc", "bcc", "recipient", "recipients", "address", "addresses", "email", "sender", "reply_to", "parameters"}
     | {"body", "html", "text", "subject", "headers", "data"}
@@ -30,17 +30,17 @@ _PAIR_SECRET: Final = re.compile(
     re.IGNORECASE,
 )
 _NUMBERS: Final = frozenset({int, float, bool, type(None)})
-# An id, a name, a code: nothing of what is looked for can be in it.
+# A simple id, name or code, which none of the redaction patterns can match.
 _PLAIN: Final = re.compile(r"[\w.-]{0,100}", re.ASCII)
 _LETTER: Final = r"[^\s<>\"'(),:;\[\]\\@/]"
-# Only from the first letter of a word on: from each letter of a long one it would take seconds.
+# Anchor at the start of a word. Trying every position in a long word would take seconds.
 _ADDRESS: Final = re.compile(rf"(?<!{_LETTER}){_LETTER}+@(?=[^\s<>\"'(),;@]*\.[^\s<>\"'(),;@.])")
-# PostgreSQL quotes whole rows there.
+# PostgreSQL includes entire rows in these lines.
 _DETAIL: Final = re.compile(r"^(DETAIL|CONTEXT): .*$", re.MULTILINE)
 
 
 def redact_text(text: str) -> str:
-    """``text`` without passwords in URLs and pairs, local parts of addresses, and rows that PostgreSQL quotes."""
+    """Redact passwords in URLs and key-value pairs, local parts of addresses, and rows quoted by PostgreSQL."""
     if _PLAIN.fullmatch(text):
         return text
     if len(text) > MAX_CHARS:
@@ -53,49 +53,49 @@ def redact_text(text: str) -> str:
 
 
 def redact(value: Any, key: str = "", depth: int = 0) -> Any:
-    """``value`` as a log may show it under ``key``: plain data, bounded in size and depth."""
-    care = _care(key) if key else None
-    if care is _Care.HIDE:
+    """Redact ``value`` for logging under ``key``, returning plain data of limited size and depth."""
+    redaction = _classify_key(key) if key else None
+    if redaction is _Redaction.HIDE:
         return HIDDEN
     kind = type(value)
-    # Nearly all that this library logs ends here.
-    if kind in _NUMBERS or (kind is str and care is None and _PLAIN.fullmatch(value)):
+    # Fast path for nearly everything this library logs.
+    if kind in _NUMBERS or (kind is str and redaction is None and _PLAIN.fullmatch(value)):
         return value
     if isinstance(value, bool | int | float):
         return value
     if isinstance(value, Mapping | list | tuple | set | frozenset):
         return "…" if depth >= _MAX_DEPTH else _redact_items(value, depth + 1)
-    if isinstance(value, str) and care is _Care.URL:
+    if isinstance(value, str) and redaction is _Redaction.URL:
         return redact_url(value)
-    return redact_text(_text(value))
+    return redact_text(_to_text(value))
 
 
-class _Care(Enum):
-    """What a key says of its value."""
+class _Redaction(Enum):
+    """The redaction that a key requires for its value."""
 
     HIDE = "hide"
     URL = "url"
 
 
 @lru_cache(maxsize=512)
-def _care(key: str) -> _Care | None:
+def _classify_key(key: str) -> _Redaction | None:
     name = key.lower()
     if _SECRET_KEY.search(key) or name in _PERSONAL_KEYS:
-        return _Care.HIDE
-    return _Care.URL if name.endswith("url") else None
+        return _Redaction.HIDE
+    return _Redaction.URL if name.endswith("url") else None
 
 
 def _redact_items(value: Mapping[Any, Any] | Collection[Any], depth: int) -> Any:
     if isinstance(value, Mapping):
         items = islice(value.items(), _MAX_ITEMS)
-        return {redact_text(_text(name)): redact(item, _text(name), depth) for name, item in items}
+        return {redact_text(_to_text(name)): redact(item, _to_text(name), depth) for name, item in items}
     return [redact(item, "", depth) for item in islice(value, _MAX_ITEMS)]
 
 
-def _text(value: object) -> str:
+def _to_text(value: object) -> str:
     if isinstance(value, bytes | bytearray | memoryview):
         return f"({len(value)} bytes)"
     try:
         return str(value)
-    except Exception as error:  # noqa: BLE001 - a record must be written whatever an object's text raises
-        return f"({type(value).__name__}, whose text raises {type(error).__name__})"
+    except Exception as error:  # noqa: BLE001 - a failing __str__ must not lose the record
+        return f"({type(value).__name__}, whose str() raises {type(error).__name__})"

@@ -1,4 +1,4 @@
-"""Goes on with the producer's trace by OpenTelemetry's API alone: without an SDK it costs next to nothing."""
+"""Continues the producer's trace. Uses only the OpenTelemetry API, so the overhead without an SDK is negligible."""
 
 from __future__ import annotations
 
@@ -20,21 +20,23 @@ _MAX_CARRIER_CHARS: Final = 1024
 def delivery_span(
     trace_context: Mapping[str, Any] | None, *, message_id: UUID, template: str, attempt: int
 ) -> AbstractContextManager[Span]:
-    """A span ``outbox_mail.deliver`` around one delivery, child of the span in which the message was enqueued.
+    """Open an ``outbox_mail.deliver`` span as a child of the span that enqueued the message.
 
-    ``trace_context`` is the row's, not trusted: what is no W3C trace context begins a new trace. Attributes are ids
-    only. An error is recorded by its code, and passes through.
+    ``trace_context`` comes from the row and is untrusted; an invalid W3C trace context starts a new trace. Attributes
+    contain only ids. An exception is recorded by its code and re-raised.
     """
     if not trace_context and isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):
-        # There is no trace to go on with, and nobody whom a new one would reach.
+        # There is no trace to continue and no SDK to export a new one.
         return nullcontext(trace.INVALID_SPAN)
-    return _recorded(trace_context, message_id, template, attempt)
+    return _record_span(trace_context, message_id, template, attempt)
 
 
 @contextmanager
-def _recorded(trace_context: Mapping[str, Any] | None, message_id: UUID, template: str, attempt: int) -> Iterator[Span]:
+def _record_span(
+    trace_context: Mapping[str, Any] | None, message_id: UUID, template: str, attempt: int
+) -> Iterator[Span]:
     tracer = trace.get_tracer("outbox_mail")
-    context = _PROPAGATOR.extract(_carrier(trace_context))
+    context = _PROPAGATOR.extract(_build_carrier(trace_context))
     with tracer.start_as_current_span(
         "outbox_mail.deliver",
         context=context,
@@ -57,7 +59,7 @@ def _recorded(trace_context: Mapping[str, Any] | None, message_id: UUID, templat
             raise
 
 
-def _carrier(trace_context: Mapping[str, Any] | None) -> dict[str, str]:
+def _build_carrier(trace_context: Mapping[str, Any] | None) -> dict[str, str]:
     if not isinstance(trace_context, Mapping):
         return {}
     return {

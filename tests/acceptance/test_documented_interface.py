@@ -12,8 +12,8 @@ import pytest
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.outbox.signals import Published
 from outbox_mail.settings import ENV_PREFIX, Settings, load_settings
-from outbox_mail.telemetry.gauges import GAUGES, GAUGES_OF_EVENTS, GAUGES_OF_MAIL
-from outbox_mail.telemetry.log_signals import LEVELS, event_name
+from outbox_mail.telemetry.gauges import EVENT_GAUGES, GAUGES, MAIL_GAUGES
+from outbox_mail.telemetry.log_signals import LEVELS, get_event_name
 from outbox_mail.telemetry.metric_definitions import METRICS
 from outbox_mail.telemetry.metrics import Metrics
 from tests.acceptance.releases import read_manual
@@ -52,7 +52,7 @@ def find_log_events(checkout: Path) -> set[str]:
 
 
 def test_metrics_keep_their_names_and_labels(each_release: Path) -> None:
-    current = {each.name: set(each.labels) for each in (*METRICS, *GAUGES, *GAUGES_OF_MAIL, *GAUGES_OF_EVENTS)}
+    current = {each.name: set(each.labels) for each in (*METRICS, *GAUGES, *MAIL_GAUGES, *EVENT_GAUGES)}
 
     for name, (*_, labels, _description) in read_rows(each_release, "metrics.md", "outbox_").items():
         assert find_code_spans(labels) <= current[name], name
@@ -61,7 +61,7 @@ def test_metrics_keep_their_names_and_labels(each_release: Path) -> None:
 def test_event_metrics_keep_their_names(format_5_release: Path) -> None:
     metrics = Metrics()
     metrics(Published(channel="events", count=1, seconds=0, oldest_age_seconds=0, republished=0))
-    current = {each.name for each in (*metrics.registry().collect(), *GAUGES_OF_EVENTS)}
+    current = {each.name for each in (*metrics.registry().collect(), *EVENT_GAUGES)}
 
     documented = re.findall(r"\b(outbox_events_\w+?)(?:_total)?\b", read_manual(format_5_release))
     assert documented
@@ -83,7 +83,7 @@ def test_log_events_keep_their_names(root: Path, each_release: Path) -> None:
         documented |= find_code_spans(logged_as)
 
     assert "accepted" in documented
-    assert documented - find_log_events(root) - set(map(event_name, LEVELS)) == set()
+    assert documented - find_log_events(root) - set(map(get_event_name, LEVELS)) == set()
 
 
 def list_valid_values(kind: str, default: str) -> set[str]:

@@ -12,7 +12,7 @@ from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Deadline
 from outbox_mail.mail.providers.capability_check import check_and_send
 from outbox_mail.testing.apis.server import Api, ApiServer, Received, Reply
-from outbox_mail.testing.conformance import a_mail
+from outbox_mail.testing.conformance import build_email
 
 
 class PigeonApi(Api):
@@ -38,7 +38,7 @@ def pigeon(root: Path) -> dict[str, Any]:
 def test_it_sends_and_refuses_as_it_says(pigeon: dict[str, Any]) -> None:
     with ApiServer(PigeonApi()) as server:
         provider = pigeon["PigeonProvider"].from_url(f"pigeon://{server.api.key}@?api={server.url}")
-        result = check_and_send(provider, a_mail(to=["a@example.com"]), Deadline.after(10))
+        result = check_and_send(provider, build_email(to=["a@example.com"]), Deadline.after(10))
         assert result.provider_message_id == "to a@example.com"
         for reply, error_class in (
             (Reply(402, {"code": "no_credit", "message": "none left"}), ErrorClass.OPERATOR),
@@ -47,6 +47,6 @@ def test_it_sends_and_refuses_as_it_says(pigeon: dict[str, Any]) -> None:
         ):
             server.next(reply)
             with pytest.raises(ProviderError) as caught:
-                check_and_send(provider, a_mail(), Deadline.after(10))
+                check_and_send(provider, build_email(), Deadline.after(10))
             assert caught.value.error_class is error_class
         provider.close()

@@ -12,22 +12,22 @@ import promql_parser
 import pytest
 import yaml
 
-from outbox_mail.telemetry.gauges import GAUGES, GAUGES_OF_EVENTS, GAUGES_OF_MAIL
-from outbox_mail.telemetry.metric_definitions import METRICS, Kind
+from outbox_mail.telemetry.gauges import EVENT_GAUGES, GAUGES, MAIL_GAUGES
+from outbox_mail.telemetry.metric_definitions import METRICS, MetricType
 
 OPERATIONS = Path(__file__).parents[2] / "docs/operations"
 RULES: list[dict[str, Any]] = [
     rule for group in yaml.safe_load((OPERATIONS / "alerts.yml").read_text())["groups"] for rule in group["rules"]
 ]
 DASHBOARD: dict[str, Any] = json.loads((OPERATIONS / "grafana.json").read_text())
-COUNTED = METRICS + tuple(metric.of("events") for metric in METRICS)
+COUNTED = METRICS + tuple(metric.for_channel("events") for metric in METRICS)
 LABELS = {
-    **{gauge.name: set(gauge.labels) for gauge in GAUGES + GAUGES_OF_MAIL + GAUGES_OF_EVENTS},
-    **{metric.name: set(metric.labels) for metric in COUNTED if metric.kind is Kind.COUNTER},
+    **{gauge.name: set(gauge.labels) for gauge in GAUGES + MAIL_GAUGES + EVENT_GAUGES},
+    **{metric.name: set(metric.labels) for metric in COUNTED if metric.kind is MetricType.COUNTER},
     **{
         f"{metric.name}{suffix}": set(metric.labels) | ({"le"} if suffix == "_bucket" else set())
         for metric in COUNTED
-        if metric.kind is Kind.HISTOGRAM
+        if metric.kind is MetricType.HISTOGRAM
         for suffix in ("_bucket", "_sum", "_count")
     },
 }

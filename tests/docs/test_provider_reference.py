@@ -11,7 +11,7 @@ from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.providers.http.options import parse_http_options
 from outbox_mail.mail.providers.registry import own_schemes, provider_from_url, schemes
 from outbox_mail.mail.providers.smtp.oauth import SERVICES
-from outbox_mail.mail.providers.smtp.transport import Trouble
+from outbox_mail.mail.providers.smtp.transport import TransportFailure
 from outbox_mail.mail.providers.url import Query, split
 
 HOSTS = {"mailgun": "mg.example.com", "ses": "eu-west-1", "webhook": "example.com"}
@@ -54,7 +54,7 @@ def test_every_option_of_oauth_is_documented_and_no_other(service: str, page: st
 def test_every_error_code_is_documented_and_no_other(page: str, root: Path) -> None:
     folders = ("outbox_mail/mail/providers", "outbox_mail/net/http")
     sources = "\n".join(path.read_text() for folder in folders for path in (root / folder).rglob("*.py"))
-    raised = {trouble.value for trouble in Trouble}
+    raised = {trouble.value for trouble in TransportFailure}
     for one, other in re.findall(r'(?:ProviderError|_Refusal)\(\s*"(\w+)"(?:\s+if [^"]+ else\s+"(\w+)")?', sources):
         raised |= {one, other} - {""}
     section = page.partition("## Error codes")[2].partition("\n### ")[0]

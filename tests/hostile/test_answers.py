@@ -10,8 +10,8 @@ import pytest
 from outbox_mail.errors import ProviderError
 from outbox_mail.mail.providers.http.provider import HttpProvider
 from outbox_mail.mail.providers.registry import provider_from_url
-from outbox_mail.mail.providers.smtp.replies import Reply, Stage, class_of, queue_id, wait_hint_seconds
-from outbox_mail.net.http.response import Answer
+from outbox_mail.mail.providers.smtp.replies import Reply, Stage, classify_reply, parse_queue_id, parse_wait_seconds
+from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.telemetry.redact import MAX_CHARS, redact_text
 from outbox_mail.testing.sample_emails import composed_mail
 
@@ -47,7 +47,7 @@ def test_the_longest_words_of_an_api_are_read_quickly(url: str) -> None:
         words = piece * (80_000 // len(piece))
         said = {"ErrorCode": 0, "MessageID": "1", "Message": words, "message": words, "errors": [{"message": words}]}
         for status, told in (200, said), (400, said | {"ErrorCode": 300}):
-            answer = Answer(status, body=json.dumps(told).encode())
+            answer = HttpResponse(status, body=json.dumps(told).encode())
             provider.illegal(mail, answer)
             with suppress(ProviderError):
                 provider.result(mail, answer)
@@ -56,10 +56,10 @@ def test_the_longest_words_of_an_api_are_read_quickly(url: str) -> None:
 @pytest.mark.parametrize("piece", [b"x", b"\xff", b"try again in ", b"queued as ", b"id=", b" ", b"<a@b> "])
 def test_the_longest_reply_of_a_mail_server_is_read_quickly(piece: bytes) -> None:
     reply = Reply(550, piece * (500_000 // len(piece)))
-    queue_id(reply)
-    wait_hint_seconds(reply)
+    parse_queue_id(reply)
+    parse_wait_seconds(reply)
     for stage in Stage:
-        class_of(reply, stage)
+        classify_reply(reply, stage)
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ import pytest
 from outbox_mail.api.convert import build_message_request
 from outbox_mail.api.json_body import parse_json
 from outbox_mail.mail.compose import RenderedContent, compose
-from outbox_mail.mail.providers.smtp.replies import Reply, queue_id, wait_hint_seconds
+from outbox_mail.mail.providers.smtp.replies import Reply, parse_queue_id, parse_wait_seconds
 from outbox_mail.mail.request import build_message_row
 from outbox_mail.mail.templates.text_from_html import read_html
 from outbox_mail.operations.auth.api_tokens import Caller
@@ -47,7 +47,7 @@ def ids_from_redis(size: int) -> Callable[[], object]:
 
 def reply(size: int) -> Callable[[], object]:
     said = Reply(450, b"queued, try again in " * (size // 21))
-    return lambda: (queue_id(said), wait_hint_seconds(said))
+    return lambda: (parse_queue_id(said), parse_wait_seconds(said))
 
 
 @pytest.mark.parametrize(

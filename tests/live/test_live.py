@@ -14,7 +14,7 @@ from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Deadline, Provider, State
 from outbox_mail.mail.providers.capability_check import check_and_send
 from outbox_mail.mail.providers.registry import own_schemes, provider_from_url
-from outbox_mail.testing.conformance import a_mail
+from outbox_mail.testing.conformance import build_email
 
 NAMES = [scheme for scheme in own_schemes() if scheme not in {"console", "folder", "memory", "smtps"}]
 
@@ -40,7 +40,7 @@ def parties() -> dict[str, object]:
 
 def test_it_takes_a_mail_and_its_repeat(provider: Provider, parties: dict[str, object]) -> None:
     can = provider.capabilities
-    mail = a_mail(files=can.attachments and can.inline_images, headers={"X-Order": "42"}, **parties)  # type: ignore[arg-type]  # "to" is a list
+    mail = build_email(files=can.attachments and can.inline_images, headers={"X-Order": "42"}, **parties)  # type: ignore[arg-type]  # "to" is a list
     result = check_and_send(provider, mail, Deadline.after(30))
     assert {outcome.state for outcome in result.outcomes.values()} == {State.ACCEPTED}
     if can.idempotency_seconds:
@@ -53,7 +53,7 @@ def test_it_takes_a_mail_and_its_repeat(provider: Provider, parties: dict[str, o
 
 
 def test_it_refuses_a_sender_that_is_not_the_accounts(provider: Provider, parties: dict[str, object]) -> None:
-    mail = a_mail(**parties | {"sender": "nobody@not-verified.example"})  # type: ignore[arg-type]  # "to" is a list
+    mail = build_email(**parties | {"sender": "nobody@not-verified.example"})  # type: ignore[arg-type]  # "to" is a list
     with pytest.raises(ProviderError) as caught:
         check_and_send(provider, mail, Deadline.after(30))
     assert caught.value.error_class in {ErrorClass.OPERATOR, ErrorClass.PERMANENT}

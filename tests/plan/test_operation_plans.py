@@ -26,7 +26,7 @@ from outbox_mail.outbox.db.timeouts import read_with_timeout
 from outbox_mail.outbox.stats.queue_counts import count_by_state, find_longest_blocked
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import load_settings
-from outbox_mail.telemetry.gauge_queries import read
+from outbox_mail.telemetry.gauge_queries import read_gauges
 
 Connection = psycopg.Connection[Any]
 TABLES = (MAIL.table, EVENTS.table, "email_search")
@@ -153,7 +153,7 @@ def test_who_waits_for_whom_is_told_by_one_entry_of_an_index(filled: Connection,
 
 
 def test_the_gauges_read_indexes_only(filled: Connection, explained: Explaining) -> None:
-    assert read(filled, stale_seconds=60, timeout_seconds=10)["outbox_mail_failed_lately"]
+    assert read_gauges(filled, stale_seconds=60, timeout_seconds=10)["outbox_mail_failed_lately"]
 
 
 def test_the_end_of_maintenance_counts_what_waited_by_its_index(filled: Connection, explained: Explaining) -> None:

@@ -12,7 +12,7 @@ from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Composed, SendResult, State
 from outbox_mail.mail.providers.http.provider import HttpProvider
 from outbox_mail.mail.providers.registry import provider_from_url
-from outbox_mail.net.http.response import Answer
+from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.testing.sample_emails import composed_mail
 
 URLS = {
@@ -50,7 +50,7 @@ STATUSES = st.sampled_from([200, 201, 202, 204, 302, 400, 401, 404, 409, 420, 42
 PROVIDERS = {name: provider_from_url(url) for name, url in URLS.items()}
 
 
-def meaning(name: str, mail: Composed, answer: Answer) -> SendResult | ProviderError:
+def meaning(name: str, mail: Composed, answer: HttpResponse) -> SendResult | ProviderError:
     provider = PROVIDERS[name]
     assert isinstance(provider, HttpProvider)
     assert provider.illegal(mail, answer).keys() <= set(mail.recipients)
@@ -70,7 +70,7 @@ def meaning(name: str, mail: Composed, answer: Answer) -> SendResult | ProviderE
 )
 def test_every_answer_has_a_meaning(name: str, status: int, body: bytes, headers: dict[str, str]) -> None:
     mail = composed_mail("a@example.com", "b@example.com")
-    result = meaning(name, mail, Answer(status, headers, body))
+    result = meaning(name, mail, HttpResponse(status, headers, body))
     if isinstance(result, ProviderError):
         assert result.error_class in ErrorClass
         assert str(result).isprintable()

@@ -19,7 +19,7 @@ from outbox_mail.mail.providers.http.provider import (
     json_bytes,
 )
 from outbox_mail.mail.providers.parts import Contact, Parts, split_email
-from outbox_mail.net.http.response import Answer
+from outbox_mail.net.http.response import HttpResponse
 
 
 class BrevoProvider(HttpProvider):
@@ -70,14 +70,14 @@ class BrevoProvider(HttpProvider):
         headers = {"Accept": "application/json", "Content-Type": "application/json", "api-key": self.options.key}
         return Request("/v3/smtp/email", headers, json_bytes(payload))
 
-    def refusal(self, answer: Answer) -> Refusal | None:
+    def refusal(self, answer: HttpResponse) -> Refusal | None:
         """Classify a rejection by its error code, falling back to the HTTP status."""
         if answer.accepted:
             return None
         code, message = (str(answer.object.get(name) or "") for name in ("code", "message"))
         return self.judged(answer, code, message or answer.text)
 
-    def accepted(self, mail: Composed, answer: Answer) -> SendResult:
+    def accepted(self, mail: Composed, answer: HttpResponse) -> SendResult:
         """Return a result in which every recipient is accepted."""
         id_ = answer.object.get("messageId")
         if not isinstance(id_, str) or not id_:

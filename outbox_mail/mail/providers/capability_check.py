@@ -65,7 +65,8 @@ def _refuse_unsupported_addresses(provider: Provider, mail: Composed) -> Mapping
     if mail.needs_smtputf8 or not mail.envelope_sender.isascii():
         raise ProviderError(
             "smtputf8_not_supported",
-            f"sender, reply_to or all recipients have non-ASCII characters before the @, which {provider.name} does not support. Use other addresses or another provider",
+            f"sender, reply_to or all recipients have non-ASCII characters before the @, which {provider.name} does "
+            "not support. Use other addresses or another provider",
         )
     outcome = RecipientOutcome(
         State.REFUSED,
@@ -80,12 +81,14 @@ def _check_limits(provider: Provider, mail: Composed) -> None:
     if can.max_recipients is not None and len(mail.recipients) > can.max_recipients:
         raise ProviderError(
             "too_many_recipients",
-            f"to, cc, bcc: the email has {len(mail.recipients)} recipients, but {provider.name} allows at most {can.max_recipients}. Use several messages or another provider",
+            f"to, cc, bcc: the email has {len(mail.recipients)} recipients, but {provider.name} allows at most "
+            f"{can.max_recipients}. Use several messages or another provider",
         )
     if can.max_bytes is not None and len(mail.data) > can.max_bytes:
         raise ProviderError(
             "message_too_large",
-            f"attachments: the email is {len(mail.data)} bytes, but {provider.name} allows at most {can.max_bytes}. Send smaller attachments or a link",
+            f"attachments: the email is {len(mail.data)} bytes, but {provider.name} allows at most {can.max_bytes}. "
+            "Send smaller attachments or a link",
         )
 
 

@@ -13,7 +13,10 @@ from outbox_mail.mail.providers.base import Capabilities, Composed, Deadline, Se
 from outbox_mail.mail.providers.url import Query, reject_host, reject_path, split
 from outbox_mail.outbox.deliver.pre_send_errors import guard_unsent
 
-PROVIDER_NOT_SET_MESSAGE: Final = "OUTBOX_MAIL_PROVIDER_URL: is not set, so no email can be delivered. Set it to a provider, such as smtp://user:password@host:587, or to console:, which prints emails and marks them SENT"
+PROVIDER_NOT_SET_MESSAGE: Final = (
+    "OUTBOX_MAIL_PROVIDER_URL: is not set, so no email can be delivered. Set it to a provider, such as "
+    "smtp://user:password@host:587, or to console:, which prints emails and marks them SENT"
+)
 """The error that workers and ``send-test`` report when no provider is configured."""
 
 _SHOWN_HEADERS = ("From", "To", "Cc", "Reply-To", "Subject", "Date", "Message-ID")

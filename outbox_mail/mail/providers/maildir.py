@@ -78,7 +78,8 @@ class FolderProvider:
         except OSError as error:
             raise ProviderError(
                 "folder_failed",
-                f"the email could not be written to {self._folder} ({error.strerror}). Check the path and its permissions",
+                f"the email could not be written to {self._folder} ({error.strerror}). Check the path and its "
+                "permissions",
                 error_class=ErrorClass.TRANSIENT if error.errno in _TRANSIENT_ERRNOS else ErrorClass.OPERATOR,
             ) from None
         return SendResult.all_accepted(mail.recipients, provider_message_id=str(mail.id))

@@ -16,7 +16,7 @@ from outbox_mail.mail.providers.http.provider import HttpProvider, Refusal, Requ
 from outbox_mail.mail.providers.quota import QUOTA_PAUSE_SECONDS
 from outbox_mail.mail.providers.url import Query, reject_path
 from outbox_mail.net.http.options import HttpOptions
-from outbox_mail.net.http.response import Answer
+from outbox_mail.net.http.response import HttpResponse
 
 _API_URLS: Final = {"us": "https://api.mailgun.net", "eu": "https://api.eu.mailgun.net"}
 _RETRY_AFTER: Final = re.compile(r"try again after (.{10,40})")
@@ -91,7 +91,7 @@ class MailgunProvider(HttpProvider):
         }
         return Request(self._path, headers, body)
 
-    def refusal(self, answer: Answer) -> Refusal | None:
+    def refusal(self, answer: HttpResponse) -> Refusal | None:
         """Classify a rejection by its message and HTTP status.
 
         An unrecognised 404 with a JSON body is transient, because Mailgun is eventually consistent.
@@ -108,7 +108,7 @@ class MailgunProvider(HttpProvider):
             return replace(refusal, pause_seconds=answer.seconds_until(match[1]) or refusal.pause_seconds)
         return refusal
 
-    def accepted(self, mail: Composed, answer: Answer) -> SendResult:
+    def accepted(self, mail: Composed, answer: HttpResponse) -> SendResult:
         """Return a result in which every recipient is accepted."""
         id_ = answer.object.get("id")
         if not isinstance(id_, str) or not id_:

@@ -16,7 +16,7 @@ from outbox_mail.mail.providers.http.provider import HttpProvider, Refusal, Requ
 from outbox_mail.mail.providers.parts import Contact, File, Parts, split_email
 from outbox_mail.mail.providers.url import Query
 from outbox_mail.net.http.options import HttpOptions
-from outbox_mail.net.http.response import Answer
+from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.text import printable
 
 _INACTIVE_CODE: Final = "406"
@@ -119,7 +119,7 @@ class PostmarkProvider(HttpProvider):
         }
         return Request("/email", headers, json_bytes(_build_payload(parts, self._stream)))
 
-    def refusal(self, answer: Answer) -> Refusal | None:
+    def refusal(self, answer: HttpResponse) -> Refusal | None:
         """Classify a rejection by ``ErrorCode``, falling back to the HTTP status.
 
         The code may be missing from a successful response, and from an HTML 403 sent by a gateway.
@@ -131,7 +131,7 @@ class PostmarkProvider(HttpProvider):
             return self.judged(answer, "", answer.text)
         return self.judged(answer, str(code), str(answer.object.get("Message", "")))
 
-    def illegal(self, mail: Composed, answer: Answer) -> dict[str, RecipientOutcome]:
+    def illegal(self, mail: Composed, answer: HttpResponse) -> dict[str, RecipientOutcome]:
         """Return the invalid recipient named by error 300, which reports one address at a time."""
         message = str(answer.object.get("Message", ""))
         if answer.object.get("ErrorCode") != 300 or not _INVALID_RECIPIENT.match(message):
@@ -139,7 +139,7 @@ class PostmarkProvider(HttpProvider):
         outcome = RecipientOutcome(State.REFUSED, "300", printable(self.options.scrub(message)))
         return {address: outcome for address in mail.recipients if f"'{address.lower()}'" in message.lower()}
 
-    def accepted(self, mail: Composed, answer: Answer) -> SendResult:
+    def accepted(self, mail: Composed, answer: HttpResponse) -> SendResult:
         """Accept every recipient except those that the response lists, in lowercase, as inactive."""
         message_id = answer.object.get("MessageID")
         if not isinstance(message_id, str) or not message_id:

@@ -19,7 +19,7 @@ from outbox_mail.mail.providers.http.provider import (
 )
 from outbox_mail.mail.providers.parts import File, Parts, split_email
 from outbox_mail.mail.providers.quota import QUOTA_PAUSE_SECONDS
-from outbox_mail.net.http.response import Answer
+from outbox_mail.net.http.response import HttpResponse
 
 _MEDIA_TYPE_ALIASES: Final = {
     "application/ics": "text/calendar",
@@ -93,14 +93,14 @@ class ResendProvider(HttpProvider):
         }
         return Request("/emails", headers, body)
 
-    def refusal(self, answer: Answer) -> Refusal | None:
+    def refusal(self, answer: HttpResponse) -> Refusal | None:
         """Classify a rejection by its error name, falling back to the HTTP status."""
         if answer.accepted:
             return None
         name, message = (str(answer.object.get(field) or "") for field in ("name", "message"))
         return self.judged(answer, name, message or answer.text)
 
-    def accepted(self, mail: Composed, answer: Answer) -> SendResult:
+    def accepted(self, mail: Composed, answer: HttpResponse) -> SendResult:
         """Return a result in which every recipient is accepted."""
         id_ = answer.object.get("id")
         if not isinstance(id_, str) or not id_:
@@ -146,5 +146,6 @@ def _resolve_content_type(file: File) -> str:
         return guessed
     raise ProviderError(
         "not_supported",
-        f"attachments: {file.filename} is declared as {file.media_type}, but its extension implies {guessed}. resend would accept the email but never send it. Change the content type or the file name",
+        f"attachments: {file.filename} is declared as {file.media_type}, but its extension implies {guessed}. resend "
+        "would accept the email but never send it. Change the content type or the file name",
     )

@@ -12,7 +12,7 @@ from outbox_mail.mail.providers.capability_check import require_carriable
 from outbox_mail.mail.providers.http.error_rules import Rule
 from outbox_mail.mail.providers.http.provider import HttpProvider, Refusal, Request, encode_base64, json_bytes
 from outbox_mail.mail.providers.parts import Contact, File, Parts, split_email
-from outbox_mail.net.http.response import Answer
+from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.text import printable
 
 _METHOD: Final = re.compile(r"\bmethod=([A-Za-z]+)", re.IGNORECASE)
@@ -51,7 +51,7 @@ class SendGridProvider(HttpProvider):
         }
         return Request("/v3/mail/send", headers, json_bytes(_build_payload(parts)))
 
-    def refusal(self, answer: Answer) -> Refusal | None:
+    def refusal(self, answer: HttpResponse) -> Refusal | None:
         """Classify a rejection by its HTTP status and any messages in the ``errors`` list."""
         if answer.accepted:
             return None
@@ -59,7 +59,7 @@ class SendGridProvider(HttpProvider):
             answer, "", "; ".join(str(error.get("message")) for error in _get_errors(answer)) or answer.text
         )
 
-    def illegal(self, mail: Composed, answer: Answer) -> dict[str, RecipientOutcome]:
+    def illegal(self, mail: Composed, answer: HttpResponse) -> dict[str, RecipientOutcome]:
         """Return the invalid recipients, provided that every error refers to a recipient field."""
         if answer.status != 400:
             return {}
@@ -83,14 +83,14 @@ class SendGridProvider(HttpProvider):
             if address.lower() in messages
         }
 
-    def accepted(self, mail: Composed, answer: Answer) -> SendResult:
+    def accepted(self, mail: Composed, answer: HttpResponse) -> SendResult:
         """Accept every recipient if the status is 202. The response has no body."""
         if answer.status != 202:
             raise self.unreadable(answer)
         return SendResult.all_accepted(mail.recipients, answer.headers.get("x-message-id"))
 
 
-def _get_errors(answer: Answer) -> list[dict[str, Any]]:
+def _get_errors(answer: HttpResponse) -> list[dict[str, Any]]:
     errors = answer.object.get("errors")
     return [error for error in errors if isinstance(error, dict)] if isinstance(errors, list) else []
 

@@ -22,7 +22,7 @@ from outbox_mail.mail.providers.http.provider import HttpProvider, Refusal, Requ
 from outbox_mail.mail.providers.quota import QUOTA_PAUSE_SECONDS
 from outbox_mail.mail.providers.url import Query, parse_credentials, reject_path
 from outbox_mail.net.http.options import HttpOptions
-from outbox_mail.net.http.response import Answer
+from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.outbox.deliver.pre_send_errors import guard_unsent
 from outbox_mail.text import printable
 
@@ -144,7 +144,7 @@ class SesProvider(HttpProvider):
             SigV4Auth(self._load_credentials(), "ses", self._region).add_auth(unsigned)
         return Request(_PATH, dict(unsigned.headers.items()), body)
 
-    def refusal(self, answer: Answer) -> Refusal | None:
+    def refusal(self, answer: HttpResponse) -> Refusal | None:
         """Classify a rejection by exception type or HTTP status. An unverified identity is an operator error."""
         if answer.accepted:
             return None
@@ -153,7 +153,7 @@ class SesProvider(HttpProvider):
         message = str(answer.object.get("message") or answer.object.get("Message") or answer.text)
         return replace(self.judged(answer, kind, message), code=_to_snake_case(kind))
 
-    def accepted(self, mail: Composed, answer: Answer) -> SendResult:
+    def accepted(self, mail: Composed, answer: HttpResponse) -> SendResult:
         """Return a result in which every recipient is accepted."""
         id_ = answer.object.get("MessageId")
         if not isinstance(id_, str) or not id_:

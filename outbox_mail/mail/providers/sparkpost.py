@@ -19,7 +19,7 @@ from outbox_mail.mail.providers.http.provider import (
 from outbox_mail.mail.providers.parts import split_email
 from outbox_mail.mail.providers.quota import QUOTA_PAUSE_SECONDS
 from outbox_mail.mail.providers.url import Query
-from outbox_mail.net.http.response import Answer
+from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.text import printable
 
 _API_URLS: Final = {"us": "https://api.sparkpost.com", "eu": "https://api.eu.sparkpost.com"}
@@ -81,7 +81,8 @@ class SparkPostProvider(HttpProvider):
         except UnicodeDecodeError:
             raise ProviderError(
                 "8bitmime_not_supported",
-                "the email contains 8-bit data that is not UTF-8, but sparkpost only accepts JSON. Encode the data as base64",
+                "the email contains 8-bit data that is not UTF-8, but sparkpost only accepts JSON. Encode the data "
+                "as base64",
             ) from None
         body = json_bytes(
             {
@@ -98,7 +99,7 @@ class SparkPostProvider(HttpProvider):
         }
         return Request("/api/v1/transmissions", headers, body)
 
-    def refusal(self, answer: Answer) -> Refusal | None:
+    def refusal(self, answer: HttpResponse) -> Refusal | None:
         """Classify a rejection by its first error code, falling back to the HTTP status."""
         if answer.accepted or _get_results(answer):
             return None
@@ -106,7 +107,7 @@ class SparkPostProvider(HttpProvider):
         message = " ".join(str(error[name]) for name in ("message", "description") if error.get(name))
         return self.judged(answer, str(error.get("code") or ""), message or answer.text)
 
-    def accepted(self, mail: Composed, answer: Answer) -> SendResult:
+    def accepted(self, mail: Composed, answer: HttpResponse) -> SendResult:
         """Accept every recipient not named in an error. SparkPost counts rejections but does not always name them."""
         results = _get_results(answer)
         if not results:
@@ -132,7 +133,7 @@ class SparkPostProvider(HttpProvider):
         )
 
 
-def _get_results(answer: Answer) -> dict[str, Any]:
+def _get_results(answer: HttpResponse) -> dict[str, Any]:
     """Return the ``results`` object of an accepted email. The response may also contain errors."""
     results = answer.object.get("results")
     return results if isinstance(results, dict) and isinstance(results.get("id"), str) else {}

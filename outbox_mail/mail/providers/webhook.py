@@ -18,9 +18,9 @@ from outbox_mail.mail.providers.http.provider import (
     json_bytes,
 )
 from outbox_mail.mail.providers.url import Query
-from outbox_mail.net.http.options import KEEP_SECONDS
-from outbox_mail.net.http.response import Answer
-from outbox_mail.net.http.signatures import PREFIX, signed, standard_key
+from outbox_mail.net.http.options import KEEP_ALIVE_SECONDS
+from outbox_mail.net.http.response import HttpResponse
+from outbox_mail.net.http.signatures import PREFIX, compute_signature, decode_webhook_secret
 from outbox_mail.text import printable
 
 _MIN_SECRET_LENGTH: Final = 16
@@ -52,7 +52,7 @@ class WebhookProvider(HttpProvider):
         scheme = "http" if query.choice("tls", ("required", "none"), "required") == "none" else "https"
         host = parts.netloc.rpartition("@")[2]
         api = validate_api_url(f"{scheme}://{host}{parts.path}")
-        options = parse_http_options(query, api, secret, keep_seconds=KEEP_SECONDS)
+        options = parse_http_options(query, api, secret, keep_seconds=KEEP_ALIVE_SECONDS)
         query.refuse_the_rest()
         return cls(options)
 
@@ -79,15 +79,15 @@ class WebhookProvider(HttpProvider):
         }
         return Request("", headers, body)
 
-    def refusal(self, answer: Answer) -> Refusal | None:
+    def refusal(self, answer: HttpResponse) -> Refusal | None:
         """Classify a rejection by its HTTP status."""
         if answer.accepted:
             return None
         code, message = (str(answer.object.get(name) or "") for name in ("code", "message"))
         return self.judged(answer, code, message or answer.text)
 
-    def accepted(self, mail: Composed, answer: Answer) -> SendResult:
-        """Accept every recipient not overridden by the response's ``recipients``: ``{address: {state, code, text}}``."""
+    def accepted(self, mail: Composed, answer: HttpResponse) -> SendResult:
+        """Accept recipients not overridden by the response's ``recipients``: ``{address: {state, code, text}}``."""
         reported = answer.object.get("recipients")
         reported = reported if isinstance(reported, dict) else {}
         id_ = answer.object.get("id")
@@ -99,7 +99,7 @@ class WebhookProvider(HttpProvider):
 
 def build_signature_header(secret: str, id_: str, timestamp: str, body: bytes) -> str:
     """Return the ``webhook-signature`` value, with one signature per key derived from the secret."""
-    return " ".join(f"v1,{signed(key, id_, timestamp, body)}" for key in _derive_keys(secret))
+    return " ".join(f"v1,{compute_signature(key, id_, timestamp, body)}" for key in _derive_keys(secret))
 
 
 def signature(secret: str, id_: str, timestamp: str, body: bytes) -> str:
@@ -107,7 +107,7 @@ def signature(secret: str, id_: str, timestamp: str, body: bytes) -> str:
 
     A receiver compares it with each entry of ``webhook-signature`` using ``hmac.compare_digest``.
     """
-    return signed(secret.encode(), id_, timestamp, body)
+    return compute_signature(secret.encode(), id_, timestamp, body)
 
 
 def _derive_keys(secret: str) -> tuple[bytes, ...]:
@@ -119,10 +119,11 @@ def _derive_keys(secret: str) -> tuple[bytes, ...]:
     if not secret.startswith(PREFIX):
         return (secret.encode(),)
     try:
-        return standard_key(secret), secret.encode()
+        return decode_webhook_secret(secret), secret.encode()
     except ValueError:
         raise ConfigurationError(
-            "provider URL: whsec_ must be followed by base64. Copy the whole secret, with + as %2B and / as %2F, or use a secret without that prefix"
+            "provider URL: whsec_ must be followed by base64. Copy the whole secret, with + as %2B and / as %2F, or "
+            "use a secret without that prefix"
         ) from None
 
 

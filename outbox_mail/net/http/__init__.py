@@ -1,1 +1,1 @@
-"""HTTP for whatever carries messages: ``net/http/client.py`` posts, ``net/http/response.py`` says what came back."""
+"""The HTTP client shared by email providers and event destinations."""

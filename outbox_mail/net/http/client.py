@@ -1,4 +1,4 @@
-"""HTTP under a total deadline, with kept connections that all threads share."""
+"""An HTTP client with a total deadline per request and keep-alive connections shared between threads."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ import httpcore
 
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.net.http.options import HttpOptions
-from outbox_mail.net.http.response import Answer
-from outbox_mail.net.http.sockets import Sockets, deadline_of_send
-from outbox_mail.net.tcp import Choose, any_of
+from outbox_mail.net.http.response import HttpResponse
+from outbox_mail.net.http.sockets import DeadlineBackend, current_deadline
+from outbox_mail.net.tcp import AddressFilter, allow_all_addresses
 from outbox_mail.outbox.deliver.pre_send_errors import guard_unsent, report_unsent
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.text import printable
 
-MAX_ANSWER_BYTES: Final = 262_144
+MAX_RESPONSE_BYTES: Final = 262_144
 _ERRORS: Final = (httpcore.TimeoutException, httpcore.NetworkError, httpcore.ProtocolError, httpcore.ProxyError)
 
 
-def user_agent() -> str:
-    """``outbox-mail/<version>``."""
+def get_user_agent() -> str:
+    """Return the User-Agent value, ``outbox-mail/<version>``."""
     try:
         return f"outbox-mail/{version('outbox-mail')}"
     except PackageNotFoundError:
@@ -37,149 +37,156 @@ def user_agent() -> str:
 class HttpClient:
     """Posts to one API over HTTP/1.1.
 
-    Connections that are not in use wait for the next send of any thread, and are used by the process that opened them
-    only. No redirect is followed, no proxy but the options' is used, and an answer is read up to 256 KiB.
+    Idle connections are shared between threads, but never between processes. The client follows no redirects, uses only
+    the configured proxy, and reads at most 256 KiB of a response.
     """
 
-    def __init__(self, options: HttpOptions, choose: Choose = any_of) -> None:
-        """Opens nothing yet. Raises ``ConfigurationError`` when ``ca_file`` can't be read.
+    def __init__(self, options: HttpOptions, choose: AddressFilter = allow_all_addresses) -> None:
+        """Create the client without connecting. Raises ``ConfigurationError`` if ``ca_file`` is unreadable.
 
-        ``choose`` says which of a host's addresses may be connected to, and raises ``ProviderError`` when none may.
+        ``choose`` selects the allowed IP addresses of a host, and raises ``ProviderError`` if there are none.
         """
         self._choose = choose
         self._options = options
         secure = options.ca_file is not None or options.api.startswith("https:")
         self._ssl_context = options.ssl_context() if secure else None
-        self._user_agent = user_agent()
+        self._user_agent = get_user_agent()
         self._pid = os.getpid()
-        # It makes connections and keeps none: httpcore looks through all of a pool's, under one lock, for each request.
+        # Used only as a connection factory, because httpcore scans its whole pool under a lock on every request.
         self._pool = self._new_pool()
-        # With each, since when it is idle.
+        # Pairs of (idle since, connection).
         self._idle: deque[tuple[float, httpcore.ConnectionInterface]] = deque()
 
-    def post(self, url: str, headers: Mapping[str, str], body: bytes, deadline: Deadline) -> Answer:
-        """Post ``body`` and return what was answered before ``deadline``, whatever the server does.
+    def post(self, url: str, headers: Mapping[str, str], body: bytes, deadline: Deadline) -> HttpResponse:
+        """Post ``body`` and return the response, finishing by ``deadline`` regardless of the server's behaviour.
 
-        Raises ``ProviderError``: unavailable when the server saw nothing of the body (``http_connect_failed``,
-        ``http_connection_lost``, ``timeout``), transient when it broke off within the body, unknown when all was handed
-        over and no status came back (``outcome_unknown``), operator when the host does not exist or TLS fails. A kept
-        connection that breaks before the request was handed over is replaced, once.
+        Raises ``ProviderError``: unavailable if none of the body was sent (``http_connect_failed``,
+        ``http_connection_lost``, ``timeout``), transient if part was sent, unknown if all was sent but no status
+        arrived (``outcome_unknown``), and operator for an unknown host or TLS failure. The request is retried once if a
+        reused connection fails before it is fully sent.
         """
         deadline.require("before the request was made")
-        self._forget_parent()
+        self._reset_after_fork()
         with guard_unsent():
             fields = [
                 *((name.encode(), value.encode("latin-1", "replace")) for name, value in headers.items()),
                 (b"User-Agent", self._user_agent.encode()),
-                # Nothing to unpack: a small answer may not become a large one.
+                # Disable compression to rule out decompression bombs.
                 (b"Accept-Encoding", b"identity"),
             ]
-        again = True
-        token = deadline_of_send.set(deadline)
+        may_retry = True
+        token = current_deadline.set(deadline)
         try:
             while True:
-                trip = _Trip()
+                progress = _RequestProgress()
                 try:
-                    return self._exchange(url, fields, body, trip)
+                    return self._exchange(url, fields, body, progress)
                 except _ERRORS as error:
-                    # An early end, read where an answer should be, is no timeout either.
-                    if again and trip.reused and not trip.sent and not isinstance(error, httpcore.TimeoutException):
-                        again = False
+                    # Retry any failure except a timeout, including an EOF in place of the response.
+                    if (
+                        may_retry
+                        and progress.reused
+                        and not progress.sent
+                        and not isinstance(error, httpcore.TimeoutException)
+                    ):
+                        may_retry = False
                         continue
-                    raise self._error(error, trip) from None
+                    raise self._build_error(error, progress) from None
                 except Exception as error:
-                    if trip.sent or isinstance(error, ProviderError):
+                    if progress.sent or isinstance(error, ProviderError):
                         raise
-                    raise report_unsent(error, connecting=not trip.begun) from None
+                    raise report_unsent(error, connecting=not progress.begun) from None
         finally:
-            deadline_of_send.reset(token)
+            current_deadline.reset(token)
 
     def close(self) -> None:
         """Close all connections that are not in use."""
-        self._forget_parent()
-        # What sends under way use goes with their last reference.
+        self._reset_after_fork()
+        # Connections in use are closed when their last reference is dropped.
         idle, self._idle = self._idle, deque()
         with suppress(IndexError):
             while True:
                 idle.pop()[1].close()
 
-    def _exchange(self, url: str, fields: Iterable[tuple[bytes, bytes]], body: bytes, trip: _Trip) -> Answer:
-        idle, where = self._idle, httpcore.URL(url)
-        connection = _kept(idle, where.origin) or self._pool.create_connection(where.origin)
+    def _exchange(
+        self, url: str, fields: Iterable[tuple[bytes, bytes]], body: bytes, progress: _RequestProgress
+    ) -> HttpResponse:
+        idle, target = self._idle, httpcore.URL(url)
+        connection = _pop_idle_connection(idle, target.origin) or self._pool.create_connection(target.origin)
         try:
-            return self._exchange_by(connection, where, fields, body, trip)
+            return self._send_request(connection, target, fields, body, progress)
         finally:
             now = time.monotonic()
             if connection.is_available():
                 idle.append((now, connection))
             else:
                 connection.close()
-            # The last one given back is taken first, so those at the other end are the ones that a burst needed.
-            with suppress(IndexError):  # another thread was quicker
+            # The pool is LIFO, so connections left over from a burst collect at the front.
+            with suppress(IndexError):  # another thread emptied the queue
                 while idle[0][0] < now - self._options.keep_seconds:
                     idle.popleft()[1].close()
 
-    def _exchange_by(
+    def _send_request(
         self,
         connection: httpcore.ConnectionInterface,
         url: httpcore.URL,
         fields: Iterable[tuple[bytes, bytes]],
         body: bytes,
-        trip: _Trip,
-    ) -> Answer:
+        progress: _RequestProgress,
+    ) -> HttpResponse:
         with connection.stream(
-            "POST", url, headers=list(fields), content=body, extensions={"trace": trip.note}
+            "POST", url, headers=list(fields), content=body, extensions={"trace": progress.record}
         ) as response:
             headers = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in response.headers}
             received = bytearray()
-            whole = True
+            complete = True
             try:
-                for piece in response.iter_stream():
-                    received += piece
-                    if len(received) > MAX_ANSWER_BYTES:
-                        whole = False
+                for chunk in response.iter_stream():
+                    received += chunk
+                    if len(received) > MAX_RESPONSE_BYTES:
+                        complete = False
                         break
             except _ERRORS:
-                # The status is there, and that is what matters most.
-                whole = False
-        return Answer(response.status, headers, bytes(received[:MAX_ANSWER_BYTES]), whole)
+                # The status has arrived, which matters more than the body.
+                complete = False
+        return HttpResponse(response.status, headers, bytes(received[:MAX_RESPONSE_BYTES]), complete)
 
-    def _error(self, error: Exception, trip: _Trip) -> ProviderError:
-        what = _described(error)
-        where = self._options.api.partition("://")[2]
-        if trip.sent:
+    def _build_error(self, error: Exception, progress: _RequestProgress) -> ProviderError:
+        reason = _describe_error(error)
+        target = self._options.api.partition("://")[2]
+        if progress.sent:
             return ProviderError(
                 "outcome_unknown",
-                f"{where} may have taken it: {what} after all of it was sent",
+                f"{target} may have accepted the request: {reason} after all data was sent",
                 error_class=ErrorClass.UNKNOWN,
             )
         return ProviderError(
             "timeout" if isinstance(error, httpcore.TimeoutException) else "http_connection_lost",
-            f"{where}: {what}",
-            # A server may part from what it does not like. Before it saw any of it, no message is at fault.
-            error_class=ErrorClass.TRANSIENT if trip.begun else ErrorClass.UNAVAILABLE,
+            f"{target}: {reason}",
+            # A server may disconnect because of the body. If none was sent, the message is not the cause.
+            error_class=ErrorClass.TRANSIENT if progress.begun else ErrorClass.UNAVAILABLE,
         )
 
     def _new_pool(self) -> httpcore.ConnectionPool:
         options = self._options
         return httpcore.ConnectionPool(
             ssl_context=self._ssl_context,
-            proxy=_proxy(options.proxy) if options.proxy else None,
+            proxy=_parse_proxy(options.proxy) if options.proxy else None,
             keepalive_expiry=options.keep_seconds,
-            network_backend=Sockets(options.connect_seconds, self._choose),
+            network_backend=DeadlineBackend(options.connect_seconds, self._choose),
         )
 
-    def _forget_parent(self) -> None:
+    def _reset_after_fork(self) -> None:
         pid = os.getpid()
         if pid != self._pid:
-            # Not closed: it holds locks of threads that are not here. The sockets go with it.
+            # Drop inherited connections without close(), because parent threads may hold their locks.
             self._pid, self._idle = pid, deque()
 
 
-def _kept(
+def _pop_idle_connection(
     idle: deque[tuple[float, httpcore.ConnectionInterface]], origin: httpcore.Origin
 ) -> httpcore.ConnectionInterface | None:
-    """The connection that was used last, if it still stands."""
+    """Pop the most recently used connection that is still usable, if any."""
     with suppress(IndexError):
         while True:
             _, connection = idle.pop()
@@ -189,26 +196,26 @@ def _kept(
     return None
 
 
-def _proxy(url: str) -> httpcore.Proxy:
+def _parse_proxy(url: str) -> httpcore.Proxy:
     parts = urlsplit(url)
     user = (unquote(parts.username), unquote(parts.password or "")) if parts.username else None
     return httpcore.Proxy(f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}", auth=user)
 
 
-class _Trip:
-    """How far one request came, as httpcore tells."""
+class _RequestProgress:
+    """The progress of one request, as reported by httpcore."""
 
     def __init__(self) -> None:
         self.begun = False
-        """Some of its body may have been handed to the kernel."""
+        """Whether part of the body may have been written."""
         self.sent = False
-        """All of it was."""
+        """Whether the whole body was written."""
         self.reused = True
-        """It went by a kept connection."""
+        """Whether the request used a keep-alive connection."""
         self._tunnel = False
 
-    def note(self, event: str, info: dict[str, Any]) -> None:
-        """One event of httpcore's ``trace`` extension."""
+    def record(self, event: str, info: dict[str, Any]) -> None:
+        """Record an event from httpcore's ``trace`` extension."""
         if event == "connection.connect_tcp.started":
             self.reused = False
         elif event == "http11.send_request_body.started":
@@ -218,9 +225,9 @@ class _Trip:
             self.sent = True
 
 
-def _described(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     if isinstance(error, httpcore.TimeoutException):
-        return "there was no answer before the deadline"
+        return "no response before the deadline"
     if isinstance(error, httpcore.ProtocolError):
-        return f"the answer is no HTTP ({printable(str(error))})"
-    return f"the connection broke ({printable(str(error)) or type(error).__name__})"
+        return f"the response is not valid HTTP ({printable(str(error))})"
+    return f"the connection was lost ({printable(str(error)) or type(error).__name__})"

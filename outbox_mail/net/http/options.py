@@ -1,4 +1,4 @@
-"""Where and how to reach a server over HTTP."""
+"""HTTP connection settings."""
 
 from __future__ import annotations
 
@@ -9,35 +9,36 @@ from urllib.parse import quote
 
 from outbox_mail.errors import ConfigurationError
 
-KEEP_SECONDS: Final = 1.5
-"""Shorter than the patience of any usual server. Gunicorn's is 2 s, that of uvicorn, Node and Apache 5 s. What is sent
-while the server closes is lost, and nobody knows whether it arrived."""
+KEEP_ALIVE_SECONDS: Final = 1.5
+"""Shorter than common server keep-alive timeouts (Gunicorn: 2 s; uvicorn, Node and Apache: 5 s). A request sent while
+the server closes the connection has an unknown outcome.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class HttpOptions:
-    """Where and how to reach an API. Durations are in seconds."""
+    """The connection settings for one API."""
 
     api: str
-    """Where its paths begin, without a slash at the end: ``https://api.example.com``. Errors name it."""
+    """The base URL without a trailing slash, such as ``https://api.example.com``. It appears in error messages."""
     key: str = field(default="", repr=False)
     ca_file: str | None = None
-    """Certificates (PEM) of the authorities to trust instead of the system's."""
+    """A PEM file of CA certificates to trust instead of the system store."""
     proxy: str | None = field(default=None, repr=False)
-    """The HTTP proxy to go through. The environment's is never used."""
+    """The HTTP proxy URL. Proxy environment variables are ignored."""
     connect_seconds: float = 15.0
-    """Bound on connecting, within the send's deadline."""
-    keep_seconds: float = KEEP_SECONDS
-    """A connection idle for longer is not used again."""
+    """The connect timeout, capped by the send deadline."""
+    keep_seconds: float = KEEP_ALIVE_SECONDS
+    """The idle time after which a connection is discarded."""
 
     def scrub(self, text: str) -> str:
-        """``text`` without the key, however a server may have echoed it."""
+        """Redact the key from ``text``, in plain and percent-encoded forms."""
         for secret in {self.key, quote(self.key, safe="")} - {""}:
             text = text.replace(secret, "***")
         return text
 
     def ssl_context(self) -> ssl.SSLContext:
-        """A client context as the options say; ``ConfigurationError`` when ``ca_file`` can't be read."""
+        """Create the TLS client context. Raises ``ConfigurationError`` if ``ca_file`` is unreadable."""
         try:
             return ssl.create_default_context(cafile=self.ca_file)
         except (OSError, ssl.SSLError) as error:

@@ -1,4 +1,4 @@
-"""What an API answered. Whatever it holds was written by a stranger."""
+"""HTTP responses and their rate limit headers. Response content is untrusted."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from typing import Any, Final, NamedTuple
 from outbox_mail.errors import ErrorClass, Reach
 from outbox_mail.text import printable
 
-_LONGEST_WAIT_SECONDS: Final = 24 * 3600.0
-_EPOCH: Final = 1_000_000_000
+_MAX_WAIT_SECONDS: Final = 24 * 3600.0
+_MIN_UNIX_TIMESTAMP: Final = 1_000_000_000
 _SECONDS: Final = re.compile(r"\s*(\d{1,12})(?:\.\d{1,9})?\s*")
 
 
 @dataclass(frozen=True)
-class Answer:
-    """One answer. ``headers`` has lower-case names; ``whole`` says whether ``body`` is all that was sent."""
+class HttpResponse:
+    """An HTTP response. Header names are lowercase, and ``whole`` is False if ``body`` was truncated."""
 
     status: int
     headers: Mapping[str, str] = field(default_factory=dict)
@@ -33,12 +33,12 @@ class Answer:
 
     @property
     def accepted(self) -> bool:
-        """2xx."""
+        """Whether the status is 2xx."""
         return 200 <= self.status < 300
 
     @cached_property
     def json(self) -> Any:
-        """The body's JSON, or None when it is none: proxies and load balancers answer in HTML."""
+        """The parsed JSON body, or None if it is not JSON, such as a proxy's HTML error page."""
         if not self.whole:
             return None
         try:
@@ -48,92 +48,92 @@ class Answer:
 
     @property
     def object(self) -> Mapping[str, Any]:
-        """The body's JSON object; an empty one when it is none."""
+        """The body as a JSON object, or an empty mapping if it is not one."""
         return self.json if isinstance(self.json, dict) else {}
 
     @property
     def text(self) -> str:
-        """The body as words: on one line, bounded."""
+        """The body as a single truncated line of text."""
         return printable(self.body[:4096].decode("utf-8", "replace"))
 
     def seconds_until(self, moment: str) -> float | None:
-        """How long it is until a date as mails have it, by the server's own clock where it tells that; a day at most.
+        """Return the seconds until an RFC 5322 date, capped at one day, or None if it is invalid or past.
 
-        None for what is no date, or past.
+        The server's ``Date`` header, if present, is used as the current time.
         """
-        until = _moment(moment)
+        until = _parse_date(moment)
         if until is None:
             return None
-        left = until - (_moment(self.headers.get("date", "")) or time.time())
-        return min(left, _LONGEST_WAIT_SECONDS) if left > 0 else None
+        remaining = until - (_parse_date(self.headers.get("date", "")) or time.time())
+        return min(remaining, _MAX_WAIT_SECONDS) if remaining > 0 else None
 
 
 class StatusRule(NamedTuple):
-    """What some statuses mean for the message, where the answer does not say more."""
+    """The default classification of a set of HTTP statuses."""
 
     statuses: str
-    """Parted by blanks; ``4xx`` is every status of its hundred."""
+    """Space-separated statuses; ``4xx`` matches the whole range."""
     error_class: ErrorClass
     meaning: str
     reach: Reach | None = None
-    """None: as its class says."""
+    """The scope of the failure, or None for the error class's default."""
 
-    def fits(self, status: int) -> bool:
-        """Whether it is one of them."""
+    def matches(self, status: int) -> bool:
+        """Return whether this rule covers ``status``."""
         return not {str(status), f"{status // 100}xx"}.isdisjoint(self.statuses.split())
 
 
-_NO_STATUS: Final = StatusRule("", ErrorClass.TRANSIENT, "no HTTP")
+_INVALID_STATUS_RULE: Final = StatusRule("", ErrorClass.TRANSIENT, "invalid HTTP status")
 
 
-def first_rule(rules: Iterable[StatusRule], status: int) -> StatusRule:
-    """The first of ``rules`` that fits. A status that HTTP doesn't have may pass."""
-    return next((rule for rule in rules if rule.fits(status)), _NO_STATUS)
+def find_status_rule(rules: Iterable[StatusRule], status: int) -> StatusRule:
+    """Return the first matching rule. An invalid HTTP status is treated as transient."""
+    return next((rule for rule in rules if rule.matches(status)), _INVALID_STATUS_RULE)
 
 
-def wait_seconds(answer: Answer, reset_header: str | None = None) -> float | None:
-    """How long the API asks to wait: ``Retry-After`` (seconds or date), else ``reset_header`` of a 429.
+def get_retry_seconds(response: HttpResponse, reset_header: str | None = None) -> float | None:
+    """Return the retry delay from ``Retry-After`` (seconds or a date) or, for a 429, from ``reset_header``.
 
-    A reset is in seconds, or since the epoch where it can't be. Never below 1 s nor above a day, whatever it says;
-    None when it says nothing that can be read.
+    A reset value is a duration or, if very large, a Unix timestamp. The result is clamped between one second and one
+    day, and is None if neither header can be parsed.
     """
-    wait = _retry_after(answer)
-    if wait is None and reset_header is not None and answer.status == 429:
-        wait = _reset(answer.headers.get(reset_header, ""))
-    return None if wait is None else min(max(wait, 1.0), _LONGEST_WAIT_SECONDS)
+    wait = _parse_retry_after(response)
+    if wait is None and reset_header is not None and response.status == 429:
+        wait = _parse_reset(response.headers.get(reset_header, ""))
+    return None if wait is None else min(max(wait, 1.0), _MAX_WAIT_SECONDS)
 
 
-def pause_seconds(answer: Answer, rate_headers: str | None = None) -> float | None:
-    """How long the API takes nothing at all; None: it does not say that.
+def get_pause_seconds(response: HttpResponse, rate_headers: str | None = None) -> float | None:
+    """Return how long to pause all requests, or None if the response does not call for a pause.
 
-    Told by a 429, by a 503 with ``Retry-After``, and by an acceptance whose ``<rate_headers>-remaining`` is 0.
+    A pause follows a 429, a 503 with ``Retry-After``, or a success with ``<rate_headers>-remaining`` of 0.
     """
-    if answer.status == 429:
-        return wait_seconds(answer, rate_headers and f"{rate_headers}-reset") or 1.0
-    if answer.status == 503:
-        return wait_seconds(answer)
+    if response.status == 429:
+        return get_retry_seconds(response, rate_headers and f"{rate_headers}-reset") or 1.0
+    if response.status == 503:
+        return get_retry_seconds(response)
     if (
-        not answer.accepted
+        not response.accepted
         or rate_headers is None
-        or answer.headers.get(f"{rate_headers}-remaining", "").strip() != "0"
+        or response.headers.get(f"{rate_headers}-remaining", "").strip() != "0"
     ):
         return None
-    left = _reset(answer.headers.get(f"{rate_headers}-reset", ""))
-    return None if left is None else min(max(left, 0.0), _LONGEST_WAIT_SECONDS) or None
+    remaining = _parse_reset(response.headers.get(f"{rate_headers}-reset", ""))
+    return None if remaining is None else min(max(remaining, 0.0), _MAX_WAIT_SECONDS) or None
 
 
-def _retry_after(answer: Answer) -> float | None:
-    value = answer.headers.get("retry-after", "")
+def _parse_retry_after(response: HttpResponse) -> float | None:
+    value = response.headers.get("retry-after", "")
     if found := _SECONDS.fullmatch(value):
         return float(found[1])
-    moment = _moment(value)
+    moment = _parse_date(value)
     if moment is None:
         return None
-    # By the server's own clock where it tells it.
-    return moment - (_moment(answer.headers.get("date", "")) or time.time())
+    # Prefer the server's clock if it sent a Date header.
+    return moment - (_parse_date(response.headers.get("date", "")) or time.time())
 
 
-def _moment(value: str) -> float | None:
+def _parse_date(value: str) -> float | None:
     try:
         parsed = parsedate_to_datetime(value)
         return (parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp()
@@ -141,9 +141,9 @@ def _moment(value: str) -> float | None:
         return None
 
 
-def _reset(value: str) -> float | None:
+def _parse_reset(value: str) -> float | None:
     found = _SECONDS.fullmatch(value)
     if found is None:
         return None
     seconds = float(found[1])
-    return seconds - time.time() if seconds >= _EPOCH else seconds
+    return seconds - time.time() if seconds >= _MIN_UNIX_TIMESTAMP else seconds

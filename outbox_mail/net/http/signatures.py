@@ -1,4 +1,4 @@
-"""Signatures of requests as Standard Webhooks 1.0.0 has them."""
+"""Request signatures as defined by Standard Webhooks 1.0.0."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from base64 import b64decode, b64encode
 from typing import Final
 
 PREFIX: Final = "whsec_"
-"""How its secrets begin. The base64 of the key follows."""
+"""The prefix of a secret, followed by the base64-encoded key."""
 
 
-def standard_key(secret: str) -> bytes:
-    """The key that ``whsec_…`` stands for. Raises ``ValueError`` when it is no such secret."""
+def decode_webhook_secret(secret: str) -> bytes:
+    """Decode the key from a ``whsec_…`` secret. Raises ``ValueError`` if it is malformed."""
     if not secret.startswith(PREFIX):
-        raise ValueError(f"it does not begin with {PREFIX}")
+        raise ValueError(f"the secret must begin with {PREFIX}")
     # Some tools leave out the padding.
     encoded = secret.removeprefix(PREFIX).rstrip("=")
     return b64decode(encoded + "=" * (-len(encoded) % 4), validate=True)
 
 
-def signed(key: bytes, id_: str, timestamp: str, body: bytes) -> str:
-    """HMAC-SHA256 of ``<id>.<timestamp>.<body>``, in base64."""
+def compute_signature(key: bytes, id_: str, timestamp: str, body: bytes) -> str:
+    """Return the base64-encoded HMAC-SHA256 of ``<id>.<timestamp>.<body>``."""
     content = b".".join([id_.encode(), timestamp.encode(), body])
     return b64encode(hmac.digest(key, content, "sha256")).decode()

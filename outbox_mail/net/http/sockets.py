@@ -1,4 +1,4 @@
-"""The bytes of HTTP connections, under the deadline of the send that uses them: no server can stretch it."""
+"""An httpcore network backend that enforces a total deadline, which a slow server cannot extend."""
 
 from __future__ import annotations
 
@@ -12,34 +12,34 @@ from typing import Any, Final
 import httpcore
 
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
-from outbox_mail.net.tcp import Choose, DialError, TimedSocket, dial, reason_of
+from outbox_mail.net.tcp import AddressFilter, DialError, TimedSocket, describe_os_error, dial
 from outbox_mail.outbox.deliver.provider import Deadline
 
 _CHUNK_BYTES: Final = 262144
 
-deadline_of_send: Final[ContextVar[Deadline]] = ContextVar("deadline_of_send")
-"""Set by the client around each exchange. httpcore hands down a timeout for each operation only, and each would begin
-anew with every byte that drips in."""
+current_deadline: Final[ContextVar[Deadline]] = ContextVar("current_deadline")
+"""Set by the client for each request. httpcore's timeouts are per operation and would restart with every byte received.
+"""
 
 
-class Sockets(httpcore.NetworkBackend):
-    """Connects for httpcore."""
+class DeadlineBackend(httpcore.NetworkBackend):
+    """Opens deadline-aware connections for httpcore."""
 
-    def __init__(self, connect_seconds: float, choose: Choose) -> None:
+    def __init__(self, connect_seconds: float, choose: AddressFilter) -> None:
         self._connect_seconds, self._choose = connect_seconds, choose
 
     def connect_tcp(
         self,
         host: str,
         port: int,
-        timeout: float | None = None,  # noqa: ARG002 - the send's deadline counts
+        timeout: float | None = None,  # noqa: ARG002 - the send deadline applies instead
         local_address: str | None = None,  # noqa: ARG002 - httpcore's signature
         socket_options: Iterable[Any] | None = None,  # noqa: ARG002 - httpcore's signature
     ) -> httpcore.NetworkStream:
-        """Connect. Raises ``ProviderError``: unavailable, or operator where the name does not exist."""
-        seconds = min(deadline_of_send.get().remaining_seconds(), self._connect_seconds)
+        """Open a connection. Raises ``ProviderError``: operator for an unknown host, otherwise unavailable."""
+        seconds = min(current_deadline.get().remaining_seconds(), self._connect_seconds)
         try:
-            return Stream(dial(host, port, Deadline.after(seconds), self._choose))
+            return DeadlineStream(dial(host, port, Deadline.after(seconds), self._choose))
         except DialError as error:
             raise ProviderError(
                 "http_host_unknown" if error.host_unknown else "http_connect_failed",
@@ -49,25 +49,25 @@ class Sockets(httpcore.NetworkBackend):
             ) from None
 
 
-class Stream(httpcore.NetworkStream):
-    """One connection."""
+class DeadlineStream(httpcore.NetworkStream):
+    """A network stream that honours the current deadline."""
 
     def __init__(self, connected: socket.socket) -> None:
         self._socket = TimedSocket(connected)
         self._head = b""
-        """A request's headers, which go with the first bytes of its body: that is one system call, and one packet."""
+        """Request headers, buffered so that they share a system call and packet with the start of the body."""
 
     def read(self, max_bytes: int, timeout: float | None = None) -> bytes:  # noqa: ARG002 - as above
-        """Some bytes; none at the end."""
+        """Read up to ``max_bytes``. An empty result means EOF."""
         try:
-            return self._socket.receive(max_bytes, partial(_left, httpcore.ReadTimeout))
+            return self._socket.receive(max_bytes, partial(_check_deadline, httpcore.ReadTimeout))
         except OSError as error:
-            raise httpcore.ReadError(reason_of(error)) from None
+            raise httpcore.ReadError(describe_os_error(error)) from None
 
     def write(self, buffer: bytes, timeout: float | None = None) -> None:  # noqa: ARG002 - as above
-        """Hand all of ``buffer`` to the kernel; an error means that some of its end was not handed over."""
+        """Write all of ``buffer``. An error means that the end of it was not written."""
         if not self._head and buffer.startswith(b"POST "):
-            # httpcore writes the body next, be it empty.
+            # httpcore always writes the body next, even if it is empty.
             self._head = buffer
             return
         head, self._head = self._head, b""
@@ -76,12 +76,12 @@ class Stream(httpcore.NetworkStream):
 
     def _write(self, piece: bytes | memoryview) -> None:
         try:
-            self._socket.send(piece, partial(_left, httpcore.WriteTimeout))
+            self._socket.send(piece, partial(_check_deadline, httpcore.WriteTimeout))
         except OSError as error:
-            raise httpcore.WriteError(reason_of(error)) from None
+            raise httpcore.WriteError(describe_os_error(error)) from None
 
     def close(self) -> None:
-        """Close the socket without a word. Safe to call twice, and in a forked child."""
+        """Close the socket without sending anything. Safe to call twice or in a forked child."""
         self._socket.close()
 
     def start_tls(
@@ -90,21 +90,21 @@ class Stream(httpcore.NetworkStream):
         server_hostname: str | None = None,
         timeout: float | None = None,  # noqa: ARG002 - as above
     ) -> httpcore.NetworkStream:
-        """Shake hands. Raises ``ProviderError``: operator for a certificate or protocol that doesn't fit."""
+        """Perform the TLS handshake. Raises an operator ``ProviderError`` for a certificate or protocol mismatch."""
         try:
-            self._socket.start_tls(ssl_context, server_hostname, _left(httpcore.ConnectTimeout))
+            self._socket.start_tls(ssl_context, server_hostname, _check_deadline(httpcore.ConnectTimeout))
         except TimeoutError:
             self.close()
             raise httpcore.ConnectTimeout from None
         except (ssl.SSLEOFError, ssl.SSLZeroReturnError) as error:
             self.close()
-            raise httpcore.ConnectError(reason_of(error)) from None
+            raise httpcore.ConnectError(describe_os_error(error)) from None
         except ssl.SSLCertVerificationError as error:
             self.close()
             raise ProviderError(
                 "http_tls_certificate",
-                f"the certificate of {server_hostname} was not accepted: {error.verify_message}. Mend the clock or the "
-                "authorities of this machine, or give the authority's certificate as ca_file",
+                f"the certificate of {server_hostname} was not accepted: {error.verify_message}. Check the system "
+                "clock and trust store, or pass the CA certificate as ca_file",
                 error_class=ErrorClass.OPERATOR,
                 reach=Reach.ALL,
             ) from None
@@ -112,17 +112,17 @@ class Stream(httpcore.NetworkStream):
             self.close()
             raise ProviderError(
                 "http_tls_failed",
-                f"{server_hostname} and this client found no common TLS ({reason_of(error)})",
+                f"TLS negotiation with {server_hostname} failed ({describe_os_error(error)})",
                 error_class=ErrorClass.OPERATOR,
                 reach=Reach.ALL,
             ) from None
         except OSError as error:
             self.close()
-            raise httpcore.ConnectError(reason_of(error)) from None
+            raise httpcore.ConnectError(describe_os_error(error)) from None
         return self
 
     def get_extra_info(self, info: str) -> Any:
-        """``is_readable``: whether an idle connection has something to read, which means that it is over."""
+        """Return connection details for httpcore. An idle connection that ``is_readable`` has been closed."""
         if info == "is_readable":
             return not self._socket.is_quiet()
         if info == "ssl_object":
@@ -130,8 +130,8 @@ class Stream(httpcore.NetworkStream):
         return None
 
 
-def _left(timed_out: type[Exception]) -> float:
-    left = deadline_of_send.get().remaining_seconds()
-    if left <= 0:
-        raise timed_out
-    return left
+def _check_deadline(timeout_error: type[Exception]) -> float:
+    remaining = current_deadline.get().remaining_seconds()
+    if remaining <= 0:
+        raise timeout_error
+    return remaining

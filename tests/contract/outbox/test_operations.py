@@ -33,7 +33,7 @@ from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import load_settings
 from outbox_mail.telemetry.gauges import TableGauges
-from outbox_mail.telemetry.setup import connecting
+from outbox_mail.telemetry.setup import make_connection_factory
 from tests.contract.outbox.channels import CHANNELS, NOTES, insert, row
 
 Connection = psycopg.Connection[Any]
@@ -107,7 +107,7 @@ def test_each_has_gauges_of_its_own(connection: Connection, outbox: Outbox, data
     pause(connection, outbox.kind, "T", **WHO, outbox=outbox)
     served = CollectorRegistry()
     for each in CHANNELS:
-        served.register(TableGauges(connecting(database_url), each))
+        served.register(TableGauges(make_connection_factory(database_url), each))
 
     found = {each: served.get_sample_value(f"outbox_{each.name}_pending", {"state": "due"}) for each in CHANNELS}
 

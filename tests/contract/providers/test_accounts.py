@@ -3,13 +3,13 @@
 import pytest
 
 from outbox_mail.errors import ErrorClass
-from outbox_mail.testing.conformance import a_mail
+from outbox_mail.testing.conformance import build_email
 
 
 def test_a_wrong_key_is_the_operators_fault(each, connect):
     line = connect(each, key="another-key-than-theirs")
 
-    assert line.refusal(a_mail()).error_class is ErrorClass.OPERATOR
+    assert line.refusal(build_email()).error_class is ErrorClass.OPERATOR
     assert line.api.taken == []
 
 
@@ -25,7 +25,7 @@ def test_a_wrong_key_is_the_operators_fault(each, connect):
 def test_an_option_that_is_wrong_is_named(name, url, hint, connect):
     line = connect(name, url=url)
 
-    error = line.refusal(a_mail())
+    error = line.refusal(build_email())
 
     assert error.error_class is ErrorClass.OPERATOR
     assert hint in str(error)
@@ -53,7 +53,7 @@ def test_ses_without_keys_is_the_operators_fault(profile, code, no_keys, connect
         no_keys.setenv("AWS_PROFILE", profile)
     line = connect("ses", url="ses://eu-west-1?api={api}")
 
-    error = line.refusal(a_mail())
+    error = line.refusal(build_email())
 
     assert (error.error_class, error.code) == (ErrorClass.OPERATOR, code)
     assert line.server.seen == []
@@ -64,6 +64,6 @@ def test_ses_takes_its_keys_from_the_environment(no_keys, connect):
     no_keys.setenv("AWS_ACCESS_KEY_ID", line.api.access_key)
     no_keys.setenv("AWS_SECRET_ACCESS_KEY", line.api.key)
 
-    line.send(a_mail())
+    line.send(build_email())
 
     assert len(line.api.taken) == 1

@@ -5,7 +5,7 @@ import pytest
 from outbox_mail.errors import ErrorClass
 from outbox_mail.testing.apis import brevo, postmark, resend, sendgrid, ses, sparkpost
 from outbox_mail.testing.apis.server import Reply
-from outbox_mail.testing.conformance import a_mail
+from outbox_mail.testing.conformance import build_email
 
 PERMANENT, TRANSIENT, UNAVAILABLE, OPERATOR, UNKNOWN = (
     ErrorClass.PERMANENT,
@@ -208,7 +208,7 @@ def test_a_documented_error_has_its_class(name, reply, error_class, code, connec
     line = connect(name)
     line.server.next(reply)
 
-    error = line.refusal(a_mail())
+    error = line.refusal(build_email())
 
     assert (error.error_class, error.code) == (error_class, code)
     assert str(error).isprintable()

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from outbox_mail.errors import ErrorClass, ProviderError
-from outbox_mail.net.http.response import Answer
+from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.testing.sample_emails import composed_mail
 
 
@@ -22,7 +22,7 @@ from outbox_mail.testing.sample_emails import composed_mail
 )
 def test_an_echoed_subject_does_not_stop_the_provider(connect, name, status, body, subject, error_class):
     mail = replace(composed_mail(), data=f"From: shop@example.com\r\nSubject: {subject}\r\n\r\nHello.\r\n".encode())
-    response = Answer(status, body=(json.dumps(body) % f"Cannot process {subject}").encode())
+    response = HttpResponse(status, body=(json.dumps(body) % f"Cannot process {subject}").encode())
 
     with pytest.raises(ProviderError) as caught:
         connect(name).provider.result(mail, response)

@@ -5,7 +5,7 @@ import pytest
 from outbox_mail.errors import ErrorClass
 from outbox_mail.mail.providers.base import State
 from outbox_mail.testing.apis.server import Reply
-from outbox_mail.testing.conformance import a_mail
+from outbox_mail.testing.conformance import build_email
 
 
 def states(result):
@@ -16,7 +16,7 @@ def test_postmark_names_who_is_inactive(connect):
     line = connect("postmark")
     line.api.inactive = {"Gone@example.com"}
 
-    result = line.send(a_mail(to=["Gone@example.com", "here@example.com"]))
+    result = line.send(build_email(to=["Gone@example.com", "here@example.com"]))
 
     assert states(result) == {"Gone@example.com": State.REFUSED, "here@example.com": State.ACCEPTED}
 
@@ -27,7 +27,7 @@ def test_an_address_that_the_api_does_not_take_costs_the_others_nothing(name, co
     line.api.illegal = {"odd@example.com", "Odd.Too@example.com"}
 
     result = line.send(
-        a_mail(to=["a@example.com", "odd@example.com"], cc=["c@example.com"], bcc=["Odd.Too@example.com"])
+        build_email(to=["a@example.com", "odd@example.com"], cc=["c@example.com"], bcc=["Odd.Too@example.com"])
     )
 
     [arrived] = line.api.taken
@@ -38,7 +38,7 @@ def test_an_address_that_the_api_does_not_take_costs_the_others_nothing(name, co
         "odd@example.com": State.REFUSED,
         "Odd.Too@example.com": State.REFUSED,
     }
-    assert line.refusal(a_mail(to=["odd@example.com"])).error_class is ErrorClass.PERMANENT
+    assert line.refusal(build_email(to=["odd@example.com"])).error_class is ErrorClass.PERMANENT
 
 
 def test_the_webhook_may_tell_of_each_recipient(connect):
@@ -50,7 +50,7 @@ def test_the_webhook_may_tell_of_each_recipient(connect):
         "stranger@example.com": {"state": "refused"},
     }
 
-    result = line.send(a_mail(to=["gone@example.com", "later@example.com", "odd@example.com", "here@example.com"]))
+    result = line.send(build_email(to=["gone@example.com", "later@example.com", "odd@example.com", "here@example.com"]))
 
     assert states(result) == {
         "gone@example.com": State.REFUSED,
@@ -65,7 +65,7 @@ def test_sparkpost_may_accept_nobody(connect):
     line = connect("sparkpost")
     line.server.next(Reply(200, {"results": {"total_accepted_recipients": 0, "id": "1"}}))
 
-    assert set(states(line.send(a_mail())).values()) == {State.REFUSED}
+    assert set(states(line.send(build_email())).values()) == {State.REFUSED}
 
 
 @pytest.mark.parametrize("named", [True, False])
@@ -73,14 +73,14 @@ def test_sparkpost_may_reject_some(named, connect):
     line = connect("sparkpost")
     line.api.rejected, line.api.names_rejected = {"Gone@example.com"}, named
 
-    result = line.send(a_mail(to=["Gone@example.com", "gone@example.com.tr", "here@example.com"]))
+    result = line.send(build_email(to=["Gone@example.com", "gone@example.com.tr", "here@example.com"]))
 
     assert states(result) == {
         "Gone@example.com": State.REFUSED if named else State.ACCEPTED,
         "gone@example.com.tr": State.ACCEPTED,
         "here@example.com": State.ACCEPTED,
     }
-    assert result.remark == (None if named else "SparkPost rejected 1 of 3 recipients, and does not name all")
+    assert result.remark == (None if named else "SparkPost rejected 1 of 3 recipients without naming them all")
 
 
 def test_sparkpost_took_a_mail_that_it_gives_an_id_whatever_the_status(connect):
@@ -88,4 +88,4 @@ def test_sparkpost_took_a_mail_that_it_gives_an_id_whatever_the_status(connect):
     results = {"total_rejected_recipients": 1, "total_accepted_recipients": 1, "id": "1"}
     line.server.next(Reply(422, {"errors": [{"code": "2000", "message": "created with errors"}], "results": results}))
 
-    assert line.send(a_mail(to=["a@example.com", "b@example.com"])).provider_message_id == "1"
+    assert line.send(build_email(to=["a@example.com", "b@example.com"])).provider_message_id == "1"

@@ -9,13 +9,13 @@ from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.providers.base import State
 from outbox_mail.mail.providers.http.provider import derive_idempotency_token
 from outbox_mail.testing.apis.server import Reply
-from outbox_mail.testing.conformance import a_mail
+from outbox_mail.testing.conformance import build_email
 from outbox_mail.testing.sample_rows import claimed_message
 
 
 def test_the_same_mail_is_the_same_request(each, connect):
     line = connect(each)
-    mail = a_mail(bcc=["x@example.com"], headers={"X-A": "1", "X-B": "2"})
+    mail = build_email(bcc=["x@example.com"], headers={"X-A": "1", "X-B": "2"})
     line.server.next(Reply(503))
     with pytest.raises(ProviderError):
         line.send(mail)
@@ -26,10 +26,10 @@ def test_the_same_mail_is_the_same_request(each, connect):
 
 
 def test_the_token_follows_from_row_and_content():
-    mail = a_mail()
+    mail = build_email()
     assert derive_idempotency_token(mail, b"x") == derive_idempotency_token(mail, b"x")
     assert derive_idempotency_token(mail, b"x") != derive_idempotency_token(mail, b"y")
-    assert derive_idempotency_token(mail, b"x") != derive_idempotency_token(a_mail(), b"x")
+    assert derive_idempotency_token(mail, b"x") != derive_idempotency_token(build_email(), b"x")
 
 
 def test_a_mail_that_postmark_delivers_later_is_accepted(connect):
@@ -37,7 +37,7 @@ def test_a_mail_that_postmark_delivers_later_is_accepted(connect):
     words = {"Message": "Message accepted, but delivery may be delayed.", "MessageID": "38360f97", "To": "x@x.test"}
     line.server.next(Reply(200, words))
 
-    result = line.send(a_mail())
+    result = line.send(build_email())
 
     assert {outcome.state for outcome in result.outcomes.values()} == {State.ACCEPTED}
     assert result.provider_message_id == "38360f97"
@@ -46,7 +46,9 @@ def test_a_mail_that_postmark_delivers_later_is_accepted(connect):
 def test_sendgrid_gets_an_invitation_beside_the_text_and_bare_types(connect):
     line = connect("sendgrid")
     calendar = b"BEGIN:VCALENDAR\r\nMETHOD:REQUEST\r\nEND:VCALENDAR\r\n"
-    line.send(a_mail(attachments=[LoadedAttachment("a.ics", "text/calendar; charset=utf-8; method=request", calendar)]))
+    line.send(
+        build_email(attachments=[LoadedAttachment("a.ics", "text/calendar; charset=utf-8; method=request", calendar)])
+    )
 
     [received] = line.server.received
     assert received.json()["content"][2] == {"type": "text/calendar; method=REQUEST", "value": calendar.decode()}
@@ -55,7 +57,7 @@ def test_sendgrid_gets_an_invitation_beside_the_text_and_bare_types(connect):
 
 def test_sendgrid_serves_hidden_recipients_each_alone(connect):
     line = connect("sendgrid")
-    line.send(a_mail(to=[], bcc=["x@example.com", "y@example.com"]))
+    line.send(build_email(to=[], bcc=["x@example.com", "y@example.com"]))
 
     [received] = line.server.received
     assert received.json()["personalizations"] == [
@@ -75,7 +77,7 @@ def test_sendgrid_serves_hidden_recipients_each_alone(connect):
 )
 def test_resend_gets_files_with_a_type_that_fits_their_name(filename, content_type, sent, connect):
     line = connect("resend")
-    line.send(a_mail(attachments=[LoadedAttachment(filename, content_type, b"x")]))
+    line.send(build_email(attachments=[LoadedAttachment(filename, content_type, b"x")]))
 
     assert line.server.received[0].json()["attachments"][0]["content_type"] == sent
     assert len(line.api.taken) == 1
@@ -95,7 +97,7 @@ def test_resend_gets_files_with_a_type_that_fits_their_name(filename, content_ty
 def test_what_an_api_would_lose_or_break_is_refused_by_name(name, row, named, connect):
     line = connect(name)
 
-    error = line.refusal(a_mail(**row))
+    error = line.refusal(build_email(**row))
 
     assert (error.error_class, error.code) == (ErrorClass.PERMANENT, "not_supported")
     assert named in str(error)
@@ -125,7 +127,7 @@ def test_brevo_gets_html_for_a_mail_that_has_none(connect):
 )
 def test_brevo_gets_a_reply_address_without_a_name_that_it_would_break(name, shown, connect):
     line = connect("brevo")
-    line.send(a_mail(reply_to=[f"{name} <help@example.com>"]))
+    line.send(build_email(reply_to=[f"{name} <help@example.com>"]))
 
     [received] = line.server.received
     assert line.api.violations == []

@@ -16,7 +16,7 @@ from outbox_mail.mail.providers.capability_check import check_and_send
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.mail.providers.webhook import build_signature_header, signature
 from outbox_mail.testing.apis.server import Api, ApiServer, Received, Reply
-from outbox_mail.testing.conformance import a_mail
+from outbox_mail.testing.conformance import build_email
 
 # Their base64 has all of its characters, and padding.
 STANDARD = "whsec_" + b64encode(b"\xfb\xff\xbf" * 8 + b"x").decode()
@@ -34,7 +34,7 @@ def posted(secret: str) -> Received:
     with ApiServer(Open()) as server:
         place = server.url.partition("://")[2]
         provider = provider_from_url(f"webhook://{quote(secret, safe='')}@{place}/mails?tls=none")
-        check_and_send(provider, a_mail(), Deadline.after(10))
+        check_and_send(provider, build_email(), Deadline.after(10))
         provider.close()
         return server.received[0]
 

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from outbox_mail.testing.command import Command, Ran
+from outbox_mail.testing.command import Command, CommandResult
 from outbox_mail.testing.sink import Sink
 
-Preview = Callable[..., Ran]
+Preview = Callable[..., CommandResult]
 NAME = '{"name": "A<b"}'
 
 
@@ -73,7 +73,7 @@ def sink() -> Iterator[Sink]:
 def command(run: Command, templates: Path, sink: Sink) -> Preview:
     """The command with templates and a mail server, and without a database unless one is named."""
 
-    def called(*arguments: str, stdin: str | None = None, **settings: str | None) -> Ran:
+    def called(*arguments: str, stdin: str | None = None, **settings: str | None) -> CommandResult:
         given = {"OUTBOX_MAIL_DATABASE_URL": None, "OUTBOX_MAIL_TEMPLATES": str(templates)} | settings
         return run(*arguments, stdin=stdin, OUTBOX_MAIL_PROVIDER_URL=sink.url, **given)
 

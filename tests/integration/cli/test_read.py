@@ -17,7 +17,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates import Templates, snapshots
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import Acceptance
-from outbox_mail.testing.command import Command, Ran
+from outbox_mail.testing.command import Command, CommandResult
 
 
 @pytest.fixture
@@ -44,12 +44,12 @@ def sent(connection: psycopg.Connection[Any], body: Path) -> UUID:
 
 
 @pytest.fixture
-def asked(run: Command, body: Path) -> Callable[..., Ran]:
+def asked(run: Command, body: Path) -> Callable[..., CommandResult]:
     """The command, which finds the templates."""
     return lambda *arguments: run(*arguments, OUTBOX_MAIL_TEMPLATES=str(body.parent.parent))
 
 
-def test_show_tells_when_it_went_out_and_how_to_read_it(asked: Callable[..., Ran], sent: UUID) -> None:
+def test_show_tells_when_it_went_out_and_how_to_read_it(asked: Callable[..., CommandResult], sent: UUID) -> None:
     shown = asked("show", str(sent)).out
 
     assert "by smtp with id <7@mx>" in shown
@@ -62,7 +62,7 @@ def test_show_tells_when_it_went_out_and_how_to_read_it(asked: Callable[..., Ran
     ]
 
 
-def test_read_shows_the_mail_as_it_was_sent(asked: Callable[..., Ran], sent: UUID) -> None:
+def test_read_shows_the_mail_as_it_was_sent(asked: Callable[..., CommandResult], sent: UUID) -> None:
     shown = asked("read", str(sent))
 
     assert (shown.code, shown.err) == (0, "")
@@ -76,7 +76,7 @@ def test_read_shows_the_mail_as_it_was_sent(asked: Callable[..., Ran], sent: UUI
 
 
 def test_read_says_what_it_can_not_tell(
-    asked: Callable[..., Ran], sent: UUID, connection: psycopg.Connection[Any]
+    asked: Callable[..., CommandResult], sent: UUID, connection: psycopg.Connection[Any]
 ) -> None:
     connection.execute("UPDATE email_messages SET template_version = NULL")
 

@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from outbox_mail.testing.command import Command, Ran
+from outbox_mail.testing.command import Command, CommandResult
 
 GOOD = {
     "template.toml": '[parameters]\nname = "string"\n[samples.default]\nname = "Ayşe"\n',
     "subject.txt": "Hello {{ name }}",
     "body.html": '<p title="{{ name }}" id=a>{{ name }}</p>\n<a href="https://shop.com/">shop</a>',
 }
-Check = Callable[..., Ran]
+Check = Callable[..., CommandResult]
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def check(tmp_path: Path) -> Check:
     return lambda *arguments: command("templates", "check", *arguments)
 
 
-def found(ran: Ran) -> list[tuple[Any, ...]]:
+def found(ran: CommandResult) -> list[tuple[Any, ...]]:
     return [(one["code"], one["error"], one["locale"], one["file"], one["line"]) for one in ran.json["findings"]]
 
 

@@ -103,9 +103,9 @@ def test_at_most_once_email_waits_for_aws_credentials(office, api, sts, tmp_path
         ("ses", "mail.providers.ses.SigV4Auth", BUG, ErrorClass.OPERATOR),
         ("ses", "net.http.sockets.dial", NO_DESCRIPTORS, ErrorClass.UNAVAILABLE),
         ("smtp", "mail.providers.smtp.transport.dial", NO_DESCRIPTORS, ErrorClass.UNAVAILABLE),
-        ("smtp", "mail.providers.smtp.session.body_of", BUG, ErrorClass.TRANSIENT),
+        ("smtp", "mail.providers.smtp.session.encode_body", BUG, ErrorClass.TRANSIENT),
         ("oauth", "mail.providers.smtp.oauth_tokens.urlencode", BUG, ErrorClass.OPERATOR),
-        ("console", "mail.providers.console.readable", BUG, ErrorClass.TRANSIENT),
+        ("console", "mail.providers.console.format_email", BUG, ErrorClass.TRANSIENT),
     ],
 )
 def test_a_provider_classifies_an_early_exception(urls, monkeypatch, name, target, exception, error_class):
@@ -119,7 +119,8 @@ def test_a_provider_classifies_an_early_exception(urls, monkeypatch, name, targe
 
 
 @pytest.mark.parametrize(
-    ("name", "target"), [("ses", "net.http.client.Answer"), ("smtp", "mail.providers.smtp.recipients.queue_id")]
+    ("name", "target"),
+    [("ses", "net.http.client.HttpResponse"), ("smtp", "mail.providers.smtp.recipients.parse_queue_id")],
 )
 def test_an_exception_after_sending_is_not_reported_as_unsent(urls, monkeypatch, name, target):
     monkeypatch.setattr(f"outbox_mail.{target}", Mock(side_effect=BUG))

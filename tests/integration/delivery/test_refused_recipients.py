@@ -110,7 +110,7 @@ def test_what_the_provider_can_not_carry_fails_at_once_and_is_named(office: Offi
     row = office.row(id_)
     assert (row["status"], row["error_code"], office.provider.sent) == ("FAILED", "too_many_recipients", [])
     assert row["error_message"] == (
-        "to, cc, bcc: there are 2 recipients, and memory takes 1 in one mail. Use several messages, or another provider"
+        "to, cc, bcc: the email has 2 recipients, but memory allows at most 1. Use several messages or another provider"
     )
 
 

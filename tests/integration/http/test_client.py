@@ -23,9 +23,9 @@ import trustme
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Deadline
 from outbox_mail.mail.providers.http.options import validate_api_url
-from outbox_mail.net.http.client import MAX_ANSWER_BYTES, HttpClient
+from outbox_mail.net.http.client import MAX_RESPONSE_BYTES, HttpClient
 from outbox_mail.net.http.options import HttpOptions
-from outbox_mail.net.http.response import Answer
+from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.testing.apis.server import Api, ApiServer, Fault, Received, Reply
 from outbox_mail.testing.waiting import until
 
@@ -52,7 +52,7 @@ def client(server: ApiServer) -> Iterator[HttpClient]:
     client.close()
 
 
-def post(client: HttpClient, server: ApiServer, body: bytes = b"x", seconds: float = 10) -> Answer:
+def post(client: HttpClient, server: ApiServer, body: bytes = b"x", seconds: float = 10) -> HttpResponse:
     return client.post(f"{server.url}/path", {"Authorization": SECRET}, body, Deadline.after(seconds))
 
 
@@ -151,7 +151,7 @@ def test_an_address_that_swallows_all_does_not_keep_the_next_one_waiting(
     client: HttpClient, server: ApiServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As IPv6 does in networks that have no way out for it."""
-    monkeypatch.setattr("outbox_mail.net.tcp._NEXT_AFTER_SECONDS", 0.2)
+    monkeypatch.setattr("outbox_mail.net.tcp._PER_ADDRESS_TIMEOUT_SECONDS", 0.2)
     ask, port = socket.getaddrinfo, urlsplit(server.url).port
 
     def both(_host: str, *rest: Any, **named: Any) -> list[Any]:
@@ -184,7 +184,7 @@ def test_a_host_that_does_not_exist_is_the_operators_fault(client: HttpClient, m
 def test_an_answer_without_an_end_is_cut(client: HttpClient, server: ApiServer) -> None:
     server.next(Fault.ENDLESS)
     answer = post(client, server)
-    assert (answer.status, answer.whole, len(answer.body)) == (200, False, MAX_ANSWER_BYTES)
+    assert (answer.status, answer.whole, len(answer.body)) == (200, False, MAX_RESPONSE_BYTES)
     assert post(client, server).whole
 
 

@@ -21,7 +21,7 @@ from outbox_mail.operations.holds.pause_resume import pause
 from outbox_mail.telemetry.gauges import TableGauges
 from outbox_mail.telemetry.metrics import Metrics
 from outbox_mail.telemetry.metrics_server import serve_metrics
-from outbox_mail.telemetry.setup import connecting
+from outbox_mail.telemetry.setup import make_connection_factory
 from outbox_mail.testing.waiting import until
 
 Connection = psycopg.Connection[Any]
@@ -140,7 +140,7 @@ def test_the_first_failures_are_told_but_those_of_a_template_in_maintenance(
     )
     pause(connection, "template", "ORDER", by="ayse", reason="maintenance: new design")
     metrics = Metrics()
-    metrics.add(TableGauges(connecting(database_url)))
+    metrics.add(TableGauges(make_connection_factory(database_url)))
     served = serve_metrics(metrics, ports.LOOPBACK, ports.pick())
     assert served is not None
     configuration = {

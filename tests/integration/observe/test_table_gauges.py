@@ -21,8 +21,8 @@ from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import Failure
 from outbox_mail.outbox.signals import PublishFailed, Signals
 from outbox_mail.settings import load_settings
-from outbox_mail.telemetry.gauges import GAUGES, GAUGES_OF_MAIL, UP, TableGauges
-from outbox_mail.telemetry.setup import connecting, observe
+from outbox_mail.telemetry.gauges import GAUGES, MAIL_GAUGES, UP, TableGauges
+from outbox_mail.telemetry.setup import configure_telemetry, make_connection_factory
 from tests.circuits import open_circuit
 
 Connection = psycopg.Connection[Any]
@@ -35,12 +35,12 @@ def registry(gauges: TableGauges) -> CollectorRegistry:
 
 
 def test_all_gauges_are_there_for_an_empty_outbox(database_url: str) -> None:
-    found = registry(TableGauges(connecting(database_url)))
+    found = registry(TableGauges(make_connection_factory(database_url)))
 
     # Whose names the library can't know beforehand.
     by_provider = {"outbox_mail_provider_hold_active", "outbox_mail_maintenance_active", "outbox_mail_failed_lately"}
     assert {family.name for family in found.collect() if family.samples} == {
-        gauge.name for gauge in GAUGES + GAUGES_OF_MAIL
+        gauge.name for gauge in GAUGES + MAIL_GAUGES
     } - by_provider
     assert found.get_sample_value(UP) == 1
     assert found.get_sample_value("outbox_mail_oldest_due_pending_age_seconds") == 0
@@ -69,7 +69,7 @@ def test_those_of_events_tell_how_each_destination_stands(database_url: str, con
             VALUES (gen_random_uuid(), 'T', 'order', '1', 1, '{}', now() - interval '60 s')"""
     )
 
-    found = registry(TableGauges(connecting(database_url), EVENTS))
+    found = registry(TableGauges(make_connection_factory(database_url), EVENTS))
 
     def told(name: str, **labels: str) -> float | None:
         return found.get_sample_value(f"outbox_events_{name}", labels)
@@ -106,7 +106,7 @@ def test_they_tell_what_is_in_the_table(database_url: str, connection: Connectio
     open_circuit(connection, MAIL, "smtp", failure)
     record_heartbeat(connection, "relay", "idle", started=True)
 
-    found = registry(TableGauges(connecting(database_url)))
+    found = registry(TableGauges(make_connection_factory(database_url)))
 
     age = found.get_sample_value("outbox_mail_oldest_due_pending_age_seconds")
     assert age == pytest.approx(90, abs=10)
@@ -129,7 +129,7 @@ def test_they_tell_from_the_first_failure_on_whose_fault_it_is(database_url: str
                 (now() - interval '1 hour', 'template_error')) f(at, code)"""
     )
     connection.execute("INSERT INTO outbox_minutes VALUES (now() - interval '5 min', 'mail', 'smtp', 40, 0, 0, 0, 0)")
-    found = registry(TableGauges(connecting(database_url)))
+    found = registry(TableGauges(make_connection_factory(database_url)))
     assert {
         cause: found.get_sample_value("outbox_mail_failed_lately", {"template": "ORDER", "cause": cause})
         for cause in ("template", "producer", "recipient", "other")
@@ -142,7 +142,7 @@ def test_a_provider_in_maintenance_does_not_fail(database_url: str, connection: 
         failure = Failure("unavailable", "smtp_connect_failed", "refused", provider)
         open_circuit(connection, MAIL, provider, failure)
     pause(connection, "provider", "smtp", by="ayse", reason="maintenance: new disks")
-    found = registry(TableGauges(connecting(database_url)))
+    found = registry(TableGauges(make_connection_factory(database_url)))
     held = {
         provider: found.get_sample_value(
             "outbox_mail_provider_hold_active", {"provider": provider, "error_class": "unavailable"}
@@ -159,7 +159,7 @@ def test_a_database_that_is_down_is_told_and_comes_back(database_url: str) -> No
 
     @contextmanager
     def connect() -> Iterator[Connection]:
-        with connecting(database_url if up else "postgresql://x:y@127.0.0.1:1/z")() as opened:
+        with make_connection_factory(database_url if up else "postgresql://x:y@127.0.0.1:1/z")() as opened:
             yield opened
 
     found = registry(TableGauges(connect, cache_seconds=0))
@@ -177,7 +177,7 @@ def test_many_scrapes_ask_the_database_once(database_url: str) -> None:
     def connect() -> Iterator[Connection]:
         nonlocal asked
         asked += 1
-        with connecting(database_url)() as opened:
+        with make_connection_factory(database_url)() as opened:
             yield opened
 
     found = registry(TableGauges(connect, cache_seconds=60))
@@ -193,7 +193,7 @@ def test_many_scrapes_ask_the_database_once(database_url: str) -> None:
 def test_a_database_that_is_slow_is_not_waited_for(database_url: str) -> None:
     with psycopg.connect(database_url) as other:
         other.execute("LOCK TABLE email_messages IN ACCESS EXCLUSIVE MODE")
-        found = registry(TableGauges(connecting(database_url), timeout_seconds=0.2))
+        found = registry(TableGauges(make_connection_factory(database_url), timeout_seconds=0.2))
         started = time.monotonic()
         assert found.get_sample_value(UP) == 0
         assert time.monotonic() - started < 30
@@ -207,8 +207,8 @@ def test_one_call_starts_all_of_it(database_url: str) -> None:
     signals = Signals()
     settings = load_settings(database_url=database_url, metrics_host="127.0.0.1", destinations="destinations.toml")
     try:
-        assert observe(settings, signals, port=0) is None
-        server = observe(settings, signals, port=ports.pick(), table=True)
+        assert configure_telemetry(settings, signals, port=0) is None
+        server = configure_telemetry(settings, signals, port=ports.pick(), table=True)
         assert server is not None
         with server:
             signals.emit(PublishFailed("down", 1.0))

@@ -17,7 +17,7 @@ from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
 from outbox_mail.telemetry.gauges import TableGauges
-from outbox_mail.telemetry.setup import connecting
+from outbox_mail.telemetry.setup import make_connection_factory
 from outbox_mail.testing.command import Command
 from outbox_mail.testing.deployment import Deployment
 from relay.database import build_session_factory
@@ -113,7 +113,11 @@ def test_mail_flows_and_commands_answer(service: Deployment) -> None:
     assert command("migrate", "--check").code == 0
     url = service.environment["OUTBOX_MAIL_DATABASE_URL"]
     assert OverviewReader(load_settings(database_url=url))().overview.counts.sent.rows == 35
-    (up,) = [metric for metric in TableGauges(connecting(url)).collect() if metric.name == "outbox_mail_table_up"]
+    (up,) = [
+        metric
+        for metric in TableGauges(make_connection_factory(url)).collect()
+        if metric.name == "outbox_mail_table_up"
+    ]
     assert [sample.value for sample in up.samples] == [1]
 
 

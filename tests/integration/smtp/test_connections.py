@@ -29,9 +29,9 @@ def _soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """What takes seconds in service takes a moment."""
     for name, seconds in {
         "_YIELD_SECONDS": 0.2,
-        "_AWAY_SECONDS": 0.06,
-        "_ASK_SECONDS": 0.04,
-        "_LOOK_SECONDS": 0.05,
+        "_YIELD_GRACE_SECONDS": 0.06,
+        "_RETRY_SECONDS": 0.04,
+        "_IDLE_CHECK_SECONDS": 0.05,
     }.items():
         monkeypatch.setattr(connections, name, seconds)
 
@@ -67,27 +67,27 @@ def test_more_threads_than_the_server_has_places_share_those(limited: str, sink:
 
 def test_whoever_waits_for_a_connection_comes_before_whoever_just_had_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "_YIELD_SECONDS", 60.0)
-    only = iter([Mock(usable=True, is_unwelcome=False, is_worn=Mock(return_value=False))])
+    only = iter([Mock(usable=True, has_too_many_refusals=False, is_expired=Mock(return_value=False))])
 
     def connect(_deadline: Deadline) -> Session:
         for session in only:
             return session
         raise TooManyConnectionsError("smtp_421", "too many connections", error_class=ErrorClass.UNAVAILABLE)
 
-    shared = connections.Connections(connect)
+    shared = connections.ConnectionPool(connect)
     had_by: list[str] = []
 
     def use(sender: str) -> None:
-        session = shared.take(Deadline.after(60), until=Deadline.after(60).at)
+        session = shared.acquire(Deadline.after(60), until=Deadline.after(60).at)
         had_by.append(sender)
-        shared.put_back(session)
+        shared.release(session)
 
     with ThreadPoolExecutor(1) as pool:
         for _ in range(20):
-            session = shared.take(Deadline.after(60), until=Deadline.after(60).at)
+            session = shared.acquire(Deadline.after(60), until=Deadline.after(60).at)
             other = pool.submit(use, "who waited")
             until(lambda: shared._waiting)
-            shared.put_back(session)
+            shared.release(session)
             use("who had it")
             other.result()
 

@@ -194,7 +194,7 @@ def test_421_as_the_first_word_on_a_kept_connection_is_its_end_and_not_the_mails
 def test_a_reply_that_nobody_asked_for_is_never_taken_for_the_next_mails(either: SmtpProvider, sink: Sink) -> None:
     sink.behaviour.faults.append(Fault(Step.REPLIED, Way.REPLY, b"250 2.0.0 surprise\r\n"))
     either.send(composed_mail(), Deadline.after(5))
-    wire = either._kept._idle[0]._ready.wire
+    wire = either._pool._idle[0]._ready.transport
     if not wire._buffer:
         assert select.select([wire._socket.socket], [], [], 5)[0]
     either.send(composed_mail("refused@example.com"), Deadline.after(5))

@@ -173,7 +173,7 @@ def test_a_service_account_signs_for_the_mailbox(
     send(connect(f"smtp://shop%40example.com@{url}"))
     for broken in ("[]", "{}", "no JSON", json.dumps({**account, "private_key": "no key"})):
         file.write_text(broken)
-        with pytest.raises(ConfigurationError, match="is not the JSON file that Google gives"):
+        with pytest.raises(ConfigurationError, match="not a valid Google service account"):
             connect(f"smtp://shop%40example.com@{url}")
 
 
@@ -239,8 +239,8 @@ def test_a_revoked_token_is_replaced_at_once_and_a_refused_one_is_the_operators_
     ("answer", "error_class", "words"),
     [
         (Fault.LOST_BEFORE, ErrorClass.UNAVAILABLE, ""),
-        (Fault.LOST_AFTER, ErrorClass.UNAVAILABLE, "did not come in time"),
-        (Fault.GARBAGE, ErrorClass.UNAVAILABLE, "no HTTP"),
+        (Fault.LOST_AFTER, ErrorClass.UNAVAILABLE, "timed out"),
+        (Fault.GARBAGE, ErrorClass.UNAVAILABLE, "not valid HTTP"),
         (Fault.ENDLESS, ErrorClass.UNAVAILABLE, "200 without a token"),
         (Fault.CUT, ErrorClass.UNAVAILABLE, ""),
         (Reply(200, b"<html>Please log in</html>"), ErrorClass.UNAVAILABLE, "200 without a token"),
@@ -320,7 +320,7 @@ def test_no_secret_is_shown(api: TokenApi, endpoint: ApiServer, sink: Sink, url:
 def test_a_forked_child_gets_a_token_of_its_own(api: TokenApi, sink: Sink, url: str, connect: Connect) -> None:
     provider = connect(url)
     send(provider)
-    with provider._options.tokens._asking, warnings.catch_warnings():  # held by a thread that the child does not have
+    with provider._options.tokens._request_lock, warnings.catch_warnings():  # held by a parent thread
         warnings.simplefilter("ignore", DeprecationWarning)
         child = os.fork()
         if child == 0:

@@ -121,7 +121,7 @@ def test_a_mail_above_the_servers_size_is_refused_before_it_is_sent(
     behaviour: Behaviour, sink: Sink, provider: Provider
 ) -> None:
     behaviour.extensions = ("PIPELINING", "SIZE 1000")
-    with pytest.raises(ProviderError, match="1000 at most") as caught:
+    with pytest.raises(ProviderError, match="at most 1000") as caught:
         provider.send(composed_mail(body=b"x" * 70 + b"\r\n" + b"y" * 1000 + b"\r\n"), soon())
     assert (caught.value.code, caught.value.error_class) == ("message_too_large", ErrorClass.PERMANENT)
     provider.send(composed_mail(), soon())
@@ -221,7 +221,7 @@ def test_unusual_but_legal_addresses_pass(address: str, sink: Sink, provider: Pr
 def test_a_lone_line_end_is_refused_because_a_second_mail_could_hide_behind_it(
     body: bytes, sink: Sink, provider: Provider
 ) -> None:
-    with pytest.raises(ProviderError, match="lone CR or LF") as caught:
+    with pytest.raises(ProviderError, match="bare CR or LF") as caught:
         provider.send(composed_mail(body=body), soon())
     assert (caught.value.code, caught.value.error_class) == ("bare_line_end", ErrorClass.PERMANENT)
     assert sink.accepted == []

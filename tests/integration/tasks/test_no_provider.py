@@ -145,7 +145,7 @@ def test_in_a_terminal_somebody_may_choose_to_have_mails_printed(
     deployment.relay()
     worker = in_terminal(OUTBOX_MAIL_WORKER_PROCESSES=processes)
 
-    worker.shown("nobody would get them")
+    worker.shown("but not delivered")
     assert deployment.statuses() == {"PENDING": 1}
     worker.type("y")
 
@@ -158,9 +158,9 @@ def test_in_a_terminal_no_worker_starts_unless_somebody_says_yes(
     deployment: Deployment, in_terminal: Callable[..., Terminal], answer: str
 ) -> None:
     worker = in_terminal()
-    worker.shown("nobody would get them")
+    worker.shown("but not delivered")
 
     worker.type(answer)
 
-    worker.shown("Set it to what carries mail away")
+    worker.shown("Set it to a provider")
     assert worker.process.wait(60) != 0

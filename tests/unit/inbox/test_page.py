@@ -9,7 +9,7 @@ from http import HTTPStatus
 
 import pytest
 
-from outbox_mail.testing.inbox.page import Inbox, answer
+from outbox_mail.testing.inbox.page import Inbox, build_response
 from outbox_mail.testing.inbox.received import Received
 
 HOST = "127.0.0.1:8025"
@@ -27,13 +27,13 @@ def mail(number: int = 1, /, **changes: str) -> Received:
 
 
 def test_the_list_names_each_mail_newest_first() -> None:
-    page = answer(HOST, "/", [mail(1, subject="first"), mail(2, subject="second")])
+    page = build_response(HOST, "/", [mail(1, subject="first"), mail(2, subject="second")])
     assert page.status == HTTPStatus.OK
     assert 0 < page.body.find(b"second") < page.body.find(b"first")
 
 
 def test_a_mail_is_shown_with_its_headers_text_and_attachments() -> None:
-    page = answer(HOST, "/mail/1", [mail()]).body.decode()
+    page = build_response(HOST, "/mail/1", [mail()]).body.decode()
     assert "Ayşe &lt;ayse@posta.example&gt;" in page
     assert "Hello, Ayşe" in page
     assert 'href="/mail/1/attachment/0"' in page
@@ -42,13 +42,13 @@ def test_a_mail_is_shown_with_its_headers_text_and_attachments() -> None:
 @pytest.mark.parametrize("field", ["subject", "to", "sender", "text", "filename"])
 def test_markup_in_a_mail_is_not_markup_of_the_page(field: str) -> None:
     value = '"<script>alert(1)</script>" <a@b.example>' if field in {"to", "sender"} else "<script>alert(1)</script>"
-    page = answer(HOST, "/mail/1", [mail(**{field: value})])
+    page = build_response(HOST, "/mail/1", [mail(**{field: value})])
     assert b"<script>alert" not in page.body
     assert "script-src 'self'" in page.policy
 
 
 def test_the_html_of_a_mail_can_run_nothing_and_load_nothing() -> None:
-    part = answer(HOST, "/mail/1/html", [mail(html="<script>fetch('https://evil.example')</script>")])
+    part = build_response(HOST, "/mail/1/html", [mail(html="<script>fetch('https://evil.example')</script>")])
     assert part.policy.startswith("sandbox;")
     assert "default-src 'none'" in part.policy
     assert "script-src" not in part.policy
@@ -60,11 +60,11 @@ def test_an_inline_image_is_put_in_place() -> None:
     message.set_content('<img src="cid:logo">', subtype="html")
     message.add_related(b"\x89PNG", maintype="image", subtype="png", cid="<logo>")
     received = Received(1, "", ["a@b.example"], message.as_bytes())
-    assert b'src="data:image/png;base64,iVBORw=="' in answer(HOST, "/mail/1/html", [received]).body
+    assert b'src="data:image/png;base64,iVBORw=="' in build_response(HOST, "/mail/1/html", [received]).body
 
 
 def test_an_attachment_is_downloaded_and_never_shown_in_place() -> None:
-    part = answer(HOST, "/mail/1/attachment/0", [mail(filename='rapor "ş"\u2028.csv')])
+    part = build_response(HOST, "/mail/1/attachment/0", [mail(filename='rapor "ş"\u2028.csv')])
     assert part.body == b"a;b\n"
     assert part.content_type == "application/octet-stream"
     assert part.disposition is not None
@@ -76,12 +76,12 @@ def test_an_attachment_is_downloaded_and_never_shown_in_place() -> None:
     "path", ["/mail/2", "/mail/1/attachment/1", "/mail/1/../x", "/etc/passwd", "/page.html", "/mail/x"]
 )
 def test_what_is_not_there_is_not_found(path: str) -> None:
-    assert answer(HOST, path, [mail()]).status == HTTPStatus.NOT_FOUND
+    assert build_response(HOST, path, [mail()]).status == HTTPStatus.NOT_FOUND
 
 
 @pytest.mark.parametrize("host", ["evil.example", "evil.example:8025", "", "127.0.0.1.evil.example"])
 def test_another_name_for_this_machine_gets_nothing(host: str) -> None:
-    assert answer(host, "/", [mail()]).status == HTTPStatus.FORBIDDEN
+    assert build_response(host, "/", [mail()]).status == HTTPStatus.FORBIDDEN
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,7 @@ def test_another_name_for_this_machine_gets_nothing(host: str) -> None:
 def test_broken_mail_is_shown_as_far_as_it_goes(data: bytes) -> None:
     received = Received(1, "", ["a@b.example"], data)
     for path in ("/", "/list", "/mail/1", "/mail/1/html", "/mail/1/source"):
-        assert answer(HOST, path, [received]).status == HTTPStatus.OK
+        assert build_response(HOST, path, [received]).status == HTTPStatus.OK
 
 
 def test_the_page_is_served_on_the_loopback_address_only() -> None:

@@ -16,7 +16,7 @@ import pytest
 
 from outbox_mail.outbox import signals
 from outbox_mail.outbox.signals import Signal
-from outbox_mail.telemetry.log_signals import LEVELS, LogSignals, event_name
+from outbox_mail.telemetry.log_signals import LEVELS, SignalLogger, get_event_name
 from outbox_mail.telemetry.logs import configure_logging
 from outbox_mail.telemetry.redact import redact, redact_text
 
@@ -45,7 +45,7 @@ def test_a_record_is_one_line_of_json_with_its_fields(root_logger: None) -> None
     configure_logging("INFO", "json", stream)
     id_ = uuid4()
 
-    LogSignals()(signals.Failed(id_, "ORDER", "smtp_550", 3))
+    SignalLogger()(signals.Failed(id_, "ORDER", "smtp_550", 3))
 
     (line,) = lines(stream)
     assert line["event"] == "failed"
@@ -55,7 +55,7 @@ def test_a_record_is_one_line_of_json_with_its_fields(root_logger: None) -> None
 
 
 def test_a_record_names_its_channel_and_calls_only_mail_s_kind_a_template(caplog: pytest.LogCaptureFixture) -> None:
-    bus = signals.Signals([LogSignals()])
+    bus = signals.Signals([SignalLogger()])
 
     for each in (bus, bus.of("events")):
         each.emit(signals.Failed(uuid4(), "K", "c", 1))
@@ -112,7 +112,7 @@ def test_an_object_whose_text_raises_does_not_stop_the_record(root_logger: None)
     logging.getLogger("x").warning("seen", extra={"thing": Broken()})
 
     (line,) = lines(stream)
-    assert line["thing"] == "(Broken, whose text raises RuntimeError)"
+    assert line["thing"] == "(Broken, whose str() raises RuntimeError)"
 
 
 @pytest.mark.parametrize("kind", LEVELS, ids=lambda kind: kind.__name__)
@@ -122,10 +122,10 @@ def test_every_signal_is_logged_under_its_name(kind: type[Signal], caplog: pytes
     made = {"UUID": uuid4(), "str": "x", "int": 2, "float": 0.123456789, "bool": False}
     signal = kind(**{field.name: made[str(field.type).removesuffix(" | None")] for field in dataclasses.fields(kind)})
     with caplog.at_level(logging.DEBUG):
-        LogSignals()(signal)
+        SignalLogger()(signal)
 
     (record,) = caplog.records
-    assert record.message == event_name(kind)
+    assert record.message == get_event_name(kind)
 
 
 def test_no_signal_is_without_a_level() -> None:
@@ -138,7 +138,7 @@ def test_no_signal_is_without_a_level() -> None:
 )
 def test_a_signal_that_tells_of_nothing_is_not_logged(signal: Signal, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.DEBUG):
-        LogSignals()(signal)
+        SignalLogger()(signal)
     assert caplog.records == []
 
 

@@ -44,11 +44,11 @@ KINDS = [
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
 def test_every_signal_counts_somewhere(kind: type[Signal]) -> None:
     metrics = Metrics()
-    before = {(s.name, *s.labels.items()): s.value for f in metrics._own.collect() for s in f.samples}
+    before = {(s.name, *s.labels.items()): s.value for f in metrics._local_registry.collect() for s in f.samples}
 
     metrics(example(kind))
 
-    after = {(s.name, *s.labels.items()): s.value for f in metrics._own.collect() for s in f.samples}
+    after = {(s.name, *s.labels.items()): s.value for f in metrics._local_registry.collect() for s in f.samples}
     changed = {key for key, counted in after.items() if counted != before.get(key) and "_created" not in key[0]}
     assert changed
 
@@ -150,7 +150,7 @@ def test_rows_can_not_make_any_number_of_series() -> None:
     for number in range(MAX_VALUES_PER_LABEL * 3):
         metrics(signals.Failed(uuid4(), f"T{number}", "smtp_550", 1))
 
-    family = next(f for f in metrics._own.collect() if f.name == "outbox_mail_failed")
+    family = next(f for f in metrics._local_registry.collect() if f.name == "outbox_mail_failed")
     templates = {s.labels["template"] for s in family.samples}
     assert len(templates) == MAX_VALUES_PER_LABEL + 1
     assert (
@@ -192,7 +192,7 @@ def test_two_of_them_in_one_process_do_not_meet() -> None:
 def test_names_and_labels_follow_one_scheme() -> None:
     for metric in metric_definitions.METRICS:
         assert metric.name.startswith("outbox_mail_")
-        assert metric.name.endswith("_total") == (metric.kind is metric_definitions.Kind.COUNTER)
+        assert metric.name.endswith("_total") == (metric.kind is metric_definitions.MetricType.COUNTER)
         assert not set(metric.labels) & {"id", "message_id", "recipient", "to"}
     assert len({metric.name for metric in metric_definitions.METRICS}) == len(metric_definitions.METRICS)
 

@@ -8,7 +8,7 @@ import pytest
 
 from outbox_mail.errors import ErrorClass
 from outbox_mail.mail.providers.http.statuses import classify_status
-from outbox_mail.net.http.response import Answer, pause_seconds, wait_seconds
+from outbox_mail.net.http.response import HttpResponse, get_pause_seconds, get_retry_seconds
 
 NOW = 1_800_000_000
 
@@ -53,7 +53,7 @@ def test_a_status_has_a_class(status: int, error_class: ErrorClass) -> None:
     ],
 )
 def test_a_date_in_words_is_read_by_the_servers_clock(until: str, seconds: float | None) -> None:
-    assert Answer(420, {"date": "Mon, 25 Aug 2025 07:00:00 GMT"}).seconds_until(until) == seconds
+    assert HttpResponse(420, {"date": "Mon, 25 Aug 2025 07:00:00 GMT"}).seconds_until(until) == seconds
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_a_wait_is_read_and_bounded(
     headers: dict[str, str], seconds: float | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(time, "time", lambda: float(NOW))
-    assert wait_seconds(Answer(429, headers), "x-reset") == seconds
+    assert get_retry_seconds(HttpResponse(429, headers), "x-reset") == seconds
 
 
 @pytest.mark.parametrize(
@@ -115,24 +115,24 @@ def test_a_pause_is_what_the_api_asks_of_all_mail(
     status: int, headers: dict[str, str], seconds: float | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(time, "time", lambda: float(NOW))
-    assert pause_seconds(Answer(status, headers), "rate") == seconds
+    assert get_pause_seconds(HttpResponse(status, headers), "rate") == seconds
 
 
 def test_a_reset_counts_for_a_429_only() -> None:
-    assert wait_seconds(Answer(500, {"x-reset": "12"}), "x-reset") is None
+    assert get_retry_seconds(HttpResponse(500, {"x-reset": "12"}), "x-reset") is None
 
 
 @pytest.mark.parametrize("body", [b"", b"<html>", b"[" * 100_000, b"\xff\xfe", b"nul", b"[1]"])
 def test_a_body_that_is_no_object_is_an_empty_one(body: bytes) -> None:
-    assert Answer(200, body=body).object == {}
+    assert HttpResponse(200, body=body).object == {}
 
 
 def test_a_body_that_was_cut_is_not_read_as_json() -> None:
-    assert Answer(200, body=b'{"id": 1}', whole=False).object == {}
+    assert HttpResponse(200, body=b'{"id": 1}', whole=False).object == {}
 
 
 def test_words_are_one_bounded_line() -> None:
-    text = Answer(400, body=b"a\r\nb\x1b[31m\x00" + b"x" * 10_000).text
+    text = HttpResponse(400, body=b"a\r\nb\x1b[31m\x00" + b"x" * 10_000).text
     assert text.startswith("a b [31m")
     assert text.isprintable()
     assert len(text) <= 300

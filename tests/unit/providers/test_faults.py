@@ -3,22 +3,28 @@
 import pytest
 
 from outbox_mail.errors import ErrorClass, Reach
-from outbox_mail.mail.providers.smtp.classify import OF_ALL_MAIL, WORDS, Fault, Stage, fault_of
-from outbox_mail.mail.providers.smtp.errors import refusal
+from outbox_mail.mail.providers.smtp.classify import (
+    PROVIDER_WIDE_CAUSES,
+    REPLY_PATTERNS,
+    RejectionCause,
+    Stage,
+    find_rejection_cause,
+)
+from outbox_mail.mail.providers.smtp.errors import build_reply_error
 from outbox_mail.mail.providers.smtp.options import SmtpOptions
 from outbox_mail.mail.providers.smtp.replies import Reply
 
-EXAMPLES = [(words.fault, example) for words in WORDS for example in words.examples]
+EXAMPLES = [(words.fault, example) for words in REPLY_PATTERNS for example in words.examples]
 OPTIONS = SmtpOptions("mail.example.com", 587)
 
 
 def refused(text, stage):
-    return refusal(OPTIONS, Reply(int(text[:3]), text[4:].encode()), stage)
+    return build_reply_error(OPTIONS, Reply(int(text[:3]), text[4:].encode()), stage)
 
 
 @pytest.mark.parametrize(("fault", "example"), EXAMPLES)
 def test_an_example_of_the_table_is_the_fault_of_its_own_entry(fault, example):
-    assert fault_of(int(example[:3]), Reply(0, example[4:].encode()).wording, Stage.RCPT) is fault
+    assert find_rejection_cause(int(example[:3]), Reply(0, example[4:].encode()).wording, Stage.RCPT) is fault
 
 
 @pytest.mark.parametrize(("fault", "example"), EXAMPLES)
@@ -33,34 +39,41 @@ def test_nothing_that_is_said_before_mail_is_a_mails_fault(fault, example, stage
 @pytest.mark.parametrize(
     ("stage", "reply", "fault"),
     [
-        (Stage.CONNECT, "421 4.3.2 Service not available", Fault.SERVER),
-        (Stage.CONNECT, "554 5.7.1 no access from here", Fault.OPERATOR),
-        (Stage.AUTH, "454 4.7.0 Temporary authentication failure", Fault.SERVER),
-        (Stage.AUTH, "432 4.7.12 A password transition is needed", Fault.OPERATOR),
-        (Stage.AUTH, "535 5.7.139 Authentication unsuccessful, SmtpClientAuthentication is disabled", Fault.OPERATOR),
-        (Stage.MAIL, "452 4.3.1 Insufficient system storage", Fault.SERVER),
-        (Stage.MAIL, "550 5.1.8 Sender domain must exist", Fault.OPERATOR),
-        (Stage.MAIL, "501 5.1.7 Bad sender address syntax", Fault.MESSAGE),
-        (Stage.MAIL, "552 5.3.4 Message size exceeds fixed limit", Fault.MESSAGE),
-        (Stage.RCPT, "421 4.7.0 mail.example.com Error: too many errors", Fault.SERVER),
-        (Stage.RCPT, "452 4.2.2 Mailbox over quota: daily limit of messages exceeded", Fault.RECIPIENT),
+        (Stage.CONNECT, "421 4.3.2 Service not available", RejectionCause.SERVER),
+        (Stage.CONNECT, "554 5.7.1 no access from here", RejectionCause.OPERATOR),
+        (Stage.AUTH, "454 4.7.0 Temporary authentication failure", RejectionCause.SERVER),
+        (Stage.AUTH, "432 4.7.12 A password transition is needed", RejectionCause.OPERATOR),
+        (
+            Stage.AUTH,
+            "535 5.7.139 Authentication unsuccessful, SmtpClientAuthentication is disabled",
+            RejectionCause.OPERATOR,
+        ),
+        (Stage.MAIL, "452 4.3.1 Insufficient system storage", RejectionCause.SERVER),
+        (Stage.MAIL, "550 5.1.8 Sender domain must exist", RejectionCause.OPERATOR),
+        (Stage.MAIL, "501 5.1.7 Bad sender address syntax", RejectionCause.MESSAGE),
+        (Stage.MAIL, "552 5.3.4 Message size exceeds fixed limit", RejectionCause.MESSAGE),
+        (Stage.RCPT, "421 4.7.0 mail.example.com Error: too many errors", RejectionCause.SERVER),
+        (Stage.RCPT, "452 4.2.2 Mailbox over quota: daily limit of messages exceeded", RejectionCause.RECIPIENT),
         (Stage.RCPT, "450 4.2.0 Greylisted", None),
-        (Stage.RCPT, "550 5.4.1 Recipient address rejected: Access denied. AS(201806281)", Fault.RECIPIENT),
-        (Stage.DATA, "550 5.1.1 Keine Ahnung, wer das ist", Fault.RECIPIENT),
+        (Stage.RCPT, "550 5.4.1 Recipient address rejected: Access denied. AS(201806281)", RejectionCause.RECIPIENT),
+        (Stage.DATA, "550 5.1.1 Keine Ahnung, wer das ist", RejectionCause.RECIPIENT),
         (Stage.DATA, "554 5.7.1 Message refused as spam", None),
         (Stage.DATA, "550 Bu hesap engellendi", None),
     ],
 )
 def test_codes_and_stage_decide_where_no_words_are_known(stage, reply, fault):
-    assert fault_of(int(reply[:3]), reply[4:], stage) is fault
+    assert find_rejection_cause(int(reply[:3]), reply[4:], stage) is fault
 
 
 @pytest.mark.parametrize(("fault", "example"), EXAMPLES)
 def test_only_a_pace_and_a_quota_ask_all_mail_to_pause(fault, example):
     error = refused(example, Stage.DATA)
 
-    pause_seconds = {Fault.PACE: 1.0, Fault.QUOTA: 300.0}.get(fault)
-    assert (error.pause_seconds, fault in OF_ALL_MAIL) == (pause_seconds, error.error_class is ErrorClass.UNAVAILABLE)
+    pause_seconds = {RejectionCause.PACE: 1.0, RejectionCause.QUOTA: 300.0}.get(fault)
+    assert (error.pause_seconds, fault in PROVIDER_WIDE_CAUSES) == (
+        pause_seconds,
+        error.error_class is ErrorClass.UNAVAILABLE,
+    )
 
 
 def test_a_server_that_says_how_long_a_quota_lasts_is_believed():

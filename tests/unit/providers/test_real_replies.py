@@ -3,8 +3,8 @@
 import pytest
 
 from outbox_mail.errors import ErrorClass
-from outbox_mail.mail.providers.smtp.classify import Stage, fault_of
-from outbox_mail.mail.providers.smtp.replies import Reply, class_of
+from outbox_mail.mail.providers.smtp.classify import Stage, find_rejection_cause
+from outbox_mail.mail.providers.smtp.replies import Reply, classify_reply
 
 REPLIES = """
 Microsoft 365 and Exchange
@@ -80,7 +80,7 @@ ROWS = [line.split(None, 2) for line in REPLIES.splitlines() if line.startswith(
 
 @pytest.mark.parametrize(("stage", "fault", "reply"), ROWS)
 def test_a_reply_is_the_fault_of_whoever_can_mend_it(stage: str, fault: str, reply: str) -> None:
-    found = fault_of(int(reply[:3]), Reply(0, reply[4:].encode()).wording, Stage[stage])
+    found = find_rejection_cause(int(reply[:3]), Reply(0, reply[4:].encode()).wording, Stage[stage])
 
     assert (found.name if found else "-") == fault
 
@@ -88,4 +88,4 @@ def test_a_reply_is_the_fault_of_whoever_can_mend_it(stage: str, fault: str, rep
 def test_a_recipient_who_gets_too_much_in_an_hour_is_asked_again() -> None:
     reply = Reply(554, b"5.2.122 The recipient has exceeded their limit for messages they can receive per hour")
 
-    assert class_of(reply, Stage.DATA) is ErrorClass.TRANSIENT
+    assert classify_reply(reply, Stage.DATA) is ErrorClass.TRANSIENT

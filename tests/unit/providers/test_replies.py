@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from outbox_mail.errors import ErrorClass
-from outbox_mail.mail.providers.smtp.replies import Reply, Stage, class_of, queue_id, wait_hint_seconds
+from outbox_mail.mail.providers.smtp.replies import Reply, Stage, classify_reply, parse_queue_id, parse_wait_seconds
 from outbox_mail.text import printable
 
 
@@ -49,7 +49,7 @@ from outbox_mail.text import printable
 def test_a_reply_has_the_class_of_its_code_words_and_stage(
     stage: Stage, code: int, text: str, expected: ErrorClass
 ) -> None:
-    assert class_of(Reply(code, text.encode()), stage) is expected
+    assert classify_reply(Reply(code, text.encode()), stage) is expected
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,7 @@ def test_a_reply_has_the_class_of_its_code_words_and_stage(
     ],
 )
 def test_a_wish_to_wait_is_read_and_bounded(text: str, seconds: float | None) -> None:
-    assert wait_hint_seconds(Reply(451, text.encode())) == seconds
+    assert parse_wait_seconds(Reply(451, text.encode())) == seconds
 
 
 @pytest.mark.parametrize(
@@ -85,7 +85,7 @@ def test_a_wish_to_wait_is_read_and_bounded(text: str, seconds: float | None) ->
     ],
 )
 def test_the_servers_name_for_the_mail_is_found_if_it_tells(text: str, expected: str | None) -> None:
-    assert queue_id(Reply(250, text.encode())) == expected
+    assert parse_queue_id(Reply(250, text.encode())) == expected
 
 
 @given(st.binary(max_size=5000))
@@ -93,10 +93,10 @@ def test_no_words_of_a_server_break_the_reading(raw: bytes) -> None:
     reply = Reply(550, raw)
     assert reply.text.isprintable()
     assert len(reply.text) <= 300
-    assert len(queue_id(reply) or "") <= 128
-    wait_hint_seconds(reply)
+    assert len(parse_queue_id(reply) or "") <= 128
+    parse_wait_seconds(reply)
     for stage in Stage:
-        class_of(reply, stage)
+        classify_reply(reply, stage)
 
 
 def test_printable_keeps_words_in_any_script() -> None:

@@ -181,18 +181,18 @@ def test_microsofts_limits_hold_for_a_single_provider_too() -> None:
 @pytest.mark.parametrize(
     ("toml", "words"),
     [
-        ("", "providers: there is none"),
-        ("providers = 1", "providers: there is none"),
+        ("", "providers: no provider"),
+        ("providers = 1", "providers: no provider"),
         ("[provider.a]\nurl = 'memory:'", "provider: there is no such key"),
-        ("[providers.a]", "providers.a: give either url"),
-        ("[providers.a]\nurl = 'memory:'\nurl_variable = 'A'", "providers.a: give either url"),
-        ("[providers.a]\nurl = 5", "providers.a.url: it is no text"),
+        ("[providers.a]", "providers.a: set either url"),
+        ("[providers.a]\nurl = 'memory:'\nurl_variable = 'A'", "providers.a: set either url"),
+        ("[providers.a]\nurl = 5", "providers.a.url: must be a non-empty string"),
         ("[providers.a]\nurl = 'memory:'\nrate = 5", "providers.a.rate: there is no such key"),
         ("[providers.a]\nurl_variable = 'NOWHERE'", "NOWHERE is not set"),
-        ("[providers.'A b']\nurl = 'memory:'", "providers.A b: a name has"),
+        ("[providers.'A b']\nurl = 'memory:'", "providers.A b: invalid name"),
         ("routes = 5\n[providers.a]\nurl = 'memory:'", "Start each route with [[routes]]"),
         ("[providers.a\n", "invalid TOML"),
-        ("[providers.a]\nurl = 'smtq://user:s3cr3t@host'", "providers.a: provider URL: there is no provider 'smtq'"),
+        ("[providers.a]\nurl = 'smtq://user:s3cr3t@host'", "providers.a: provider URL: unknown provider 'smtq'"),
     ],
 )
 def test_a_mistake_in_the_file_is_named_and_no_secret_shown(tmp_path: Path, toml: str, words: str) -> None:
@@ -208,7 +208,7 @@ def test_a_mistake_in_the_file_is_named_and_no_secret_shown(tmp_path: Path, toml
 def test_a_mistake_in_the_one_provider_s_url_is_told_with_its_setting() -> None:
     settings = load_settings(database_url="postgresql://u@127.0.0.1/x", provider_url="smtq://user:s3cr3t@host")
 
-    with pytest.raises(ConfigurationError, match=r"^OUTBOX_MAIL_PROVIDER_URL: there is no provider 'smtq'"):
+    with pytest.raises(ConfigurationError, match=r"^OUTBOX_MAIL_PROVIDER_URL: unknown provider 'smtq'"):
         load_provider_config(settings)
 
 

@@ -15,7 +15,7 @@ from outbox_mail.mail.providers import registry
 from outbox_mail.mail.providers.http.provider import HttpProvider
 from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.mail.providers.registry import provider_from_url, redact_url
-from outbox_mail.mail.providers.smtp.options import Auth, SmtpOptions, Tls, options_from_url
+from outbox_mail.mail.providers.smtp.options import Auth, SmtpOptions, Tls, parse_smtp_options
 from outbox_mail.mail.providers.url import Secret, split
 
 SECRET = "s3cr3t"
@@ -23,7 +23,7 @@ MICROSOFT = "smtp://a%40b.example@host?oauth=microsoft"
 
 
 def options(url: str) -> SmtpOptions:
-    return options_from_url(split(url))
+    return parse_smtp_options(split(url))
 
 
 def test_an_smtp_url_is_read_with_safe_defaults() -> None:
@@ -64,18 +64,18 @@ def test_an_smtp_url_is_read_in_full() -> None:
     [
         ("", "begin with a scheme"),
         ("mail.example.com", "begin with a scheme"),
-        ("mail.example.com:587", "Write smtp:// before it"),
+        ("mail.example.com:587", "Write smtp:// before the host"),
         (f"smpt://user:{SECRET}@host", "Did you mean smtp:"),
-        (f"carrier-pigeon://user:{SECRET}@host", "There are: .*console, folder.*, smtp, smtps"),
+        (f"carrier-pigeon://user:{SECRET}@host", "Choose from: .*console, folder.*, smtp, smtps"),
         (f"smtp://user:{SECRET}@", "host is missing"),
         (f"smtp://user:{SECRET}@host:99999", "port must be"),
         (f"smtp://user:{SECRET}@host:0", "port must be"),
         (f"smtp://user:{SECRET}@host:smtp", "port must be"),
         (f"smtp://user:{SECRET}/x@host", "port must be|takes no path"),
-        (f"smtp://user:{SECRET}#x@host", "# has no meaning"),
-        (f"smtp://user:{SECRET}?x@host", "port must be|options are written"),
-        (f"smtp://user:1?{SECRET}=x@host", "an option is unknown"),
-        (f"smtp://user:{SECRET}@[::1", "can't be read"),
+        (f"smtp://user:{SECRET}#x@host", "must not contain #"),
+        (f"smtp://user:{SECRET}?x@host", "port must be|options must have"),
+        (f"smtp://user:1?{SECRET}=x@host", "unknown option[.]"),
+        (f"smtp://user:{SECRET}@[::1", "not a valid URL"),
         (f"smtp://user:{SECRET} @host", "space or control"),
         (f"smtp://user:{SECRET}\n@host", "space or control"),
         (f"smtp://user:{SECRET}%00@host", "NUL"),
@@ -101,15 +101,15 @@ def test_an_smtp_url_is_read_in_full() -> None:
         (f"smtp://a%40b.example@host?client_id=1&client_secret={SECRET}", "Add oauth= and one of microsoft, google"),
         (f"smtp://a%40b.example:{SECRET}@host?refresh_token_file=x", "Add oauth="),
         (f"smtp://a%40b.example@host?oauth=azure&client_secret={SECRET}", "microsoft, google, generic"),
-        (f"smtp://a%40b.example:{SECRET}@host?oauth=microsoft", "the mailbox's address alone"),
-        ("smtp://host?oauth=microsoft", "the mailbox's address alone"),
+        (f"smtp://a%40b.example:{SECRET}@host?oauth=microsoft", "only the mailbox address"),
+        ("smtp://host?oauth=microsoft", "only the mailbox address"),
         (f"{MICROSOFT}&client_id=1&client_secret={SECRET}", "needs tenant="),
         (f"{MICROSOFT}&tenant=a/b&client_id=1&client_secret={SECRET}", "tenant is empty or malformed"),
         (f"{MICROSOFT}&tenant=b.example&client_secret={SECRET}", "needs client_id="),
         (f"{MICROSOFT}&tenant=b.example&client_id=1", "needs client_secret_file="),
         (f"{MICROSOFT}&tenant=b.example&client_id=1&client_secert={SECRET}", "Did you mean client_secret"),
-        (f"{MICROSOFT}&tenant=b.example&client_id=1&client_secret=a&{SECRET}=b", "an option is unknown"),
-        (f"{MICROSOFT}&tenant=b.example&client_id=1&client_secret={SECRET}&client_secret_file=x", "one of them only"),
+        (f"{MICROSOFT}&tenant=b.example&client_id=1&client_secret=a&{SECRET}=b", "unknown option[.]"),
+        (f"{MICROSOFT}&tenant=b.example&client_id=1&client_secret={SECRET}&client_secret_file=x", "only one of"),
         (
             f"{MICROSOFT}&tenant=b.example&client_id=1&client_secret_variable={SECRET}",
             "client_secret_variable .* not set",
@@ -122,8 +122,8 @@ def test_an_smtp_url_is_read_in_full() -> None:
         ),
         (f"smtp://a%40b.example@host?oauth=google&client_id=1&client_secret={SECRET}", "needs refresh_token_file="),
         (f"smtp://a%40b.example@host?oauth=google&client_secret={SECRET}", "needs service_account_key_file="),
-        (f"smtp://a%40b.example@host?oauth=google&client_id=1&service_account_key={SECRET}", "key alone"),
-        (f"smtp://a%40b.example@host?oauth=google&service_account_key={SECRET}", "not the JSON file"),
+        (f"smtp://a%40b.example@host?oauth=google&client_id=1&service_account_key={SECRET}", "only its key"),
+        (f"smtp://a%40b.example@host?oauth=google&service_account_key={SECRET}", "not a valid Google"),
         (f"smtp://a%40b.example@host?oauth=generic&client_id=1&client_secret={SECRET}", "needs token_url="),
         ("postmark://", "write the key before an @"),
         ("postmark://@", "write the key before an @"),
@@ -140,22 +140,22 @@ def test_an_smtp_url_is_read_in_full() -> None:
         (f"postmark://{SECRET}@?steam=x", "Did you mean stream"),
         (f"postmark://{SECRET}@?ca_file=/no/such/file", "ca_file"),
         (f"sendgrid://{SECRET}@?color=red", "Options are: proxy, api"),
-        (f"mailgun://{SECRET}@", "name the domain"),
+        (f"mailgun://{SECRET}@", "add the domain"),
         (f"mailgun://{SECRET}@mg.example.com/path", "takes no path"),
         (f"mailgun://{SECRET}@mg.example.com?region=asia", "us, eu"),
-        (f"mailgun://{SECRET}@mg..example.com", "name the domain"),
+        (f"mailgun://{SECRET}@mg..example.com", "add the domain"),
         (f"sparkpost://{SECRET}@?region=asia", "us, eu"),
-        ("ses://", "name the region"),
-        ("ses://europe", "name the region"),
+        ("ses://", "region is missing or invalid"),
+        ("ses://europe", "region is missing or invalid"),
         (f"ses://{SECRET}@eu-west-1", "both a user name and a password"),
         (f"ses://key:{SECRET}@eu-west-1/path", "takes no path"),
         (f"ses://key:{SECRET}@eu-west-1?configuration_set=a%20b", "configuration_set"),
         (f"webhook://{SECRET}@host/path", "16 characters"),
-        ("webhook://whsec_no*base64*no*base64@host/path", "whsec_ there must be base64"),
-        ("webhook://whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSwx@host/path", "whsec_ there must be base64"),
+        ("webhook://whsec_no*base64*no*base64@host/path", "followed by base64"),
+        ("webhook://whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSwx@host/path", "followed by base64"),
         (f"webhook://{SECRET * 3}@host/path?tls=none", "api must begin with https"),
         (f"webhook://{SECRET * 3}@/path", "api must be"),
-        (f"webhook://{SECRET * 3}@host:0/path", "can't be read"),
+        (f"webhook://{SECRET * 3}@host:0/path", "not a valid URL"),
         ("console://host", "Write console:"),
         ("console:?colour=yes", "takes no options"),
         ("memory:/path", "takes no path"),
@@ -243,7 +243,7 @@ def test_other_packages_add_providers_by_entry_point(monkeypatch: pytest.MonkeyP
         provider_from_url(f"pigeon://{SECRET}@coop")
     assert SECRET not in str(caught.value)
     offer("no_provider")
-    with pytest.raises(ConfigurationError, match="no provider: it has no 'name'"):
+    with pytest.raises(ConfigurationError, match="a provider: the result has no 'name'"):
         provider_from_url("pigeon://coop")
 
 

@@ -16,7 +16,7 @@ class Rule:
     meaning: str
     """A short description for the reference documentation."""
     codes: tuple[str, ...] = ()
-    message: str = ""
+    words: str = ""
     """A lowercase phrase that the error message must contain."""
     status: int | None = None
     pause_seconds: float = 0.0

@@ -56,7 +56,7 @@ def parse_proxy(query: Query) -> str | None:
 
 
 def validate_api_url(api: str, name: str = "api") -> str:
-    """Return ``api`` without a trailing slash. Raises ``ConfigurationError`` if it is invalid or would expose the key."""
+    """Return ``api`` without a trailing slash. Reject a URL that is invalid or would expose the key."""
     parts = _split_url(api, name)
     if "@" in parts.netloc or parts.query or parts.fragment or not parts.hostname:
         raise ConfigurationError(

@@ -24,7 +24,7 @@ from outbox_mail.mail.providers.response_redaction import EchoFilter
 from outbox_mail.mail.providers.url import Query
 from outbox_mail.net.http.client import HttpClient
 from outbox_mail.net.http.options import HttpOptions
-from outbox_mail.net.http.response import Answer, pause_seconds, wait_seconds
+from outbox_mail.net.http.response import HttpResponse, get_pause_seconds, get_retry_seconds
 from outbox_mail.outbox.deliver.pre_send_errors import guard_unsent
 from outbox_mail.text import printable
 
@@ -102,11 +102,11 @@ class HttpProvider(ABC):
             return send_to_remaining(illegal, mail, lambda others: self.send(others, deadline))
         return self.result(mail, answer)
 
-    def illegal(self, mail: Composed, answer: Answer) -> Mapping[str, RecipientOutcome]:  # noqa: ARG002 - a hook
+    def illegal(self, mail: Composed, answer: HttpResponse) -> Mapping[str, RecipientOutcome]:  # noqa: ARG002 - a hook
         """Return the recipients whose invalid addresses were the sole cause of the rejection, if the API names them."""
         return {}
 
-    def result(self, mail: Composed, answer: Answer) -> SendResult:
+    def result(self, mail: Composed, answer: HttpResponse) -> SendResult:
         """Convert the response to a result, or raise ``ProviderError``."""
         answer = replace(answer, strip_echoes=EchoFilter(mail).strip)
         refusal = self.refusal(answer)
@@ -117,7 +117,7 @@ class HttpProvider(ABC):
         return replace(
             result,
             provider_message_id=printable(result.provider_message_id or "")[:_MAX_ID_LENGTH] or None,
-            pause_seconds=pause_seconds(answer, self.rate_headers),
+            pause_seconds=get_pause_seconds(answer, self.rate_headers),
         )
 
     def close(self) -> None:
@@ -132,14 +132,14 @@ class HttpProvider(ABC):
         """
 
     @abstractmethod
-    def accepted(self, mail: Composed, answer: Answer) -> SendResult:
+    def accepted(self, mail: Composed, answer: HttpResponse) -> SendResult:
         """Return each recipient's outcome. Raises ``unreadable()`` if the response does not confirm acceptance."""
 
-    def refusal(self, answer: Answer) -> Refusal | None:
+    def refusal(self, answer: HttpResponse) -> Refusal | None:
         """Return the classified rejection, or None if the email was accepted."""
         return None if answer.accepted else self.judged(answer, "", answer.text)
 
-    def judged(self, answer: Answer, code: str, words: str) -> Refusal:
+    def judged(self, answer: HttpResponse, code: str, words: str) -> Refusal:
         """Classify a rejection by ``rules``, falling back to the HTTP status.
 
         ``code`` and ``words`` are the API's error code and message. If ``code`` is empty, the error uses the status
@@ -153,7 +153,7 @@ class HttpProvider(ABC):
         by_status = get_status_rule(answer.status)
         return Refusal(by_status.error_class, code, words, reach=by_status.reach)
 
-    def unreadable(self, answer: Answer) -> ProviderError:
+    def unreadable(self, answer: HttpResponse) -> ProviderError:
         """Build the error for a 2xx response in an undocumented format, whose outcome is unknown."""
         return ProviderError(
             "outcome_unknown",
@@ -161,12 +161,12 @@ class HttpProvider(ABC):
             error_class=ErrorClass.UNKNOWN,
         )
 
-    def _build_error(self, answer: Answer, refusal: Refusal) -> ProviderError:
+    def _build_error(self, answer: HttpResponse, refusal: Refusal) -> ProviderError:
         code = _NON_ALPHANUMERIC.sub("_", str(refusal.code).lower())[:60].strip("_") or str(answer.status)
         pause = None
         if refusal.error_class in {ErrorClass.TRANSIENT, ErrorClass.UNAVAILABLE}:
             # A pause does not help with errors that need an operator.
-            pause = max(pause_seconds(answer, self.rate_headers) or 0.0, refusal.pause_seconds) or None
+            pause = max(get_pause_seconds(answer, self.rate_headers) or 0.0, refusal.pause_seconds) or None
         detail = printable(self.options.scrub(str(refusal.text)))
         message = (
             f"{self.name} answered {answer.status}: {detail}" if detail else f"{self.name} answered {answer.status}"
@@ -175,7 +175,7 @@ class HttpProvider(ABC):
             f"{self.name}_{code}",
             f"{message.rstrip('.')}. {refusal.hint}" if refusal.hint else message,
             error_class=refusal.error_class,
-            retry_after_seconds=wait_seconds(answer, self.rate_headers and f"{self.rate_headers}-reset"),
+            retry_after_seconds=get_retry_seconds(answer, self.rate_headers and f"{self.rate_headers}-reset"),
             pause_seconds=pause,
             reach=refusal.reach,
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from outbox_mail.errors import ErrorClass, Reach
-from outbox_mail.net.http.response import StatusRule, first_rule
+from outbox_mail.net.http.response import StatusRule, find_status_rule
 
 STATUSES: Final = (
     StatusRule(
@@ -24,7 +24,7 @@ STATUSES: Final = (
 
 def get_status_rule(status: int) -> StatusRule:
     """Return the rule for a non-2xx status."""
-    return first_rule(STATUSES, status)
+    return find_status_rule(STATUSES, status)
 
 
 def classify_status(status: int) -> ErrorClass:

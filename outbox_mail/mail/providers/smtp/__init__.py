@@ -1,6 +1,6 @@
-"""SMTP (RFC 5321) over sockets of our own: a total deadline on each send, kept connections, PIPELINING.
+"""An SMTP client (RFC 5321) with a total deadline per send, connection pooling and PIPELINING.
 
-``provider.py`` is the entrance; below it ``connections.py`` (how many there are), ``session.py`` (one connection and
-its mails), ``handshake.py`` (from connect to AUTH), ``oauth_tokens.py`` (OAuth 2), ``envelope.py`` (what goes out),
-``replies.py`` (what comes back and what it means), ``transport.py`` (bytes).
+``provider.py`` is the entry point. It builds on ``connections.py`` (the pool), ``session.py`` (one connection),
+``handshake.py`` (connecting, TLS and AUTH), ``oauth_tokens.py`` (OAuth 2), ``envelope.py`` (commands and body),
+``replies.py`` (reply parsing) and ``transport.py`` (socket I/O).
 """

@@ -1,7 +1,7 @@
-"""Whose fault it is when a mail server says no: the table that decides, read from top to bottom.
+"""Determines the cause of an SMTP rejection from an ordered table of rules.
 
-Servers say the same thing with different codes, and different things with the same code. A recipient-specific enhanced
-status code (RFC 3463) counts first, then the wording, then any other enhanced code, then the reply code and command.
+Servers use reply codes inconsistently. A recipient-specific enhanced status code (RFC 3463) takes precedence, followed
+by the wording, any other enhanced code, and finally the reply code and command.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Final
 
 
 class Stage(StrEnum):
-    """Which command was answered."""
+    """The command that a reply belongs to."""
 
     CONNECT = "the connection"
     AUTH = "AUTH"
@@ -22,46 +22,48 @@ class Stage(StrEnum):
     DATA = "DATA"
 
 
-class Fault(StrEnum):
-    """Who has to change something before such a mail can pass. The value is how the documentation calls it."""
+class RejectionCause(StrEnum):
+    """The cause of a rejection. The values are the labels used in the documentation."""
 
-    MESSAGE = "the mail"
+    MESSAGE = "the email"
     RECIPIENT = "the recipient"
-    QUOTA = "the account: its quota is spent"
-    PACE = "the account: it sends too fast"
-    CONNECTIONS = "the account: it has too many connections"
-    OPERATOR = "the operator: password, rights or sender"
-    RELAY = "the operator if nobody passes, else the recipient"
+    QUOTA = "the account: quota exhausted"
+    PACE = "the account: rate limit exceeded"
+    CONNECTIONS = "the account: too many connections"
+    OPERATOR = "the operator: password, permissions or From address"
+    RELAY = "the operator if no recipient is accepted, otherwise the recipient"
     SERVER = "the server"
 
 
-OF_ALL_MAIL: Final = frozenset({Fault.QUOTA, Fault.PACE, Fault.CONNECTIONS, Fault.SERVER})
-"""Such a refusal says nothing about the mail: it waits, and no attempt is counted."""
+PROVIDER_WIDE_CAUSES: Final = frozenset(
+    {RejectionCause.QUOTA, RejectionCause.PACE, RejectionCause.CONNECTIONS, RejectionCause.SERVER}
+)
+"""Causes unrelated to the email, which is deferred without counting an attempt."""
 
 
 @dataclass(frozen=True, slots=True)
-class Words:
-    """What servers write when it is somebody's ``fault``. Each of ``examples`` was written by a real one."""
+class ReplyPattern:
+    """A pattern of reply text that indicates ``fault``. The ``examples`` come from real servers."""
 
-    fault: Fault
+    fault: RejectionCause
     pattern: re.Pattern[str]
     examples: tuple[str, ...]
 
 
-def _words(fault: Fault, pattern: str, *examples: str) -> Words:
-    return Words(fault, re.compile(pattern, re.IGNORECASE | re.VERBOSE), examples)
+def _compile_pattern(fault: RejectionCause, pattern: str, *examples: str) -> ReplyPattern:
+    return ReplyPattern(fault, re.compile(pattern, re.IGNORECASE | re.VERBOSE), examples)
 
 
-WORDS: Final = (
-    _words(
-        Fault.OPERATOR,
+REPLY_PATTERNS: Final = (
+    _compile_pattern(
+        RejectionCause.OPERATOR,
         r"storedrv\.submission .{0,60} mapiexception\w*quotaexceeded",
-        # The account's own mailbox, which keeps what it has sent.
+        # This is the sending account's own mailbox, which stores its sent items.
         "554 5.2.2 mailbox full; "
         "STOREDRV.Submission.Exception:QuotaExceededException.MapiExceptionShutoffQuotaExceeded",
     ),
-    _words(
-        Fault.RECIPIENT,
+    _compile_pattern(
+        RejectionCause.RECIPIENT,
         r"""(?:user|recipient|mailbox) \b .{0,60} \b receiv(?:ing|ed) \b | mailbox .{0,40} (?:full|quota)
         | (?:inbox|mailbox) .{0,20} out\ of\ storage | recipient .{0,40} over\ ?quota | recipient\ has\ exceeded
         | (?:mailbox|recipient) \b .{0,60} \b (?:disabled|suspended|inactive) | tried\ to\ reach | has\ blocked\ you
@@ -74,8 +76,8 @@ WORDS: Final = (
         "554 5.2.122 The recipient has exceeded their limit for the number of messages they can receive per hour",
         "550 5.7.124 RESOLVER.RST.RestrictedToGroupPermission; not authorized",
     ),
-    _words(
-        Fault.OPERATOR,
+    _compile_pattern(
+        RejectionCause.OPERATOR,
         r"""credits?\ exceeded
         | \b (?:account|domain|user|sender|sending|outbounds?|outgoing\ mail)
           (?:\ address)? (?:\ from)? (?:\ \S+[.@]\S+ | \ \S?\*\S?)?
@@ -86,14 +88,14 @@ WORDS: Final = (
         "550 5.7.13 Account disabled",
         "550 Outgoing mail from shop@example.com has been suspended.",
     ),
-    _words(
-        Fault.PACE,
+    _compile_pattern(
+        RejectionCause.PACE,
         r"peak .{0,30} limit | connection\ rate",
         "450 4.2.1 Peak SMTP relay limit exceeded for customer",
         "421 4.7.0 Error: Connection rate limit exceeded",
     ),
-    _words(
-        Fault.QUOTA,
+    _compile_pattern(
+        RejectionCause.QUOTA,
         r"""submission\ ?quota | (?:mail|message|sending|relay|recipient)s?\ (?:quota|limits?)\ (?:was\ |is\ )?exceeded
         | \b (?:daily|hourly|monthly|24.hour) \b .{0,60} (?:limit|quota|maximum|exceeded)
         | (?:limit|quota|maximum|max|exceeded|too\ many) \b .{0,60}
@@ -106,16 +108,16 @@ WORDS: Final = (
         "550 Domain example.com has exceeded the max emails per hour (150/150) allowed",
         "450 Requested mail action not taken: mail send limit exceeded",
     ),
-    _words(
-        Fault.CONNECTIONS,
+    _compile_pattern(
+        RejectionCause.CONNECTIONS,
         r"""(?:concurrent|simultaneous|too\ many|maximum|max) \b .{0,30} \b (?:connections|sessions)
         | connections?\ limit | thread\ limit""",
         "421 Too many concurrent SMTP connections from this IP address; please try again later.",
         "432 4.3.2 Concurrent connections limit exceeded",
         "421 4.7.0 too many connections",
     ),
-    _words(
-        Fault.PACE,
+    _compile_pattern(
+        RejectionCause.PACE,
         r"""throttl | slow\ down | too\ (?:fast|quickly|frequently|much\ mail) | (?:sending|message|submission)\ rate
         | rate.?limit | frequency\ limited | permitted\ limits | too\ many\ (?:messages|mails|e-?mails|recipients\ from)
         | (?:messages|mails|recipients)\ per\ (?:second|minute)""",
@@ -124,8 +126,8 @@ WORDS: Final = (
         "450 4.7.1 Error: too many recipients from 192.0.2.1",
         "452 4.4.5 Messages per second limit exceeded",
     ),
-    _words(
-        Fault.OPERATOR,
+    _compile_pattern(
+        RejectionCause.OPERATOR,
         r"""send\ ?as\ ?denied | (?:allowed|permissions?|authori[sz]ed)\ to\ send | not\ owned\ by\ user
         | authenticat(?:e\ first|ion\ (?:is\ )?required) | not\ authenticated | unauthenticated\ sender
         | authori[sz]ed\ to\ perform | invalid\ credentials | not\ verified | verified\ sender | bad\ outbound\ sender
@@ -141,8 +143,8 @@ WORDS: Final = (
         "550 5.4.6 Unusual sending activity detected.",
         "550 5.1.8 Domain of sender address does not exist",
     ),
-    _words(
-        Fault.RELAY,
+    _compile_pattern(
+        RejectionCause.RELAY,
         r"""relay(?:ing)?\ (?:access\ )?(?:denied|disallowed|not\ (?:allowed|permitted))
         | not\ (?:allowed|permitted)\ to\ relay | unable\ to\ relay
         | (?:client\ host|recipient\ address)\ rejected:\ access\ denied""",
@@ -150,8 +152,8 @@ WORDS: Final = (
         "554 5.7.1 <ada@example.com>: Recipient address rejected: Access denied",
         "550 relay not permitted",
     ),
-    _words(
-        Fault.RECIPIENT,
+    _compile_pattern(
+        RejectionCause.RECIPIENT,
         r"""(?:user|recipient|mailbox|address|account) \b .{0,30} \b (?:unknown|not\ found|not\ exist|invalid|inactive)
         | (?:unknown|invalid|no\ such) .{0,20} \b (?:user|recipient|mailbox|address|person)
         | unroute?able | no\ mailbox""",
@@ -159,20 +161,20 @@ WORDS: Final = (
         "550 No such user here",
         "550 Unrouteable address",
     ),
-    _words(
-        Fault.MESSAGE,
+    _compile_pattern(
+        RejectionCause.MESSAGE,
         r"""(?:message|mail|size) \b .{0,30} \b too\ (?:large|big|long)
         | \b (?:size|length) \b .{0,30} \b exceed | exceed(?:s|ed) .{0,30} \b size""",
         "552 5.3.4 Message size exceeds fixed limit",
         "552 Message size exceeds maximum permitted",
     ),
 )
-"""The first entry whose words are found decides."""
+"""The first matching pattern wins."""
 
-ENHANCED: Final = {
-    Fault.RECIPIENT: ("1.1", "1.2", "1.3", "1.4", "1.6", "1.10", "2.1", "2.2", "4.1", "4.4"),
-    Fault.MESSAGE: ("1.7", "2.3", "3.4", "6.0", "6.1", "6.2", "6.3", "6.5", "6.6", "6.7", "6.9"),
-    Fault.OPERATOR: (
+ENHANCED_CODES: Final = {
+    RejectionCause.RECIPIENT: ("1.1", "1.2", "1.3", "1.4", "1.6", "1.10", "2.1", "2.2", "4.1", "4.4"),
+    RejectionCause.MESSAGE: ("1.7", "2.3", "3.4", "6.0", "6.1", "6.2", "6.3", "6.5", "6.6", "6.7", "6.9"),
+    RejectionCause.OPERATOR: (
         "1.8",
         "7.8",
         "7.13",
@@ -187,53 +189,53 @@ ENHANCED: Final = {
         "7.750",
     ),
 }
-"""Where no words are known: subject and detail of RFC 3463, with Microsoft's."""
+"""The fallback if no pattern matches: RFC 3463 subject and detail codes, including Microsoft's."""
 
-_FAULT_OF_ENHANCED: Final = {code: fault for fault, codes in ENHANCED.items() for code in codes}
+_CAUSE_BY_ENHANCED_CODE: Final = {code: fault for fault, codes in ENHANCED_CODES.items() for code in codes}
 _ENHANCED_CODE: Final = re.compile(r"[245]\.(\d{1,3}\.\d{1,3})(?:\s|$)")
 _RECIPIENT_CODE: Final = re.compile(r"[45]\.(?:1\.(?:[12346]|10)|2\.(?:[12]|12[12]))(?:\s|$)")
 _ACCOUNT_MAILBOX: Final = re.compile(r"storedrv\.submission|peak smtp relay limit", re.IGNORECASE)
 """Microsoft (5.2.2) and Google (4.2.1) also use mailbox status codes for the sending account's own mailbox."""
-_ASKS_FOR_LOGIN: Final = frozenset({530, 534, 535, 538})
-_SYNTAX: Final = frozenset({500, 501, 502, 504, 552, 555})
+_AUTH_ERROR_CODES: Final = frozenset({530, 534, 535, 538})
+_SYNTAX_ERROR_CODES: Final = frozenset({500, 501, 502, 504, 552, 555})
 
 
-def fault_of(code: int, text: str, stage: Stage) -> Fault | None:
-    """Whose fault a 4yz or 5yz reply is; None: its words and codes don't tell, so it may be anybody's.
+def find_rejection_cause(code: int, text: str, stage: Stage) -> RejectionCause | None:
+    """Return the cause of a 4yz or 5yz reply, or None if its text and codes are inconclusive.
 
-    Nothing that is said before MAIL is about a mail, and at MAIL the server has seen a sender and a size. 421 closes
-    the connection, whatever it answers. ``text`` is ``Reply.wording``, which has no user-supplied text.
+    A reply before MAIL cannot concern the email, and at MAIL the server knows only the envelope sender and size. 421
+    closes the connection at any stage. ``text`` is ``Reply.wording``, which has no user-supplied text.
     """
     names_recipient = (
         stage in {Stage.RCPT, Stage.DATA} and _RECIPIENT_CODE.match(text) and not _ACCOUNT_MAILBOX.search(text)
     )
-    found = Fault.RECIPIENT if names_recipient else _by_words(text) or _by_enhanced_code(text)
-    if found in OF_ALL_MAIL:
+    found = RejectionCause.RECIPIENT if names_recipient else _match_text(text) or _match_enhanced_code(text)
+    if found in PROVIDER_WIDE_CAUSES:
         return found
     if (
-        code in _ASKS_FOR_LOGIN
+        code in _AUTH_ERROR_CODES
         or (code == 432 and stage is Stage.AUTH)
-        or (found is Fault.RELAY and stage is not Stage.RCPT)
+        or (found is RejectionCause.RELAY and stage is not Stage.RCPT)
     ):
-        return Fault.OPERATOR
+        return RejectionCause.OPERATOR
     if code == 421:
-        return Fault.OPERATOR if found is Fault.OPERATOR else Fault.SERVER
-    return found if stage in {Stage.RCPT, Stage.DATA} else _before_recipients(code, found, stage)
+        return RejectionCause.OPERATOR if found is RejectionCause.OPERATOR else RejectionCause.SERVER
+    return found if stage in {Stage.RCPT, Stage.DATA} else _classify_before_rcpt(code, found, stage)
 
 
-def _before_recipients(code: int, found: Fault | None, stage: Stage) -> Fault | None:
-    if stage is Stage.MAIL and found is None and code in _SYNTAX:
+def _classify_before_rcpt(code: int, found: RejectionCause | None, stage: Stage) -> RejectionCause | None:
+    if stage is Stage.MAIL and found is None and code in _SYNTAX_ERROR_CODES:
         # Servers also report an exhausted quota with 552.
         return None
-    if stage is Stage.MAIL and (found is Fault.MESSAGE or code in _SYNTAX):
-        return Fault.MESSAGE
-    return Fault.SERVER if code < 500 and found is not Fault.OPERATOR else Fault.OPERATOR
+    if stage is Stage.MAIL and (found is RejectionCause.MESSAGE or code in _SYNTAX_ERROR_CODES):
+        return RejectionCause.MESSAGE
+    return RejectionCause.SERVER if code < 500 and found is not RejectionCause.OPERATOR else RejectionCause.OPERATOR
 
 
-def _by_words(text: str) -> Fault | None:
-    return next((words.fault for words in WORDS if words.pattern.search(text)), None)
+def _match_text(text: str) -> RejectionCause | None:
+    return next((entry.fault for entry in REPLY_PATTERNS if entry.pattern.search(text)), None)
 
 
-def _by_enhanced_code(text: str) -> Fault | None:
+def _match_enhanced_code(text: str) -> RejectionCause | None:
     found = _ENHANCED_CODE.match(text)
-    return _FAULT_OF_ENHANCED.get(found[1]) if found else None
+    return _CAUSE_BY_ENHANCED_CODE.get(found[1]) if found else None

@@ -8,14 +8,14 @@ from collections import deque
 from typing import Final
 
 from outbox_mail.errors import ErrorClass, ProviderError
-from outbox_mail.mail.providers.smtp.classify import Fault, Stage, fault_of
+from outbox_mail.mail.providers.smtp.classify import RejectionCause, Stage, find_rejection_cause
 from outbox_mail.mail.providers.smtp.errors import TooManyConnectionsError
-from outbox_mail.mail.providers.smtp.replies import Reply, enhanced_code, wait_hint_seconds
+from outbox_mail.mail.providers.smtp.replies import Reply, parse_enhanced_code, parse_wait_seconds
 from outbox_mail.outbox.policy.connections import ConnectionState, Rejection
 
 _REMEMBER_SECONDS: Final = 10.0
 _REMEMBER_REPLIES: Final = 64
-_UNRELATED_TO_SESSION: Final = frozenset({Fault.RECIPIENT, Fault.MESSAGE, Fault.RELAY})
+_UNRELATED_TO_SESSION: Final = frozenset({RejectionCause.RECIPIENT, RejectionCause.MESSAGE, RejectionCause.RELAY})
 _REPLY_EXCEPT_FAILED_LOGIN: Final = re.compile(r"smtp_(?!53)\d{3}")
 
 
@@ -39,18 +39,18 @@ class RejectionHistory:
 
     def observe(self, reply: Reply, stage: Stage, *, fresh: bool, reconnects: int) -> Rejection:
         """Record a rejection within a transaction, and return the evidence about it."""
-        now, fault = time.monotonic(), fault_of(reply.code, reply.wording, stage)
+        now, fault = time.monotonic(), find_rejection_cause(reply.code, reply.wording, stage)
         # Words with digits are queue ids, counters and timestamps, which differ between otherwise equal replies.
         words = [word for word in reply.wording.split() if not any(map(str.isdigit, word))]
-        key = " ".join([stage, str(reply.code), enhanced_code(reply), *words])
+        key = " ".join([stage, str(reply.code), parse_enhanced_code(reply), *words])
         seen = any(key == other and now < expires_at for expires_at, other in self._recent.copy())
         if fresh and not seen:
             self._recent.append((now + _REMEMBER_SECONDS, key))
-        names_limit = fault is Fault.CONNECTIONS
+        names_limit = fault is RejectionCause.CONNECTIONS
         return Rejection(
             ConnectionState.FRESH if fresh else ConnectionState.REUSED,
             names_connection_limit=names_limit,
-            has_other_cause=fault in _UNRELATED_TO_SESSION or (not names_limit and bool(wait_hint_seconds(reply))),
+            has_other_cause=fault in _UNRELATED_TO_SESSION or (not names_limit and bool(parse_wait_seconds(reply))),
             seen_on_fresh_connection=seen,
             reconnects=reconnects,
         )

@@ -1,4 +1,4 @@
-"""The connections of one process to one server: one for each send at that moment, or as many as the server allows."""
+"""A per-process SMTP connection pool: one connection per concurrent send, up to the server's limit."""
 
 from __future__ import annotations
 
@@ -17,91 +17,92 @@ from outbox_mail.mail.providers.smtp.session import Session
 from outbox_mail.outbox.policy.connections import ConnectionAction, decide_connection_action
 
 _YIELD_SECONDS: Final = 10.0
-"""While the server limits connections, this process closes one this often: other processes may wait for one, too."""
-_AWAY_SECONDS: Final = 1.2
-"""Other processes have this long to open one instead. Then this process opens as many as the server allows."""
-_ASK_SECONDS: Final = 1.0
-"""A process without any connection asks for one this often. It is shorter than ``_AWAY_SECONDS``, so that it gets the
-one that another process has closed."""
-_LOOK_SECONDS: Final = 1.0
-"""How often idle connections are checked."""
+"""While the server limits connections, close one at this interval so that other processes are not starved."""
+_YIELD_GRACE_SECONDS: Final = 1.2
+"""The time other processes get to take a yielded slot before this process tries to reclaim it."""
+_RETRY_SECONDS: Final = 1.0
+"""The retry interval for a process with no connection. It is shorter than ``_YIELD_GRACE_SECONDS``, so that the process
+can take a yielded slot.
+"""
+_IDLE_CHECK_SECONDS: Final = 1.0
+"""The interval between checks of idle connections."""
 _CLOSE_SECONDS: Final = 1.0
 
 
-class Connections:
-    """A send takes the connection that was used last. So those that are not needed stay idle, and are closed.
+class ConnectionPool:
+    """A LIFO connection pool, in which surplus connections stay idle and are eventually closed.
 
-    When the server refuses a new connection while others work, the limit is the number that are open. From then on a
-    send waits until another one has put its connection back.
+    If the server refuses a new connection while others work, the number of open connections becomes the limit. Further
+    sends then wait for a connection to be released.
     """
 
     def __init__(self, connect: Callable[[Deadline], Session]) -> None:
-        """``connect`` opens a connection or raises ``ProviderError``."""
+        """Create an empty pool. ``connect`` opens a connection or raises ``ProviderError``."""
         self._connect = connect
         self._idle: deque[Session] = deque()
         self._open = 0
-        """How many there are, in use or not."""
+        """The number of connections, busy or idle."""
         self._handshakes: set[object] = set()
         """One token for each connection in ``_open`` that is still being opened."""
         self._completed_handshakes = 0
         self._limited_at = math.inf
-        """When the current limit was first observed."""
-        self._most = math.inf
-        """How many the server allows, as far as this process knows."""
-        self._more_at = 0.0
-        """When this process tries to open one more than that."""
+        """The time at which the current limit was first observed."""
+        self._limit = math.inf
+        """The server's connection limit, as observed by this process."""
+        self._probe_at = 0.0
+        """The time of the next attempt to exceed the limit."""
         self._yield_at = math.inf
-        """When it closes one for other processes; infinite until the server refuses one."""
+        """The time at which to yield a connection to other processes; infinite until the server refuses one."""
         self._refusal = ("", "")
         self._waiting = 0
-        """How many sends wait for one."""
-        self._tidies = False
+        """The number of sends waiting for a connection."""
+        self._cleanup_running = False
         lock = threading.Lock()
         self._changed, self._closed = threading.Condition(lock), threading.Condition(lock)
         self._handshake_ended = threading.Condition(lock)
 
-    def take(self, deadline: Deadline, *, until: float, fresh: bool = False) -> Session:
-        """An idle connection that still works, else a new one, else the next that another send puts back.
+    def acquire(self, deadline: Deadline, *, until: float, fresh: bool = False) -> Session:
+        """Return a working idle connection, open a new one, or wait for one to be released.
 
-        ``fresh`` prefers a new one. Raises what ``connect`` raises. When the server allows no more and none is put back
-        by ``until``, raises the server's refusal.
+        ``fresh`` prefers a new connection. Errors from ``connect`` propagate. If the pool is at its limit and nothing
+        is released by ``until``, the server's last refusal is raised.
         """
         while True:
             token = object()
-            session = self._next(token, until, fresh=fresh)
+            session = self._take_or_reserve(token, until, fresh=fresh)
             if session is None:
                 if session := self._open_session(token, deadline, until):
                     return session
-            elif session.is_fit(deadline):
+            elif session.is_reusable(deadline):
                 return session
             else:
-                self.part(session)
+                self.disconnect(session)
 
     def reconnect(self, session: Session, deadline: Deadline, *, until: float) -> Session:
-        """Replace ``session`` with a new connection, keeping its slot in the pool. Raises as ``take`` does."""
+        """Replace ``session`` with a new connection, keeping its slot in the pool. Raises like ``acquire``."""
         token = object()
         with self._changed:
             self._handshakes.add(token)
         # Until it has replied to QUIT, the server may count the old connection against its limit.
         session.quit(wait=True)
-        return self._open_session(token, deadline, until) or self.take(deadline, until=until)
+        return self._open_session(token, deadline, until) or self.acquire(deadline, until=until)
 
-    def put_back(self, session: Session) -> None:
-        """A send is done with ``session``. It is kept if it may carry another mail."""
+    def release(self, session: Session) -> None:
+        """Return ``session`` to the pool, or close it if it cannot be reused."""
         if not session.usable:
             self.abandon(session)
-        elif session.is_unwelcome or not self._keep(session):
-            self.part(session)
+        elif session.has_too_many_refusals or not self._keep(session):
+            self.disconnect(session)
 
-    def part(self, session: Session) -> None:
-        """Close one that still works, and tell the server."""
+    def disconnect(self, session: Session) -> None:
+        """Close a working connection with QUIT."""
         session.quit(wait=False)
-        self._ended()
+        self._free_slot()
 
     def abandon(self, session: Session) -> None:
-        """Close one that failed."""
+        """Close a failed connection."""
         session.abandon()
-        self._ended()
+        self._free_slot()
 
     def reduce(self, session: Session, error: ProviderError) -> None:
         """Close ``session`` and limit the pool to the remaining connections."""
@@ -111,19 +112,19 @@ class Connections:
             self._set_limit(error)
 
     def abandon_idle(self) -> None:
-        """Close those that are not in use, without a word."""
+        """Close all idle connections without sending QUIT."""
         for session in self._take_idle():
             session.abandon()
 
     def close(self) -> None:
-        """Part from the server on those that are not in use. Waits about two seconds at most."""
-        patience = Deadline.after(_CLOSE_SECONDS)
+        """Close all idle connections with QUIT, waiting at most about two seconds."""
+        deadline = Deadline.after(_CLOSE_SECONDS)
         for session in self._take_idle():
-            session.quit(wait=patience.remaining_seconds() > 0)
+            session.quit(wait=deadline.remaining_seconds() > 0)
 
-    def forget(self) -> None:
-        """In a forked child: close its copies of the descriptors. The parent's connections go on."""
-        # Without the lock, which a thread of the parent may have held.
+    def close_after_fork(self) -> None:
+        """Close the descriptors inherited by a forked child. The parent's connections stay open."""
+        # Skip the lock, which a parent thread may have held during the fork.
         for session in self._idle:
             session.abandon()
 
@@ -139,7 +140,7 @@ class Connections:
                     self._set_limit(error)
                     return None
                 # Waiting sends must see the failure now, so that they can fail over.
-                self._most = self._yield_at = self._limited_at = math.inf
+                self._limit = self._yield_at = self._limited_at = math.inf
                 self._changed.notify_all()
             raise
         with self._changed:
@@ -166,14 +167,14 @@ class Connections:
         )
         return must_reduce()
 
-    def _next(self, token: object, until: float, *, fresh: bool) -> Session | None:
-        """An idle connection. None: the caller may open a new one, which is counted already."""
+    def _take_or_reserve(self, token: object, until: float, *, fresh: bool) -> Session | None:
+        """Return an idle connection, or None after reserving a slot for the caller to open a new one."""
         with self._changed:
-            # Those who wait come first. Else the thread that puts one back would take it again at once.
-            may_take = len(self._idle) + max(0.0, self._most - self._open) > self._waiting
+            # Waiting sends go first. Otherwise a thread could immediately reacquire the connection it released.
+            may_take = len(self._idle) + max(0.0, self._limit - self._open) > self._waiting
             while True:
                 now = time.monotonic()
-                if (fresh or not self._idle) and self._has_place(now, may_take=may_take):
+                if (fresh or not self._idle) and self._has_free_slot(now, may_take=may_take):
                     self._open += 1
                     self._handshakes.add(token)
                     return None
@@ -182,52 +183,56 @@ class Connections:
                 if now >= until:
                     raise ProviderError(*self._refusal, error_class=ErrorClass.UNAVAILABLE)
                 self._waiting += 1
-                self._changed.wait(min(until, self._more_at) - now)
+                self._changed.wait(min(until, self._probe_at) - now)
                 self._waiting -= 1
                 may_take = True
 
-    def _has_place(self, now: float, *, may_take: bool) -> bool:
-        if self._open < self._most and may_take:
+    def _has_free_slot(self, now: float, *, may_take: bool) -> bool:
+        if self._open < self._limit and may_take:
             return True
-        if now < self._more_at:
+        if now < self._probe_at:
             return False
-        # One at a time: the server's answer tells whether to try the next.
-        self._more_at = now + _YIELD_SECONDS
+        # Probe with one connection at a time; the result decides whether to try another.
+        self._probe_at = now + _YIELD_SECONDS
         return True
 
     def _keep(self, session: Session) -> bool:
-        """Keep it for the next send. False: it is to be closed, for other processes."""
+        """Add ``session`` to the idle list. Return False if it should be closed to free a slot for other processes."""
         with self._changed:
             now = time.monotonic()
-            if self._open - len(self._handshakes) > self._most:
+            if self._open - len(self._handshakes) > self._limit:
                 self._limited_at = math.inf
-                self._most, self._more_at, self._yield_at = self._open, now, math.inf
+                self._limit, self._probe_at, self._yield_at = self._open, now, math.inf
                 self._changed.notify()
             elif now >= self._yield_at:
-                self._most, self._more_at, self._yield_at = self._open - 1, now + _AWAY_SECONDS, now + _YIELD_SECONDS
+                self._limit, self._probe_at, self._yield_at = (
+                    self._open - 1,
+                    now + _YIELD_GRACE_SECONDS,
+                    now + _YIELD_SECONDS,
+                )
                 return False
             self._idle.append(session)
             if self._waiting:
                 self._changed.notify()
-            if not self._tidies:
-                # If no thread can start, the next send closes them. The mail was accepted and must not fail here.
+            if not self._cleanup_running:
+                # The email was accepted, so this must not fail. Without the thread, the next send cleans up.
                 with suppress(RuntimeError):
-                    threading.Thread(target=self._tidy, name="smtp-connections", daemon=True).start()
-                    self._tidies = True
+                    threading.Thread(target=self._close_expired, name="smtp-connections", daemon=True).start()
+                    self._cleanup_running = True
             return True
 
-    def _ended(self) -> None:
+    def _free_slot(self) -> None:
         with self._changed:
             self._open -= 1
             self._changed.notify()
 
     def _set_limit(self, error: ProviderError) -> None:
         now = time.monotonic()
-        self._most, self._refusal = self._open, (error.code, str(error))
+        self._limit, self._refusal = self._open, (error.code, str(error))
         self._limited_at = min(self._limited_at, now)
         # The limit may be a wrong guess, so test it soon, and then at doubling intervals.
-        interval_seconds = min(max(_ASK_SECONDS, now - self._limited_at), 2 * _YIELD_SECONDS)
-        self._more_at = now + (interval_seconds if self._open else _ASK_SECONDS)
+        interval_seconds = min(max(_RETRY_SECONDS, now - self._limited_at), 2 * _YIELD_SECONDS)
+        self._probe_at = now + (interval_seconds if self._open else _RETRY_SECONDS)
         self._yield_at = min(self._yield_at if self._open else math.inf, now + _YIELD_SECONDS)
         self._changed.notify()
 
@@ -239,17 +244,17 @@ class Connections:
             self._closed.notify()
         return idle
 
-    def _tidy(self) -> None:
-        """Close connections that nobody has used for long: the server may count them against other processes."""
-        while (session := self._next_worn()) is not None:
-            self.part(session)
+    def _close_expired(self) -> None:
+        """Close expired idle connections, which may count against a limit shared with other processes."""
+        while (session := self._wait_for_expired()) is not None:
+            self.disconnect(session)
 
-    def _next_worn(self) -> Session | None:
-        """Wait until a connection is worn, and take it out. None: no idle one is left."""
+    def _wait_for_expired(self) -> Session | None:
+        """Wait for an idle connection to expire and remove it. Return None once no idle connections remain."""
         with self._closed:
             while self._idle:
-                if self._idle[0].is_worn(time.monotonic()):
+                if self._idle[0].is_expired(time.monotonic()):
                     return self._idle.popleft()
-                self._closed.wait(_LOOK_SECONDS)
-            self._tidies = False
+                self._closed.wait(_IDLE_CHECK_SECONDS)
+            self._cleanup_running = False
             return None

@@ -1,4 +1,4 @@
-"""The error that a refusal by an SMTP server becomes."""
+"""Converts SMTP rejections into ``ProviderError``."""
 
 from __future__ import annotations
 
@@ -6,41 +6,41 @@ from typing import Final
 
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
 from outbox_mail.mail.providers.quota import QUOTA_PAUSE_SECONDS
-from outbox_mail.mail.providers.smtp.classify import Fault, Stage, fault_of
+from outbox_mail.mail.providers.smtp.classify import RejectionCause, Stage, find_rejection_cause
 from outbox_mail.mail.providers.smtp.options import SmtpOptions
-from outbox_mail.mail.providers.smtp.replies import Reply, class_of, wait_hint_seconds
-from outbox_mail.mail.providers.smtp.transport import Trouble
+from outbox_mail.mail.providers.smtp.replies import Reply, classify_reply, parse_wait_seconds
+from outbox_mail.mail.providers.smtp.transport import TransportFailure
 
-_PAUSE_SECONDS: Final = {Fault.QUOTA: QUOTA_PAUSE_SECONDS, Fault.PACE: 1.0}
-"""How long all mail waits where the server does not say it."""
+_PAUSE_SECONDS: Final = {RejectionCause.QUOTA: QUOTA_PAUSE_SECONDS, RejectionCause.PACE: 1.0}
+"""The time to pause the provider if the server does not specify one."""
 
 
 class TooManyConnectionsError(ProviderError):
-    """The server refused a connection, or a mail on it, because it has too many of this account or address."""
+    """The server refused a connection or email because this account or IP address has too many connections."""
 
 
-def refusal(options: SmtpOptions, reply: Reply, stage: Stage) -> ProviderError:
-    """The error for a reply that refuses what was asked; an unexpected reply is a breach of the protocol."""
-    told = f"{options.host} answered {reply.code} to {stage}: {options.scrub(reply.text)}"
+def build_reply_error(options: SmtpOptions, reply: Reply, stage: Stage) -> ProviderError:
+    """Build the error for a negative reply. Any other unexpected reply is a protocol error."""
+    message = f"{options.host} answered {reply.code} to {stage}: {options.scrub(reply.text)}"
     if not reply.negative:
-        return ProviderError(Trouble.GARBAGE.value, told, error_class=ErrorClass.UNAVAILABLE)
-    fault, error_class = fault_of(reply.code, reply.wording, stage), class_of(reply, stage)
-    hint = wait_hint_seconds(reply) if error_class in {ErrorClass.TRANSIENT, ErrorClass.UNAVAILABLE} else None
-    kind = TooManyConnectionsError if fault is Fault.CONNECTIONS else ProviderError
-    return kind(
+        return ProviderError(TransportFailure.PROTOCOL_ERROR.value, message, error_class=ErrorClass.UNAVAILABLE)
+    cause, error_class = find_rejection_cause(reply.code, reply.wording, stage), classify_reply(reply, stage)
+    hint = parse_wait_seconds(reply) if error_class in {ErrorClass.TRANSIENT, ErrorClass.UNAVAILABLE} else None
+    error_type = TooManyConnectionsError if cause is RejectionCause.CONNECTIONS else ProviderError
+    return error_type(
         f"smtp_{reply.code}",
-        told,
+        message,
         error_class=error_class,
         retry_after_seconds=hint,
-        pause_seconds=(hint or _PAUSE_SECONDS[fault]) if fault in _PAUSE_SECONDS else None,
-        reach=reach_of(fault, stage),
+        pause_seconds=(hint or _PAUSE_SECONDS[cause]) if cause in _PAUSE_SECONDS else None,
+        reach=get_failure_scope(cause, stage),
     )
 
 
-def reach_of(fault: Fault | None, stage: Stage) -> Reach | None:
-    """How many mails would meet the same refusal; None: as many as its class says."""
-    if stage in {Stage.CONNECT, Stage.AUTH} or fault is Fault.RELAY:
+def get_failure_scope(cause: RejectionCause | None, stage: Stage) -> Reach | None:
+    """Return the scope of a rejection, or None for the error class's default."""
+    if stage in {Stage.CONNECT, Stage.AUTH} or cause is RejectionCause.RELAY:
         return Reach.ALL
-    if fault in {Fault.RECIPIENT, Fault.MESSAGE}:
+    if cause in {RejectionCause.RECIPIENT, RejectionCause.MESSAGE}:
         return Reach.ONE
-    return Reach.PERHAPS_ALL if fault is None else None
+    return Reach.PERHAPS_ALL if cause is None else None

@@ -1,4 +1,4 @@
-"""From connecting to the moment when mails may be sent: greeting, EHLO, TLS, AUTH."""
+"""The SMTP connection handshake: greeting, EHLO, TLS and AUTH."""
 
 from __future__ import annotations
 
@@ -11,30 +11,31 @@ from typing import Final
 from outbox_mail.errors import ErrorClass, ProviderError, Reach
 from outbox_mail.mail.providers.base import Deadline
 from outbox_mail.mail.providers.smtp.classify import Stage
-from outbox_mail.mail.providers.smtp.errors import refusal
-from outbox_mail.mail.providers.smtp.options import BY_TOKEN, Auth, SmtpOptions, Tls
+from outbox_mail.mail.providers.smtp.errors import build_reply_error
+from outbox_mail.mail.providers.smtp.options import TOKEN_MECHANISMS, Auth, SmtpOptions, Tls
 from outbox_mail.mail.providers.smtp.replies import Reply
-from outbox_mail.mail.providers.smtp.transport import Trouble, Wire, WireError, connect
+from outbox_mail.mail.providers.smtp.transport import Transport, TransportError, TransportFailure, connect
 from outbox_mail.net.tcp import is_loopback
 
 _MAX_EXTENSIONS: Final = 100
-_MAX_COMMAND: Final = 510
-"""Without its CRLF (RFC 5321 §4.5.3.1.4)."""
+_MAX_COMMAND_BYTES: Final = 510
+"""The maximum command length, excluding CRLF (RFC 5321 §4.5.3.1.4)."""
 
 
 @dataclass(frozen=True, slots=True)
-class Ready:
-    """A connection on which mails may be sent, and what the server offers: keyword in capitals → its parameters."""
+class EstablishedConnection:
+    """A connection that is ready to send. ``extensions`` maps uppercase EHLO keywords to their parameters."""
 
-    wire: Wire
+    transport: Transport
     extensions: dict[str, str]
 
 
-def open_connection(options: SmtpOptions, context: ssl.SSLContext | None, deadline: Deadline) -> Ready:
-    """Connect, greet, protect, log in.
+def open_connection(options: SmtpOptions, context: ssl.SSLContext | None, deadline: Deadline) -> EstablishedConnection:
+    """Connect, send EHLO, negotiate TLS and authenticate.
 
-    Raises ``ProviderError`` (transient: not reachable, not now; operator: certificate, STARTTLS or AUTH missing, wrong
-    password, not welcome) or ``WireError``; the socket is closed then.
+    On failure, close the socket and raise ``TransportError`` or ``ProviderError``. An unreachable or busy server is a
+    temporary error. A bad certificate, missing STARTTLS or AUTH, a wrong password or a rejected client is an operator
+    error.
     """
     tokens = options.tokens
     if tokens is None:
@@ -45,100 +46,100 @@ def open_connection(options: SmtpOptions, context: ssl.SSLContext | None, deadli
     except ProviderError as error:
         if error.code != "smtp_535":
             raise
-    # It may have been revoked before its time.
-    return _open(replace(options, password=tokens.instead_of(token, deadline)), context, deadline)
+    # The token may have been revoked before it expired.
+    return _open(replace(options, password=tokens.replace_rejected(token, deadline)), context, deadline)
 
 
-def _open(options: SmtpOptions, context: ssl.SSLContext | None, deadline: Deadline) -> Ready:
-    wire = connect(options.host, options.port, deadline)
+def _open(options: SmtpOptions, context: ssl.SSLContext | None, deadline: Deadline) -> EstablishedConnection:
+    transport = connect(options.host, options.port, deadline)
     try:
-        return Ready(wire, _shake_hands(wire, options, context))
+        return EstablishedConnection(transport, _perform_handshake(transport, options, context))
     except BaseException:
-        wire.close()
+        transport.close()
         raise
 
 
-def _shake_hands(wire: Wire, options: SmtpOptions, context: ssl.SSLContext | None) -> dict[str, str]:
-    protected = False
+def _perform_handshake(transport: Transport, options: SmtpOptions, context: ssl.SSLContext | None) -> dict[str, str]:
+    encrypted = False
     if options.tls is Tls.IMPLICIT and context:
-        wire.start_tls(context, options.host)
-        protected = True
-    greeting = _greeting(wire, options)
+        transport.start_tls(context, options.host)
+        encrypted = True
+    greeting = _read_greeting(transport, options)
     if not greeting.positive:
-        raise refusal(options, greeting, Stage.CONNECT)
-    extensions = _greet(wire, options)
-    if not protected and options.tls in {Tls.REQUIRED, Tls.OPTIONAL} and context:
+        raise build_reply_error(options, greeting, Stage.CONNECT)
+    extensions = _send_ehlo(transport, options)
+    if not encrypted and options.tls in {Tls.REQUIRED, Tls.OPTIONAL} and context:
         if "STARTTLS" in extensions:
-            wire.write(b"STARTTLS\r\n")
-            reply = wire.read_reply()
+            transport.write(b"STARTTLS\r\n")
+            reply = transport.read_reply()
             if not reply.positive:
-                raise refusal(options, reply, Stage.CONNECT)
-            wire.start_tls(context, options.host)
-            protected = True
-            # What was offered in the clear counts no more (RFC 3207 §4.2).
-            extensions = _greet(wire, options)
+                raise build_reply_error(options, reply, Stage.CONNECT)
+            transport.start_tls(context, options.host)
+            encrypted = True
+            # Extensions advertised before TLS must be discarded (RFC 3207 §4.2).
+            extensions = _send_ehlo(transport, options)
         elif options.tls is Tls.REQUIRED:
             raise ProviderError(
                 "smtp_tls_unavailable",
-                f"{options.host} does not offer STARTTLS. Use smtps:// if it speaks TLS from the first byte, or add "
-                "?tls=none if the way to it is safe without",
+                f"{options.host} does not offer STARTTLS. Use smtps:// for implicit TLS, or add ?tls=none on a "
+                "trusted network",
                 error_class=ErrorClass.OPERATOR,
                 reach=Reach.ALL,
             )
     if options.username is not None:
-        _log_in(wire, options, extensions, protected=protected)
+        _authenticate(transport, options, extensions, encrypted=encrypted)
     return extensions
 
 
-def _greeting(wire: Wire, options: SmtpOptions) -> Reply:
+def _read_greeting(transport: Transport, options: SmtpOptions) -> Reply:
     try:
-        return wire.read_reply()
-    except WireError as error:
-        if error.trouble is not Trouble.TIMEOUT or options.tls is Tls.IMPLICIT:
+        return transport.read_reply()
+    except TransportError as error:
+        if error.kind is not TransportFailure.TIMEOUT or options.tls is Tls.IMPLICIT:
             raise
-        raise WireError(
-            error.trouble,
-            "the server did not greet before the deadline. If it speaks TLS from the first byte, as at port 465, write "
-            "smtps://",
+        raise TransportError(
+            error.kind,
+            "the server sent no greeting before the deadline. Use smtps:// if the server expects implicit TLS, as "
+            "on port 465",
         ) from None
 
 
-def _greet(wire: Wire, options: SmtpOptions) -> dict[str, str]:
-    name = (options.ehlo or _own_name() or wire.local_address()).encode()
-    wire.write(b"EHLO " + name + b"\r\n")
-    reply = wire.read_reply()
+def _send_ehlo(transport: Transport, options: SmtpOptions) -> dict[str, str]:
+    name = (options.ehlo or _get_local_hostname() or transport.local_address()).encode()
+    transport.write(b"EHLO " + name + b"\r\n")
+    reply = transport.read_reply()
     if reply.positive:
-        return _extensions(reply)
+        return _parse_extensions(reply)
     if reply.code == 421 or reply.code < 500:
-        raise refusal(options, reply, Stage.CONNECT)
-    wire.write(b"HELO " + name + b"\r\n")
-    reply = wire.read_reply()
+        raise build_reply_error(options, reply, Stage.CONNECT)
+    transport.write(b"HELO " + name + b"\r\n")
+    reply = transport.read_reply()
     if not reply.positive:
-        raise refusal(options, reply, Stage.CONNECT)
+        raise build_reply_error(options, reply, Stage.CONNECT)
     return {}
 
 
-def _extensions(reply: Reply) -> dict[str, str]:
+def _parse_extensions(reply: Reply) -> dict[str, str]:
     offered: dict[str, str] = {}
     for line in reply.raw.split(b"\n")[1 : 1 + _MAX_EXTENSIONS]:
-        # "AUTH=LOGIN" is how servers before RFC 2554 wrote it, and some still do besides.
+        # Some servers still advertise "AUTH=LOGIN", a form that predates RFC 2554.
         words = line.decode("ascii", "replace").upper().replace("=", " ", 1).split()
         if words:
             offered[words[0]] = " ".join([offered.get(words[0], ""), *words[1:]]).strip()
     return offered
 
 
-def _own_name() -> str:
-    # Not getfqdn: it asks the DNS, without a timeout.
+def _get_local_hostname() -> str:
+    # Avoid getfqdn(), which queries DNS without a timeout.
     name = socket.gethostname()
     return name if "." in name and name.isascii() and name.replace(".", "").replace("-", "").isalnum() else ""
 
 
-def _log_in(wire: Wire, options: SmtpOptions, extensions: dict[str, str], *, protected: bool) -> None:
-    if not protected and options.tls is not Tls.NONE and not is_loopback(options.host):
+def _authenticate(transport: Transport, options: SmtpOptions, extensions: dict[str, str], *, encrypted: bool) -> None:
+    if not encrypted and options.tls is not Tls.NONE and not is_loopback(options.host):
         raise ProviderError(
             "smtp_tls_unavailable",
-            f"{options.host} offers no TLS, and a password is not sent in the clear. Add ?tls=none if the way is safe",
+            f"{options.host} offers no TLS, so the password was not sent. Add ?tls=none on a trusted network",
             error_class=ErrorClass.OPERATOR,
             reach=Reach.ALL,
         )
@@ -148,37 +149,37 @@ def _log_in(wire: Wire, options: SmtpOptions, extensions: dict[str, str], *, pro
         raise ProviderError(
             "smtp_auth_unavailable",
             f"{options.host} does not offer AUTH {' or '.join(each.name for each in options.mechanisms)}. "
-            "Take the user name out of the provider URL, or use the port for submission (587 or 465)",
+            "Remove the user name from the provider URL, or use the submission port (587 or 465)",
             error_class=ErrorClass.OPERATOR,
             reach=Reach.ALL,
         )
-    steps = _steps(mechanism, options)
-    for place, step in enumerate(steps, start=1):
-        wire.write(step + b"\r\n")
-        reply = wire.read_reply()
-        if place < len(steps) and reply.code == 334:
+    steps = _build_auth_lines(mechanism, options)
+    for step_number, step in enumerate(steps, start=1):
+        transport.write(step + b"\r\n")
+        reply = transport.read_reply()
+        if step_number < len(steps) and reply.code == 334:
             continue
-        if reply.code == 334 and mechanism in BY_TOKEN:
-            # A refusal: its reason, in JSON, says less than the reply that follows once it is acknowledged.
-            wire.write(b"\r\n" if mechanism is Auth.XOAUTH2 else b"AQ==\r\n")
-            reply = wire.read_reply()
-        elif reply.code == 235 and place == len(steps):
+        if reply.code == 334 and mechanism in TOKEN_MECHANISMS:
+            # Acknowledge the JSON error challenge; the reply that follows is more informative.
+            transport.write(b"\r\n" if mechanism is Auth.XOAUTH2 else b"AQ==\r\n")
+            reply = transport.read_reply()
+        elif reply.code == 235 and step_number == len(steps):
             return
-        raise refusal(options, reply, Stage.AUTH)
+        raise build_reply_error(options, reply, Stage.AUTH)
 
 
-def _steps(mechanism: Auth, options: SmtpOptions) -> list[bytes]:
-    """What the client says, line by line."""
+def _build_auth_lines(mechanism: Auth, options: SmtpOptions) -> list[bytes]:
+    """Return the lines that the client sends to authenticate."""
     if mechanism is Auth.LOGIN:
         parts = (options.username, options.password)
         return [b"AUTH LOGIN", *(base64.b64encode((part or "").encode()) for part in parts)]
     message = options.plain_token() if mechanism is Auth.PLAIN else options.bearer_message(mechanism)
     command, encoded = f"AUTH {mechanism.name}".encode(), base64.b64encode(message)
-    whole = command + b" " + encoded
-    # A token may be longer than a command (RFC 4954 §4): it then answers the server's empty question.
-    return [whole] if len(whole) <= _MAX_COMMAND or mechanism is Auth.PLAIN else [command, encoded]
+    full_command = command + b" " + encoded
+    # A token that exceeds the command length is sent in response to an empty challenge (RFC 4954 §4).
+    return [full_command] if len(full_command) <= _MAX_COMMAND_BYTES or mechanism is Auth.PLAIN else [command, encoded]
 
 
-def within(deadline: Deadline, seconds: float) -> Deadline:
-    """The earlier of ``deadline`` and ``seconds`` from now."""
+def cap_deadline(deadline: Deadline, seconds: float) -> Deadline:
+    """Return the earlier of ``deadline`` and ``seconds`` from now."""
     return Deadline(min(deadline.at, Deadline.after(seconds).at))

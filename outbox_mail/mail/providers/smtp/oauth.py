@@ -1,4 +1,4 @@
-"""What an SMTP URL says of OAuth 2: who gives tokens for a mailbox, and what the server asks for them."""
+"""Parses the OAuth 2 options of an SMTP URL."""
 
 from __future__ import annotations
 
@@ -11,35 +11,34 @@ from outbox_mail.mail.providers.url import Query, Secret
 
 
 @dataclass(frozen=True, slots=True)
-class Service:
-    """Where a service gives tokens, and the scopes in which SMTP is included."""
+class OAuthService:
+    """An OAuth service's token endpoint and SMTP scopes."""
 
     token_url: str = ""
     application_scope: str = ""
-    """For an application that signs in by itself."""
+    """The scope for an application that authenticates as itself."""
     mailbox_scope: str = ""
-    """For one to which a person once gave a refresh token; empty: the one that was agreed to."""
+    """The scope for the refresh token grant. If empty, the originally granted scope applies."""
 
 
 SERVICES: Final = {
-    "microsoft": Service(
+    "microsoft": OAuthService(
         "https://login.microsoftonline.com/{tenant}/oauth2/v2.0/token",
         "https://outlook.office365.com/.default",
         "https://outlook.office.com/SMTP.Send offline_access",
     ),
-    "google": Service("https://oauth2.googleapis.com/token", "https://mail.google.com/"),
-    "generic": Service(),
+    "google": OAuthService("https://oauth2.googleapis.com/token", "https://mail.google.com/"),
+    "generic": OAuthService(),
 }
 OAUTH_OPTIONS: Final = frozenset(
     {"token_url", "tenant", "client_id", "client_secret", "refresh_token", "scope", "service_account_key"}
 )
-"""What tells that OAuth 2 is meant. A secret's may have ``_file`` or ``_variable`` behind its name."""
+"""Options that imply OAuth 2. Secret options may have a ``_file`` or ``_variable`` suffix."""
 
 
 @dataclass(frozen=True, slots=True)
 class OAuthOptions:
-    """How to get tokens for ``mailbox``: by a service account's key, else a refresh token, else the application's own
-    secret."""
+    """Credentials for ``mailbox``. In order of precedence: service account key, refresh token, client secret."""
 
     token_url: str
     mailbox: str = field(repr=False)
@@ -52,10 +51,10 @@ class OAuthOptions:
     proxy: str | None = field(default=None, repr=False)
 
 
-def oauth_from_query(query: Query, service_name: str, mailbox: str, ca_file: str | None) -> OAuthOptions:
-    """The options of a URL with ``oauth=<service_name>``, the last that are read.
+def parse_oauth_options(query: Query, service_name: str, mailbox: str, ca_file: str | None) -> OAuthOptions:
+    """Parse the options for ``oauth=<service_name>``. Call it after reading all other options.
 
-    Raises ``ConfigurationError`` that names what is missing or not known.
+    Raises a ``ConfigurationError`` that names the missing or unknown option.
     """
     service = SERVICES[service_name]
     token_url = query.text("token_url")
@@ -66,16 +65,18 @@ def oauth_from_query(query: Query, service_name: str, mailbox: str, ca_file: str
     scope, proxy = query.text("scope"), parse_proxy(query)
     query.refuse_the_rest()
     if token_url is None and service_name == "microsoft" and tenant is None:
-        raise _missing("tenant=… (the directory's id or domain)")
+        raise _build_missing_error("tenant=… (the directory's id or domain)")
     if token_url is None and not service.token_url:
-        raise _missing("token_url=https://…")
+        raise _build_missing_error("token_url=https://…")
     if key is None and client_id is None:
-        raise _missing("client_id=…" if service_name != "google" else "service_account_key_file=…, or client_id=…")
+        raise _build_missing_error(
+            "client_id=…" if service_name != "google" else "service_account_key_file=…, or client_id=…"
+        )
     if key is None and refresh_token is None and (service_name == "google" or secret is None):
-        raise _missing("refresh_token_file=…" if service_name == "google" else "client_secret_file=…")
+        raise _build_missing_error("refresh_token_file=…" if service_name == "google" else "client_secret_file=…")
     if key is not None and (client_id or secret or refresh_token):
         raise ConfigurationError(
-            "provider URL: a service account needs its key alone: leave out client_id, client_secret and refresh_token"
+            "provider URL: a service account needs only its key. Remove client_id, client_secret and refresh_token"
         )
     url = token_url or service.token_url.format(tenant=tenant)
     validate_api_url(url, "token_url")
@@ -92,5 +93,5 @@ def oauth_from_query(query: Query, service_name: str, mailbox: str, ca_file: str
     )
 
 
-def _missing(what: str) -> ConfigurationError:
-    return ConfigurationError(f"provider URL: with oauth it needs {what}")
+def _build_missing_error(option: str) -> ConfigurationError:
+    return ConfigurationError(f"provider URL: oauth needs {option}")

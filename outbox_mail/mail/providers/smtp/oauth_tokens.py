@@ -1,4 +1,4 @@
-"""Access tokens for SMTP: renewed before they end, and shared by all threads of a process."""
+"""OAuth access tokens for SMTP, renewed before they expire and shared by all threads of a process."""
 
 from __future__ import annotations
 
@@ -23,26 +23,29 @@ from outbox_mail.mail.providers.smtp.oauth import OAuthOptions
 from outbox_mail.mail.providers.url import Secret
 from outbox_mail.net.http.client import HttpClient
 from outbox_mail.net.http.options import HttpOptions
-from outbox_mail.net.http.response import Answer, wait_seconds
+from outbox_mail.net.http.response import HttpResponse, get_retry_seconds
 from outbox_mail.text import mask_secrets, printable
 
 _TOKEN: Final = re.compile(r"[!-~]+")
-_LIFETIME_SECONDS: Final = 3600.0
-"""If the answer does not name one."""
-_LONGEST_LIFETIME_SECONDS: Final = 86_400.0
-_EARLY_SECONDS: Final = 600.0
-"""A token is renewed this long before it ends, or a fifth of its lifetime if that is less. So no connection outlives
-the token that opened it."""
-_AGAIN_SECONDS: Final = 30.0
-"""A failed renewal is tried again after this long, while the old token is still valid."""
+_DEFAULT_LIFETIME_SECONDS: Final = 3600.0
+"""The lifetime assumed if the response does not specify one."""
+_MAX_LIFETIME_SECONDS: Final = 86_400.0
+_RENEWAL_MARGIN_SECONDS: Final = 600.0
+"""Renew a token this long before it expires (at most a fifth of its lifetime), so that no connection outlives its
+token.
+"""
+_RENEWAL_RETRY_SECONDS: Final = 30.0
+"""The delay before retrying a failed renewal while the old token is still valid."""
 _ASSERTION_SECONDS: Final = 600
-_FOR_NOW: Final = frozenset({"temporarily_unavailable", "server_error", "slow_down"})
+_TRANSIENT_ERRORS: Final = frozenset({"temporarily_unavailable", "server_error", "slow_down"})
 _ADVICE: Final = {
-    "invalid_client": "Mend client_id and client_secret: the secret may have expired",
-    "unauthorized_client": "Check client_id and tenant, and let an administrator grant the application its rights",
-    "invalid_scope": "Let an administrator grant the application its rights",
-    "invalid_grant": "Get a new refresh token or key: it was revoked, has expired, or is for another mailbox. Or mend "
-    "this machine's clock",
+    "invalid_client": "Check client_id and client_secret: the secret may have expired",
+    "unauthorized_client": "Check client_id and tenant, and ask an administrator to grant the required permissions",
+    "invalid_scope": "Ask an administrator to grant the application the required permissions",
+    "invalid_grant": (
+        "Get a new refresh token or key: the current one is revoked, expired or for another mailbox. "
+        "Also check the system clock"
+    ),
 }
 
 
@@ -56,166 +59,168 @@ class Token:
 
 
 class TokenSource:
-    """The tokens of one mailbox. One instance serves all threads; a forked child gets tokens of its own.
+    """Fetches and caches the tokens for one mailbox. Thread-safe; a forked child fetches its own tokens.
 
-    No error here is a mail's fault. If the endpoint refuses, the operator has to act. If it is down, slow or answers
-    nonsense, it is unavailable.
+    Errors are never attributed to an email. A rejection by the endpoint is an operator error; an outage, timeout or
+    malformed response makes the provider unavailable.
     """
 
     def __init__(self, options: OAuthOptions) -> None:
-        """Asks nobody yet. Raises ``ConfigurationError`` when a secret, key or ``ca_file`` can't be read."""
+        """Validate the options offline. Raises ``ConfigurationError`` for an unreadable secret, key or ``ca_file``."""
         self._options = options
         self._client = HttpClient(HttpOptions(api=options.token_url, ca_file=options.ca_file, proxy=options.proxy))
         self._host = urlsplit(options.token_url).hostname
         self._replaced: dict[str, str] = {}
-        """The refresh token of the options → the newer one from the endpoint, if the file can't be written."""
+        """Maps the configured refresh token to its replacement if the file is not writable."""
         self._token: Token | None = None
-        self._refusal: ProviderError | None = None
-        """What the endpoint answered last, if it gave no token."""
-        self._asked = 0
-        self._asking = threading.Lock()
+        self._last_error: ProviderError | None = None
+        """The error from the last token request, if it failed."""
+        self._request_count = 0
+        self._request_lock = threading.Lock()
         self._pid = os.getpid()
-        self._form()
+        self._build_form()
 
     @property
     def in_use(self) -> str:
-        """The newest token, so that error texts can leave it out; empty when there is none."""
+        """The latest token, for redacting error messages, or an empty string."""
         return self._token.text if self._token else ""
 
     def current(self, deadline: Deadline) -> str:
-        """A valid token. Raises ``ProviderError`` when the endpoint gives none.
+        """Return a valid token. Raises ``ProviderError`` if none can be obtained.
 
-        Shortly before the old one ends, one thread asks for a new one. The others go on with the old one, and so do all
-        if the renewal fails.
+        Shortly before expiry, one thread renews the token while the others keep using the old one. If renewal fails,
+        the old token stays in use.
         """
-        self._forget_parent()
+        self._reset_after_fork()
         token, now = self._token, time.monotonic()
         if token is None or now >= token.ends_at:
-            return self._other_than(token, deadline).text
-        asking = self._asking
-        if now >= token.renew_at and asking.acquire(blocking=False):
+            return self._refresh(token, deadline).text
+        lock = self._request_lock
+        if now >= token.renew_at and lock.acquire(blocking=False):
             try:
                 if self._token is token:
-                    token.renew_at = now + _AGAIN_SECONDS
-                    # Half of the time, so that the mail can still go out.
+                    token.renew_at = now + _RENEWAL_RETRY_SECONDS
+                    # Leave half of the remaining time for sending the email.
                     with suppress(ProviderError):
-                        self._token = self._ask(deadline.share(2))
+                        self._token = self._request_token(deadline.share(2))
             finally:
-                asking.release()
+                lock.release()
         return (self._token or token).text
 
-    def instead_of(self, refused: str, deadline: Deadline) -> str:
-        """Another token than ``refused``, which the mail server did not take. Raises as ``current``."""
+    def replace_rejected(self, refused: str, deadline: Deadline) -> str:
+        """Replace a token that the SMTP server rejected. Raises ``ProviderError`` on failure."""
         token = self._token
-        return self._other_than(token if token and token.text == refused else None, deadline).text
+        return self._refresh(token if token and token.text == refused else None, deadline).text
 
-    def _other_than(self, stale: Token | None, deadline: Deadline) -> Token:
-        """One thread asks the endpoint. Those that waited meanwhile share its answer, be it a token or a refusal."""
-        asked, asking = self._asked, self._asking
-        if not asking.acquire(timeout=deadline.remaining_seconds()):
-            raise self._unavailable("there was no answer before the deadline")
+    def _refresh(self, stale: Token | None, deadline: Deadline) -> Token:
+        """Fetch a token to replace ``stale``. Concurrent callers share one request and its result or error."""
+        request_count, lock = self._request_count, self._request_lock
+        if not lock.acquire(timeout=deadline.remaining_seconds()):
+            raise self._build_unavailable_error("no response before the deadline")
         try:
             if self._token is not None and self._token is not stale:
                 return self._token
-            if self._refusal is not None and self._asked != asked:
-                raise _copy(self._refusal)
-            self._asked += 1
-            self._refusal = None
+            if self._last_error is not None and self._request_count != request_count:
+                raise _copy_error(self._last_error)
+            self._request_count += 1
+            self._last_error = None
             try:
-                self._token = self._ask(deadline)
+                self._token = self._request_token(deadline)
             except ProviderError as error:
-                self._refusal = _copy(error)
+                self._last_error = _copy_error(error)
                 raise
             return self._token
         finally:
-            asking.release()
+            lock.release()
 
-    def _forget_parent(self) -> None:
+    def _reset_after_fork(self) -> None:
         pid = os.getpid()
         if pid != self._pid:
-            # A thread of the parent may have held the lock, and does not exist here.
-            self._asking, self._token, self._refusal, self._pid = threading.Lock(), None, None, pid
+            # The lock may be held by a parent thread that does not exist in the child.
+            self._request_lock, self._token, self._last_error, self._pid = threading.Lock(), None, None, pid
 
-    def _ask(self, deadline: Deadline) -> Token:
+    def _request_token(self, deadline: Deadline) -> Token:
         try:
-            form = self._form()
+            form = self._build_form()
         except ConfigurationError as error:
-            raise _refusal(str(error)) from None
+            raise _build_operator_error(str(error)) from None
         headers = {"Content-Type": "application/x-www-form-urlencoded", "Accept": "application/json"}
         try:
-            answer = self._client.post(self._options.token_url, headers, urlencode(form).encode(), deadline)
+            response = self._client.post(self._options.token_url, headers, urlencode(form).encode(), deadline)
         except ProviderError as error:
             if error.error_class is ErrorClass.OPERATOR:
                 raise
             unread = error.error_class is ErrorClass.UNKNOWN
-            why = "its answer did not come in time, or is no HTTP" if unread else str(error)
-            raise self._unavailable(why) from None
+            reason = "the response timed out or was not valid HTTP" if unread else str(error)
+            raise self._build_unavailable_error(reason) from None
         finally:
-            # The next request comes in an hour.
+            # The next request is about an hour away, so do not keep the connection.
             self._client.close()
-        token = answer.object.get("access_token") if answer.accepted else None
+        token = response.object.get("access_token") if response.accepted else None
         if not isinstance(token, str) or not _TOKEN.fullmatch(token):
-            raise self._refused(answer, form)
-        newer = answer.object.get("refresh_token")
+            raise self._build_response_error(response, form)
+        newer = response.object.get("refresh_token")
         if self._options.refresh_token and isinstance(newer, str) and newer:
-            self._keep(self._options.refresh_token, newer)
-        lifetime, now = _lifetime_seconds(answer.object), time.monotonic()
-        return Token(token, now + lifetime - min(_EARLY_SECONDS, lifetime / 5), now + lifetime)
+            self._store_refresh_token(self._options.refresh_token, newer)
+        lifetime, now = _parse_lifetime_seconds(response.object), time.monotonic()
+        return Token(token, now + lifetime - min(_RENEWAL_MARGIN_SECONDS, lifetime / 5), now + lifetime)
 
-    def _refused(self, answer: Answer, form: Mapping[str, str]) -> ProviderError:
-        error = answer.object.get("error")
-        if answer.accepted and not error:
-            return self._unavailable(f"it answered {answer.status} without a token")
+    def _build_response_error(self, response: HttpResponse, form: Mapping[str, str]) -> ProviderError:
+        error = response.object.get("error")
+        if response.accepted and not error:
+            return self._build_unavailable_error(f"the endpoint answered {response.status} without a token")
         code = error if isinstance(error, str) else ""
-        passing = classify_status(answer.status) not in {ErrorClass.PERMANENT, ErrorClass.OPERATOR}
-        if code in _FOR_NOW or (passing and not answer.accepted):
-            return self._unavailable(f"it answered {answer.status}", wait_seconds(answer))
-        # The refresh token in the options may still be valid.
+        is_transient = classify_status(response.status) not in {ErrorClass.PERMANENT, ErrorClass.OPERATOR}
+        if code in _TRANSIENT_ERRORS or (is_transient and not response.accepted):
+            return self._build_unavailable_error(
+                f"the endpoint answered {response.status}", get_retry_seconds(response)
+            )
+        # The configured refresh token may still be valid.
         self._replaced = {}
         secrets = [form[name] for name in ("client_secret", "refresh_token", "assertion") if name in form]
-        described = answer.object.get("error_description")
-        words = [code, described] if isinstance(described, str) else [code]
-        told = printable(mask_secrets(": ".join(filter(None, words)), secrets)) or str(answer.status)
-        advice = _ADVICE.get(code, "Mend the oauth options of the provider URL")
-        return _refusal(f"{self._host} gives no token ({told}). {advice}")
+        description = response.object.get("error_description")
+        parts = [code, description] if isinstance(description, str) else [code]
+        detail = printable(mask_secrets(": ".join(filter(None, parts)), secrets)) or str(response.status)
+        advice = _ADVICE.get(code, "Check the oauth options of the provider URL")
+        return _build_operator_error(f"{self._host} rejected the token request ({detail}). {advice}")
 
-    def _keep(self, stated: Secret, newer: str) -> None:
-        """Store it. Microsoft's end after 90 days, and a restart after that needs a newer one than the first."""
+    def _store_refresh_token(self, configured: Secret, newer: str) -> None:
+        """Persist a rotated refresh token. Microsoft's expire after 90 days, so a later restart needs the new one."""
         with suppress(ConfigurationError):
-            self._replaced = {} if stated.replace(newer) else {stated.read(): newer}
+            self._replaced = {} if configured.replace(newer) else {configured.read(): newer}
 
-    def _unavailable(self, why: str, seconds: float | None = None) -> ProviderError:
+    def _build_unavailable_error(self, reason: str, seconds: float | None = None) -> ProviderError:
         return ProviderError(
             "oauth_unavailable",
-            f"{self._host} gives no token for now: {why}",
+            f"{self._host} is temporarily unable to issue a token: {reason}",
             error_class=ErrorClass.UNAVAILABLE,
             retry_after_seconds=seconds,
             reach=Reach.ALL,
         )
 
-    def _form(self) -> dict[str, str]:
-        """What to post (RFC 6749 §4.4, §6; RFC 7523 §2.1). Raises ``ConfigurationError``."""
+    def _build_form(self) -> dict[str, str]:
+        """Build the token request form (RFC 6749 §4.4, §6; RFC 7523 §2.1). Raises ``ConfigurationError``."""
         options = self._options
         if options.service_account_key:
             return {
                 "grant_type": "urn:ietf:params:oauth:grant-type:jwt-bearer",
-                "assertion": _assertion(options, options.service_account_key),
+                "assertion": _sign_assertion(options, options.service_account_key),
             }
         form = {"grant_type": "client_credentials", "client_id": options.client_id or ""}
         if options.client_secret:
             form["client_secret"] = options.client_secret.read()
         if options.refresh_token:
-            stated = options.refresh_token.read()
-            form |= {"grant_type": "refresh_token", "refresh_token": self._replaced.get(stated, stated)}
+            configured = options.refresh_token.read()
+            form |= {"grant_type": "refresh_token", "refresh_token": self._replaced.get(configured, configured)}
         return form | ({"scope": options.scope} if options.scope else {})
 
 
-def _refusal(text: str) -> ProviderError:
+def _build_operator_error(text: str) -> ProviderError:
     return ProviderError("oauth_refused", text, error_class=ErrorClass.OPERATOR, reach=Reach.ALL)
 
 
-def _copy(error: ProviderError) -> ProviderError:
-    """For another thread: a raised exception gathers the frames of each that it passes."""
+def _copy_error(error: ProviderError) -> ProviderError:
+    """Copy an error for another thread, because raising a shared exception accumulates traceback frames."""
     return ProviderError(
         error.code,
         str(error),
@@ -225,16 +230,16 @@ def _copy(error: ProviderError) -> ProviderError:
     )
 
 
-def _lifetime_seconds(answer: Mapping[str, object]) -> float:
+def _parse_lifetime_seconds(response: Mapping[str, object]) -> float:
     try:
-        seconds = float(str(answer.get("expires_in")))
+        seconds = float(str(response.get("expires_in")))
     except ValueError:
-        return _LIFETIME_SECONDS
-    return min(seconds, _LONGEST_LIFETIME_SECONDS) if seconds > 0 else _LIFETIME_SECONDS
+        return _DEFAULT_LIFETIME_SECONDS
+    return min(seconds, _MAX_LIFETIME_SECONDS) if seconds > 0 else _DEFAULT_LIFETIME_SECONDS
 
 
-def _assertion(options: OAuthOptions, secret: Secret) -> str:
-    """What a service account signs to act for the mailbox. Raises ``ConfigurationError``."""
+def _sign_assertion(options: OAuthOptions, secret: Secret) -> str:
+    """Sign the JWT that lets a service account act for the mailbox. Raises ``ConfigurationError``."""
     text, now = secret.read(), int(time.time())
     try:
         account = json.loads(text)
@@ -246,12 +251,12 @@ def _assertion(options: OAuthOptions, secret: Secret) -> str:
             "iat": now,
             "exp": now + _ASSERTION_SECONDS,
         }
-        # Of a key of another kind jwt says that it does not fit.
+        # jwt.encode() rejects a key of the wrong type.
         key: Any = load_pem_private_key(str(account["private_key"]).encode(), password=None)
         name = {"kid": str(account["private_key_id"])} if "private_key_id" in account else None
         signed: str = jwt.encode(claims, key, algorithm="RS256", headers=name)
     except (ValueError, TypeError, KeyError):
         raise ConfigurationError(
-            "provider URL: service_account_key is not the JSON file that Google gives for a service account's key"
+            "provider URL: service_account_key is not a valid Google service account JSON key file"
         ) from None
     return signed

@@ -1,4 +1,4 @@
-"""What an ``smtp://`` or ``smtps://`` URL says."""
+"""Parses ``smtp://`` and ``smtps://`` URLs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import SplitResult
 
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.mail.providers.smtp.oauth import OAUTH_OPTIONS, SERVICES, oauth_from_query
+from outbox_mail.mail.providers.smtp.oauth import OAUTH_OPTIONS, SERVICES, parse_oauth_options
 from outbox_mail.mail.providers.url import (
     Query,
     parse_credentials,
@@ -27,19 +27,19 @@ _PORTS: Final = {"smtp": 587, "smtps": 465}
 
 
 class Tls(StrEnum):
-    """How the connection is protected."""
+    """The TLS mode of a connection."""
 
     IMPLICIT = "implicit"
-    """From the first byte: ``smtps://``."""
+    """TLS from the start of the connection, as with ``smtps://``."""
     REQUIRED = "required"
-    """STARTTLS, or nothing is sent: the default of ``smtp://``."""
+    """STARTTLS is mandatory. This is the default for ``smtp://``."""
     OPTIONAL = "optional"
-    """STARTTLS if offered. Somebody on the way can take the offer out."""
+    """Use STARTTLS if offered. Vulnerable to downgrade attacks."""
     NONE = "none"
 
 
 class Auth(StrEnum):
-    """The SASL mechanisms that this client speaks."""
+    """The supported SASL mechanisms."""
 
     PLAIN = "plain"
     LOGIN = "login"
@@ -47,63 +47,65 @@ class Auth(StrEnum):
     OAUTHBEARER = "oauthbearer"
 
 
-BY_PASSWORD: Final = (Auth.PLAIN, Auth.LOGIN)
-BY_TOKEN: Final = (Auth.XOAUTH2, Auth.OAUTHBEARER)
+PASSWORD_MECHANISMS: Final = (Auth.PLAIN, Auth.LOGIN)
+TOKEN_MECHANISMS: Final = (Auth.XOAUTH2, Auth.OAUTHBEARER)
 
 
 @dataclass(frozen=True, slots=True)
 class SmtpOptions:
-    """Where and how to connect. Durations are in seconds."""
+    """SMTP connection settings."""
 
     host: str
     port: int
     tls: Tls = Tls.REQUIRED
     username: str | None = field(default=None, repr=False)
     password: str | None = field(default=None, repr=False)
-    """Where there are ``tokens``: the one of this connection."""
+    """The password or, with OAuth, this connection's access token."""
     tokens: TokenSource | None = field(default=None, repr=False)
-    """Where OAuth 2 takes the place of a password."""
+    """The token source, if OAuth 2 is used instead of a password."""
     verify: bool = True
-    """Whether the server's certificate must be valid and name ``host``."""
+    """Whether the server's certificate must be valid and match ``host``."""
     ca_file: str | None = None
-    """Certificates (PEM) of the authorities to trust instead of the system's."""
+    """A PEM file of CA certificates to trust instead of the system store."""
     auth: Auth | None = None
-    """The mechanism to use; None: PLAIN where offered, else LOGIN; with ``tokens`` XOAUTH2, else OAUTHBEARER."""
+    """The SASL mechanism. None prefers PLAIN to LOGIN or, with OAuth, XOAUTH2 to OAUTHBEARER."""
     ehlo: str | None = None
-    """The name to greet with; None: this machine's name if it is a full one, else its address."""
+    """The EHLO name. Defaults to the host name if it is fully qualified, otherwise the IP address."""
     pipelining: bool = True
     """Whether to use PIPELINING (RFC 2920) where it is offered."""
     connect_seconds: float = 15.0
-    """Bound on everything from the first packet to AUTH, within the send's deadline."""
+    """The timeout for the whole handshake, including AUTH, capped by the send deadline."""
     noop_seconds: float = 10.0
-    """A connection idle for longer is asked by NOOP before it is used again."""
+    """The idle time after which a connection is checked with NOOP before reuse."""
     keep_seconds: float = 2.0
-    """A connection idle for longer is not used again."""
+    """The idle time after which a connection is discarded."""
     max_age_seconds: float = 600.0
     max_mails: int = 100
-    """Mails on one connection, at most."""
+    """The maximum number of emails per connection."""
 
     def scrub(self, text: str) -> str:
-        """``text`` without password or token, however a server may have echoed it."""
+        """Redact the password or token from ``text``, in plain and encoded forms."""
         if self.tokens and self.password is None:
             return replace(self, password=self.tokens.in_use).scrub(text)
         if self.username is None or not self.password:
             return text
-        messages = [self.bearer_message(mechanism) for mechanism in BY_TOKEN] if self.tokens else [self.plain_token()]
+        messages = (
+            [self.bearer_message(mechanism) for mechanism in TOKEN_MECHANISMS] if self.tokens else [self.plain_token()]
+        )
         encoded = [base64.b64encode(secret).decode() for secret in (*messages, self.password.encode())]
         return mask_secrets(text, [*encoded, self.password])
 
     @property
     def mechanisms(self) -> tuple[Auth, ...]:
-        """Those that may be used, the best first."""
-        return (self.auth,) if self.auth else BY_TOKEN if self.tokens else BY_PASSWORD
+        """The allowed mechanisms, in order of preference."""
+        return (self.auth,) if self.auth else TOKEN_MECHANISMS if self.tokens else PASSWORD_MECHANISMS
 
     def plain_token(self) -> bytes:
-        """The message of SASL PLAIN (RFC 4616)."""
+        """Build the SASL PLAIN message (RFC 4616)."""
         return f"\0{self.username or ''}\0{self.password or ''}".encode()
 
     def bearer_message(self, mechanism: Auth) -> bytes:
-        """The message of XOAUTH2, as Google and Microsoft define it, or of OAUTHBEARER (RFC 7628)."""
+        """Build the XOAUTH2 (Google, Microsoft) or OAUTHBEARER (RFC 7628) message."""
         name = self.username or ""
         if mechanism is Auth.XOAUTH2:
             return f"user={name}\1auth=Bearer {self.password}\1\1".encode()
@@ -111,7 +113,7 @@ class SmtpOptions:
         return f"n,a={name},\1host={self.host}\1port={self.port}\1auth=Bearer {self.password}\1\1".encode()
 
     def ssl_context(self) -> ssl.SSLContext:
-        """A client context as the options say; ``ConfigurationError`` when ``ca_file`` can't be read."""
+        """Create the TLS client context. Raises ``ConfigurationError`` if ``ca_file`` is unreadable."""
         try:
             context = ssl.create_default_context(cafile=self.ca_file)
         except (OSError, ssl.SSLError) as error:
@@ -122,8 +124,8 @@ class SmtpOptions:
         return context
 
 
-def options_from_url(url: SplitResult) -> SmtpOptions:
-    """The options in a URL. Raises ``ConfigurationError`` that names what is allowed and shows no password."""
+def parse_smtp_options(url: SplitResult) -> SmtpOptions:
+    """Parse an SMTP URL. Raises a ``ConfigurationError`` that lists the valid values and omits the password."""
     reject_path(url)
     host, port = parse_host_and_port(url, _PORTS[url.scheme])
     query = Query(url)
@@ -143,28 +145,28 @@ def options_from_url(url: SplitResult) -> SmtpOptions:
         max_age_seconds=query.number("max_age_seconds", 600.0, lowest=0, highest=86400),
         max_mails=int(query.number("max_mails", 100, lowest=1, highest=1_000_000)),
     )
-    options = _with_login(options, url, query)
+    options = _add_credentials(options, url, query)
     query.refuse_the_rest()
     if options.auth and options.username is None:
         raise ConfigurationError("provider URL: auth=… is given without a user name and password before the @")
     return options
 
 
-def _with_login(options: SmtpOptions, url: SplitResult, query: Query) -> SmtpOptions:
+def _add_credentials(options: SmtpOptions, url: SplitResult, query: Query) -> SmtpOptions:
     service = query.choice("oauth", list(SERVICES), "")
-    allowed = BY_TOKEN if service else BY_PASSWORD
+    allowed = TOKEN_MECHANISMS if service else PASSWORD_MECHANISMS
     chosen = query.choice("auth", [each.value for each in allowed], "")
     auth = Auth(chosen) if chosen else None
     if not service:
         if query.has_any(OAUTH_OPTIONS):
             raise ConfigurationError(
-                f"provider URL: OAuth 2 needs to know whose it is. Add oauth= and one of {', '.join(SERVICES)}"
+                f"provider URL: OAuth 2 options require a service. Add oauth= and one of {', '.join(SERVICES)}"
             )
         username, password = parse_credentials(url)
         return replace(options, username=username, password=password, auth=auth)
     mailbox = parse_oauth_username(url)
-    oauth = oauth_from_query(query, service, mailbox, options.ca_file)
-    # It needs an extra, which nobody else does.
+    oauth = parse_oauth_options(query, service, mailbox, options.ca_file)
+    # Imported lazily because it requires an optional extra.
     from outbox_mail.mail.providers.smtp.oauth_tokens import TokenSource  # noqa: PLC0415
 
     return replace(options, username=mailbox, auth=auth, tokens=TokenSource(oauth))

@@ -1,4 +1,4 @@
-"""One connection and the mails that travel on it."""
+"""Runs SMTP transactions on a single connection."""
 
 from __future__ import annotations
 
@@ -11,26 +11,32 @@ from outbox_mail.errors import ProviderError
 from outbox_mail.mail.providers.base import Composed, Deadline
 from outbox_mail.mail.providers.response_redaction import EchoFilter
 from outbox_mail.mail.providers.smtp.classify import Stage
-from outbox_mail.mail.providers.smtp.envelope import body_of, mail_command, rcpt_command, unsendable
-from outbox_mail.mail.providers.smtp.errors import refusal
-from outbox_mail.mail.providers.smtp.handshake import open_connection, within
+from outbox_mail.mail.providers.smtp.envelope import (
+    build_mail_command,
+    build_rcpt_command,
+    encode_body,
+    find_unsendable,
+)
+from outbox_mail.mail.providers.smtp.errors import build_reply_error
+from outbox_mail.mail.providers.smtp.handshake import cap_deadline, open_connection
 from outbox_mail.mail.providers.smtp.options import SmtpOptions
 from outbox_mail.mail.providers.smtp.recipients import Transaction
 from outbox_mail.mail.providers.smtp.replies import Reply
-from outbox_mail.mail.providers.smtp.transport import Trouble, WireError
+from outbox_mail.mail.providers.smtp.transport import TransportError, TransportFailure
 
-_RCPTS_AT_ONCE: Final = 20
-"""Commands and replies in flight must fit into both sides' buffers, or both wait for ever (RFC 2920 §3.1). This is far
-below that limit, so that few recipients are refused before this side notices."""
-_REFUSALS: Final = 5
-"""After 10 refusals without a mail Postfix answers once a second, and after 20 it closes the connection."""
+_RCPT_BATCH_SIZE: Final = 20
+"""Pipelined commands and replies must fit in both sides' buffers to avoid deadlock (RFC 2920 §3.1). This is far below
+that limit, so that refusals are noticed early.
+"""
+_MAX_REFUSALS: Final = 5
+"""After 10 refusals without an accepted email, Postfix delays each reply by a second; after 20 it disconnects."""
 _NOOP_SECONDS: Final = 5.0
 _QUIT_SECONDS: Final = 1.0
 _EARLY_REPLY_SECONDS: Final = 0.2
 
 
 class Session:
-    """A connection that has shaken hands. One thread uses it at a time."""
+    """An established SMTP connection, used by one thread at a time."""
 
     __slots__ = (
         "_dirty",
@@ -44,69 +50,69 @@ class Session:
     )
 
     def __init__(self, options: SmtpOptions, context: ssl.SSLContext | None, deadline: Deadline) -> None:
-        """Open it; raises as ``open_connection`` does."""
+        """Open the connection. Errors from ``open_connection`` propagate."""
         self._options = options
-        self._ready = open_connection(options, context, within(deadline, options.connect_seconds))
+        self._ready = open_connection(options, context, cap_deadline(deadline, options.connect_seconds))
         self._opened_at = self._used_at = time.monotonic()
         self._dirty = False
         self._refusals = 0
         self.mails = 0
-        """How many mails it has carried, or tried to."""
+        """The number of emails attempted on this connection."""
         self.usable = True
-        """False once the server said 421, broke the protocol, or seems to have reached a per-session limit."""
+        """False after a 421 reply, a protocol error or a suspected per-session limit."""
 
     def transact(self, mail: Composed, transaction: Transaction, deadline: Deadline) -> Reply | None:
-        """Send ``mail`` to the recipients whom the server accepts, and note in ``transaction`` how far it came.
+        """Send ``mail`` to the recipients that the server accepts, recording progress in ``transaction``.
 
-        Returns the server's reply to the mail; None: it accepted nobody. Some recipients may not be asked for: a server
-        that has refused many answers slowly, and then hangs up. Raises ``ProviderError`` when the server refused the
-        mail, ``WireError`` when the connection failed or the server ended it.
+        Return the reply to the body, or None if no recipient was accepted. Recipients may be skipped after many
+        refusals, because servers then slow down and disconnect. Raises ``ProviderError`` if the email is rejected, and
+        ``TransportError`` if the connection fails or is closed.
         """
         transaction.fresh = not self.mails
-        self._ready.wire.deadline = deadline
-        self._ready.wire.echoes = EchoFilter(mail)
+        self._ready.transport.deadline = deadline
+        self._ready.transport.echoes = EchoFilter(mail)
         try:
             return self._transact(mail, transaction)
         finally:
             # An idle connection must not keep the email in memory.
-            self._ready.wire.echoes = EchoFilter()
+            self._ready.transport.echoes = EchoFilter()
 
     def _transact(self, mail: Composed, transaction: Transaction) -> Reply | None:
         extensions = self._ready.extensions
-        opening = mail_command(mail, extensions)
-        body = body_of(mail.data)
-        if unfit := unsendable(transaction.recipients, extensions):
-            transaction.unfit = unfit
-            transaction.recipients = [address for address in transaction.recipients if address not in unfit]
+        mail_from = build_mail_command(mail, extensions)
+        body = encode_body(mail.data)
+        if unsupported := find_unsendable(transaction.recipients, extensions):
+            transaction.unsupported = unsupported
+            transaction.recipients = [address for address in transaction.recipients if address not in unsupported]
             if not transaction.recipients:
                 return None
         self.mails += 1
         if self._options.pipelining and "PIPELINING" in extensions:
-            self._envelope_at_once(opening, transaction)
+            self._send_envelope_pipelined(mail_from, transaction)
         else:
-            self._envelope_step_by_step(opening, transaction)
-        final = self._deliver(body, transaction) if transaction.took_any else None
+            self._send_envelope_sequentially(mail_from, transaction)
+        final = self._deliver(body, transaction) if transaction.accepted_any else None
         self._used_at = time.monotonic()
         return final
 
-    def is_fit(self, deadline: Deadline) -> bool:
-        """Whether the connection may carry one more mail. One that idled for long is asked by NOOP."""
+    def is_reusable(self, deadline: Deadline) -> bool:
+        """Return whether the connection can send another email, checking with NOOP after a long idle period."""
         now = time.monotonic()
         idle = now - self._used_at
-        if self.is_worn(now) or not self._ready.wire.is_quiet():
+        if self.is_expired(now) or not self._ready.transport.is_quiet():
             return False
         if idle < self._options.noop_seconds:
             return True
-        wire = self._ready.wire
-        wire.deadline = within(deadline, min(_NOOP_SECONDS, deadline.remaining_seconds() / 2))
+        transport = self._ready.transport
+        transport.deadline = cap_deadline(deadline, min(_NOOP_SECONDS, deadline.remaining_seconds() / 2))
         try:
-            wire.write(b"NOOP\r\n")
-            return wire.read_reply().code == 250
-        except WireError:
+            transport.write(b"NOOP\r\n")
+            return transport.read_reply().code == 250
+        except TransportError:
             return False
 
-    def is_worn(self, now: float) -> bool:
-        """Whether it is too old, was idle for too long, or has carried enough."""
+    def is_expired(self, now: float) -> bool:
+        """Return whether the connection has reached its age, idle time or email limit."""
         options = self._options
         return (
             self.mails >= options.max_mails
@@ -115,94 +121,94 @@ class Session:
         )
 
     @property
-    def is_unwelcome(self) -> bool:
-        """Whether the server has refused so many recipients since it last took a mail that it may soon be slow."""
-        return self._refusals >= _REFUSALS
+    def has_too_many_refusals(self) -> bool:
+        """Whether so many recipients were refused since the last accepted email that the server may slow down."""
+        return self._refusals >= _MAX_REFUSALS
 
     def quit(self, *, wait: bool) -> None:
-        """Say QUIT and close. No error matters here: every mail has been settled."""
-        wire = self._ready.wire
-        wire.deadline = Deadline.after(_QUIT_SECONDS)
+        """Send QUIT and close. Errors are ignored, because no email is in flight."""
+        transport = self._ready.transport
+        transport.deadline = Deadline.after(_QUIT_SECONDS)
         try:
-            wire.write(b"QUIT\r\n")
+            transport.write(b"QUIT\r\n")
             if wait:
-                wire.read_reply()
-        except WireError:
+                transport.read_reply()
+        except TransportError:
             pass
         finally:
-            wire.close()
+            transport.close()
 
     def abandon(self) -> None:
-        """Close without a word."""
-        self._ready.wire.close()
+        """Close the connection without sending QUIT."""
+        self._ready.transport.close()
 
-    def _envelope_at_once(self, opening: bytes, transaction: Transaction) -> None:
-        """MAIL, RCPT and DATA in one write. On return the server waits for the body if it accepted any recipient."""
+    def _send_envelope_pipelined(self, mail_from: bytes, transaction: Transaction) -> None:
+        """Pipeline MAIL, RCPT and DATA. On return, the server awaits the body if it accepted any recipient."""
         recipients = transaction.recipients
-        group = [b"RSET\r\n", opening] if self._dirty else [opening]
-        for start in range(0, len(recipients), _RCPTS_AT_ONCE):
-            chunk = recipients[start : start + _RCPTS_AT_ONCE]
-            group += map(rcpt_command, chunk)
-            last = start + _RCPTS_AT_ONCE >= len(recipients)
+        group = [b"RSET\r\n", mail_from] if self._dirty else [mail_from]
+        for start in range(0, len(recipients), _RCPT_BATCH_SIZE):
+            chunk = recipients[start : start + _RCPT_BATCH_SIZE]
+            group += map(build_rcpt_command, chunk)
+            last = start + _RCPT_BATCH_SIZE >= len(recipients)
             if last:
                 group.append(b"DATA\r\n")
-            self._ask(b"".join(group))
+            self._write_commands(b"".join(group))
             group = []
             if not start:
                 self._read_reset()
                 reply = self._read()
                 if not reply.positive:
-                    self._skip(transaction, len(chunk), last=last)
+                    self._discard_replies(transaction, len(chunk), last=last)
                     raise self._record_rejection(transaction, reply)
             for address in chunk:
-                self._hear(address, transaction)
+                self._read_rcpt_reply(address, transaction)
             if last:
-                self._settle_data(transaction)
-            elif self.is_unwelcome:
+                self._read_pipelined_data_reply(transaction)
+            elif self.has_too_many_refusals:
                 self._begin_data(transaction)
                 return
 
-    def _skip(self, transaction: Transaction, recipients: int, *, last: bool) -> None:
-        """Read what the server says to the commands behind a refused MAIL."""
+    def _discard_replies(self, transaction: Transaction, recipients: int, *, last: bool) -> None:
+        """Discard the replies to the commands pipelined after a rejected MAIL."""
         try:
             for _ in range(recipients):
                 self._read()
             if last:
-                self._settle_data(transaction)
-        except (WireError, ProviderError):
+                self._read_pipelined_data_reply(transaction)
+        except (TransportError, ProviderError):
             self.usable = False
         transaction.stage = Stage.MAIL
 
-    def _settle_data(self, transaction: Transaction) -> None:
-        """The answer to DATA, which was sent before anybody knew whether the server would take a recipient."""
-        if transaction.took_any:
+    def _read_pipelined_data_reply(self, transaction: Transaction) -> None:
+        """Read the reply to a DATA command that was pipelined before the RCPT replies were known."""
+        if transaction.accepted_any:
             self._require_go_ahead(transaction)
             return
         transaction.stage = Stage.DATA
         if self._read(Stage.DATA).code == 354:
-            # The server waits for a mail to nobody: the dot alone ends that (RFC 2920 §3.1).
-            self._ready.wire.write(b".\r\n")
+            # The server expects a body despite having no recipients; a single dot ends it (RFC 2920 §3.1).
+            self._ready.transport.write(b".\r\n")
             self._read(Stage.DATA)
 
-    def _envelope_step_by_step(self, opening: bytes, transaction: Transaction) -> None:
+    def _send_envelope_sequentially(self, mail_from: bytes, transaction: Transaction) -> None:
         if self._dirty:
-            self._ask(b"RSET\r\n")
+            self._write_commands(b"RSET\r\n")
             self._read_reset()
-        self._ask(opening)
+        self._write_commands(mail_from)
         self._dirty = True
         reply = self._read()
         if not reply.positive:
             raise self._record_rejection(transaction, reply)
         for address in transaction.recipients:
-            self._ask(rcpt_command(address))
-            self._hear(address, transaction)
-            if self.is_unwelcome:
+            self._write_commands(build_rcpt_command(address))
+            self._read_rcpt_reply(address, transaction)
+            if self.has_too_many_refusals:
                 break
         self._begin_data(transaction)
 
     def _begin_data(self, transaction: Transaction) -> None:
-        if transaction.took_any:
-            self._ask(b"DATA\r\n")
+        if transaction.accepted_any:
+            self._write_commands(b"DATA\r\n")
             self._require_go_ahead(transaction)
 
     def _require_go_ahead(self, transaction: Transaction) -> None:
@@ -212,20 +218,20 @@ class Session:
             raise self._record_rejection(transaction, reply)
 
     def _deliver(self, body: Sequence[bytes], transaction: Transaction) -> Reply:
-        wire = self._ready.wire
-        transaction.handing_over = True
+        transport = self._ready.transport
+        transaction.body_started = True
         try:
             for piece in body:
-                wire.write(piece)
-        except WireError as error:
-            if error.trouble is Trouble.LOST and (early := self._early_reply()):
+                transport.write(piece)
+        except TransportError as error:
+            if error.kind is TransportFailure.LOST and (early := self._read_early_reply()):
                 raise self._record_rejection(transaction, early) from None
             raise
-        transaction.handed_over = True
-        reply = wire.read_reply()
+        transaction.body_sent = True
+        reply = transport.read_reply()
         if not reply.positive and not reply.negative:
-            raise WireError(Trouble.GARBAGE, f"the server answered {reply.code} to the mail's end")
-        # A server that refuses a mail may wait for another try with the same recipients.
+            raise TransportError(TransportFailure.PROTOCOL_ERROR, f"unexpected reply {reply.code} at the end of DATA")
+        # After a rejection the server may retain the recipients, so RSET is needed.
         self._dirty = not reply.positive
         if reply.code == 421:
             self.usable = False
@@ -237,43 +243,43 @@ class Session:
     def _record_rejection(self, transaction: Transaction, reply: Reply) -> ProviderError:
         """Record that ``reply`` rejected the whole email, and return the error to raise."""
         transaction.rejection = reply
-        return refusal(self._options, reply, transaction.stage)
+        return build_reply_error(self._options, reply, transaction.stage)
 
-    def _early_reply(self) -> Reply | None:
-        """What a server said before it cut a mail short (most often: too large); the connection is over then."""
+    def _read_early_reply(self) -> Reply | None:
+        """Read a rejection sent before the server disconnected mid-body, usually because of a size limit."""
         self.usable = False
-        wire = self._ready.wire
-        wire.deadline = within(wire.deadline, _EARLY_REPLY_SECONDS)
+        transport = self._ready.transport
+        transport.deadline = cap_deadline(transport.deadline, _EARLY_REPLY_SECONDS)
         try:
-            reply = wire.read_reply()
-        except WireError:
+            reply = transport.read_reply()
+        except TransportError:
             return None
         return reply if reply.negative else None
 
-    def _ask(self, commands: bytes) -> None:
+    def _write_commands(self, commands: bytes) -> None:
         try:
-            self._ready.wire.write(commands)
-        except WireError as error:
-            if error.trouble is not Trouble.LOST:
+            self._ready.transport.write(commands)
+        except TransportError as error:
+            if error.kind is not TransportFailure.LOST:
                 raise
-            # What the server said before it left can still be read.
+            # Replies sent before the disconnect can still be read.
 
     def _read_reset(self) -> None:
-        if self._dirty and not self._ready.wire.read_reply().positive:
-            raise WireError(Trouble.LOST, "the server did not accept RSET on a kept connection")
+        if self._dirty and not self._ready.transport.read_reply().positive:
+            raise TransportError(TransportFailure.LOST, "the server rejected RSET on a reused connection")
         self._dirty = True
 
     def _read(self, stage: Stage = Stage.MAIL) -> Reply:
-        """A reply to a command of this mail. 421 ends the connection, so nothing behind it is waited for."""
-        reply = self._ready.wire.read_reply()
+        """Read the next reply. A 421 closes the connection, so raise instead of waiting for more replies."""
+        reply = self._ready.transport.read_reply()
         if reply.code == 421:
-            raise WireError(Trouble.LOST, "the server ended the connection with 421", reply)
+            raise TransportError(TransportFailure.LOST, "the server ended the connection with 421", reply)
         if not (reply.positive or reply.negative or (reply.code == 354 and stage is Stage.DATA)):
             self.usable = False
-            raise refusal(self._options, reply, stage)
+            raise build_reply_error(self._options, reply, stage)
         return reply
 
-    def _hear(self, address: str, transaction: Transaction) -> None:
+    def _read_rcpt_reply(self, address: str, transaction: Transaction) -> None:
         transaction.stage = Stage.RCPT
         reply = transaction.replies[address] = self._read(Stage.RCPT)
         if reply.negative:
