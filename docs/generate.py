@@ -342,12 +342,12 @@ def find_http_providers() -> dict[str, type[HttpProvider]]:
 
 _SMTP_RESULTS: Final = {
     RejectionCause.MESSAGE: "The email fails, or is retried after a 4xx reply.",
-    RejectionCause.RECIPIENT: "The recipient is refused, or retried after a 4xx reply. Other recipients are unaffected.",
-    RejectionCause.QUOTA: "Delivery waits for the time the server specifies, or until a probe succeeds. No attempt is counted.",
+    RejectionCause.RECIPIENT: "The recipient is refused, or retried after a 4xx reply. Others are unaffected.",
+    RejectionCause.QUOTA: "Delivery waits as requested, or until a probe succeeds. No attempt is counted.",
     RejectionCause.PACE: "Delivery is throttled. No attempt is counted.",
     RejectionCause.CONNECTIONS: "The email waits for a free connection. No attempt is counted.",
     RejectionCause.OPERATOR: "The circuit breaker opens and an alert fires. No attempt is counted.",
-    RejectionCause.RELAY: "Opens the circuit breaker of an idle provider. Otherwise treated as an unrecognised rejection.",
+    RejectionCause.RELAY: "Opens the circuit of an idle provider. Otherwise treated as an unrecognised rejection.",
 }
 
 
