@@ -43,14 +43,14 @@ class Scheduler(CeleryScheduler):
     def tick(self, *args: Any, **kwargs: Any) -> float:
         """Publish the due jobs and return the seconds until the next tick."""
         self._handle_clock_rollback()
-        if not self._ensure_connected():
+        if not self._connect_to_broker():
             self._heartbeat.report(WAITS_FOR_BROKER)
             return HEARTBEAT_SECONDS
         seconds = super().tick(*args, **kwargs)
         self._heartbeat.report("scheduling", self._marker_reader.details())
         return min(float(seconds), HEARTBEAT_SECONDS)
 
-    def _ensure_connected(self) -> bool:
+    def _connect_to_broker(self) -> bool:
         """Connect to the broker if necessary, and return whether it is connected.
 
         Celery would block inside a tick until the broker is back, which would stop the heartbeat.
