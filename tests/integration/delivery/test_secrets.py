@@ -123,7 +123,7 @@ def test_a_worker_without_the_key_leaves_the_mail_to_wait(office: Office, keys: 
 
     row = office.row(id_)
     assert (row["status"], row["error_code"], row["attempt_count"]) == ("PENDING", "parameter_key_missing", 0)
-    assert "the key a," in row["error_message"]
+    assert "encryption key a." in row["error_message"]
 
 
 def test_what_was_copied_from_another_row_is_refused(office: Office, keys: Any) -> None:
