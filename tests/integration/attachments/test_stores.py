@@ -297,7 +297,7 @@ def test_a_store_whose_folder_is_gone_or_empty_is_no_mails_fault(tmp_path: Path,
         (tmp_path / "volume").mkdir()
     store = f"file://{tmp_path}/volume"
     stores = Stores([store], owned=[store])
-    with pytest.raises(AttachmentError, match="the store's folder (is empty|does not exist)"):
+    with pytest.raises(AttachmentError, match=r"the store's folder (is empty|does not exist)"):
         stores.remove(f"{store}/2026/a.txt")
     for name in ("a.txt", "2026/a.txt"):
         error = failure(stores, f"{store}/{name}")
