@@ -35,7 +35,7 @@ def reference(root: Path) -> str:
 @pytest.fixture
 def read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     # Another test may have taken the guide's name.
-    monkeypatch.setattr("outbox_mail.events.consumers._places", {})
+    monkeypatch.setattr("outbox_mail.events.consumers._paths_by_name", {})
     module = ModuleType("finance.events")
     module.cancelled = consumer("finance", database="FINANCE_DATABASE_URL")(lambda *_: None)
     monkeypatch.setitem(sys.modules, "finance", ModuleType("finance"))

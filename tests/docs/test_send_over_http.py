@@ -65,4 +65,4 @@ def test_event_and_error_examples_match_the_api(page: str) -> None:
     [message, shown] = re.findall(r"```json\n(.*?)```", page, re.DOTALL)
     with pytest.raises(Problem) as refused:
         validate_request(Message, {name: value for name, value in json.loads(message).items() if name != "to"})
-    assert json.loads(bytes(refused.value.answer().body)) == json.loads(shown)
+    assert json.loads(bytes(refused.value.to_response().body)) == json.loads(shown)
