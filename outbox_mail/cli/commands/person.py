@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -100,7 +101,7 @@ def _load_settings_or_defaults() -> Settings:
 
 def _print_receipt(receipt: ErasureReceipt, *, json: bool) -> None:
     if json:
-        print_json(receipt)
+        print_json(asdict(receipt) | {"left": {str(id_): problem for id_, problem in receipt.left.items()}})
         return
     if receipt.left and not (receipt.messages or receipt.events):
         console().print("Nothing was erased yet.")

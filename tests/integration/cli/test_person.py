@@ -119,6 +119,7 @@ def test_what_waits_can_not_be_erased_yet_and_is_told(run: Command, connection: 
 
     assert done.code == 1
     assert f"{waiting}: the message is PENDING: cancel it first" in done.err
+    assert list(run("person", ADA, "--erase", "--yes", "--json").json["left"]) == [str(waiting)]
     assert run("person", "ada", "--erase", "--yes").code == 2
 
 
