@@ -3,7 +3,7 @@
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError
+from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError, Reach
 from outbox_mail.mail.providers.base import (
     Capabilities,
     Composed,
@@ -41,6 +41,7 @@ __all__ = [
     "Parts",
     "Provider",
     "ProviderError",
+    "Reach",
     "RecipientOutcome",
     "Refusal",
     "Request",

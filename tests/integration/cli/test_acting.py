@@ -270,7 +270,7 @@ def test_times_of_day_are_the_next_ones_on_this_machine(run: Command, zone: str,
     assert dated == (
         ""
         if zone == "UTC"
-        else 'outbox-mail: since: 2026-07-01 09:30 is UTC. For this machine\'s time write "2026-07-01 09:30 +03:00"\n'
+        else 'outbox-mail: since: 2026-07-01 09:30 is UTC. For local time, use "2026-07-01 09:30 +03:00"\n'
     )
     assert run("list", "--since", "2026-07-01 09:30 +03:00", TZ=zone).err == ""
     assert "not a valid time of day" in run("pause", "all", "--from", "25:00", "--reason", "r").err

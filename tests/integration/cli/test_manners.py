@@ -139,7 +139,7 @@ def test_arguments_that_are_no_text_are_refused(run: Command) -> None:
         (None, 2, "OUTBOX_MAIL_DATABASE_URL: is not set"),
         ("mysql://root:hunter2@h/x", 2, "must start with postgresql://"),
         ("postgresql://u:hunter2@127.0.0.1:1/x", 1, "Connection refused"),
-        ("postgresql://u:hunter2@127.0.0.1:x/x", 2, "OUTBOX_MAIL_DATABASE_URL: can't be read"),
+        ("postgresql://u:hunter2@127.0.0.1:x/x", 2, "OUTBOX_MAIL_DATABASE_URL: is not a valid URL"),
     ],
 )
 def test_a_database_that_can_not_be_used_is_one_line_without_its_password(

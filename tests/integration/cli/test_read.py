@@ -56,7 +56,7 @@ def test_show_tells_when_it_went_out_and_how_to_read_it(asked: Callable[..., Com
     assert shown.index("enqueued") < shown.index("accepted") < shown.index("ada@example.com")
     assert f"outbox-mail read {sent}" in shown
     assert [step["what"] for step in asked("show", str(sent), "--json").json["story"]] == [
-        "enqueued",
+        "asked for",
         "claimed",
         "accepted",
     ]

@@ -167,7 +167,7 @@ def test_an_operator_sends_failed_mail_again_pauses_a_template_and_plans_mainten
         expect(page.get_by_role("heading", level=1)).to_have_text("Send again: 3 messages")
         expect(page.get_by_text("Nothing has been changed yet")).to_be_visible()
         looked_at(page, "console-act")
-        page.get_by_label("Failed").select_option("the last hour")
+        page.locator("select[name=since]").select_option("the last hour")
         expect(page.get_by_role("button", name="Send again 3 messages")).to_be_disabled()
         page.get_by_role("button", name="Update count").click()
         page.get_by_label("Reason").fill("the template is mended")
