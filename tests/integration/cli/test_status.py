@@ -43,7 +43,7 @@ def test_in_a_terminal_the_sentence_is_on_top_and_the_screen_is_given_back(
     request.addfinalizer(watching.kill)
     os.close(follower)
     shown = b""
-    while b"is at work." not in shown:
+    while b"is running." not in shown:
         shown += os.read(leader, 10_000)
     with connection.transaction():
         connection.execute("LOCK TABLE email_messages")
@@ -55,7 +55,7 @@ def test_in_a_terminal_the_sentence_is_on_top_and_the_screen_is_given_back(
         shown = b""
         while b"timed out after" not in shown:
             shown += os.read(leader, 10_000)
-    while b"is at work." not in shown:
+    while b"is running." not in shown:
         shown += os.read(leader, 10_000)
     watching.send_signal(signal.SIGINT)
     while b"\x1b[?1049l" not in shown:

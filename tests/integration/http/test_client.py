@@ -346,7 +346,7 @@ def _serve_tls(listener: socket.socket, context: ssl.SSLContext, stop: threading
         ("https://user:pass@api.example.com", "https://host"),
         ("https://api.example.com?x=y", "https://host"),
         ("https://", "https://host"),
-        ("https://[::1", "can't be read"),
+        ("https://[::1", "not a valid URL"),
         ("http://127.0.0.1.example.com", "https"),
     ],
 )

@@ -135,7 +135,7 @@ def test_a_relay_that_was_away_finds_the_window_that_is_open_now(connection: Con
     ("options", "problem"),
     [
         ({"repeat": "Sun 22:00-23:00"}, "time zone"),
-        ({"repeat": "weekly"}, "can't be read"),
+        ({"repeat": "weekly"}, "unrecognized format"),
         ({"repeat": "2020-01-01 10:00 - 11:00 UTC"}, "future"),
         ({"repeat": "Sun 22:00-23:00 UTC", "until": timedelta(hours=1)}, "cannot be combined"),
     ],
