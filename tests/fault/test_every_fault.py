@@ -22,6 +22,7 @@ SEED = 20_261_201
 # Crash faults run concurrently here to save time. The soak test runs each alone.
 WORKERS, RELAYS = ([fault for fault in FAULTS if fault.victim[:1] == (kind,)] for kind in ("worker", "relay"))
 # So do SMTP faults that allow the same side effects.
+LEASE_SECONDS = 20
 SMTP_421 = [fault for fault in FAULTS if fault.name.startswith("SMTP 421")]
 BEFORE_ACCEPTANCE, AFTER_ACCEPTANCE = (
     [fault for fault in FAULTS if fault.name in names]
@@ -68,7 +69,10 @@ ALONE = [
 @pytest.fixture(scope="module")
 def cluster(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Run one cluster for all tests, and check the delivery guarantees at the end."""
-    with Cluster(root, tmp_path_factory.mktemp("cluster"), seed=SEED, rate=5) as cluster:
+    cluster = Cluster(root, tmp_path_factory.mktemp("cluster"), seed=SEED, rate=5)
+    # Other tests compete with the fake servers for CPU. A send that timed out because of that would be a duplicate.
+    cluster.settings |= {"OUTBOX_MAIL_SEND_DEADLINE_SECONDS": "16", "OUTBOX_MAIL_LEASE_SECONDS": str(LEASE_SECONDS)}
+    with cluster:
         yield cluster
         for summary in reconcile(cluster):
             assert summary.find_violations() == {}, summary.details
@@ -76,6 +80,8 @@ def cluster(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cl
 
 def assert_recovers(cluster: Cluster, faults: Sequence[Fault], seconds: float = 1.0) -> None:
     """Inject the faults, and check recovery, duplicates and attempts."""
+    if any("beyond its lease" in fault.name for fault in faults):
+        seconds = LEASE_SECONDS + 2
     result = inject(cluster, faults, seconds=seconds)
 
     assert result.duplicates <= result.max_duplicates

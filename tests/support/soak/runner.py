@@ -24,7 +24,7 @@ from tests.support.soak.report import Injection, Report
 
 _MAX_FAULT_SECONDS: Final = 3.0
 """Upper limit of a fault's random duration. ``Fault.min_seconds`` overrides it."""
-_TIMEOUT_SECONDS: Final = 60.0
+_TIMEOUT_SECONDS: Final = 90.0
 _POLL_SECONDS: Final = 0.05
 _STUCK_SQL: Final = """
     SELECT json_strip_nulls(to_json(stuck))::text FROM (
