@@ -66,6 +66,8 @@ def test_more_threads_than_the_server_has_places_share_those(limited: str, sink:
 
 
 def test_whoever_waits_for_a_connection_comes_before_whoever_just_had_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    # A thread leaves the queue while it tests whether the limit still applies.
+    monkeypatch.setattr(connections, "_RETRY_SECONDS", 60.0)
     monkeypatch.setattr(connections, "_YIELD_SECONDS", 60.0)
     only = iter([Mock(usable=True, has_too_many_refusals=False, is_expired=Mock(return_value=False))])
 
