@@ -27,7 +27,7 @@ Make = Callable[..., UUID]
 
 @pytest.fixture
 def settings(database_url: str, connection: Connection) -> Settings:
-    """Of a service that is running."""
+    """Record a heartbeat for each process kind and return the settings."""
     for kind in ("relay", "worker", "beat"):
         record_heartbeat(connection, kind, "idle", started=True)
     return load_settings(database_url=database_url)
