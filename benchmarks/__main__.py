@@ -20,9 +20,10 @@ NAMES = (
     "retention",
     "send",
     "servers",
+    "steady",
     "suppression",
 )
-_COMPARABLE = ("events", "send")
+_COMPARABLE = ("events", "send", "steady")
 _MODULES = {"people": "operator_queries", "servers": "postgres_builds"}
 
 

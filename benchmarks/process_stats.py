@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -40,15 +41,14 @@ def kill(pid: int) -> None:
 
 def cpu_seconds(pids: Iterable[int]) -> float:
     """Return the user and system time of the process trees, including reaped children."""
-    total = 0
+    total = 0.0
     for pid in pids:
         for each in list_process_tree(pid):
-            try:
+            with suppress(OSError):
                 fields = Path(f"/proc/{each}/stat").read_text().rpartition(")")[2].split()
-            except OSError:
-                continue
-            total += sum(int(field) for field in fields[11:15])
-    return total / _TICKS
+                # This is the id of the process's CPU clock on Linux. /proc has a resolution of only 10 ms.
+                total += time.clock_gettime(~each << 3 | 2) + (int(fields[13]) + int(fields[14])) / _TICKS
+    return total
 
 
 def stolen_seconds() -> float:

@@ -13,9 +13,10 @@ import subprocess
 import sys
 import tarfile
 import tempfile
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -55,21 +56,46 @@ class Version:
     folder: Path
     import_log: Path
 
-    def build_contender(self, workload: Workload) -> Contender:
-        """Describe the workload's service so that all its processes import this version."""
-
-        def fill(_testbed: Testbed, environment: Environment, count: int) -> float:
-            self._run("migrate", [WORKER[0], "migrate"], environment)
-            producer = [sys.executable, str(_SCRIPTS / "producer.py"), workload.function_name, workload.table]
-            requests = pickle.dumps(list(workload.build_requests(count)))
-            return float(self._run("fill the backlog", producer, environment, requests))
-
-        environment = {
-            **workload.contender.environment,
+    @property
+    def environment(self) -> dict[str, str]:
+        """The variables that make a process import this version."""
+        return {
             "PYTHONPATH": os.pathsep.join([str(self.folder), str(_SCRIPTS)]),
             # Without this, ``python -m relay`` searches the current folder first, which is the working tree.
             "PYTHONSAFEPATH": "1",
             "IMPORT_LOG": str(self.import_log),
+        }
+
+    def migrate(self, environment: Environment) -> None:
+        """Run this version's migrations."""
+        self._run("migrate", [WORKER[0], "migrate"], environment)
+
+    def fill_backlog(
+        self, environment: Environment, function_name: str, table: str, requests: Iterable[object]
+    ) -> float:
+        """Write the requests with one of this version's bulk functions, and return the time in seconds."""
+        producer = [sys.executable, str(_SCRIPTS / "producer.py"), function_name, table]
+        return float(self._run("fill the backlog", producer, environment, pickle.dumps(list(requests))))
+
+    @contextmanager
+    def start_producer(self, environment: Environment) -> Iterator[Callable[[object], None]]:
+        """Yield a function that makes this version's ``enqueue`` write one request and commit it."""
+        command = [sys.executable, str(_SCRIPTS / "producer.py"), "enqueue"]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, env=environment, cwd=ROOT, bufsize=0) as process:
+            assert process.stdin is not None
+            yield partial(pickle.dump, file=process.stdin)
+
+    def build_contender(self, workload: Workload) -> Contender:
+        """Describe the workload's service so that all its processes import this version."""
+
+        def fill(_testbed: Testbed, environment: Environment, count: int) -> float:
+            self.migrate(environment)
+            requests = workload.build_requests(count)
+            return self.fill_backlog(environment, workload.function_name, workload.table, requests)
+
+        environment = {
+            **workload.contender.environment,
+            **self.environment,
             # One version is suspended while the other starts. If a claim timed out meanwhile, its messages would wait
             # for the reaper, which does not run here.
             "OUTBOX_MAIL_DATABASE_TIMEOUT_SECONDS": "60",
@@ -105,15 +131,21 @@ def export_commit(commit: str, folder: Path) -> str:
     return short_hash
 
 
-def measure(workload: Workload, commit: str, print_result: Callable[[Runner], None]) -> dict[str, float]:
-    """Run both versions and return the working tree's throughput and CPU time relative to the commit's."""
-    with ExitStack() as running:
-        folder = Path(running.enter_context(tempfile.TemporaryDirectory(prefix="outbox-bench-")))
+@contextmanager
+def prepare_versions(commit: str) -> Iterator[tuple[Version, Version]]:
+    """Yield the working tree and a temporary copy of the commit."""
+    with tempfile.TemporaryDirectory(prefix="outbox-bench-") as name:
+        folder = Path(name)
         short_hash = export_commit(commit, folder / "source")
-        versions = [
+        yield (
             Version("working tree", ROOT, folder / "working-tree.log"),
             Version(f"commit {short_hash}", folder / "source", folder / "commit.log"),
-        ]
+        )
+
+
+def measure(workload: Workload, commit: str, print_result: Callable[[Runner], None]) -> dict[str, float]:
+    """Run both versions and return the working tree's throughput and CPU time relative to the commit's."""
+    with prepare_versions(commit) as versions, ExitStack() as running:
         runners = [running.enter_context(runner(each.build_contender(workload), workload.count)) for each in versions]
         race(runners, turn_seconds=workload.turn_seconds)
         for version in versions:

@@ -1,7 +1,7 @@
-"""Fill a backlog with whichever version of the package is on ``PYTHONPATH``, and print the time in seconds.
+"""Write the pickled requests on standard input with whichever version of the package is on ``PYTHONPATH``.
 
-The arguments name the bulk function and its table, and standard input contains the pickled requests. This script uses
-only the public API, because internal names differ between versions.
+The arguments are either a bulk function and its table, or just ``enqueue``. This script uses only the public API,
+because internal names differ between versions.
 """
 
 from __future__ import annotations
@@ -17,8 +17,16 @@ from psycopg import sql
 import outbox_mail
 
 
-def main(function_name: str, table: str) -> None:
-    """Write the requests to the database and update the table's statistics."""
+def enqueue_each() -> None:
+    """Enqueue each request in its own transaction as it arrives."""
+    with psycopg.connect(os.environ["OUTBOX_MAIL_DATABASE_URL"]) as connection:
+        while sys.stdin.buffer.peek(1):
+            outbox_mail.enqueue(connection, **pickle.load(sys.stdin.buffer))
+            connection.commit()
+
+
+def fill_backlog(function_name: str, table: str) -> None:
+    """Write a list of requests, print the time in seconds and update the table's statistics."""
     write, requests = getattr(outbox_mail, function_name), pickle.load(sys.stdin.buffer)
     with psycopg.connect(os.environ["OUTBOX_MAIL_DATABASE_URL"], autocommit=True) as connection:
         began = time.perf_counter()
@@ -28,4 +36,7 @@ def main(function_name: str, table: str) -> None:
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    if sys.argv[1:] == ["enqueue"]:
+        enqueue_each()
+    else:
+        fill_backlog(*sys.argv[1:])
