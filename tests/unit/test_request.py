@@ -20,7 +20,7 @@ from outbox_mail.errors import InvalidRequestError
 from outbox_mail.events.request import build_event_row as checked_event
 from outbox_mail.mail.attachments.reference import Attachment
 from outbox_mail.mail.request import build_message_row
-from outbox_mail.outbox.write.json_object import MAX_DEPTH, validate_json_value
+from outbox_mail.outbox.write.json_object import MAX_DEPTH, encode_json_object, validate_json_value
 
 GOOD: dict[str, Any] = {"to": "a@example.com", "template": "T"}
 NOW = datetime.now(UTC)
@@ -170,6 +170,23 @@ def test_missing_required_field_is_rejected(missing: str) -> None:
 def test_lone_surrogate_is_rejected() -> None:
     with pytest.raises(InvalidRequestError, match="surrogate"):
         build_message_row(GOOD | {"parameters": {"a": "\ud800"}})
+
+
+def test_json_size_is_counted_in_bytes() -> None:
+    assert len(encode_json_object("data", {"a": "😀" * 100}, 408).encode()) == 408
+    with pytest.raises(InvalidRequestError, match="exceeds 407 bytes"):
+        encode_json_object("data", {"a": "😀" * 100}, 407)
+
+
+class _Text(str):
+    __slots__ = ()
+
+
+@pytest.mark.parametrize("item", ["x" * 100, _Text("x" * 100), {"x" * 100: 1}, {"a": ("x" * 100,)}])
+def test_repeated_text_is_rejected_before_it_is_serialized(item: object) -> None:
+    # The serializer would stop at the first value and report its type instead.
+    with pytest.raises(InvalidRequestError, match="exceeds 1000 bytes"):
+        encode_json_object("data", {"first": object(), "items": [item] * 20}, 1000)
 
 
 def test_total_message_size_is_limited() -> None:

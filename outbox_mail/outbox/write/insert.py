@@ -19,10 +19,16 @@ from outbox_mail.outbox.write.idempotency import build_request_identity_sql
 from outbox_mail.outbox.write.table_spec import Row, TableSpec
 from outbox_mail.outbox.write.text_encoding import encode_json
 
-NOTIFY_TEMPLATE: Final = (
-    f"(SELECT count(pg_notify('{NOTIFY_CHANNEL}', '')) FROM outbox_relay_state WHERE asleep AND {{due}})"
-)
 
+def build_notify_sql(table: str, due: str = "true") -> str:
+    """Return a subquery that wakes the relay if the SQL condition ``due`` is true.
+
+    The relay polls only the channel that ``table`` belongs to, or all channels if ``table`` is empty.
+    """
+    return f"(SELECT count(pg_notify('{NOTIFY_CHANNEL}', '{table}')) FROM outbox_relay_state WHERE asleep AND {due})"
+
+
+NOTIFY_TEMPLATE: Final = build_notify_sql("", "{due}")
 NOTIFY_SQL: Final = f"SELECT {NOTIFY_TEMPLATE.format(due='true')}"
 """The SQL statement that notifies the relay after rows have been inserted."""
 
@@ -75,7 +81,7 @@ def build_insert_sql(table: TableSpec, *, keyed: bool, ordered: bool, lookup: bo
         if keyed
         else "RETURNING id"
     )
-    notify = NOTIFY_TEMPLATE.format(due="EXISTS (SELECT FROM asked WHERE send_at IS NULL OR send_at <= now())")
+    notify = build_notify_sql(table.name, "EXISTS (SELECT FROM asked WHERE send_at IS NULL OR send_at <= now())")
     existing = f"""SELECT e.id, e.idempotency_key, {build_request_identity_sql(table, "e")}::text AS request
         FROM {table.name} e WHERE e.idempotency_key IS NOT NULL"""
     # OFFSET 0 keeps the planner from reading the table before it knows that the row was not inserted.
@@ -124,7 +130,7 @@ def build_insert_one_sql(table: TableSpec, columns: tuple[str, ...]) -> str:
     """
     names = ", ".join(f'"{name}"' for name in columns)
     values = ", ".join(f"CAST(%({name})s AS {table.types[name]})" for name in columns)
-    return f"INSERT INTO {table.name} ({names}) SELECT {values} WHERE {NOTIFY_TEMPLATE.format(due='true')} >= 0"
+    return f"INSERT INTO {table.name} ({names}) SELECT {values} WHERE {build_notify_sql(table.name)} >= 0"
 
 
 def build_find_existing_sql(table: TableSpec) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import reprlib
 from collections.abc import Mapping
-from itertools import chain
 from math import isfinite
 from typing import Any, Final
 
@@ -60,9 +59,10 @@ def encode_json_object(field: str, value: object, max_bytes: int = MAX_ROW_BYTES
             # The slow path below reports the location of any other unsupported value.
             members = dump_pydantic_models(field, members, max_bytes)
         else:
-            # PostgreSQL cannot store NUL characters.
-            if encoded and "\\u0000" not in encoded:
-                return _validate_encoded_size(field, encoded, max_bytes)
+            # PostgreSQL cannot store NUL characters. Searching for a single character first is much faster.
+            if encoded and ("\\" not in encoded or "\\u0000" not in encoded):
+                # The encoder has rejected lone surrogates, and a character takes at most four bytes.
+                return encoded if 4 * len(encoded) <= max_bytes else _validate_encoded_size(field, encoded, max_bytes)
     validate_json_value(field, members)
     parts: list[str] = []
     size = 0
@@ -126,18 +126,30 @@ def _is_within_max_depth(field: str, members: dict[str, Any], max_bytes: int) ->
             raise InvalidRequestError(
                 field, f"contains more than {max_values} values", "Store large data elsewhere and pass its id or URL"
             )
-        values = [
-            value
-            for container in level
-            for value in (chain(container, container.values()) if type(container) is dict else container)
-        ]
-        characters += sum([len(value) for value in values if isinstance(value, str)])
+        level_characters, level = _scan_containers(level)
+        characters += level_characters
         if characters > max_bytes:
             raise make_size_error(field, f"exceeds {max_bytes} bytes", max_bytes)
-        level = [value for value in values if type(value) in _CONTAINERS]
         if not level:
             return True
     return False
+
+
+def _scan_containers(containers: list[Any]) -> tuple[int, list[Any]]:
+    """Inspect the direct members of the containers. Return the total length of strings, and the nested containers."""
+    characters = 0
+    nested = []
+    # This loop is the largest cost of validation. Comprehensions would need three passes over the values.
+    for container in containers:
+        for values in (container, container.values()) if type(container) is dict else (container,):
+            for value in values:
+                if type(value) is str:
+                    characters += len(value)
+                elif type(value) in _CONTAINERS:
+                    nested.append(value)
+                elif isinstance(value, str):
+                    characters += len(value)
+    return characters, nested
 
 
 def validate_json_value(path: str, value: object, depth: int = 0) -> None:
