@@ -1,21 +1,27 @@
-"""Compare enqueue with a second domain row, a hand-written INSERT and raw COPY.
+"""Compare ``enqueue`` with a hand-written INSERT, and ``enqueue_many`` with COPY.
 
 The base transaction inserts one order and commits, using SQLAlchemy, psycopg and a PostgreSQL with fsync. The
-variants are interleaved. A variant's cost is its median duration minus that of the base transaction.
+variants are interleaved. A variant's cost is its median wall time minus that of the base transaction.
+
+The baselines validate nothing, and use the same JSON library and time-ordered ids as ``enqueue``. Every email has a
+different recipient, so the cache of normalized addresses never helps.
 """
 
 from __future__ import annotations
 
 import gc
+import itertools
 import math
+import random
 import statistics
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
-from uuid import uuid4
 
 import psycopg
+import rapidjson
 from psycopg.types.json import Jsonb
 from sqlalchemy import (
     Column,
@@ -30,25 +36,22 @@ from sqlalchemy import (
     func,
     insert,
 )
-from uuid_utils import uuid7
+from uuid_utils import compat, uuid7
 
 from benchmarks.harness import AtLeast, AtMost, Target, build_parser, compute_median_ratio, report
 from benchmarks.infrastructure import Testbed, start_testbed
 from outbox_mail import MessageRequest, Priority, enqueue, enqueue_many
-from outbox_mail.mail.request import build_message_row
 from outbox_mail.mail.tables import email_messages
 from outbox_mail.outbox import relay_state
 
 TARGETS: Final[Mapping[str, Target]] = {
-    "added_vs_domain_row": AtMost(1.5),
-    "added_vs_core_insert": AtMost(1.2),
-    "many_vs_copy": AtLeast(0.6),
+    "added_vs_insert": AtMost(1.1),
+    "many_vs_copy": AtLeast(0.7),
 }
 MANY: Final = 100_000
 _LINE: Final = {"sku": "A-1024", "title": "Blue cotton shirt, long sleeves", "quantity": 2, "price": "24.90"}
 PARAMETERS: Final = {"order_number": "A-1", "customer": "Ayşe Yılmaz", "lines": [_LINE] * 26}
 """About 2.5 KB of JSON."""
-_TO: Final = "Ayşe Yılmaz <ayse@example.com>"
 _WARMUP_ROUNDS: Final = 20
 """Unmeasured rounds that prepare statements and fill caches."""
 
@@ -65,42 +68,55 @@ orders: Final = Table(
     Column("created_at", DateTime(timezone=True), server_default=func.now()),
 )
 
-Added = Callable[[Connection], object]
+_encode_json: Final[Any] = rapidjson.Encoder(ensure_ascii=False)
+_PRIORITY: Final = int(Priority.NORMAL)
+_COLUMNS: Final = '(id, "to", template, parameters, priority, schema_version)'
+_INSERT_SQL: Final = f"INSERT INTO email_messages {_COLUMNS} VALUES (%s, ARRAY[%s], %s, %s, {_PRIORITY}, 1)"
+_INSERT_EMAIL: Final = insert(email_messages)
+_INSERT_ORDER: Final = insert(orders)
+
+Added = Callable[[Connection, MessageRequest], object]
+"""A write that is added to the base transaction."""
+BulkWrites = Mapping[str, Callable[[psycopg.Connection[Any]], object]]
+
+
+def build_message(number: int) -> MessageRequest:
+    """Return a request with its own recipient and order number."""
+    return {
+        "to": f"Ayşe Yılmaz <ayse{number}@example.com>",
+        "template": "ORDER_CONFIRMED",
+        "parameters": PARAMETERS | {"order_number": f"A-{number}"},
+    }
 
 
 def insert_order(connection: Connection) -> None:
     """Insert one domain row."""
-    connection.execute(insert(orders), {"customer": "ayse@example.com", "total": "49.80"})
+    connection.execute(_INSERT_ORDER, {"customer": "ayse@example.com", "total": "49.80"})
 
 
-def insert_with_enqueue(connection: Connection) -> None:
+def insert_with_enqueue(connection: Connection, message: MessageRequest) -> None:
     """Insert an email with ``enqueue``."""
-    enqueue(connection, to=_TO, template="ORDER_CONFIRMED", parameters=PARAMETERS)
+    enqueue(connection, **message)
 
 
-def insert_with_core(connection: Connection) -> None:
-    """Insert the same row with SQLAlchemy Core, without validation or notifying the relay."""
-    row = {"id": str(uuid7()), "to": [_TO], "template": "ORDER_CONFIRMED", "parameters": PARAMETERS}
-    connection.execute(insert(email_messages), row | {"priority": int(Priority.NORMAL), "schema_version": 1})
+def insert_with_sql(connection: Connection, message: MessageRequest) -> None:
+    """Insert the same row with hand-written SQL, which is the fastest way through SQLAlchemy."""
+    values = (str(uuid7()), message["to"], message["template"], _encode_json(message["parameters"]))
+    connection.exec_driver_sql(_INSERT_SQL, values)
 
 
-_READY: Final = build_message_row({"to": _TO, "template": "ORDER_CONFIRMED", "parameters": PARAMETERS})
-_names: Final = ", ".join(f'"{name}"' for name in _READY)
-_READY_SQL: Final = f"INSERT INTO email_messages ({_names}) VALUES ({', '.join(f'%({name})s' for name in _READY)})"
+def insert_with_core(connection: Connection, message: MessageRequest) -> None:
+    """Insert the same row with a SQLAlchemy Core statement that is built only once."""
+    row = {**message, "id": compat.uuid7(), "to": [message["to"]], "priority": _PRIORITY, "schema_version": 1}
+    connection.execute(_INSERT_EMAIL, row)
 
 
-def insert_with_driver(connection: Connection) -> None:
-    """Insert precomputed values with a prepared statement on the driver. This is the lower bound."""
-    driver: Any = connection.connection.driver_connection
-    driver.execute(_READY_SQL, _READY | {"id": str(uuid7())})
-
-
-def time_transaction(connection: Connection, added: Added | None) -> float:
+def time_transaction(connection: Connection, added: Added | None, message: MessageRequest) -> float:
     """Return the duration of one transaction."""
     began = time.perf_counter()
     insert_order(connection)
     if added is not None:
-        added(connection)
+        added(connection, message)
     connection.commit()
     return time.perf_counter() - began
 
@@ -108,10 +124,9 @@ def time_transaction(connection: Connection, added: Added | None) -> float:
 def added_ratios(awake: Mapping[str, float], asleep: Mapping[str, float]) -> dict[str, float]:
     """Compute the reported ratios from the median transaction times."""
     return {
-        "added_vs_domain_row": added(asleep, "enqueue", "row"),
+        "added_vs_insert": added(awake, "enqueue", "sql"),
+        "added_asleep_vs_insert": added(asleep, "enqueue", "sql"),
         "added_vs_core_insert": added(awake, "enqueue", "core"),
-        "added_awake_vs_domain_row": added(awake, "enqueue", "row"),
-        "floor_vs_domain_row": added(awake, "driver", "row"),
     }
 
 
@@ -127,80 +142,83 @@ def measure_medians(
 ) -> tuple[dict[str, float], ...]:
     """Return each variant's median duration with the relay awake, and with it asleep.
 
-    The relay's state alternates and the first variant rotates, to avoid order effects.
+    The relay's state alternates and the variants are shuffled, so that none always finds the caches warmed by another.
     """
-    engine = create_engine(testbed.postgres.url.replace("postgresql://", "postgresql+psycopg://"))
+    url = testbed.postgres.url.replace("postgresql://", "postgresql+psycopg://")
+    engine = create_engine(url, json_serializer=_encode_json)
+    shuffler = random.Random(0)
+    messages = map(build_message, itertools.count())
     _metadata.create_all(engine)
     times: dict[bool, dict[str, list[float]]] = {s: {name: [] for name, _ in variants} for s in (False, True)}
     with engine.connect() as connection, psycopg.connect(testbed.postgres.url, autocommit=True) as relay:
         for turn in range(-_WARMUP_ROUNDS, turns):
             asleep = turn % 2 == 1
             relay_state.set_relay_idle(relay, asleep=asleep)
-            begins = turn // 2 % len(variants)
             insert_order(connection)  # unmeasured, because it follows another session's commit
             connection.commit()
-            for name, added in (*variants[begins:], *variants[:begins]):
-                seconds = time_transaction(connection, added)
+            for name, added in shuffler.sample(variants, len(variants)):
+                seconds = time_transaction(connection, added, next(messages))
                 if turn >= 0:
                     times[asleep][name].append(seconds)
     engine.dispose()
     found = tuple({name: statistics.median(t) for name, t in times[state].items()} for state in (False, True))
     for state, by_name in zip(("awake", "asleep"), found, strict=True):
-        print(f"relay {state}: " + ", ".join(f"{name} {seconds * 1000:.2f} ms" for name, seconds in by_name.items()))
+        print(f"relay {state}: " + ", ".join(f"{name} {seconds * 1000:.3f} ms" for name, seconds in by_name.items()))
     return found
 
 
 def measure_single(testbed: Testbed, turns: int) -> dict[str, float]:
     """Return the ratios for one message per transaction.
 
-    While the relay is asleep, enqueue notifies it; those rounds are compared with the second domain row. The
-    hand-written INSERT never notifies, so it is compared with enqueue while the relay is awake.
+    While the relay is asleep, ``enqueue`` also notifies it. The baselines never do, so the target applies while the
+    relay is awake.
     """
-    variants = [
-        ("bare", None),
-        ("row", insert_order),
-        ("core", insert_with_core),
-        ("driver", insert_with_driver),
-        ("enqueue", insert_with_enqueue),
-    ]
+    variants = [("bare", None), ("sql", insert_with_sql), ("core", insert_with_core), ("enqueue", insert_with_enqueue)]
     return added_ratios(*measure_medians(testbed, variants, turns))
 
 
-def generate_messages(count: int) -> Iterator[MessageRequest]:
-    """Yield ``count`` identical requests."""
-    for _ in range(count):
-        yield {"to": _TO, "template": "ORDER_CONFIRMED", "parameters": PARAMETERS}
+def insert_with_copy(connection: psycopg.Connection[Any], messages: Sequence[MessageRequest]) -> None:
+    """Insert the same rows with COPY in binary format, which is faster than text format."""
+    sql = f"COPY email_messages {_COLUMNS} FROM STDIN (FORMAT BINARY)"
+    with connection.cursor() as cursor, cursor.copy(sql.encode()) as copy:
+        copy.set_types(["uuid", "text[]", "text", "jsonb", "smallint", "smallint"])
+        for message in messages:
+            parameters = Jsonb(message["parameters"], _encode_json)
+            copy.write_row((compat.uuid7(), [message["to"]], message["template"], parameters, _PRIORITY, 1))
 
 
-def insert_with_copy(connection: psycopg.Connection[Any], count: int) -> None:
-    """Insert the same rows with COPY, using psycopg's default adapters."""
-    names = 'COPY email_messages (id, "to", template, parameters, priority, schema_version) FROM STDIN'
-    with connection.cursor() as cursor, cursor.copy(names.encode()) as copy:
-        for _ in range(count):
-            copy.write_row((uuid4(), [_TO], "ORDER_CONFIRMED", Jsonb(PARAMETERS), int(Priority.NORMAL), 1))
+def compare_bulk_writes(testbed: Testbed, writes: BulkWrites, count: int, rounds: int) -> float:
+    """Return the rate of the second write relative to the first. Each writes ``count`` rows to empty tables.
+
+    The two take turns at going first.
+    """
+    times: dict[str, list[float]] = {name: [] for name in writes}
+    with psycopg.connect(testbed.postgres.url) as connection:
+        for number in range(rounds):
+            for name in reversed(list(writes)) if number % 2 else writes:
+                connection.execute("TRUNCATE email_messages, outbox_events, outbox_event_entities CASCADE")
+                connection.commit()
+                # Otherwise one write could pay for a checkpoint that the other made necessary.
+                connection.execute("CHECKPOINT")
+                connection.commit()
+                gc.collect()
+                began = time.perf_counter()
+                writes[name](connection)
+                connection.commit()
+                times[name].append(time.perf_counter() - began)
+            rates = ", ".join(f"{name} {count / seconds[-1]:.0f}/s" for name, seconds in times.items())
+            print(f"many, round {number + 1}: {rates}", flush=True)
+    return compute_median_ratio(list(zip(*times.values(), strict=True)))
 
 
 def measure_bulk(testbed: Testbed, count: int, rounds: int) -> dict[str, float]:
     """Return the rate of ``enqueue_many`` relative to COPY."""
-    copies: list[tuple[float, float]] = []
-    with psycopg.connect(testbed.postgres.url) as connection:
-
-        def seconds(write: Callable[[], object]) -> float:
-            connection.execute("TRUNCATE email_messages CASCADE")
-            connection.commit()
-            gc.collect()
-            began = time.perf_counter()
-            write()
-            connection.commit()
-            return time.perf_counter() - began
-
-        for number in range(rounds):
-            copied = seconds(lambda: insert_with_copy(connection, count))
-            mine = seconds(lambda: enqueue_many(connection, generate_messages(count)))
-            copies.append((copied, mine))
-            rates = f"enqueue_many {count / mine:.0f}/s, COPY of values {count / copied:.0f}/s"
-            print(f"many, round {number + 1}: {rates}", flush=True)
-    return {"many_vs_copy": compute_median_ratio(copies)}
+    messages = [build_message(number) for number in range(count)]
+    writes: BulkWrites = {
+        "COPY": partial(insert_with_copy, messages=messages),
+        "enqueue_many": partial(enqueue_many, messages=messages),
+    }
+    return {"many_vs_copy": compare_bulk_writes(testbed, writes, count, rounds)}
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -210,7 +228,7 @@ def main(arguments: list[str] | None = None) -> int:
     options.add_argument(
         "--rows", type=int, default=MANY, help="rows per enqueue_many call; the target needs at least the default"
     )
-    options.add_argument("--rounds", type=int, default=3, help="number of enqueue_many calls")
+    options.add_argument("--rounds", type=int, default=4, help="number of enqueue_many calls")
     args = options.parse_args(arguments)
     with start_testbed() as testbed:
         ratios = measure_single(testbed, args.turns) | measure_bulk(testbed, args.rows, args.rounds)

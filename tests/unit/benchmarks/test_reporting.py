@@ -51,18 +51,17 @@ def test_run_of_less_than_the_full_size_meets_no_target(capsys: pytest.CaptureFi
 
 
 def test_enqueue_overhead_excludes_bare_transaction() -> None:
-    awake = {"bare": 2.0, "row": 3.0, "core": 4.0, "driver": 3.2, "enqueue": 4.0}
-    asleep = {"bare": 2.0, "row": 3.0, "core": 4.0, "driver": 3.3, "enqueue": 4.5}
+    awake = {"bare": 2.0, "sql": 3.0, "core": 4.0, "enqueue": 4.0}
+    asleep = {"bare": 2.0, "sql": 3.0, "core": 4.0, "enqueue": 4.5}
     assert added_ratios(awake, asleep) == {
-        "added_vs_domain_row": 2.5,
+        "added_vs_insert": 2.0,
+        "added_asleep_vs_insert": 2.5,
         "added_vs_core_insert": 1.0,
-        "added_awake_vs_domain_row": 2.0,
-        "floor_vs_domain_row": pytest.approx(1.2),
     }
 
 
 def test_difference_within_the_noise_gives_no_ratio() -> None:
-    noisy = {"bare": 2.0, "row": 2.01, "core": 1.9, "driver": 2.5, "enqueue": 3.0}
+    noisy = {"bare": 2.0, "sql": 2.01, "core": 1.9, "enqueue": 3.0}
     assert all(math.isnan(ratio) for ratio in added_ratios(noisy, noisy).values())
 
 
