@@ -1,27 +1,33 @@
-"""Compare the composer with ``EmailMessage`` and ``as_bytes(policy=SMTP)``.
+"""Compare the composer with the standard library's ``EmailMessage`` and its legacy ``email.mime`` API.
 
-Both build the same email alternately in one process. The result is the median ratio over the rounds. CPU time is
-measured, so that other work on the machine has little effect.
+All three build the same emails alternately in one process. The result is the median ratio over the rounds. CPU time is
+measured, so that other work on the machine has little effect. Every email has a new recipient, so that our cache of
+parsed addresses gives no advantage.
 """
 
 from __future__ import annotations
 
 import gc
+import itertools
 import random
 import statistics
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from email.header import Header
 from email.headerregistry import Address
 from email.message import EmailMessage
-from email.policy import SMTP
-from email.utils import format_datetime
+from email.mime.application import MIMEApplication
+from email.mime.multipart import MIMEMultipart
+from email.mime.text import MIMEText
+from email.policy import SMTP, compat32
+from email.utils import format_datetime, formataddr
 from typing import Final
 from uuid import UUID
 
-from benchmarks.harness import AtLeast, build_parser, report
+from benchmarks.harness import AtLeast, build_parser, compute_median_ratio, report
 from outbox_mail.mail.compose import LoadedAttachment, RenderedContent, compose
 from outbox_mail.mail.message import Message
 
@@ -50,85 +56,120 @@ TURKISH, ENGLISH = (
     for line in _LINES
 )
 FILE: Final = LoadedAttachment("invoice.pdf", "application/pdf", random.Random(1).randbytes(100_000))
-
-
-def compose_with_outbox(content: RenderedContent, *files: LoadedAttachment) -> bytes:
-    """Compose one email with this library."""
-    return compose(
-        MESSAGE, content, files, default_sender="Shop <shop@example.com>", message_id_domain="mail.example.com"
-    ).data
-
-
-def compose_with_stdlib(content: RenderedContent, *files: LoadedAttachment) -> bytes:
-    """Compose the same email with the standard library."""
-    mail = EmailMessage()
-    mail["From"] = Address("Shop", addr_spec="shop@example.com")
-    mail["To"] = Address("Ayşe Yılmaz", addr_spec="ayse@example.com")
-    mail["Subject"] = content.subject
-    mail["Date"] = format_datetime(DATED)
-    mail["Message-ID"] = f"<{MESSAGE.id.hex}@mail.example.com>"
-    mail["Auto-Submitted"] = "auto-generated"
-    mail.set_content(content.text or "")
-    mail.add_alternative(content.html or "", subtype="html")
-    for file in files:
-        maintype, _, subtype = file.content_type.partition("/")
-        mail.add_attachment(file.data, maintype=maintype, subtype=subtype, filename=file.filename)
-    return mail.as_bytes(policy=SMTP)
+_NAME: Final = "Ayşe Yılmaz"
+_LEGACY_SMTP: Final = compat32.clone(linesep="\r\n")
+_recipient_numbers = itertools.count()
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """A sample email and its target speed-up."""
+    """A sample email and its target speed-ups over ``EmailMessage`` and ``email.mime``."""
 
     name: str
     content: RenderedContent
     files: tuple[LoadedAttachment, ...]
     target: float
+    mime_target: float
 
 
 CASES: Final = (
-    Case("text_html", TURKISH, (), 10),
-    Case("text_html_ascii", ENGLISH, (), 10),
-    Case("attachment_100kb", TURKISH, (FILE,), 5),
+    Case("text_html", TURKISH, (), 10, 4),
+    Case("text_html_ascii", ENGLISH, (), 10, 6),
+    Case("attachment_100kb", TURKISH, (FILE,), 5, 7),
 )
 
 
-def _time_microseconds(make: Callable[..., bytes], case: Case, times: int) -> float:
+def build_message() -> tuple[Message, str]:
+    """Return a message for a new recipient, and that recipient's bare address."""
+    address = f"customer{next(_recipient_numbers)}@example.com"
+    return replace(MESSAGE, to=[f"{_NAME} <{address}>"]), address
+
+
+def compose_with_outbox(case: Case, message: Message, _address: str) -> bytes:
+    """Compose one email with this library."""
+    return compose(
+        message,
+        case.content,
+        case.files,
+        default_sender="Shop <shop@example.com>",
+        message_id_domain="mail.example.com",
+    ).data
+
+
+def compose_with_stdlib(case: Case, message: Message, address: str) -> bytes:
+    """Compose the same email with ``EmailMessage``."""
+    mail = EmailMessage()
+    mail["From"] = Address("Shop", addr_spec="shop@example.com")
+    mail["To"] = Address(_NAME, addr_spec=address)
+    mail["Subject"] = case.content.subject
+    mail["Date"] = format_datetime(DATED)
+    mail["Message-ID"] = f"<{message.id.hex}@mail.example.com>"
+    mail["Auto-Submitted"] = "auto-generated"
+    mail.set_content(case.content.text or "")
+    mail.add_alternative(case.content.html or "", subtype="html")
+    for file in case.files:
+        maintype, _, subtype = file.content_type.partition("/")
+        mail.add_attachment(file.data, maintype=maintype, subtype=subtype, filename=file.filename)
+    return mail.as_bytes(policy=SMTP)
+
+
+def compose_with_mime(case: Case, message: Message, address: str) -> bytes:
+    """Compose the same email with ``email.mime``."""
+    content = case.content
+    # Without an explicit boundary, the generator compiles a regular expression for every multipart.
+    bodies = [MIMEText(content.text or "", "plain"), MIMEText(content.html or "", "html")]
+    mail = MIMEMultipart("alternative", f"=_a{message.id.hex}", bodies)
+    if case.files:
+        mail = MIMEMultipart("mixed", f"=_m{message.id.hex}", [mail])
+    for file in case.files:
+        part = MIMEApplication(file.data, file.content_type.partition("/")[2])
+        part.add_header("Content-Disposition", "attachment", filename=file.filename)
+        mail.attach(part)
+    mail["From"] = "Shop <shop@example.com>"
+    mail["To"] = formataddr((_NAME, address))
+    mail["Subject"] = content.subject if content.subject.isascii() else Header(content.subject, "utf-8")
+    mail["Date"] = format_datetime(DATED)
+    mail["Message-ID"] = f"<{message.id.hex}@mail.example.com>"
+    mail["Auto-Submitted"] = "auto-generated"
+    return mail.as_bytes(policy=_LEGACY_SMTP)
+
+
+def _time_microseconds(make: Callable[[Case, Message, str], bytes], case: Case, times: int) -> float:
+    messages = [build_message() for _ in range(times)]
     start = time.process_time_ns()
-    for _ in range(times):
-        make(case.content, *case.files)
+    for message, address in messages:
+        make(case, message, address)
     return (time.process_time_ns() - start) / times / 1000
 
 
-def measure(case: Case, rounds: int = ROUNDS) -> tuple[float, float, float]:
-    """Return our median time, the standard library's (both in µs), and the median ratio."""
+def measure(case: Case, rounds: int = ROUNDS) -> list[tuple[float, float, float]]:
+    """Return the microseconds per email of our composer, ``EmailMessage`` and ``email.mime`` in each round."""
     times = 5 if case.files else 20
     turns = []
     for _ in range(rounds):
         gc.collect()
+        # The faster composers build more emails, so that the three turns take about equally long.
         turns.append(
             (
                 _time_microseconds(compose_with_outbox, case, times * 10),
                 _time_microseconds(compose_with_stdlib, case, times),
+                _time_microseconds(compose_with_mime, case, times * 3),
             )
         )
-    return (
-        statistics.median(mine for mine, _ in turns),
-        statistics.median(other for _, other in turns),
-        statistics.median(other / mine for mine, other in turns),
-    )
+    return turns
 
 
 def main(arguments: list[str] | None = None) -> int:
     """Run the benchmark. Return 0 if every target is met."""
     options = build_parser("compose", "Composing against the standard library.").parse_args(arguments)
-    ratios = {}
-    print(f"{'mail':<18}{'ours µs':>10}{'stdlib µs':>12}{'ratio':>8}{'target':>8}")
+    ratios, targets = {}, {}
+    print(f"{'µs per email':<18}{'ours':>14}{'EmailMessage':>14}{'email.mime':>14}")
     for case in CASES:
-        mine, other, ratio = measure(case)
-        ratios[case.name] = ratio
-        print(f"{case.name:<18}{mine:>10.1f}{other:>12.1f}{ratio:>8.1f}{case.target:>8.1f}")
-    targets = {case.name: AtLeast(case.target) for case in CASES}
+        turns = measure(case)
+        print(f"{case.name:<18}" + "".join(f"{statistics.median(each):>14.1f}" for each in zip(*turns, strict=True)))
+        ratios[case.name] = compute_median_ratio([(stdlib, mine) for mine, stdlib, _ in turns])
+        ratios[f"{case.name}_vs_mime"] = compute_median_ratio([(mime, mine) for mine, _, mime in turns])
+        targets |= {case.name: AtLeast(case.target), f"{case.name}_vs_mime": AtLeast(case.mime_target)}
     return report("compose", ratios, targets, as_json=options.json)
 
 

@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import psycopg
 
@@ -36,7 +36,29 @@ class Contender:
     sink: str = "benchmarks.smtp_sink"
     """The module of the server that receives the messages."""
     runs_migrations: bool = False
-    """Whether ``fill`` expects an empty database and migrates it."""
+    """Whether ``fill`` expects an empty database and creates any tables that it needs."""
+
+
+class CeleryPool(NamedTuple):
+    """The configuration of a Celery baseline's workers."""
+
+    pool: str
+    concurrency: int
+    workers: int = 1
+    prefetch_multiplier: int = 4
+
+
+CELERY_POOLS: Final = (
+    CeleryPool("prefork", 2),
+    CeleryPool("prefork", 4),
+    CeleryPool("prefork", 4, prefetch_multiplier=64),
+    CeleryPool("threads", 4, workers=2, prefetch_multiplier=64),
+    CeleryPool("solo", 1, workers=2),
+    CeleryPool("solo", 1, workers=2, prefetch_multiplier=64),
+    CeleryPool("solo", 1, workers=3),
+    CeleryPool("solo", 1, workers=4, prefetch_multiplier=64),
+)
+"""The configurations that ``--pools`` tries for each Celery baseline."""
 
 
 def service(name: str = "service", workers: int = service_stage.PROCESSES, **settings: str) -> Contender:
@@ -51,38 +73,39 @@ def service(name: str = "service", workers: int = service_stage.PROCESSES, **set
     )
 
 
-def plain_celery(pool: str, concurrency: int) -> Contender:
+def plain_celery(pool: str, concurrency: int, workers: int = 1, prefetch_multiplier: int = 4) -> Contender:
     """Describe Celery without a database."""
     program = [str(peers_python()), "-m", "benchmarks.peers.plain_celery"]
-    return Contender(
-        f"plain Celery, {pool} {concurrency}", _make_filler(program), [[*program, "work", pool, str(concurrency)]]
-    )
+    return _describe_celery("plain Celery", program, CeleryPool(pool, concurrency, workers, prefetch_multiplier))
 
 
-def celery_with_our_parts(pool: str, concurrency: int) -> Contender:
+def celery_with_our_parts(pool: str, concurrency: int, workers: int = 1, prefetch_multiplier: int = 4) -> Contender:
     """Describe Celery without a database, using our composer and SMTP client."""
     program = [sys.executable, "-m", "benchmarks.peers.celery_shared_components"]
-    return Contender(
-        f"Celery with our composer, {pool} {concurrency}",
-        _make_filler(program),
-        [[*program, "work", pool, str(concurrency)]],
-    )
+    setup = CeleryPool(pool, concurrency, workers, prefetch_multiplier)
+    return _describe_celery("Celery with our composer", program, setup)
 
 
-def post_office(*, tuned: bool) -> Contender:
-    """Describe django-post_office with its defaults, or with rendering at enqueue and tuned delivery."""
+def post_office(processes: int, threads: int, batch_size: int, *, rendered: bool = False) -> Contender:
+    """Describe django-post_office. It renders at delivery, or in the producer if ``rendered`` is true."""
     program = [str(peers_python()), "-m", "benchmarks.peers.post_office_peer"]
     return Contender(
-        "django-post_office, tuned" if tuned else "django-post_office",
-        _make_filler(program, *(["--rendered"] if tuned else []), prepare=True),
-        [[*program, "work", *(["--tuned"] if tuned else [])]],
+        f"post_office{', prerendered' if rendered else ''}, {processes} x {threads} threads, batch {batch_size}",
+        _make_filler(program, *(["--rendered"] if rendered else []), prepare=True),
+        [[*program, "work", str(processes), str(threads), str(batch_size)]],
+        runs_migrations=True,
     )
 
 
-def procrastinate() -> Contender:
-    """Describe procrastinate with its defaults."""
+def procrastinate(workers: int, concurrency: int) -> Contender:
+    """Describe procrastinate with several worker processes."""
     program = [str(peers_python()), "-m", "benchmarks.peers.procrastinate_peer"]
-    return Contender("procrastinate", _make_filler(program, prepare=True), [[*program, "work"]])
+    return Contender(
+        f"procrastinate, {workers} x concurrency {concurrency}",
+        _make_filler(program, prepare=True),
+        [[*program, "work", str(concurrency)]] * workers,
+        runs_migrations=True,
+    )
 
 
 def events() -> Contender:
@@ -101,12 +124,22 @@ def events() -> Contender:
     )
 
 
-def celery_with_requests(pool: str, concurrency: int) -> Contender:
+def celery_with_requests(pool: str, concurrency: int, workers: int = 1, prefetch_multiplier: int = 4) -> Contender:
     """Describe Celery without a database, posting events with requests."""
     program = [str(peers_python()), "-m", "benchmarks.peers.celery_requests"]
-    work = [*program, "work", pool, str(concurrency)]
-    name = f"Celery with requests, {pool} {concurrency}"
-    return Contender(name, _make_filler(program), [work], environment={"SINK_SECRET": SECRET}, sink=HTTP_SINK)
+    setup = CeleryPool(pool, concurrency, workers, prefetch_multiplier)
+    return replace(
+        _describe_celery("Celery with requests", program, setup), environment={"SINK_SECRET": SECRET}, sink=HTTP_SINK
+    )
+
+
+def _describe_celery(name: str, program: Sequence[str], setup: CeleryPool) -> Contender:
+    return Contender(
+        f"{name}, {setup.workers} x {setup.pool} {setup.concurrency}, prefetch {setup.prefetch_multiplier}",
+        _make_filler(program),
+        [[*program, "work", setup.pool, str(setup.concurrency), str(setup.prefetch_multiplier)]] * setup.workers,
+        runs_migrations=True,
+    )
 
 
 def _make_filler(
@@ -114,7 +147,7 @@ def _make_filler(
 ) -> Callable[[Testbed, Environment, int], float]:
     """Return a function that fills a peer's backlog, creating its tables first if ``prepare`` is true."""
 
-    def fill(_stage: Testbed, environment: Environment, mails: int) -> float:
+    def fill(testbed: Testbed, environment: Environment, mails: int) -> float:
         def run(*arguments: str) -> str:
             command = [*program, *arguments]
             return subprocess.run(
@@ -123,7 +156,11 @@ def _make_filler(
 
         if prepare:
             run("prepare")
-        return float(run("enqueue", str(mails), *options))
+        seconds = float(run("enqueue", str(mails), *options))
+        # Give the peer's planner fresh statistics, as ours has.
+        with psycopg.connect(testbed.postgres.url, autocommit=True) as connection:
+            connection.execute("ANALYZE")
+        return seconds
 
     return fill
 

@@ -10,14 +10,14 @@ from contextlib import ExitStack
 from typing import Final
 
 from benchmarks import contenders
+from benchmarks.contenders import CELERY_POOLS, CeleryPool
 from benchmarks.harness import AtLeast, Target, build_parser, report
 from benchmarks.interleaved_runner import Runner, race, runner
 from benchmarks.version_comparison import Workload, compare_versions
 
-TARGETS: Final[dict[str, Target]] = {"vs_celery_with_requests": AtLeast(2)}
+TARGETS: Final[dict[str, Target]] = {"vs_celery_with_requests": AtLeast(1.5)}
 EVENTS: Final = 20_000
-POOLS: Final = (("prefork", 2), ("prefork", 4), ("threads", 8))
-BEST_POOL: Final = ("prefork", 4)
+BEST_POOL: Final = CeleryPool("solo", 1, workers=2, prefetch_multiplier=64)
 """Celery's fastest pool on two cores. Use ``--pools`` to check it."""
 TURN_SECONDS: Final = 3.0
 """Delivery threads wait up to 0.1 s for a destination, and that wait also elapses while they are suspended. Long
@@ -28,7 +28,7 @@ time slices limit the advantage.
 def print_result(measured: Runner) -> None:
     """Print one contender's results."""
     print(
-        f"{measured.name:<42}{measured.rate:6.0f}/s  "
+        f"{measured.name:<56}{measured.rate:6.0f}/s  "
         f"CPU per event {measured.cpu_ms():5.2f} ms, workers {measured.worker_cpu_ms():5.2f}",
         flush=True,
     )
@@ -51,7 +51,7 @@ def main(arguments: list[str] | None = None) -> int:
     with ExitStack() as running:
         peers = [
             running.enter_context(runner(contenders.celery_with_requests(*pool), round(8000 * args.scale)))
-            for pool in (POOLS if args.pools else [BEST_POOL])
+            for pool in (CELERY_POOLS if args.pools else [BEST_POOL])
         ]
         mine = [] if args.pools else [running.enter_context(runner(contenders.events(), round(EVENTS * args.scale)))]
         race([*mine, *peers], turn_seconds=TURN_SECONDS)

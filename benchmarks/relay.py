@@ -1,8 +1,9 @@
 """Compare the relay's publishing rate with an ``apply_async`` loop and with django-celery-outbox.
 
-Each round runs all three on the same PostgreSQL (with fsync) and Redis, and the result is the median ratio. The
+Each round runs all of them on the same PostgreSQL (with fsync) and Redis, and the result is the median ratio. The
 relays are timed from the first message in Redis to the last, which excludes startup. Rates are in ids per second:
-our relay batches ids into messages, while the others publish one id per message.
+our relay batches ids into messages, while the others publish one id per message. That accounts for most of the
+difference, so the loop is also measured with batches of the same size, although it still reads no database.
 """
 
 from __future__ import annotations
@@ -23,9 +24,13 @@ from benchmarks.harness import AtLeast, build_parser, compute_median_ratio, repo
 from benchmarks.infrastructure import PEERS, Testbed, peers_python, start_testbed
 from outbox_mail import enqueue_many
 from outbox_mail.constants import QUEUES, Priority
+from outbox_mail.settings import Settings
 from outbox_mail.testing.waiting import wait_until
 
 TARGETS: Final = {"vs_apply_async": AtLeast(20), "vs_django_celery_outbox": AtLeast(20)}
+PEER_OPTIONS: Final = ("--batch-size=500", "--publish-concurrency=1")
+"""The fastest options for django-celery-outbox's relay on two cores."""
+_IDS_PER_TASK: Final = Settings.model_fields["relay_ids_per_task"].default
 _QUEUE: Final = QUEUES[Priority.NORMAL]
 _QUIET_SECONDS: Final = 0.5
 """Publishing is complete when the queue has not grown for this long. The wait is not measured."""
@@ -77,20 +82,21 @@ def measure_our_relay(
 def django_celery_outbox(
     testbed: Testbed, connection: psycopg.Connection[Any], client: redis.Redis, command: Sequence[str], rows: int
 ) -> float:
-    """Return the ids per second of the peer's relay at its default settings."""
+    """Return the ids per second of the peer's relay."""
     client.flushall()
     connection.execute("TRUNCATE celery_outbox")
     connection.execute(_PEER_ROWS, [rows])
     connection.execute("ANALYZE celery_outbox")
-    with testbed.running([*command, "celery_outbox_relay"], peer_environment(testbed)):
+    with testbed.running([*command, "celery_outbox_relay", *PEER_OPTIONS], peer_environment(testbed)):
         return measure_publish_rate(client, "celery", rows)[0]
 
 
-def apply_async(testbed: Testbed, client: redis.Redis, python: str, calls: int) -> float:
-    """Return the ``apply_async`` calls per second."""
+def apply_async(testbed: Testbed, client: redis.Redis, python: str, calls: int, ids_per_task: int = 1) -> float:
+    """Return the ids per second that an ``apply_async`` loop publishes."""
     client.flushall()
-    command = [python, str(PEERS / "apply_async.py"), testbed.broker.url, str(calls)]
-    return calls / float(subprocess.run(command, check=True, capture_output=True, text=True, timeout=120).stdout)
+    command = [python, str(PEERS / "apply_async.py"), testbed.broker.url, str(calls), str(ids_per_task)]
+    seconds = float(subprocess.run(command, check=True, capture_output=True, text=True, timeout=120).stdout)
+    return calls * ids_per_task / seconds
 
 
 def peer_environment(testbed: Testbed) -> Mapping[str, str]:
@@ -108,6 +114,7 @@ def main(arguments: list[str] | None = None) -> int:
     python = str(peers_python())
     command = [python, str(PEERS / "celery_outbox.py")]
     loops: list[tuple[float, float]] = []
+    batched_loops: list[tuple[float, float]] = []
     relays: list[tuple[float, float]] = []
     with (
         start_testbed() as testbed,
@@ -118,14 +125,21 @@ def main(arguments: list[str] | None = None) -> int:
         for number in range(args.rounds):
             mine, messages = measure_our_relay(testbed, connection, client, args.rows)
             loops.append((mine, apply_async(testbed, client, python, args.peer_rows)))
+            batched_loops.append(
+                (mine, apply_async(testbed, client, python, args.rows // _IDS_PER_TASK, _IDS_PER_TASK))
+            )
             relays.append((mine, django_celery_outbox(testbed, connection, client, command, args.peer_rows)))
             print(
                 f"round {number + 1}: relay {mine:.0f}/s in {messages} messages, apply_async {loops[-1][1]:.0f}/s, "
-                f"django-celery-outbox {relays[-1][1]:.0f}/s",
+                f"batched {batched_loops[-1][1]:.0f}/s, django-celery-outbox {relays[-1][1]:.0f}/s",
                 flush=True,
             )
     print(f"median: relay {statistics.median(rate for rate, _ in loops):.0f}/s")
-    ratios = {"vs_apply_async": compute_median_ratio(loops), "vs_django_celery_outbox": compute_median_ratio(relays)}
+    ratios = {
+        "vs_apply_async": compute_median_ratio(loops),
+        "vs_django_celery_outbox": compute_median_ratio(relays),
+        "vs_batched_apply_async": compute_median_ratio(batched_loops),
+    }
     return report("relay", ratios, TARGETS, as_json=args.json)
 
 

@@ -1,4 +1,4 @@
-"""The ``manage.py`` of a minimal django-celery-outbox project with default settings.
+"""The ``manage.py`` of a minimal django-celery-outbox project.
 
 ``DATABASE_URL`` and ``BROKER_URL`` come from the environment.
 """
@@ -32,6 +32,8 @@ def main() -> None:
                 "PASSWORD": database.password,
                 "HOST": database.hostname,
                 "PORT": database.port,
+                # Otherwise the relay reconnects twice for every batch.
+                "CONN_MAX_AGE": None,
             }
         },
         USE_TZ=True,

@@ -1,8 +1,8 @@
 """A Celery task without an outbox, which signs an event and posts it with requests.
 
-``enqueue COUNT`` prints the duration of its calls, and ``work POOL CONCURRENCY`` runs a worker. ``BROKER_URL``,
-``SINK_URL`` and ``SINK_SECRET`` come from the environment. Connections are reused. There are no retries, stored
-results or ordering guarantees.
+``enqueue COUNT`` prints the duration of its calls, and ``work POOL CONCURRENCY [PREFETCH_MULTIPLIER]`` runs a worker.
+``BROKER_URL``, ``SINK_URL`` and ``SINK_SECRET`` come from the environment. Connections are reused. There are no
+retries, stored results or ordering guarantees.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from uuid import uuid4
 import requests
 from celery import Celery
 
+from benchmarks.peers.celery_worker import run_worker
 from benchmarks.peers.sample_event import ENTITIES, EVENT
 
 app = Celery("requests", broker=os.environ["BROKER_URL"])
@@ -28,6 +29,8 @@ app.conf.update(
     task_ignore_result=True,
     worker_hijack_root_logger=False,
     worker_send_task_events=False,
+    worker_enable_remote_control=False,
+    worker_disable_rate_limits=True,
     broker_connection_retry_on_startup=True,
 )
 _key = b64decode(os.environ["SINK_SECRET"].removeprefix("whsec_"))
@@ -53,6 +56,8 @@ def post(id_: str, type_: str, subject: str, sequence: int, occurred_at: str, da
     signature = b64encode(hmac.digest(_key, f"{id_}.{moment}.".encode() + body, "sha256")).decode()
     if not hasattr(_thread_state, "session"):
         _thread_state.session = requests.Session()
+        # Otherwise requests searches the environment for proxies and reads .netrc on every call.
+        _thread_state.session.trust_env = False
     headers = {
         "Content-Type": "application/cloudevents+json",
         "webhook-id": id_,
@@ -73,10 +78,7 @@ def main() -> None:
             post.delay(str(uuid4()), "order.paid", f"order/{order}", sequence + 1, datetime.now(UTC).isoformat(), EVENT)
         print(time.perf_counter() - began)
     else:
-        pool, concurrency = arguments
-        app.worker_main(
-            ["worker", f"--pool={pool}", f"--concurrency={concurrency}", "--loglevel=WARNING", "--without-gossip"]
-        )
+        run_worker(app, *arguments)
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
 """A Celery task without a database, which renders, composes and sends an email.
 
 ``enqueue COUNT`` prints the duration of its calls. ``stream`` enqueues an email for each address on standard input
-and prints the start time. ``work POOL CONCURRENCY`` runs a worker. ``BROKER_URL``, ``SMTP_PORT`` and ``MAIL`` (the
-sample folder) come from the environment. Templates and connections are reused. There are no retries or stored
-results.
+and prints the start time. ``work POOL CONCURRENCY [PREFETCH_MULTIPLIER]`` runs a worker. ``BROKER_URL``, ``SMTP_PORT``
+and ``MAIL`` (the sample folder) come from the environment. Templates and connections are reused. There are no retries
+or stored results.
 """
 
 from __future__ import annotations
@@ -23,12 +23,16 @@ from typing import Any
 from celery import Celery
 from jinja2 import Environment, FileSystemLoader, select_autoescape
 
+from benchmarks.peers.celery_worker import run_worker
+
 MAIL = Path(os.environ["MAIL"])
 app = Celery("plain", broker=os.environ["BROKER_URL"])
 app.conf.update(
     task_ignore_result=True,
     worker_hijack_root_logger=False,
     worker_send_task_events=False,
+    worker_enable_remote_control=False,
+    worker_disable_rate_limits=True,
     broker_connection_retry_on_startup=True,
 )
 templates = Environment(
@@ -72,10 +76,7 @@ def main(task: Any = send_mail) -> None:
             task.delay(line.strip(), "Ayşe Yılmaz", parameters)
             print(began, flush=True)
     else:
-        pool, concurrency = arguments
-        app.worker_main(
-            ["worker", f"--pool={pool}", f"--concurrency={concurrency}", "--loglevel=WARNING", "--without-gossip"]
-        )
+        run_worker(app, *arguments)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""A django-post_office project with the commands ``prepare``, ``enqueue COUNT`` and ``work``.
+"""A django-post_office project that enqueues with ``send_many`` and logs only failures.
 
-It uses default settings, except that it renders at delivery, as our service does. ``enqueue --rendered`` renders
-immediately. ``work --tuned`` uses two processes and batches of 1,000, and logs only failures. ``DATABASE_URL``,
-``SMTP_PORT`` and ``MAIL`` come from the environment.
+``prepare`` creates the tables and the template. ``enqueue COUNT`` prints the duration of enqueuing emails that are
+rendered at delivery, as ours are. With ``--rendered``, the producer renders them instead. ``work PROCESSES THREADS
+BATCH_SIZE`` delivers them. ``DATABASE_URL``, ``SMTP_PORT`` and ``MAIL`` come from the environment.
 """
 
 from __future__ import annotations
@@ -22,12 +22,13 @@ from urllib.parse import urlsplit
 import django
 from django.conf import settings
 from django.core.management import call_command
+from jinja2 import Environment, FileSystemLoader, select_autoescape
 
 MAIL = Path(os.environ["MAIL"])
 _EMPTY_SECONDS = 0.05
 
 
-def set_up(*, tuned: bool) -> None:
+def set_up(**post_office_settings: int) -> None:
     """Configure a minimal Django project."""
     database = urlsplit(os.environ["DATABASE_URL"])
     settings.configure(
@@ -50,8 +51,9 @@ def set_up(*, tuned: bool) -> None:
             "BACKENDS": {"default": "django.core.mail.backends.smtp.EmailBackend"},
             # The timeout keeps running while the benchmark suspends this process.
             "BATCH_DELIVERY_TIMEOUT": 3600,
-        }
-        | ({"BATCH_SIZE": 1000, "LOG_LEVEL": 1} if tuned else {}),
+            "LOG_LEVEL": 1,
+            **post_office_settings,
+        },
         DEFAULT_AUTO_FIELD="django.db.models.AutoField",
         USE_TZ=True,
         LOGGING={"version": 1, "disable_existing_loggers": False, "root": {"level": "WARNING"}},
@@ -77,36 +79,58 @@ def deliver_until_terminated(**options: Any) -> None:
         time.sleep(_EMPTY_SECONDS)
 
 
-def main() -> None:
-    """Run one command."""
-    command, *arguments = sys.argv[1:]
-    tuned = "--tuned" in arguments
-    set_up(tuned=tuned)
-    # Models can be imported only now.
+def enqueue(count: int, *, rendered: bool) -> float:
+    """Enqueue the emails with one ``send_many`` call, and return the duration in seconds."""
+    # Models can be imported only after Django is set up.
     from post_office import mail  # noqa: PLC0415
     from post_office.models import EmailTemplate  # noqa: PLC0415
 
-    if command == "prepare":
-        call_command("migrate", verbosity=0)
-        texts = {
-            field: (MAIL / "ORDER" / name).read_text().strip()
-            for field, name in (("subject", "subject.txt"), ("content", "body.txt"), ("html_content", "body.html"))
-        }
-        EmailTemplate.objects.create(name="ORDER", **texts)
+    parameters = json.loads((MAIL / "parameters.json").read_text())
+    stored = EmailTemplate.objects.get(name="ORDER")
+    # post_office compiles a stored template again for every email, so it is faster to pass it finished text.
+    jinja = Environment(loader=FileSystemLoader(MAIL / "ORDER"), autoescape=select_autoescape())
+    files = {"subject": "subject.txt", "message": "body.txt", "html_message": "body.html"}
+    compiled = {argument: jinja.get_template(name) for argument, name in files.items()}
+
+    def build_content() -> dict[str, Any]:
+        if rendered:
+            return {argument: template.render(parameters) for argument, template in compiled.items()}
+        return {"template": stored, "context": parameters, "render_on_delivery": True}
+
+    began = time.perf_counter()
+    mail.send_many(
+        [
+            {"recipients": [f"Ayşe Yılmaz <customer{number}@example.com>"], "sender": "Shop <shop@example.com>"}
+            | build_content()
+            for number in range(count)
+        ]
+    )
+    return time.perf_counter() - began
+
+
+def prepare() -> None:
+    """Create the tables and store the template."""
+    from post_office.models import EmailTemplate  # noqa: PLC0415
+
+    call_command("migrate", verbosity=0)
+    files = {"subject": "subject.txt", "content": "body.txt", "html_content": "body.html"}
+    texts = {field: (MAIL / "ORDER" / name).read_text().strip() for field, name in files.items()}
+    EmailTemplate.objects.create(name="ORDER", **texts)
+
+
+def main() -> None:
+    """Run one command."""
+    command, *arguments = sys.argv[1:]
+    if command == "work":
+        processes, threads, batch_size = map(int, arguments)
+        set_up(THREADS_PER_PROCESS=threads, BATCH_SIZE=batch_size)
+        deliver_until_terminated(processes=processes)
     elif command == "enqueue":
-        parameters = json.loads((MAIL / "parameters.json").read_text())
-        began = time.perf_counter()
-        for number in range(int(arguments[0])):
-            mail.send(
-                f"Ayşe Yılmaz <customer{number}@example.com>",
-                "Shop <shop@example.com>",
-                template="ORDER",
-                context=parameters,
-                render_on_delivery="--rendered" not in arguments,
-            )
-        print(time.perf_counter() - began)
+        set_up()
+        print(enqueue(int(arguments[0]), rendered="--rendered" in arguments))
     else:
-        deliver_until_terminated(processes=2 if tuned else 1)
+        set_up()
+        prepare()
 
 
 if __name__ == "__main__":

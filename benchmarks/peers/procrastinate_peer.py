@@ -1,4 +1,4 @@
-"""A procrastinate app with the commands ``prepare``, ``enqueue COUNT`` and ``work [CONCURRENCY]``.
+"""A procrastinate app with the commands ``prepare``, ``enqueue COUNT`` and ``work CONCURRENCY``.
 
 The worker runs the synchronous task from ``plain_celery.py`` in threads. ``DATABASE_URL``, ``SMTP_PORT`` and
 ``MAIL`` come from the environment.
@@ -31,11 +31,15 @@ def main() -> None:
         elif command == "enqueue":
             parameters = json.loads((MAIL / "parameters.json").read_text())
             began = time.perf_counter()
-            for number in range(int(arguments[0])):
-                task.defer(to=f"customer{number}@example.com", name="Ayşe Yılmaz", parameters=parameters)
+            task.batch_defer(
+                *(
+                    {"to": f"customer{number}@example.com", "name": "Ayşe Yılmaz", "parameters": parameters}
+                    for number in range(int(arguments[0]))
+                )
+            )
             print(time.perf_counter() - began)
     if command == "work":
-        app.run_worker(concurrency=int(arguments[0]) if arguments else 4, listen_notify=True)
+        app.run_worker(concurrency=int(arguments[0]))
 
 
 if __name__ == "__main__":
