@@ -202,7 +202,7 @@ class ContinuousBacklog:
 
 
 def measure_open_transaction(testbed: Testbed, open_seconds: float) -> dict[str, float]:
-    """Return the throughput during an open transaction relative to the throughput before and after it."""
+    """Return the throughput during an open transaction relative to the better of that before and after it."""
     with (
         service.sink(testbed) as sink,
         psycopg.connect(testbed.postgres.url) as producer,
@@ -219,7 +219,8 @@ def measure_open_transaction(testbed: Testbed, open_seconds: float) -> dict[str,
             last = load.run(_LAST_SECONDS)
             reader.rollback()
             after = load.run(_WITHOUT_SECONDS)
-    without = (before + after) / 2
+    # Dead rows can still slow down the period after the transaction, which would lower an average baseline.
+    without = max(before, after)
     print(
         f"emails per second: {before:.0f} without, {first:.0f} with the transaction open, {last:.0f} in its last "
         f"{_LAST_SECONDS:g} s, {after:.0f} after it"

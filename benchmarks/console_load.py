@@ -20,7 +20,6 @@ import psycopg
 
 from benchmarks import service
 from benchmarks.backlog import ContinuousBacklog
-from benchmarks.harness import compute_median_ratio
 from benchmarks.infrastructure import Testbed
 from outbox_mail.embedded import ports
 from outbox_mail.testing.waiting import wait_until
@@ -29,7 +28,7 @@ PEOPLE: Final = 10
 PAUSE_SECONDS: Final = 10.0
 """The time between one user's clicks."""
 _SEARCH: Final = "search"
-_TIMES: Final = 2
+_TIMES: Final = 3
 _FRESH_SECONDS: Final = 2.4
 """How long the console caches a result. Charts are cached for about one pass over all pages."""
 _WARMUP_SECONDS: Final = 10.0
@@ -95,23 +94,23 @@ def run_console(testbed: Testbed, given: Mapping[str, str]) -> Iterator[ConsoleC
 
 
 def time_slowest_page(testbed: Testbed, address: str) -> float:
-    """Return the wall time of the warmed-up console's slowest page, in seconds."""
+    """Return the longest wall time of any page, including its first request, in seconds."""
     with run_console(testbed, service.environment(testbed, ports.pick_free_port())) as shown:
         found = re.search(r'href="[^"]*messages/([0-9a-f-]{36})"', shown.search(address))
         assert found is not None
         paths = (*_PAGES, f"/messages/{found[1]}", f"/entities/{found[1]}")
         taken: dict[str, list[float]] = {path: [] for path in paths}
-        for _ in range(1 + _TIMES):
+        for _ in range(_TIMES):
             for path, seconds in taken.items():
                 # Wait for the cached result to expire.
                 time.sleep(_FRESH_SECONDS)
                 began = time.perf_counter()
                 shown.get(path)
                 seconds.append(time.perf_counter() - began)
-    medians = {path: statistics.median(seconds[1:]) for path, seconds in taken.items()}
-    for path, median in medians.items():
-        print(f"{path.replace(found[1], 'ID'):<52}{1000 * median:>6.0f} ms", flush=True)
-    return max(medians.values())
+    for path, seconds in taken.items():
+        name = path.replace(found[1], "ID")
+        print(f"{name:<52}{1000 * max(seconds):>6.0f} ms, median {1000 * statistics.median(seconds):.0f}", flush=True)
+    return max(max(seconds) for seconds in taken.values())
 
 
 def measure_sending_with_users(testbed: Testbed, address: str, pairs: int) -> float:
@@ -134,7 +133,8 @@ def measure_sending_with_users(testbed: Testbed, address: str, pairs: int) -> fl
                         turns[clicking] = load.run(_TURN_SECONDS)
                 taken.append((turns[True], turns[False]))
                 print(f"emails per second with and without {PEOPLE} users: {turns[True]:.0f}, {turns[False]:.0f}")
-    return compute_median_ratio(taken)
+    # Only a few slices contain an expensive page, so a median would hide its cost.
+    return sum(with_users for with_users, _ in taken) / sum(without for _, without in taken)
 
 
 @contextmanager

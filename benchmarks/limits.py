@@ -72,9 +72,10 @@ def measure_delays(connection: psycopg.Connection[Any], journals: Mapping[str, J
     began = time.time()
     while (now := time.time()) < began + seconds:
         for name in OTHERS:
-            address = f"{name}-{len(asked)}@example.com"
-            enqueue(connection, **build_tagged_email(address, name))
+            # A late email from an earlier call must not count as one of these.
+            address = f"{name}-{began:.0f}-{len(asked)}@example.com"
             asked[address] = time.time()
+            enqueue(connection, **build_tagged_email(address, name))
         time.sleep(max(0.0, now + _EVERY_SECONDS - time.time()))
     accepted: dict[str, float] = {}
     while len(accepted) < len(asked) and time.time() < began + seconds + _SETTLE_SECONDS:
@@ -115,6 +116,7 @@ def measure(testbed: Testbed, *, rate: float, seconds: float, workers: int) -> d
         "rate_at_least": sent / rate,
         "rate_at_most": sent / rate,
         "first_second": each_second[0] / rate,
+        "busiest_second": max(each_second.values()) / rate,
         "others_sent": sum(delay < float("inf") for delay in beside) / len(beside),
         "others_p95_seconds": p95(beside),
         "others_p95_alone": p95(alone),
@@ -129,10 +131,6 @@ def main(arguments: list[str] | None = None) -> int:
     options.add_argument("--workers", type=int, default=WORKERS, help="number of workers")
     args = options.parse_args(arguments)
     with start_testbed() as testbed:
-        with psycopg.connect(testbed.postgres.url, autocommit=True) as connection:
-            # Keep disk speed out of this measurement.
-            connection.execute("ALTER SYSTEM SET synchronous_commit = off")
-            connection.execute("SELECT pg_reload_conf()")
         ratios = measure(testbed, rate=args.rate, seconds=args.seconds, workers=args.workers)
     full_size = args.seconds >= SECONDS and args.workers >= WORKERS
     return report("limits", ratios, TARGETS, as_json=args.json, full_size=full_size)

@@ -1,8 +1,8 @@
 """Measure searches and console pages on five million emails, and their cost to producers and workers.
 
-The cost of the indexes is measured first, alternating between databases with and without them. The slowest search's
-wall time is compared with 0.5 s, and the slowest page's with 0.3 s. The sending rate is
-measured with and without ten console users. The CPU time of search indexing is compared with that of sending.
+The cost of the indexes is measured first, alternating between databases with and without them. The longest wall time
+of any search is compared with 0.5 s, and that of any page with 0.3 s. The sending rate is measured with and without
+ten console users. The CPU time of search indexing is compared with that of sending.
 """
 
 from __future__ import annotations
@@ -147,15 +147,14 @@ def time_search_box(testbed: Testbed, terms: Mapping[str, str]) -> float:
 
 
 def _time_search(name: str, search: Callable[[], object]) -> float:
-    """Print and return the median wall time of a search."""
+    """Return the longest wall time of a search, because an operator usually runs it once, on cold caches."""
     durations = []
     for _ in range(_TIMES):
         began = time.perf_counter()
         search()
         durations.append(time.perf_counter() - began)
-    median = statistics.median(durations)
-    print(f"{name:<52}{1000 * median:>6.0f} ms", flush=True)
-    return median
+    print(f"{name:<52}{1000 * max(durations):>6.0f} ms, median {1000 * statistics.median(durations):.0f}", flush=True)
+    return max(durations)
 
 
 def measure_index_cost(testbed: Testbed, rounds: int) -> tuple[float, float]:
@@ -205,13 +204,13 @@ def measure_sending_ms(testbed: Testbed) -> float:
 
 
 def measure_indexing_ms(testbed: Testbed) -> float:
-    """Return the CPU time needed to index one new email."""
+    """Return the CPU time that PostgreSQL and the indexer need to index one new email."""
     keys = {"idempotency_key": "'new-receipt-' || n"}
     with psycopg.connect(testbed.postgres.url, autocommit=True) as connection:
         seed_data.add(connection, seed_data.Rows(_NEW, "now()", seed_data.SENT | _COLUMNS | keys))
-        before = cpu_seconds([testbed.postgres.pid])
+        before = cpu_seconds([testbed.postgres.pid]) + time.process_time()
         update_search_index(connection, wait=lambda _: False)
-        return 1000 * (cpu_seconds([testbed.postgres.pid]) - before) / _NEW
+        return 1000 * (cpu_seconds([testbed.postgres.pid]) + time.process_time() - before) / _NEW
 
 
 def main(arguments: list[str] | None = None) -> int:

@@ -29,15 +29,17 @@ from outbox_mail.outbox.records import ProviderAcceptance
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings
 
-TARGETS: Final[Mapping[str, Target]] = {"vs_raw_delete": AtLeast(0.7), "claim_p50_vs_idle": AtMost(2)}
+TARGETS: Final[Mapping[str, Target]] = {"vs_raw_delete": AtLeast(0.6), "claim_p50_vs_idle": AtMost(2)}
 SLICE: Final = 60_000
 ROUNDS: Final = 6
 _BATCH: Final = Settings.model_fields["retention_batch_size"].default
 _FIRST_DAYS: Final = 1000
 """The age of the oldest slice. Slices are ten days apart."""
 _RAW: Final = """
-DELETE FROM email_messages WHERE id IN (
-    SELECT id FROM email_messages WHERE status = 'SENT' AND sent_at < now() - make_interval(days => %s) LIMIT %s)"""
+DELETE FROM email_messages WHERE ctid = ANY (ARRAY(
+    SELECT ctid FROM email_messages WHERE status = 'SENT' AND sent_at < now() - make_interval(days => %s)
+    ORDER BY sent_at LIMIT %s))"""
+"""This form reads the partial index and then needs neither a join nor a primary key lookup."""
 
 Connection = psycopg.Connection[Any]
 
@@ -106,8 +108,8 @@ def compare_rates(connection: Connection, size: int, rounds: int) -> list[tuple[
     return found
 
 
-def time_claims(connection: Connection, ids: list[UUID], enough: Callable[[], bool]) -> float:
-    """Return the median duration of sequential claims."""
+def time_claims(connection: Connection, ids: list[UUID], enough: Callable[[], bool]) -> list[float]:
+    """Return the durations of sequential claims."""
     times = []
     while not enough():
         id_ = ids.pop()
@@ -117,27 +119,31 @@ def time_claims(connection: Connection, ids: list[UUID], enough: Callable[[], bo
         if claimed is None:
             raise RuntimeError("a row could not be claimed")
         transitions.mark_messages_sent(connection, MAIL, [ProviderAcceptance(id_, "smtp", "SINK")])
-    return statistics.median(times)
+    return times
 
 
-def compare_claim_times(testbed: Testbed, first: int, rounds: int) -> list[tuple[float, float]]:
-    """Return the median claim duration with and without retention for each round."""
-    found = []
+def compare_claim_times(testbed: Testbed, first: int, rounds: int) -> dict[str, float]:
+    """Return the p50 and p99 of all claim durations during retention, relative to those without it."""
+    busy: list[float] = []
+    idle: list[float] = []
     with (
         psycopg.connect(testbed.postgres.url, autocommit=True) as worker,
         psycopg.connect(testbed.postgres.url, autocommit=True) as keeper,
     ):
         for number in range(first, first + rounds):
             ids = enqueue_many(worker, (service.mail("a@example.com") for _ in range(10_000)))
-            idle = time_claims(worker, ids, partial(_is_past, time.monotonic() + 1.5))
+            idle += time_claims(worker, ids, partial(_is_past, time.monotonic() + 1.5))
             removing = threading.Thread(target=ours, args=(keeper, number))
             removing.start()
-            busy = time_claims(worker, ids, partial(_has_ended, removing))
+            busy += time_claims(worker, ids, partial(_has_ended, removing))
             removing.join()
             keeper.execute("VACUUM email_messages")
-            found.append((busy, idle))
-            print(f"claim p50 {1000 * busy:.3f} ms with retention, {1000 * idle:.3f} ms idle", flush=True)
-    return found
+    ratios = {}
+    for percent in (50, 99):
+        during, without = (statistics.quantiles(times, n=100)[percent - 1] for times in (busy, idle))
+        print(f"claim p{percent} {1000 * during:.3f} ms with retention, {1000 * without:.3f} ms idle", flush=True)
+        ratios[f"claim_p{percent}_vs_idle"] = during / without
+    return ratios
 
 
 def _is_past(moment: float) -> bool:
@@ -158,7 +164,7 @@ def main(arguments: list[str] | None = None) -> int:
         add_slices(testbed.postgres.url, 3 * args.rounds, args.rows)
         removals = compare_rates(connection, args.rows, args.rounds)
         waits = compare_claim_times(testbed, 2 * args.rounds, args.rounds)
-    ratios = {"vs_raw_delete": compute_median_ratio(removals), "claim_p50_vs_idle": compute_median_ratio(waits)}
+    ratios = {"vs_raw_delete": compute_median_ratio(removals)} | waits
     return report("retention", ratios, TARGETS, as_json=args.json, full_size=args.rows >= SLICE)
 
 
