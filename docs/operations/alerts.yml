@@ -160,7 +160,7 @@ groups:
         labels: {service: outbox-mail, severity: warning}
         annotations:
           summary: An email with template {{ $labels.template }} was sent twice.
-          action: Occasional duplicates are expected after a crash. If they are frequent, check whether the lease is too short.
+          action: A worker's lease expired during a send. If this recurs, increase OUTBOX_MAIL_LEASE_SECONDS.
           runbook_url: runbooks.md#outboxmailduplicatesent
 
       - alert: OutboxMailLeasesRunOut
