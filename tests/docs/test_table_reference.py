@@ -1,11 +1,12 @@
-"""Every table and every column of the outbox is in the reference."""
+"""The reference lists every table, and every column of ``email_messages``."""
 
 from __future__ import annotations
 
 import re
 from pathlib import Path
 
-from outbox_mail.mail.tables import email_messages, metadata
+from outbox_mail.events import tables as event_tables
+from outbox_mail.mail import tables as mail_tables
 
 
 def test_every_column_is_documented(root: Path) -> None:
@@ -17,9 +18,16 @@ def test_every_column_is_documented(root: Path) -> None:
         if line.startswith("| `")
         for name in re.findall(r"`(\w+)`", line.split("|")[1])
     }
-    assert documented == set(email_messages.columns.keys())
+    assert documented == set(mail_tables.email_messages.columns.keys())
 
 
 def test_every_table_is_documented(root: Path) -> None:
     page = (root / "docs/reference/table.md").read_text()
-    assert [name for name in metadata.tables if f"`{name}`" not in page] == []
+    documented = {
+        name
+        for line in page.splitlines()
+        if line.startswith(("| `", "## `"))
+        for name in re.findall(r"`(\w+)`", line.removeprefix("|").partition("|")[0])
+    }
+    tables = {*mail_tables.metadata.tables, *event_tables.metadata.tables, *event_tables.inbox_metadata.tables}
+    assert tables - documented == set()
