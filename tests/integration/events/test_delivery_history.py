@@ -1,9 +1,9 @@
-"""What a delivery remembers about earlier calls: duplicates, remote ids, deadlines and the history."""
+"""The state that a delivery keeps about earlier calls: duplicates, remote ids, deadlines and the history."""
 
 from __future__ import annotations
 
 import json
-import time
+import threading
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -321,11 +321,12 @@ def test_invalid_values_are_rejected(tmp_path: Path, line: str) -> None:
 
 
 def test_slow_call_outlives_the_default_lease(pipeline: EventPipeline) -> None:
-    def respond_after_the_lease(_event: Any) -> int:
-        time.sleep(6)
-        return 200
+    called, released = threading.Event(), threading.Event()
 
-    pipeline.receiver.responders["erp"] = respond_after_the_lease
+    def respond_when_released(_event: Any) -> int:
+        called.set()
+        return 200 if released.wait(120) else 500
+
     pipeline.write_destinations(erp={"deadline_seconds": 120})
     pipeline.deployment.start(
         "relay.standalone",
@@ -333,12 +334,29 @@ def test_slow_call_outlives_the_default_lease(pipeline: EventPipeline) -> None:
         OUTBOX_MAIL_SEND_DEADLINE_SECONDS="2",
         OUTBOX_MAIL_REAP_INTERVAL_SECONDS="1",
     )
-    pipeline.emit()
+    pipeline.emit(first=2)
+    pipeline.deployment.wait_until(lambda: pipeline.all_accepted("erp"), 90)
+    pipeline.receiver.responders["erp"] = respond_when_released
+    pipeline.emit(first=1)
+
+    try:
+        assert called.wait(90)
+        # Once the reaper recovers this later claim, which has the default lease, it has passed over the slow call.
+        [(control,)] = pipeline.deployment.query(
+            f"""UPDATE {EVENTS.table} SET status = 'SENDING', sent_at = NULL, locked_at = now(), lease_seconds = NULL
+                WHERE status = 'SENT' RETURNING id"""
+        )
+        reaped = f"SELECT 1 FROM {EVENTS.table} WHERE id = %s AND reap_count > 0"
+        pipeline.deployment.wait_until(lambda: pipeline.deployment.query(reaped, [control]), 90)
+    finally:
+        released.set()
 
     pipeline.deployment.wait_until(lambda: pipeline.all_accepted("erp"), 90)
-    [(claims, reaps, [call])] = pipeline.deployment.query(f"SELECT claims, reap_count, history FROM {EVENTS.table}")
+    [(claims, reaps, [call])] = pipeline.deployment.query(
+        f"SELECT claims, reap_count, history FROM {EVENTS.table} WHERE id <> %s", [control]
+    )
     assert (claims, reaps) == (1, 0)
-    assert call["duration_seconds"] >= 6
+    assert call["duration_seconds"] >= 3
 
 
 @pytest.mark.parametrize("type_", ["invoice.issued", "order.placed"])
