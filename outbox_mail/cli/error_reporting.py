@@ -1,4 +1,4 @@
-"""Converts each error to one line on standard error and an exit code."""
+"""Convert each error to one line on standard error and an exit code."""
 
 from __future__ import annotations
 

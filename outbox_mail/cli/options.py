@@ -54,9 +54,7 @@ SentUntil = Annotated[
 OperatorName = Annotated[
     str | None, typer.Option(help="The operator name to record in the audit log. Default: your user name.")
 ]
-Reason = Annotated[
-    str, typer.Option(help="The reason to record on the message and in the audit log. Omit personal data.")
-]
+Reason = Annotated[str, typer.Option(help="The reason to record in the audit log. Omit personal data.")]
 ActionReason = Annotated[
     str | None,
     typer.Option(

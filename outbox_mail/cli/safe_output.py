@@ -1,4 +1,4 @@
-"""Escapes control characters in everything that a command prints, so that stored data cannot control the terminal."""
+"""Escape control characters in everything that a command prints, so that stored data cannot control the terminal."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class EscapingStream:
 
 
 def get_unescaped_stream(stream: TextIO) -> TextIO:
-    """Return the stream behind ``stream``, for a writer that produces its own colours or cursor movements."""
+    """Return the underlying stream, for a writer that produces its own colours or cursor movements."""
     return stream.target if isinstance(stream, EscapingStream) else stream
 
 

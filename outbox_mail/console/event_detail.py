@@ -1,4 +1,4 @@
-"""The page of one event, with its payload and its attempts at each destination."""
+"""The detail page for an event, with its payload and its attempts at each destination."""
 
 from __future__ import annotations
 

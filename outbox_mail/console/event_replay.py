@@ -79,7 +79,7 @@ def _submit(previews: TokenStore[_ReplayPreview], request: PageRequest) -> Respo
 
 
 def _confirm_replay(previews: TokenStore[_ReplayPreview], request: PageRequest) -> Response:
-    # Validate the reason first, so that a mistake in it does not use up the preview.
+    # Validate the reason first, so that a mistake in it does not consume the preview.
     reason = validate_reason(request.form.get("reason", ""))
     preview = previews.pop(request.form["preview"])
     if preview is None:

@@ -1,4 +1,4 @@
-"""The page of one email, with its support actions and downloads."""
+"""The detail page for an email, with its support actions and downloads."""
 
 from __future__ import annotations
 

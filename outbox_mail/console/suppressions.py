@@ -78,9 +78,9 @@ def _submit_removal(request: PageRequest) -> Response:
 
 def _validate_count(request: PageRequest, count: int) -> None:
     if not count:
-        raise UsageError("addresses", "none was given", "Enter or select at least one address")
+        raise UsageError("addresses", "no address was given", "Enter or select at least one address")
     if count > 1 and not request.auth.user.role.includes(Role.OPERATOR):
-        raise UsageError("addresses", "changing several at once requires the operator role", "Change one at a time")
+        raise UsageError("addresses", "changing multiple addresses requires the operator role", "Change one at a time")
 
 
 def _format_address_count(count: int) -> str:

@@ -33,7 +33,7 @@ _DEFAULT_LIFETIME_SECONDS: Final = 3600.0
 """The lifetime assumed for an access token if the token response has no valid ``expires_in``."""
 _MAX_LIFETIME_SECONDS: Final = 86_400.0
 _RENEWAL_MARGIN_SECONDS: Final = 600.0
-"""How long before expiry a token is renewed, so that no connection outlives its token.
+"""The time before expiry at which a token is renewed, so that no connection outlives its token.
 
 The margin is capped at a fifth of the token's lifetime.
 """
@@ -68,7 +68,7 @@ class OAuthGrant:
     client_secret: Secret | None = None
     refresh_token: Secret | None = None
     client_auth: str = "body"
-    """Where the client id and secret are sent: in the request ``body``, or with HTTP ``basic`` authentication."""
+    """The client authentication method: ``body`` for form fields, or ``basic`` for HTTP Basic authentication."""
     params: Mapping[str, str] = field(default_factory=dict, repr=False)
     """Additional form fields for the token request, such as ``audience``."""
     sign_assertion: Callable[[], str] | None = field(default=None, repr=False)
@@ -96,7 +96,7 @@ class OAuthClient:
         self._host = urlsplit(grant.token_url).hostname
         self._secrets: deque[str] = deque(maxlen=_REMEMBERED_SECRETS)
         self._replaced: dict[str, str] = {}
-        """Maps the configured refresh token to a newer token that could not be saved to the token file."""
+        """A mapping from the configured refresh token to a newer token that could not be saved to the token file."""
         self._token: AccessToken | None = None
         self._last_error: ProviderError | None = None
         """The error from the last token request, if it failed."""

@@ -1,4 +1,4 @@
-"""The command ``events preview``."""
+"""The ``events preview`` command."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _OUTCOMES: Final = {
 
 
 def preview(
-    destination: Annotated[str, typer.Argument(help="The name of a destination that has call and url.")],
+    destination: Annotated[str, typer.Argument(help="The name of a destination with call and url keys.")],
     id_: Annotated[str | None, typer.Argument(metavar="[ID]", help="The id of a stored event or delivery.")] = None,
     *,
     type_: Annotated[str | None, typer.Option("--type", help="The type of a sample event.")] = None,

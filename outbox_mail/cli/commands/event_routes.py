@@ -35,7 +35,9 @@ def show_routes(json: options.Json = False) -> None:
 def retire(
     destination: Annotated[str, typer.Argument(help="The name of the destination.")],
     *,
-    reason: options.ActionReason = None,
+    reason: Annotated[
+        str | None, typer.Option(help="The reason to record in the audit log. Omit personal data. Required.")
+    ] = None,
     by: options.OperatorName = None,
     yes: options.Yes = False,
     json: options.Json = False,

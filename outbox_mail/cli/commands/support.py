@@ -15,10 +15,11 @@ from outbox_mail.cli.parsing import connect_database, get_operator_name
 from outbox_mail.errors import RefusedError
 
 MessageId = Annotated[str, typer.Argument(metavar="ID", help="The message's id.")]
-AuditReason = Annotated[str, typer.Option(help="The reason to record in the audit log. Omit personal data.")]
 
 
-def retry(id_: MessageId, *, reason: AuditReason, by: options.OperatorName = None, json: options.Json = False) -> None:
+def retry(
+    id_: MessageId, *, reason: options.Reason, by: options.OperatorName = None, json: options.Json = False
+) -> None:
     """Retry a PENDING email now instead of waiting for its next attempt.
 
     Pauses, rate limits and ordering keys still apply. An email that is scheduled with send_at cannot be sent early.
@@ -38,7 +39,7 @@ def retry(id_: MessageId, *, reason: AuditReason, by: options.OperatorName = Non
 def resend(
     id_: MessageId,
     *,
-    reason: AuditReason,
+    reason: options.Reason,
     to: Annotated[
         str | None, typer.Option(help="Send to this address only. With this option, the original may be FAILED.")
     ] = None,
@@ -51,7 +52,7 @@ def resend(
     """Send a SENT email again as a new message, optionally to a corrected address.
 
     The new message uses the current template. Email whose sensitive parameters have been removed cannot be resent.
-    Only email with a readable template and no sensitive parameters can go to another address.
+    Only email with a readable template and no sensitive parameters can be sent to another address.
     """
     from outbox_mail.operations.filters import parse_message_id
     from outbox_mail.operations.messages.resend import resend_email

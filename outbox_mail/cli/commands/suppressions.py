@@ -76,7 +76,7 @@ def list_suppressions(
     else:
         typer.echo("No suppressed addresses match." if filters else "No addresses are suppressed.")
     if len(found) > limit:
-        typer.echo("More addresses match. Raise --limit, or run outbox-mail suppressions export.", err=True)
+        typer.echo("More addresses match. Increase --limit, or run outbox-mail suppressions export.", err=True)
 
 
 @app.command()
@@ -147,8 +147,10 @@ def import_file(
         Path, typer.Argument(metavar="FILE", help="A CSV file or a list of addresses. Pass '-' for standard input.")
     ],
     *,
-    kind: Annotated[KindChoice, typer.Option(help="The cause to record for rows that name none.")] = KindChoice.MANUAL,
-    column: Annotated[str | None, typer.Option(help="The heading of the addresses. Default: detected.")] = None,
+    kind: Annotated[KindChoice, typer.Option(help="The cause to record if a row specifies none.")] = KindChoice.MANUAL,
+    column: Annotated[
+        str | None, typer.Option(help="The heading of the address column. Default: auto-detected.")
+    ] = None,
     skip_invalid: Annotated[
         bool, typer.Option("--skip-invalid", help="Import the valid rows even if some rows are invalid.")
     ] = False,
@@ -159,7 +161,7 @@ def import_file(
 ) -> None:
     """Suppress the addresses in a file from a spreadsheet, a provider or the export command.
 
-    Soft bounces are skipped, and unsubscribed addresses are recorded as complaints. The file may have up to 250 MB.
+    Soft bounces are skipped, and unsubscribed addresses are recorded as complaints. The file size limit is 250 MB.
     """
     from outbox_mail.operations.feedback.suppression_csv import parse_suppressions_csv
     from outbox_mail.operations.feedback.suppressions import SuppressionKind, store_suppressions

@@ -36,7 +36,7 @@ from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 
 MAX_REMOTE_ID_LENGTH: Final = 255
 _OVERRUN_SECONDS: Final = 0.5
-"""How long after the deadline a failure is blamed on the function instead of on the API."""
+"""The grace period after the deadline. A later failure is attributed to the function instead of the API."""
 _STILL_RUNNING_RETRY_SECONDS: Final = 5.0
 
 
@@ -127,7 +127,7 @@ class ApiDestination:
         if isinstance(error, EventRefusedError):
             return failure
         if transport is None:
-            # The requests of an SDK are invisible, so only the function can say that they had no effect.
+            # An SDK's requests cannot be observed, so only the function can report that they had no effect.
             explained = isinstance(error, RetryLater | SessionExpiredError | ProviderError)
             may_have_written = not explained or failure.error_class is ErrorClass.UNKNOWN
         else:

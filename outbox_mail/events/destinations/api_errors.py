@@ -1,4 +1,4 @@
-"""Converts the exceptions that a destination's functions raise to delivery errors."""
+"""Convert the exceptions that a destination's functions raise to delivery errors."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def classify_login_exception(name: str, error: BaseException, redact: Redactor) 
     is_temporary = is_outage and cause.error_class is not ErrorClass.OPERATOR
     return ProviderError(
         "login_failed",
-        # A login sees no event, so its notes contain no event data.
+        # The login function receives no event, so its notes contain no event data.
         f"the login failed: {describe_error(cause)}",
         error_class=ErrorClass.UNAVAILABLE if is_temporary else ErrorClass.OPERATOR,
         reach=FailureScope.ALL,

@@ -12,7 +12,7 @@ from outbox_mail.events.event import Event, OutgoingEvent
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApiEvent(Event):
-    """An event together with what is known about earlier deliveries to the same destination."""
+    """An event with information about earlier deliveries to the same destination."""
 
     may_be_duplicate: bool = False
     """Whether an earlier attempt may have taken effect. If so, look for the document before creating it."""

@@ -1,4 +1,4 @@
-"""Loads and validates the functions named by a destination's ``call`` and ``login`` keys."""
+"""Load and validate the functions named by a destination's ``call`` and ``login`` keys."""
 
 from __future__ import annotations
 

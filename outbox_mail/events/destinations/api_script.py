@@ -1,4 +1,4 @@
-"""Runs an API destination's function against scripted responses, for previews and tests."""
+"""Run an API destination's function against scripted responses, for previews and tests."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class ApiFunctionResult:
     """The result of one delivery attempt against scripted responses."""
 
     outcome: Outcome
-    """What happens to the delivery. The outcome ``retry`` counts an attempt, and ``wait`` does not."""
+    """The outcome of the delivery. ``retry`` counts as an attempt, and ``wait`` does not."""
     requests: list[httpx.Request]
     remote_id: str | None = None
     """The id that the function returned."""

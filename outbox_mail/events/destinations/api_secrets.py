@@ -1,4 +1,4 @@
-"""Finds and masks the credentials that a user's function handles, which the destinations file does not name."""
+"""Find and mask the credentials that a user's function handles, which the destinations file does not name."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ from outbox_mail.text import mask_secrets
 
 MASK: Final = "***"
 _MIN_SECRET_LENGTH: Final = 6
-"""Shorter values, such as a version number in a field named ``SyncToken``, also occur in ordinary text."""
+"""The minimum length of a masked secret.
+
+Shorter values, such as a version number in a field named ``SyncToken``, also occur in ordinary text.
+"""
 _SECRET_NAME: Final = re.compile(
     r"passw|pwd$|secret|token|(api|access|private|subscription)[-_]?key|^key$|authorization|^(x-)?auth$"
     r"|cookie|session|credential|signature|[cx]srf",
@@ -75,6 +78,6 @@ def mask_credentials(text: str, secrets: Iterable[str]) -> str:
             secret.replace("/", "\\/"),
         )
     }
-    # The longest goes first, because masking a secret that is part of another would leave the rest visible.
+    # Mask the longest form first, because masking a secret that is part of another would leave the rest visible.
     text = mask_secrets(text, sorted(forms, key=len, reverse=True))
     return _JSON_FIELD.sub(lambda field: f'"{field[1]}": "{MASK}"' if is_secret_name(field[1]) else field[0], text)

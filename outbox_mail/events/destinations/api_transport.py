@@ -101,7 +101,7 @@ class ApiTransport(httpx.BaseTransport):
         # Count the write first, so that it stays counted after an unexpected exception.
         self.write_count += is_write
         try:
-            response = self._exchange(request, headers, deadline)
+            response = self._perform_request(request, headers, deadline)
         except ProviderError as error:
             was_sent = error.error_class is ErrorClass.UNKNOWN
             self.write_count -= is_write and not was_sent
@@ -114,7 +114,7 @@ class ApiTransport(httpx.BaseTransport):
             self._last_write_was_answered = is_write
         return response
 
-    def _exchange(self, request: httpx.Request, headers: Headers, deadline: Deadline) -> HttpResponse:
+    def _perform_request(self, request: httpx.Request, headers: Headers, deadline: Deadline) -> HttpResponse:
         if self._sender:
             deadline.check_remaining("before the request was made")
             return self._sender(request, deadline)
@@ -145,7 +145,7 @@ def _validate_request(method: str, headers: Headers) -> None:
         part = f"header {invalid[0][:80]!r}" if invalid else "method"
         raise ProviderError(
             "http_request_invalid",
-            f"the request was not sent, because its {part} is invalid. Remove control characters and outer spaces",
+            f"the request was not sent, because its {part} is invalid. Remove control characters and trim spaces",
             error_class=ErrorClass.TRANSIENT,
             reach=FailureScope.ONE,
         )

@@ -1,4 +1,4 @@
-"""Reads the connection and authentication keys that webhook and API destinations share."""
+"""Read the connection and authentication keys that webhook and API destinations share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Classifies the HTTP error statuses that event destinations return."""
+"""Classify the HTTP error statuses that event destinations return."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ GATEWAY_FAILURE: Final = StatusRule(
 """The rule that takes precedence over ``STATUSES`` for an event that must be delivered at most once."""
 
 _EXCERPT_BYTES: Final = 16_384
-"""How much of a response is searched for secrets before it is shortened. It exceeds the length of a large token."""
+"""The number of response bytes searched for secrets before truncation. It exceeds the size of a large token."""
 
 
 def summarize_response(response: HttpResponse, redact: Callable[[str], str]) -> str:
@@ -57,7 +57,7 @@ def summarize_response(response: HttpResponse, redact: Callable[[str], str]) -> 
 def classify_response(
     name: str, response: HttpResponse, redact: Callable[[str], str], *, at_most_once: bool = False
 ) -> ProviderError:
-    """Return the error for a response with which the destination called ``name`` did not accept an event."""
+    """Return the delivery error for an unsuccessful response from the destination called ``name``."""
     rule = find_status_rule((GATEWAY_FAILURE, *STATUSES) if at_most_once else STATUSES, response.status)
     seconds = get_retry_seconds(response)
     busy = rule.error_class is ErrorClass.UNAVAILABLE

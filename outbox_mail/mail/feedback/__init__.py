@@ -1,1 +1,1 @@
-"""Delivery feedback: what providers and mail servers report after they have accepted an email."""
+"""Delivery feedback: the notifications that providers and mail servers send after accepting an email."""

@@ -20,7 +20,7 @@ _SENDER_OR_RATE: Final = re.compile(
 
 
 class FeedbackKind(StrEnum):
-    """What a notification says about a recipient. Each member overrides the members listed before it."""
+    """The delivery state that a notification reports. Each member overrides the members listed before it."""
 
     DEFERRED = "deferred"
     SOFT_BOUNCE = "soft_bounce"

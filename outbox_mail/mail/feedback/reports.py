@@ -1,6 +1,6 @@
-"""Parses the reports that mail servers send by email: DSNs (RFC 3464 and RFC 6533) and ARF complaints (RFC 5965).
+"""Parse the reports that mail servers send by email: DSNs (RFC 3464 and RFC 6533) and ARF complaints (RFC 5965).
 
-Anyone can send such a report, so its claims count only if they match a stored email. See ``Report.build_feedback()``.
+Anyone can send such a report, so it is trusted only if it matches a stored email. See ``Report.build_feedback()``.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class InvalidReportError(OutboxMailError):
 
 @dataclass(frozen=True, slots=True)
 class ReportEntry:
-    """What a report claims about one recipient."""
+    """The unverified result that a report gives for one recipient."""
 
     recipient: str
     """The normalized address."""
@@ -188,7 +188,7 @@ def _parse_dsn(groups: list[Message]) -> Iterator[ReportEntry]:
     for group in groups:
         action = _get_value(group, "Action").partition(" ")[0].lower()
         if (kind := _KINDS_BY_ACTION.get(action)) is None:
-            continue  # The actions "relayed" and "expanded" say nothing about arrival.
+            continue  # The actions "relayed" and "expanded" do not indicate whether the email arrived.
         diagnostic = _get_value(group, "Diagnostic-Code")
         text = diagnostic.partition(";")[2].strip() or diagnostic
         code = _find_status_code(_get_value(group, "Status"), text)

@@ -13,7 +13,7 @@ from outbox_mail.mail.search.terms import PROVIDER_ID_TSQUERY_SQL
 from outbox_mail.outbox.retention import MAX_SECONDS, run_batches, sleep
 
 _MIN_DAYS: Final = 7
-"""How long all feedback is kept, so that a notification is still recognized when its provider repeats it."""
+"""The minimum retention period, which ensures that a repeated notification is recognized as a duplicate."""
 
 # Feedback that arrived early has no message id, so its email is looked up in the search index.
 _REMOVE: Final = f"""

@@ -27,7 +27,7 @@ _LOCK_COUNT: Final = 32
 _PLAIN_KEY: Final = re.compile(r"[\w.:/+=-]{1,200}", re.ASCII)
 _ADDRESS: Final = re.compile(r".{1,64}@[^@\s]{1,253}")
 _LINK: Final = re.compile(r"(?<!\S)\S*(?:://|\.[a-z]{2,}(?::\d+)?[/?#])\S+", re.IGNORECASE)
-"""Matches a word that contains a link. Spam filters often quote a link without its scheme."""
+"""A pattern for a word that contains a link. Spam filters often quote a link without its scheme."""
 _EARLIEST_AT: Final = datetime(2000, 1, 1, tzinfo=UTC)
 
 _LOCK: Final = "SELECT pg_advisory_xact_lock('email_feedback'::regclass::oid::int, n) FROM unnest(%s::int[]) n"
@@ -98,7 +98,7 @@ def _get_key(feedback: Feedback) -> tuple[str, str, str]:
 
 
 def _sanitize_feedback(feedback: Feedback, now: datetime) -> Feedback:
-    """Return a copy that PostgreSQL can store and index, so that one odd notification cannot fail its batch."""
+    """Return a copy that PostgreSQL can store and index, so that one malformed notification cannot fail its batch."""
     key = feedback.event_key or f"{feedback.message_id} {feedback.provider_message_id}"
     if not _PLAIN_KEY.fullmatch(key):
         # Hashing bounds the length and keeps addresses out of the key.

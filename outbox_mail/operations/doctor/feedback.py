@@ -20,8 +20,8 @@ _MIN_SENT_WITHOUT_FEEDBACK: Final = 20
 _SENT_SQL: Final = """
     SELECT coalesce(sum(sent), 0)::bigint FROM outbox_minutes
     WHERE channel = 'mail' AND at > now() - make_interval(mins => %s)"""
-# Only the period that the newest notifications cover is compared, which bounds the cost. The latest emails are left
-# out, because their notifications may still be on the way.
+# Only the period that the newest notifications cover is compared, which bounds the cost. The latest emails are
+# excluded, because their notifications may not have arrived yet.
 _SILENT_PROVIDERS_SQL: Final = f"""
     WITH newest AS (
         SELECT provider, received_at FROM email_feedback ORDER BY received_at DESC LIMIT {MAX_COUNTED_NOTIFICATIONS})

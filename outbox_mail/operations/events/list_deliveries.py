@@ -27,7 +27,7 @@ from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.outbox.status import Status
 
 DISMISSED: Final = "DISMISSED"
-"""The name under which cancelled, discarded and skipped deliveries are counted, apart from other FAILED ones."""
+"""The name under which cancelled, discarded and skipped deliveries are counted separately from other failures."""
 MAX_SCANNED_ROWS: Final = 10_000
 _MAX_COUNTED_ROWS: Final = 5_000
 _IS_DISMISSED: Final = "coalesce(m.error_code = ANY (%(dismissed_codes)s), false)"
@@ -62,7 +62,7 @@ def list_deliveries(
 ) -> DeliveryPage:
     """Return a page of the deliveries that match ``criteria``, in the same order as ``list_messages()``.
 
-    ``dismissed`` selects only (True) or leaves out (False) the deliveries that an operator has dismissed. Raises
+    ``dismissed`` selects only (True) or excludes (False) the deliveries that an operator has dismissed. Raises
     ``UsageError`` for an invalid cursor.
     """
     order = BY_AGE if criteria.entity else BY_STATUS[criteria.status] if criteria.status else BY_ID

@@ -25,7 +25,7 @@ from outbox_mail.operations.events.history import fetch_event, fetch_payload_tex
 from outbox_mail.operations.row_loading import open_dict_cursor
 
 MAX_DEFAULT_RESPONSES: Final = 100
-"""The number of requests that get the default response. The limit ends a function that polls for a result."""
+"""The number of requests that get the default response. The limit stops a function that polls for a result."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class PreviewedRequest:
 
 @dataclass(frozen=True, slots=True)
 class RequestPreview:
-    """The requests that a function made, and what would happen to the delivery."""
+    """The requests that a function made, and the outcome that the delivery would have."""
 
     requests: list[PreviewedRequest]
     outcome: Outcome
@@ -107,7 +107,7 @@ def preview_requests(
         raise UsageError(
             "destination",
             f"{event.destination} cannot be previewed, because it has no function with an HTTP client",
-            "Choose a destination that has both call and url",
+            "Choose a destination that has both the call and url keys",
         )
     answers = [*responses, *[httpx.Response(200, json={})] * MAX_DEFAULT_RESPONSES]
     script, config = ResponseScript(answers), api.session.config

@@ -1,4 +1,4 @@
-"""Checks a DSN or an ARF complaint against the stored emails, and records what it can verify."""
+"""Check a DSN or an ARF complaint against the stored emails, and record the entries that match."""
 
 from __future__ import annotations
 

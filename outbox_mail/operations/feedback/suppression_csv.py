@@ -1,4 +1,4 @@
-"""Reads and writes suppression lists as CSV, in the forms that spreadsheets and email providers save."""
+"""Read and write suppression lists in the CSV formats that spreadsheets and email providers export."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def parse_suppressions_csv(
 ) -> SuppressionFile:
     """Parse a CSV file or a list with one address per line.
 
-    ``column`` is the heading of the addresses, which is detected by default. ``default_kind`` applies to rows that do
+    ``column`` is the address column's heading, which is detected by default. ``default_kind`` applies to rows that do
     not name a known kind. Raises ``UsageError`` if the file is not CSV or the column is unclear.
     """
     text = _decode(content)
@@ -79,7 +79,7 @@ def parse_suppressions_csv(
     for line, cells in _read_rows(text, layout.delimiter):
         if line < layout.first_line or cells == layout.header:
             continue
-        names = (_simplify(cells[index]) for index in layout.kind_columns if index < len(cells))
+        names = (_normalize_name(cells[index]) for index in layout.kind_columns if index < len(cells))
         kind = next((_KINDS[name] for name in names if name in _KINDS), default_kind)
         if kind is None:
             parsed.soft_bounces += 1
@@ -120,7 +120,7 @@ def _detect_layout(text: str, column: str | None) -> _Layout:
     for delimiter, rows in samples.items():
         with suppress(UsageError):
             rows.extend(islice(_read_rows(start, delimiter), _MAX_TITLE_ROWS))
-    wanted = _ADDRESS_COLUMNS if column is None else (_simplify(column),)
+    wanted = _ADDRESS_COLUMNS if column is None else (_normalize_name(column),)
     layouts = [found for delimiter, rows in samples.items() if (found := _find_header(delimiter, rows, wanted))]
     if layouts:
         return max(layouts, key=lambda layout: len(layout.header))
@@ -138,7 +138,7 @@ def _detect_layout(text: str, column: str | None) -> _Layout:
 def _find_header(delimiter: str, rows: Sequence[tuple[int, list[str]]], wanted: Sequence[str]) -> _Layout | None:
     layout = None
     for line, cells in rows:
-        names = [_simplify(cell) for cell in cells]
+        names = [_normalize_name(cell) for cell in cells]
         if layout is not None and any("@" in cell for cell in cells):
             break
         if found := [names.index(name) for name in wanted if name in names]:
@@ -181,5 +181,5 @@ def _is_address(cell: str) -> bool:
     return False
 
 
-def _simplify(name: str) -> str:
+def _normalize_name(name: str) -> str:
     return _NOT_A_LETTER.sub("", name[:100]).lower()

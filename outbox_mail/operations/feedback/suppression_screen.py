@@ -1,4 +1,4 @@
-"""Applies the suppression list when an email is sent, and records the addresses that a mail server does not know."""
+"""Apply the suppression list when an email is sent, and record addresses that a mail server rejects as unknown."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class SuppressionScreen:
     database: Database
     templates: Templates
     suppress: bool
-    """Whether the suppression list is enforced and extended."""
+    """Whether the suppression list is enforced and hard bounces are added to it."""
     emit_events: bool
     """Whether a hard bounce emits ``mail.bounced``."""
 
@@ -116,7 +116,7 @@ class SuppressionScreen:
 
 
 def _is_unknown_mailbox(outcome: RecipientOutcome) -> bool:
-    # A wider reach means that the reply may be about the sender or the account.
+    # A wider failure scope means that the reply may be about the sender or the account.
     return (
         outcome.state is RecipientState.REFUSED
         and outcome.reach is FailureScope.ONE

@@ -1,4 +1,4 @@
-"""Lists and changes the suppression list. Audit log entries contain counts, and never addresses."""
+"""Query and edit the suppression list. Audit log entries contain counts, and never addresses."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _ADD_SQL: Final = """INSERT INTO email_suppressions AS s (address, reason, sourc
 
 
 class SuppressionKind(StrEnum):
-    """Why an address is suppressed. Essential templates are still sent after a complaint."""
+    """The cause of a suppression. Essential templates are still sent after a complaint."""
 
     HARD_BOUNCE = "hard_bounce"
     COMPLAINT = "complaint"

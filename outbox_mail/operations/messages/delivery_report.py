@@ -1,4 +1,4 @@
-"""Describe what is known about an email's arrival at each of its recipients."""
+"""Report the delivery state of each of an email's recipients."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def build_delivery_report(connection: Connection[Any], row: Mapping[str, Any]) -
             state.recipient, state.kind.value, state.code, state.text, state.occurred_at
         )
     arrived = delivery_state.proves_arrival(states)
-    # A mail server's refusal of a recipient is stored as feedback too, but it does not show that the email was taken.
+    # A server's refusal of a recipient is stored as feedback too, but it does not show that the email was accepted.
     was_accepted = delivery_state.proves_acceptance([state for state in states if state.recipient not in refusals])
     warning = ""
     if row["status"] != Status.SENT and arrived:

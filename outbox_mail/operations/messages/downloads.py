@@ -1,4 +1,4 @@
-"""Give an operator an email's ``.eml`` file, attachments or parameters, and record the access in the audit log."""
+"""Retrieve an email's ``.eml`` file, attachments or parameters, and record the access in the audit log."""
 
 from __future__ import annotations
 

@@ -53,7 +53,7 @@ class EntityTimeline:
     deliveries: Mapping[UUID, Sequence[Mapping[str, Any]]]
     """The deliveries of each event, by event id."""
     has_more: bool
-    """Whether older entries were left out."""
+    """Whether older entries were omitted."""
     feedback: Mapping[UUID, Mapping[str, int]]
     """The number of recipients in each delivery state, for each email that has feedback."""
 

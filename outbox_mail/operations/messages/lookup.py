@@ -40,7 +40,7 @@ MatchKind = Literal["email", "event", "entity", "recipient"]
 
 @dataclass(frozen=True, slots=True)
 class SearchMatch:
-    """Something that a search term identifies."""
+    """An email, event, entity or recipient that matches a search term."""
 
     kind: MatchKind
     matched_by: str
@@ -62,7 +62,7 @@ _KEY_QUERIES: Final[tuple[tuple[MatchKind, str, str], ...]] = (
     ("email", "template", MAIL.table),
     ("event", "type", "outbox_events"),
 )
-# Without OFFSET 0, the planner may scan the whole index table in the hope of reaching the limit early.
+# Without OFFSET 0, the planner may scan the whole index table because it expects to reach the limit early.
 _PROVIDER_ID_SQL: Final = f"""
     WITH found AS (
         SELECT id FROM (

@@ -51,7 +51,7 @@ class ResendResult:
     id: UUID
     """The id of the new message."""
     created: bool
-    """False if an earlier request with the same idempotency key had already created the message."""
+    """Whether this request created the message, rather than an earlier request with the same idempotency key."""
 
 
 def resend_email(

@@ -1,4 +1,4 @@
-"""End the wait between two delivery attempts of an email."""
+"""Retry a pending email immediately instead of waiting for its next attempt."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ FEEDBACK_COLUMNS: Final[Mapping[str, tuple[str, ...]]] = {
     "email_feedback": ("recipient", "provider_message_id", "code", "detail"),
     "email_suppressions": ("address",),
 }
-"""The searched columns of the optional tables. The first column of each table identifies whom a row is about."""
+"""The searched columns of the optional tables. The first column of each table identifies the data subject."""
 
 SEARCHED_COLUMNS: Final[Mapping[str, tuple[str, ...]]] = {
     MAIL.table: _EMAIL,
@@ -69,8 +69,8 @@ _OWNER_ID_SQL: Final = {
     "outbox_event_remote_ids": "t.id",
 }
 
-# These keep ada@example.com from matching mary-ada@example.com or ada@example.com.tr, which are other people's.
-# In JSON text, an escape sequence such as \n is a boundary although it ends in a letter.
+# These boundaries stop ada@example.com from matching other addresses, such as mary-ada@example.com or
+# ada@example.com.tr. In JSON text, an escape sequence such as \n is a boundary although it ends in a letter.
 _START: Final = r"(?:(?<![[:alnum:]_])(?<![[:alnum:]_][.+'-])|(?<=\\[nrt])|(?<=%[0-9a-f]{2})|(?<=\\u00[0-7][0-9a-f]))"
 # The letter of such an escape sequence is not the first letter of an address.
 _NOT_IN_ESCAPE: Final = r"(?:(?<![^\\]\\)|(?![bfnrtu]))"
@@ -108,7 +108,7 @@ def build_match_sql(column: str) -> str:
 
 @contextmanager
 def begin_unlimited_transaction(connection: Connection[Any]) -> Iterator[None]:
-    """Run the block in a transaction whose statements may take as long as a scan of a whole table."""
+    """Run the block in a transaction without a statement timeout, so that it can scan whole tables."""
     with extend_timeout(connection), connection.transaction():
         set_transaction_parameters(connection, {"statement_timeout": "0"})
         yield

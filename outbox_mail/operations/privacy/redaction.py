@@ -43,7 +43,7 @@ _FINISHED_SQL: Final = {
 
 
 def find_finished_ids(connection: Connection[Any], outbox: Outbox, ids: Iterable[UUID]) -> list[UUID]:
-    """Return those of the given email or event ids that are not awaiting delivery."""
+    """Return the ids of the given emails or events that are not awaiting delivery."""
     with begin_unlimited_transaction(connection):
         return sorted(id_ for (id_,) in connection.execute(_FINISHED_SQL[outbox.name], {"ids": list(ids)}))
 
@@ -59,7 +59,7 @@ def redact_address(
     reason: str,
     erasure_log_path: str,
 ) -> int:
-    """Replace ``address`` in the given emails or events, and return how many of them were finished and so redacted.
+    """Replace ``address`` in the given emails or events, skipping unfinished ones. Return the number redacted.
 
     Their ids are recorded in the audit log and in the file at ``erasure_log_path``.
     """

@@ -36,7 +36,7 @@ def read_folder(folder: Path, names: Sequence[str] = ()) -> dict[str, dict[str, 
     for _ in range(_MAX_READ_ATTEMPTS):
         walker = _FolderWalker(folder)
         try:
-            units = _read_units(folder, names, walker)
+            units = _read_subfolders(folder, names, walker)
         except (OSError, NotFoundError, UsageError):
             if not walker.has_changed():
                 raise
@@ -50,7 +50,7 @@ def read_folder(folder: Path, names: Sequence[str] = ()) -> dict[str, dict[str, 
     )
 
 
-def _read_units(folder: Path, names: Sequence[str], walker: _FolderWalker) -> dict[str, dict[str, bytes]]:
+def _read_subfolders(folder: Path, names: Sequence[str], walker: _FolderWalker) -> dict[str, dict[str, bytes]]:
     found = _list_template_and_layout_names(folder)
     if missing := [name for name in names if name not in found]:
         raise NotFoundError(

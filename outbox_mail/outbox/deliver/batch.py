@@ -1,4 +1,4 @@
-"""Collects the outcomes of messages that were submitted to the thread pool together."""
+"""Collect the outcomes of messages that were submitted to the thread pool together."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from uuid import UUID
 from outbox_mail.outbox.signals import Accepted, AcceptedAgain, Failed, Released, Retried, Signal, Withdrawn
 
 MAX_BATCH_SIZE: Final = 500
-"""The size at which a batch stops taking successors, so that a busy ordering key cannot keep it open forever."""
+"""The size at which a batch stops accepting successors, so that a busy ordering key cannot keep it open forever."""
 
 _GROUPS: Final = ("failed", "unknown", "retry", "deferred", "unfinished", "skipped", "remarks")
 """The groups that precede ``sent`` in a summary, most serious first."""
 
 
 class Outcome(NamedTuple):
-    """What happened to a message: its group in the batch summary, such as ``deferred``, and a reason code."""
+    """The outcome of a message: its group in the batch summary, such as ``deferred``, and a reason code."""
 
     group: str
     code: str | None
 
 
 class DeliveryBatch:
-    """Tracks messages that were submitted together until each has an outcome. Thread-safe.
+    """Tracks messages that were submitted together until each has an outcome. This class is thread-safe.
 
     Follow-up messages (successors), such as the next message with the same ordering key, can join the batch later.
     """

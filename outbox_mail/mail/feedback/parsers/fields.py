@@ -17,7 +17,7 @@ Notification = Mapping[str, Any]
 """One JSON object from the body of a webhook request."""
 
 _STATUS_CODE: Final = re.compile(r"(?<![\w.])[245]\.[0-7]\.[0-9]{1,3}(?!\.?[0-9])")
-# Temporary errors, the sender's address, a full mailbox, size, expiry, content and policy (RFC 3463).
+# These codes cover temporary errors, the sender's address, a full mailbox, size, expiry, content and policy (RFC 3463).
 _UNRELATED_TO_ADDRESS: Final = re.compile(r"4\..*|5\.(?:1\.[78]|2\.[23]|3\.4|4\.7|[67]\..*)")
 _PLAUSIBLE_YEARS: Final = range(2000, 2200)
 

@@ -7,7 +7,7 @@ from typing import Final
 from outbox_mail.mail.feedback.model import Feedback, FeedbackKind
 from outbox_mail.mail.feedback.parsers import fields
 
-# For each event type: its kind, the object that describes it, and that object's list of recipients.
+# Each event type maps to its kind, the key of its details object, and the key of that object's recipient list.
 _EVENTS: Final = {
     "Delivery": (FeedbackKind.DELIVERED, "delivery", "recipients"),
     "DeliveryDelay": (FeedbackKind.DEFERRED, "deliveryDelay", "delayedRecipients"),
