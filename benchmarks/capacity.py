@@ -1,4 +1,4 @@
-"""Measure the commits, WAL, Redis commands and CPU time per email, for different numbers of workers.
+"""Measure the commits, WAL, disk space, Redis commands and CPU time per email, for different numbers of workers.
 
 This benchmark has no targets. As in ``send``, the service drains a backlog into an SMTP sink at default settings, on
 a durable PostgreSQL. WAL is counted separately for enqueueing and delivery.
@@ -19,9 +19,10 @@ from benchmarks import contenders, service
 from benchmarks.harness import build_parser, report
 from benchmarks.infrastructure import Testbed, start_testbed
 from benchmarks.process_stats import cpu_seconds, pss_bytes
+from outbox_mail.mail.search.indexer import update_search_index
 from outbox_mail.testing.waiting import wait_until
 
-MAILS: Final = 5000
+MAILS: Final = 10_000
 ROUNDS: Final = 2
 
 Reading = dict[str, float]
@@ -36,8 +37,7 @@ def measure_costs(testbed: Testbed, workers: int, mails: int) -> Reading:
         redis.Redis.from_url(testbed.broker.url) as client,
         service.sink(testbed) as sink,
     ):
-        environment = service.environment(testbed, sink.port)
-        client.flushall()
+        environment = service.environment(testbed, sink.port, **contender.environment)
         connection.execute("CHECKPOINT")
         before = _wal_bytes(connection)
         contender.fill(testbed, environment, mails)
@@ -66,8 +66,24 @@ def measure_costs(testbed: Testbed, workers: int, mails: int) -> Reading:
         # PostgreSQL backends report their commit counts once a second.
         time.sleep(1.5)
         costs = {name: (value - start[name]) / sent for name, value in read().items()}
-        memory = pss_bytes(parts["workers"]) / workers / 1e6
-    return {"mails_per_second": sent / seconds, "enqueue_wal_bytes": enqueued, **costs, "worker_mb": memory}
+        memory = pss_bytes(parts["workers"]) / 1e6
+        costs |= _measure_storage(connection, mails)
+    return {"mails_per_second": sent / seconds, "enqueue_wal_bytes": enqueued, **costs, "memory_mb": memory}
+
+
+def _measure_storage(connection: psycopg.Connection[Any], mails: int) -> Reading:
+    """Return the cost per email of indexing it for search, and the disk space that it then uses without dead rows."""
+    wal_before, started_at = _wal_bytes(connection), time.perf_counter()
+    while _query_number(connection, "SELECT count(*) FROM email_search") < mails:
+        update_search_index(connection, wait=lambda _seconds: False)
+    search = {
+        "search_ms": 1000 * (time.perf_counter() - started_at),
+        "search_wal_bytes": _wal_bytes(connection) - wal_before,
+    }
+    connection.execute("VACUUM FULL email_messages, email_search")
+    size_sql = "SELECT pg_total_relation_size('email_messages') + pg_total_relation_size('email_search')"
+    totals = search | {"disk_bytes": _query_number(connection, size_sql)}
+    return {name: total / mails for name, total in totals.items()}
 
 
 def _wal_bytes(connection: psycopg.Connection[Any]) -> float:
@@ -90,9 +106,9 @@ def main(arguments: list[str] | None = None) -> int:
     options.add_argument("--workers", type=int, nargs="+", default=[1, 2])
     args = options.parse_args(arguments)
     readings: dict[int, list[Reading]] = {workers: [] for workers in args.workers}
-    with start_testbed() as testbed:
-        for _ in range(ROUNDS):
-            for workers, taken in readings.items():
+    for _ in range(ROUNDS):
+        for workers, taken in readings.items():
+            with start_testbed() as testbed:
                 taken.append(measure_costs(testbed, workers, args.mails))
     figures = {
         f"{workers}_{'worker' if workers == 1 else 'workers'}_{name}": statistics.median(each[name] for each in taken)

@@ -37,6 +37,8 @@ TARGETS: Final[Mapping[str, Target]] = {
     "mail_p99_ratio": AtMost(1.2),
     "slow_others_p99_ratio": AtMost(1.2),
     "slow_mail_p99_ratio": AtMost(1.2),
+    "recovery_others_p99_ratio": AtMost(3),
+    "recovery_mail_p99_ratio": AtMost(3),
     "attempts_burnt": AtMost(0),
     "erp_at_once_vs_limit": AtMost(1),
     "erp_rate_vs_limit": AtMost(1.05),
@@ -185,7 +187,12 @@ def measure_recovery(ready: Deployment) -> tuple[dict[str, float], Times]:
     fastest = most_in_a_second(line["accepted_at"] for line in lines)
     at_once = max(line["under_way"] for line in lines)
     print(f"the ERP is back: {len(lines)} events in {RECOVERY_SECONDS:g} s, {fastest} in a second, {at_once} at once")
-    return {"erp_at_once_vs_limit": at_once / AT_ONCE, "erp_rate_vs_limit": fastest / RATE}, times
+    mean_rate = (len(lines) - 1) / (lines[-1]["accepted_at"] - lines[0]["accepted_at"])
+    return {
+        "erp_at_once_vs_limit": at_once / AT_ONCE,
+        "erp_rate_vs_limit": fastest / RATE,
+        "erp_mean_rate_vs_limit": mean_rate / RATE,
+    }, times
 
 
 def most_in_a_second(moments: Iterable[float]) -> int:

@@ -14,7 +14,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from operator import itemgetter
 from typing import Any, Final
 
 import psycopg
@@ -23,7 +22,6 @@ import redis
 from benchmarks import service
 from benchmarks.harness import AtMost, Target, build_parser, report
 from benchmarks.infrastructure import ROOT, Testbed, peers_python, start_testbed, stop_process
-from benchmarks.process_stats import stolen_seconds
 from benchmarks.service import Journal
 from outbox_mail import Priority, enqueue, enqueue_many
 from outbox_mail.constants import QUEUES
@@ -44,9 +42,6 @@ POOLS: Final = (("solo", 1), ("threads", 2), ("prefork", 2))
 """Candidate pools for plain Celery. The fastest in a short trial is used."""
 _TRIAL: Final = 40
 _WARM: Final = 20
-_BLOCK: Final = 20
-_MORE_BLOCKS: Final = 75
-"""The maximum number of extra blocks, which take about a minute."""
 _ARRIVES_SECONDS: Final = 30.0
 
 Connection = psycopg.Connection[Any]
@@ -72,27 +67,12 @@ def pause() -> None:
 def measure_broker_latency(connection: Connection, client: redis.Redis, mails: int) -> tuple[list[float], list[float]]:
     """Return the durations of ``commit()``, and the times from commit to a waiting broker client.
 
-    The relay is asleep before each sample. Extra blocks of samples are taken, and only those with the least CPU
-    steal time count.
+    The relay is asleep before each sample.
     """
     for _ in range(_WARM):
         _time_publish(connection, client)
-    wanted = math.ceil(mails / _BLOCK)
-    blocks: list[tuple[float, list[tuple[float, float]]]] = []
-    while sum(not stolen for stolen, _ in blocks) < wanted and len(blocks) < wanted + _MORE_BLOCKS:
-        before = stolen_seconds()
-        block = [_time_publish(connection, client) for _ in range(_BLOCK)]
-        blocks.append((stolen_seconds() - before, block))
-    if len(blocks) > wanted:
-        print(f"CPU steal detected: using the quietest {wanted} of {len(blocks)} blocks of {_BLOCK} emails")
-        print(
-            format_percentiles(
-                "all samples, commit to broker", [arrived for _, block in blocks for _, arrived in block]
-            )
-        )
-    blocks.sort(key=itemgetter(0))
-    counted = [each for _, block in blocks[:wanted] for each in block]
-    return [committed for committed, _ in counted], [arrived for _, arrived in counted]
+    samples = [_time_publish(connection, client) for _ in range(mails)]
+    return [committed for committed, _ in samples], [arrived for _, arrived in samples]
 
 
 def _time_publish(connection: Connection, client: redis.Redis) -> tuple[float, float]:
@@ -205,7 +185,7 @@ def measure_urgent_latency(connection: Connection, journal: Journal, mails: int,
     send = make_outbox_sender(connection, Priority.HIGH)
     began: dict[str, float] = {}
     for number in range(-_WARM, mails):
-        time.sleep(random.uniform(0.05, 0.15))
+        time.sleep(random.uniform(0.025, 0.075))
         address = f"urgent-{number + _WARM}@example.com"
         asked_at = send(address)
         if number >= 0:
@@ -270,7 +250,7 @@ def main(arguments: list[str] | None = None) -> int:
                     )
                 for name, times in idle.items():
                     print(format_percentiles(f"idle, {name} to sink", times), flush=True)
-                urgent_times = measure_urgent_latency(connection, journal, max(1, args.mails // 2), args.bulk)
+                urgent_times = measure_urgent_latency(connection, journal, args.mails, args.bulk)
                 print(format_percentiles("urgent behind bulk", urgent_times))
     ratios = latency_ratios(commits, broker, idle["ours"], idle["celery"], urgent_times)
     full_size = args.mails >= MAILS and args.bulk >= BULK

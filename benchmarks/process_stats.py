@@ -51,11 +51,6 @@ def cpu_seconds(pids: Iterable[int]) -> float:
     return total
 
 
-def stolen_seconds() -> float:
-    """Return the virtual machine's total CPU steal time, with a resolution of 10 ms."""
-    return int(Path("/proc/stat").read_text().split(maxsplit=9)[8]) / _TICKS
-
-
 def pss_bytes(pids: Iterable[int]) -> int:
     """Return the proportional set size of the process trees."""
     total = 0
