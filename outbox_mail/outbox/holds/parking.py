@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import cache
-from typing import Any
+from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection
@@ -20,6 +20,9 @@ from outbox_mail.outbox.claim_conditions import (
 )
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
+
+_DIRECT_SUCCESSOR_RATE: Final = 200
+"""The rate per second from which successors bypass a destination's throttle, to save the relay two updates each."""
 
 
 def put_messages_on_hold(connection: Connection[Any], outbox: Outbox, ids: Sequence[UUID], hold_id: int) -> list[UUID]:
@@ -36,10 +39,12 @@ def put_messages_on_hold(connection: Connection[Any], outbox: Outbox, ids: Seque
 
 @cache
 def _build_release_held_sql(outbox: Outbox) -> str:
-    # Throttle the backlog, or it would delay newer messages for other providers.
+    # Throttle the backlog, or it would delay newer messages for other providers. A message that must wait for its
+    # predecessor stays out of the throttle, where it would use up a release.
     limit = (
-        f"""(SELECT h.id FROM {outbox.holds} h
-            WHERE h.scope = 'provider' AND h.value = m.{outbox.route} AND h.kind = 'pace')"""
+        f"""CASE WHEN {build_predecessors_finished_sql(outbox)} THEN (SELECT h.id FROM {outbox.holds} h
+            WHERE h.scope = 'provider' AND h.value = m.{outbox.route} AND h.kind = 'pace')
+            ELSE {ORDERING_HOLD_ID} END"""
         if outbox.route
         else "NULL"
     )
@@ -108,15 +113,23 @@ def release_unblocked_messages(
 # Asynchronous commit is safe: if a crash undoes the update, the relay releases the row.
 @cache
 def _build_reserve_next_in_order_sql(outbox: Outbox) -> str:
+    assignments = "hold_id = NULL, published_at = now()"
+    if outbox.route:
+        # A throttle already releases as many messages as the destination accepts, so successors must queue behind it.
+        assignments = f"""(hold_id, published_at) = (
+            SELECT min(h.id), CASE WHEN count(*) = 0 THEN now() END FROM {outbox.holds} h
+            WHERE h.scope = 'provider' AND h.value = m.{outbox.route} AND h.kind = 'pace'
+                AND h.rows_per_second < {_DIRECT_SUCCESSOR_RATE}
+                AND (SELECT true FROM {outbox.table} w WHERE w.hold_id = h.id ORDER BY w.priority, w.due_at LIMIT 1))"""
     return f"""
-        UPDATE {outbox.table} m SET hold_id = NULL, published_at = now()
+        UPDATE {outbox.table} m SET {assignments}
         WHERE m.status = '{Status.PENDING}' AND m.due_at <= now()
             AND coalesce(m.hold_id, {ORDERING_HOLD_ID}) = {ORDERING_HOLD_ID}
           AND m.id = ANY (ARRAY(
             SELECT n.id FROM unnest(%(keys)s::text[]) k(key)
             CROSS JOIN LATERAL ({build_first_unfinished_sql(outbox, "k.key")}) f
             CROSS JOIN LATERAL (SELECT n.id FROM {outbox.table} n WHERE n.id = f.id FOR UPDATE OF n SKIP LOCKED) n))
-        RETURNING m.ordering_key, m.priority, m.id, set_config('synchronous_commit', 'off', true)"""
+        RETURNING m.ordering_key, m.priority, m.id, m.hold_id, set_config('synchronous_commit', 'off', true)"""
 
 
 def reserve_next_in_order(
@@ -125,7 +138,7 @@ def reserve_next_in_order(
     """Mark the next message of each ordering key as published, so that the caller can deliver it directly.
 
     Returns a mapping from ordering key to the priority and id of the message. A key is omitted if its next message
-    is not ready or is locked by another transaction.
+    is not ready, is locked by another transaction, or must wait behind its destination's throttle.
     """
     rows = connection.execute(_build_reserve_next_in_order_sql(outbox), {"keys": list(keys)}).fetchall()
-    return {key: (Priority(priority), id_) for key, priority, id_, _ in rows}
+    return {key: (Priority(priority), id_) for key, priority, id_, hold_id, _ in rows if hold_id is None}

@@ -9,7 +9,7 @@ from uuid import UUID
 import psycopg
 import pytest
 
-from outbox_mail.constants import Priority
+from outbox_mail.constants import ORDERING_HOLD_ID, Priority
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox import transitions as t
@@ -92,6 +92,36 @@ def test_slow_provider_backlog_does_not_block_other_rows(
         publish_due_rows(connection, EVENTS)
 
     assert 5 <= relay_queries.count_published_messages(connection, EVENTS, bound=100)[0][Priority.NORMAL] <= 10
+
+
+@pytest.mark.parametrize(
+    ("rate", "others_wait", "is_parked"), [(50, True, True), (50, False, False), (5000, True, False)]
+)
+def test_successor_queues_behind_a_slow_throttle_with_a_backlog(connection, rate, others_wait, is_parked):
+    hold_id = throttle.upsert_throttle(connection, EVENTS, "provider", "smtp", rate)
+    if others_wait:
+        insert(connection, EVENTS, hold_id=hold_id)
+    successor = insert(connection, EVENTS, ordering_key="k", ordering_seq=2, hold_id=ORDERING_HOLD_ID)
+    unaffected = insert(connection, EVENTS, ordering_key="o", ordering_seq=2, destination="other")
+
+    reserved = parking.reserve_next_in_order(connection, EVENTS, ["k", "o"])
+
+    assert {id_ for _, id_ in reserved.values()} == ({unaffected} if is_parked else {successor, unaffected})
+    row = fetch_row(connection, EVENTS, successor)
+    assert (row["hold_id"], row["published_at"] is None) == ((hold_id, True) if is_parked else (None, False))
+    connection.execute(f"UPDATE {EVENTS.holds} SET freed_at = now() - interval '1 second'")
+    throttle.release_throttled_messages(connection, EVENTS, limit=10)
+    assert (successor in publish_due_rows(connection, EVENTS)) == is_parked
+
+
+def test_only_the_first_message_of_a_key_enters_the_throttle_when_a_hold_ends(connection):
+    throttle_id = throttle.upsert_throttle(connection, EVENTS, "provider", "smtp", 50)
+    ids = [insert(connection, EVENTS, ordering_key="k", ordering_seq=n, hold_id=throttle_id + 1) for n in (1, 2, 3)]
+
+    assert parking.release_held_messages(connection, EVENTS, limit=10) == 3
+
+    holds = [fetch_row(connection, EVENTS, id_)["hold_id"] for id_ in ids]
+    assert holds == [throttle_id, ORDERING_HOLD_ID, ORDERING_HOLD_ID]
 
 
 def test_messages_with_same_ordering_key_are_sequential(connection: Connection, outbox: Outbox) -> None:
