@@ -48,6 +48,7 @@ _SETTINGS_SECTIONS: Final = {
     "database_url": "Connections",
     "templates": "Email",
     "redirect_to": "Staging",
+    "feedback_secrets": "Delivery feedback",
     "attachment_stores": "Attachments",
     "lease_seconds": "Leases and timeouts",
     "max_attempts": "Retries and circuit breaker",

@@ -215,7 +215,10 @@ class Settings(BaseSettings):
         2000, ge=1, le=10_000, description="maximum number of messages that the relay publishes in one batch"
     )
     relay_window: int = Field(
-        10_000, ge=1, description="maximum number of messages of each priority that are queued in Redis or being sent"
+        10_000,
+        ge=1,
+        description="maximum number of messages of each priority that wait in Redis for a worker. If this is not set, "
+        "the relay raises it to suit the running workers",
     )
     relay_ids_per_task: int = Field(
         50,
@@ -288,6 +291,9 @@ class Settings(BaseSettings):
         le=256,
         description="number of processes that `outbox-mail worker` starts. Use one per CPU core. If the value is "
         "above 1, an additional process is started for high-priority email",
+    )
+    worker_cpu_affinity: bool = Field(
+        True, description="on Linux, pin each worker process to one CPU if there is exactly one process per CPU"
     )
     remote_control: Literal["off", "inspect", "all"] = Field(
         "inspect",

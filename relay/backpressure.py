@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -12,6 +13,7 @@ from psycopg import Connection
 
 from outbox_mail.constants import Priority
 from outbox_mail.outbox import relay_queries
+from outbox_mail.outbox.process_registry import CONSUMED_QUEUES, THREADS
 from outbox_mail.outbox.relay_queries import DueRow
 from outbox_mail.settings import Settings
 
@@ -26,22 +28,41 @@ MIN_TASKS: Final = 32
 
 A higher number would be wasteful, because receiving a Celery task costs as much as sending two emails.
 """
+THROTTLED_IDS_PER_TASK: Final = 8
+"""The task size while a rate limit holds back a backlog, of which only a few messages are due at a time."""
+MAX_AUTOMATIC_WINDOW: Final = 200_000
+"""The upper limit of an automatically sized window. Counting more published rows would delay publishing."""
 
 
 class PublishWindow:
     """Limits the number of messages that have been published to the broker but not yet claimed by a worker.
 
-    The limit applies per priority and is shared by all relays. It comes from the ``relay_window`` setting, unless
-    the broker reports its own capacity.
+    The limit applies per priority and is shared by all relays. It is the ``relay_window`` setting if that is set,
+    and otherwise grows with the number of worker threads. A broker that reports its own capacity overrides it.
     """
 
     def __init__(self, config: ChannelConfig, broker: Broker, settings: Settings) -> None:
-        self._config, self._broker = config, broker
+        self._config, self._broker, self._settings = config, broker, settings
         self._size, self._batch = settings.relay_window, settings.relay_batch_size
         self._relays = 1
-        self._count_at = 0.0
+        self._counted_at, self._count_delay_seconds = -math.inf, 0.0
         self.outstanding: Mapping[Priority, int] = {}
         """An upper bound on the number of published, unclaimed ids per priority."""
+
+    def resize(self, workers: Iterable[Mapping[str, Any]]) -> None:
+        """Size the window for the live workers, given their heartbeat details, unless ``relay_window`` is set."""
+        if "relay_window" in self._settings.model_fields_set:
+            return
+        # Workers that take only urgent messages do not help with a backlog.
+        queues = {name for priority, name in self._config.queues.items() if priority is not Priority.HIGH}
+        threads = sum(
+            # Workers of earlier releases do not report their threads.
+            details.get(THREADS, self._settings.worker_concurrency)
+            for details in workers
+            if not queues.isdisjoint(details.get(CONSUMED_QUEUES, queues))
+        )
+        needed = 2 * max(threads * self._settings.relay_ids_per_task, self._relays * self._batch)
+        self._size = max(self._settings.relay_window, min(needed, MAX_AUTOMATIC_WINDOW))
 
     @property
     def capacity(self) -> Mapping[Priority, int]:
@@ -60,15 +81,21 @@ class PublishWindow:
     def recount_published(self, connection: Connection[Any]) -> None:
         """Refresh the count of published, unclaimed messages from the database if it is out of date.
 
-        If several relays are running, the count is refreshed after every batch.
+        If several relays are running, the count is refreshed after every batch. A single relay counts rarely while
+        its estimate is too low to affect the size of tasks or to fill the window.
         """
-        started = time.monotonic()
-        if self._broker.get_capacity(self._config) is None and (self._relays > 1 or started >= self._count_at):
+        started_at = time.monotonic()
+        is_low = max(self.outstanding.values(), default=0) < min(MIN_TASKS, self._size / 2)
+        delay_seconds = MAX_RECOUNT_DELAY_SECONDS if is_low else self._count_delay_seconds
+        is_due = self._relays > 1 or started_at >= self._counted_at + delay_seconds
+        if is_due and self._broker.get_capacity(self._config) is None:
             self.outstanding, self._relays = relay_queries.count_published_messages(
                 connection, self._config.outbox, bound=self._size
             )
-            ended = time.monotonic()
-            self._count_at = ended + min(RECOUNT_DELAY_FACTOR * (ended - started), MAX_RECOUNT_DELAY_SECONDS)
+            self._counted_at = time.monotonic()
+            self._count_delay_seconds = min(
+                RECOUNT_DELAY_FACTOR * (self._counted_at - started_at), MAX_RECOUNT_DELAY_SECONDS
+            )
 
 
 def compute_publish_capacity(
@@ -92,17 +119,23 @@ def compute_ids_per_task(waiting: int, max_ids: int) -> int:
 
 
 def pack_into_tasks(
-    config: ChannelConfig, rows: Sequence[DueRow], max_ids: int, outstanding: Mapping[Priority, int]
+    config: ChannelConfig,
+    rows: Sequence[DueRow],
+    max_ids: int,
+    outstanding: Mapping[Priority, int],
+    *,
+    is_throttling: bool = False,
 ) -> list[DeliveryTask]:
     """Group due messages into tasks, ordered by priority and then by age. A task never mixes priorities.
 
     ``outstanding`` holds the number of messages already waiting in the broker at each priority. A larger backlog
-    produces larger tasks, because all workers are then busy anyway.
+    produces larger tasks, because all workers are then busy anyway. So does a backlog behind a rate limit.
     """
     tasks = []
+    min_ids = min(max_ids, THROTTLED_IDS_PER_TASK) if is_throttling else 1
     for priority in Priority:
         same = sorted((row for row in rows if row.priority is priority), key=attrgetter("age_seconds"), reverse=True)
-        size = compute_ids_per_task(len(same) + outstanding.get(priority, 0), max_ids)
+        size = max(min_ids, compute_ids_per_task(len(same) + outstanding.get(priority, 0), max_ids))
         for start in range(0, len(same), size):
             chunk = same[start : start + size]
             trace_context = chunk[0].trace_context if len(chunk) == 1 else None

@@ -7,8 +7,13 @@ from typing import Final
 from outbox_mail.outbox.db.connections import SessionFactory
 from outbox_mail.settings import Settings
 
-# The partial indexes return rows in order, so no plan should sort the whole backlog.
-_PLANNER_SETTINGS: Final = {"enable_bitmapscan": "off", "enable_sort": "off"}
+_PLANNER_SETTINGS: Final = {
+    # The partial indexes return rows in order, so no plan should sort the whole backlog.
+    "enable_bitmapscan": "off",
+    "enable_sort": "off",
+    # Planning a poll takes three times as long as running it, and the parameters do not change the best plan.
+    "plan_cache_mode": "force_generic_plan",
+}
 # The broker timeout applies separately to connecting, authenticating and each response. A transaction idle for longer
 # than all of them belongs to a frozen relay, and is aborted so that another relay can take its rows.
 _BROKER_STEPS: Final = 5

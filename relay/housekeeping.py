@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Final
@@ -20,7 +22,11 @@ EXPIRE_SECONDS: Final = 5.0
 IDLE_SECONDS: Final = 1.0
 """Seconds between checks for waiting messages that can be resumed, when there is no recent activity."""
 BUSY_SECONDS: Final = 0.04
-"""Seconds between checks while messages delayed by a rate limit or an ordering key are being resumed."""
+"""Seconds between checks while messages delayed by an ordering key are being resumed."""
+THROTTLE_SECONDS: Final = 0.1
+"""Seconds between releases of rate-limited messages. Workers must be willing to wait longer than this for a slot."""
+THROTTLE_LINGER_SECONDS: Final = 5.0
+"""How long to keep that pace after the last release, because traffic near a limit soon reaches it again."""
 INITIAL_RELEASE_RATE: Final = 20.0
 """The number of messages resumed per second just after a pause or provider outage ends.
 
@@ -28,6 +34,8 @@ Starting slowly protects a provider that has just recovered.
 """
 RELEASE_RATE_GROWTH: Final = 1.4
 """The factor by which the rate of resuming messages grows every second."""
+MAX_RELEASE_BATCH: Final = 100
+"""The number of held messages resumed per statement. New messages wait for the statement, so it must be short."""
 KEYS_PER_BATCH: Final = 500
 
 
@@ -46,11 +54,15 @@ class Housekeeping:
         self._republish_seconds = settings.republish_seconds
         self._release_rate = INITIAL_RELEASE_RATE
         self._key: str | None = None
+        self._throttled_at = -math.inf
+        self.is_throttling = False
+        """Whether messages are waiting behind a rate limit."""
         self.jobs = (
             self.fail_expired_messages,
             self._release_unblocked_messages,
             self._process_ended_holds,
             self._release_held_messages,
+            self._release_due_probes,
             self._release_throttled_messages,
         )
 
@@ -83,25 +95,34 @@ class Housekeeping:
         return IDLE_SECONDS
 
     def _release_held_messages(self, connection: Connection[Any]) -> float:
-        limit = min(self._batch, round(self._release_rate))
+        rate = min(self._batch, round(self._release_rate))
+        limit = min(rate, MAX_RELEASE_BATCH)
         released = parking.release_held_messages(connection, self._outbox, limit=limit)
-        self._release_rate = (
-            min(limit * RELEASE_RATE_GROWTH, self._batch) if released == limit else INITIAL_RELEASE_RATE
-        )
-        if released + circuit_breaker.release_due_probes(connection, self._outbox):
+        if released:
+            self._publish()
+        if released < limit:
+            self._release_rate = INITIAL_RELEASE_RATE
+            return IDLE_SECONDS
+        seconds = limit / rate
+        self._release_rate = min(self._release_rate * RELEASE_RATE_GROWTH**seconds, self._batch)
+        return seconds
+
+    def _release_due_probes(self, connection: Connection[Any]) -> float:
+        if circuit_breaker.release_due_probes(connection, self._outbox):
             self._publish()
         return IDLE_SECONDS
 
     def _release_throttled_messages(self, connection: Connection[Any]) -> float:
-        return self._schedule_next_run(throttle.release_throttled_messages(connection, self._outbox, limit=self._batch))
+        self.is_throttling = throttle.release_throttled_messages(connection, self._outbox, limit=self._batch) > 0
+        if self.is_throttling:
+            self._throttled_at = time.monotonic()
+            self._publish()
+        return THROTTLE_SECONDS if time.monotonic() - self._throttled_at < THROTTLE_LINGER_SECONDS else IDLE_SECONDS
 
     def _release_unblocked_messages(self, connection: Connection[Any]) -> float:
         released, self._key = parking.release_unblocked_messages(
             connection, self._outbox, keys=KEYS_PER_BATCH, after=self._key
         )
-        return self._schedule_next_run(released)
-
-    def _schedule_next_run(self, released: int) -> float:
         if released:
             self._publish()
         return BUSY_SECONDS if released else IDLE_SECONDS

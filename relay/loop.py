@@ -32,6 +32,8 @@ BROKER_CHECK_SECONDS: Final = 1.0
 HEARTBEAT_SECONDS: Final = 3.0
 DORMANT_SECONDS: Final = 3.0
 LOST_CHECK_SECONDS: Final = 10.0
+_LISTENING_IDLE_ROUNDS: Final = 2
+"""The number of short polling delays to skip while producers announce their messages, since those polls find little."""
 
 _SHARED_BROKER_ADVICE: Final = (
     "another installation uses this Redis database. Give each installation its own OUTBOX_MAIL_BROKER_URL"
@@ -53,6 +55,8 @@ class _ChannelState:
     is_counted: bool = False
     """Whether the published rows have been counted since the relay last connected."""
     is_publishing: bool = False
+    is_full: bool = False
+    """Whether the window may have limited the latest poll."""
 
 
 class Relay:
@@ -69,7 +73,7 @@ class Relay:
             _ChannelState(
                 config,
                 PublishWindow(config, broker, settings),
-                Housekeeping(config, settings, signals, self._schedule_immediate_poll),
+                Housekeeping(config, settings, signals, partial(self._schedule_immediate_poll, config.outbox)),
                 ChannelBackoff(settings.relay_backoff_max_seconds),
                 is_active=config.is_needed is None,
             )
@@ -226,8 +230,11 @@ class Relay:
 
     def _wait_until_due(self, connection: Connection[Any]) -> None:
         seconds = min(map(self._get_next_run_time, self._due_at)) - time.monotonic()
-        if seconds > 0 and self._idle.wait_for_messages(connection, seconds):
-            self._schedule_immediate_poll()
+        outboxes = [each.config.outbox for each in self._channels]
+        for table in self._idle.wait_for_messages(connection, seconds) if seconds > 0 else ():
+            self._schedule_immediate_poll(
+                next((each for each in outboxes if table.startswith(each.table_prefixes)), None)
+            )
 
     def _activate_channel_if_needed(self, channel: _ChannelState, connection: Connection[Any]) -> float:
         channel.is_active = channel.config.is_needed is None or channel.config.is_needed(connection)
@@ -254,11 +261,12 @@ class Relay:
             self._activity = "publishing"
         else:
             self._idle_polls += 1
-            is_full = any(0 in each.window.capacity.values() for each in self._channels)
-            self._activity = "waiting for workers" if is_full else "idle"
+            self._activity = "waiting for workers" if any(each.is_full for each in self._channels) else "idle"
         if more:
             return 0.0
         idle_rounds = self._idle_polls // sum(each.is_active for each in self._channels)
+        if self._idle.is_listening and not channel.is_full:
+            idle_rounds = max(idle_rounds, _LISTENING_IDLE_ROUNDS)
         return compute_backoff_seconds(
             idle_rounds, self._settings.relay_busy_poll_seconds, self._settings.relay_poll_seconds
         )
@@ -276,16 +284,22 @@ class Relay:
         limit = max(1, self._settings.relay_batch_size >> min(2 * self._failures, 30))
         published = 0
         provider = self._workers_provider if config.workers_know_provider else config.provider
+        capacity = window.capacity
         with connection.transaction():
-            batch = relay_queries.take_due_rows(
-                connection, config.outbox, window.capacity, limit=limit, provider=provider
-            )
+            batch = relay_queries.take_due_rows(connection, config.outbox, capacity, limit=limit, provider=provider)
             if batch.at:
-                tasks = pack_into_tasks(config, batch.rows, self._settings.relay_ids_per_task, window.outstanding)
+                tasks = pack_into_tasks(
+                    config,
+                    batch.rows,
+                    self._settings.relay_ids_per_task,
+                    window.outstanding,
+                    is_throttling=housekeeping.is_throttling,
+                )
                 published = self._broker.publish(tasks, batch.at)
         if published:
             self._report_published_batch(config, published, time.monotonic() - started, batch)
         window.record_published(batch.rows)
+        channel.is_full = batch.total >= min(capacity.values())
         if batch.expired:
             housekeeping.fail_expired_messages(connection)
         window.recount_published(connection)
@@ -332,14 +346,19 @@ class Relay:
             details | {"published": self._published} | ({SHARES_BROKER: True} if self._shares_broker else {}),
             started=self._name is None,
         )
+        workers = process_registry.read_worker_details(connection).values()
+        for channel in self._channels:
+            channel.window.resize(workers)
         if any(each.config.workers_know_provider for each in self._channels):
             names = process_registry.list_provider_names(connection)
             self._workers_provider = names[0] if len(names) == 1 else None
         return min(HEARTBEAT_SECONDS, self._settings.health_stale_seconds / 3)
 
-    def _schedule_immediate_poll(self) -> None:
-        # Respect the backoff if the broker is unavailable.
-        self._due_at |= dict.fromkeys(self._publish_jobs, self._broker_retry_at)
+    def _schedule_immediate_poll(self, outbox: Outbox | None = None) -> None:
+        """Poll the given outbox, or all outboxes, as soon as the backoff after a broker error allows."""
+        for job, channel in self._publish_jobs.items():
+            if outbox is None or channel.config.outbox is outbox:
+                self._due_at[job] = self._broker_retry_at
 
     def _handle_broker_error(self, error: BrokerError) -> None:
         seconds = self._compute_backoff_seconds()

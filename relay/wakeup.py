@@ -10,6 +10,7 @@ import math
 import select
 import time
 from collections import deque
+from collections.abc import Iterator
 from typing import Any, Final
 
 from psycopg import Connection
@@ -21,6 +22,9 @@ MAX_NOTIFICATIONS_PER_SECOND: Final = 100
 """The notification rate at which the relay turns notifications off for one second."""
 STOP_POLL_SECONDS: Final = 0.1
 """The longest delay before a sleeping relay notices a shutdown request."""
+_FLAG_CHECK_SECONDS: Final = 1.0
+"""How often the relay checks that it is still marked as asleep, because another relay can clear the flag."""
+_ALL_TABLES: Final = frozenset({""})
 
 
 class IdleWaiter:
@@ -33,49 +37,65 @@ class IdleWaiter:
         self.stopping = False
         """Set to True to interrupt all current and future waits. Safe in a signal handler or another thread."""
         self._listens = listens
-        self._silent_until = 0.0
+        self._silent_until = self._flag_check_at = 0.0
         self._notified_at: deque[float] = deque(maxlen=MAX_NOTIFICATIONS_PER_SECOND)
+
+    @property
+    def is_listening(self) -> bool:
+        """Whether producers currently announce new messages."""
+        return self._listens and time.monotonic() >= self._silent_until
 
     def on_connect(self, connection: Connection[Any]) -> None:
         """Run ``LISTEN`` on a new database connection. If listening is disabled, tell producers not to ``NOTIFY``."""
+        self._flag_check_at = 0.0
         if self._listens:
             connection.execute(f"LISTEN {NOTIFY_CHANNEL}")
         else:
             relay_state.set_relay_idle(connection, asleep=False)
 
-    def wait_for_messages(self, connection: Connection[Any], seconds: float) -> bool:
-        """Sleep until a new message is announced or the timeout expires. Return True if the relay should poll now."""
-        wants_notifications = self._listens and time.monotonic() >= self._silent_until
-        # The order matters: set the flag, poll once more, then sleep. A row committed after that poll sends a
-        # notification. If its transaction read the flag before it was set, the next regular poll finds the row.
-        if wants_notifications and relay_state.set_relay_idle(connection, asleep=True):
-            return True
-        notified = self.wait(seconds, connection if wants_notifications else None)
-        if notified:
-            self._notified_at.append(time.monotonic())
-            if (
-                len(self._notified_at) == MAX_NOTIFICATIONS_PER_SECOND
-                and self._notified_at[-1] - self._notified_at[0] < 1
-            ):
-                relay_state.set_relay_idle(connection, asleep=False)
-                self._silent_until = time.monotonic() + 1
-        return notified
+    def wait_for_messages(self, connection: Connection[Any], seconds: float) -> frozenset[str]:
+        """Sleep until a new message is announced or the timeout expires, and return the tables to poll now.
 
-    def wait(self, seconds: float, connection: Connection[Any] | None = None) -> bool:
-        """Sleep until the timeout expires, shutdown is requested, or ``connection`` receives a notification.
-
-        Return True if a notification arrived during or before this call. Raises ``psycopg.OperationalError`` if the
-        connection is lost.
+        The table names are the payloads of the notifications. An empty name stands for all tables.
         """
-        ends_at = time.monotonic() + seconds
-        while not self.stopping and (left := min(ends_at - time.monotonic(), STOP_POLL_SECONDS)) > 0:
-            if connection is None:
-                time.sleep(left)
-                continue
-            if list(connection.notifies(timeout=0, stop_after=1)):
-                return True
+        if not self.is_listening:
+            self.wait(min(seconds, self._silent_until - time.monotonic()) if self._listens else seconds)
+            return frozenset()
+        if time.monotonic() >= self._flag_check_at:
+            self._flag_check_at = time.monotonic() + _FLAG_CHECK_SECONDS
+            # The order matters: set the flag, poll once more, then sleep. A row committed after that poll sends a
+            # notification. If its transaction read the flag before it was set, the next regular poll finds the row.
+            if relay_state.set_relay_idle(connection, asleep=True):
+                return _ALL_TABLES
+        payloads = self._receive_notifications(connection, seconds)
+        now = time.monotonic()
+        self._notified_at.extend([now] * len(payloads))
+        if len(self._notified_at) == MAX_NOTIFICATIONS_PER_SECOND and now - self._notified_at[0] < 1:
+            relay_state.set_relay_idle(connection, asleep=False)
+            self._silent_until, self._flag_check_at = now + 1, 0.0
+            return _ALL_TABLES
+        return frozenset(payloads)
+
+    def wait(self, seconds: float) -> None:
+        """Sleep until the timeout expires or shutdown is requested."""
+        for step_seconds in self._split_wait(seconds):
+            time.sleep(step_seconds)
+
+    def _receive_notifications(self, connection: Connection[Any], seconds: float) -> list[str]:
+        """Wait for notifications and return their payloads, including those that arrived before this call.
+
+        Raises ``psycopg.OperationalError`` if the connection is lost.
+        """
+        for step_seconds in self._split_wait(seconds):
+            if payloads := [each.payload for each in connection.notifies(timeout=0)]:
+                return payloads
             # psycopg's own timeout busy-waits during its last millisecond.
             poll = select.poll()
             poll.register(connection, select.POLLIN)
-            poll.poll(math.ceil(left * 1000))
-        return False
+            poll.poll(math.ceil(step_seconds * 1000))
+        return []
+
+    def _split_wait(self, seconds: float) -> Iterator[float]:
+        ends_at = time.monotonic() + seconds
+        while not self.stopping and (left := min(ends_at - time.monotonic(), STOP_POLL_SECONDS)) > 0:
+            yield left

@@ -17,7 +17,7 @@ from outbox_mail.constants import WAITS_FOR_BROKER
 from outbox_mail.events.destinations.config import load_destinations
 from outbox_mail.events.routes import register_worker_routes
 from outbox_mail.outbox.heartbeat import HEARTBEAT_SECONDS, Heartbeat, HeartbeatThread
-from outbox_mail.outbox.process_registry import CONSUMED_QUEUES, WORKER_GROUP
+from outbox_mail.outbox.process_registry import CONSUMED_QUEUES, THREADS, WORKER_GROUP
 from outbox_mail.outbox.relay_queries import BROKER_LOST
 from outbox_mail.runtime.wiring import build_heartbeat_details
 from outbox_mail.telemetry.probes import (
@@ -82,6 +82,7 @@ class HeartbeatStep(bootsteps.StartStopStep):
             lambda: (
                 details
                 | {"processes": self.children or 1, CONSUMED_QUEUES: list_consumed_queues(app)}
+                | {THREADS: (self.children or 1) * process.thread_count}
                 | ({} if self.children else build_failure_details(settings, process.get_components().thread_pool))
                 | self._get_broker_loss_details()
                 | marker_reader.read_heartbeat_details()

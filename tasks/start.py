@@ -15,6 +15,7 @@ import signal
 import sys
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -86,6 +87,8 @@ def main() -> None:
             context.params["queues"] = [queue for queue in urgent if queue in app.amqp.queues]
         elif has_urgent_worker:
             os.nice(_NICENESS)
+        if settings.worker_cpu_affinity and number <= settings.worker_processes:
+            _pin_to_cpu(number, settings.worker_processes)
         _run_worker(context)
 
     if replaced:
@@ -167,6 +170,18 @@ def _set_up_child_process(read_fd: int, write_fd: int) -> None:
 
     threading.Thread(target=stop_when_parent_exits, name="parent", daemon=True).start()
     signal.pthread_sigmask(signal.SIG_UNBLOCK, HANDLED_SIGNALS)
+
+
+def _pin_to_cpu(number: int, processes: int) -> None:
+    """Keep this worker's threads on one CPU, if there is exactly one worker process per available CPU.
+
+    The GIL lets only one of the threads run at a time, and passing it between CPUs is slow. With any other number of
+    processes, pinning could leave one CPU idle while another is overloaded.
+    """
+    if sys.platform == "linux" and len(cpus := sorted(os.sched_getaffinity(0))) == processes:
+        # A sandbox may forbid the call, which only costs speed.
+        with suppress(OSError):
+            os.sched_setaffinity(0, {cpus[number - 1]})
 
 
 def _run_worker(context: click.Context) -> NoReturn:

@@ -16,7 +16,7 @@ from uuid import UUID
 from outbox_mail.outbox.write.bulk_copy import build_copy_sql, iter_copy_chunks
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
 from outbox_mail.outbox.write.idempotency import require_distinct_keys, require_same_request
-from outbox_mail.outbox.write.insert import NOTIFY_SQL, NOTIFY_TEMPLATE, build_find_existing_sql, encode_rows
+from outbox_mail.outbox.write.insert import NOTIFY_SQL, build_find_existing_sql, build_notify_sql, encode_rows
 from outbox_mail.outbox.write.serializable import SERIALIZABLE_TRANSACTION_SQL, try_insert_without_lookup
 from outbox_mail.outbox.write.statements import Statements
 from outbox_mail.outbox.write.table_spec import RequestIdentity, Row, TableSpec
@@ -47,7 +47,7 @@ OUTBOX_EVENTS: Final = TableSpec(
         list_argument="events",
     ),
 )
-_NOTIFY: Final = NOTIFY_TEMPLATE.format(due="true")
+_NOTIFY: Final = build_notify_sql("outbox_events")
 _ENTITIES: Final = """
     SELECT entity_type, entity_id, events FROM json_to_recordset(CAST(%(entities)s AS json))
         AS x(n int, entity_type text, entity_id text, events bigint) ORDER BY n"""

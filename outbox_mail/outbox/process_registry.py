@@ -28,6 +28,9 @@ SUPPRESSION: Final = "suppression"
 CONSUMED_QUEUES: Final = "queues"
 """The heartbeat key for the queues that a Celery worker consumes."""
 
+THREADS: Final = "threads"
+"""The heartbeat key for the number of messages that a Celery worker can send at once, in all its processes."""
+
 FAILING: Final = "failing"
 """The heartbeat key that is present while a worker cannot claim or record messages."""
 WORKER_GROUP: Final = "group"

@@ -26,8 +26,11 @@ from outbox_mail.outbox.policy.failures import (
 )
 from outbox_mail.outbox.policy.model import DeliveryAttempt, FailureAction, FailureDecision
 
-_SLOT_TIMEOUT_SECONDS: Final = 0.1
-"""The timeout for acquiring a rate-limit slot. Urgent messages wait longer, which gives them precedence."""
+_SLOT_TIMEOUT_SECONDS: Final = 0.15
+"""The timeout for acquiring a rate-limit slot. Urgent messages wait longer, which gives them precedence.
+
+It must exceed the interval at which the relay releases rate-limited messages, or slots would go unused.
+"""
 _URGENT_SLOT_TIMEOUT_SECONDS: Final = 1.0
 _BOUND_RECHECK_SECONDS: Final = 60.0
 _STALL_SECONDS: Final = 1.0

@@ -15,7 +15,7 @@ from outbox_mail.outbox.claim_conditions import ON_HOLD_CONFLICT, build_publishe
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
-RELEASE_RATE_FACTOR: Final = 1.1
+RELEASE_RATE_FACTOR: Final = 1.02
 """The rate at which throttled messages are released, as a multiple of the rate limit.
 
 Releasing slightly too many messages ensures that the full rate is used. Workers postpone the excess messages again.

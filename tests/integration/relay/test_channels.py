@@ -12,7 +12,9 @@ from typing import Any, Final
 import psycopg
 from sqlalchemy import create_engine
 
-from outbox_mail.constants import DELIVER_TASK, QUEUES, Priority
+from outbox_mail import emit, enqueue
+from outbox_mail.constants import DELIVER_TASK, EVENT_QUEUES, NOTIFY_CHANNEL, QUEUES, Priority
+from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.process_registry import record_heartbeat
@@ -67,6 +69,33 @@ class InProcessBroker(Broker):
 
     def get_capacity(self, config: ChannelConfig) -> Mapping[Priority, int]:
         return dict.fromkeys(config.queues, (self.most - len(self.ids)) // len(config.queues))
+
+
+def test_notification_wakes_only_the_channel_that_it_names(relays, rows, connection):
+    polls = []
+    events = ChannelConfig(EVENTS, "events.deliver", EVENT_QUEUES, fill=lambda _connection: polls.append(1) or False)
+    relays.feeds = [events, MAIL_FEED]
+    relays.start(relay_poll_seconds=600, relay_busy_poll_seconds=600)
+    # The relay polls at startup, and once more after asking for notifications.
+    wait_until(lambda: len(polls) == 2)
+
+    def enqueue_and_wait(**options):
+        wait_until(
+            partial(rows.column, "published_at", enqueue(connection, to="a@example.com", template="T", **options))
+        )
+
+    enqueue_and_wait()
+    enqueue_and_wait(idempotency_key="key")
+    assert len(polls) == 2
+
+    [unannounced] = rows.add()
+    emit(connection, "order.paid", {}, entity=("order", 1))
+    wait_until(lambda: len(polls) == 3)
+    assert rows.column("published_at", unannounced) is None
+
+    # Earlier releases and producers in other languages send an empty payload.
+    connection.execute(f"NOTIFY {NOTIFY_CHANNEL}")
+    wait_until(lambda: len(polls) == 4 and rows.column("published_at", unannounced))
 
 
 def test_relay_without_provider_setting_parks_rows_of_held_provider(

@@ -21,7 +21,9 @@ from outbox_mail.outbox.holds.throttle import (
     release_throttled_messages,
     upsert_throttle,
 )
+from outbox_mail.outbox.signals import Signals
 from outbox_mail.testing.waiting import wait_until
+from relay.housekeeping import MAX_RELEASE_BATCH, Housekeeping
 
 Connection = psycopg.Connection[Any]
 
@@ -117,6 +119,8 @@ def test_running_relay_publishes_throttled_rows(relays: Any, broker: Any, connec
     relays.start()
     wait_until(lambda: len(broker.all_ids()) == 70)
     assert count_released(connection) == {Priority.HIGH: 10, Priority.NORMAL: 60}
+    # Rows that are released together share a task.
+    assert len(broker.messages()) <= 30
 
 
 def test_claimed_row_is_not_parked(connection: Connection) -> None:
@@ -128,3 +132,18 @@ def test_claimed_row_is_not_parked(connection: Connection) -> None:
     connection.execute("UPDATE email_messages SET due_at = now() + interval '1 hour' WHERE id = %s", [ids[1]])
 
     assert put_messages_on_hold(connection, MAIL, ids, hold_id) == [ids[2]]
+
+
+def test_held_backlog_is_released_in_short_statements_at_a_growing_rate(relays, rows, connection):
+    rows.add(3000, hold_id=99)
+    housekeeping = Housekeeping(relays.feeds[0], relays.settings(), Signals(), lambda: None)
+    seconds, released, rates = 0.0, 0, []
+    while rows.count("hold_id IS NOT NULL") > MAX_RELEASE_BATCH:
+        delay_seconds = housekeeping._release_held_messages(connection)
+        batch = rows.count("hold_id IS NULL") - released
+        assert batch <= MAX_RELEASE_BATCH
+        rates.append((seconds, batch / delay_seconds))
+        seconds, released = seconds + delay_seconds, released + batch
+
+    assert rates[-1][1] > 5 * MAX_RELEASE_BATCH
+    assert [rate for _, rate in rates] == [pytest.approx(20 * 1.4**at, abs=1) for at, _ in rates]

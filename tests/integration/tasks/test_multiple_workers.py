@@ -87,6 +87,47 @@ def test_dedicated_urgent_worker_has_higher_priority(deployment: Deployment) -> 
     assert first < min(others)
 
 
+@pytest.fixture
+def two_cpus():
+    """Restrict this process, and so the workers that it starts, to two CPUs."""
+    available = os.sched_getaffinity(0)
+    if len(available) < 2:
+        pytest.skip("needs two CPUs")
+    os.sched_setaffinity(0, chosen := sorted(available)[:2])
+    yield chosen
+    os.sched_setaffinity(0, available)
+
+
+def get_worker_cpus(pids):
+    """Return the CPUs that the threads of each worker may use."""
+    threads = [[int(thread.name) for thread in Path(f"/proc/{pid}/task").iterdir()] for pid in pids]
+    return sorted(sorted(os.sched_getaffinity(max(each))) for each in threads)
+
+
+def test_workers_and_their_replacements_get_one_cpu_each(deployment, two_cpus):
+    start(deployment, "--concurrency=7")
+    deployment.wait_until(lambda: len(get_worker_pids(deployment)) == ALL, START_SECONDS)
+    expected = sorted([two_cpus[:1], two_cpus[1:], two_cpus])
+    assert get_worker_cpus(get_worker_pids(deployment)) == expected
+    assert deployment.query("SELECT details -> 'threads' FROM outbox_processes") == [(7,)] * ALL
+
+    killed = next(pid for pid in get_worker_pids(deployment) if len(os.sched_getaffinity(pid)) == 1)
+    os.kill(killed, signal.SIGKILL)
+    deployment.wait_until(lambda: len(get_worker_pids(deployment) - {killed}) == ALL, START_SECONDS)
+
+    assert get_worker_cpus(get_worker_pids(deployment) - {killed}) == expected
+
+
+@pytest.mark.parametrize(("processes", "affinity"), [(2, "false"), (3, "true")])
+def test_workers_are_not_pinned_if_disabled_or_unbalanced(deployment, two_cpus, processes, affinity):
+    deployment.start(
+        "tasks.start", OUTBOX_MAIL_WORKER_PROCESSES=str(processes), OUTBOX_MAIL_WORKER_CPU_AFFINITY=affinity
+    )
+    deployment.wait_until(lambda: len(get_worker_pids(deployment)) == processes + 1, START_SECONDS)
+
+    assert get_worker_cpus(get_worker_pids(deployment)) == [two_cpus] * (processes + 1)
+
+
 def test_urgent_email_overtakes_backlog_when_urgent_worker_hangs(deployment: Deployment) -> None:
     deployment.sink.behaviour.latency_seconds = 1
     fill(deployment, 3000)
