@@ -79,6 +79,13 @@ def plain_celery(pool: str, concurrency: int, workers: int = 1, prefetch_multipl
     return _describe_celery("plain Celery", program, CeleryPool(pool, concurrency, workers, prefetch_multiplier))
 
 
+def celery_with_mime(pool: str, concurrency: int, workers: int = 1, prefetch_multiplier: int = 4) -> Contender:
+    """Describe Celery without a database, composing with ``email.mime``."""
+    program = [str(peers_python()), "-m", "benchmarks.peers.celery_mime"]
+    setup = CeleryPool(pool, concurrency, workers, prefetch_multiplier)
+    return _describe_celery("Celery with email.mime", program, setup)
+
+
 def celery_with_our_parts(pool: str, concurrency: int, workers: int = 1, prefetch_multiplier: int = 4) -> Contender:
     """Describe Celery without a database, using our composer and SMTP client."""
     program = [sys.executable, "-m", "benchmarks.peers.celery_shared_components"]

@@ -21,7 +21,7 @@ import psycopg
 
 from benchmarks import service
 from benchmarks.contenders import HTTP_SINK
-from benchmarks.harness import AtMost, Target, build_parser, report
+from benchmarks.harness import AtLeast, AtMost, Target, build_parser, report
 from benchmarks.infrastructure import ROOT, start_testbed
 from benchmarks.interleaved_runner import guard
 from benchmarks.latency import format_percentiles, percentile, preallocate_wal
@@ -42,6 +42,7 @@ TARGETS: Final[Mapping[str, Target]] = {
     "attempts_burnt": AtMost(0),
     "erp_at_once_vs_limit": AtMost(1),
     "erp_rate_vs_limit": AtMost(1.05),
+    "erp_mean_rate_vs_limit": AtLeast(0.85),
 }
 DEAD: Final = 100_000
 SLOW: Final = 20_000

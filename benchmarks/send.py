@@ -53,6 +53,7 @@ class Peer:
 # post_office prepares a whole batch before it sends any of it, so one batch must fit in the unmeasured first tenth.
 PEERS: Final = {
     "celery": Peer(contenders.plain_celery, 3000, CeleryPool("solo", 1, workers=3), CELERY_POOLS),
+    "mime": Peer(contenders.celery_with_mime, 6000, CeleryPool("solo", 1, workers=2), CELERY_POOLS),
     "our-parts": Peer(contenders.celery_with_our_parts, 8000, CeleryPool("solo", 1, workers=2), CELERY_POOLS),
     "post-office": Peer(contenders.post_office, 10_000, (2, 1, 1000), POST_OFFICE_SETUPS),
     "prerendered": Peer(partial(contenders.post_office, rendered=True), 10_000, (2, 1, 1000), POST_OFFICE_SETUPS),
@@ -93,6 +94,7 @@ def measure(scale: float) -> dict[str, float]:
             return ready(peer.describe(*peer.best), peer.mails, until=until)
 
         plain = start_peer("celery", until=running)
+        mime = start_peer("mime")
         own_parts = start_peer("our-parts")
         post_office = start_peer("post-office")
         prerendered = start_peer("prerendered")
@@ -100,13 +102,14 @@ def measure(scale: float) -> dict[str, float]:
         # Start ours last, because the relay treats long-suspended workers as dead until their next heartbeat.
         slow = ready(contenders.service(f"service, {LATENCY_MS} ms"), 9000, LATENCY_MS)
         mine = ready(contenders.service(), MAILS, until=running)
-        runners = [mine, plain, slow, own_parts, post_office, prerendered, procrastinate]
+        runners = [mine, plain, slow, mime, own_parts, post_office, prerendered, procrastinate]
         race(runners)
         for each in runners:
             print_result(each)
         ratios = {
             "vs_plain_celery": mine.rate / plain.rate,
             "cpu_vs_plain_celery": mine.cpu_ms() / plain.cpu_ms(),
+            "vs_celery_with_mime": mine.rate / mime.rate,
             "vs_celery_with_our_parts": mine.rate / own_parts.rate,
             "vs_post_office": mine.rate / post_office.rate,
             "vs_procrastinate": mine.rate / procrastinate.rate,

@@ -22,10 +22,7 @@ _provider = SmtpProvider.from_url(f"smtp://127.0.0.1:{os.environ['SMTP_PORT']}?t
 
 def send(to: str, name: str, parameters: dict[str, Any]) -> None:
     """Render, compose and send one email."""
-    subject, text, html = (
-        plain_celery.templates.get_template(each).render(parameters)
-        for each in ("subject.txt", "body.txt", "body.html")
-    )
+    subject, text, html = plain_celery.render(parameters)
     message = Message(
         id=uuid4(),
         to=[f"{name} <{to}>"],
@@ -41,7 +38,7 @@ def send(to: str, name: str, parameters: dict[str, Any]) -> None:
     )
     mail = compose(
         message,
-        RenderedContent(subject=subject.strip(), text=text, html=html),
+        RenderedContent(subject=subject, text=text, html=html),
         [],
         default_sender="Shop <shop@example.com>",
         message_id_domain="shop.example",

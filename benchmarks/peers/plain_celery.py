@@ -41,20 +41,31 @@ templates = Environment(
 _thread_state = threading.local()
 
 
-def send(to: str, name: str, parameters: dict[str, Any]) -> None:
-    """Render, compose and send one email."""
+def render(parameters: dict[str, Any]) -> tuple[str, str, str]:
+    """Return the subject, the text and the HTML of the sample email."""
     subject, text, html = (
         templates.get_template(each).render(parameters) for each in ("subject.txt", "body.txt", "body.html")
     )
+    return subject.strip(), text, html
+
+
+def transmit(to: str, data: bytes) -> None:
+    """Send a composed email over this thread's SMTP connection."""
+    if not hasattr(_thread_state, "connection"):
+        _thread_state.connection = smtplib.SMTP("127.0.0.1", int(os.environ["SMTP_PORT"]))
+    _thread_state.connection.sendmail("shop@example.com", [to], data, ["BODY=8BITMIME"])
+
+
+def send(to: str, name: str, parameters: dict[str, Any]) -> None:
+    """Render, compose and send one email."""
+    subject, text, html = render(parameters)
     message = EmailMessage()
     message["From"] = Address("Shop", addr_spec="shop@example.com")
     message["To"] = Address(name, addr_spec=to)
-    message["Subject"] = subject.strip()
+    message["Subject"] = subject
     message.set_content(text)
     message.add_alternative(html, subtype="html")
-    if not hasattr(_thread_state, "connection"):
-        _thread_state.connection = smtplib.SMTP("127.0.0.1", int(os.environ["SMTP_PORT"]))
-    _thread_state.connection.sendmail("shop@example.com", [to], message.as_bytes(policy=SMTP), ["BODY=8BITMIME"])
+    transmit(to, message.as_bytes(policy=SMTP))
 
 
 send_mail = app.task(name="send_mail")(send)
