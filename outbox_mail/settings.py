@@ -228,7 +228,7 @@ class Settings(BaseSettings):
     )
     relay_poll_seconds: float = Field(1.0, gt=0, description="how often an idle relay checks for due messages")
     relay_busy_poll_seconds: float = Field(
-        0.05, gt=0, description="how often the relay checks for free capacity after reaching the relay_window limit"
+        0.05, gt=0, description="how often a busy relay polls. While it receives NOTIFY, it polls a quarter as often"
     )
     relay_backoff_max_seconds: float = Field(
         15, gt=0, description="maximum delay between the relay's retries while Redis or the database is down"

@@ -44,7 +44,7 @@ class PublishWindow:
     def __init__(self, config: ChannelConfig, broker: Broker, settings: Settings) -> None:
         self._config, self._broker, self._settings = config, broker, settings
         self._size, self._batch = settings.relay_window, settings.relay_batch_size
-        self._relays = 1
+        self._relays, self._uncounted = 1, 0
         self._counted_at, self._count_delay_seconds = -math.inf, 0.0
         self.outstanding: Mapping[Priority, int] = {}
         """An upper bound on the number of published, unclaimed ids per priority."""
@@ -74,25 +74,27 @@ class PublishWindow:
             else reported
         )
 
-    def record_published(self, rows: Iterable[DueRow]) -> None:
+    def record_published(self, rows: Sequence[DueRow]) -> None:
         """Add newly published messages to the estimated number of messages waiting in the broker."""
         self.outstanding = Counter(self.outstanding) + Counter(row.priority for row in rows)
+        self._uncounted += len(rows)
 
     def recount_published(self, connection: Connection[Any]) -> None:
         """Refresh the count of published, unclaimed messages from the database if it is out of date.
 
-        If several relays are running, the count is refreshed after every batch. A single relay counts rarely while
-        its estimate is too low to affect the size of tasks or to fill the window.
+        The relay counts rarely while its estimate is too low to affect the size of tasks or to fill the window. If
+        several relays are running, each also counts whenever it has published a thousandth of the window.
         """
         started_at = time.monotonic()
         is_low = max(self.outstanding.values(), default=0) < min(MIN_TASKS, self._size / 2)
         delay_seconds = MAX_RECOUNT_DELAY_SECONDS if is_low else self._count_delay_seconds
-        is_due = self._relays > 1 or started_at >= self._counted_at + delay_seconds
+        may_overfill = self._relays > 1 and self._uncounted >= self._size // 1000
+        is_due = may_overfill or started_at >= self._counted_at + delay_seconds
         if is_due and self._broker.get_capacity(self._config) is None:
             self.outstanding, self._relays = relay_queries.count_published_messages(
                 connection, self._config.outbox, bound=self._size
             )
-            self._counted_at = time.monotonic()
+            self._counted_at, self._uncounted = time.monotonic(), 0
             self._count_delay_seconds = min(
                 RECOUNT_DELAY_FACTOR * (self._counted_at - started_at), MAX_RECOUNT_DELAY_SECONDS
             )
@@ -129,11 +131,12 @@ def pack_into_tasks(
     """Group due messages into tasks, ordered by priority and then by age. A task never mixes priorities.
 
     ``outstanding`` holds the number of messages already waiting in the broker at each priority. A larger backlog
-    produces larger tasks, because all workers are then busy anyway. So does a backlog behind a rate limit.
+    produces larger tasks, because all workers are then busy anyway. So does a backlog behind a rate limit, except
+    for urgent messages.
     """
     tasks = []
-    min_ids = min(max_ids, THROTTLED_IDS_PER_TASK) if is_throttling else 1
     for priority in Priority:
+        min_ids = min(max_ids, THROTTLED_IDS_PER_TASK) if is_throttling and priority is not Priority.HIGH else 1
         same = sorted((row for row in rows if row.priority is priority), key=attrgetter("age_seconds"), reverse=True)
         size = max(min_ids, compute_ids_per_task(len(same) + outstanding.get(priority, 0), max_ids))
         for start in range(0, len(same), size):

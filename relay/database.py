@@ -11,7 +11,7 @@ _PLANNER_SETTINGS: Final = {
     # The partial indexes return rows in order, so no plan should sort the whole backlog.
     "enable_bitmapscan": "off",
     "enable_sort": "off",
-    # Planning a poll takes three times as long as running it, and the parameters do not change the best plan.
+    # Plan each prepared statement once: planning a poll takes three times as long as running it.
     "plan_cache_mode": "force_generic_plan",
 }
 # The broker timeout applies separately to connecting, authenticating and each response. A transaction idle for longer

@@ -32,7 +32,9 @@ BROKER_CHECK_SECONDS: Final = 1.0
 HEARTBEAT_SECONDS: Final = 3.0
 DORMANT_SECONDS: Final = 3.0
 LOST_CHECK_SECONDS: Final = 10.0
-_LISTENING_IDLE_ROUNDS: Final = 2
+SLOW_JOB_SECONDS: Final = 0.25
+"""The duration after which a job's cached query plans are suspected of being made for a much smaller table."""
+_NOTIFIED_IDLE_ROUNDS: Final = 2
 """The number of short polling delays to skip while producers announce their messages, since those polls find little."""
 
 _SHARED_BROKER_ADVICE: Final = (
@@ -157,7 +159,7 @@ class Relay:
     def run_once(self) -> int:
         """Publish the messages that are currently due, shut down, and return the number published.
 
-        The ``relay_window`` setting limits how many messages are published. Raises ``BrokerError`` or
+        The window limits how many messages are published. Raises ``BrokerError`` or
         ``psycopg.Error`` if the broker or the database is unavailable.
         """
         try:
@@ -211,6 +213,8 @@ class Relay:
         try:
             with self._sessions.apply_timeouts(connection):
                 seconds = job(connection)
+                if time.monotonic() - started_at >= SLOW_JOB_SECONDS:
+                    connection.execute("DISCARD PLANS")
         except psycopg.Error as error:
             if channel is None or connection.closed:
                 raise
@@ -265,8 +269,8 @@ class Relay:
         if more:
             return 0.0
         idle_rounds = self._idle_polls // sum(each.is_active for each in self._channels)
-        if self._idle.is_listening and not channel.is_full:
-            idle_rounds = max(idle_rounds, _LISTENING_IDLE_ROUNDS)
+        if self._idle.is_notified and not channel.is_full:
+            idle_rounds = max(idle_rounds, _NOTIFIED_IDLE_ROUNDS)
         return compute_backoff_seconds(
             idle_rounds, self._settings.relay_busy_poll_seconds, self._settings.relay_poll_seconds
         )

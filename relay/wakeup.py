@@ -41,9 +41,10 @@ class IdleWaiter:
         self._notified_at: deque[float] = deque(maxlen=MAX_NOTIFICATIONS_PER_SECOND)
 
     @property
-    def is_listening(self) -> bool:
-        """Whether producers currently announce new messages."""
-        return self._listens and time.monotonic() >= self._silent_until
+    def is_notified(self) -> bool:
+        """Whether notifications are on and one has arrived in the last second."""
+        now = time.monotonic()
+        return now >= self._silent_until and bool(self._notified_at) and now - self._notified_at[-1] < 1
 
     def on_connect(self, connection: Connection[Any]) -> None:
         """Run ``LISTEN`` on a new database connection. If listening is disabled, tell producers not to ``NOTIFY``."""
@@ -58,7 +59,7 @@ class IdleWaiter:
 
         The table names are the payloads of the notifications. An empty name stands for all tables.
         """
-        if not self.is_listening:
+        if not self._listens or time.monotonic() < self._silent_until:
             self.wait(min(seconds, self._silent_until - time.monotonic()) if self._listens else seconds)
             return frozenset()
         if time.monotonic() >= self._flag_check_at:

@@ -399,11 +399,11 @@ def _build_expire_sql(outbox: Outbox, condition: str) -> str:
     return f"""
         UPDATE {outbox.table} m
         SET {_build_set_clause(status.EXPIRE)}, error_code = 'expired', error_message = 'not sent before expires_at'
-        FROM (SELECT m.id FROM {outbox.table} m
+        WHERE {_build_guard_sql(status.EXPIRE)} AND m.id = ANY (ARRAY(
+            SELECT m.id FROM {outbox.table} m
             WHERE {_build_guard_sql(status.EXPIRE)}
               AND m.expires_at IS NOT NULL AND m.expires_at <= now() AND {condition}
-            LIMIT %(limit)s FOR UPDATE SKIP LOCKED) late
-        WHERE m.id = late.id AND {_build_guard_sql(status.EXPIRE)}
+            ORDER BY m.expires_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
         RETURNING m.id, m.{outbox.kind}, m.error_code, m.attempt_count"""
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -128,3 +129,10 @@ def test_backoff_grows_to_maximum_with_jitter(first: float, ceiling: float, fail
 
 def test_relays_that_fail_together_back_off_differently() -> None:
     assert len({compute_backoff_seconds(0, 1, 10) for _ in range(20)}) > 15
+
+
+@pytest.mark.parametrize(("priority", "sizes"), [(Priority.NORMAL, [8, 2]), (Priority.HIGH, [1] * 10)])
+def test_throttled_messages_share_tasks_unless_urgent(priority, sizes):
+    rows = [DueRow(str(number), priority, 0.0, None) for number in range(10)]
+
+    assert [len(task.ids) for task in pack_into_tasks(FEED, rows, 50, {}, is_throttling=True)] == sizes

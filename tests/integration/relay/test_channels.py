@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import time
 from collections import deque
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from typing import Any, Final
@@ -22,7 +24,7 @@ from outbox_mail.outbox.records import ProviderAcceptance
 from outbox_mail.outbox.signals import BrokerLost, Signals
 from outbox_mail.testing.waiting import wait_until
 from relay.broker import Broker, ChannelConfig, DeliveryTask
-from relay.loop import Relay
+from relay.loop import SLOW_JOB_SECONDS, Relay
 from relay.wiring import build_relay
 from tests.contract.outbox.channels import NOTES, insert, metadata
 from tests.integration.relay.conftest import decode_ids
@@ -74,7 +76,7 @@ class InProcessBroker(Broker):
 def test_notification_wakes_only_the_channel_that_it_names(relays, rows, connection):
     polls = []
     events = ChannelConfig(EVENTS, "events.deliver", EVENT_QUEUES, fill=lambda _connection: polls.append(1) or False)
-    relays.feeds = [events, MAIL_FEED]
+    relays.feeds = [MAIL_FEED, events]
     relays.start(relay_poll_seconds=600, relay_busy_poll_seconds=600)
     # The relay polls at startup, and once more after asking for notifications.
     wait_until(lambda: len(polls) == 2)
@@ -86,6 +88,7 @@ def test_notification_wakes_only_the_channel_that_it_names(relays, rows, connect
 
     enqueue_and_wait()
     enqueue_and_wait(idempotency_key="key")
+    enqueue_and_wait()
     assert len(polls) == 2
 
     [unannounced] = rows.add()
@@ -129,3 +132,24 @@ def test_in_process_broker_capacity_is_respected(relays: Any, rows: Any, connect
     assert rows.count("status = 'SENT'") == 100
     assert senders.longest <= 30
     assert rows.value("SELECT count(broker_mark) FROM outbox_relay_state") == 0
+
+
+def test_slow_job_makes_the_relay_replan_its_statements(relays, connection):
+    # PostgreSQL evaluates an immutable function while planning, so the result identifies the plan.
+    connection.execute(
+        "CREATE FUNCTION planned_at() RETURNS timestamptz IMMUTABLE LANGUAGE plpgsql "
+        "AS 'BEGIN RETURN clock_timestamp(); END'"
+    )
+    plans = []
+
+    def fill(relay_connection):
+        plans.append(relay_connection.execute("SELECT planned_at()").fetchone())
+        if len(plans) == 10:
+            time.sleep(SLOW_JOB_SECONDS)
+        return len(plans) <= 10
+
+    relays.feeds = [replace(MAIL_FEED, fill=fill)]
+    relays.once()
+
+    assert len(set(plans[:10])) < 10
+    assert plans[10] != plans[9]

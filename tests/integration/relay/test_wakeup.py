@@ -15,6 +15,7 @@ import pytest
 from outbox_mail import enqueue
 from outbox_mail.constants import NOTIFY_CHANNEL, Priority
 from outbox_mail.testing.waiting import wait_until
+from relay.wakeup import IdleWaiter
 
 Connection = psycopg.Connection[Any]
 
@@ -179,3 +180,17 @@ def test_new_email_wakes_relay_with_stalled_window(relays: Any, broker: Any, row
     enqueue_and_notify(connection)
 
     wait_until(lambda: len(broker.ids(Priority.NORMAL)) == 1)
+
+
+def test_relay_counts_on_notifications_only_while_they_arrive(database_url, connection):
+    waiter = IdleWaiter(listens=True)
+    with psycopg.connect(database_url, autocommit=True) as listener:
+        waiter.on_connect(listener)
+        assert waiter.wait_for_messages(listener, 60) == {""}
+        assert not waiter.is_notified
+
+        enqueue_and_notify(connection)
+
+        assert waiter.wait_for_messages(listener, 60) == {"email_messages"}
+        assert waiter.is_notified
+        wait_until(lambda: not waiter.is_notified)

@@ -99,9 +99,8 @@ def two_cpus():
 
 
 def get_worker_cpus(pids):
-    """Return the CPUs that the threads of each worker may use."""
-    threads = [[int(thread.name) for thread in Path(f"/proc/{pid}/task").iterdir()] for pid in pids]
-    return sorted(sorted(os.sched_getaffinity(max(each))) for each in threads)
+    """Return the CPUs that each worker's main thread may use. The threads that it starts inherit them."""
+    return sorted(sorted(os.sched_getaffinity(pid)) for pid in pids)
 
 
 def test_workers_and_their_replacements_get_one_cpu_each(deployment, two_cpus):
