@@ -67,11 +67,10 @@ def measure_costs(testbed: Testbed, workers: int, mails: int) -> Reading:
         time.sleep(1.5)
         costs = {name: (value - start[name]) / sent for name, value in read().items()}
         memory = pss_bytes(parts["workers"]) / 1e6
-        costs |= _measure_storage(connection, mails)
     return {"mails_per_second": sent / seconds, "enqueue_wal_bytes": enqueued, **costs, "memory_mb": memory}
 
 
-def _measure_storage(connection: psycopg.Connection[Any], mails: int) -> Reading:
+def measure_storage(connection: psycopg.Connection[Any], mails: int) -> Reading:
     """Return the cost per email of indexing it for search, and the disk space that it then uses without dead rows."""
     wal_before, started_at = _wal_bytes(connection), time.perf_counter()
     while _query_number(connection, "SELECT count(*) FROM email_search") < mails:
@@ -108,8 +107,8 @@ def main(arguments: list[str] | None = None) -> int:
     readings: dict[int, list[Reading]] = {workers: [] for workers in args.workers}
     for _ in range(ROUNDS):
         for workers, taken in readings.items():
-            with start_testbed() as testbed:
-                taken.append(measure_costs(testbed, workers, args.mails))
+            with start_testbed() as testbed, psycopg.connect(testbed.postgres.url, autocommit=True) as connection:
+                taken.append(measure_costs(testbed, workers, args.mails) | measure_storage(connection, args.mails))
     figures = {
         f"{workers}_{'worker' if workers == 1 else 'workers'}_{name}": statistics.median(each[name] for each in taken)
         for workers, taken in readings.items()

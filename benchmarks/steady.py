@@ -151,9 +151,11 @@ def measure_limited(versions: Sequence[Version], seconds: float) -> Reading:
 def main(arguments: list[str] | None = None) -> int:
     """Run the benchmark. Return 0 if every target is met, or 2 if the comparison is not possible."""
     options = build_parser("steady", "Compare the CPU time of everyday traffic with that of another commit.")
-    options.add_argument("--seconds", type=float, default=SECONDS, help="duration; targets need at least the default")
+    options.add_argument("--seconds", type=float, default=SECONDS, help="duration; targets need %(default)g or more")
     options.add_argument("--against", metavar="COMMIT", help=f"compare with this commit instead of {REFERENCE}")
     args = options.parse_args(arguments)
+    if not args.seconds >= 1:
+        options.error("--seconds must be at least 1")
     try:
         with prepare_versions(REFERENCE if args.against is None else args.against) as versions:
             ratios = measure_idle_and_steady(versions, args.seconds) | measure_limited(versions, args.seconds)

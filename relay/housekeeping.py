@@ -26,7 +26,7 @@ BUSY_SECONDS: Final = 0.04
 THROTTLE_SECONDS: Final = 0.1
 """Seconds between releases of rate-limited messages. Workers must be willing to wait longer than this for a slot."""
 THROTTLE_LINGER_SECONDS: Final = 5.0
-"""How long to keep that pace after the last release, because traffic near a limit soon reaches it again."""
+"""Seconds for which frequent checks continue after a release, because traffic near a limit soon reaches it again."""
 INITIAL_RELEASE_RATE: Final = 20.0
 """The number of messages resumed per second just after a pause or provider outage ends.
 

@@ -23,7 +23,7 @@ MAX_NOTIFICATIONS_PER_SECOND: Final = 100
 STOP_POLL_SECONDS: Final = 0.1
 """The longest delay before a sleeping relay notices a shutdown request."""
 _FLAG_CHECK_SECONDS: Final = 1.0
-"""How often the relay checks that it is still marked as asleep, because another relay can clear the flag."""
+"""Seconds between checks that the relay is still marked as asleep, because another relay can clear the flag."""
 _ALL_TABLES: Final = frozenset({""})
 
 

@@ -78,7 +78,7 @@ class ErasureReceipt:
 
 @dataclass(frozen=True, slots=True)
 class ErasurePreview:
-    """What erasing a person's data would do."""
+    """The changes that erasing a person's data would make."""
 
     ids: Sequence[UUID]
     """The emails that were sent to the person or belong to the entity."""

@@ -88,7 +88,7 @@ class HttpProvider(ABC):
     controls_tracking = True
     """Whether the API can turn open and click tracking on or off for one email."""
     forwarding = ForwardingOptions()
-    """What the provider receives in addition to the email."""
+    """The data that the provider receives in addition to the email."""
 
     def __init__(self, options: HttpOptions) -> None:
         """Create the client without connecting. Raises ``ConfigurationError`` if ``ca_file`` is unreadable."""
