@@ -86,6 +86,8 @@ class ConsumerCall:
         self._transaction: dict[str, str] = {}
         """The SQL parameters that hold the PostgreSQL transaction id. Empty until the transaction begins."""
         self._ready_to_commit = False
+        self._status_error: Exception | None = None
+        """The error that prevented the transaction's status from being read after the function had returned."""
         self.connecting = False
         """True while the transaction is being opened."""
         self.function_called = False
@@ -105,7 +107,7 @@ class ConsumerCall:
                 lambda mode, handle: self._process_event(mode, handle, event, key), self._deadline
             )
         if not ((self._ready_to_commit and self._database.always_commits) or self._is_committed(key)):
-            raise TransactionAbortedError
+            raise TransactionAbortedError from self._status_error
 
     async def _process_event(self, mode: Mode, handle: Any, event: Event, key: tuple[str, str, str]) -> None:
         [(_, self._transaction["transaction_id"])] = await mode.execute(
@@ -140,6 +142,7 @@ class ConsumerCall:
         try:
             [(status,)] = await mode.execute(handle, Statement(_STATUS, self._transaction))
         except Exception as error:
+            self._status_error = error
             raise TransactionAbortedError from error
         if status == "aborted":
             raise TransactionAbortedError

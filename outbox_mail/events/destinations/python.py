@@ -137,6 +137,8 @@ class PythonDestination:
         if isinstance(error, ProviderError):
             return error
         if isinstance(error, TransactionAbortedError):
+            if error.__cause__ and _is_connection_lost(error.__cause__):
+                return self._classify_unexpected_error(event, error.__cause__, deadline, connecting=connecting)
             return ProviderError("consumer_not_committed", f"{self.name}: {error}", error_class=ErrorClass.TRANSIENT)
         if isinstance(error, EventRefusedError):
             return ProviderError("event_refused", str(error), error_class=ErrorClass.PERMANENT)
@@ -209,6 +211,13 @@ def _load_consumer(reference: str) -> Consumer:
         )
         raise ConfigurationError(f"python: {reference}: {problem}")
     return found
+
+
+def _is_connection_lost(error: BaseException) -> bool:
+    """Return whether the server or the network ended the connection, as opposed to the consumer closing it."""
+    # psycopg raises OperationalError in both cases, and only the text differs.
+    is_closed = "connection is closed" in str(error)
+    return not is_closed and (_find_sqlstate(error) or "").startswith(_UNAVAILABLE_SQLSTATES)
 
 
 def _find_sqlstate(error: BaseException) -> str | None:

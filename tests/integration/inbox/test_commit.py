@@ -128,6 +128,31 @@ def test_a_lost_transaction_fails_the_attempt_on_every_handle(
     assert (refunds(), duplicate_counts()) == ([7], [0])
 
 
+@pytest.mark.parametrize(
+    "handle", [None, *HANDLES, *ASYNC_HANDLES], ids=lambda handle: handle.__name__ if handle else "built-in"
+)
+def test_a_connection_lost_after_the_function_is_an_outage(
+    make_destination, handle, finance, finance_url, make_event, refunds
+):
+    def end_transactions(*_):
+        finance.execute(
+            "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity "
+            "WHERE datname = current_database() AND state = 'idle in transaction'"
+        )
+
+    async def end_transactions_async(*_):
+        end_transactions()
+
+    is_async = handle in ASYNC_HANDLES
+    database, event = make_factory(handle, finance_url) if handle else "URL", make_event(7)
+    destination = make_destination(end_transactions_async if is_async else end_transactions, database)
+
+    assert capture_failure(destination, event) == ("database_unavailable", ErrorClass.UNAVAILABLE)
+
+    send(make_destination((run_steps_async if is_async else run_steps)([INSERT]), database), event)
+    assert refunds() == [7]
+
+
 @pytest.mark.parametrize("build", [run_steps, run_steps_async])
 def test_a_lost_transaction_fails_the_attempt_on_the_built_in_connection(
     make_destination: Make, build: Any, make_event: Any, refunds: Any, duplicate_counts: Any
