@@ -47,6 +47,8 @@ class ChannelConfig:
     """Extra details to include in the relay's heartbeat."""
     is_needed: Callable[[Connection[Any]], bool] | None = None
     """An optional function that reports whether the channel is in use. Polling starts once it returns True."""
+    register: Callable[[Connection[Any]], None] | None = None
+    """An optional function that stores the channel's configuration before the relay's first heartbeat."""
 
 
 @dataclass(frozen=True, slots=True)

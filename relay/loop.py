@@ -6,6 +6,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -388,12 +389,20 @@ class Relay:
         if self._connection is None or self._connection.closed:
             self._connection = self._sessions.open()
             self._idle.on_connect(self._connection)
+            if self._name is None:
+                self._register_channels(self._connection)
             with self._sessions.apply_timeouts(self._connection):
                 # Register before counting, because the window is divided among the registered relays.
                 self._send_heartbeat(self._connection)
             for channel in self._channels:
                 channel.is_counted = False
         return self._connection
+
+    def _register_channels(self, connection: Connection[Any]) -> None:
+        for register in filter(None, (each.config.register for each in self._channels)):
+            # One channel's tables must not stop the other channel. The channel's first poll retries and reports errors.
+            with suppress(psycopg.Error), self._sessions.apply_timeouts(connection):
+                register(connection)
 
     def _shutdown(self) -> None:
         if self._connection is not None and not self._connection.closed:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from outbox_mail.constants import DELIVER_EVENTS_TASK, DELIVER_TASK, EVENT_QUEUES, QUEUES
 from outbox_mail.events.destinations.config import load_destinations
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.router import EventRouter
-from outbox_mail.events.routes import HEARTBEAT_KEY, compute_route_fingerprints, has_routes
+from outbox_mail.events.routes import HEARTBEAT_KEY, compute_route_fingerprints, has_routes, register_routes
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.config import load_provider_config
 from outbox_mail.outbox.signals import Signals
@@ -50,6 +52,7 @@ def build_relay(
             fill=EventRouter(destinations).create_deliveries,
             details={HEARTBEAT_KEY: compute_route_fingerprints(destinations)} if destinations else {},
             is_needed=None if destinations else has_routes,
+            register=partial(register_routes, destinations=destinations),
         )
         channels.append(events)
     return Relay(settings, channels, broker, signals)

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, Final
 
 import psycopg
+import pytest
 from sqlalchemy import create_engine
 
 from outbox_mail import emit, enqueue
@@ -23,7 +24,7 @@ from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import ProviderAcceptance
 from outbox_mail.outbox.signals import BrokerLost, Signals
 from outbox_mail.testing.waiting import wait_until
-from relay.broker import Broker, ChannelConfig, DeliveryTask
+from relay.broker import Broker, BrokerError, ChannelConfig, DeliveryTask
 from relay.loop import SLOW_JOB_SECONDS, Relay
 from relay.wiring import build_relay
 from tests.contract.outbox.channels import NOTES, insert, metadata
@@ -153,3 +154,32 @@ def test_slow_job_makes_the_relay_replan_its_statements(relays, connection):
 
     assert len(set(plans[:10])) < 10
     assert plans[10] != plans[9]
+
+
+@pytest.fixture
+def start_relay_with_destination(relays, tmp_path, monkeypatch):
+    path = tmp_path / "destinations.toml"
+    path.write_text('[destinations.crm]\nurl = "https://crm.example/"\nsecrets = ["env:KEY"]\nevents = ["*"]\n')
+    return lambda broker: relays.run(build_relay(relays.settings(destinations=str(path)), Signals(), broker), [])
+
+
+def test_relay_registers_its_routes_before_its_first_heartbeat(start_relay_with_destination, rows):
+    class UnreachableBroker(InProcessBroker):
+        def is_intact(self, mark):  # noqa: ARG002
+            raise BrokerError("unreachable")
+
+    start_relay_with_destination(UnreachableBroker(most=30))
+
+    wait_until(lambda: rows.value("SELECT count(*) FROM outbox_processes"))
+    assert rows.value("SELECT array_agg(destination) FROM outbox_event_routes") == ["crm"]
+
+
+def test_relay_publishes_email_if_routes_are_locked_at_startup(start_relay_with_destination, rows, database_url):
+    broker = InProcessBroker(most=30)
+    rows.add()
+    with psycopg.connect(database_url) as locking:
+        locking.execute("LOCK TABLE outbox_event_routes")
+        start_relay_with_destination(broker)
+        wait_until(lambda: broker.ids)
+
+    wait_until(lambda: rows.value("SELECT count(*) FROM outbox_event_routes"))
