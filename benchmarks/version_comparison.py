@@ -60,7 +60,8 @@ class Version:
     def environment(self) -> dict[str, str]:
         """The variables that make a process import this version."""
         return {
-            "PYTHONPATH": os.pathsep.join([str(self.folder), str(_SCRIPTS)]),
+            # Celery puts the current folder first unless it is already on the path.
+            "PYTHONPATH": os.pathsep.join([str(self.folder), str(_SCRIPTS), str(ROOT)]),
             # Without this, ``python -m relay`` searches the current folder first, which is the working tree.
             "PYTHONSAFEPATH": "1",
             "IMPORT_LOG": str(self.import_log),
