@@ -51,9 +51,12 @@ def _wrap_filter_with_limits(
     first = 1 if hasattr(function, "jinja_pass_arg") else 0
     check = _CHECKS.get(name)
     limits = _LIMITS.get(name, {})
-    # Some filters are marked only on a wrapper, whose reported signature omits the context.
-    names = [name for name in inspect.signature(function).parameters if name not in _CONTEXTS]
     checked = bool(check or limits)
+    # Only checked filters are inspected, and all are Python functions. For a built-in such as abs(), signature() calls
+    # ast.parse(), which is not thread-safe on Python 3.11.7.
+    parameters = inspect.signature(function).parameters if checked else ()
+    # Some filters are marked only on a wrapper, whose reported signature omits the context.
+    names = [name for name in parameters if name not in _CONTEXTS]
     slow, measure, require_data = environment.meter.slow, environment.measure, environment.require_plain_data
 
     @functools.wraps(function)

@@ -27,6 +27,7 @@ from outbox_mail.mail.templates.allowlist import (
 from outbox_mail.mail.templates.codegen import ResourceLimitedCodeGenerator
 from outbox_mail.mail.templates.date_attributes import DATE_ATTRIBUTES, read_date_attribute
 from outbox_mail.mail.templates.gettext_functions import GettextFunction
+from outbox_mail.mail.templates.lexer import ThreadSafeLexer
 from outbox_mail.mail.templates.names import resolve_include_name
 from outbox_mail.mail.templates.render_limits import RenderCostMeter, RenderLimitError, RenderLimits
 
@@ -118,6 +119,11 @@ class ResourceLimitedEnvironment(ImmutableSandboxedEnvironment):
             "range": self._build_limited_range,
         }
         self._functions = tuple(self.globals.values())
+
+    @property
+    def lexer(self) -> ThreadSafeLexer:
+        """A lexer for the current options, which a template hook may change."""
+        return ThreadSafeLexer(self)
 
     def preprocess(self, source: str, name: str | None = None, filename: str | None = None) -> str:
         """Return the template source with a space inserted into ``{#`` in CSS, which Jinja2 would read as a comment."""
