@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sized
 from contextlib import suppress
 from typing import Final
 
@@ -27,9 +27,10 @@ _OPTIONS: Final = {
     # The send deadline replaces the client's timeout, and the broker enforces the topic's size limit.
     "message.timeout.ms": 0,
     "message.max.bytes": 100_000_000,
-    # Keep all but fatal errors off stderr, where librdkafka writes unstructured lines. Deliveries report them.
-    "log_level": 0,
+    # The log goes to _TransmissionCounter instead of stderr. Deliveries report the errors.
+    "debug": "msg",
 }
+_PURGE_SECONDS: Final = 0.5
 _FIRST_METADATA_SECONDS: Final = 0.5
 _MAX_ERRORS: Final = 20
 _RECORD_ERRORS: Final = frozenset({"MSG_SIZE_TOO_LARGE", "RECORD_LIST_TOO_LARGE", "INVALID_RECORD"})
@@ -47,7 +48,23 @@ _CONFIGURATION_ERRORS: Final = frozenset(
         "_UNSUPPORTED_FEATURE",
     }
 )
+_PURGE_ERRORS: Final = frozenset({"_PURGE_QUEUE", "_PURGE_INFLIGHT"})
 _CREDENTIAL_ERRORS: Final = frozenset({"_AUTHENTICATION", "_SSL"})
+
+
+class _TransmissionCounter:
+    """A logger for librdkafka that counts its produce requests and discards all other lines.
+
+    The Python client does not expose a record's persistence status. The error ``_PURGE_QUEUE`` is no substitute,
+    because a record that Kafka has stored returns to the queue if its acknowledgement is lost.
+    """
+
+    def __init__(self) -> None:
+        self.count = 0
+
+    def log(self, _level: int, _format: str, facility: str, *_arguments: object) -> None:
+        """Count the line if it announces a produce request. The client calls this from ``poll()``."""
+        self.count += facility == "PRODUCE"
 
 
 class KafkaProducer:
@@ -58,8 +75,10 @@ class KafkaProducer:
         self._is_connected = False
         self._errors: deque[KafkaError] = deque(maxlen=_MAX_ERRORS)
         """The connection errors that the client has reported, oldest first."""
+        self._transmissions = _TransmissionCounter()
+        callbacks = {"error_cb": self._errors.append, "logger": self._transmissions}
         try:
-            self._client = Producer({**_OPTIONS, **options, "error_cb": self._errors.append})
+            self._client = Producer({**_OPTIONS, **options, **callbacks})
         except KafkaException as error:
             reason = f"cannot create the Kafka client ({self._describe(error.args[0])})"
             raise make_connect_error(reason, operator=True) from None
@@ -97,6 +116,7 @@ class KafkaProducer:
         """
         deadline.check_remaining("before the event was published")
         reports: list[tuple[KafkaError | None, Message]] = []
+        self._transmissions.count = 0
         try:
             self._client.produce(
                 self._topic, value, key, headers=dict(headers), on_delivery=lambda *report: reports.append(report)
@@ -104,11 +124,13 @@ class KafkaProducer:
         except KafkaException as refusal:
             # The record was not queued, so it cannot have reached a broker.
             raise self._classify_failure(refusal.args[0], at_most_once=False) from None
-        while not reports and (remaining_seconds := deadline.remaining_seconds()):
-            self._poll(remaining_seconds)
+        self._wait_for_report(reports, deadline)
         if not reports:
-            cause = self._describe(self._errors[-1]) if self._errors else "the send deadline passed"
-            raise _make_unacknowledged_error(cause, at_most_once=at_most_once)
+            # Until the client reports that it has withdrawn the record, it could still transmit it.
+            self._purge()
+            self._wait_for_report(reports, Deadline.after(_PURGE_SECONDS))
+        if not reports:
+            raise _make_unacknowledged_error(self._describe_timeout(), at_most_once=at_most_once)
         error, message = reports[0]
         if error is not None:
             raise self._classify_failure(error, at_most_once=at_most_once)
@@ -122,12 +144,19 @@ class KafkaProducer:
 
     def close(self) -> None:
         """Withdraw any unacknowledged record and disconnect. The producer cannot be used afterwards."""
-        with suppress(KafkaException):
-            self._client.purge(blocking=False)
+        self._purge()
         # Releasing the last reference waits for librdkafka's threads, which a slow DNS lookup can block.
         clients = [self._client]
         del self._client
         threading.Thread(target=_release_client, args=(clients,), name="kafka-close", daemon=True).start()
+
+    def _purge(self) -> None:
+        with suppress(KafkaException):
+            self._client.purge(blocking=False)
+
+    def _wait_for_report(self, reports: Sized, deadline: Deadline) -> None:
+        while not reports and (remaining_seconds := deadline.remaining_seconds()):
+            self._poll(remaining_seconds)
 
     def _poll(self, seconds: float) -> None:
         try:
@@ -150,10 +179,20 @@ class KafkaProducer:
         self._poll(0)
         # A fatal error purges the queue, so the record's own error does not name the cause.
         error = next((reported for reported in self._errors if reported.fatal()), error)
-        name, cause = error.name(), self._describe(error)
-        # After a connection error, the rejection may concern the retry of a record that Kafka had already stored.
-        may_be_retry = any(not reported.fatal() for reported in self._errors)
-        if name not in _RECORD_ERRORS | _CONFIGURATION_ERRORS or (at_most_once and may_be_retry):
+        name, transmissions = error.name(), self._transmissions.count
+        cause = self._describe_timeout() if name in _PURGE_ERRORS else self._describe(error)
+        is_rejection = name in _RECORD_ERRORS | _CONFIGURATION_ERRORS
+        if not is_rejection and not transmissions and name != "_PURGE_INFLIGHT":
+            return ProviderError(
+                "kafka_not_sent",
+                f"the event was not sent to Kafka ({cause}). Check that its partition has a reachable leader",
+                error_class=ErrorClass.UNAVAILABLE,
+                reach=FailureScope.PERHAPS_ALL,
+            )
+        # A rejection that follows a retry or a connection error may concern a record that Kafka had already stored.
+        had_connection_error = any(not reported.fatal() for reported in self._errors)
+        may_be_stored = transmissions > 1 or (transmissions == 1 and had_connection_error)
+        if not is_rejection or (at_most_once and may_be_stored):
             return _make_unacknowledged_error(cause, at_most_once=at_most_once)
         code = f"kafka_{name.lstrip('_').lower()}"
         if name in _RECORD_ERRORS:
@@ -163,6 +202,9 @@ class KafkaProducer:
             f"cannot publish to the topic {self._topic} ({cause}). Check that it exists and the user may write to it",
             error_class=ErrorClass.OPERATOR,
         )
+
+    def _describe_timeout(self) -> str:
+        return self._describe(self._errors[-1]) if self._errors else "the send deadline passed"
 
     def _describe(self, error: KafkaError) -> str:
         text = error.str()

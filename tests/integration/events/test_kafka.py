@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import ssl
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -21,6 +22,7 @@ from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.destinations.registry import build_destination
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase, DestinationConformance, build_sample_event
+from outbox_mail.testing.waiting import wait_until
 from tests.docs.guides import read_section
 from tests.integration.events.conftest import EventPipeline
 from tests.support.kafka import INIT_PRODUCER_ID, PARTITIONS, PRODUCE, MockCluster, SecureGateway
@@ -116,6 +118,55 @@ def test_at_most_once_event_waits_for_an_unreachable_cluster(cluster: MockCluste
     error = _capture_failure(destination, at_most_once=True)
 
     assert (error.error_class, error.code) == (ErrorClass.UNAVAILABLE, "broker_connect_failed")
+
+
+@pytest.mark.parametrize("leader", [2, -1], ids=["leader is down", "no leader"])
+def test_at_most_once_event_waits_for_its_partition_leader(leader: int) -> None:
+    with closing(MockCluster(brokers=2)) as cluster, _open_destination(cluster.url) as destination:
+        for partition in range(PARTITIONS):
+            cluster.call("partition_set_leader", b"orders", partition, leader)
+        cluster.call("broker_set_down", 2)
+
+        error = _capture_failure(destination, 3, at_most_once=True)
+
+        assert error.error_class is ErrorClass.UNAVAILABLE
+        for partition in range(PARTITIONS):
+            cluster.call("partition_set_leader", b"orders", partition, 1)
+        _send(destination, at_most_once=True)
+        assert len(cluster.read_records()) == 1
+
+
+def test_stored_record_that_awaits_a_retry_is_an_unknown_outcome(
+    cluster: MockCluster, destination: Destination
+) -> None:
+    _send(destination)
+    cluster.delay_next_acknowledgement(120)
+    with ThreadPoolExecutor(1) as pool:
+        failure = pool.submit(_capture_failure, destination, 4, at_most_once=True)
+        wait_until(lambda: len(cluster.read_records()) == 2, what="the broker stores the record")
+        # The client returns the record to its queue, where it looks like one that was never transmitted.
+        cluster.call("broker_set_down", 1)
+    cluster.call("broker_set_up", 1)
+
+    assert failure.result().error_class is ErrorClass.UNKNOWN
+    assert len(cluster.read_records()) == 2
+
+
+def test_rejected_retry_of_a_stored_record_is_an_unknown_outcome(
+    cluster: MockCluster, destination: Destination
+) -> None:
+    cluster.fail_next(PRODUCE, KafkaError.NOT_ENOUGH_REPLICAS_AFTER_APPEND, KafkaError.TOPIC_AUTHORIZATION_FAILED)
+
+    assert _capture_failure(destination, at_most_once=True).error_class is ErrorClass.UNKNOWN
+
+
+def test_earlier_records_do_not_make_a_rejection_an_unknown_outcome(
+    cluster: MockCluster, destination: Destination
+) -> None:
+    _send(destination)
+    cluster.fail_next(PRODUCE, KafkaError.TOPIC_AUTHORIZATION_FAILED)
+
+    assert _capture_failure(destination, at_most_once=True).error_class is ErrorClass.OPERATOR
 
 
 def test_missing_topic_is_operator_error(cluster: MockCluster, destination: Destination) -> None:
