@@ -66,8 +66,6 @@ _ONE_LINE: Final = re.compile(r"[\x00-\x20\x7f-\x9f\u2028\u2029]+")
 class TemplatePolicy(DeliveryPolicy):
     """The delivery settings from a template's ``template.toml``, such as its attempt limit and expiry."""
 
-    at_most_once: bool = False
-    """Whether a message that may already have been delivered becomes FAILED instead of being retried."""
     sensitive: frozenset[str] = frozenset()
     """The parameters that are masked when a message is viewed."""
 
@@ -171,6 +169,9 @@ class Templates:
         if name == PLAIN:
             return build_plain_content(parameters)
         loaded, values = self._prepare_render(name, parameters, locale, schema_version)
+        if loaded.manifest.at_most_once and not self._get_manifest(name).at_most_once:
+            # The manifest is cached separately, and get_policy() must not lag behind the rendered version.
+            self._manifests.pop(name, None)
         subject = self._render_subject(loaded, values)
         text = None if loaded.text is None else self._render_file(loaded, loaded.text, values)
         html = None if loaded.html is None else self._render_file(loaded, loaded.html, values)
@@ -272,8 +273,7 @@ class Templates:
     manifest = get_manifest  # Alias for compatibility with 0.2.
 
     def list_at_most_once_names(self) -> tuple[str, ...]:
-        """Return the sorted names of the templates that use at-most-once delivery. The result is cached for 5
-        seconds.
+        """Return the sorted names of the at-most-once templates. The result is cached for 5 seconds.
 
         If a ``template.toml`` is invalid, its last known setting is used, or at-most-once if none is known. Raises
         ``TemplateError`` if the templates cannot be read and no result is cached.

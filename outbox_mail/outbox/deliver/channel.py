@@ -33,6 +33,8 @@ class DeliveryPolicy:
     """
     waits_alone: bool = True
     """Whether an outage response is exempt from ``max_attempts`` even while the provider accepts other messages."""
+    at_most_once: bool = False
+    """Whether a message that may already have been delivered becomes FAILED instead of being retried."""
 
 
 @runtime_checkable

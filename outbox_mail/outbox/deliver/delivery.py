@@ -25,6 +25,7 @@ from outbox_mail.errors import (
 )
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.deliver.at_most_once import mark_at_most_once
 from outbox_mail.outbox.deliver.byte_budget import BudgetExceededError, BudgetRequest, ByteBudget
 from outbox_mail.outbox.deliver.channel import Channel, DeliveryPolicy, SecretStore
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
@@ -173,6 +174,9 @@ class DeliveryPipeline:
         try:
             _raise_if_expired(self.channel.get_policy(message.kind), row)
             prepared = self.channel.prepare(message)
+            if not message.at_most_once and self.channel.get_policy(message.kind).at_most_once:
+                mark = partial(mark_at_most_once, outbox=self.channel.outbox, message=message)
+                message = self._recorder.run_with_retries(mark)
             if self.screen:
                 prepared, suppressed = self.screen.remove_suppressed(message, row, prepared)
             describe = partial(self._build_delivery_attempt, message, prepared)
