@@ -440,7 +440,7 @@ def cancel(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: st
 
 
 # Most clients cannot represent an infinite timestamp.
-_NEVER: Final = "9999-12-31T00:00:00Z"
+NEVER_EXPIRES: Final = "9999-12-31T00:00:00Z"
 _REQUEUE_COLUMNS: Final = f"""{_build_set_clause(status.REQUEUE)}, attempt_count = 0, reap_count = 0,
             failure_history = NULL, published_at = NULL,
             due_at = greatest(now(), m.send_at),
@@ -453,12 +453,12 @@ def requeue(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: s
 
     The message is due immediately, or at ``send_at`` if that is later, and keeps its position in its ordering key.
     Recipients that were already accepted do not receive it again. If ``expires_at`` is in the future, it still
-    applies. Otherwise the message no longer expires.
+    applies. Otherwise it is set to ``NEVER_EXPIRES``; see ``deliver/requeue_expiry.py`` for a template's expiry.
     """
     requeued = connection.execute(
         f"""UPDATE {outbox.table} m
             SET {_REQUEUE_COLUMNS}, error_message = %(reason)s,
-                expires_at = CASE WHEN m.expires_at > now() THEN m.expires_at ELSE '{_NEVER}' END
+                expires_at = CASE WHEN m.expires_at > now() THEN m.expires_at ELSE '{NEVER_EXPIRES}' END
             WHERE m.id = %(id)s AND {_build_guard_sql(status.REQUEUE)}""",
         {"id": id_, "reason": sanitize_error_text(reason)},
     )

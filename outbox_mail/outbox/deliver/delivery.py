@@ -27,7 +27,7 @@ from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.at_most_once import mark_at_most_once
 from outbox_mail.outbox.deliver.byte_budget import BudgetExceededError, BudgetRequest, ByteBudget
-from outbox_mail.outbox.deliver.channel import Channel, DeliveryPolicy, SecretStore
+from outbox_mail.outbox.deliver.channel import Channel, SecretStore
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.classify import classify_error, compute_fingerprint
 from outbox_mail.outbox.deliver.dispatch import Dispatcher, DispatchResult
@@ -41,6 +41,7 @@ from outbox_mail.outbox.deliver.outcomes import (
 from outbox_mail.outbox.deliver.provider import Deadline, PreparedMessage, RecipientOutcome, RecipientState, SendResult
 from outbox_mail.outbox.deliver.recipient_screen import RecipientScreen
 from outbox_mail.outbox.deliver.recorder import DeliveryStateWriter, RetryScheduler
+from outbox_mail.outbox.deliver.requeue_expiry import was_requeued_before_expiry
 from outbox_mail.outbox.deliver.retry import RetryPolicy
 from outbox_mail.outbox.holds.parking import put_messages_on_hold
 from outbox_mail.outbox.holds.provider_records import parse_failure_history
@@ -172,7 +173,7 @@ class DeliveryPipeline:
         started_at = None
         suppressed: Mapping[str, RecipientOutcome] = {}
         try:
-            _raise_if_expired(self.channel.get_policy(message.kind), row)
+            self._raise_if_expired(message, row)
             prepared = self.channel.prepare(message)
             if not message.at_most_once and self.channel.get_policy(message.kind).at_most_once:
                 mark = partial(mark_at_most_once, outbox=self.channel.outbox, message=message)
@@ -216,6 +217,23 @@ class DeliveryPipeline:
         self._record_dispatch(message, prepared, sent, suppressed, send_seconds, get_next_id)
         self.dispatch.update_circuit_breakers(message, sent, describe)
         return None
+
+    def _raise_if_expired(self, message: ClaimedMessage, row: Mapping[str, Any]) -> None:
+        """Raise ``DeliveryError`` if the message is older than its delivery policy allows.
+
+        A message's own ``expires_at`` replaces the policy's expiry, and the claim query has checked it.
+        """
+        expiry_seconds = self.channel.get_policy(message.kind).expires_after_seconds
+        if expiry_seconds is None or row["age_seconds"] <= expiry_seconds:
+            return
+        if not row["expires"] or self._recorder.run_with_retries(
+            lambda connection: was_requeued_before_expiry(connection, self.channel.outbox, message.id, expiry_seconds)
+        ):
+            raise DeliveryError(
+                "expired",
+                f"not sent within the template's expiry time of {expiry_seconds:g} s. "
+                "Enqueue a new message if it is still needed",
+            )
 
     def _record_dispatch(
         self,
@@ -425,20 +443,6 @@ def _add_refusals(failure: AttemptFailure, suppressed: Mapping[str, RecipientOut
     Storing them keeps the recipients of a retry, and so its idempotency token, even if a suppression is removed.
     """
     return replace(failure, outcomes={**(failure.outcomes or {}), **serialize_outcomes(suppressed)})
-
-
-def _raise_if_expired(policy: DeliveryPolicy, row: Mapping[str, Any]) -> None:
-    """Raise ``DeliveryError`` if the message is older than its delivery policy allows.
-
-    Messages with their own ``expires_at`` are not checked here, because the claim query has checked them.
-    """
-    expiry_seconds = policy.expires_after_seconds
-    if expiry_seconds is not None and not row["expires"] and row["age_seconds"] > expiry_seconds:
-        raise DeliveryError(
-            "expired",
-            f"not sent within the template's expiry time of {expiry_seconds:g} s. "
-            "Enqueue a new message if it is still needed",
-        )
 
 
 def _report_unexpected_error(message: ClaimedMessage, error: Exception, *, sending: bool) -> DeliveryError:
