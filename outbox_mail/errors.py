@@ -288,7 +288,7 @@ class RetryLater(OutboxMailError):  # noqa: N818 - a request, like Celery's Retr
 class SessionExpiredError(OutboxMailError):
     """Raised by a destination's function when an API reports an expired session without the status 401 or 403.
 
-    The destination logs in again and calls the function once more.
+    The destination logs in again and calls the function once more, unless that could repeat an at-most-once write.
     """
 
 

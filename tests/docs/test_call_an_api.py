@@ -12,21 +12,35 @@ from pathlib import Path
 from typing import Any
 
 import boto3
+import httpx
 import pytest
 from moto.server import ThreadedMotoServer
 
 from outbox_mail.embedded import ports
+from outbox_mail.errors import ErrorClass
+from outbox_mail.events.destinations.api_errors import describe_error
 from outbox_mail.testing.api_functions import run_api_function
+from outbox_mail.testing.apis.server import Fault
 from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.deployment import Deployment
 from tests.docs.guides import read_section
+from tests.support.api_destinations import build, catch_failure, server
 from tests.support.mock_apis.erp import MockErp
 from tests.support.mock_apis.example_deployment import SECRETS, count_deliveries, emit_events, redirect_to_mock
+
+__all__ = ["build", "server"]
 
 
 def read_snippet(heading: str, language: str) -> str:
     [snippet] = re.findall(rf"```{language}\n(.*?)```", read_section("call-an-api", heading), re.DOTALL)
     return snippet
+
+
+def load_function(heading: str) -> Any:
+    """Run the section's Python snippet and return its ``send`` function."""
+    recipe: dict[str, Any] = {}
+    exec(read_snippet(heading, "python"), recipe)
+    return recipe["send"]
 
 
 @pytest.fixture
@@ -120,13 +134,13 @@ def aws_environment(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
 def sqs(aws_environment: dict[str, str]) -> Iterator[Any]:
     """A client for a moto server that has the FIFO queue."""
     port = int(aws_environment["AWS_ENDPOINT_URL"].rpartition(":")[2])
-    server = ThreadedMotoServer(ip_address="127.0.0.1", port=port, verbose=False)
-    server.start()
+    moto = ThreadedMotoServer(ip_address="127.0.0.1", port=port, verbose=False)
+    moto.start()
     client = boto3.client("sqs")
     client.create_queue(QueueName="orders.fifo", Attributes={"FifoQueue": "true"})
     yield client
     client.close()
-    server.stop()
+    moto.stop()
 
 
 def test_sqs_recipe_keeps_order_and_deduplicates(
@@ -151,8 +165,39 @@ def test_sqs_recipe_keeps_order_and_deduplicates(
 
 
 @pytest.mark.usefixtures("aws_environment")
-def test_sqs_recipe_waits_during_an_outage() -> None:
+def test_sqs_recipe_waits_during_an_outage(build) -> None:
+    error = catch_failure(build(load_function("Use an SDK"), url=None, allow=None), at_most_once=True)
+    assert (error.error_class, error.code) == (ErrorClass.UNAVAILABLE, "retry_later")
+
+
+@pytest.mark.usefixtures("aws_environment")
+@pytest.mark.parametrize("fault", [Fault.SILENT, Fault.UNANSWERED])
+@pytest.mark.parametrize("catches_everything", [False, True])
+def test_sqs_recipe_does_not_repeat_an_unanswered_request(fault, catches_everything, build, server, monkeypatch):
+    monkeypatch.setenv("AWS_ENDPOINT_URL", server.url)
+    server.always = fault
+    code = read_snippet("Use an SDK", "python").replace("read_timeout=10", "read_timeout=0.5")
+    if catches_everything:
+        code = re.sub(r"except \(.*\) as", "except Exception as", code)
     recipe: dict[str, Any] = {}
-    exec(read_snippet("Use an SDK", "python"), recipe)
-    result = run_api_function(recipe["send"], type="order.placed", entity=("order", "42"), data={}, responses=[])
-    assert (result.outcome, result.error.code) == ("wait", "retry_later")
+    exec(code, recipe)
+
+    error = catch_failure(build(recipe["send"], url=None, allow=None), at_most_once=True)
+
+    assert error.error_class is ErrorClass.UNKNOWN
+    assert error.code == ("retry_later" if catches_everything else "function_error")
+
+
+def test_read_only_lookup_lets_a_refused_write_wait() -> None:
+    responses = [httpx.Response(200, json={"id": 7}), httpx.Response(503)]
+    event = {"type": "order.placed", "entity": ("order", 42), "data": {"email": "ada@example.com"}}
+    documented = read_snippet("Avoid duplicates", "python")
+    unmarked = documented.replace(', extensions={"read_only": True}', "")
+    results = []
+    for code in (documented, unmarked):
+        recipe: dict[str, Any] = {}
+        exec(code, recipe)
+        results.append(run_api_function(recipe["send"], **event, responses=responses, at_most_once=True))
+
+    assert [result.outcome for result in results] == ["wait", "failed"]
+    assert "read_only" in describe_error(results[1].error)

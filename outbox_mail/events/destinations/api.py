@@ -22,7 +22,12 @@ from outbox_mail.errors import (
     RetryLater,
     SessionExpiredError,
 )
-from outbox_mail.events.destinations.api_errors import classify_exception, copy_error, describe_error
+from outbox_mail.events.destinations.api_errors import (
+    classify_exception,
+    copy_error,
+    describe_error,
+    follows_lost_response,
+)
 from outbox_mail.events.destinations.api_event import ApiEvent
 from outbox_mail.events.destinations.api_functions import UserFunction, call_function, load_function
 from outbox_mail.events.destinations.api_secrets import find_environment_secrets, mask_credentials
@@ -38,6 +43,9 @@ MAX_REMOTE_ID_LENGTH: Final = 255
 _OVERRUN_SECONDS: Final = 0.5
 """The grace period after the deadline. A later failure is attributed to the function instead of the API."""
 _STILL_RUNNING_RETRY_SECONDS: Final = 5.0
+_POSSIBLE_WRITE_NOTE: Final = (
+    'A request may have changed data. If it only reads, send it with extensions={"read_only": True}'
+)
 
 
 class ApiDestination:
@@ -112,8 +120,11 @@ class ApiDestination:
             try:
                 return call_function(self.function, ApiEvent.from_outgoing_event(event, deadline.at), client)
             except SessionExpiredError:
-                transport.discount_last_write()
-                if session.login is None or (event.at_most_once and transport.write_count):
+                if session.login is None:
+                    raise
+                if event.at_most_once and transport.write_count:
+                    # This event cannot be repeated, but later events need a valid session.
+                    session.renew(client.login_state, deadline)
                     raise
         session.renew(client.login_state, deadline)
         event = replace(event, may_be_duplicate=event.may_be_duplicate or transport.write_count > 0)
@@ -128,14 +139,15 @@ class ApiDestination:
             return failure
         if transport is None:
             # An SDK's requests cannot be observed, so only the function can report that they had no effect.
-            explained = isinstance(error, RetryLater | SessionExpiredError | ProviderError)
+            asks_to_wait = isinstance(error, RetryLater | SessionExpiredError)
+            explained = isinstance(error, ProviderError) or (asks_to_wait and not follows_lost_response(error))
             may_have_written = not explained or failure.error_class is ErrorClass.UNKNOWN
         else:
-            if isinstance(error, RetryLater | SessionExpiredError):
-                transport.discount_last_write()
             raised_unknown = isinstance(error, ProviderError) and error.error_class is ErrorClass.UNKNOWN
             may_have_written = transport.write_count > 0 or raised_unknown
         if may_have_written and event.at_most_once:
+            if transport and failure.error_class is not ErrorClass.UNKNOWN:
+                failure.add_note(_POSSIBLE_WRITE_NOTE)
             failure = copy_error(failure, error_class=ErrorClass.UNKNOWN)
         elif not may_have_written and failure.error_class is ErrorClass.UNKNOWN:
             failure = copy_error(failure, error_class=ErrorClass.TRANSIENT)

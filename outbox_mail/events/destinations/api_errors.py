@@ -39,6 +39,10 @@ A webhook has one URL, so a 404 affects every event. An API has a URL for each d
 _MIN_RETRY_SECONDS: Final = 0.1
 _MAX_RETRY_SECONDS: Final = 86_400.0
 _MAX_SCANNED_LENGTH: Final = 16_384
+_LOST_RESPONSE_ERRORS: Final = frozenset(
+    {"ConnectionResetError", "IncompleteRead", "ReadError", "ReadTimeout", "ReadTimeoutError", "RemoteProtocolError"}
+)
+"""The exception classes with which http.client, urllib3, requests, botocore and httpx report a lost response."""
 
 
 def classify_exception(name: str, error: BaseException, redact: Redactor) -> ProviderError:
@@ -80,6 +84,18 @@ def classify_login_exception(name: str, error: BaseException, redact: Redactor) 
     )
 
 
+def follows_lost_response(error: BaseException) -> bool:
+    """Return whether the exception's chain shows that an HTTP library sent a request and got no complete response."""
+    seen: set[int] = set()
+    link: BaseException | None = error
+    while link is not None and id(link) not in seen:
+        if any(kind.__name__ in _LOST_RESPONSE_ERRORS for kind in type(link).__mro__):
+            return True
+        seen.add(id(link))
+        link = link.__cause__ or link.__context__
+    return False
+
+
 def describe_error(error: ProviderError) -> str:
     """Return the error's message followed by its notes, as the delivery's history shows it."""
     return ". ".join([str(error), *getattr(error, "__notes__", ())])
@@ -117,7 +133,7 @@ def _classify_by_type(name: str, error: BaseException) -> ProviderError:
             pause_seconds=seconds,
         )
     if isinstance(error, SessionExpiredError):
-        message = f"{name}: the session has expired and could not be renewed. Check the login function"
+        message = f"{name}: the function reported an expired session. If this continues, check the login function"
         return ProviderError("session_expired", message, error_class=ErrorClass.OPERATOR)
     # Log only the traceback, because the exception message may contain event data.
     kind, frames = type(error).__name__, "".join(traceback.format_tb(error.__traceback__))

@@ -13,7 +13,6 @@ import httpx
 from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
 from outbox_mail.events.destinations.api_secrets import iter_field_secrets, iter_header_secrets
 from outbox_mail.events.destinations.http_config import HttpConfig
-from outbox_mail.events.destinations.http_statuses import GATEWAY_FAILURE
 from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.outbox.deliver.provider import Deadline
 
@@ -38,22 +37,14 @@ class ApiTransport(httpx.BaseTransport):
     def __init__(self, config: HttpConfig, deadline: Deadline, sender: RequestSender | None = None) -> None:
         self._config, self._deadline, self._sender = config, deadline, sender
         self._origin = _get_origin(httpx.URL(config.url))
-        self._last_write_was_answered = False
         self.write_count = 0
         """The number of write requests that may have taken effect."""
         self.last_response: HttpResponse | None = None
         self.secrets: set[str] = set()
         """The credentials that were seen in requests and in response headers."""
 
-    def discount_last_write(self) -> None:
-        """Record that the last request had no effect, which the function can know only if the API responded."""
-        if self._last_write_was_answered:
-            self.write_count -= 1
-            self._last_write_was_answered = False
-
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         """Send the request. A network failure raises an httpx exception whose cause is a ``ProviderError``."""
-        self._last_write_was_answered = False
         if _get_origin(request.url) != self._origin:
             # The credentials, client certificate and allow list are meant for the configured origin only.
             raise ProviderError(
@@ -71,7 +62,6 @@ class ApiTransport(httpx.BaseTransport):
         self.last_response = response
         self.secrets.update(iter_header_secrets(response.header_pairs))
         if response.accepted and not response.whole and not request.extensions.get(ALLOW_INCOMPLETE):
-            self._last_write_was_answered = False
             text = f"the response was cut off or is larger than {MAX_RESPONSE_BYTES // 2**20} MiB"
             cause = ProviderError("http_response_incomplete", text, error_class=ErrorClass.UNKNOWN)
             raise httpx.ReadError(text) from cause
@@ -110,8 +100,6 @@ class ApiTransport(httpx.BaseTransport):
             raise (httpx.ReadTimeout if was_sent else httpx.ConnectTimeout)(str(error)) from error
         if httpx.codes.is_client_error(response.status) or response.status == httpx.codes.SERVICE_UNAVAILABLE:
             self.write_count -= is_write
-        elif not GATEWAY_FAILURE.matches(response.status):
-            self._last_write_was_answered = is_write
         return response
 
     def _perform_request(self, request: httpx.Request, headers: Headers, deadline: Deadline) -> HttpResponse:

@@ -107,7 +107,7 @@ def test_failed_login_is_not_the_fault_of_the_event(response, error_class, build
     assert deliver(destination).remote_id == "42"
 
 
-@pytest.mark.parametrize("writes", [1, 2])
+@pytest.mark.parametrize("writes", [0, 1, 2])
 def test_function_can_report_an_expired_session(writes, build, sessions) -> None:
     flags = []
 
@@ -119,14 +119,16 @@ def test_function_can_report_an_expired_session(writes, build, sessions) -> None
             raise SessionExpiredError
 
     deliver(build(send, login))
-    assert (flags, sessions.logins) == ([False, writes > 1], 2)
+    assert (flags, sessions.logins) == ([False, writes > 0], 2)
 
     flags.clear()
-    if writes > 1:
+    if writes:
         assert catch_failure(build(send, login), at_most_once=True).error_class is ErrorClass.UNKNOWN
         assert len(flags) == 1
     else:
         deliver(build(send, login), at_most_once=True)
+    # Without a new login, every later event would also have an unknown outcome.
+    assert sessions.logins == 4
 
 
 def test_session_that_stays_expired_needs_an_operator(build, sessions) -> None:
