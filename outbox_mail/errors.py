@@ -275,14 +275,29 @@ class EventRefusedError(OutboxMailError):
 
 
 class RetryLater(OutboxMailError):  # noqa: N818 - a request, like Celery's Retry, rather than an error
-    """Raised by a destination's function to retry the event after ``seconds``, without counting a failed attempt."""
+    """Raised by a destination's function to pause the whole destination for ``seconds``. No attempt is counted."""
 
     def __init__(self, seconds: float, reason: str = "") -> None:
-        given: object = seconds
-        if isinstance(given, bool) or not isinstance(given, int | float) or not math.isfinite(given):
-            raise ValueError("seconds: must be a finite number. Convert a header value with float()")
+        _validate_seconds(seconds)
         super().__init__(seconds, reason)
         self.seconds, self.reason = seconds, reason
+
+
+class PostponeEvent(OutboxMailError):  # noqa: N818 - a request rather than an error
+    """Raised by a destination's function to retry only this event after ``seconds``. No attempt is counted.
+
+    Later events of the same entity wait behind it, and other entities are not affected.
+    """
+
+    def __init__(self, seconds: float, reason: str = "") -> None:
+        _validate_seconds(seconds)
+        super().__init__(seconds, reason)
+        self.seconds, self.reason = seconds, reason
+
+
+def _validate_seconds(seconds: object) -> None:
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not math.isfinite(seconds):
+        raise ValueError("seconds: must be a finite number. Convert a header value with float()")
 
 
 class SessionExpiredError(OutboxMailError):

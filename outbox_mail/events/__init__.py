@@ -1,6 +1,6 @@
 """Integration events: emit business events in a transaction and deliver them to other systems."""
 
-from outbox_mail.errors import EventRefusedError, RetryLater, SessionExpiredError
+from outbox_mail.errors import EventRefusedError, PostponeEvent, RetryLater, SessionExpiredError
 from outbox_mail.events.consumers import consumer
 from outbox_mail.events.destinations.api_event import ApiEvent
 from outbox_mail.events.emission import aemit, aemit_many, emit, emit_many
@@ -14,6 +14,7 @@ __all__ = [
     "Event",
     "EventRefusedError",
     "Inbox",
+    "PostponeEvent",
     "RetryLater",
     "SessionExpiredError",
     "aemit",

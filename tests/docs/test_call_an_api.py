@@ -201,3 +201,13 @@ def test_read_only_lookup_lets_a_refused_write_wait() -> None:
 
     assert [result.outcome for result in results] == ["wait", "failed"]
     assert "read_only" in describe_error(results[1].error)
+
+
+def test_locked_order_is_postponed() -> None:
+    send = load_function("Postpone one event")
+    event = {"type": "order.cancelled", "entity": ("order", 42), "remote_id": "7001", "at_most_once": True}
+
+    locked = run_api_function(send, **event, responses=[httpx.Response(423)])
+
+    assert (locked.outcome, locked.error.code, locked.error.retry_after_seconds) == ("wait", "event_postponed", 60)
+    assert run_api_function(send, **event, responses=[httpx.Response(204)]).outcome == "sent"

@@ -6,7 +6,7 @@ import time
 
 import httpx
 
-from outbox_mail.events import ApiEvent, RetryLater
+from outbox_mail.events import ApiEvent, PostponeEvent, RetryLater
 
 
 def send(event: ApiEvent, client: httpx.Client) -> str:
@@ -14,6 +14,8 @@ def send(event: ApiEvent, client: httpx.Client) -> str:
         raise ValueError("no tax code for Atlantis")
     if event.type == "order.throttled" and not event.may_be_duplicate:
         raise RetryLater(0.2)
+    if event.type == "order.locked" and not event.may_be_duplicate:
+        raise PostponeEvent(event.data["seconds"], "the order is locked")
     if event.type == "order.slow":
         time.sleep(event.remaining_seconds + 1.5)
     return client.post(event.type).json()["id"]

@@ -18,6 +18,7 @@ from outbox_mail.errors import (
     EventRefusedError,
     FailureScope,
     HeldError,
+    PostponeEvent,
     ProviderError,
     RetryLater,
     SessionExpiredError,
@@ -139,7 +140,7 @@ class ApiDestination:
             return failure
         if transport is None:
             # An SDK's requests cannot be observed, so only the function can report that they had no effect.
-            asks_to_wait = isinstance(error, RetryLater | SessionExpiredError)
+            asks_to_wait = isinstance(error, RetryLater | PostponeEvent | SessionExpiredError)
             explained = isinstance(error, ProviderError) or (asks_to_wait and not follows_lost_response(error))
             may_have_written = not explained or failure.error_class is ErrorClass.UNKNOWN
         else:

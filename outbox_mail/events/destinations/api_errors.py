@@ -13,6 +13,7 @@ from outbox_mail.errors import (
     ErrorClass,
     EventRefusedError,
     FailureScope,
+    PostponeEvent,
     ProviderError,
     RetryLater,
     SessionExpiredError,
@@ -71,7 +72,7 @@ def classify_exception(name: str, error: BaseException, redact: Redactor) -> Pro
 def classify_login_exception(name: str, error: BaseException, redact: Redactor) -> ProviderError:
     """Return the error for a failed login. It never counts as an attempt, because no event is at fault."""
     cause = classify_exception(name, error, redact)
-    if cause.error_class is ErrorClass.UNAVAILABLE:
+    if cause.error_class is ErrorClass.UNAVAILABLE and not isinstance(error, PostponeEvent):
         return cause
     is_outage = isinstance(error, httpx.TransportError) or cause.code.startswith("http_5")
     is_temporary = is_outage and cause.error_class is not ErrorClass.OPERATOR
@@ -123,8 +124,17 @@ def copy_error(
 
 
 def _classify_by_type(name: str, error: BaseException) -> ProviderError:
+    if isinstance(error, PostponeEvent):
+        seconds = _clamp_delay(error.seconds)
+        return ProviderError(
+            "event_postponed",
+            f"{name} postponed the event by {seconds:g} s",
+            error_class=ErrorClass.UNAVAILABLE,
+            retry_after_seconds=seconds,
+            reach=FailureScope.ONE,
+        )
     if isinstance(error, RetryLater):
-        seconds = min(max(error.seconds, _MIN_RETRY_SECONDS), _MAX_RETRY_SECONDS)
+        seconds = _clamp_delay(error.seconds)
         return ProviderError(
             "retry_later",
             f"{name} asked for a retry in {seconds:g} s",
@@ -141,6 +151,10 @@ def _classify_by_type(name: str, error: BaseException) -> ProviderError:
     return ProviderError("function_error", f"{name}: the function raised {kind}", error_class=ErrorClass.TRANSIENT)
 
 
+def _clamp_delay(seconds: float) -> float:
+    return min(max(seconds, _MIN_RETRY_SECONDS), _MAX_RETRY_SECONDS)
+
+
 def _classify_status(name: str, response: httpx.Response, redact: Redactor) -> ProviderError:
     error, request = classify_response(name, response.extensions[RAW_RESPONSE], redact), response.request
     error.add_note(f"Request: {request.method} {make_printable(redact(request.url.path))}")
@@ -150,7 +164,7 @@ def _classify_status(name: str, response: httpx.Response, redact: Redactor) -> P
 
 def _read_exception_text(error: BaseException, redact: Redactor) -> str:
     try:
-        text = str(error.reason if isinstance(error, RetryLater) else error)
+        text = str(error.reason if isinstance(error, RetryLater | PostponeEvent) else error)
     except Exception:  # noqa: BLE001 - a failing __str__ must not hide the original error
         return ""
     return redact(text[:_MAX_SCANNED_LENGTH])

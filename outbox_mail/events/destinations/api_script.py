@@ -30,7 +30,10 @@ class ApiFunctionResult:
     remote_id: str | None = None
     """The id that the function returned."""
     error: ProviderError | None = None
-    """The error that a worker would record. Its ``__cause__`` is the exception that the function raised."""
+    """The error that a worker would record. Its ``__cause__`` is the exception that the function raised.
+
+    The code is ``event_postponed`` after ``PostponeEvent``, and ``retry_after_seconds`` is the requested delay.
+    """
 
 
 class ResponseScript:

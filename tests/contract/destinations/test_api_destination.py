@@ -14,7 +14,7 @@ import httpx
 import pytest
 
 from outbox_mail.errors import ConfigurationError, ErrorClass, FailureScope, HeldError
-from outbox_mail.events import EventRefusedError, RetryLater, upcast
+from outbox_mail.events import EventRefusedError, PostponeEvent, RetryLater, upcast
 from outbox_mail.events.destinations.api_errors import describe_error
 from outbox_mail.events.destinations.registry import is_local_destination
 from outbox_mail.testing.apis.server import ApiServer, Fault, Reply
@@ -90,6 +90,7 @@ def test_function_can_accept_a_status_or_follow_a_redirect(build, server) -> Non
         (EventRefusedError("why"), "event_refused", ErrorClass.PERMANENT, None),
         (RetryLater(7, "why"), "retry_later", ErrorClass.UNAVAILABLE, 7),
         (RetryLater(-1, "why"), "retry_later", ErrorClass.UNAVAILABLE, 0.1),
+        (PostponeEvent(7, "why"), "event_postponed", ErrorClass.UNAVAILABLE, None),
         (KeyError("why"), "function_error", ErrorClass.TRANSIENT, None),
         (SystemExit("why"), "function_error", ErrorClass.TRANSIENT, None),
     ],
@@ -108,9 +109,27 @@ def test_exceptions_are_classified(raised, code, error_class, pause_seconds, key
 
 
 @pytest.mark.parametrize("seconds", [float("nan"), "5", None])
-def test_retry_later_needs_a_number(seconds) -> None:
+@pytest.mark.parametrize("kind", [RetryLater, PostponeEvent])
+def test_delay_must_be_a_number(kind, seconds) -> None:
     with pytest.raises(ValueError, match="seconds"):
-        RetryLater(seconds)
+        kind(seconds)
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(20, 20), (-1, 0.1), (10**9, 86_400)])
+def test_postponing_affects_only_the_event(seconds, expected, build) -> None:
+    def send(event, client):
+        raise PostponeEvent(seconds)
+
+    error = catch_failure(build(send))
+    assert (error.reach, error.retry_after_seconds, error.pause_seconds) == (FailureScope.ONE, expected, None)
+
+
+def test_login_cannot_postpone_an_event(build) -> None:
+    def login(client):
+        raise PostponeEvent(20)
+
+    error = catch_failure(build(create, login))
+    assert (error.code, error.reach) == ("login_failed", FailureScope.ALL)
 
 
 def test_return_values(build) -> None:

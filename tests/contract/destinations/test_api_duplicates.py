@@ -6,7 +6,7 @@ import httpx
 import pytest
 
 from outbox_mail.errors import ErrorClass
-from outbox_mail.events import RetryLater, SessionExpiredError
+from outbox_mail.events import PostponeEvent, RetryLater, SessionExpiredError
 from outbox_mail.testing.api_functions import run_api_function
 from outbox_mail.testing.apis.server import Fault
 from tests.support.api_destinations import build, catch_failure, server
@@ -14,7 +14,11 @@ from tests.support.api_destinations import build, catch_failure, server
 __all__ = ["build", "server"]
 
 ORDER = {"type": "order.placed", "entity": ("order", 42), "data": {}}
-SIGNALS = {"retry later": lambda: RetryLater(30), "session expired": SessionExpiredError}
+SIGNALS = {
+    "retry later": lambda: RetryLater(30),
+    "postpone": lambda: PostponeEvent(30),
+    "session expired": SessionExpiredError,
+}
 each_signal = pytest.mark.parametrize("signal", SIGNALS.values(), ids=SIGNALS)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from outbox_mail import emit
 from outbox_mail.testing.apis.server import Reply
 from tests.support.api_destinations import server
+from tests.support.mock_apis.example_deployment import count_deliveries
 
 __all__ = ["server"]
 
@@ -47,3 +48,30 @@ def test_failures_affect_only_their_own_event(deployment, connection, server, tm
     assert "ran past its deadline" in found["slow"][3]
     assert "no tax code for Atlantis" in found["broken"][3]
     assert "/order.slow" not in [request.path for request in server.seen]
+
+
+def test_postponed_event_waits_alone_and_uses_no_attempt(deployment, connection, server, tmp_path) -> None:
+    def fetch_deliveries(entity_id: str) -> list[tuple]:
+        sql = """SELECT d.status, d.attempt_count, d.error_code FROM outbox_event_deliveries d
+            JOIN outbox_events e ON e.id = d.event_id WHERE e.entity_id = %s ORDER BY d.type"""
+        return connection.execute(sql, [entity_id]).fetchall()
+
+    path = tmp_path / "destinations.toml"
+    path.write_text(FILE.format(url=server.url))
+    deployment.environment["OUTBOX_MAIL_DESTINATIONS"] = str(path)
+    deployment.start_relay()
+    deployment.start_worker()
+    emit(connection, "order.locked", {"seconds": 3000}, entity=("order", "locked"))
+    emit(connection, "order.paid", {}, entity=("order", "locked"))
+    postponed = ("PENDING", 0, "event_postponed")
+    deployment.wait_until(lambda: postponed in fetch_deliveries("locked"))
+
+    emit(connection, "order.locked", {"seconds": 0.2}, entity=("order", "briefly locked"))
+    for number in range(30):
+        emit(connection, "order.placed", {}, entity=("order", number))
+
+    # A pause of the destination would outlast the test.
+    deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 31, "PENDING": 2})
+    assert fetch_deliveries("locked") == [postponed, ("PENDING", 0, None)]
+    assert fetch_deliveries("briefly locked")[0][:2] == fetch_deliveries("0")[0][:2]
+    assert deployment.query("SELECT FROM outbox_event_holds WHERE kind = 'breaker'") == []
