@@ -14,7 +14,12 @@ from outbox_mail.console.errors import describe_error
 from outbox_mail.console.token_store import TokenStore
 from outbox_mail.errors import OutboxMailError, RefusedError
 from outbox_mail.operations.filters import MessageFilter
-from outbox_mail.operations.messages.actions import MessageAction, apply_bulk_action
+from outbox_mail.operations.messages.actions import (
+    MessageAction,
+    apply_bulk_action,
+    describe_unstopped_messages,
+    find_unstopped_messages,
+)
 from outbox_mail.operations.messages.canary import apply_with_canary
 from outbox_mail.outbox.db.connections import open_session
 
@@ -49,6 +54,8 @@ class BulkJob:
     seen: int = 0
     done: int | None = None
     """The number of messages changed, or None while the job is running."""
+    warning: str = ""
+    """Describes the messages that a cancellation did not stop."""
     problem: str = ""
     stopped: threading.Event = field(default_factory=threading.Event)
 
@@ -106,6 +113,10 @@ class BulkJobRunner:
                     rate=run.rate,
                     on_progress=on_progress,
                 )
+                unstopped = find_unstopped_messages(
+                    connection, run.action, run.ids[: run.seen], done, run.criteria.outbox
+                )
+            run.warning = describe_unstopped_messages(unstopped)
             run.done = len(done)
         except (OutboxMailError, psycopg.Error) as error:
             run.problem = describe_error(error)

@@ -31,6 +31,8 @@ from outbox_mail.operations.messages.actions import (
     MessageAction,
     apply_action,
     apply_bulk_action,
+    describe_unstopped_messages,
+    find_unstopped_messages,
     sort_within_ordering_keys,
 )
 from outbox_mail.outbox.status import Status
@@ -161,8 +163,11 @@ def _submit_selection(request: PageRequest) -> Response:
     with request.console.database.connection() as connection:
         ids = sort_within_ordering_keys(connection, action, ids, EVENTS)
         done = apply_bulk_action(connection, action, ids, **_build_action_arguments(request, action))
+        unstopped = find_unstopped_messages(connection, action, ids, done, EVENTS)
     notice = f"{format_quantity(len(done), 'event')} {action.done}."
-    if unchanged := len(ids) - len(done):
+    if unstopped:
+        notice += f" {describe_unstopped_messages(unstopped)}"
+    if unchanged := len(ids) - len(done) - len(unstopped):
         eligible = "failed events that block later ones" if action is SKIP else f"{action.status.lower()} events"
         notice += f" {unchanged:,} not changed, because only {eligible} can be {action.done}."
     return request.redirect("/events", notice, **_select_link_parameters(request.query))

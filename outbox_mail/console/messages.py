@@ -35,6 +35,8 @@ from outbox_mail.operations.messages.actions import (
     REQUEUE,
     MessageAction,
     apply_bulk_action,
+    describe_unstopped_messages,
+    find_unstopped_messages,
     sort_within_ordering_keys,
 )
 from outbox_mail.operations.messages.queries import list_messages
@@ -151,7 +153,11 @@ def _submit_selection(request: PageRequest) -> Response:
         done = apply_bulk_action(
             connection, action, ordered, by=request.auth.user.name, reason=request.form.get("reason", "")
         )
-    rule = f"Only {action.status} messages that have not already been {action.done} are eligible"
+        warning = describe_unstopped_messages(find_unstopped_messages(connection, action, ordered, done))
+    rule = (
+        warning.removesuffix(".")
+        or f"Only {action.status} messages that have not already been {action.done} are eligible"
+    )
     if not done:
         raise RefusedError(f"No message was {action.done}. {rule}")
     notice = f"{len(done)} {'message was' if len(done) == 1 else 'messages were'} {action.done}."

@@ -27,6 +27,8 @@ if _HAS_PSYCOPG:
         REQUEUE,
         MessageAction,
         apply_bulk_action,
+        describe_unstopped_messages,
+        find_unstopped_messages,
         get_excluded_error_codes,
         sort_within_ordering_keys,
     )
@@ -55,9 +57,9 @@ class StatusFilter(admin.SimpleListFilter):
         return _filter_by_status(queryset, Status(self.value()))
 
 
-def _filter_by_status(queryset: Any, status: Status) -> Any:
-    condition = _PENDING_CONDITION if status is Status.PENDING else f"status = '{status}'"
-    return queryset.extra(where=[condition])  # noqa: S610 - constants only
+def _filter_by_status(queryset: Any, *statuses: Status) -> Any:
+    conditions = (_PENDING_CONDITION if status is Status.PENDING else f"status = '{status}'" for status in statuses)
+    return queryset.extra(where=[" OR ".join(conditions)])  # noqa: S610 - constants only
 
 
 class BoundedPaginator(Paginator):
@@ -141,7 +143,7 @@ class MessageAdmin(admin.ModelAdmin):
         # "Select all" is a filter, whereas ticked rows are selected by id.
         criteria = MessageFilter(status=action.status) if form.cleaned_data["select_across"] else None
         if criteria:
-            queryset = _filter_by_status(queryset, action.status)
+            queryset = _filter_by_status(queryset, *action.selected_statuses)
             queryset = queryset.exclude(error_code__in=get_excluded_error_codes(action, criteria))
             if listed_at := form.cleaned_data.get("listed_at"):
                 queryset = queryset.extra(
@@ -160,6 +162,8 @@ class MessageAdmin(admin.ModelAdmin):
             criteria=criteria,
         )
         self.message_user(request, f"{len(done)} of {len(ids)} messages {action.done}")
+        if unstopped := find_unstopped_messages(database.connection, action, ids, done):
+            self.message_user(request, describe_unstopped_messages(unstopped), messages.WARNING)
         if len(found) > MAX_INTERACTIVE_MESSAGES:
             warning = (
                 f"Only the oldest {MAX_INTERACTIVE_MESSAGES:,} messages were processed. Repeat the action for the rest."

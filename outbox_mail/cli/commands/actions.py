@@ -122,8 +122,9 @@ def requeue() -> MessageAction:
 def cancel() -> MessageAction:
     """Cancel PENDING messages.
 
-    The messages become FAILED with the error code "cancelled". Messages that are already being sent cannot be
-    cancelled.
+    The messages become FAILED with the error code "cancelled". If a worker is sending a message, the command
+    waits up to 5 seconds for it to become PENDING again. Exits with 1 if a selected message was sent or may still be
+    sent.
     """
     from outbox_mail.operations.messages.actions import CANCEL
 
@@ -308,7 +309,9 @@ def run_action(
     from outbox_mail.operations.messages.actions import (
         apply_bulk_action,
         build_action_error,
+        describe_unstopped_messages,
         find_eligible_messages,
+        find_unstopped_messages,
         sort_within_ordering_keys,
     )
     from outbox_mail.operations.messages.canary import apply_with_canary
@@ -341,31 +344,34 @@ def run_action(
                 rate=bulk_options.rate,
                 on_progress=progress,
             )
-        remaining = found[progress.processed :]
-        refused = (
-            {
-                id_: str(build_action_error(connection, action, id_, outbox))
-                for id_ in found
-                if id_ not in {*done, *remaining}
-            }
-            if ids
-            else {}
-        )
+        processed, remaining = found[: progress.processed], found[progress.processed :]
+        unstopped = find_unstopped_messages(connection, action, processed, done, outbox)
+        # A filter's match is not an error if its status has changed, unless it escaped a cancellation.
+        failed = set(processed).difference(done) if ids else unstopped
+        refused = {id_: str(build_action_error(connection, action, id_, outbox)) for id_ in processed if id_ in failed}
     if ids:
         _print_result(action.name, action.done, done, refused, json=bulk_options.json)
     elif bulk_options.json:
-        print_json({"action": action.name, "found": len(found), "done": done, "refused": []})
+        print_json({"action": action.name, "found": len(found), "done": done, "refused": _list_reasons(refused)})
     else:
-        create_console().print(f"{format_message_count(len(done))} {action.done}.")
-        if changed := len(found) - len(remaining) - len(done):
-            create_console().print(f"Skipped {format_message_count(changed)} whose status changed in the meantime.")
-        if len(found) == bulk_options.limit and not remaining:
-            create_console().print("There may be more matches. Run the command again or increase --limit.")
+        skipped = len(processed) - len(done) - len(unstopped)
+        _print_counts(action, len(done), skipped, has_more=len(processed) == bulk_options.limit)
+    if unstopped:
+        sys.stderr.write(f"outbox-mail: {describe_unstopped_messages(unstopped)}\n")
     if remaining:
         sys.stderr.write(
             f"outbox-mail: the action was stopped early, with {format_message_count(len(remaining))} left unchanged\n"
         )
+    if unstopped or remaining:
         raise typer.Exit(1)
+
+
+def _print_counts(action: MessageAction, done: int, skipped: int, *, has_more: bool) -> None:
+    create_console().print(f"{format_message_count(done)} {action.done}.")
+    if skipped:
+        create_console().print(f"Skipped {format_message_count(skipped)} whose status changed in the meantime.")
+    if has_more:
+        create_console().print("There may be more matches. Run the command again or increase --limit.")
 
 
 def _describe_selection(
@@ -425,14 +431,17 @@ def _print_dry_run(
 def _print_result(name: str, past_tense: str, done: Sequence[UUID], refused: Mapping[UUID, str], *, json: bool) -> None:
     """Print the result of an action. Exit with status 1 if the action could not be applied to every message."""
     if json:
-        reasons = [{"id": id_, "reason": reason} for id_, reason in refused.items()]
-        print_json({"action": name, "found": len(done) + len(refused), "done": done, "refused": reasons})
+        print_json({"action": name, "found": len(done) + len(refused), "done": done, "refused": _list_reasons(refused)})
     elif done or not refused:
         create_console().print(f"{done[0] if len(done) == 1 else format_message_count(len(done))} {past_tense}.")
     for id_, reason in refused.items():
         sys.stderr.write(f"outbox-mail: {escape_control_characters(id_)}: {escape_control_characters(reason)}\n")
     if refused:
         raise typer.Exit(1)
+
+
+def _list_reasons(refused: Mapping[UUID, str]) -> list[dict[str, object]]:
+    return [{"id": id_, "reason": reason} for id_, reason in refused.items()]
 
 
 def _require_ids_or_filter(ids: Sequence[str] | None, criteria: MessageFilter | None) -> None:

@@ -57,7 +57,7 @@ def _select_deliveries(action_name: str, id_: UUID, deliveries: list[_Delivery])
     failed = [item for item in deliveries if item.status == Status.FAILED]
     pending = [item for item in deliveries if item.status == Status.PENDING]
     if action_name == "cancel":
-        return pending or deliveries
+        return [item for item in deliveries if item.status in {Status.PENDING, Status.SENDING}] or deliveries
     if action_name != "skip":
         return [item for item in failed if item.error_code not in DISMISSED_CODES] or failed or deliveries
     # Skipping a pending delivery cancels it, which must not happen to a healthy destination by accident.

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final, Protocol
 from uuid import UUID
 
@@ -28,6 +29,7 @@ from outbox_mail.outbox import audit_log, transitions
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.outbox.records import MAX_ERROR_MESSAGE_CHARS, Outbox
 from outbox_mail.outbox.status import Status
+from outbox_mail.text import format_quantity
 
 DISCARDED: Final = "discarded"
 SKIPPED: Final = "skipped"
@@ -36,6 +38,8 @@ DISMISSED_CODES: Final = ("cancelled", DISCARDED, SKIPPED)
 MAX_INTERACTIVE_MESSAGES: Final = 10_000
 """The maximum number of messages that an action may change synchronously, within one request."""
 MAX_BULK_MESSAGES: Final = 100_000
+WORKER_WAIT_SECONDS: Final = 5.0
+"""How long a bulk cancellation waits for workers to release the messages that they have claimed."""
 _POLL_SECONDS: Final = 0.2
 
 
@@ -57,6 +61,13 @@ class MessageAction:
     done: str
     status: Status
     change: ActionHandler
+    waits_for_workers: bool = False
+    """Whether a bulk run also selects SENDING messages, and applies the action if they return to PENDING."""
+
+    @property
+    def selected_statuses(self) -> tuple[Status, ...]:
+        """The statuses of the messages that a bulk run selects."""
+        return (self.status, Status.SENDING) if self.waits_for_workers else (self.status,)
 
 
 _ANNOTATED_ERROR_SQL: Final = f"""left(concat(%(reason)s::text, ' (was ', error_code, ': ', error_message, ')'),
@@ -107,10 +118,10 @@ REQUEUE: Final = MessageAction("requeue", "requeued", Status.FAILED, _requeue_me
 
 The message is not sent again to recipients that the provider has already accepted.
 """
-CANCEL: Final = MessageAction("cancel", "cancelled", Status.PENDING, transitions.cancel)
+CANCEL: Final = MessageAction("cancel", "cancelled", Status.PENDING, transitions.cancel, waits_for_workers=True)
 """The action that marks a PENDING message as FAILED with the error code ``cancelled``.
 
-A message that a worker is already sending cannot be cancelled.
+A delivery attempt cannot be interrupted. After a bulk run, call ``find_unstopped_messages()`` and report the result.
 """
 DISCARD: Final = MessageAction("discard", "discarded", Status.FAILED, _discard_message)
 """The action that marks a FAILED message as reviewed by setting its error code to ``discarded``.
@@ -169,6 +180,10 @@ def build_action_error(
     if row is None:
         return NotFoundError(
             f"id: there is no message {id_}. Check the id. Old messages are removed when their retention period ends"
+        )
+    if action.waits_for_workers and row[0] in action.selected_statuses:
+        return RefusedError(
+            f"status: the message was SENDING, so it could not be {action.done} and may still be sent. Try again"
         )
     found = f"{row[0]} {row[1]}" if row[1] and row[0] == Status.FAILED else row[0]
     expected = f"{action.status} messages that block others" if action is SKIP else f"{action.status} messages"
@@ -278,7 +293,8 @@ def _build_eligibility_sql(action: MessageAction, criteria: MessageFilter | None
     ``criteria`` is the filter that selected the messages, or None if they were selected by id.
     """
     excluded = (f"m.error_code <> '{code}'" for code in get_excluded_error_codes(action, criteria))
-    eligible = " AND ".join([f"m.status = '{action.status}'", *excluded])
+    statuses = ", ".join(f"'{status}'" for status in action.selected_statuses)
+    eligible = " AND ".join([f"m.status IN ({statuses})", *excluded])
     if action is not SKIP:
         return eligible
     return f"{eligible} AND m.blocks" if criteria else f"({eligible} AND m.blocks OR m.status = '{Status.PENDING}')"
@@ -311,7 +327,10 @@ def _build_matching_ids_sql(action: MessageAction, criteria: MessageFilter) -> t
         raise UsageError("status", f"only {action.status} messages can be {action.done}", "Remove the status filter")
     conditions, parameters = replace(criteria, status=None).to_sql()
     return build_oldest_message_ids_sql(
-        criteria.outbox, action.status, [_build_eligibility_sql(action, criteria), *conditions]
+        criteria.outbox,
+        action.status,
+        [_build_eligibility_sql(action, criteria), *conditions],
+        include_sending=action.waits_for_workers,
     ), parameters
 
 
@@ -331,14 +350,14 @@ def apply_bulk_action(
     """Apply an action to each message in a separate transaction, and return the ids of the changed messages.
 
     Messages that are no longer eligible are skipped. ``criteria`` is the filter that selected the messages, if any,
-    and ``rate`` is the maximum number of changes per second.
+    and ``rate`` is the maximum number of changes per second. A cancellation also waits a few seconds for the messages
+    that workers have claimed.
 
     The ``on_progress(processed, total)`` callback can return False to stop the run. The ``after_first(id)`` callback
     runs after the first change if more messages remain, and can raise an exception to stop the run.
     """
     note = _format_action_note(action, by, reason)
-    if rate is not None and not rate > 0:
-        raise UsageError("rate", f"must be positive, got {rate:g}", "Specify messages per second, such as 20")
+    _validate_rate(rate)
     if not ids:
         return []
 
@@ -367,8 +386,55 @@ def apply_bulk_action(
                 if after_first and len(done) == 1 and number + 1 < len(ids):
                     after_first(id_)
             if not should_continue(number + 1):
-                break
+                return done
+        change = partial(_apply_action_to_message, connection, action, outbox, note=note, criteria=criteria)
+        for unfinished in _poll_unfinished_messages(connection, action, ids, done, outbox):
+            done.extend(filter(change, unfinished))
     return done
+
+
+def _poll_unfinished_messages(
+    connection: Connection[Any], action: MessageAction, ids: Sequence[UUID], done: Sequence[UUID], outbox: Outbox
+) -> Iterator[list[UUID]]:
+    """Repeatedly yield the ids that a cancellation has yet to stop, until none remain or the wait is over.
+
+    While a provider is throttling, workers claim and release the same messages over and over, so one pass misses some.
+    """
+    deadline = time.monotonic() + WORKER_WAIT_SECONDS
+    while time.monotonic() < deadline:
+        statuses = find_unstopped_messages(connection, action, ids, done, outbox)
+        if not (unfinished := [id_ for id_, status in statuses.items() if status is not Status.SENT]):
+            return
+        yield unfinished
+        time.sleep(_POLL_SECONDS)
+
+
+def find_unstopped_messages(
+    connection: Connection[Any], action: MessageAction, ids: Sequence[UUID], done: Sequence[UUID], outbox: Outbox = MAIL
+) -> dict[UUID, Status]:
+    """Return the status of each message that a cancellation skipped, and that was sent or may still be sent.
+
+    ``done`` is the result of ``apply_bulk_action()`` for ``ids``. For other actions, the result is empty.
+    """
+    if not action.waits_for_workers or not (skipped := set(ids).difference(done)):
+        return {}
+    rows = connection.execute(
+        f"SELECT id, status FROM {outbox.table} WHERE id = ANY (%s) AND status <> '{Status.FAILED}'", [list(skipped)]
+    )
+    statuses = dict(rows.fetchall())
+    return {id_: Status(statuses[id_]) for id_ in ids if id_ in statuses}
+
+
+def describe_unstopped_messages(statuses: Mapping[UUID, Status]) -> str:
+    """Return a warning about the result of ``find_unstopped_messages()``, or an empty string if that is empty."""
+    sent = sum(status is Status.SENT for status in statuses.values())
+    sentences = [f"{format_quantity(sent, 'message')} had already been sent."] if sent else []
+    if in_flight := len(statuses) - sent:
+        sentences.append(
+            f"{format_quantity(in_flight, 'message')} could not be cancelled during a delivery attempt, and may still "
+            "be sent. Pause delivery, then cancel again."
+        )
+    return " ".join(sentences)
 
 
 def _apply_action_to_message(
@@ -392,6 +458,11 @@ def _apply_action_to_message(
         return _lock_if_eligible(connection, action, id_, criteria) and action.change(
             connection, outbox, id_, reason=note
         )
+
+
+def _validate_rate(rate: float | None) -> None:
+    if rate is not None and not rate > 0:
+        raise UsageError("rate", f"must be positive, got {rate:g}", "Specify messages per second, such as 20")
 
 
 def _format_action_note(action: MessageAction, by: str, reason: str) -> str:

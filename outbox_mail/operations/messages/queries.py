@@ -162,12 +162,18 @@ def _fetch_message_row(
     return cursor.execute(f"SELECT {', '.join(selected)} FROM {table} m WHERE m.id = %s", [id_]).fetchone()
 
 
-def build_oldest_message_ids_sql(outbox: Outbox, status: Status, conditions: Sequence[str]) -> str:
+def build_oldest_message_ids_sql(
+    outbox: Outbox, status: Status, conditions: Sequence[str], *, include_sending: bool = False
+) -> str:
     """Return a query for the ids of the messages that have had the given status for the longest time.
 
-    The ``limit`` query parameter sets the maximum number of ids.
+    With ``include_sending``, SENDING messages are selected too, in the same order. The ``limit`` query parameter sets
+    the maximum number of ids.
     """
     order = replace(BY_STATUS[status], descending=False)
+    if include_sending:
+        branches = (f"m.status = '{status}' AND {branch}" for branch in order.branches)
+        order = replace(order, branches=(*branches, f"m.status = '{Status.SENDING}'"))
     return f"SELECT id FROM ({build_page_sql(outbox, order, conditions)}) oldest"
 
 

@@ -85,6 +85,16 @@ class MessageAdminTests(TestCase):
 
         assert self.statuses() == {self.failed: "FAILED", self.waiting: "FAILED", later: "PENDING"}
 
+    def test_cancelling_all_warns_about_an_email_in_flight(self) -> None:
+        with connection.cursor() as cursor:
+            cursor.execute(
+                "UPDATE email_messages SET status = 'SENDING', claims = 1, locked_at = now() WHERE id = %s",
+                [self.waiting],
+            )
+
+        with patch("outbox_mail.operations.messages.actions.WORKER_WAIT_SECONDS", 0):
+            assert "1 message could not be cancelled" in self.act_on_all_pages("cancel")
+
     def test_the_select_all_limit_counts_eligible_emails_and_is_reported(self) -> None:
         with patch("outbox_mail.django.admin.MAX_INTERACTIVE_MESSAGES", 1):
             assert 'class="warning"' not in self.act_on_all_pages("requeue")

@@ -1,0 +1,54 @@
+"""The console reports the messages that a bulk cancellation could not stop."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+
+import pytest
+
+from outbox_mail.events.outbox import EVENTS
+from outbox_mail.mail.outbox import MAIL
+from outbox_mail.operations.messages import actions
+from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.status import Status
+from outbox_mail.testing.waiting import wait_until
+from tests.contract.outbox.channels import Connection, insert
+from tests.integration.console.conftest import Browser
+
+
+@pytest.fixture
+def console(browse: Callable[..., Browser], monkeypatch: pytest.MonkeyPatch) -> Browser:
+    monkeypatch.setattr(actions, "WORKER_WAIT_SECONDS", 0)
+    return browse()
+
+
+def test_job_reports_messages_that_were_not_cancelled(connection: Connection, console: Browser) -> None:
+    insert(connection, MAIL)
+    insert(connection, MAIL, Status.SENDING)
+    sent_meanwhile = insert(connection, MAIL)
+    link = "/act?template=T&status=PENDING"
+    (counted,) = re.findall(r'name="counted" value="([^"]+)"', console.get(link).text)
+    connection.execute("UPDATE email_messages SET status = 'SENT', sent_at = now() WHERE id = %s", [sent_meanwhile])
+
+    job = console.submit(link, link, action="cancel", counted=counted, reason="wrong price").url
+    wait_until(lambda: "1 message cancelled" in console.get(job).text)
+
+    page = console.get(job).text
+    assert "1 message could not be cancelled" in page
+    assert "1 message had already been sent" in page
+
+
+@pytest.mark.parametrize(
+    ("outbox", "page", "form"),
+    [(MAIL, "/messages", "/selection"), (EVENTS, "/events", "/events/selected")],
+    ids=["mail", "events"],
+)
+def test_selection_reports_messages_that_were_not_cancelled(
+    connection: Connection, console: Browser, outbox: Outbox, page: str, form: str
+) -> None:
+    rows = {f"id:{insert(connection, outbox, status)}": "on" for status in (Status.PENDING, Status.SENDING)}
+
+    response = console.submit(page, form, action="cancel", reason="wrong price", **rows)
+
+    assert "1 message could not be cancelled" in response.text

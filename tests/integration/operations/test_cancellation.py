@@ -1,0 +1,92 @@
+"""Bulk cancellation stops the messages that a worker claims only briefly, and reports those that it cannot stop."""
+
+from __future__ import annotations
+
+from uuid import UUID
+
+import pytest
+
+from outbox_mail import emit
+from outbox_mail.errors import ErrorClass
+from outbox_mail.events.outbox import EVENTS
+from outbox_mail.mail.outbox import MAIL
+from outbox_mail.operations.audit_log import list_audit_entries
+from outbox_mail.operations.events.delivery_ids import resolve_delivery_ids
+from outbox_mail.operations.filters import MessageFilter
+from outbox_mail.operations.messages.actions import CANCEL, apply_bulk_action, find_eligible_messages
+from outbox_mail.outbox import transitions
+from outbox_mail.outbox.records import AttemptFailure, Outbox
+from outbox_mail.outbox.status import Status
+from outbox_mail.testing.command import CommandRunner
+from tests.contract.outbox.channels import Connection, fetch_row, insert
+
+each_channel = pytest.mark.parametrize("outbox", [MAIL, EVENTS], ids=lambda outbox: outbox.name)
+
+
+def throttle(connection: Connection, outbox: Outbox, id_: UUID) -> None:
+    """Release a claimed message, as a worker does when the provider throttles it."""
+    failure = AttemptFailure(ErrorClass.TRANSIENT, "limit_reached", "slow down")
+    claims = fetch_row(connection, outbox, id_)["claims"]
+    transitions.release(connection, outbox, id_, claims, failure, delay_seconds=None)
+
+
+@each_channel
+@pytest.mark.parametrize("claimed", ["before the search", "after the search"])
+def test_message_is_cancelled_when_its_worker_releases_it(connection: Connection, outbox: Outbox, claimed: str) -> None:
+    waiting, in_flight = insert(connection, outbox), insert(connection, outbox)
+    criteria = MessageFilter(kind="T", outbox=outbox)
+    if claimed == "before the search":
+        assert transitions.claim(connection, outbox, in_flight, provider=None)
+    ids = find_eligible_messages(connection, CANCEL, criteria, limit=10)
+    transitions.claim(connection, outbox, in_flight, provider=None)
+
+    def release_after_first_pass(processed: int, total: int) -> None:
+        if processed == total:
+            throttle(connection, outbox, in_flight)
+
+    done = apply_bulk_action(
+        connection,
+        CANCEL,
+        ids,
+        by="ayse",
+        reason="r",
+        outbox=outbox,
+        criteria=criteria,
+        on_progress=release_after_first_pass,
+    )
+
+    assert done == [waiting, in_flight]
+    assert fetch_row(connection, outbox, in_flight)["error_code"] == "cancelled"
+    assert [entry.messages for entry in list_audit_entries(connection).entries] == [2]
+
+
+def test_command_fails_if_a_message_may_still_be_sent(connection: Connection, database_url: str) -> None:
+    insert(connection, MAIL)
+    insert(connection, MAIL, Status.SENDING)
+    run = CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
+
+    result = run("cancel", "--template", "T", "--reason", "r", "--yes")
+
+    assert (result.code, result.out) == (1, "1 message cancelled.\n")
+    assert "1 message could not be cancelled" in result.err
+
+
+def test_json_output_lists_the_events_that_may_still_be_sent(connection: Connection, database_url: str) -> None:
+    waiting, in_flight = insert(connection, EVENTS), insert(connection, EVENTS, Status.SENDING)
+    run = CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
+
+    result = run("events", "cancel", "--type", "T", "--reason", "r", "--yes", "--json")
+
+    assert (result.code, result.json["found"], result.json["done"]) == (1, 2, [str(waiting)])
+    assert [refused["id"] for refused in result.json["refused"]] == [str(in_flight)]
+
+
+def test_event_id_includes_the_deliveries_in_flight(connection: Connection) -> None:
+    event_id = emit(connection, "order.placed", {}, entity=("order", 1))
+    unfinished = [
+        insert(connection, EVENTS, event_id=event_id, destination="crm"),
+        insert(connection, EVENTS, Status.SENDING, event_id=event_id, destination="erp"),
+    ]
+    insert(connection, EVENTS, Status.SENT, event_id=event_id, destination="shop")
+
+    assert resolve_delivery_ids(connection, "cancel", [event_id]) == unfinished
