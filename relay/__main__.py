@@ -15,6 +15,7 @@ from typing import Final
 
 import psycopg
 
+from outbox_mail.config.platforms import treat_sigquit_as_sigterm
 from outbox_mail.errors import MigrationError, OutboxMailError
 from outbox_mail.operations.schema.version_check import find_schema_problem, require_migrated_schema, wait_for_schema
 from outbox_mail.operations.status.processes import list_processes
@@ -39,7 +40,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         prog="python -m relay",
         description="Publish the ids of due messages to the broker. Settings are read from OUTBOX_MAIL_* variables.",
-        epilog="On SIGTERM or SIGINT, the relay finishes its current batch and exits.",
+        epilog="On SIGTERM, SIGINT or SIGQUIT, the relay finishes its current batch and exits.",
     )
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument(
@@ -70,6 +71,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _run_relay(relay: Relay, settings: Settings, signals: Signals, *, once: bool) -> int:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, _make_stop_handler(relay))
+    treat_sigquit_as_sigterm()
     # Startup objects are never garbage, and scanning them takes as long as publishing hundreds of ids.
     gc.freeze()
     _log.info("relay_started", extra={"pid": os.getpid()})

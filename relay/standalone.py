@@ -19,6 +19,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
+from outbox_mail.config.platforms import treat_sigquit_as_sigterm
 from outbox_mail.constants import FILL_SEARCH_SECONDS, SWEEP_AT, Priority
 from outbox_mail.errors import DatabaseUnavailableError, OutboxMailError
 from outbox_mail.events.destinations.config import load_destinations
@@ -103,7 +104,7 @@ class InProcessBroker(Broker):
 
 
 def main() -> int:
-    """Deliver messages until SIGTERM or SIGINT arrives. Return exit code 0, or 2 if the configuration is invalid."""
+    """Deliver messages until a stop signal arrives. Return exit code 0, or 2 if the configuration is invalid."""
     signals, stopping = Signals(), threading.Event()
     try:
         settings = load_settings()
@@ -142,6 +143,7 @@ def main() -> int:
         return 2
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: relay.stop())
+    treat_sigquit_as_sigterm()
     if not wait_for_schema(settings, signals, process="run", wait=relay.wait):
         return 0
     start_lock_monitors(thread_pool, list(deliveries.values()), stopping.wait)

@@ -12,6 +12,7 @@ from celery.beat import SchedulingError
 from celery.schedules import schedule
 from kombu.exceptions import KombuError
 
+from outbox_mail.config.platforms import treat_sigquit_as_sigterm
 from outbox_mail.constants import UPKEEP_QUEUE, WAITS_FOR_BROKER
 from outbox_mail.outbox.heartbeat import HEARTBEAT_SECONDS, Heartbeat
 from outbox_mail.settings import load_settings
@@ -39,6 +40,7 @@ class Scheduler(CeleryScheduler):
         super().__init__(*args, **kwargs)
         self._marker_reader = BrokerMarkerReader(self.app)
         self._is_connected = False
+        treat_sigquit_as_sigterm()
 
     def setup_schedule(self) -> None:
         """Load the schedule and make all fixed-interval jobs due immediately.

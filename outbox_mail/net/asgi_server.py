@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 
 import uvicorn
 
+from outbox_mail.config.platforms import treat_sigquit_as_sigterm
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.net.tcp import is_loopback
 
@@ -63,6 +64,7 @@ def serve_application(application: Starlette, listener: socket.socket, *, quiet:
 
     The server's URL is printed unless ``quiet`` is set. ``options`` are passed to uvicorn.
     """
+    treat_sigquit_as_sigterm()
     host, port = listener.getsockname()[:2]
     if not quiet:
         print(f"http://{f'[{host}]' if ':' in host else host}:{port}/", flush=True)  # noqa: T201 - command output

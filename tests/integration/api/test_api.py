@@ -389,8 +389,9 @@ def test_database_outage_returns_retry_after(folder: Path, tmp_path: Path) -> No
             assert "s3cret" not in answer.text
 
 
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGQUIT])
 def test_shutdown_commits_in_flight_requests(
-    database_url: str, connection: Connection, folder: Path, until_blocked: Callable[[], None]
+    database_url: str, connection: Connection, folder: Path, until_blocked: Callable[[], None], number: signal.Signals
 ) -> None:
     answers: list[ApiResponse] = []
     with run_api(database_url, folder, "--no-tokens") as api, psycopg.connect(database_url) as other:
@@ -402,7 +403,7 @@ def test_shutdown_commits_in_flight_requests(
         asking = threading.Thread(target=lambda: answers.append(api.post_email()))
         asking.start()
         until_blocked()
-        api.process.send_signal(signal.SIGTERM)
+        api.process.send_signal(number)
         with pytest.raises(ConnectionRefusedError):
             wait_until(lambda: socket.create_connection((str(api.address.hostname), api.address.port or 0)).close())
         other.rollback()

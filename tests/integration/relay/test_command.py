@@ -105,7 +105,7 @@ def test_error_names_the_invalid_setting(command: RelayCommand) -> None:
     assert "Traceback" not in err
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT])
 def test_signal_stops_relay_before_next_poll(
     command: RelayCommand, broker: Any, rows: Any, number: signal.Signals
 ) -> None:

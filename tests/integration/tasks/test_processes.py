@@ -182,13 +182,16 @@ def test_killed_worker_loses_no_messages(deployment: Deployment, connection: Con
     assert copies <= 4  # one per in-flight email
 
 
-def test_workers_and_beat_send_heartbeats_and_deregister(deployment: Deployment, connection: Connection) -> None:
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGQUIT])
+def test_workers_and_beat_send_heartbeats_and_deregister(
+    deployment: Deployment, connection: Connection, number: signal.Signals
+) -> None:
     worker, beat = deployment.start_worker(), deployment.start_beat()
     deployment.wait_until(lambda: {each.kind for each in list_processes(connection)} == {"worker", "beat"})
     assert list_provider_names(connection) == ["smtp"]
 
-    worker.send_signal(signal.SIGTERM)
-    beat.send_signal(signal.SIGTERM)
+    worker.send_signal(number)
+    beat.send_signal(number)
     worker.wait(60)
     beat.wait(60)
 

@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import psycopg
+import pytest
 
 from outbox_mail import Priority, enqueue, enqueue_many
 from outbox_mail.operations.doctor import Severity, configuration
@@ -51,13 +52,16 @@ def test_standalone_sends_retries_keeps_order_and_runs_periodic_jobs(
     assert configuration.check_broker(settings).level is Severity.PROBLEM
 
 
-def test_shutdown_finishes_only_in_flight_messages(deployment: Deployment, connection: Connection) -> None:
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGQUIT])
+def test_shutdown_finishes_only_in_flight_messages(
+    deployment: Deployment, connection: Connection, number: signal.Signals
+) -> None:
     deployment.sink.behaviour.latency_seconds = 0.3
     enqueue_many(connection, [REQUEST] * 60)
     alone = deployment.start("relay.standalone", **NO_BROKER)
     deployment.wait_until(lambda: len(deployment.sink.accepted) > 5)
 
-    alone.send_signal(signal.SIGTERM)
+    alone.send_signal(number)
     assert alone.wait(60) == 0
 
     assert deployment.count_by_status().keys() == {"PENDING", "SENT"}
