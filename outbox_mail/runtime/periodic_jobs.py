@@ -1,6 +1,7 @@
 """The periodic jobs that recover stuck messages, remove old messages and files, and update the search index.
 
-Several processes may safely run the same job at once. If a run is missed, the next run does its work.
+Several processes may safely run the same job at once. If a run is missed, the next run does its work. Any
+worker may be the one that runs a job, so the jobs cover every channel, including those that it does not deliver.
 """
 
 from __future__ import annotations
@@ -90,7 +91,7 @@ class PeriodicJobs:
 
         The two tables are processed separately, so a lock on one table does not prevent recovery in the other.
         """
-        return self.reap_emails() | (self.reap_deliveries() if self.settings.destinations else {})
+        return self.reap_emails() | self.reap_deliveries()
 
     def _recover_stuck_messages(self, connection: Connection[Any], outbox: Outbox) -> Reaped:
         return run_reaper(
@@ -133,7 +134,7 @@ class PeriodicJobs:
 
         Also delete the attachment files that the outbox owns, once no remaining email uses them.
         """
-        return self.apply_email_retention() | (self.apply_event_retention() if self.settings.destinations else {})
+        return self.apply_email_retention() | self.apply_event_retention()
 
     @_periodic_job("retain_mails")
     def apply_email_retention(self, connection: Connection[Any]) -> JobCounts:

@@ -139,12 +139,12 @@ def test_retention_waits_only_for_templates_that_it_needs(
         jobs = PeriodicJobs(settings, database, AttachmentStores(()), Signals(), lambda _: False)
         connection.execute(age, [enqueue(connection, to=TO, subject="Hi", text="Hi")])
         templated = enqueue(connection, to=TO, template="HELLO")
-        assert jobs.apply_retention() == {"emails_removed": 1}
+        assert jobs.apply_retention() == {"emails_removed": 1, "events_removed": 0}
         if evidence == "snapshot":
             save_snapshot(connection, Templates([hello]).render("HELLO", {"name": "Ada"}).made_of)
         else:
             connection.execute(age, [templated])
-        assert jobs.apply_retention() == {"emails_removed": 0, "deferred": True}
+        assert jobs.apply_retention() == {"emails_removed": 0, "events_removed": 0, "deferred": True}
 
 
 def test_commands_need_templates_only_if_an_email_uses_one(connection: Connection, database_url: str) -> None:

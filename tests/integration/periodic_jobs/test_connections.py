@@ -41,7 +41,7 @@ def test_jobs_are_deferred_during_database_outage(harness: CleanupHarness, caplo
             assert job() == {"deferred": True}
 
     told = [(record.message, vars(record)["error"]) for record in caplog.records if record.levelno >= logging.WARNING]
-    assert told == [("periodic_job_deferred", "OperationalError")] * 4
+    assert told == [("periodic_job_deferred", "OperationalError")] * 6
 
 
 def test_deferred_jobs_keep_their_released_names(harness: CleanupHarness, caplog: pytest.LogCaptureFixture) -> None:

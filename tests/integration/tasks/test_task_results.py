@@ -164,7 +164,13 @@ def test_periodic_tasks_return_counts(deployment: Deployment, monitor: TaskMonit
     connection.execute(stuck, [monitor.enqueue()])
 
     assert run(constants.FILL_SEARCH_TASK) == {"new_emails_indexed": 3}
-    assert run(constants.REAP_TASK) == {"emails_released": 1, "emails_failed": 0, "emails_expired": 0}
+    assert run(constants.REAP_TASK) == {
+        "emails_released": 1,
+        "emails_failed": 0,
+        "emails_expired": 0,
+        "events_released": 0,
+        "events_failed": 0,
+    }
     connection.execute("UPDATE email_messages SET sent_at = '2020-01-01' WHERE status = 'SENT'")
-    assert run(constants.RETAIN_TASK) == {"emails_removed": 2}
+    assert run(constants.RETAIN_TASK) == {"emails_removed": 2, "events_removed": 0}
     assert run(constants.SWEEP_TASK) == {"orphaned_files": 0}
