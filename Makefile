@@ -26,14 +26,16 @@ ifneq ($(shell cat .venv/.checkout 2>/dev/null),$(CURDIR))
 $(shell rm -f .venv/.installed-*)
 endif
 
-.PHONY: help demo check test matrix soak bench lint platforms docs format lock clean
+.PHONY: help demo check test slow matrix simulate soak bench lint platforms docs format lock clean
 .DELETE_ON_ERROR:
 
 help:
 	@echo 'make demo    run the end-to-end demo until Ctrl-C   ARGS="--orders 200 --exit"'
 	@echo 'make check   run lint, unit and contract tests (about a minute)'
 	@echo 'make test    run the tests, with a private PostgreSQL and Redis   ARGS="tests/unit -x"'
+	@echo 'make slow    run the tests that take minutes'
 	@echo 'make matrix  test on other Python versions and on the minimum dependency versions'
+	@echo 'make simulate  check the failure policy in new random scenarios   ARGS="--seconds 60 --seed 7"'
 	@echo 'make soak    inject random faults under email and event load   ARGS="--seconds 60 --seed 7 --json"'
 	@echo 'make bench   benchmark against comparable projects   ARGS="relay --json"; names: ARGS=--help'
 	@echo 'make lint    run ruff, mypy and the import contracts'
@@ -55,11 +57,17 @@ check: lint
 
 # Six processes suit two cores: each has its own servers, and the longest tests mostly wait.
 test: .venv/.installed-dev
-	@$(TESTS) --numprocesses=6 -m 'not matrix' $(ARGS)
+	@$(TESTS) --numprocesses=6 -m 'not matrix and not slow' $(ARGS)
 
 # Name the files, because collecting the whole suite in each process is slow.
 matrix: .venv/.installed-dev
 	@$(TESTS) --numprocesses=3 --dist=load -m matrix $$(grep -rlF --include='test_*.py' mark.matrix tests) $(ARGS)
+
+slow: .venv/.installed-dev
+	@$(TESTS) --numprocesses=3 --dist=load -m slow $$(grep -rlF --include='test_*.py' mark.slow tests) $(ARGS)
+
+simulate: .venv/.installed-dev
+	@exec $(RUN) -m tests.simulation $(ARGS)
 
 soak: .venv/.installed-dev
 	@exec $(RUN) -m tests.support.soak $(ARGS)

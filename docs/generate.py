@@ -23,7 +23,7 @@ import outbox_mail
 from docs.cli_reference import render_commands
 from docs.markdown_format import format_names, join_names, render_prose, render_table
 from outbox_mail import errors
-from outbox_mail.errors import ErrorClass, OutboxMailError
+from outbox_mail.errors import DeliveryError, ErrorClass, FailureScope, OutboxMailError
 from outbox_mail.events.destinations import http
 from outbox_mail.mail.providers.base import ProviderCapabilities
 from outbox_mail.mail.providers.http.error_rules import ErrorRule
@@ -221,14 +221,20 @@ def _format_capabilities(supported: ProviderCapabilities) -> tuple[str, str, str
 
 def render_error_rules(provider: type[HttpProvider]) -> str:
     """Render a provider's error classification rules."""
-    rows = ((_format_rule(rule), rule.error_class.value, rule.meaning) for rule in provider.rules)
+    rows = ((_format_rule(rule), _format_class(rule), rule.meaning) for rule in provider.rules)
     return render_table(("Response", "Class", "Description"), rows)
 
 
 def render_statuses(status_rules: Iterable[StatusRule]) -> str:
     """Render the default classification of HTTP statuses."""
-    rows = ((rule.statuses.replace(" ", ", "), rule.error_class.value, rule.meaning) for rule in status_rules)
+    rows = ((rule.statuses.replace(" ", ", "), _format_class(rule), rule.meaning) for rule in status_rules)
     return render_table(("Status", "Class", "Description"), rows)
+
+
+def _format_class(rule: ErrorRule | StatusRule) -> str:
+    """Return the rule's error class, marked if the rule describes an explicit rejection."""
+    is_explicit = DeliveryError("", "", error_class=rule.error_class, reach=rule.reach).reach is FailureScope.ONE
+    return f"{rule.error_class.value}, explicit" if is_explicit else rule.error_class.value
 
 
 def _format_rule(rule: ErrorRule) -> str:
@@ -243,29 +249,24 @@ def find_http_providers() -> dict[str, type[HttpProvider]]:
     return {kind.name: kind for kind in HttpProvider.__subclasses__() if kind.rules}
 
 
-_SMTP_RESULTS: Final = {
-    RejectionCause.MESSAGE: "The email fails, or is retried after a 4xx reply.",
-    RejectionCause.RECIPIENT: "The recipient is refused, or retried after a 4xx reply. Others are unaffected.",
-    RejectionCause.QUOTA: "Delivery waits as requested, or until a probe succeeds. No attempt is counted.",
-    RejectionCause.PACE: "Delivery is throttled. No attempt is counted.",
-    RejectionCause.CONNECTIONS: "The email waits for a free connection. No attempt is counted.",
-    RejectionCause.OPERATOR: "The circuit breaker opens and an alert fires. No attempt is counted.",
-    RejectionCause.RELAY: "Opens the circuit of an idle provider. Otherwise treated as an unrecognised rejection.",
+_SMTP_CLASSES: Final = {
+    RejectionCause.MESSAGE: "permanent; transient if temporary",
+    RejectionCause.RECIPIENT: "permanent; transient if temporary",
+    RejectionCause.QUOTA: "unavailable",
+    RejectionCause.PACE: "unavailable",
+    RejectionCause.CONNECTIONS: "unavailable",
+    RejectionCause.OPERATOR: "operator",
+    RejectionCause.RELAY: "operator",
 }
 
 
 def render_smtp_faults() -> str:
-    """Render example SMTP replies with their cause. Each result is given once, on the first row with that cause."""
-    results = dict(_SMTP_RESULTS)
+    """Render example SMTP replies with their cause and error class."""
     rows = (
-        (
-            phrase.fault.value,
-            "<br>".join(f"`{example}`" for example in phrase.examples),
-            results.pop(phrase.fault, "As for this cause above."),
-        )
+        (phrase.fault.value, "<br>".join(f"`{example}`" for example in phrase.examples), _SMTP_CLASSES[phrase.fault])
         for phrase in REPLY_PATTERNS
     )
-    return render_table(("Cause", "Examples", "Result"), rows)
+    return render_table(("Cause", "Examples", "Class"), rows)
 
 
 def render_python_api() -> str:

@@ -161,13 +161,17 @@ class ErrorClass(StrEnum):
     """The category of a delivery failure, which determines whether the message is retried."""
 
     PERMANENT = "permanent"
-    """Retrying cannot help. The message becomes FAILED immediately."""
+    """The message was rejected. It becomes FAILED immediately if the rejection is explicit, and otherwise once it has
+    been rejected again while other messages were accepted.
+    """
     TRANSIENT = "transient"
     """A temporary error. The message is retried, and becomes FAILED once it runs out of attempts, unless no other
     messages are being delivered either.
     """
     UNAVAILABLE = "unavailable"
-    """The server or account is down, busy or over quota. The message waits, and no attempt is counted."""
+    """The server or account is down, busy or over quota. The message waits, and no attempt is counted unless it
+    keeps failing while other messages are accepted.
+    """
     OPERATOR = "operator"
     """A problem that an operator must fix, such as an invalid API key or an unverified domain. An alert fires and
     the message waits. No attempt is counted.
@@ -210,6 +214,8 @@ class DeliveryError(OutboxMailError):
     error_class = ErrorClass.PERMANENT
     provider: str | None = None
     """The configured name of the provider that reported the error, if any."""
+    is_connection_failure = False
+    """Whether connecting, TLS, the greeting or the login failed. No message can cause that, so the provider stops."""
     _reach: FailureScope | None = None
 
     def __init__(

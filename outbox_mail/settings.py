@@ -174,6 +174,9 @@ class Settings(BaseSettings):
     )
     retry_jitter: float = Field(0.2, ge=0, le=1, description="maximum random fraction added to each retry delay")
     max_retry_after_seconds: float = Field(3600, gt=0, description="upper limit on a delay requested by a provider")
+    max_failing_seconds: float = Field(
+        259_200, gt=0, description="how long a provider may keep rejecting a message before the message becomes FAILED"
+    )
     operator_delay_seconds: float = Field(
         60,
         gt=0,

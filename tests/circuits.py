@@ -16,15 +16,18 @@ from outbox_mail.outbox.signals import Signals
 
 
 def open_circuit(connection, outbox, provider, failure):
-    """Open a confirmed circuit whose first probe is due in 10 s. Return the id of the hold."""
+    """Open a stopped circuit whose first probe is due in 10 s. Return the id of the hold."""
     now = time.time()
-    return circuit_breaker.open_circuit(connection, outbox, provider, OpenCircuit(now, 10, now + 10), failure)
+    circuit = OpenCircuit(now, 10, now + 10, is_reported=True)
+    hold_id = circuit_breaker.open_circuit(connection, outbox, provider, circuit, failure)
+    circuit_breaker.report_circuit(connection, outbox, provider, failure)
+    return hold_id
 
 
 def make_attempt(message_id=None, **changes):
-    """Describe a claim that begins now, of a message that is unrelated to all others."""
+    """Describe the first attempt of a message that is unrelated to all others."""
     id_ = str(message_id or uuid4())
-    defaults = {"claim": 1, "claimed_at": time.time(), "number": 1, "max_attempts": 5, "subject": id_}
+    defaults = {"claim": 1, "number": 1, "max_attempts": 5, "subject": id_}
     return DeliveryAttempt(message_id=id_, backoff=RetryPolicy(), **defaults | changes)
 
 

@@ -43,10 +43,6 @@ class EventMessage(ClaimedMessage):
         """Return the key used to group failures, which is the ordering key if set and the delivery id otherwise."""
         return self.ordering_key or str(self.id)
 
-    def get_failure_attributes(self) -> dict[str, str]:
-        """Return the event type and entity, so that failed deliveries can be checked for a common cause."""
-        return {"kind": self.type, "entity": self.ordering_key or ""}
-
 
 _COLUMNS: Final = tuple(each.name for each in fields(EventMessage))
 _MISSING_RETRY_SECONDS: Final = 1.0
@@ -67,7 +63,7 @@ class EventChannel:
 
     def get_policy(self, kind: str) -> DeliveryPolicy:  # noqa: ARG002 - all types share one policy
         """Return the retry and error handling policy, which is the same for all event types."""
-        return DeliveryPolicy(copies_matter=False, waits_alone=False)
+        return DeliveryPolicy(copies_matter=False)
 
     def read(self, row: Mapping[str, Any]) -> EventMessage:
         """Convert a claimed delivery row into an ``EventMessage``."""

@@ -13,7 +13,7 @@ from psycopg import Connection
 from outbox_mail.constants import MAX_COUNTED_ROWS, ORDERING_HOLD_ID
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.outbox.audit_log import END, RESUME
-from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql
+from outbox_mail.outbox.claim_conditions import IS_REPORTED, build_hold_is_active_sql
 from outbox_mail.outbox.status import Status
 
 
@@ -121,15 +121,20 @@ _STATUSES: Final = f"""
         UNION SELECT f.destination FROM failures f) n
     ORDER BY n.name"""
 
+_IS_REQUESTED: Final = "(h.early_probe_at IS NULL AND coalesce(h.error_code, '') IN ('retry_later', 'http_429'))"
+"""Matches a circuit breaker that applies a pause which the destination or its function has requested."""
+
 # Maintenance windows and pauses take precedence over the circuit breaker: failures are expected during maintenance.
 _HOLDS: Final = f"""
-    SELECT * FROM (SELECT h.value, CASE WHEN h.kind = 'breaker' THEN '{DestinationState.HELD}'
-            WHEN h.kind = 'maintenance' OR starts_with(lower(h.reason), 'maintenance')
+    SELECT * FROM (SELECT h.value, CASE WHEN h.kind = 'breaker' AND NOT {_IS_REQUESTED} THEN '{DestinationState.HELD}'
+            WHEN h.kind = 'maintenance' OR h.kind = 'pause' AND starts_with(lower(h.reason), 'maintenance')
                 THEN '{DestinationState.MAINTENANCE}'
             ELSE '{DestinationState.PAUSED}' END AS state,
-        h.until, CASE WHEN h.kind = 'breaker' THEN coalesce(h.error_code, '') ELSE h.reason END AS reason
+        CASE WHEN {_IS_REQUESTED} THEN h.probe_at ELSE h.until END AS until,
+        CASE WHEN {_IS_REQUESTED} THEN 'requested by the destination: ' || h.error_code
+            WHEN h.kind = 'breaker' THEN coalesce(h.error_code, '') ELSE h.reason END AS reason
     FROM {EVENTS.holds} h WHERE h.scope IN ('all', 'provider') AND h.kind <> 'pace'
-        AND {build_hold_is_active_sql("h")}) found
+        AND {build_hold_is_active_sql("h")} AND {IS_REPORTED}) found
     ORDER BY array_position(
             ARRAY['{DestinationState.MAINTENANCE}', '{DestinationState.PAUSED}', '{DestinationState.HELD}'], state),
         until DESC NULLS FIRST"""

@@ -37,12 +37,12 @@ def build_ordering_key_sql(destination: str, event: str) -> str:
 _LOCK: Final = f"""
     SELECT pg_try_advisory_xact_lock({AdvisoryLock.ROUTING}), set_config('synchronous_commit', 'off', true)"""
 
-# If the destination is held or throttled, create the delivery already parked so that the relay need not process it.
+# If the destination is stopped or throttled, create the delivery already parked so that the relay need not process it.
 _ACTIVE_HOLD: Final = f"""
     SELECT h.id FROM outbox_event_holds h
     WHERE h.scope = 'provider' AND h.value = d.name AND CASE WHEN h.kind = 'pace'
         THEN EXISTS (SELECT FROM outbox_event_deliveries w WHERE w.hold_id = h.id)
-        ELSE {build_hold_is_active_sql("h")} END
+        ELSE {build_hold_is_active_sql("h")} AND h.early_probe_at IS NULL END
     ORDER BY h.kind = 'pace', h.id LIMIT 1"""
 
 # A backfill scans the events in (entity type, entity id, number) order, and its cursor divides the work: new events up

@@ -53,8 +53,8 @@ class Message(ClaimedMessage):
         return self.template
 
     def get_failure_attributes(self) -> dict[str, str]:
-        """Return the attributes by which delivery failures are grouped, which are the template and the From address."""
-        return {"kind": self.template, "from": self.sender or ""}
+        """Return the From address, which a provider may reject while it accepts others."""
+        return {"from": self.sender or ""}
 
     @property
     def dated_at(self) -> datetime:

@@ -304,13 +304,15 @@ def _build_oauth_refused_error(text: str) -> ProviderError:
 
 def _copy_error(error: ProviderError) -> ProviderError:
     """Copy an error for another thread, because raising a shared exception accumulates traceback frames."""
-    return ProviderError(
+    copy = ProviderError(
         error.code,
         str(error),
         error_class=error.error_class,
         retry_after_seconds=error.retry_after_seconds,
         reach=error.reach,
     )
+    copy.is_connection_failure = error.is_connection_failure
+    return copy
 
 
 def _parse_lifetime_seconds(response: Mapping[str, object]) -> float:

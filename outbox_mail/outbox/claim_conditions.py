@@ -16,6 +16,12 @@ An event destination may have many maintenance windows. The unique index for ema
 workers use ON CONFLICT without a WHERE clause.
 """
 
+IS_REPORTED: Final = "(h.early_probe_at IS NULL OR h.noted_id IS NOT NULL)"
+"""The SQL condition that matches the holds, aliased as ``h``, that operators see.
+
+It excludes a circuit breaker that only slows down a provider that has recently accepted a message.
+"""
+
 IS_SUSPECT: Final = """(m.reap_count > 0
     AND coalesce(m.error_code, 'lease_expired') IN ('lease_expired', 'limit_reached', 'provider_held', 'late'))"""
 """The SQL condition that matches messages that may have crashed a worker (suspected poison messages).
@@ -59,7 +65,7 @@ def build_hold_matches_sql(outbox: Outbox) -> str:
     The query must alias the hold as ``h`` and the message as ``m``. If messages have no provider column, the
     ``only_provider`` parameter supplies the name. It must be NULL if several providers are configured.
 
-    An open circuit breaker matches only once the outage is confirmed, and never matches the message that was chosen
+    An open circuit breaker matches only if it stops the provider, and never matches the message that was chosen
     to test the provider.
     """
     provider = f"m.{outbox.route}" if outbox.route else "%(only_provider)s"

@@ -23,8 +23,7 @@ class Status(StrEnum):
     FAILED = "FAILED"
     """A dead letter, with an error code. Kept until retention removes it.
 
-    An operator can requeue it, and so can the failure policy if the provider turns out to be at fault. It becomes
-    SENT if a worker later reports that the provider accepted it.
+    Only an operator can requeue it. It becomes SENT if a worker later reports that the provider accepted it.
     """
 
 

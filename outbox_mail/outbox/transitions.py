@@ -78,7 +78,6 @@ def _build_claim_sql(outbox: Outbox, *, wait_for_lock: bool, isolated: bool = Fa
           m.expires_at IS NOT NULL AS expires,
           CASE WHEN m.bound_until > now() THEN m.provider END AS bound_to,
           {build_seconds_until_maintenance_sql(outbox)} AS held_in_seconds,
-          extract(epoch FROM m.locked_at)::float8 AS locked_at,
           (SELECT jsonb_object_agg(r.provider, r.failed_at) FROM outbox_provider_records r
             WHERE r.channel = '{outbox.name}' AND r.failed_at IS NOT NULL) AS provider_failures,
           {build_provider_holds_sql(outbox)} AS provider_holds"""
@@ -463,23 +462,3 @@ def requeue(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: s
         {"id": id_, "reason": sanitize_error_text(reason)},
     )
     return requeued.rowcount == 1
-
-
-def refund_attempts(connection: Connection[Any], outbox: Outbox, provider: str, ids: Sequence[UUID]) -> int:
-    """Undo the last failed attempt of messages that failed because of ``provider``, and retry them immediately.
-
-    Only messages flagged in the ``refund_claim`` column are updated, and only if they have not been cancelled,
-    discarded, expired or claimed since that attempt. Returns the number of updated messages.
-    """
-    return connection.execute(
-        f"""UPDATE {outbox.table} m
-            SET {_build_set_clause(status.REQUEUE)}, attempt_count = m.attempt_count - 1, refund_claim = NULL,
-                published_at = NULL, due_at = now(),
-                outcomes = (SELECT jsonb_object_agg(o.key, o.value) FROM jsonb_each(m.outcomes) o
-                    WHERE o.value ->> 'state' = 'accepted' OR m.status = '{Status.PENDING}')
-            WHERE m.id = ANY (%(ids)s::uuid[]) AND m.refund_claim = m.claims AND m.attempt_count > 0
-              AND ({_build_guard_sql(status.REQUEUE)} OR m.status = '{Status.PENDING}')
-              AND (SELECT a.claim = m.claims AND a.error_code = m.error_code AND a.provider = %(provider)s
-                FROM {outbox.attempts} a WHERE a.message_id = m.id ORDER BY a.id DESC LIMIT 1)""",
-        {"ids": format_uuid_array(ids), "provider": provider},
-    ).rowcount

@@ -293,6 +293,7 @@ def build_retry_policy(settings: Settings) -> RetryPolicy:
         jitter=settings.retry_jitter,
         operator_delay_seconds=settings.operator_delay_seconds,
         max_retry_after_seconds=settings.max_retry_after_seconds,
+        max_failing_seconds=settings.max_failing_seconds,
     )
 
 

@@ -12,7 +12,7 @@ from outbox_mail.events.destination_status import DestinationState, list_destina
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.feedback.counts import count_recent_feedback
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql
+from outbox_mail.outbox.claim_conditions import IS_REPORTED, build_hold_is_active_sql
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.stats.queue_counts import count_by_state, measure_queue_ages
@@ -131,7 +131,8 @@ def _count_pauses(connection: Connection[Any], outbox: Outbox) -> dict[tuple[str
 def _read_circuit_breakers(connection: Connection[Any], outbox: Outbox) -> dict[tuple[str, ...], float]:
     # A closed circuit breaker keeps its row and reports zero. So does an open one during a maintenance window.
     rows = connection.execute(
-        f"""SELECT h.value, h.error_class, h.until IS NULL AND NOT EXISTS (SELECT FROM {outbox.holds} p
+        f"""SELECT h.value, h.error_class, h.until IS NULL AND {IS_REPORTED} AND NOT EXISTS (
+                SELECT FROM {outbox.holds} p
                 WHERE p.scope = 'provider' AND p.value = h.value AND {_build_maintenance_condition_sql("p")})
             FROM {outbox.holds} h WHERE h.kind = 'breaker'"""  # noqa: S608 - a constant
     ).fetchall()

@@ -37,7 +37,7 @@ def run_api_function(
     may_be_duplicate: bool = False,
     at_most_once: bool = False,
 ) -> ApiFunctionResult:
-    """Deliver one event through the function as a worker would, and return the outcome and the requests.
+    """Deliver one event through the function as a worker's first attempt would, and return the outcome and requests.
 
     The requests, including those of ``login``, receive the ``responses`` in order. Use ``httpx.ConnectError`` for a
     request that never arrives, and ``httpx.ReadTimeout`` for a lost response. Raises ``AssertionError`` unless there is

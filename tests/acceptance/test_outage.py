@@ -76,9 +76,9 @@ def test_outage_of_the_only_provider_delays_email_without_failing_it(deployment:
     assert deployment.count_by_status().keys() <= {"PENDING", "SENDING"}
     # At most one probe is sent per second.
     assert sink.connections - tried <= time.monotonic() - began + 2
-    assert count_messages(deployment, "attempt_count > 0") < FAILURES
-    # A message can be claimed three times: before the circuit opens, as a probe, and as the circuit reopens.
-    assert count_messages(deployment, "claims > 3 OR attempt_count > 1") == 0
+    assert count_messages(deployment, "attempt_count > 0") == 0
+    # Only the probe is claimed again and again.
+    assert count_messages(deployment, "claims > 3") <= 1
     assert read_rss_kilobytes(worker.pid) < before + 10_000
 
     sink.behaviour.faults = []
@@ -87,7 +87,7 @@ def test_outage_of_the_only_provider_delays_email_without_failing_it(deployment:
 
     ledger = deployment.build_delivery_report()
     assert (ledger.lost, ledger.copies, ledger.sent_but_not_accepted) == (0, 0, 0)
-    assert count_messages(deployment, "attempt_count > 1") == 0
+    assert count_messages(deployment, "attempt_count > 0") == 0
     # Delivery ramps up from 20 emails in the first second, by a factor of 1.4 per second.
     early = [mail for mail in sink.accepted if mail.accepted_at < recovered_at + 3]
     assert len(early) <= 20 + 28 + 40 + 56 + FAILURES + THREADS + 1

@@ -43,7 +43,7 @@ def test_failed_installer_fails_the_run(failing: str | None, tmp_path: Path) -> 
     )
 
     stages = re.findall(r"^(\w+) ARGS=--strict-skips", result.stdout, re.MULTILINE)
-    assert (result.returncode, stages) == ((1, []) if failing else (0, ["test", "matrix", "test"]))
+    assert (result.returncode, stages) == ((1, []) if failing else (0, ["test", "slow", "matrix", "test"]))
     assert ("no such package" in result.stderr) == bool(failing)
 
 

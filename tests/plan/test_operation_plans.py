@@ -138,6 +138,22 @@ def test_health_summary_reads_only_indexes(populated_db: Connection, plan_record
         check(populated_db, settings)
 
 
+def test_operator_error_check_reads_a_bounded_number_of_rows(
+    populated_db: Connection, plan_recorder: PlanRecorder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(delivery, "_MAX_COUNTED_FAILURES", 100)
+    populated_db.execute(
+        """UPDATE email_messages SET due_at = now() + interval '1 min', provider = 'smtp', error_code = 'smtp_553',
+            failure_history = '{"smtp": ["operator smtp_553 553", 1, 1, 0]}' WHERE status = 'PENDING'"""
+    )
+    plan_recorder.scans.clear()
+
+    [found] = delivery.check_operator_errors(populated_db, load_settings(database_url="postgresql://x@127.0.0.1/x"))
+
+    assert found.found.startswith("100 emails wait")
+    assert plan_recorder.scans == [("Index Scan", MAIL.table, "email_messages_due")]
+
+
 def test_blocking_message_lookup_reads_one_index_entry(populated_db: Connection, plan_recorder: PlanRecorder) -> None:
     populated_db.execute(
         """INSERT INTO email_messages ("to", template, due_at, ordering_key, ordering_seq, hold_id)

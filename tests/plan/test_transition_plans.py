@@ -13,7 +13,7 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.holds import circuit_breaker, provider_records
-from outbox_mail.outbox.policy.model import ProbeCandidate, RecentFailure
+from outbox_mail.outbox.policy.model import FailureHistory, ProbeCandidate
 from outbox_mail.outbox.records import AttemptFailure
 
 Connection = psycopg.Connection[Any]
@@ -115,15 +115,11 @@ def test_latest_acceptance_is_read_from_an_index(populated_db: Connection, outbo
     assert {name for name in recorder.indexes if name.startswith(outbox.table)} == {index}
 
 
-@pytest.mark.parametrize(
-    "operation", [provider_records.refund_failed_attempts, provider_records.schedule_immediate_retries]
-)
-def test_recent_failures_are_updated_by_primary_key(populated_db: Connection, operation: Any) -> None:
+def test_failure_histories_are_updated_by_primary_key(populated_db: Connection) -> None:
     recorder = IndexRecorder(populated_db)
-    failures = [RecentFailure(str(UUID(int=n)), 1, "", "", 0, 0, is_evidence=True) for n in range(5)]
+    histories = {str(UUID(int=n)): FailureHistory("", 1, 1) for n in range(5)}
     with populated_db.transaction(force_rollback=True):
-        operation(recorder, MAIL, "memory", failures)
-        transitions.refund_attempts(recorder, MAIL, "memory", [UUID(int=1)])
+        provider_records.save_failure_histories(recorder, MAIL, "memory", histories)
 
     assert {name for name in recorder.indexes if name.startswith(MAIL.table)} == {"email_messages_pkey"}
 
@@ -146,6 +142,6 @@ def test_probes_are_released_by_primary_key(populated_db: Connection) -> None:
         recorder.execute(
             circuit_breaker._build_assign_probe_sql(MAIL), {"hold_id": 1, "provider": "x", "new": id_, "old": None}
         )
-        circuit_breaker._release_probe_message(recorder, MAIL, 1, ProbeCandidate(id_, 1, "T", 0, None))
+        circuit_breaker._release_probe_message(recorder, MAIL, 1, ProbeCandidate(id_, 1, 0, None))
 
     assert {name for name in recorder.indexes if name.startswith(MAIL.table)} == {"email_messages_pkey"}

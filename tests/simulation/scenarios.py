@@ -1,131 +1,157 @@
-"""Seeded scenarios with known ground truth: which messages are bad, and when each provider fails."""
+"""Describes what happens to the service, and generates such scenarios from a seed. Times are in seconds."""
 
-import random
-from dataclasses import dataclass, field
+from random import Random
+from typing import NamedTuple
 
-from outbox_mail.errors import ErrorClass, FailureScope
-from outbox_mail.outbox.policy.model import ClassifiedFailure
+from tests.simulation.replies import Reply, draw_connection_failure, draw_reply
 
-START_AT = 1_000_000.0
-HIGH, NORMAL = 0, 1
-
-UNKNOWN_USER = ClassifiedFailure(ErrorClass.PERMANENT, FailureScope.ONE, "smtp_550", "user")
-UNKNOWN_DOMAIN = ClassifiedFailure(ErrorClass.TRANSIENT, FailureScope.ONE, "smtp_450", "domain")
-UNVERIFIED_FROM = ClassifiedFailure(ErrorClass.OPERATOR, FailureScope.PERHAPS_ALL, "smtp_553", "from")
-RELAY_DENIED = ClassifiedFailure(ErrorClass.PERMANENT, FailureScope.ALL, "smtp_554", "relay")
-UNSUPPORTED = ClassifiedFailure(ErrorClass.PERMANENT, FailureScope.ONE, "not_supported", "unsupported")
-# Unrecognised wording. Bad messages and failing providers share these, so the text cannot tell them apart.
-REJECTED = ClassifiedFailure(ErrorClass.PERMANENT, FailureScope.PERHAPS_ALL, "smtp_550", "rejected")
-REJECTED_OTHERWISE = ClassifiedFailure(ErrorClass.PERMANENT, FailureScope.PERHAPS_ALL, "smtp_552", "rejected otherwise")
-DEFERRED = ClassifiedFailure(ErrorClass.TRANSIENT, FailureScope.PERHAPS_ALL, "smtp_450", "deferred")
-UNREACHABLE = ClassifiedFailure(ErrorClass.UNAVAILABLE, FailureScope.ALL, "smtp_connect_failed", "connect")
-UNAVAILABLE = ClassifiedFailure(ErrorClass.UNAVAILABLE, FailureScope.ALL, "smtp_421", "unavailable")
-BAD_LOGIN = ClassifiedFailure(ErrorClass.OPERATOR, FailureScope.ALL, "smtp_535", "login")
-RETRY_AFTER = ClassifiedFailure(ErrorClass.UNAVAILABLE, FailureScope.ALL, "http_429", "quota", 300.0, 300.0)
-SLOW_DOWN = ClassifiedFailure(ErrorClass.UNAVAILABLE, FailureScope.ALL, "http_429", "rate", 0.0, 1.0)
-NO_RESPONSE = ClassifiedFailure(ErrorClass.UNKNOWN, FailureScope.PERHAPS_ALL, "timeout", "timeout")
-
-DEFECTS = {
-    "recipient": (UNKNOWN_USER, REJECTED, REJECTED_OTHERWISE, DEFERRED),
-    "domain": (UNKNOWN_DOMAIN, REJECTED, DEFERRED, RELAY_DENIED),
-    "from": (UNVERIFIED_FROM, REJECTED),
-    "kind": (REJECTED, DEFERRED),
-}
-OUTAGES = (UNREACHABLE, UNAVAILABLE, BAD_LOGIN, RETRY_AFTER, SLOW_DOWN, REJECTED, DEFERRED, RELAY_DENIED, NO_RESPONSE)
+HIGH, NORMAL, BULK = "high", "normal", "bulk"
+TEMPLATES = ("ORDER", "NEWS", "RESET", "ONCE")
+"""The email templates. ONCE is at-most-once."""
+EVENT_TYPES = ("order.placed", "product.updated", "invoice.issued")
+PRIMARY, FALLBACK, ERP = "primary", "fallback", "erp"
 
 
-@dataclass(eq=False)
-class Message:
-    id: str
-    created_at: float
-    priority: int = NORMAL
-    traits: dict = field(default_factory=lambda: {"domain": "a", "from": "a", "kind": "a"})
-    defect: ClassifiedFailure | None = None
-    inline_images: bool = False
-    at_most_once: bool = False
+class Message(NamedTuple):
+    """An email or, if ``kind`` is an event type, an event."""
 
-    status: str = "PENDING"
-    due_at: float = 0.0
-    finished_at: float = 0.0
-    claims: int = 0
-    attempts: int = 0
-    refunded_by: tuple | None = None
-    last_provider: object = None
-    history: dict = field(default_factory=dict)
-    calls: list = field(default_factory=list)
-
-
-@dataclass(eq=False)
-class Provider:
-    latency_seconds: float
-    inline_images: bool = True
-    error: ClassifiedFailure | None = None
-    outage: tuple[float, float] | None = None
-    limit: tuple[int, float] | None = None
-    """Messages per window, and the window in seconds: a rate limit if it is short, a quota if it is long."""
-    used: dict = field(default_factory=dict)
-
-    def respond(self, message, now):
-        """Return the error, if any, and whether the provider caused it."""
-        if message.inline_images and not self.inline_images:
-            return UNSUPPORTED, False
-        if self.outage and self.outage[0] <= now < self.outage[1]:
-            return self.error, True
-        window = (now - START_AT) // self.limit[1] if self.limit else 0
-        if self.limit and self.used.get(window, 0) >= self.limit[0]:
-            return self.error, True
-        self.used[window] = self.used.get(window, 0) + (message.defect is None)
-        return message.defect, False
-
-
-@dataclass
-class Scenario:
-    seed: int
-    providers: list[Provider]
-    messages: list[Message]
-    threads: int
+    at: float
+    kind: str = "ORDER"
+    priority: str = NORMAL
+    rejection: Reply | None = None
+    """What every provider does with this bad message. A RCPT reply concerns only the first recipient."""
+    to: str | None = None
+    sender: str | None = None
+    key: str | None = None
+    has_bcc: bool = False
+    expires_after_seconds: float | None = None
+    action: str | None = None
+    """What an operator does with this message: "cancel", or "cancel and requeue"."""
+    action_after_seconds: float = 0.0
 
     @property
-    def healthy(self):
-        return all(provider.error is None for provider in self.providers)
+    def is_event(self):
+        return self.kind in EVENT_TYPES
 
 
-def make_scenario(seed):
-    rng = random.Random(seed)
-    gap_seconds, count = rng.choice([(3600, 8), (60, 15), (2, 30), (0.05, 40), (0, 40)])
-    if seed % 100 == 99:
-        gap_seconds, count = 0, 1000
-    urgent_share, bad_share = rng.choice([0, 0.1, 0.5]), rng.choice([0, 0.3, 0.6])
-    messages, now = [], START_AT
-    while len(messages) < count:
-        cause = rng.choice(list(DEFECTS)) if rng.random() < bad_share else None
-        defect = cause and rng.choice(DEFECTS[cause])
-        for _ in range(rng.choice([1, 1, 2, 6, count // 3])):
-            now += gap_seconds * rng.uniform(0.5, 1.5) + 1e-4
-            traits = {"domain": rng.choice("aab"), "from": "a", "kind": rng.choice("aab")}
-            if cause in traits:
-                traits[cause] = f"bad{rng.randrange(rng.choice([1, 50]))}"
-            elif not cause and rng.random() < 0.05:
-                traits["from"] = "rare"
-            priority = HIGH if rng.random() < urgent_share else NORMAL
-            inline_images, at_most_once = rng.random() < 0.1, rng.random() < 0.1
-            messages.append(Message(str(len(messages)), now, priority, traits, defect, inline_images, at_most_once))
-    providers = [_make_provider(rng, now, count) for _ in range(rng.choice([1, 1, 2]))]
-    providers[-1].inline_images = len(providers) == 1 or rng.random() < 0.5
-    return Scenario(seed, providers, messages, threads=rng.choice([1, 2, 3]) * rng.choice([1, 4, 48]))
+class Fault(NamedTuple):
+    """A period in which a provider fails every message, except for ``allowance`` messages in each window."""
+
+    provider: str
+    at: float
+    seconds: float
+    reply: Reply
+    allowance: int = 0
+    window_seconds: float = 1.0
 
 
-def _make_provider(rng, last_at, count):
-    provider = Provider(rng.choice([0.01, 0.1, 0.5]))
-    match rng.choice(["healthy", "healthy", "outage", "outage", "quota", "rate limit"]):
-        case "outage":
-            start_at = rng.choice([START_AT, rng.uniform(START_AT, last_at + 0.2)])
-            provider.error = rng.choice(OUTAGES)
-            provider.outage = (start_at, start_at + rng.choice([4, 90, 900, 3000, 9000]))
-        case "quota":
-            provider.error = rng.choice([REJECTED, DEFERRED, RETRY_AFTER])
-            provider.limit = (max(5, count // 4), 1800)
-        case "rate limit":
-            provider.error = rng.choice([DEFERRED, DEFERRED, SLOW_DOWN])
-            provider.limit = (max(rng.choice([2, 7]), count // 40), 1)
-    return provider
+class Interruption(NamedTuple):
+    """Something that happens to the service: "kill" its worker, "pause" a provider, or "resume" a failing one."""
+
+    action: str
+    at: float
+    provider: str = PRIMARY
+    seconds: float = 0.0
+
+
+class Scenario(NamedTuple):
+    messages: tuple[Message, ...]
+    faults: tuple[Fault, ...] = ()
+    interruptions: tuple[Interruption, ...] = ()
+    email_protocol: str = "smtp"
+    event_protocol: str = "webhook"
+    has_fallback: bool = False
+    at_most_once_events: bool = False
+    rate_per_second: int | None = None
+    max_attempts: int = 5
+    max_failing_seconds: float = 1500.0
+    """Far below the default, so that a scenario need not simulate days of probes."""
+    stop_at: float | None = None
+
+    def get_protocol(self, provider):
+        return self.event_protocol if provider == ERP else self.email_protocol
+
+    def get_providers(self, message):
+        return (ERP,) if message.is_event else (PRIMARY, FALLBACK)[: 1 + self.has_fallback]
+
+    def is_at_most_once(self, message):
+        return self.at_most_once_events if message.is_event else message.kind == "ONCE"
+
+
+def generate_scenario(seed):
+    random = Random(seed)
+    scenario = Scenario(
+        (),
+        email_protocol=random.choice(("smtp", "smtp", "postmark")),
+        event_protocol=random.choice(("webhook", "function")),
+        has_fallback=random.random() < 0.3,
+        at_most_once_events=random.random() < 0.2,
+        rate_per_second=random.choice((None, None, None, 20)),
+        max_attempts=random.choice((3, 5)),
+    )
+    messages, faults, interruptions = [], [], []
+    for kinds in random.choice(([TEMPLATES], [TEMPLATES], [EVENT_TYPES], [EVENT_TYPES], [TEMPLATES, EVENT_TYPES])):
+        providers = scenario.get_providers(Message(0, kinds[0]))
+        protocol = scenario.get_protocol(providers[0])
+        messages += _generate_good_messages(random, kinds)
+        for _ in range(random.choice((0, 1, 1, 2))):
+            messages += _generate_bad_messages(random, kinds, protocol)
+        for provider in providers:
+            faults += _generate_faults(random, provider, protocol)
+        for action in ("kill", "pause", "resume"):
+            if random.random() < 0.15:
+                at = random.choice(messages).at + 0.01 if messages else 0
+                interruptions.append(Interruption(action, at, random.choice(providers), random.choice((5, 60))))
+    return scenario._replace(
+        messages=tuple(sorted(messages, key=lambda message: message.at)),
+        faults=tuple(faults),
+        interruptions=tuple(interruptions),
+    )
+
+
+def _generate_good_messages(random, kinds):
+    count, interval = random.choice(((0, 0), (1, 0), (4, 70), (12, 15), (25, 2), (30, 0.3), (60, 0), (8, 0)))
+    start = random.choice((0, 0, 12, 40))
+    return [
+        _add_options(random, Message(round(start + number * interval, 2), random.choice(kinds)))
+        for number in range(count)
+    ]
+
+
+def _generate_bad_messages(random, kinds, protocol):
+    count, interval = random.choice(((1, 0), (1, 0), (2, 0), (3, 9), (7, 0), (12, 1), (25, 0.2)))
+    start, kind, reply = random.choice((0, 0, 5, 30)), random.choice(kinds), draw_reply(random, protocol)
+    priority = random.choice((HIGH, NORMAL, NORMAL))
+    return [
+        _add_options(random, Message(round(start + number * interval, 2), kind, rejection=reply))._replace(
+            priority=priority
+        )
+        for number in range(count)
+    ]
+
+
+def _add_options(random, message):
+    action = random.choice(("cancel", "cancel and requeue")) if random.random() < 0.05 else None
+    return message._replace(
+        priority=random.choice((HIGH, NORMAL, NORMAL, NORMAL, BULK)),
+        key=random.choice("ab") if random.random() < 0.15 else None,
+        has_bcc=not message.is_event and random.random() < 0.15,
+        expires_after_seconds=25 if not message.is_event and random.random() < 0.05 else None,
+        action=action,
+        action_after_seconds=random.choice((0.01, 3, 20)) if action else 0.0,
+    )
+
+
+def _generate_faults(random, provider, protocol):
+    faults, at = [], random.choice((0, 0, 6, 35))
+    for _ in range(random.choice((0, 0, 1, 1, 1, 2))):
+        seconds, cause = random.choice((3, 40, 200)), random.choice(("down", "outage", "outage", "limit", "slow"))
+        if cause == "down":
+            faults.append(Fault(provider, at, seconds, draw_connection_failure(random, protocol)))
+        elif cause == "slow":
+            faults.append(Fault(provider, at, 3, Reply("SLOW")))
+        else:
+            limit = random.choice(((5, 1), (1, 2), (10, 60))) if cause == "limit" else ()
+            faults.append(Fault(provider, at, seconds, draw_reply(random, protocol), *limit))
+        at += seconds + random.choice((5, 70))
+    return faults

@@ -14,6 +14,8 @@ def send(event: ApiEvent, client: httpx.Client) -> str:
         raise ValueError("no tax code for Atlantis")
     if event.type == "order.throttled" and not event.may_be_duplicate:
         raise RetryLater(0.2)
+    if event.type == "order.suspended":
+        raise RetryLater(20)
     if event.type == "order.locked" and not event.may_be_duplicate:
         raise PostponeEvent(event.data["seconds"], "the order is locked")
     if event.type == "order.slow":

@@ -21,6 +21,7 @@ from outbox_mail.events.destinations.connections import (
     DeadlineSocket,
     build_trace_headers,
     make_connect_error,
+    make_connection_lost_error,
 )
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.outbox.deliver.pre_send_errors import translate_pre_send_errors
@@ -145,9 +146,7 @@ class _AmqpSession:
                 try:
                     self._channel.basic_publish(message, exchange=exchange, routing_key=routing_key, mandatory=True)
                 except (AMQPError, OSError) as error:
-                    raise make_connect_error(
-                        f"connection lost before the event was sent ({_format_error(error)})"
-                    ) from None
+                    raise make_connection_lost_error(_format_error(error)) from None
             self._wait_for_confirm()
         self.is_idle = True
         # A blocked message is delivered later, and a message that one queue rejected may have reached the others.

@@ -73,6 +73,7 @@ def classify_login_exception(name: str, error: BaseException, redact: Redactor) 
     """Return the error for a failed login. It never counts as an attempt, because no event is at fault."""
     cause = classify_exception(name, error, redact)
     if cause.error_class is ErrorClass.UNAVAILABLE and not isinstance(error, PostponeEvent):
+        cause.is_connection_failure = True
         return cause
     is_outage = isinstance(error, httpx.TransportError) or cause.code.startswith("http_5")
     is_temporary = is_outage and cause.error_class is not ErrorClass.OPERATOR
@@ -118,6 +119,7 @@ def copy_error(
         pause_seconds=error.pause_seconds,
         reach=reach or error.reach,
     )
+    copy.is_connection_failure = error.is_connection_failure
     for note in getattr(error, "__notes__", ()):
         copy.add_note(note)
     return copy

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -13,11 +14,21 @@ from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.events.destinations.base import Destination
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.net.http.response import HttpResponse
+from outbox_mail.outbox.deliver.classify import classify_error
 from outbox_mail.outbox.deliver.provider import Deadline
+from outbox_mail.outbox.deliver.retry import RetryPolicy
+from outbox_mail.outbox.policy.failures import FailurePolicy, decide_message_specific_failure, is_message_specific
+from outbox_mail.outbox.policy.model import DeliveryAttempt, FailureAction, ProbePolicy, ProviderRecord
 
 Outcome = Literal["sent", "failed", "retry", "wait"]
 
 _DEADLINE_SECONDS: Final = 600.0
+_POLICY: Final = FailurePolicy(ProbePolicy(), threshold=5)
+_OUTCOMES: Final[dict[FailureAction, Outcome]] = {
+    FailureAction.FAIL: "failed",
+    FailureAction.SKIP: "failed",
+    FailureAction.RETRY: "retry",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +36,11 @@ class ApiFunctionResult:
     """The result of one delivery attempt against scripted responses."""
 
     outcome: Outcome
-    """The outcome of the delivery. ``retry`` counts as an attempt, and ``wait`` does not."""
+    """The outcome of the event's first attempt. ``retry`` counts as an attempt, and ``wait`` does not.
+
+    Only an explicit rejection, such as a 422, fails at once. After a 400 or 404 the event waits, and it fails later if
+    it is rejected again while other events succeed.
+    """
     requests: list[httpx.Request]
     remote_id: str | None = None
     """The id that the function returned."""
@@ -71,6 +86,19 @@ class ResponseScript:
 
 
 def _get_outcome(error: ProviderError, event: OutgoingEvent) -> Outcome:
-    if error.error_class is ErrorClass.PERMANENT or (error.error_class is ErrorClass.UNKNOWN and event.at_most_once):
-        return "failed"
-    return "wait" if error.error_class in {ErrorClass.UNAVAILABLE, ErrorClass.OPERATOR} else "retry"
+    """Return what the failure policy decides after the event's first failure at an otherwise unused destination."""
+    failure, backoff = classify_error(error), RetryPolicy()
+    attempt = DeliveryAttempt(
+        message_id=str(event.id),
+        claim=1,
+        number=1,
+        max_attempts=backoff.max_attempts,
+        backoff=backoff,
+        at_most_once=event.at_most_once,
+        duplicates_matter=False,
+    )
+    if is_message_specific(failure):
+        decision = decide_message_specific_failure(failure, attempt)
+    else:
+        decision, _ = _POLICY.evaluate_failure(failure, attempt, ProviderRecord(), time.time())
+    return _OUTCOMES.get(decision.action, "wait")

@@ -169,6 +169,19 @@ def make_connect_error(reason: str, *, operator: bool = False) -> ProviderError:
     return ProviderError("broker_connect_failed", reason, error_class=error_class, reach=FailureScope.ALL)
 
 
+def make_connection_lost_error(cause: str) -> ProviderError:
+    """Return the ``ProviderError`` for a connection that broke while an event was being written.
+
+    This is not a connection failure, because a broker may disconnect in response to an oversized event.
+    """
+    return ProviderError(
+        "broker_connection_lost",
+        f"connection lost before the event was sent ({cause})",
+        error_class=ErrorClass.UNAVAILABLE,
+        reach=FailureScope.PERHAPS_ALL,
+    )
+
+
 def build_trace_headers(event: OutgoingEvent) -> dict[str, str]:
     """Return the ``traceparent`` header that lets a consumer join the trace in which the event was emitted.
 

@@ -32,9 +32,8 @@ STATUSES: Final = (
 
 Retrying after a 502 or 504 is safe because receivers deduplicate by event id.
 
-A 400 may affect every event, for example if the signing secret is wrong. If consecutive requests for many entities
-get the same 400 response, the circuit breaker opens and the rejected events are requeued instead of failing
-permanently. A 409 or 422 concerns the data of one event, so it never delays other entities.
+A 400 may affect every event, for example if the signing secret is wrong, so the event waits until other events show
+that the receiver works. A 409 or 422 explicitly rejects one event, so it fails at once and delays no other entity.
 """
 
 GATEWAY_FAILURE: Final = StatusRule(

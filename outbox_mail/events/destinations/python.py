@@ -102,6 +102,7 @@ class PythonDestination:
                 failure = ProviderError(
                     failure.code, str(failure), error_class=failure.error_class, reach=FailureScope.ONE
                 )
+            failure.is_connection_failure |= call.connecting
             if failure is error:
                 raise
             if str(failure) != str(error):

@@ -18,6 +18,7 @@ from outbox_mail.events.destinations.connections import (
     DeadlineSocket,
     build_trace_headers,
     make_connect_error,
+    make_connection_lost_error,
 )
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.outbox.deliver.pre_send_errors import translate_pre_send_errors
@@ -28,6 +29,8 @@ _TEMPORARY_ERRORS: Final = frozenset(
     "OOM LOADING READONLY MASTERDOWN CLUSTERDOWN TRYAGAIN MISCONF NOREPLICAS BUSY".split()  # noqa: SIM905 - more compact
 )
 """Error prefixes for temporary conditions, such as low memory, a restart or a failover."""
+_LOGIN_ERRORS: Final = frozenset({"NOAUTH", "DENIED"})
+"""Error prefixes with which a server refuses the client. Without a password, they arrive in response to XADD."""
 _CLIENT_LIMIT_MESSAGE: Final = "max number of clients"
 
 
@@ -116,7 +119,7 @@ class _RedisSession:
             try:
                 self._connection.send_command(*command)
             except redis.RedisError as error:
-                raise make_connect_error(f"connection lost before the event was sent ({error})") from None
+                raise make_connection_lost_error(str(error)) from None
         try:
             response = self._connection.read_response()
         except redis.RedisError as error:
@@ -161,10 +164,14 @@ def _classify_error(error: redis.RedisError) -> ProviderError | None:
     # The response to an unknown command echoes its arguments, which may include a password or the event.
     reason = make_printable(str(error).partition(", with args")[0])
     is_temporary = error.status_code in _TEMPORARY_ERRORS or _CLIENT_LIMIT_MESSAGE in reason
-    return ProviderError(
+    failure = ProviderError(
         f"redis_{error.status_code.lower()}",
         f"the server returned an error: {reason}",
         # The event is never the cause: an error is either temporary or needs an operator.
         error_class=ErrorClass.UNAVAILABLE if is_temporary else ErrorClass.OPERATOR,
         reach=FailureScope.ALL,
     )
+    # A server reports a long command from a client that has not logged in as a protocol error.
+    is_login_error = error.status_code in _LOGIN_ERRORS or "unauthenticated" in reason
+    failure.is_connection_failure = is_login_error or _CLIENT_LIMIT_MESSAGE in reason
+    return failure

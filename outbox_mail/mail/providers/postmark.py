@@ -97,6 +97,12 @@ class PostmarkProvider(HttpProvider):
             meaning="forbidden attachment type",
             reach=FailureScope.ONE,
         ),
+        ErrorRule(
+            error_class=ErrorClass.PERMANENT,
+            status=422,
+            meaning="any other error, which may concern the account",
+            reach=FailureScope.PERHAPS_ALL,
+        ),
     )
 
     def __init__(self, options: HttpOptions, stream: str = "outbound") -> None:

@@ -113,10 +113,10 @@ class HttpClient:
             content = body if body or method in {"POST", "PUT", "PATCH"} else None
             request = _Request(method, url, self._encode_headers(headers), content, max_response_bytes)
         may_retry = True
-        token = current_deadline.set(deadline)
+        token = current_deadline.set(deadline.get_transmission_deadline())
         try:
             while True:
-                progress = _RequestProgress()
+                progress = _RequestProgress(deadline)
                 try:
                     return self._send_on_pooled_connection(request, progress)
                 except _ERRORS as error:
@@ -129,9 +129,15 @@ class HttpClient:
                     ):
                         may_retry = False
                         continue
-                    raise self._build_error(error, progress) from None
+                    failure = self._build_error(error, progress)
+                    failure.is_connection_failure = not progress.connected and failure.reach is FailureScope.ALL
+                    raise failure from None
+                except ProviderError as error:
+                    # The network backend raises these only for connecting and for TLS.
+                    error.is_connection_failure = True
+                    raise
                 except Exception as error:
-                    if progress.sent or isinstance(error, ProviderError):
+                    if progress.sent:
                         raise
                     raise report_pre_send_error(error, connecting=not progress.begun) from None
         finally:
@@ -289,7 +295,10 @@ def _parse_proxy(url: str) -> httpcore.Proxy:
 class _RequestProgress:
     """Tracks how much of an HTTP request has been sent, using httpcore's trace events."""
 
-    def __init__(self) -> None:
+    def __init__(self, deadline: Deadline) -> None:
+        self._deadline = deadline
+        self.connected = False
+        """Whether the connection was established, so that the request could have caused a failure."""
         self.begun = False
         """Whether part of the body may have been written."""
         self.sent = False
@@ -302,11 +311,14 @@ class _RequestProgress:
         """Record an event from httpcore's ``trace`` extension."""
         if event == "connection.connect_tcp.started":
             self.reused = False
+        elif event == "http11.send_request_headers.started":
+            self.connected = info["request"].method != b"CONNECT"
         elif event == "http11.send_request_body.started":
             self._tunnel = info["request"].method == b"CONNECT"
             self.begun = not self._tunnel
         elif event == "http11.send_request_body.complete" and not self._tunnel:
             self.sent = True
+            current_deadline.set(self._deadline)
 
 
 def _describe_error(error: Exception) -> str:

@@ -15,6 +15,7 @@ from outbox_mail.constants import (
     PRODUCER_ERROR_PATTERN,
     SHARES_BROKER,
     WAITS_FOR_BROKER,
+    Priority,
 )
 from outbox_mail.errors import ErrorClass
 from outbox_mail.mail.outbox import MAIL
@@ -31,7 +32,7 @@ from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.ordering import find_blocking_message
 from outbox_mail.operations.status.processes import PROCESS_KINDS, read_process_health
 from outbox_mail.operations.status.throughput import read_recent_stats
-from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql
+from outbox_mail.outbox.claim_conditions import IS_REPORTED, build_hold_is_active_sql
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.stats.queue_counts import (
     count_messages_by_hold,
@@ -240,7 +241,7 @@ def check_failing_providers(connection: Connection[Any], _settings: Settings) ->
         f"""SELECT m.provider, sum(m.retried) FROM outbox_minutes m
             WHERE m.channel = '{MAIL.name}' AND m.provider <> '' AND m.at > now() - interval '2 min'
                 AND NOT EXISTS (SELECT FROM {MAIL.holds} h WHERE h.scope = 'provider' AND h.value = m.provider
-                    AND h.kind <> 'pace' AND {build_hold_is_active_sql("h")})
+                    AND h.kind <> 'pace' AND {build_hold_is_active_sql("h")} AND {IS_REPORTED})
             GROUP BY 1 HAVING sum(m.sent) = 0 AND sum(m.retried) >= {_MIN_FAILED_ATTEMPTS} ORDER BY 1"""
     ).fetchall()
     return [
@@ -251,6 +252,29 @@ def check_failing_providers(connection: Connection[Any], _settings: Settings) ->
             f"provider {provider} accepted no email in the last two minutes, and {attempts} attempts failed",
         )
         for provider, attempts in found
+    ]
+
+
+def check_operator_errors(connection: Connection[Any], _settings: Settings) -> list[CheckResult]:
+    """Report emails that wait for an operator while their provider accepts other email."""
+    rows = connection.execute(
+        f"""SELECT m.error_code, count(*), min(m.id::text) FROM unnest(%s::smallint[]) p (priority) CROSS JOIN LATERAL (
+                SELECT m.id, m.error_code, m.failure_history -> m.provider ->> 0 AS signature FROM {MAIL.table} m
+                WHERE m.status = '{Status.PENDING}' AND m.published_at IS NULL AND m.hold_id IS NULL
+                    AND m.priority = p.priority AND m.due_at > now()
+                ORDER BY m.due_at LIMIT {_MAX_COUNTED_FAILURES}) m
+            WHERE starts_with(m.signature, '{ErrorClass.OPERATOR} ' || m.error_code) GROUP BY 1 ORDER BY 1""",
+        [[priority.value for priority in Priority]],
+    ).fetchall()
+    return [
+        report_warning(
+            f"rejections with {code}",
+            summary
+            := f"{format_email_count(count, 'waits', 'wait')} for a fix to the account or From address ({code})",
+            f"Read the provider's response with outbox-mail show {example}. The emails are sent once it is fixed",
+            summary,
+        )
+        for code, count, example in rows
     ]
 
 
@@ -416,6 +440,7 @@ CHECKS: Final = (
     check_processes,
     check_holds,
     check_failing_providers,
+    check_operator_errors,
     check_latency,
     check_oldest_pending,
     check_expired_claims,

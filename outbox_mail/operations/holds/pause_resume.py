@@ -28,7 +28,7 @@ from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.actions import validate_actor, validate_reason
 from outbox_mail.operations.row_loading import open_tolerant_cursor
 from outbox_mail.outbox import audit_log
-from outbox_mail.outbox.claim_conditions import ON_HOLD_CONFLICT, build_hold_is_active_sql
+from outbox_mail.outbox.claim_conditions import IS_REPORTED, ON_HOLD_CONFLICT, build_hold_is_active_sql
 from outbox_mail.outbox.holds.circuit_breaker import reroute_waiting_messages
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
@@ -90,7 +90,7 @@ _IS_CANCELLABLE: Final = f"h.held_by <> '{HELD_BY_DESTINATIONS_FILE}' AND h.star
 # The id alone does not identify a hold over time, because rows are reused and provider holds are renumbered.
 _IS_UNCHANGED: Final = f"""h.created_at = %(created_at)s
     AND h.starts_at IS NOT DISTINCT FROM %(starts_at)s AND ({build_hold_is_active_sql("h")}) = %(active)s"""
-_IS_LISTED: Final = f"""(h.kind = 'pause' OR h.kind = 'breaker' AND h.until IS NULL
+_IS_LISTED: Final = f"""(h.kind = 'pause' OR h.kind = 'breaker' AND h.until IS NULL AND {IS_REPORTED}
     OR h.kind = 'maintenance' AND NOT {_IS_EXPIRED})"""
 
 

@@ -32,7 +32,7 @@ class DeliveryPolicy:
     This limit applies even during a provider outage.
     """
     waits_alone: bool = True
-    """Whether an outage response is exempt from ``max_attempts`` even while the provider accepts other messages."""
+    """Has no effect. The field exists for compatibility with 0.2."""
     at_most_once: bool = False
     """Whether a message that may already have been delivered becomes FAILED instead of being retried."""
 

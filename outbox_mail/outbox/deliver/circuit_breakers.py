@@ -12,7 +12,6 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.errors import DeliveryError, ErrorClass
-from outbox_mail.outbox import transitions
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.group_commit import GroupCommit
@@ -27,7 +26,7 @@ from outbox_mail.outbox.policy.model import (
     ProbePolicy,
 )
 from outbox_mail.outbox.records import AttemptFailure, Outbox
-from outbox_mail.outbox.signals import ProviderRecovered, Signals
+from outbox_mail.outbox.signals import Signals
 
 T = TypeVar("T")
 _Change = Callable[[LockedProviderRecord], Any]
@@ -73,14 +72,20 @@ class CircuitBreakers:
             raise DeliveryError("internal_error", text, error_class=ErrorClass.UNAVAILABLE) from error
 
     def record_failure(
-        self, provider: str, attempt: DeliveryAttempt, response: ClassifiedFailure, error: DeliveryError
+        self,
+        provider: str,
+        attempt: DeliveryAttempt,
+        failure: ClassifiedFailure,
+        error: DeliveryError,
+        *,
+        is_partial: bool = False,
     ) -> tuple[FailureDecision, int | None]:
         """Record a failed send in the provider's circuit breaker, and decide what happens to the message.
 
-        Returns the decision and the id of the breaker's row in the holds table. The id is None if the breaker is
-        closed.
+        Set ``is_partial`` if the provider accepted some recipients, which also counts as a success. Returns the
+        decision and the id of the breaker's row in the holds table. The id is None if the breaker is closed.
         """
-        if response.error_class is ErrorClass.UNKNOWN:
+        if failure.error_class is ErrorClass.UNKNOWN:
             id_ = UUID(attempt.message_id)
             count = self._run_with_retries(
                 lambda connection: provider_records.count_unknown_outcomes(connection, self._outbox, id_)
@@ -89,7 +94,10 @@ class CircuitBreakers:
         cause = _build_redacted_failure(error, provider)
 
         def apply_failure(locked: LockedProviderRecord) -> FailureDecision:
-            decision, update = self._policy.evaluate_failure(response, attempt, locked.record, locked.now)
+            if is_partial:
+                success = record_success(replace(attempt, history=None), locked.record, locked.now)
+                locked.apply_update(attempt.message_id, success)
+            decision, update = self._policy.evaluate_failure(failure, attempt, locked.record, locked.now)
             locked.apply_update(attempt.message_id, update, cause)
             return decision
 
@@ -122,12 +130,6 @@ class CircuitBreakers:
                 lambda connection: circuit_breaker.reroute_waiting_messages(connection, self._outbox)
             )
 
-    def undo_attempt_if_provider_at_fault(self, provider: str, message_id: UUID) -> None:
-        """Stop counting a message's last failure towards its attempt limit if the provider caused it."""
-        self._run_with_retries(
-            lambda connection: transitions.refund_attempts(connection, self._outbox, provider, [message_id])
-        )
-
     def _update_provider_record(
         self, provider: str, change: Callable[[LockedProviderRecord], T]
     ) -> tuple[T, int | None]:
@@ -144,8 +146,8 @@ class CircuitBreakers:
         locked, results = self._run_with_retries(apply_changes)
         for signal in locked.signals:
             self._signals.emit(signal)
-            if isinstance(signal, ProviderRecovered):
-                self.reroute_waiting_messages()
+        if locked.has_closed:
+            self.reroute_waiting_messages()
         return results
 
     def _run_with_retries(self, operation: Callable[[Connection[Any]], T]) -> T:

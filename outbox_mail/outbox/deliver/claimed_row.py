@@ -55,8 +55,6 @@ class ClaimedMessage:
     """Maps each provider to the time of its latest failure, unless a send has succeeded since."""
     failure_history: object = None
     """The raw JSON of the ``failure_history`` column. Parse it with ``provider_records.parse_failure_history``."""
-    locked_at: float = 0.0
-    """The time of the claim, as a Unix timestamp from the database's clock."""
 
     def get_holds(self) -> dict[str, ProviderHold]:
         """Return a mapping from provider name to its active pause, maintenance window or open circuit breaker.
@@ -76,11 +74,8 @@ class ClaimedMessage:
         return ",".join(sorted(recipients))
 
     def get_failure_attributes(self) -> dict[str, str]:
-        """Return the properties, such as the template name, that might make a provider reject this message.
-
-        Recipient domains are omitted, because the caller adds them.
-        """
-        return {"kind": self.kind}
+        """Return what a provider might object to in this message, apart from its kind and its recipients."""
+        return {}
 
     @property
     def kind(self) -> str:

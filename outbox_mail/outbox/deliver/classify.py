@@ -4,32 +4,34 @@ from __future__ import annotations
 
 import re
 import zlib
+from dataclasses import replace
 from typing import Final
 
 from outbox_mail.errors import DeliveryError, ErrorClass, FailureScope, ProviderError
-from outbox_mail.outbox.deliver.provider import RecipientState, SendResult
+from outbox_mail.outbox.deliver.provider import RecipientOutcome, RecipientState, SendResult
 from outbox_mail.outbox.policy.failures import UNSUPPORTED_CODES
 from outbox_mail.outbox.policy.model import ClassifiedFailure
 
-_QUOTED: Final = re.compile(r"<[^<>]*>")
-_WORD: Final = re.compile(r"[\w.@+=/-]+")
-_MAX_TEXT_CHARS: Final = 2000
+_SMTP_CODES: Final = re.compile(r"\b[45]\d\d\b|\b[45]\.\d{1,3}\.\d{1,3}(?= )")
+_HTTP_STATUS: Final = re.compile(r"http_\d{3}")
+_CONNECTION_CODES: Final = ("_connect_failed", "_host_unknown", "login_failed", "oauth_refused", "oauth_unavailable")
 
 
 def classify_error(error: DeliveryError) -> ClassifiedFailure:
     """Convert a delivery error to the ``ClassifiedFailure`` that the failure policy evaluates."""
-    reason = [error.code, error.error_class.value]
-    if error.error_class is ErrorClass.PERMANENT:
-        # Addresses, domains, queue ids and times differ between two rejections for the same reason.
-        words = (word.strip(".") for word in _WORD.findall(_QUOTED.sub(" ", str(error)[:_MAX_TEXT_CHARS])))
-        reason += sorted({word for word in words if word.replace("_", "").isalpha()})
+    # The rest of the text differs between two rejections for the same reason, and may name a person.
+    is_smtp = error.code.startswith(("smtp_", "recipients_"))
+    codes = _SMTP_CODES.findall(str(error)[:200])[:2] if is_smtp else ()
     return ClassifiedFailure(
         error.error_class,
         error.reach,
         error.code,
-        compute_fingerprint(" ".join(reason)),
+        " ".join([error.error_class.value, error.code[:100], *codes]),
         error.retry_after_seconds or 0.0,
         error.pause_seconds or 0.0,
+        is_connection_failure=error.is_connection_failure or error.code.endswith(_CONNECTION_CODES),
+        # An event receiver may answer 403 or 404 because of one document.
+        needs_operator=error.error_class is ErrorClass.OPERATOR and not _HTTP_STATUS.fullmatch(error.code),
     )
 
 
@@ -40,23 +42,38 @@ def extract_send_error(result: SendResult) -> ProviderError | None:
     """
     if result.cut_short is not None:
         return result.cut_short
-    deferred = [outcome for outcome in result.outcomes.values() if outcome.state is RecipientState.DEFERRED]
-    if not deferred and (was_any_recipient_accepted(result) or not result.outcomes):
+    unsettled = [outcome for outcome in result.outcomes.values() if not _is_settled(outcome)]
+    if not unsettled and (was_any_recipient_accepted(result) or not result.outcomes):
         return None
-    outcomes = deferred or list(result.outcomes.values())
+    outcomes = unsettled or list(result.outcomes.values())
     reach = max((outcome.reach for outcome in outcomes), key=list(FailureScope).index)
     text = "; ".join(f"{outcome.code} {outcome.text}" for outcome in outcomes if outcome.reach is reach)
-    if not deferred:
-        unsupported = all(outcome.code in UNSUPPORTED_CODES for outcome in outcomes)
-        return ProviderError(outcomes[0].code if unsupported else "recipients_refused", text, reach=reach)
+    is_deferred = any(outcome.state is RecipientState.DEFERRED for outcome in outcomes)
+    code = "recipients_deferred" if is_deferred else "recipients_refused"
+    if all(outcome.code in UNSUPPORTED_CODES for outcome in outcomes):
+        code = outcomes[0].code
+    error_class = ErrorClass.TRANSIENT if is_deferred else ErrorClass.PERMANENT
     return ProviderError(
-        "recipients_deferred",
+        code,
         text,
-        error_class=ErrorClass.TRANSIENT,
+        error_class=ErrorClass.OPERATOR if reach is FailureScope.ALL else error_class,
         retry_after_seconds=result.retry_after_seconds,
-        # A reply to one recipient never proves that the provider is down.
-        reach=FailureScope.ONE if reach is FailureScope.ONE else FailureScope.PERHAPS_ALL,
+        reach=reach,
     )
+
+
+def defer_unsettled_recipients(result: SendResult) -> SendResult:
+    """Return the result with the refusals that the provider may be to blame for changed to deferrals."""
+    outcomes = {
+        address: outcome if _is_settled(outcome) else replace(outcome, state=RecipientState.DEFERRED)
+        for address, outcome in result.outcomes.items()
+    }
+    return replace(result, outcomes=outcomes)
+
+
+def _is_settled(outcome: RecipientOutcome) -> bool:
+    is_explicit_refusal = outcome.state is RecipientState.REFUSED and outcome.reach is FailureScope.ONE
+    return outcome.state is RecipientState.ACCEPTED or is_explicit_refusal
 
 
 def was_any_recipient_accepted(result: SendResult) -> bool:

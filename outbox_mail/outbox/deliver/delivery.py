@@ -19,7 +19,6 @@ from outbox_mail.errors import (
     DatabaseUnavailableError,
     DeliveryError,
     ErrorClass,
-    FailureScope,
     HeldError,
     get_error_class_name,
 )
@@ -265,16 +264,16 @@ class DeliveryPipeline:
         return DeliveryAttempt(
             message_id=str(message.id),
             claim=message.claims,
-            claimed_at=message.locked_at,
             number=message.attempt_count + 1,
             max_attempts=policy.max_attempts or self.retry_policy.max_attempts,
             backoff=self.retry_policy,
+            max_failing_seconds=self.retry_policy.max_failing_seconds,
+            kind=compute_fingerprint(message.kind),
             subject=compute_fingerprint(message.get_failure_grouping_key(prepared.recipients if prepared else ())),
-            traits={name: compute_fingerprint(value) for name, value in traits.items()},
+            traits=frozenset(compute_fingerprint(f"{name} {value}") for name, value in traits.items()),
             urgent=message.priority == Priority.HIGH,
             at_most_once=message.at_most_once,
             duplicates_matter=policy.copies_matter or message.at_most_once,
-            trusts_reach=policy.waits_alone,
             history=parse_failure_history(message.failure_history, provider),
         )
 
@@ -354,9 +353,8 @@ class DeliveryPipeline:
             case FailureAction.WAIT:
                 self._release_claim(message, failure, decision.delay_seconds)
             case FailureAction.PARK:
-                # A rejected urgent message goes behind the untried ones. All others keep their position.
-                rejected_urgent = message.priority == Priority.HIGH and failure.code != "provider_held"
-                self._release_claim(message, failure, 0.0 if rejected_urgent else None, hold_id=hold_id)
+                # A rejected message goes behind the others, so that probes rotate through all of them.
+                self._release_claim(message, failure, None if failure.code == "provider_held" else 0.0, hold_id=hold_id)
 
     def _postpone_rate_limited_message(self, message: ClaimedMessage, busy: BusyError) -> RateLimitHit | None:
         rate, outbox = busy.pace_per_second, self.channel.outbox
@@ -429,12 +427,7 @@ def _build_attempt_failure(sent: DispatchResult) -> AttemptFailure:
         return AttemptFailure(ErrorClass.TRANSIENT, "provider_held", str(error), sent.provider)
     if result is None or result.cut_short:
         return build_attempt_failure(error, result.outcomes if result else None)
-    failure = build_rejection_failure(error.error_class, error.code, sent.provider, result.outcomes)
-    if error.error_class is not ErrorClass.PERMANENT:
-        return failure
-    # The provider may be at fault, so only the refusals that name their recipient as the cause are final.
-    final = {address: outcome for address, outcome in result.outcomes.items() if outcome.reach is FailureScope.ONE}
-    return replace(failure, outcomes=serialize_outcomes(final))
+    return build_rejection_failure(error.error_class, error.code, sent.provider, result.outcomes)
 
 
 def _add_refusals(failure: AttemptFailure, suppressed: Mapping[str, RecipientOutcome]) -> AttemptFailure:

@@ -10,15 +10,18 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple, Protocol
 
 from outbox_mail.constants import Priority
-from outbox_mail.errors import BusyError, DeliveryError, ErrorClass, FailureScope, HeldError, ProviderError
+from outbox_mail.errors import BusyError, DeliveryError, ErrorClass, HeldError, ProviderError
 from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage, ProviderHold
-from outbox_mail.outbox.deliver.classify import classify_error, extract_send_error, was_any_recipient_accepted
-from outbox_mail.outbox.deliver.outcomes import merge_recipient_states
-from outbox_mail.outbox.deliver.provider import Deadline, PreparedMessage, Provider, RecipientState, SendResult
+from outbox_mail.outbox.deliver.classify import (
+    classify_error,
+    defer_unsettled_recipients,
+    extract_send_error,
+    was_any_recipient_accepted,
+)
+from outbox_mail.outbox.deliver.provider import Deadline, PreparedMessage, Provider, SendResult
 from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
 from outbox_mail.outbox.policy.failures import (
-    LONG_PAUSE_SECONDS,
     UNSUPPORTED_CODES,
     decide_message_specific_failure,
     is_message_specific,
@@ -117,7 +120,7 @@ class Dispatcher:
             if hold and not (hold.may_probe and self.breakers.admit_probe_message(name, describe(name))):
                 result = _build_provider_held_result(hold)
             else:
-                share = deadline.split(len(order) - index) if index + 1 < len(order) else deadline
+                share = deadline.limit_transmission(len(order) - index) if index + 1 < len(order) else deadline
                 result = self._try_provider(name, message, prepared, share, describe, on_call)
             if result.decision is None:
                 has_alternative = any(decision.action is not FailureAction.SKIP for decision in decisions)
@@ -144,11 +147,10 @@ class Dispatcher:
     def update_circuit_breakers(self, message: ClaimedMessage, sent: DispatchResult, describe: AttemptFactory) -> None:
         """Update the providers' circuit breakers after the outcome of a message has been stored."""
         if sent.result is None or not was_any_recipient_accepted(sent.result):
-            counted = sent.decision and sent.decision.action in {FailureAction.FAIL, FailureAction.RETRY}
-            if counted and isinstance(sent.error, ProviderError) and sent.error.reach is not FailureScope.ONE:
-                self.breakers.undo_attempt_if_provider_at_fault(sent.provider, message.id)
             return
-        if self.breakers.should_report_success(sent.provider, message):
+        # The breaker has already seen a partial success if the other recipients' failure went through the policy.
+        is_recorded = isinstance(sent.error, ProviderError) and not is_message_specific(classify_error(sent.error))
+        if not is_recorded and self.breakers.should_report_success(sent.provider, message):
             self.breakers.record_success(sent.provider, describe(sent.provider))
         for name, hold in message.get_holds().items():
             if name not in self.providers:
@@ -195,24 +197,22 @@ class Dispatcher:
         if error is None:
             return DispatchResult(name, result)
         error.provider = name
-        response, hold_id = classify_error(error), None
+        failure, hold_id = classify_error(error), None
         stalled = result is None and time.monotonic() > deadline.at + _STALL_SECONDS
-        # The provider has accepted this message for some recipients, so the others are the problem.
-        partial = result is not None and RecipientState.ACCEPTED in merge_recipient_states(message, result.outcomes)
-        if is_message_specific(response) or partial or (stalled and error.error_class is ErrorClass.UNKNOWN):
-            decision = decide_message_specific_failure(response, describe(name))
+        partial = result is not None and was_any_recipient_accepted(result)
+        if is_message_specific(failure) or (stalled and error.error_class is ErrorClass.UNKNOWN):
+            decision = decide_message_specific_failure(failure, describe(name))
         elif stalled and error.error_class is not ErrorClass.PERMANENT:
             decision = FailureDecision(FailureAction.THROTTLE, fail_over=True)
         else:
-            decision, hold_id = self.breakers.record_failure(name, describe(name), response, error)
-            if not response.pause_seconds:
-                self._pause_provider(name, decision.pause_seconds)
+            decision, hold_id = self.breakers.record_failure(name, describe(name), failure, error, is_partial=partial)
+            self._pause_provider(name, decision.pause_seconds)
         if result is not None and (
             partial or result.cut_short or decision.action in {FailureAction.RETRY, FailureAction.FAIL}
         ):
             # The outcomes per recipient must be stored before another provider sees the message.
             decision = decision._replace(fail_over=False)
-        return DispatchResult(name, result, error, decision, hold_id)
+        return DispatchResult(name, result and defer_unsettled_recipients(result), error, decision, hold_id)
 
     def _call_provider(
         self, name: str, message: ClaimedMessage, prepared: PreparedMessage, deadline: Deadline, on_call: CallObserver
@@ -233,13 +233,11 @@ class Dispatcher:
                 self._cap_requested_delays(error)
                 if _is_due_to_maintenance(message, error, deadline):
                     raise _build_maintenance_error(name, deadline) from error
-                self._pause_provider(name, _get_limiter_delay_seconds(error))
                 raise
             if result.cut_short:
                 self._cap_requested_delays(result.cut_short)
-            self._pause_provider(
-                name, _get_limiter_delay_seconds(result.cut_short) if result.cut_short else result.pause_seconds
-            )
+            else:
+                self._pause_provider(name, result.pause_seconds)
             return result
 
     def _send_and_observe(
@@ -283,13 +281,8 @@ def _defer_unsupported_recipients(sent: DispatchResult) -> DispatchResult:
     return DispatchResult(sent.provider, result, error, FailureDecision(FailureAction.WAIT))
 
 
-def _get_limiter_delay_seconds(error: ProviderError) -> float | None:
-    # A long pause opens the circuit instead: an operator can close that, but cannot end the limiter's pause.
-    return error.pause_seconds if (error.pause_seconds or 0.0) < LONG_PAUSE_SECONDS else None
-
-
 def _build_provider_held_result(hold: ProviderHold) -> DispatchResult:
-    seconds = math.inf if hold.probe_in_seconds is None else hold.probe_in_seconds
+    seconds = math.inf if hold.probe_in_seconds is None else 0.0 if hold.may_probe else hold.probe_in_seconds
     error = HeldError(hold.provider, hold_id=hold.id)
     return DispatchResult(
         hold.provider, None, error, FailureDecision(FailureAction.PARK, seconds, fail_over=True), hold.id

@@ -33,7 +33,9 @@ def report_pre_send_error(error: Exception, *, connecting: bool = False) -> Prov
     else:
         error_class, reach = ErrorClass.TRANSIENT, FailureScope.PERHAPS_ALL
     text = f"{name} was raised before the message was sent. See the worker's log for the traceback"
-    return ProviderError("internal_error", text, error_class=error_class, reach=reach)
+    failure = ProviderError("internal_error", text, error_class=error_class, reach=reach)
+    failure.is_connection_failure = connecting
+    return failure
 
 
 @contextmanager
@@ -41,7 +43,8 @@ def translate_pre_send_errors(*, connecting: bool = False) -> Iterator[None]:
     """Convert unexpected exceptions to ``ProviderError`` in a block that runs before the message is transmitted."""
     try:
         yield
-    except DeliveryError:
+    except DeliveryError as error:
+        error.is_connection_failure |= connecting
         raise
     except Exception as error:  # noqa: BLE001 - third-party code may raise anything
         raise report_pre_send_error(error, connecting=connecting) from None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any, Protocol
 
@@ -33,7 +33,7 @@ class RecipientOutcome:
     code: str = ""
     text: str = ""
     reach: FailureScope = FailureScope.ONE
-    """Whether a rejection concerns only this recipient or might affect the whole account (``PERHAPS_ALL``)."""
+    """Whether a rejection is explicitly about this recipient. Any other rejection is retried before it is final."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +75,8 @@ class Deadline:
     at: float
     held_at: float = math.inf
     """The start of the provider's next maintenance window. Failures shortly before it are not counted."""
+    transmit_by_at: float = math.inf
+    """The time by which the message must have been written in full, so that a fallback provider can still be tried."""
 
     @classmethod
     def after(cls, seconds: float) -> Deadline:
@@ -90,6 +92,17 @@ class Deadline:
         return Deadline(time.monotonic() + self.remaining_seconds() / among, self.held_at)
 
     share = split  # Alias for compatibility with 0.2.
+
+    def limit_transmission(self, providers: int) -> Deadline:
+        """Return a deadline that shares the time for writing the message equally among several providers.
+
+        The wait for the response keeps the whole deadline, because giving up on it could cause a duplicate.
+        """
+        return replace(self, transmit_by_at=self.split(providers).at)
+
+    def get_transmission_deadline(self) -> Deadline:
+        """Return the deadline for connecting and for writing the message."""
+        return Deadline(self.transmit_by_at, self.held_at) if self.transmit_by_at < self.at else self
 
     def check_remaining(self, doing: str) -> float:
         """Return the seconds left until the deadline, or raise a transient ``ProviderError`` if it has passed.

@@ -22,6 +22,13 @@ class RetryPolicy:
     """The retry delay after an error that needs manual intervention, such as invalid credentials."""
     max_retry_after_seconds: float = 3600.0
     """The upper limit on a delay requested by a provider."""
+    max_failing_seconds: float = 259_200.0
+    """How long a message may keep failing while it is unclear whether the message or the provider is at fault."""
+
+    @property
+    def longest_delay_seconds(self) -> float:
+        """The last delay of the schedule."""
+        return self.schedule_seconds[-1]
 
     def add_jitter(self, seconds: float) -> float:
         """Add random jitter to a delay."""

@@ -8,7 +8,12 @@ from psycopg import Connection
 
 from outbox_mail.constants import Priority
 from outbox_mail.outbox import audit_log
-from outbox_mail.outbox.claim_conditions import ON_HOLD_CONFLICT, build_first_unfinished_sql, build_hold_is_active_sql
+from outbox_mail.outbox.claim_conditions import (
+    IS_REPORTED,
+    ON_HOLD_CONFLICT,
+    build_first_unfinished_sql,
+    build_hold_is_active_sql,
+)
 from outbox_mail.outbox.policy.failures import choose_probe_message
 from outbox_mail.outbox.policy.model import OpenCircuit, ProbeCandidate
 from outbox_mail.outbox.records import AttemptFailure, Outbox
@@ -23,7 +28,7 @@ def lock_circuit(connection: Connection[Any], outbox: Outbox, provider: str) -> 
     """Lock the row of a provider's open circuit breaker and return its state, or None if the breaker is closed."""
     row = connection.execute(
         f"""SELECT extract(epoch FROM h.created_at)::float8, h.probe_seconds, extract(epoch FROM h.probe_at)::float8,
-                h.probe_id::text, extract(epoch FROM h.early_probe_at)::float8
+                h.probe_id::text, extract(epoch FROM h.early_probe_at)::float8, {IS_REPORTED}
             FROM {outbox.holds} h WHERE {_OPEN} FOR UPDATE""",
         {"provider": provider},
     ).fetchone()
@@ -33,15 +38,27 @@ def lock_circuit(connection: Connection[Any], outbox: Outbox, provider: str) -> 
 def open_circuit(
     connection: Connection[Any], outbox: Outbox, provider: str, circuit: OpenCircuit, cause: AttemptFailure
 ) -> int:
-    """Open a provider's circuit breaker and write an audit log entry. Return the id of the breaker's row."""
+    """Open a provider's circuit breaker, and return the id of its row."""
     connection.execute(
         f"""INSERT INTO {outbox.holds} (scope, value, kind, reason, held_by, created_at)
             VALUES ('provider', %s, 'breaker', '', 'outbox-mail', to_timestamp(%s))
-            {ON_HOLD_CONFLICT} DO UPDATE SET until = NULL, created_at = excluded.created_at""",
+            {ON_HOLD_CONFLICT} DO UPDATE SET until = NULL, noted_id = NULL, created_at = excluded.created_at""",
         [provider, circuit.opened_at],
     )
-    _add_audit_entry(connection, outbox, "hold", provider, cause.code[:100], error_class=cause.error_class)
     return save_circuit(connection, outbox, provider, circuit, cause)
+
+
+def report_circuit(connection: Connection[Any], outbox: Outbox, provider: str, cause: AttemptFailure) -> None:
+    """Show an open circuit breaker to operators, and write an audit log entry."""
+    entry = _add_audit_entry(connection, outbox, "hold", provider, cause.code[:100], error_class=cause.error_class)
+    connection.execute(
+        f"UPDATE {outbox.holds} h SET noted_id = %(entry)s WHERE {_OPEN}", {"provider": provider, "entry": entry}
+    )
+
+
+def release_parked_messages(connection: Connection[Any], outbox: Outbox, provider: str) -> None:
+    """Give an open circuit breaker a new id, so that the relay releases the messages that wait under the old one."""
+    connection.execute(f"UPDATE {outbox.holds} h SET id = DEFAULT WHERE {_OPEN}", {"provider": provider})
 
 
 def save_circuit(
@@ -59,15 +76,16 @@ def save_circuit(
     [(hold_id,)] = connection.execute(
         f"""UPDATE {outbox.holds} h
             SET probe_seconds = %(probe_seconds)s, probe_at = to_timestamp(%(probe_at)s), probe_id = %(probe_id)s,
-                early_probe_at = to_timestamp(%(early_probe_at)s){error}
+                early_probe_at = to_timestamp(%(early_probe_at)s),
+                noted_id = CASE WHEN %(is_reported)s THEN coalesce(h.noted_id, 0) END{error}
             WHERE {_OPEN} RETURNING h.id""",
         {**(cause.to_sql_parameters() if cause else {}), **circuit._asdict(), "provider": provider},
     ).fetchall()
     return int(hold_id)
 
 
-def close_circuit(connection: Connection[Any], outbox: Outbox, provider: str, open_seconds: float) -> None:
-    """Close a provider's circuit breaker and write an audit log entry.
+def close_circuit(connection: Connection[Any], outbox: Outbox, provider: str, circuit: OpenCircuit, now: float) -> None:
+    """Close a provider's circuit breaker, and write an audit log entry if it was reported.
 
     The caller must already have locked the breaker's row. The relay then gradually releases the waiting messages.
     """
@@ -75,15 +93,19 @@ def close_circuit(connection: Connection[Any], outbox: Outbox, provider: str, op
         f"UPDATE {outbox.holds} h SET until = now(), probe_id = NULL, early_probe_at = NULL WHERE {_OPEN}",
         {"provider": provider},
     )
-    _add_audit_entry(connection, outbox, "lift", provider, "a message got through", held_seconds=round(open_seconds, 1))
+    if circuit.is_reported:
+        seconds = round(now - circuit.opened_at, 1)
+        _add_audit_entry(connection, outbox, "lift", provider, "a message got through", held_seconds=seconds)
 
 
 def _add_audit_entry(
     connection: Connection[Any], outbox: Outbox, action: str, provider: str, reason: str, **about: str | float
-) -> None:
+) -> int:
     # The response text is left out because it may contain an address.
     target = {"scope": outbox.route or "provider", "value": provider}
-    audit_log.add_entry(connection, outbox, action, by=audit_log.SYSTEM, reason=reason, about={**target, **about})
+    return audit_log.add_entry(
+        connection, outbox, action, by=audit_log.SYSTEM, reason=reason, about={**target, **about}
+    )
 
 
 def reroute_waiting_messages(connection: Connection[Any], outbox: Outbox) -> None:
@@ -104,12 +126,12 @@ def release_due_probes(connection: Connection[Any], outbox: Outbox) -> int:
     Circuit breakers that are not yet due for a test are skipped. Returns the number of released messages.
     """
     released = 0
-    for hold_id, provider, probe_id, inferred, early_due, due in connection.execute(
+    for hold_id, provider, probe_id, is_slowed, early_due, due in connection.execute(
         _build_due_probes_sql(outbox)
     ).fetchall():
         target = {"hold_id": hold_id, "provider": provider}
         if due:
-            probe = choose_probe_message(_find_probe_candidates(connection, outbox, target), retest=inferred)
+            probe = choose_probe_message(_find_probe_candidates(connection, outbox, target), retest=is_slowed)
             change = target | {"new": probe and probe.message_id, "old": probe_id}
             if probe or probe_id:
                 released += connection.execute(_build_assign_probe_sql(outbox), change).rowcount
@@ -168,13 +190,17 @@ def _build_probe_candidates_sql(outbox: Outbox, *, untried: bool) -> str:
         ORDER BY m.due_at {{}} LIMIT {_CANDIDATES_PER_PRIORITY}"""
     failed_at = "f.failure_history -> %(provider)s::text -> 1"
     # In the order of jsonb, only numbers lie between two numbers, so a malformed history cannot fail the cast.
+    # A connection failure leaves no history, but parking the message sets its due time to the time of the failure.
     # Only the first message of an ordering key can be claimed.
     return f"""
-        SELECT DISTINCT f.id::text, f.priority, f.kind, extract(epoch FROM f.created_at)::float8,
-            CASE WHEN {failed_at} BETWEEN '1' AND '1e12' THEN ({failed_at})::float8 END
+        SELECT DISTINCT f.id::text, f.priority, extract(epoch FROM f.created_at)::float8,
+            CASE WHEN {failed_at} BETWEEN '1' AND '1e12' THEN ({failed_at})::float8
+                WHEN f.provider = %(provider)s AND f.error_code NOT IN ('provider_held', 'limit_reached')
+                THEN extract(epoch FROM f.due_at)::float8 END
         FROM (VALUES {_PRIORITIES}) each (priority)
         CROSS JOIN LATERAL (({parked.format("DESC")}) UNION ({parked.format("ASC")})) p
         CROSS JOIN LATERAL (
-            SELECT f.id, f.priority, f.{outbox.kind} AS kind, f.created_at, f.failure_history FROM {outbox.table} f
+            SELECT f.id, f.priority, f.created_at, f.due_at, f.provider, f.error_code, f.failure_history
+            FROM {outbox.table} f
             WHERE f.hold_id IS NOT DISTINCT FROM %(hold_id)s AND f.id = CASE WHEN p.ordering_key IS NULL THEN p.id
                 ELSE ({build_first_unfinished_sql(outbox, "p.ordering_key")}) END LIMIT 1) f"""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import fields
 from typing import Any, Final
 from uuid import UUID
@@ -10,15 +10,15 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.types.json import Jsonb
 
-from outbox_mail.outbox import transitions
 from outbox_mail.outbox.claim_conditions import build_last_acceptance_time_sql
 from outbox_mail.outbox.holds import circuit_breaker
-from outbox_mail.outbox.policy.model import FailureHistory, ProviderRecord, RecentFailure
+from outbox_mail.outbox.policy.model import FailureHistory, ProviderRecord
 from outbox_mail.outbox.records import Outbox
-from outbox_mail.outbox.status import Status
 
 # An open circuit breaker is stored separately, as a hold, so that the claim query and operators can see it.
 _STORED_FIELDS: Final = tuple(field.name for field in fields(ProviderRecord) if field.name != "circuit")
+_MAX_NUMBER: Final = 1e12
+"""The upper limit on the numbers in a failure history. JSON allows numbers that overflow a float."""
 
 
 def lock_provider_record(connection: Connection[Any], outbox: Outbox, provider: str) -> tuple[ProviderRecord, float]:
@@ -35,10 +35,8 @@ def lock_provider_record(connection: Connection[Any], outbox: Outbox, provider: 
         {"channel": outbox.name, "provider": provider},
     ).fetchall()
     state = {name: stored[name] for name in _STORED_FIELDS if name in stored}
-    state["failures"] = tuple(RecentFailure(*failure) for failure in state.get("failures", ()))
-    state["tried_traits"] = {name: tuple(values) for name, values in state.get("tried_traits", {}).items()}
     # Workers do not report successes while nothing fails.
-    state["active_at"] = max(state.get("active_at", 0.0), sent_at)
+    state["accepted_at"] = max(state.get("accepted_at", 0.0), sent_at)
     return ProviderRecord(circuit=circuit_breaker.lock_circuit(connection, outbox, provider), **state), now
 
 
@@ -49,7 +47,7 @@ def save_provider_record(connection: Connection[Any], outbox: Outbox, provider: 
             WHERE channel = %s AND provider = %s""",
         [
             Jsonb({name: getattr(record, name) for name in _STORED_FIELDS}),
-            record.failures[-1].failed_at if record.failures else None,
+            record.failed_at if record.failed_at > record.accepted_at else None,
             outbox.name,
             provider,
         ],
@@ -60,7 +58,7 @@ def parse_failure_history(failure_history: object, provider: str) -> FailureHist
     """Return a provider's entry in the ``failure_history`` column, or None if it is missing or malformed."""
     entry = failure_history.get(provider) if isinstance(failure_history, Mapping) else None
     match entry:
-        case [str(), int() | float(), int() | float(), int(), int(), int() | float()]:
+        case [str(), int() | float(), int() | float(), int()] if all(0 <= n < _MAX_NUMBER for n in entry[1:]):
             return FailureHistory(*entry)
     return None
 
@@ -81,44 +79,9 @@ def save_failure_histories(
     )
 
 
-def refund_failed_attempts(
-    connection: Connection[Any], outbox: Outbox, provider: str, failures: Sequence[RecentFailure]
-) -> None:
-    """Stop counting the given failures towards their messages' attempt limits, because the provider was at fault.
-
-    A worker may not have stored one of these failures yet. The ``refund_claim`` column tells that worker to undo the
-    attempt after storing it.
-    """
-    marked = connection.execute(
-        f"""UPDATE {outbox.table} m SET refund_claim = m.claims
-            FROM unnest(%(ids)s::uuid[], %(claims)s::int[]) f (id, claim)
-            WHERE m.id = ANY (%(ids)s::uuid[]) AND m.id = f.id AND m.claims = f.claim RETURNING m.id""",
-        _build_query_parameters(failures),
-    ).fetchall()
-    if marked:
-        transitions.refund_attempts(connection, outbox, provider, [id_ for (id_,) in marked])
-
-
-def schedule_immediate_retries(
-    connection: Connection[Any], outbox: Outbox, provider: str, failures: Sequence[RecentFailure]
-) -> None:
-    """Schedule an immediate retry of each message in ``failures`` that is still waiting to be retried."""
-    connection.execute(
-        f"""UPDATE {outbox.table} m SET due_at = now(), published_at = NULL
-            FROM unnest(%(ids)s::uuid[], %(claims)s::int[]) f (id, claim)
-            WHERE m.id = ANY (%(ids)s::uuid[]) AND m.id = f.id AND m.claims = f.claim
-              AND m.status = '{Status.PENDING}' AND m.provider = %(provider)s AND m.due_at > now()""",
-        _build_query_parameters(failures) | {"provider": provider},
-    )
-
-
 def count_unknown_outcomes(connection: Connection[Any], outbox: Outbox, id_: UUID) -> int:
     """Return the number of attempts after which it was unknown whether the provider had accepted the message."""
     [(count,)] = connection.execute(
         f"SELECT count(*) FROM {outbox.attempts} WHERE message_id = %s AND error_class = 'unknown'", [id_]
     ).fetchall()
     return int(count)
-
-
-def _build_query_parameters(failures: Sequence[RecentFailure]) -> dict[str, Any]:
-    return {"ids": [failure.message_id for failure in failures], "claims": [failure.claim for failure in failures]}

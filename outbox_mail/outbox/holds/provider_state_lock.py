@@ -7,7 +7,7 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.outbox.holds import circuit_breaker, provider_records
-from outbox_mail.outbox.policy.model import FailureHistory, PolicyUpdate, RecentFailure
+from outbox_mail.outbox.policy.model import FailureHistory, PolicyUpdate
 from outbox_mail.outbox.records import AttemptFailure, Outbox
 from outbox_mail.outbox.signals import ProviderHeld, ProviderRecovered
 
@@ -26,11 +26,11 @@ class LockedProviderRecord:
         self.record, self.now = provider_records.lock_provider_record(*self._target)
         self.signals: list[ProviderHeld | ProviderRecovered] = []
         """The signals to emit after the commit."""
-        self._original = self.record
+        self.has_closed = False
+        """Whether the circuit breaker has closed, even if operators never saw it open."""
         self._cause: AttemptFailure | None = None
         self._histories: dict[str, FailureHistory] = {}
-        self._refund: list[RecentFailure] = []
-        self._wake: list[RecentFailure] = []
+        self._original = self.record
 
     def apply_update(self, message_id: str, update: PolicyUpdate, cause: AttemptFailure | None = None) -> None:
         """Apply the state changes that result from one send, opening or closing the circuit breaker if needed.
@@ -38,18 +38,23 @@ class LockedProviderRecord:
         ``cause`` is the error if the send failed.
         """
         before, after, provider = self.record.circuit, update.record.circuit, self._target[2]
-        if after and cause and not before:
-            circuit_breaker.open_circuit(*self._target, after, cause)
-            wait_seconds = round(after.probe_at - self.now, 3)
-            self.signals.append(ProviderHeld(provider, cause.code, cause.error_class, wait_seconds))
-        elif before and not after:
-            circuit_breaker.close_circuit(*self._target, self.now - before.opened_at)
-            self.signals.append(ProviderRecovered(provider, self.now - before.opened_at))
+        if before and (after is None or after.opened_at != before.opened_at):
+            circuit_breaker.close_circuit(*self._target, before, self.now)
+            if before.is_reported:
+                self.signals.append(ProviderRecovered(provider, self.now - before.opened_at))
+            before, self.has_closed = None, True
+        if after and cause:
+            if before is None:
+                circuit_breaker.open_circuit(*self._target, after, cause)
+            if after.is_reported and not (before and before.is_reported):
+                circuit_breaker.report_circuit(*self._target, cause)
+                wait_seconds = round(after.probe_at - self.now, 3)
+                self.signals.append(ProviderHeld(provider, cause.code, cause.error_class, wait_seconds))
+            if update.release_parked:
+                circuit_breaker.release_parked_messages(*self._target)
         self.record, self._cause = update.record, cause or self._cause
         if update.history:
             self._histories[message_id] = update.history
-        self._refund += update.refund
-        self._wake += update.wake
         # Advance the clock slightly, because the policy orders results by time.
         self.now += _TICK_SECONDS
 
@@ -58,14 +63,10 @@ class LockedProviderRecord:
 
         Returns the id of the open circuit breaker's row, or None if the breaker is closed or nothing has changed.
         """
-        if self.record == self._original:
+        if self.record == self._original and self._cause is None:
             return None
         provider_records.save_provider_record(*self._target, self.record)
         if self._histories:
             provider_records.save_failure_histories(*self._target, self._histories)
-        if self._refund:
-            provider_records.refund_failed_attempts(*self._target, self._refund)
-        if self._wake:
-            provider_records.schedule_immediate_retries(*self._target, self._wake)
         circuit = self.record.circuit
         return circuit_breaker.save_circuit(*self._target, circuit, self._cause) if circuit else None

@@ -59,8 +59,6 @@ def decide_connection_action(rejection: Rejection) -> ConnectionAction:
     may_be_session_limit = rejection.state is ConnectionState.REUSED and not rejection.seen_on_fresh_connection
     if may_be_session_limit and rejection.reconnects < MAX_RECONNECTS:
         return ConnectionAction.RECONNECT
-    if rejection.names_connection_limit or (
-        rejection.state is ConnectionState.HANDSHAKE and rejection.others_connected
-    ):
-        return ConnectionAction.REDUCE_CONNECTIONS
-    return ConnectionAction.REPORT
+    # A message can cause any reply after the handshake, so wording alone must not take the last connection away.
+    signs = (rejection.state is ConnectionState.HANDSHAKE, rejection.names_connection_limit, rejection.others_connected)
+    return ConnectionAction.REDUCE_CONNECTIONS if sum(signs) >= 2 else ConnectionAction.REPORT

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple, Protocol
@@ -16,6 +17,10 @@ class Backoff(Protocol):
     @property
     def operator_delay_seconds(self) -> float:
         """The retry delay after an error that needs manual intervention, such as invalid credentials."""
+
+    @property
+    def longest_delay_seconds(self) -> float:
+        """The last delay of the retry schedule."""
 
     def get_delay_seconds(self, retry_after_seconds: float | None = None, *, tries: int = 1) -> float:
         """Return the number of seconds to wait before retrying, given the number of tries so far."""
@@ -39,11 +44,15 @@ class ClassifiedFailure(NamedTuple):
     reach: FailureScope
     code: str
     signature: str = ""
-    """A fingerprint shared by all responses that give the same reason."""
+    """The class and codes of the response, which are the same for responses that give the same reason."""
     retry_after_seconds: float = 0.0
     """The delay that the provider requested for this message."""
     pause_seconds: float = 0.0
     """The delay that the provider requested for all messages."""
+    is_connection_failure: bool = False
+    """Whether the provider failed before it saw the message, so that the message cannot be the cause."""
+    needs_operator: bool = False
+    """Whether the response names a problem with the account or configuration, such as an unverified From address."""
 
 
 class FailureHistory(NamedTuple):
@@ -51,12 +60,9 @@ class FailureHistory(NamedTuple):
 
     signature: str
     failed_at: float
-    round_at: float
-    """The time of the first failure, or of the latest failure counted in ``repeats``."""
-    failures: int = 1
-    repeats: int = 0
+    first_failed_at: float
+    strikes: int = 0
     """The number of times the message failed again although the provider accepted other messages in between."""
-    previous_round_at: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,20 +71,21 @@ class DeliveryAttempt:
 
     message_id: str
     claim: int
-    claimed_at: float
     number: int
     """The number of attempts counted towards ``max_attempts``, including this one."""
     max_attempts: int
     backoff: Backoff
+    max_failing_seconds: float = math.inf
+    """How long a message may keep failing while it is unclear whether the message or the provider is at fault."""
+    kind: str = ""
+    """The template or event type."""
     subject: str = ""
     """A key for the recipients or entity, used to group related messages. This is not the email's subject line."""
-    traits: Mapping[str, str] = field(default_factory=dict)
-    """Properties that a provider might object to, such as the recipient domain, From address or template."""
+    traits: frozenset[str] = frozenset()
+    """Other properties that a provider might object to, such as the From address and the recipient domain."""
     urgent: bool = False
     at_most_once: bool = False
     duplicates_matter: bool = True
-    trusts_reach: bool = True
-    """False if an apparent outage may concern only one message, as with HTTP 404 or 502 from an event receiver."""
     unknown_outcomes: int = 0
     """The number of earlier attempts that may have delivered the message."""
     history: FailureHistory | None = None
@@ -105,62 +112,48 @@ class FailureDecision(NamedTuple):
 
     action: FailureAction
     delay_seconds: float = 0.0
-    """The delay before the next try. For ``PARK``, this is the time until the next probe."""
+    """The delay before the next try. For ``PARK``, this is the time until the provider is next tried."""
     fail_over: bool = False
     """Whether to try the next provider first. The action then applies only if no provider accepts the message."""
     pause_seconds: float = 0.0
-
-
-class RecentFailure(NamedTuple):
-    """A failure that occurred since the provider's last successful send."""
-
-    message_id: str
-    claim: int
-    subject: str
-    signature: str
-    failed_at: float
-    repeats: int
-    is_evidence: bool
-    """Whether the failure counts towards opening the provider's circuit breaker."""
-    refundable: bool = False
-    """Whether the failure counted towards the message's attempt limit."""
-    awaits_success: bool = False
-    """Whether to retry the message as soon as the provider accepts another one."""
+    """A short pause of the provider for the rate limiter to apply."""
 
 
 class OpenCircuit(NamedTuple):
-    """The state of an open circuit breaker, including when it will next test the provider."""
+    """The state of an open circuit breaker, which either slows down or stops a provider."""
 
     opened_at: float
     probe_seconds: float
     probe_at: float
     probe_id: str | None = None
     early_probe_at: float | None = None
-    """The earliest time at which a new message may be sent to test the provider. None once the outage is confirmed."""
+    """The earliest time at which a slowed provider gets another untried message. None if the provider is stopped."""
+    is_reported: bool = False
+    """Whether operators see the provider as failing."""
 
     @property
-    def is_outage_unconfirmed(self) -> bool:
-        """Whether the failures might still be caused by invalid messages rather than by a provider outage."""
+    def is_slowed(self) -> bool:
+        """Whether the provider still gets untried messages, because bad messages could explain its failures."""
         return self.early_probe_at is not None
 
 
 @dataclass(frozen=True, slots=True)
 class ProviderRecord:
-    """A provider's recent failures, last success and circuit breaker state. All workers share this record."""
+    """A provider's recent results and circuit breaker state. All workers share this record."""
 
     circuit: OpenCircuit | None = None
-    failures: tuple[RecentFailure, ...] = ()
-    failing_since_at: float = 0.0
-    tried_traits: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """The ``DeliveryAttempt.traits`` values of the messages that were tried since the last success."""
+    streak: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """Maps each template or event type to the first few of its messages that have failed since the last success."""
+    shared_traits: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """Maps each key of ``streak`` to the traits that all of its failed messages have in common."""
+    failed_at: float = 0.0
     accepted_at: float = 0.0
-    """The time at which the latest successful send began. Only a send that began after a failure shows recovery."""
-    active_at: float = 0.0
-    """The time at which the latest successful send finished."""
+    opened_at: float = 0.0
+    """The time at which the circuit breaker last opened."""
     recovered_at: Mapping[str, float] = field(default_factory=dict)
     """Maps each error signature to the last time that a message rejected with that error was later accepted."""
-    closed_at: float = 0.0
-    closed_probe_seconds: float = 0.0
+    parked_kinds: Sequence[str] = ()
+    """The templates or event types that the circuit breaker held back when it was last open."""
 
 
 class PolicyUpdate(NamedTuple):
@@ -168,10 +161,8 @@ class PolicyUpdate(NamedTuple):
 
     record: ProviderRecord
     history: FailureHistory | None = None
-    refund: tuple[RecentFailure, ...] = ()
-    """The failures that no longer count as attempts. Their messages are retried immediately, even if FAILED."""
-    wake: tuple[RecentFailure, ...] = ()
-    """The failures whose waiting messages are retried immediately."""
+    release_parked: bool = False
+    """Whether to release the messages that wait for the circuit breaker, although it is open."""
 
 
 class ProbeCandidate(NamedTuple):
@@ -179,7 +170,6 @@ class ProbeCandidate(NamedTuple):
 
     message_id: str
     priority: int
-    kind: str
     created_at: float
     failed_at: float | None
     """The time of the message's last failure at this provider, or None if it is untried."""

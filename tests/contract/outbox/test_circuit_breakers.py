@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -157,19 +158,33 @@ def test_probe_interval_doubles_up_to_its_limit_and_honours_a_pause(
     assert waits == pytest.approx([20, 40, 80, 120, 120, 600])
 
 
-def test_probe_interval_keeps_doubling_only_if_the_circuit_reopens_soon(
+def test_probe_interval_starts_again_when_the_circuit_reopens(
     connection: Connection, database_url: str, outbox: Outbox, breakers: CircuitBreakers
 ) -> None:
     report(breakers, UNREACHABLE)
-    for closed_seconds, probe_seconds in ((5, 20), (3600, 10)):
-        make_probe_due(connection, outbox)
-        pass_probe(database_url, outbox, "smtp")
-        age_failures(connection, outbox, closed_seconds)
-        # Sends that began before the circuit closed do not reopen it.
-        assert FailureAction.PARK not in {report(breakers, UNREACHABLE, claimed_at=0.0).action for _ in range(5)}
-        for _ in range(5):
-            report(breakers, UNREACHABLE)
-        assert lock_provider_record(connection, outbox, "smtp")[0].circuit.probe_seconds == probe_seconds
+    connection.execute(f"UPDATE {outbox.holds} SET probe_seconds = 80, probe_at = now()")
+    pass_probe(database_url, outbox, "smtp")
+    age_failures(connection, outbox, 5)
+
+    for _ in range(5):
+        report(breakers, UNREACHABLE)
+
+    assert lock_provider_record(connection, outbox, "smtp")[0].circuit.probe_seconds == 10
+
+
+def test_late_failures_do_not_stop_a_provider_that_has_just_recovered(
+    connection: Connection, database_url: str, outbox: Outbox, breakers: CircuitBreakers
+) -> None:
+    report(breakers, UNREACHABLE)
+    make_probe_due(connection, outbox)
+    pass_probe(database_url, outbox, "smtp")
+    # A time in the future keeps the success recent on a slow machine.
+    age_failures(connection, outbox, -60)
+
+    for _ in range(5):
+        report(breakers, UNREACHABLE)
+
+    assert breakers.admit_probe_message("smtp", make_attempt())
 
 
 def test_message_parked_under_lifted_hold_is_released(
@@ -190,11 +205,11 @@ def test_message_parked_under_lifted_hold_is_released(
 
 def test_recent_acceptance_by_provider_is_found(connection: Connection, outbox: Outbox) -> None:
     insert(connection, outbox, Status.SENT, sent_at="now()", provider="other")
-    assert lock_provider_record(connection, outbox, "smtp")[0].active_at == 0
+    assert lock_provider_record(connection, outbox, "smtp")[0].accepted_at == 0
 
     sent = fetch_row(connection, outbox, insert(connection, outbox, Status.SENT, sent_at="now()", provider="smtp"))
 
-    assert lock_provider_record(connection, outbox, "smtp")[0].active_at == pytest.approx(
+    assert lock_provider_record(connection, outbox, "smtp")[0].accepted_at == pytest.approx(
         sent["sent_at"].timestamp(), abs=0.001
     )
 
@@ -204,54 +219,37 @@ def test_acceptance_is_found_despite_traffic_on_other_providers(connection: Conn
     for _ in range(300):
         insert(connection, EVENTS, Status.SENT, sent_at="now()", provider="busy", destination="busy")
 
-    assert lock_provider_record(connection, EVENTS, "erp")[0].active_at > 0
+    assert lock_provider_record(connection, EVENTS, "erp")[0].accepted_at > 0
 
 
-def test_only_messages_with_the_shared_rejection_are_refunded(
+def test_unexplained_rejections_fail_no_message_while_nothing_is_accepted(breakers: CircuitBreakers) -> None:
+    now = time.time()
+    history = FailureHistory(classify_error(REJECTED).signature, failed_at=now - 60, first_failed_at=now - 3600)
+
+    actions = {report(breakers, REJECTED, history=each).action for each in (None, history) * 4}
+
+    assert actions == {FailureAction.WAIT, FailureAction.PARK}
+
+
+@pytest.mark.parametrize(("same_error", "action"), [(True, FailureAction.WAIT), (False, FailureAction.FAIL)])
+def test_strikes_are_cleared_by_the_success_of_a_message_with_the_same_error(
+    breakers: CircuitBreakers, same_error: bool, action: FailureAction
+) -> None:
+    now = time.time()
+    history = FailureHistory(classify_error(DEFERRED).signature, now - 30, now - 60, strikes=1)
+    breakers.record_success("smtp", make_attempt(history=history if same_error else None))
+
+    assert report(breakers, DEFERRED, history=history, number=5).action is action
+
+
+def test_at_most_once_messages_with_unknown_outcomes_fail_even_in_an_outage(
     connection: Connection, outbox: Outbox, breakers: CircuitBreakers
 ) -> None:
-    shared = reject(connection, outbox, breakers, REJECTED)
-    other = reject(connection, outbox, breakers, ProviderError("smtp_550", "spam", reach=FailureScope.PERHAPS_ALL))
-    assert get_state(connection, outbox, shared) == ("FAILED", 1)
-
-    assert report(breakers, REJECTED).action is FailureAction.WAIT
-
-    assert [get_state(connection, outbox, id_) for id_ in (shared, other)] == [("PENDING", 0), ("FAILED", 1)]
-
-
-def test_rate_limited_message_backs_off_further_only_if_nothing_is_accepted(breakers: CircuitBreakers) -> None:
-    history = FailureHistory(classify_error(DEFERRED).signature, failed_at=1.0, round_at=1.0, failures=7, repeats=6)
-    recovered = make_attempt(history=history)
-    breakers.record_success("smtp", recovered)
-
-    assert report(breakers, DEFERRED, history=history)[:2] == (FailureAction.WAIT, 8)
-    history = history._replace(failed_at=recovered.claimed_at, round_at=recovered.claimed_at)
-    assert report(breakers, DEFERRED, history=history)[:2] == (FailureAction.WAIT, 256)
-
-
-def test_unknown_outcome_is_never_refunded(connection: Connection, outbox: Outbox, breakers: CircuitBreakers) -> None:
     lost = ProviderError("outcome_unknown", "no response", error_class=ErrorClass.UNKNOWN)
     ids = [reject(connection, outbox, breakers, lost, at_most_once=True) for _ in range(6)]
 
     assert lock_provider_record(connection, outbox, "smtp")[0].circuit
     assert {get_state(connection, outbox, id_) for id_ in ids} == {("FAILED", 1)}
-
-
-def test_cancelled_expired_and_reclaimed_messages_are_not_refunded(
-    connection: Connection, outbox: Outbox, breakers: CircuitBreakers
-) -> None:
-    cancelled, expired, claimed, waiting = (reject(connection, outbox, breakers, DEFERRED) for _ in range(4))
-    connection.execute(
-        f"UPDATE {outbox.table} SET due_at = now(), expires_at = CASE id WHEN %s THEN now() END", [expired]
-    )
-    assert transitions.cancel(connection, outbox, cancelled, reason="obsolete")
-    assert transitions.fail_expired_messages(connection, outbox, id_=expired)
-    assert transitions.claim(connection, outbox, claimed, provider="smtp")
-
-    assert report(breakers, DEFERRED).action is FailureAction.PARK
-
-    states = [get_state(connection, outbox, id_) for id_ in (cancelled, expired, claimed, waiting)]
-    assert states == [("FAILED", 1), ("FAILED", 1), ("SENDING", 1), ("PENDING", 0)]
 
 
 def test_unknown_outcomes_are_counted(connection: Connection, outbox: Outbox) -> None:
@@ -268,7 +266,7 @@ def test_simultaneous_failures_share_a_transaction(connection, outbox, breakers)
 
     with ThreadPoolExecutor(len(ids)) as pool, connection.transaction():
         connection.execute("SELECT FROM outbox_provider_records FOR UPDATE")
-        decisions = [pool.submit(report, breakers, UNREACHABLE, id_) for id_ in ids]
+        decisions = [pool.submit(report, breakers, DEFERRED, id_) for id_ in ids]
         wait_until(lambda: len(breakers._groups["smtp"]._waiting) == len(ids) - 1, 30, "all threads wait")
 
     assert {decision.result().action for decision in decisions} == {FailureAction.PARK}
@@ -278,7 +276,7 @@ def test_simultaneous_failures_share_a_transaction(connection, outbox, breakers)
 
 def test_error_while_admitting_a_probe_is_not_an_unknown_outcome(connection, outbox, breakers):
     report(breakers, UNREACHABLE)
-    connection.execute("""UPDATE outbox_provider_records SET state = '{"failures": 1}'""")
+    connection.execute("""UPDATE outbox_provider_records SET state = '{"accepted_at": []}'""")
 
     with pytest.raises(DeliveryError) as caught:
         breakers.admit_probe_message("smtp", make_attempt(None))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from outbox_mail.errors import ErrorClass
+from outbox_mail.errors import ErrorClass, FailureScope
 from outbox_mail.testing.apis import brevo, postmark, resend, sendgrid, ses, sparkpost
 from outbox_mail.testing.apis.server import Reply
 from outbox_mail.testing.conformance import build_email
@@ -273,3 +273,13 @@ def test_documented_error_is_classified(name, reply, error_class, code, connect)
     assert (error.error_class, error.code) == (error_class, code)
     assert str(error).isprintable()
     assert len(str(error)) < 500
+
+
+@pytest.mark.parametrize(("status", "is_explicit"), [(400, False), (413, True), (422, True)])
+def test_webhook_endpoint_rejects_an_email_explicitly_with_413_or_422(status, is_explicit, connect):
+    line = connect("webhook")
+    line.server.next(Reply(status))
+
+    error = line.send_expecting_error(build_email())
+
+    assert (error.error_class, error.reach is FailureScope.ONE) == (ErrorClass.PERMANENT, is_explicit)

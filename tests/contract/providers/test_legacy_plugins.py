@@ -113,6 +113,5 @@ def test_legacy_error_class_is_honoured(
 def test_operator_error_holds_legacy_provider(legacy_provider: LegacyProvider, dispatch: Dispatcher) -> None:
     legacy_provider.next = ProviderError("pigeon_unpaid", "no corn", error_class=ErrorClass.OPERATOR)
     first, second = send(dispatch), send(dispatch)
-    assert (first.decision.action, first.hold_id) == (FailureAction.WAIT, None)
-    assert second.decision.action is FailureAction.PARK
-    assert second.hold_id is not None
+    assert (first.decision.action, second.decision.action) == (FailureAction.PARK, FailureAction.PARK)
+    assert first.hold_id == second.hold_id is not None

@@ -36,11 +36,25 @@ def test_provider_specific_header_sets_the_delay(name, header, connect):
     ("name", "reply", "seconds"),
     [
         ("ses", ses.build_error_response(429, "TooManyRequestsException", "Maximum sending rate exceeded."), 1),
-        ("ses", ses.build_error_response(400, "ThrottlingException", "Rate exceeded"), 1),
         ("ses", ses.build_error_response(429, "TooManyRequestsException", "Daily message quota exceeded."), 300),
         ("resend", resend.build_error_response(429, "rate_limit_exceeded", "x"), 1),
         ("resend", resend.build_error_response(429, "daily_quota_exceeded", "x"), 300),
         ("resend", resend.build_error_response(429, "monthly_quota_exceeded", "x"), None),
+        ("postmark", postmark.build_error_response(100, "Maintenance", 503), None),
+        ("sendgrid", Reply(503, b"", {"Retry-After": "40"}), 40),
+    ],
+)
+def test_status_429_or_retry_after_pauses_the_provider(name, reply, seconds, connect):
+    line = connect(name)
+    line.server.next(reply)
+
+    assert line.send_expecting_error(build_email()).pause_seconds == seconds
+
+
+@pytest.mark.parametrize(
+    ("name", "reply", "seconds"),
+    [
+        ("ses", ses.build_error_response(400, "ThrottlingException", "Rate exceeded"), 1),
         ("sparkpost", sparkpost.build_error_response(420, "2102", "Exceed Sending Limit (daily)"), 300),
         (
             "mailgun",
@@ -50,15 +64,16 @@ def test_provider_specific_header_sets_the_delay(name, header, connect):
             3600,
         ),
         ("mailgun", Reply(420, {"message": f"{LIMITED} a while"}), 300),
-        ("postmark", postmark.build_error_response(100, "Maintenance", 503), None),
-        ("sendgrid", Reply(503, b"", {"Retry-After": "40"}), 40),
     ],
 )
-def test_account_wide_limit_is_recognised(name, reply, seconds, connect):
+def test_limit_reported_with_another_status_delays_only_the_email(name, reply, seconds, connect):
     line = connect(name)
     line.server.next(reply)
 
-    assert line.send_expecting_error(build_email()).pause_seconds == seconds
+    error = line.send_expecting_error(build_email())
+
+    assert error.error_class is ErrorClass.UNAVAILABLE
+    assert (error.retry_after_seconds, error.pause_seconds) == (seconds, None)
 
 
 def test_acceptance_can_request_a_pause(connect):

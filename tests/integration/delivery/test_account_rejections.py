@@ -11,7 +11,10 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import RecipientOutcome, RecipientState, SendResult
 from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.mail.routes import ProviderRoutes
+from outbox_mail.operations.doctor.delivery import check_operator_errors
 from outbox_mail.outbox.holds import circuit_breaker, parking
+from outbox_mail.settings import load_settings
+from tests.circuits import age_failures
 
 
 class FakeAccount:
@@ -91,7 +94,9 @@ def test_rejected_recipient_does_not_open_circuit(harness, account):
     account.odd_recipients = {"odd@example.com"}
     ids = [harness.enqueue(to="odd@example.com") for _ in range(6)]
     harness.deliver(*ids)
+    assert (fetch_holds(harness), set(fetch_statuses(harness, ids))) == ([], {"PENDING"})
 
+    settle_beside_healthy_traffic(harness, ids)
     assert (fetch_holds(harness), set(fetch_statuses(harness, ids))) == ([], {"FAILED"})
 
 
@@ -160,7 +165,7 @@ def test_unknown_recipients_are_never_blamed_on_provider(harness):
     assert (fetch_holds(harness), set(fetch_statuses(harness, ids))) == ([], {"FAILED"})
 
 
-def test_relay_denial_waits_until_other_email_succeeds(harness):
+def test_relay_denial_waits_for_the_operator_up_to_the_age_limit(harness):
     denied = RecipientOutcome(RecipientState.REFUSED, "554", "5.7.1 Relay access denied", FailureScope.ALL)
     harness.provider.answer("far@example.com", denied)
     id_ = harness.enqueue(to="far@example.com")
@@ -169,10 +174,15 @@ def test_relay_denial_waits_until_other_email_succeeds(harness):
 
     other = harness.enqueue()
     harness.deliver(other)
-    for _ in range(2):
-        release_held_messages(harness)
-        harness.deliver(other, id_)
-    assert (fetch_holds(harness), fetch_statuses(harness, [other, id_])) == ([], ["SENT", "FAILED"])
+    settle_beside_healthy_traffic(harness, [id_])
+    assert (fetch_holds(harness), fetch_statuses(harness, [other, id_])) == ([], ["SENT", "PENDING"])
+    [warning] = check_operator_errors(harness.connection, load_settings(database_url="postgresql://127.0.0.1/unused"))
+    assert str(id_) in warning.advice
+
+    age_failures(harness.connection, MAIL, harness.delivery.retry_policy.max_failing_seconds)
+    harness.make_all_due()
+    harness.deliver(id_)
+    assert fetch_statuses(harness, [id_]) == ["FAILED"]
 
 
 def test_earlier_deferral_does_not_count_against_email(harness, account):
@@ -207,7 +217,9 @@ def test_closed_account_is_detected_with_mixed_recipient_counts(harness):
 
 
 def test_account_closure_during_open_circuit_fails_no_email(harness, account):
-    harness.provider.fail_next(ProviderError("smtp_535", "no", error_class=ErrorClass.OPERATOR, reach=FailureScope.ALL))
+    login_failure = ProviderError("smtp_535", "no", error_class=ErrorClass.OPERATOR, reach=FailureScope.ALL)
+    login_failure.is_connection_failure = True
+    harness.provider.fail_next(login_failure)
     ids = [harness.enqueue(to=f"reader{n}@example.com") for n in range(12)]
     harness.deliver(*ids)
     assert fetch_holds(harness) == [("operator", "smtp_535")]
@@ -317,7 +329,7 @@ def test_partial_rejection_before_disconnect_is_not_total_rejection(harness):
     assert (row["status"], row["error_code"], row["outcomes"]["a@example.com"]["state"]) == (
         "PENDING",
         "smtp_421",
-        "refused",
+        "deferred",
     )
     assert fetch_holds(harness) == [("unavailable", "smtp_421")]
 
@@ -360,7 +372,4 @@ def test_random_account_and_template_failures_are_attributed_correctly(harness, 
     own = [row["template"] == "ODD" or row["to"] == ["reader7@example.com"] for row in rows]
     assert fetch_holds(harness) == []
     assert [row["status"] for row, odd in zip(rows, own, strict=True) if odd] == ["FAILED"] * sum(own)
-    # A single rejection between two successes is indistinguishable from a bad email.
-    failed = [row for row, odd in zip(rows, own, strict=True) if not odd and row["status"] != "SENT"]
-    assert {row["error_code"] for row in failed} <= {"smtp_554"}
-    assert len(failed) == 0 or was_closed
+    assert [row["status"] for row, odd in zip(rows, own, strict=True) if not odd] == ["SENT"] * own.count(False)

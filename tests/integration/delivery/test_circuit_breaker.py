@@ -74,31 +74,34 @@ def test_unreachable_provider_opens_circuit_without_using_attempt(harness: Deliv
     assert harness.list_signal_names() == ["Claimed", "ProviderHeld", "Released", "Withdrawn"]
 
 
-def test_invalid_key_opens_circuit_on_second_message(harness: DeliveryHarness) -> None:
+def test_invalid_key_is_reported_on_first_message_if_provider_is_idle(harness: DeliveryHarness) -> None:
     ids = [harness.enqueue() for _ in range(4)]
     fail(harness.provider, WRONG_KEY, 4)
 
     harness.deliver(ids[0])
-    assert fetch_holds(harness) == []
-    harness.deliver(ids[1])
-    assert fetch_holds(harness) == [("memory", "operator", True)]
-    harness.deliver(*ids[2:])
+    assert [(hold.value, hold.error_code) for hold in pause_resume.list_holds(harness.connection)] == [
+        ("memory", "smtp_535")
+    ]
+    harness.deliver(*ids[1:])
 
     assert fetch_holds(harness) == [("memory", "operator", True)]
-    assert fetch_states(harness, *ids) == [("PENDING", 0, False), *[("PENDING", 0, True)] * 3]
+    assert fetch_states(harness, *ids) == [("PENDING", 0, True)] * 4
 
 
 def test_unverified_sender_does_not_block_other_senders(harness: DeliveryHarness) -> None:
-    unknown = harness.enqueue()
-    fail(harness.provider, WRONG_KEY, 3)
+    unknown = harness.enqueue(sender="new@example.com")
     for _ in range(3):
-        harness.make_all_due()
+        fail(harness.provider, WRONG_KEY)
+        make_probe_due(harness)
+        release_held_messages(harness)
         harness.deliver(unknown)
+    assert harness.fetch_row(unknown)["claims"] == 3
 
     other = harness.enqueue()
     harness.deliver(other)
+    release_held_messages(harness)
 
-    assert (fetch_holds(harness), fetch_states(harness, unknown, other)) == (
+    assert (pause_resume.list_holds(harness.connection), fetch_states(harness, unknown, other)) == (
         [],
         [("PENDING", 0, False), ("SENT", 0, False)],
     )
@@ -159,8 +162,8 @@ def test_only_consecutive_failures_open_circuit(harness: DeliveryHarness) -> Non
     harness.deliver(ids[6])
 
     assert fetch_holds(harness) == [("memory", "transient", True)]
-    # Only the failures that opened the circuit are refunded.
-    assert [harness.fetch_row(id_)["attempt_count"] for id_ in ids] == [0, 1, 1, 0, 0, 0, 0]
+    # The failure that opens the circuit costs no attempt.
+    assert [harness.fetch_row(id_)["attempt_count"] for id_ in ids] == [0, 1, 1, 0, 1, 1, 0]
 
 
 def test_single_failing_message_does_not_open_circuit(harness: DeliveryHarness) -> None:
@@ -174,22 +177,37 @@ def test_single_failing_message_does_not_open_circuit(harness: DeliveryHarness) 
     assert (fetch_holds(harness), harness.fetch_row(id_)["status"]) == ([], "FAILED")
 
 
-def test_unrecognised_deferrals_open_a_circuit_that_does_not_delay_other_domains(harness: DeliveryHarness) -> None:
+def defer_until_circuit_opens(harness: DeliveryHarness, *addresses: str) -> None:
     harness.deliver_healthy_email()
-    addresses = ["a@one.example", "b@one.example", "c@two.example"]
     for address in addresses:
         harness.provider.answer(
             address, RecipientOutcome(RecipientState.DEFERRED, "451", "later", FailureScope.PERHAPS_ALL)
         )
     ids = [harness.enqueue(to=address) for address in addresses]
-
     harness.deliver(*ids)
-
     assert fetch_holds(harness) == [("memory", "transient", True)]
-    assert {state[:2] for state in fetch_states(harness, *ids)} == {("PENDING", 0)}
+    assert fetch_states(harness, *ids) == [("PENDING", 1, False), ("PENDING", 1, False), ("PENDING", 0, True)]
+
+
+def test_deferrals_at_one_domain_do_not_delay_other_domains(harness: DeliveryHarness) -> None:
+    defer_until_circuit_opens(harness, "a@one.example", "b@one.example", "c@one.example")
     harness.connection.execute("UPDATE outbox_holds SET early_probe_at = now() + interval '1 h'")
+
     harness.deliver_healthy_email()
+
     assert fetch_holds(harness) == [("memory", "transient", False)]
+
+
+def test_deferrals_at_several_domains_delay_others_only_until_the_next_early_probe(harness: DeliveryHarness) -> None:
+    defer_until_circuit_opens(harness, "a@one.example", "b@one.example", "c@two.example")
+    harness.connection.execute("UPDATE outbox_holds SET early_probe_at = now() + interval '1 h'")
+    id_ = harness.enqueue()
+    harness.deliver(id_)
+
+    harness.connection.execute("UPDATE outbox_holds SET early_probe_at = now()")
+    harness.run_relay_round()
+
+    assert (harness.fetch_row(id_)["status"], fetch_holds(harness)) == ("SENT", [("memory", "transient", False)])
 
 
 def test_stale_failures_do_not_reopen_circuit(harness: DeliveryHarness) -> None:

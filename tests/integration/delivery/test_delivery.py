@@ -267,15 +267,15 @@ def test_countdown_retry_is_marked_published(harness: DeliveryHarness, *, takes:
 
 
 def test_configuration_error_costs_no_attempt(harness: DeliveryHarness) -> None:
-    id_ = harness.enqueue()
+    harness.deliver_healthy_email()
     harness.provider.fail_next(ProviderError("smtp_535", "bad credentials", error_class=ErrorClass.OPERATOR))
 
-    harness.deliver(id_)
+    harness.deliver(id_ := harness.enqueue())
 
     row = harness.fetch_row(id_)
     assert (row["status"], row["attempt_count"], row["error_code"]) == ("PENDING", 0, "smtp_535")
     assert row["due_at"] > datetime.now(UTC) + timedelta(seconds=50)
-    assert harness.list_signal_names() == ["Claimed", "Released"]
+    assert harness.list_signal_names()[2:] == ["Claimed", "Released"]
 
 
 def test_an_unknown_outcome_is_retried_unless_the_template_forbids_it(harness: DeliveryHarness) -> None:
@@ -298,12 +298,12 @@ def test_an_unknown_outcome_is_retried_unless_the_template_forbids_it(harness: D
 def test_template_overrides_max_attempts(harness: DeliveryHarness) -> None:
     harness.write_template("IMPATIENT", body="x", manifest="max_attempts = 1\n")
     id_ = harness.enqueue(template="IMPATIENT")
-    harness.deliver_healthy_email()
-    harness.provider.fail_next(make_transient_error())
-
-    harness.deliver(id_)
-
-    assert harness.fetch_row(id_)["status"] == "FAILED"
+    for _ in range(2):
+        harness.deliver_healthy_email()
+        harness.provider.fail_next(make_transient_error())
+        harness.make_all_due()
+        harness.deliver(id_)
+    assert (harness.fetch_row(id_)["status"], harness.fetch_row(id_)["attempt_count"]) == ("FAILED", 1)
 
 
 def test_unexpected_exception_is_retried_without_leaking_data(

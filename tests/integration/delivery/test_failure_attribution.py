@@ -38,7 +38,7 @@ class Service:
         self.wait_for(self.enqueue(*addresses, **options), "status = 'SENT' AND attempt_count = 0")
 
     def all_match(self, ids, condition):
-        sql = f"SELECT count(*) FROM email_messages WHERE id = ANY (%s) AND {condition}"
+        sql = f"SELECT count(*) FROM email_messages WHERE id = ANY (%s) AND ({condition})"
         return self.query(sql, [list(ids)]) == [(len(ids),)]
 
     def wait_for(self, ids, condition):
@@ -103,9 +103,12 @@ def test_dead_addresses_fail_and_the_next_email_goes_out(service, reply):
     dead = service.enqueue(*addresses)
     service.wait_for(dead, "claims > 0 AND status <> 'SENDING'")
 
-    service.send("next@example.com")
+    for number in range(1, 4):
+        service.send(f"next{number}@example.com")
+        service.skip_backoff()
+        service.wait_for(dead, f"status = 'FAILED' OR status = 'PENDING' AND claims > {number}")
 
-    service.wait_for(dead, "status = 'FAILED' AND error_code = 'recipients_refused'")
+    assert service.all_match(dead, "status = 'FAILED' AND error_code = 'recipients_refused'")
 
 
 @pytest.mark.parametrize(
@@ -140,13 +143,21 @@ class RateLimit(Fault):
         return self.count > 7 and super().strikes()
 
 
-def test_a_rate_limit_costs_no_attempt(service):
+def test_an_unrecognised_rate_limit_fails_no_email(service):
     limit = RateLimit(SmtpStep.RCPT, FaultAction.REPLY, b"450 Too many requests\r\n", times=None)
     service.start()
     service.smtp.faults.append(limit)
+    ids = service.enqueue(*make_addresses(20))
 
-    service.send(*make_addresses(20))
+    def skip_waits():
+        time.sleep(1.1)
+        service.connection.execute("UPDATE outbox_holds SET probe_at = now()")
+        service.skip_backoff()
+        return service.all_match(ids, "status IN ('SENT', 'FAILED')")
 
+    service.deployment.wait_until(skip_waits)
+
+    assert service.all_match(ids, "status = 'SENT'")
     assert 0 < limit.struck < 100
 
 

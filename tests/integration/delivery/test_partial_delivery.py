@@ -71,9 +71,10 @@ def reject(harness: DeliveryHarness) -> None:
 
 
 def fail_temporarily(harness: DeliveryHarness) -> None:
-    harness.deliver_healthy_email()
-    harness.provider.fail_next(ProviderError("smtp_451", "try later", error_class=ErrorClass.TRANSIENT))
-    run_worker(harness)
+    for _ in range(3):
+        harness.deliver_healthy_email()
+        harness.provider.fail_next(ProviderError("smtp_451", "try later", error_class=ErrorClass.TRANSIENT))
+        run_worker(harness)
 
 
 ABANDONED = "status = 'SENDING', locked_at = now() - interval '1 hour'"

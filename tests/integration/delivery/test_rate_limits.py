@@ -128,12 +128,13 @@ def test_throttling_response_pauses_provider_without_using_attempts(
 
     harness.deliver(told, other)
 
-    assert fetch_states(harness, told, other) == [("PENDING", 0, 1)] * 2
-    [[told_seconds, other_seconds]] = harness.connection.execute(
-        "SELECT min(extract(epoch FROM due_at - now())), max(extract(epoch FROM due_at - now())) FROM email_messages"
-    ).fetchall()
-    assert 10 < told_seconds <= other_seconds <= 20 * 1.2
-    assert harness.connection.execute("SELECT FROM outbox_holds").fetchall() == []
+    assert fetch_states(harness, told, other) == [("PENDING", 0, 1), ("PENDING", 0, 0)]
+    assert harness.run_relay_round() == 0
+    assert 10 < harness.advance_time() <= 20
+    for _ in range(2):
+        harness.run_relay_round()
+        harness.deliver(other)
+    assert fetch_states(harness, told, other) == [("SENT", 0, 2), ("SENT", 0, 1)]
 
 
 @pytest.mark.parametrize("settled", [{}, {"b@example.com": RecipientOutcome(RecipientState.REFUSED, "550", "unknown")}])

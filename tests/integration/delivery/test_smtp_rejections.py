@@ -5,19 +5,20 @@ from collections import Counter
 import pytest
 
 from outbox_mail.mail.providers.registry import provider_from_url
+from outbox_mail.operations.holds.pause_resume import list_holds
 from outbox_mail.testing.sink import Fault, FaultAction, Sink, SmtpStep
 
-QUOTA, OPERATOR, DOWN, SLOWER = "held for minutes", "held for the operator", "held", "not held"
+OPERATOR, STOPPED, SLOWED = "slowed for the operator", "stopped", "slowed"
 REPLIES = [
-    ("end", QUOTA, "550 5.4.5 Daily user sending limit exceeded"),
+    ("end", SLOWED, "550 5.4.5 Daily user sending limit exceeded"),
     (
         "end",
-        QUOTA,
+        SLOWED,
         "554 5.2.0 STOREDRV.Submission.Exception:SubmissionQuotaExceededException; Failed to process message",
     ),
     (
         "end",
-        QUOTA,
+        SLOWED,
         "550 5.1.90 Your message can't be sent because you've reached your daily limit for message recipients",
     ),
     ("end", OPERATOR, "554 5.2.252 SendAsDenied; a@example.com not allowed to send as b@example.com"),
@@ -27,15 +28,15 @@ REPLIES = [
     ("mail", OPERATOR, "550 5.7.1 Invalid credentials for relay"),
     ("end", OPERATOR, "550 5.7.1 Invalid credentials for relay"),
     ("rcpt", OPERATOR, "554 5.7.1 <ada@example.com>: Recipient address rejected: Access denied"),
-    ("connect", DOWN, "421 4.3.2 Service not available"),
-    ("ehlo", DOWN, "421 4.3.2 Service not available"),
-    ("auth", DOWN, "454 4.7.0 Temporary authentication failure"),
-    ("mail", DOWN, "421 4.3.2 Service not available"),
-    ("mail", DOWN, "452 4.3.1 Insufficient system storage"),
-    ("connect", DOWN, ""),
-    ("mail", SLOWER, "450 4.2.1 Peak SMTP relay limit exceeded for customer"),
-    ("mail", SLOWER, "450 4.7.1 Error: too much mail from 192.0.2.1"),
-    ("rcpt", SLOWER, "450 4.7.1 Error: too many recipients from 192.0.2.1"),
+    ("connect", STOPPED, "421 4.3.2 Service not available"),
+    ("ehlo", STOPPED, "421 4.3.2 Service not available"),
+    ("auth", STOPPED, "454 4.7.0 Temporary authentication failure"),
+    ("mail", SLOWED, "421 4.3.2 Service not available"),
+    ("mail", SLOWED, "452 4.3.1 Insufficient system storage"),
+    ("connect", STOPPED, ""),
+    ("mail", SLOWED, "450 4.2.1 Peak SMTP relay limit exceeded for customer"),
+    ("mail", SLOWED, "450 4.7.1 Error: too much mail from 192.0.2.1"),
+    ("rcpt", SLOWED, "450 4.7.1 Error: too many recipients from 192.0.2.1"),
 ]
 
 
@@ -50,12 +51,12 @@ def server(harness):
 
 
 def describe_provider(harness):
-    """Return the provider status that operators see."""
-    holds = harness.connection.execute(
-        "SELECT error_class, probe_at - now() > interval '2 minutes' FROM outbox_holds WHERE until IS NULL"
-    ).fetchall()
-    words = {("operator", False): OPERATOR, ("unavailable", True): QUOTA, ("unavailable", False): DOWN}
-    return words[holds[0]] if holds else SLOWER
+    """Return the state of the provider's circuit breaker, which must be visible to operators."""
+    [hold] = list_holds(harness.connection)
+    [(is_slowed,)] = harness.connection.execute("SELECT early_probe_at IS NOT NULL FROM outbox_holds")
+    return {("operator", True): OPERATOR, ("unavailable", True): SLOWED, ("unavailable", False): STOPPED}[
+        hold.error_class, is_slowed
+    ]
 
 
 @pytest.mark.parametrize("waiting", [1, 6])
@@ -84,6 +85,34 @@ def test_account_rejection_costs_no_attempt(harness, server, step, outcome, repl
     assert server.copies == Counter(readers)
 
 
+class Allowance(Fault):
+    """Rejects every email once ``remaining`` emails have been accepted."""
+
+    remaining = 0
+
+    def strikes(self):
+        self.remaining -= 1
+        return self.remaining < 0 and super().strikes()
+
+
+@pytest.mark.parametrize("backlog", [10, 40])
+def test_rate_limit_costs_no_attempt_while_some_emails_get_through(harness, server, backlog):
+    reply = b"450 4.7.1 Error: too much mail from 192.0.2.1\r\n"
+    limit = Allowance(SmtpStep.MAIL, FaultAction.REPLY, reply, times=None)
+    server.behaviour.faults.append(limit)
+    for number in range(backlog):
+        harness.enqueue(to=f"reader{number}@example.com")
+
+    for _ in range(backlog):
+        limit.remaining = 3
+        while harness.run_relay_round():
+            pass
+        harness.advance_time()
+
+    rows = harness.connection.execute("SELECT DISTINCT status, attempt_count FROM email_messages").fetchall()
+    assert rows == [("SENT", 0)]
+
+
 READERS = {f"{'refused' if number % 10 in {0, 4, 5} else 'reader'}{number}@example.com" for number in range(100)}
 
 
@@ -106,11 +135,11 @@ def test_accepted_recipients_get_one_copy_and_refused_ones_are_recorded(
     missing = {reader for reader in readers if without_mail and reader.startswith(without_mail)}
     assert server.copies == Counter(readers - missing)
 
-    harness.deliver_healthy_email()
     for _ in range(10):
+        harness.deliver_healthy_email()
         harness.run_relay_round()
         harness.advance_time()
     row = harness.fetch_row(id_)
     assert (row["status"], row["error_code"]) == ("SENT", "some_recipients_refused" if missing else None)
     assert {reader for reader, told in (row["outcomes"] or {}).items() if told["state"] == "refused"} == missing
-    assert server.copies == Counter(readers - missing) + Counter(["other@example.com"])
+    assert server.copies == Counter(readers - missing) + Counter({"other@example.com": 10})

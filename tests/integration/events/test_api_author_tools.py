@@ -114,6 +114,9 @@ def create(event, client):
     [
         (httpx.Response(201, json={"id": 7}), False, "sent"),
         (httpx.Response(422), False, "failed"),
+        (httpx.Response(400), False, "wait"),
+        (httpx.Response(404), False, "wait"),
+        (httpx.Response(412), False, "retry"),
         (httpx.Response(429), False, "wait"),
         (httpx.ConnectError("down"), True, "wait"),
         (httpx.ReadTimeout("lost"), False, "retry"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from decimal import Decimal
+from uuid import uuid4
 
 from outbox_mail.testing.deployment import Deployment
 from tests.support.mock_apis.accounting import UNKNOWN_CUSTOMER, MockAccounting
@@ -75,9 +76,18 @@ def test_erp_example_renews_its_session_and_updates_orders_by_etag(deployment: D
                 ("order.cancelled", 4, {}),
             ],
         )
-        wait_for_deliveries(deployment, SENT=5, FAILED=2)
+        wait_for_deliveries(deployment, SENT=5, FAILED=1, PENDING=1)
 
-    assert sorted((order.reference, order.statuses) for order in erp.orders.values()) == [
+        def fails_while_others_succeed() -> bool:
+            emit_events(deployment, [("order.placed", f"later-{uuid4()}", ORDER)])
+            return count_deliveries(deployment)["FAILED"] == 2
+
+        # The ERP rejects the invalid order with a 400, which is not an explicit rejection.
+        deployment.wait_until(fails_while_others_succeed)
+        deployment.wait_until(lambda: count_deliveries(deployment).keys() == {"SENT", "FAILED"})
+
+    assert count_deliveries(deployment)["FAILED"] == 2
+    assert sorted((each.reference, each.statuses) for each in erp.orders.values() if "later" not in each.reference) == [
         ("1", ["Open", "Released", "Cancelled"]),
         ("O'Neil", ["Open", "Cancelled"]),
     ]

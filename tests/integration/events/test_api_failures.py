@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from uuid import uuid4
+
 from outbox_mail import emit
+from outbox_mail.events.destination_status import DestinationState, list_destination_statuses
 from outbox_mail.testing.apis.server import Reply
 from tests.support.api_destinations import server
 from tests.support.mock_apis.example_deployment import count_deliveries
@@ -25,8 +28,14 @@ def test_failures_affect_only_their_own_event(deployment, connection, server, tm
         return {row[0].removeprefix("order."): row[1:] for row in deployment.query(sql)}
 
     def is_settled() -> bool:
-        rows = fetch_deliveries().values()
-        return len(rows) == len(kinds) and all(status == "SENT" or attempts for status, attempts, *_ in rows)
+        # A 404 fails an event only while other events succeed.
+        emit(connection, "order.other", {}, entity=("order", uuid4().hex))
+        rows = {kind: row for kind, row in fetch_deliveries().items() if kind in kinds}
+        return (
+            len(rows) == len(kinds)
+            and rows["missing"][0] == "FAILED"
+            and all(status == "SENT" or attempts for status, attempts, *_ in rows.values())
+        )
 
     server.api.respond = lambda request: Reply(404) if "missing" in request.path else Reply(200, {"id": "SO-1"})
     path = tmp_path / "destinations.toml"
@@ -47,6 +56,7 @@ def test_failures_affect_only_their_own_event(deployment, connection, server, tm
     assert (found["missing"][0], found["missing"][2]) == ("FAILED", "http_404")
     assert "ran past its deadline" in found["slow"][3]
     assert "no tax code for Atlantis" in found["broken"][3]
+    assert not deployment.query("SELECT FROM outbox_event_deliveries WHERE type = 'order.other' AND attempt_count > 0")
     assert "/order.slow" not in [request.path for request in server.seen]
 
 
@@ -75,3 +85,21 @@ def test_postponed_event_waits_alone_and_uses_no_attempt(deployment, connection,
     assert fetch_deliveries("locked") == [postponed, ("PENDING", 0, None)]
     assert fetch_deliveries("briefly locked")[0][:2] == fetch_deliveries("0")[0][:2]
     assert deployment.query("SELECT FROM outbox_event_holds WHERE kind = 'breaker'") == []
+
+
+def test_destination_that_requests_a_pause_is_shown_as_paused(deployment, connection, server, tmp_path) -> None:
+    def list_paused() -> list:
+        return [each for each in list_destination_statuses(connection) if each.state is DestinationState.PAUSED]
+
+    path = tmp_path / "destinations.toml"
+    path.write_text(FILE.format(url=server.url))
+    deployment.environment["OUTBOX_MAIL_DESTINATIONS"] = str(path)
+    deployment.start_relay()
+    deployment.start_worker()
+    emit(connection, "order.suspended", {}, entity=("order", 1))
+
+    deployment.wait_until(list_paused)
+
+    [status] = list_paused()
+    assert status.until is not None
+    assert status.reason == "requested by the destination: retry_later"

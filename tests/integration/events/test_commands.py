@@ -118,9 +118,6 @@ def test_skip_unblocks_entity(
         ("erp", "FAILED", "skipped"),
     ]
     assert told[1]["error_message"].startswith("skipped by ayse: ticket 4711 (was http_422")
-    # A destination-wide failure revives rejected events, but not those that an operator skipped.
-    connection.execute("UPDATE outbox_event_deliveries SET refund_claim = claims")
-    assert transitions.refund_attempts(connection, EVENTS, "erp", [fetch_delivery_id(connection, first)]) == 0
     # Nothing is left to skip, and the skipped event can be requeued.
     assert run("skip", str(fetch_delivery_id(connection, first)), *REASON).code == 1
     assert run("requeue", str(fetch_delivery_id(connection, first)), *REASON).code == 0

@@ -17,6 +17,7 @@ from outbox_mail.events import cloudevents
 from outbox_mail.events.destinations.base import Destination
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.destinations.registry import build_destination
+from outbox_mail.outbox.deliver.classify import classify_error
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.testing.destinations import build_sample_event
 from tests.docs.guides import read_section
@@ -111,6 +112,22 @@ def test_unknown_command_error_omits_event_data(tmp_path: Path) -> None:
 def test_unreachable_server_is_retryable() -> None:
     with _open_destination(f"redis://127.0.0.1:{ports.pick_free_port()}") as destination:
         assert _capture_failure(destination) == (ErrorClass.UNAVAILABLE, "broker_connect_failed")
+
+
+def _is_connection_failure(url: str, data: str = "{}") -> bool:
+    with _open_destination(url) as destination, pytest.raises(ProviderError) as caught:
+        destination.send(build_sample_event(data), Deadline.after(20))
+    return classify_error(caught.value).is_connection_failure
+
+
+@pytest.mark.parametrize("credentials", ["", ":wrong@"])
+def test_missing_or_wrong_password_is_a_connection_failure(credentials: str, redis_server: RedisServer) -> None:
+    assert _is_connection_failure(f"redis://{credentials}127.0.0.1:{redis_server.port}")
+
+
+def test_disconnect_for_an_oversized_event_is_not_a_connection_failure(tmp_path: Path) -> None:
+    with RedisServer(tmp_path / "small", settings={"proto-max-bulk-len": "1mb"}) as server:
+        assert not _is_connection_failure(server.url, f'"{"x" * 30_000_000}"')
 
 
 def test_stream_preserves_entity_order(pipeline: EventPipeline, redis_url: str) -> None:

@@ -24,6 +24,7 @@ from outbox_mail.errors import ConfigurationError, ErrorClass, EventRefusedError
 from outbox_mail.events.consumers import consumer
 from outbox_mail.events.destinations.python import PythonDestination
 from outbox_mail.events.event import Event, OutgoingEvent
+from outbox_mail.outbox.deliver.classify import classify_error
 from outbox_mail.outbox.deliver.outcomes import describe_call
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.testing.waiting import wait_until
@@ -165,6 +166,21 @@ def test_database_outage_is_not_blamed_on_event(
         ErrorClass.UNAVAILABLE,
     )
     assert capture_failure(destination(disconnect), make_event(7)) == ("database_unavailable", ErrorClass.UNAVAILABLE)
+
+
+def test_only_a_failure_to_open_the_transaction_is_a_connection_failure(destination: Make, make_event: Any) -> None:
+    def disconnect(event: Event, connection: psycopg.Connection[Any]) -> None:
+        connection.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+
+    def is_connection_failure(to: PythonDestination) -> bool:
+        with pytest.raises(ProviderError) as caught:
+            send(to, make_event(7))
+        return classify_error(caught.value).is_connection_failure
+
+    assert is_connection_failure(
+        destination(refund, url=f"postgresql://app@127.0.0.1:{ports.pick_free_port()}/finance")
+    )
+    assert not is_connection_failure(destination(disconnect))
 
 
 def test_stale_connections_are_replaced(

@@ -26,7 +26,15 @@ def test_skipped_checks_keep_their_released_names(database_url: str, monkeypatch
     names = [check.name for check in runner.run_checks(load_settings(database_url=database_url))]
 
     assert sorted(names) == sorted(
-        [*NAMES_IN_0_2_0.split(", "), "feedback", "privileges", "routes", "sequences", "templates in use"]
+        [
+            *NAMES_IN_0_2_0.split(", "),
+            "feedback",
+            "operator errors",
+            "privileges",
+            "routes",
+            "sequences",
+            "templates in use",
+        ]
     )
 
 

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from outbox_mail.errors import ErrorClass, ProviderError
-from outbox_mail.mail.providers.base import Deadline, Provider
+from outbox_mail.mail.providers.base import ComposedEmail, Deadline, Provider
 from outbox_mail.mail.providers.smtp import connections
 from outbox_mail.mail.providers.smtp.errors import TooManyConnectionsError
 from outbox_mail.mail.providers.smtp.session import SmtpSession
@@ -45,13 +45,29 @@ def limited_url(request: pytest.FixtureRequest, behaviour: SinkBehaviour, sink: 
     return sink.url.replace("//", "//shop:secret@")
 
 
+def send_with_retries(provider: Provider, mail: ComposedEmail) -> None:
+    """Send the email, and try again like a worker while the server rejects it on the process's only connection."""
+
+    def is_sent() -> bool:
+        try:
+            provider.send(mail, Deadline.after(60))
+        except TooManyConnectionsError as error:
+            if error.is_connection_failure:
+                raise
+            return False
+        return True
+
+    wait_until(is_sent, 60, "the email is accepted")
+
+
 def send_concurrently(providers: Sequence[Provider], mails: int) -> None:
     """Send ``mails`` emails through each provider concurrently, using one recipient domain per provider."""
+    send = send_with_retries if len(providers) > 1 else lambda provider, mail: provider.send(mail, Deadline.after(60))
     with ExitStack() as stack:
         # Each provider has its own threads, so one that waits for a connection does not block the others.
         pools = [stack.enter_context(ThreadPoolExecutor(THREADS)) for _ in providers]
         jobs = [
-            pool.submit(provider.send, build_composed_email(f"reader-{number}@{place}.example"), Deadline.after(60))
+            pool.submit(send, provider, build_composed_email(f"reader-{number}@{place}.example"))
             for place, (pool, provider) in enumerate(zip(pools, providers, strict=True))
             for number in range(mails)
         ]
@@ -132,7 +148,7 @@ def test_exhausted_connection_is_not_reused(limited_url: str, sink: Sink, connec
 def test_idle_connection_is_closed_for_other_clients(limited_url: str, sink: Sink, connect: Connect) -> None:
     sink.behaviour.connections = 1
     connect(f"{limited_url}&keep_seconds=0.1").send(build_composed_email(), Deadline.after(20))
-    connect(limited_url).send(build_composed_email(), Deadline.after(20))
+    send_with_retries(connect(limited_url), build_composed_email())
     assert len(sink.accepted) == 2
 
 

@@ -229,14 +229,14 @@ def test_outcomes_before_deadline_are_kept(smtp_provider, sink):
     assert sink.copies == Counter(list(result.outcomes))
 
 
-def test_account_limit_at_one_recipient_delivers_others_and_throttles(smtp_provider, sink):
+def test_account_limit_at_one_recipient_delivers_others_without_pausing(smtp_provider, sink):
     sink.behaviour.replies["r2@example.com"] = b"450 4.7.1 Error: too many recipients from 192.0.2.1\r\n"
     result = send(smtp_provider, addresses(4))
     assert states(result) == dict.fromkeys(
         ["r0@example.com", "r1@example.com", "r3@example.com"], RecipientState.ACCEPTED
     )
     assert result.cut_short.error_class is ErrorClass.UNAVAILABLE
-    assert result.pause_seconds == result.cut_short.pause_seconds > 0
+    assert (result.cut_short.code, result.cut_short.pause_seconds, result.pause_seconds) == ("smtp_450", None, None)
 
 
 def test_many_unknown_recipients_do_not_trigger_tarpitting(smtp_provider, sink):

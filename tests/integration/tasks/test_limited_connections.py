@@ -19,5 +19,5 @@ def test_three_workers_share_two_connections(deployment: Deployment, connection)
     deployment.wait_until(deployment.all_sent(300))
 
     assert len(deployment.sink.accepted) == 300
-    assert deployment.query("SELECT max(claims), max(attempt_count) FROM email_messages") == [(1, 0)]
-    assert deployment.query("SELECT FROM outbox_holds") == []
+    assert deployment.query("SELECT max(attempt_count) FROM email_messages") == [(0,)]
+    assert deployment.query("SELECT FROM outbox_holds WHERE until IS NULL") == []

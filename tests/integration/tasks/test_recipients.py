@@ -75,13 +75,18 @@ def test_refused_and_deferred_recipients_cause_no_duplicates(deployment: Deploym
     assert deployment.sink.violations == []
 
 
-def test_deferred_recipient_fails_after_max_attempts(deployment: Deployment, connection: Connection) -> None:
+def test_deferred_recipient_fails_while_other_emails_succeed(deployment: Deployment, connection: Connection) -> None:
     deployment.sink.behaviour.replies = {"later@example.com": LATER, "full@example.com": FULL}
     deployment.environment["OUTBOX_MAIL_MAX_ATTEMPTS"] = "3"
     id_ = enqueue_and_start(deployment, connection, to=["fine@example.com", "later@example.com", "full@example.com"])
-    deployment.wait_until(deployment.all_sent(1))
 
-    assert sent(deployment) == [("fine@example.com",)]
+    def ends_while_others_succeed() -> bool:
+        enqueue(connection, to="other@example.com", template="HELLO", parameters={"name": "x"})
+        return bool(deployment.query(f"SELECT FROM email_messages WHERE id = '{id_}' AND status = 'SENT'"))
+
+    deployment.wait_until(ends_while_others_succeed)
+
+    assert [each for each in sent(deployment) if each != ("other@example.com",)] == [("fine@example.com",)]
     found = show_message(deployment, id_)
     assert found["error_code"] == "some_recipients_refused"
     for address, code in (("later@example.com", "451"), ("full@example.com", "552")):

@@ -13,6 +13,7 @@ from outbox_mail.mail.providers.smtp.classify import (
 from outbox_mail.mail.providers.smtp.errors import build_reply_error
 from outbox_mail.mail.providers.smtp.options import SmtpOptions
 from outbox_mail.mail.providers.smtp.replies import SmtpReply
+from outbox_mail.outbox.deliver.classify import classify_error
 
 EXAMPLES = [(words.fault, example) for words in REPLY_PATTERNS for example in words.examples]
 OPTIONS = SmtpOptions("mail.example.com", 587)
@@ -73,20 +74,17 @@ def test_unknown_text_is_classified_by_code_and_stage(stage, reply, fault):
 
 
 @pytest.mark.parametrize(("fault", "example"), EXAMPLES)
-def test_only_rate_limits_and_quotas_pause_the_provider(fault, example):
+def test_wording_can_report_an_outage_but_never_pauses_the_provider(fault, example):
     error = refused(example, SmtpStage.DATA)
 
-    pause_seconds = {RejectionCause.PACE: 1.0, RejectionCause.QUOTA: 300.0}.get(fault)
-    assert (error.pause_seconds, fault in PROVIDER_WIDE_CAUSES) == (
-        pause_seconds,
-        error.error_class is ErrorClass.UNAVAILABLE,
-    )
+    assert (error.error_class is ErrorClass.UNAVAILABLE) == (fault in PROVIDER_WIDE_CAUSES)
+    assert (error.pause_seconds, classify_error(error).is_connection_failure) == (None, False)
 
 
-def test_stated_quota_duration_is_used():
+def test_stated_quota_duration_delays_only_the_email():
     error = refused("550 5.4.5 Daily user sending limit exceeded. Try again in 8 hours", SmtpStage.DATA)
 
-    assert (error.pause_seconds, error.retry_after_seconds) == (8 * 3600, 8 * 3600)
+    assert (error.pause_seconds, error.retry_after_seconds) == (None, 8 * 3600)
 
 
 def test_unrecognised_rejection_may_be_provider_wide():

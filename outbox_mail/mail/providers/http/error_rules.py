@@ -23,7 +23,7 @@ class ErrorRule:
     """A lowercase phrase that the error message must contain."""
     status: int | None = None
     pause_seconds: float = 0.0
-    """How long to pause sending through the provider after this error, unless the response asks for a longer pause."""
+    """How long the email waits. With the status 429, or 503 and ``Retry-After``, the whole provider pauses."""
     reach: FailureScope | None = None
     """Whether the error affects every email (``ALL``) or only this one (``ONE``).
 

@@ -57,7 +57,7 @@ class ApiRejection:
     code: str
     text: str
     pause_seconds: float = 0.0
-    """How long to pause sending through the provider, for rate limits that are reported only in the response body."""
+    """How long the email waits. With the status 429, or 503 and ``Retry-After``, the whole provider pauses."""
     reach: FailureScope | None = None
     """Whether the failure affects one email or all emails. If None, the scope is derived from the error class."""
     hint: str = ""
@@ -216,10 +216,15 @@ class HttpProvider(ABC):
 
     def _build_error(self, answer: HttpResponse, refusal: ApiRejection) -> ProviderError:
         code = _NON_ALPHANUMERIC.sub("_", str(refusal.code).lower())[:60].strip("_") or str(answer.status)
+        retry_seconds = get_retry_seconds(answer, self.rate_headers and f"{self.rate_headers}-reset")
         pause = None
+        # A pause does not help with errors that need an operator.
         if refusal.error_class in {ErrorClass.TRANSIENT, ErrorClass.UNAVAILABLE}:
-            # A pause does not help with errors that need an operator.
-            pause = max(get_pause_seconds(answer, self.rate_headers) or 0.0, refusal.pause_seconds) or None
+            if pause := get_pause_seconds(answer, self.rate_headers):
+                pause = max(pause, refusal.pause_seconds)
+            else:
+                # Only the status can request a pause. Wording delays just this email.
+                retry_seconds = max(retry_seconds or 0.0, refusal.pause_seconds) or None
         detail = make_printable(self.options.redact_secrets(str(refusal.text)))
         message = (
             f"{self.name} answered {answer.status}: {detail}" if detail else f"{self.name} answered {answer.status}"
@@ -228,7 +233,7 @@ class HttpProvider(ABC):
             f"{self.name}_{code}",
             f"{message.rstrip('.')}. {refusal.hint}" if refusal.hint else message,
             error_class=refusal.error_class,
-            retry_after_seconds=get_retry_seconds(answer, self.rate_headers and f"{self.rate_headers}-reset"),
+            retry_after_seconds=retry_seconds,
             pause_seconds=pause,
             reach=refusal.reach,
         )

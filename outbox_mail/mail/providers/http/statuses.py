@@ -27,6 +27,7 @@ STATUSES: Final = (
         "403 404 405 421 426", ErrorClass.OPERATOR, "a permission is missing, or the From address or API URL is wrong"
     ),
     StatusRule("3xx", ErrorClass.OPERATOR, "redirects are not followed, to avoid leaking the key", FailureScope.ALL),
+    StatusRule("413 422", ErrorClass.PERMANENT, "the email is too large or invalid"),
     StatusRule("4xx", ErrorClass.PERMANENT, "the request was rejected", FailureScope.PERHAPS_ALL),
     StatusRule("5xx", ErrorClass.TRANSIENT, "server error, possibly specific to this email"),
 )

@@ -59,6 +59,29 @@ def _compile_pattern(fault: RejectionCause, pattern: str, *examples: str) -> Rep
     return ReplyPattern(fault, re.compile(pattern, re.IGNORECASE | re.VERBOSE), examples)
 
 
+EXPLICIT_PATTERNS: Final = (
+    _compile_pattern(
+        RejectionCause.RECIPIENT,
+        r"""(?:user|recipient|mailbox|address|account) \b .{0,30} \b (?:unknown|not\ found|not\ exist|invalid|inactive)
+        | (?:unknown|invalid|no\ such) .{0,20} \b (?:user|recipient|mailbox|address|person)
+        | unroute?able | no\ mailbox""",
+        "550 5.1.1 <ada@example.com>: Recipient address rejected: User unknown in virtual mailbox table",
+        "550 No such user here",
+        "550 Unrouteable address",
+    ),
+    _compile_pattern(
+        RejectionCause.MESSAGE,
+        r"""(?:message|mail|size) \b .{0,30} \b too\ (?:large|big|long)
+        | \b (?:size|length) \b .{0,30} \b exceed | exceed(?:s|ed) .{0,30} \b size""",
+        "552 5.3.4 Message size exceeds fixed limit",
+        "552 Message size exceeds maximum permitted",
+    ),
+)
+"""The wording with which a 5xx reply explicitly rejects a recipient or an email, if it has no specific status code."""
+
+EXPLICIT_CODES: Final = ("5.1.1", "5.1.3", "5.1.6", "5.1.10", "5.2.1", "4.2.2", "5.2.2", "5.2.3", "5.3.4", "5.6.")
+"""The enhanced status codes that explicitly reject a recipient or an email. ``5.6.`` stands for its whole group."""
+
 REPLY_PATTERNS: Final = (
     _compile_pattern(
         RejectionCause.OPERATOR,
@@ -158,22 +181,7 @@ REPLY_PATTERNS: Final = (
         "554 5.7.1 <ada@example.com>: Recipient address rejected: Access denied",
         "550 relay not permitted",
     ),
-    _compile_pattern(
-        RejectionCause.RECIPIENT,
-        r"""(?:user|recipient|mailbox|address|account) \b .{0,30} \b (?:unknown|not\ found|not\ exist|invalid|inactive)
-        | (?:unknown|invalid|no\ such) .{0,20} \b (?:user|recipient|mailbox|address|person)
-        | unroute?able | no\ mailbox""",
-        "550 5.1.1 <ada@example.com>: Recipient address rejected: User unknown in virtual mailbox table",
-        "550 No such user here",
-        "550 Unrouteable address",
-    ),
-    _compile_pattern(
-        RejectionCause.MESSAGE,
-        r"""(?:message|mail|size) \b .{0,30} \b too\ (?:large|big|long)
-        | \b (?:size|length) \b .{0,30} \b exceed | exceed(?:s|ed) .{0,30} \b size""",
-        "552 5.3.4 Message size exceeds fixed limit",
-        "552 Message size exceeds maximum permitted",
-    ),
+    *EXPLICIT_PATTERNS,
 )
 """The reply patterns in order of precedence. The first match wins."""
 
@@ -205,6 +213,7 @@ _ENHANCED_CODE: Final = re.compile(r"[245]\.(\d{1,3}\.\d{1,3})(?:\s|$)")
 _RECIPIENT_CODE: Final = re.compile(r"[45]\.(?:1\.(?:[12346]|10)|2\.(?:[12]|12[12]))(?:\s|$)")
 _ACCOUNT_MAILBOX: Final = re.compile(r"storedrv\.submission|peak smtp relay limit", re.IGNORECASE)
 """Matches Microsoft and Google replies that use a recipient status code for a problem with the sender's mailbox."""
+_GENERIC_CODES: Final = frozenset({"0.0", "1.0", "5.0"})
 _AUTH_ERROR_CODES: Final = frozenset({530, 534, 535, 538})
 _SYNTAX_ERROR_CODES: Final = frozenset({500, 501, 502, 504, 552, 555})
 
@@ -231,6 +240,15 @@ def find_rejection_cause(code: int, text: str, stage: SmtpStage) -> RejectionCau
     if code == 421:
         return RejectionCause.OPERATOR if found is RejectionCause.OPERATOR else RejectionCause.SERVER
     return found if stage in {SmtpStage.RCPT, SmtpStage.DATA} else _classify_before_rcpt(code, found, stage)
+
+
+def is_explicit_rejection(code: int, text: str) -> bool:
+    """Return whether a reply about a recipient or an email is so specific that no outage could have caused it."""
+    found = _ENHANCED_CODE.match(text)
+    if found and found[1] not in _GENERIC_CODES:
+        status = found[0].strip()
+        return status in EXPLICIT_CODES or status[:4] in EXPLICIT_CODES
+    return code >= 500 and any(entry.pattern.search(text) for entry in EXPLICIT_PATTERNS)
 
 
 def _classify_before_rcpt(code: int, found: RejectionCause | None, stage: SmtpStage) -> RejectionCause | None:

@@ -66,6 +66,11 @@ class ConnectionPool:
         self._changed, self._closed = threading.Condition(lock), threading.Condition(lock)
         self._handshake_ended = threading.Condition(lock)
 
+    @property
+    def connection_count(self) -> int:
+        """The number of connections that are open or being opened."""
+        return self._open
+
     def acquire(self, deadline: Deadline, *, until: float, fresh: bool = False) -> SmtpSession:
         """Check out a connection from the pool, opening a new connection or waiting if none is idle.
 

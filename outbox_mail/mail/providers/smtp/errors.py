@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
-from outbox_mail.mail.providers.quota import QUOTA_PAUSE_SECONDS
-from outbox_mail.mail.providers.smtp.classify import RejectionCause, SmtpStage, find_rejection_cause
+from outbox_mail.mail.providers.smtp.classify import (
+    PROVIDER_WIDE_CAUSES,
+    RejectionCause,
+    SmtpStage,
+    find_rejection_cause,
+    is_explicit_rejection,
+)
 from outbox_mail.mail.providers.smtp.options import SmtpOptions
 from outbox_mail.mail.providers.smtp.replies import SmtpReply, classify_reply, parse_wait_seconds
 from outbox_mail.mail.providers.smtp.transport import TransportFailure
-
-_PAUSE_SECONDS: Final = {RejectionCause.QUOTA: QUOTA_PAUSE_SECONDS, RejectionCause.PACE: 1.0}
-"""How long to pause sending after each kind of rejection, if the server's reply gives no retry delay."""
 
 
 class TooManyConnectionsError(ProviderError):
@@ -35,18 +35,15 @@ def build_reply_error(options: SmtpOptions, reply: SmtpReply, stage: SmtpStage) 
         message,
         error_class=error_class,
         retry_after_seconds=hint,
-        pause_seconds=(hint or _PAUSE_SECONDS[cause]) if cause in _PAUSE_SECONDS else None,
-        reach=get_failure_scope(cause, stage),
+        reach=get_failure_scope(reply, stage),
     )
 
 
-def get_failure_scope(cause: RejectionCause | None, stage: SmtpStage) -> FailureScope | None:
-    """Return the ``FailureScope`` of a rejection, which says whether it affects one email or all emails.
-
-    Return None if the scope should be derived from the error class.
-    """
-    if stage in {SmtpStage.CONNECT, SmtpStage.AUTH} or cause is RejectionCause.RELAY:
+def get_failure_scope(reply: SmtpReply, stage: SmtpStage) -> FailureScope:
+    """Return whether a rejection is explicitly about one email, seems to be about all emails, or could be either."""
+    cause = find_rejection_cause(reply.code, reply.sanitized_text, stage)
+    if stage in {SmtpStage.CONNECT, SmtpStage.AUTH} or cause in {RejectionCause.RELAY, *PROVIDER_WIDE_CAUSES}:
         return FailureScope.ALL
     if cause in {RejectionCause.RECIPIENT, RejectionCause.MESSAGE}:
-        return FailureScope.ONE
-    return FailureScope.PERHAPS_ALL if cause is None else None
+        return FailureScope.ONE if is_explicit_rejection(reply.code, reply.sanitized_text) else FailureScope.PERHAPS_ALL
+    return FailureScope.PERHAPS_ALL

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from dataclasses import replace
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -65,7 +66,8 @@ class SmtpProvider:
         """
         mail = apply_bounce_address(mail, self._options.bounces_to)
         recipients = RecipientTracker(mail.recipients, self._options)
-        cutoff_at = deadline.at - deadline.remaining_seconds() * _RESERVED_TIME_FRACTION
+        early = deadline.get_transmission_deadline()
+        cutoff_at = early.at - early.remaining_seconds() * _RESERVED_TIME_FRACTION
         connections = self._get_pool()
         session, disconnected, reconnects = None, False, 0
         while group := recipients.select_next_recipients():
@@ -79,10 +81,10 @@ class SmtpProvider:
             try:
                 with translate_pre_send_errors(connecting=True):
                     if session is None:
-                        session = connections.acquire(deadline, until=cutoff_at, fresh=disconnected)
+                        session = connections.acquire(early, until=cutoff_at, fresh=disconnected)
                     elif not session.usable:
                         exhausted, session = session, None
-                        session = connections.reconnect(exhausted, deadline, until=cutoff_at)
+                        session = connections.reconnect(exhausted, early, until=cutoff_at)
             except ProviderError as error:
                 recipients.stop(error)
                 break
@@ -178,9 +180,10 @@ class SmtpProvider:
     ) -> ConnectionAction:
         if reply is None or not reply.is_negative:
             return ConnectionAction.REPORT
-        return decide_connection_action(
-            self._rejections.record_rejection(reply, stage, fresh=transaction.fresh, reconnects=transaction.reconnects)
+        rejection = self._rejections.record_rejection(
+            reply, stage, fresh=transaction.fresh, reconnects=transaction.reconnects
         )
+        return decide_connection_action(replace(rejection, others_connected=self._get_pool().connection_count > 1))
 
     def has_token(self, deadline: Deadline) -> bool:
         """Return True if a valid OAuth access token is available, or False if OAuth is not configured.

@@ -10,7 +10,7 @@ from typing import Final
 
 from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
 from outbox_mail.mail.providers.base import RecipientOutcome, RecipientState, SendResult
-from outbox_mail.mail.providers.smtp.classify import SmtpStage, find_rejection_cause
+from outbox_mail.mail.providers.smtp.classify import RejectionCause, SmtpStage, find_rejection_cause
 from outbox_mail.mail.providers.smtp.errors import build_reply_error, get_failure_scope
 from outbox_mail.mail.providers.smtp.options import SmtpOptions
 from outbox_mail.mail.providers.smtp.replies import SmtpReply, classify_reply, parse_queue_id, parse_wait_seconds
@@ -119,9 +119,9 @@ class RecipientTracker:
         ):
             self._group_limit = len(accepted) // 2
         elif self._delivered_any and stage is SmtpStage.DATA and error.error_class in _MESSAGE_ERROR_CLASSES:
-            # The server accepted the same email for others, so the rejection concerns these recipients.
+            # The server accepted the same email for others, so the outcome is recorded for these recipients only.
             state = RecipientState.REFUSED if error.error_class is ErrorClass.PERMANENT else RecipientState.DEFERRED
-            outcome = RecipientOutcome(state, error.code.removeprefix("smtp_"), str(error))
+            outcome = RecipientOutcome(state, error.code.removeprefix("smtp_"), str(error), error.reach)
             self.outcomes.update(dict.fromkeys(accepted, outcome))
         else:
             self.stop(error)
@@ -137,7 +137,9 @@ class RecipientTracker:
             # The outcome is unknown for these recipients, but the others can still be tried.
             self._unknown = error
             self._waiting, self._accepted = [address for address in self._waiting if address not in accepted], ()
-        elif failure.kind is not TransportFailure.LOST or (transaction.fresh and _is_account_wide_error(error)):
+        elif failure.kind is not TransportFailure.LOST or (
+            transaction.fresh and _is_account_wide_error(failure, transaction.stage)
+        ):
             self.stop(error)
         else:
             self._accepted = accepted
@@ -169,7 +171,6 @@ class RecipientTracker:
             outcomes,
             ", ".join(self._queue_ids) or None,
             retry_after_seconds=max(self._hints, default=None),
-            pause_seconds=error.pause_seconds if error else None,
             cut_short=error,
         )
 
@@ -201,10 +202,7 @@ class RecipientTracker:
                 RecipientState.REFUSED if refused else RecipientState.DEFERRED,
                 str(reply.code),
                 self._options.redact_secrets(reply.text),
-                get_failure_scope(
-                    find_rejection_cause(reply.code, reply.sanitized_text, SmtpStage.RCPT), SmtpStage.RCPT
-                )
-                or FailureScope.ONE,
+                FailureScope.ALL if error_class is ErrorClass.OPERATOR else get_failure_scope(reply, SmtpStage.RCPT),
             )
         return accepted
 
@@ -259,6 +257,7 @@ class RecipientTracker:
         self._accepted = [address for address in self._accepted if address not in settled]
 
 
-def _is_account_wide_error(error: ProviderError) -> bool:
-    """Return whether the error affects all email sent through this SMTP account."""
-    return error.error_class is ErrorClass.OPERATOR or bool(error.pause_seconds)
+def _is_account_wide_error(failure: TransportError, stage: SmtpStage) -> bool:
+    """Return whether the server's last reply before it disconnected names a problem with the SMTP account."""
+    cause = failure.reply and find_rejection_cause(failure.reply.code, failure.reply.sanitized_text, stage)
+    return cause in {RejectionCause.OPERATOR, RejectionCause.QUOTA, RejectionCause.PACE}

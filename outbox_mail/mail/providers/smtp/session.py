@@ -77,15 +77,17 @@ class SmtpSession:
         is rejected, and ``TransportError`` if the connection fails.
         """
         transaction.fresh = not self.mails
-        self._ready.transport.deadline = deadline
+        self._ready.transport.deadline = deadline.get_transmission_deadline()
         self._ready.transport.echoes = ResponseRedactor(mail)
         try:
-            return self._send_envelope_and_body(mail, transaction)
+            return self._send_envelope_and_body(mail, transaction, deadline)
         finally:
             # An idle connection must not keep the email in memory.
             self._ready.transport.echoes = ResponseRedactor()
 
-    def _send_envelope_and_body(self, mail: ComposedEmail, transaction: SmtpTransaction) -> SmtpReply | None:
+    def _send_envelope_and_body(
+        self, mail: ComposedEmail, transaction: SmtpTransaction, deadline: Deadline
+    ) -> SmtpReply | None:
         extensions = self._ready.extensions
         mail_from = build_mail_command(mail, extensions)
         body = encode_body(mail.data)
@@ -99,7 +101,7 @@ class SmtpSession:
             self._send_envelope_pipelined(mail_from, transaction)
         else:
             self._send_envelope_sequentially(mail_from, transaction)
-        final = self._send_body(body, transaction) if transaction.accepted_any else None
+        final = self._send_body(body, transaction, deadline) if transaction.accepted_any else None
         self._used_at = time.monotonic()
         return final
 
@@ -231,7 +233,7 @@ class SmtpSession:
         if reply.code != 354:
             raise self._record_rejection(transaction, reply)
 
-    def _send_body(self, body: Sequence[bytes], transaction: SmtpTransaction) -> SmtpReply:
+    def _send_body(self, body: Sequence[bytes], transaction: SmtpTransaction, deadline: Deadline) -> SmtpReply:
         transport = self._ready.transport
         transaction.body_started = True
         try:
@@ -241,7 +243,7 @@ class SmtpSession:
             if error.kind is TransportFailure.LOST and (early := self._read_reply_after_disconnect()):
                 raise self._record_rejection(transaction, early) from None
             raise
-        transaction.body_sent = True
+        transaction.body_sent, transport.deadline = True, deadline
         reply = transport.read_reply()
         if not reply.is_positive and not reply.is_negative:
             raise TransportError(

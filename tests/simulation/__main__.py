@@ -1,0 +1,51 @@
+"""Runs generated scenarios until a time limit, and prints each failure as a short scenario."""
+
+import argparse
+import logging
+import random
+import sys
+import time
+from collections import Counter
+from itertools import count
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from outbox_mail.embedded import PostgresServer
+from outbox_mail.operations.migrate import migrate
+from tests.simulation.invariants import find_violations
+from tests.simulation.scenarios import generate_scenario
+from tests.simulation.shrinking import explain_failure
+from tests.simulation.system import Simulator
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="make simulate", description=__doc__)
+    parser.add_argument("--seconds", type=float, default=600, help="how long to run; 0 runs one scenario")
+    parser.add_argument("--seed", type=int, default=random.randrange(10**9), help="the first seed")
+    parser.add_argument("--no-shrink", action="store_true", help="print only the seed and the violation")
+    options = parser.parse_args()
+    logging.disable(logging.ERROR)
+    totals, stop_at = Counter(), time.monotonic() + options.seconds
+    with (
+        TemporaryDirectory() as data,
+        TemporaryDirectory() as folder,
+        PostgresServer(Path(data), settings={"fsync": "off"}) as server,
+    ):
+        migrate(server.url)
+        simulator = Simulator(server.url, Path(folder))
+        for seed in count(options.seed):
+            run = simulator.run(scenario := generate_scenario(seed))
+            violations = find_violations(run)
+            totals.update(scenarios=1, messages=len(run.rows), calls=len(run.calls), failed=int(bool(violations)))
+            for check, violation in violations.items():
+                brief = f"{check.__name__}: {violation}"
+                text = brief if options.no_shrink else explain_failure(simulator, scenario, check)
+                print(f"Seed {seed}, {text}", flush=True)
+            if time.monotonic() > stop_at:
+                break
+    print(f"From seed {options.seed}:", ", ".join(f"{number} {name}" for name, number in totals.items()))
+    return bool(totals["failed"])
+
+
+if __name__ == "__main__":
+    sys.exit(main())

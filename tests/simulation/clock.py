@@ -1,0 +1,147 @@
+"""A virtual clock that PostgreSQL and the service share, with threads that run one at a time."""
+
+import sys
+import threading
+import time
+from contextlib import nullcontext
+from importlib import import_module
+from types import SimpleNamespace
+
+START_AT = 1_800_000_000.0
+SEARCH_PATH = "simulation,public,pg_catalog"
+"""Listing ``pg_catalog`` last makes the service's SQL call the functions below instead of the built-in ones."""
+_TIMED_MODULES = (
+    "relay.",
+    "outbox_mail.outbox.deliver.",
+    "outbox_mail.mail.providers.",
+    "outbox_mail.net.",
+    "outbox_mail.events.",
+)
+_LAZY_MODULES = ("mail.providers.smtp.provider", "events.destinations.http", "events.destinations.api")
+
+
+class Killed(BaseException):
+    """Ends a thread where it is, as killing its process would."""
+
+
+def install_database_clock(connection):
+    """Make ``now()``, ``clock_timestamp()`` and the column defaults read the virtual clock."""
+    connection.execute("CREATE SCHEMA simulation; CREATE UNLOGGED SEQUENCE simulation.microseconds")
+    for name in ("now", "clock_timestamp"):
+        connection.execute(
+            f"""CREATE FUNCTION simulation.{name}() RETURNS timestamptz STABLE LANGUAGE plpgsql AS
+                'BEGIN RETURN to_timestamp(pg_sequence_last_value(''simulation.microseconds'') / 1e6); END'"""
+        )
+    for table, column in connection.execute(
+        """SELECT table_name, column_name FROM information_schema.columns
+            WHERE table_schema = 'public' AND column_default = 'now()'"""
+    ).fetchall():
+        connection.execute(f'ALTER TABLE {table} ALTER "{column}" SET DEFAULT simulation.now()')
+
+
+class VirtualClock:
+    """Stands in for the ``time`` module. Time passes only when the main thread advances it."""
+
+    def __init__(self, connection):
+        self._connection = connection
+        self._sleepers = []
+        self._yielded = threading.Semaphore(0)
+        self._main = threading.current_thread()
+        self._error = None
+        self.now = 0.0
+        """The seconds since the start of the scenario."""
+        self.advance_to(0.0)
+
+    def monotonic(self):
+        return self.now + 1000
+
+    def time(self):
+        return self.now + START_AT
+
+    def install(self, patch):
+        """Make the service's modules use this clock."""
+        for name in _LAZY_MODULES:
+            import_module(f"outbox_mail.{name}")
+        for name, module in list(sys.modules.items()):
+            if name.startswith(_TIMED_MODULES) and vars(module).get("time") is time:
+                patch.setattr(module, "time", self)
+        patch.setattr(
+            "outbox_mail.mail.providers.smtp.connections.threading",
+            SimpleNamespace(
+                Lock=nullcontext,
+                Condition=lambda _lock: _Condition(self),
+                Thread=lambda **_: SimpleNamespace(start=lambda: None),
+            ),
+        )
+
+    def advance_to(self, seconds):
+        self.now = max(self.now, seconds)
+        self._connection.execute("SELECT setval('simulation.microseconds', %s)", [round(self.time() * 1e6)])
+
+    @property
+    def thread_count(self):
+        return len(self._sleepers)
+
+    @property
+    def next_wakeup_at(self):
+        return min((sleeper.wakeup_at for sleeper in self._sleepers), default=float("inf"))
+
+    def start_thread(self, work):
+        """Run ``work`` in a new thread until it sleeps or ends."""
+
+        def run():
+            try:
+                work()
+            except Killed:
+                pass
+            except BaseException as error:  # noqa: BLE001 - raised again in the main thread
+                self._error = error
+            self._yielded.release()
+
+        threading.Thread(target=run, daemon=True).start()
+        self._wait_for_thread()
+
+    def sleep(self, seconds):
+        assert threading.current_thread() is not self._main
+        sleeper = SimpleNamespace(wakeup_at=self.now + max(seconds, 1e-4), turn=threading.Semaphore(0), killed=False)
+        self._sleepers.append(sleeper)
+        self._yielded.release()
+        sleeper.turn.acquire()
+        if sleeper.killed:
+            raise Killed
+
+    def wake_threads(self, *, kill=False):
+        """Resume the threads whose sleep has ended, or kill all threads."""
+        for sleeper in [each for each in self._sleepers if kill or each.wakeup_at <= self.now]:
+            self._sleepers.remove(sleeper)
+            sleeper.killed = kill
+            sleeper.turn.release()
+            self._wait_for_thread()
+
+    def _wait_for_thread(self):
+        self._yielded.acquire()
+        if error := self._error:
+            self._error = None
+            raise error
+
+
+class _Condition(nullcontext):
+    """A condition variable that waits in virtual time. It needs no lock, because only one thread runs at a time."""
+
+    def __init__(self, clock):
+        super().__init__()
+        self._clock, self._notifications = clock, 0
+
+    def notify(self):
+        self._notifications += 1
+
+    notify_all = notify
+
+    def wait(self, timeout):
+        seen = self._notifications
+        self.wait_for(lambda: self._notifications > seen, max(timeout, 0.001))
+
+    def wait_for(self, predicate, timeout):
+        until = self._clock.now + timeout
+        while not predicate() and self._clock.now < until:
+            self._clock.sleep(min(0.1, until - self._clock.now))

@@ -1,0 +1,43 @@
+"""The invariants hold in generated scenarios, and a violation is reported as a short scenario that can be replayed."""
+
+import pytest
+
+from outbox_mail.outbox.policy import failures
+from tests.simulation import scenarios
+from tests.simulation.invariants import check_good_messages_are_sent, find_violations
+from tests.simulation.replies import Reply
+from tests.simulation.scenarios import PRIMARY, Fault, Message, Scenario, generate_scenario
+from tests.simulation.shrinking import explain_failure
+
+QUICK_SEEDS = range(10)
+SLOW_SEEDS = range(10, 300)
+
+
+@pytest.mark.parametrize("seed", [*QUICK_SEEDS, *(pytest.param(seed, marks=pytest.mark.slow) for seed in SLOW_SEEDS)])
+def test_invariants_hold(simulator, seed):
+    scenario = generate_scenario(seed)
+
+    for check in find_violations(simulator.run(scenario)):
+        pytest.fail(explain_failure(simulator, scenario, check), pytrace=False)
+
+
+def test_a_scenario_gives_the_same_calls_each_time(simulator):
+    messages = tuple(Message(number / 10, ("ORDER", "order.placed")[number % 2]) for number in range(30))
+    scenario = Scenario(messages, (Fault(PRIMARY, 0, 20, Reply("DATA", 451, "Later"), allowance=2),))
+
+    first, second = (simulator.run(scenario).calls for _ in range(2))
+
+    assert len(first) > len(messages)
+    assert first == second
+
+
+def test_a_violation_shrinks_to_a_scenario_that_replays_it(simulator, monkeypatch):
+    monkeypatch.setattr(failures, "_is_proven_bad", lambda *_: True)
+    outage = Fault(PRIMARY, 3, 1, Reply("DATA", 550, "No"))
+    scenario = Scenario(tuple(Message(at, key="a") for at in range(6)), (outage, Fault(PRIMARY, 9, 1, Reply("LOST"))))
+
+    source = explain_failure(simulator, scenario, check_good_messages_are_sent).partition("\n")[2]
+
+    shrunk = eval(source, vars(scenarios).copy())
+    assert shrunk == Scenario((Message(3),), (outage,))
+    assert check_good_messages_are_sent in find_violations(simulator.run(shrunk))

@@ -1,0 +1,98 @@
+"""Every rule of the failure policy is needed: without it, a scenario fails."""
+
+import inspect
+from pathlib import Path
+
+import pytest
+
+from outbox_mail.outbox.policy import failures
+from tests.simulation.cases import CASES
+
+# Each rule is removed by replacing a piece of the source. The last item is the start of the case that then fails.
+RULES = {
+    "explicit rejections are final": ("failure.reach is FailureScope.ONE and", "False and", "an_unknown_user"),
+    "connection failures are not the message's": (
+        "None if failure.is_connection_failure else",
+        "None if False else",
+        "an_unreachable_provider",
+    ),
+    "connection failures stop": (
+        "if failure.is_connection_failure and now",
+        "if False and now",
+        "an_unreachable_provider",
+    ),
+    "a busy provider is not stopped": (" and now - record.accepted_at >= _BUSY_SECONDS", "", "a_run_of_refused"),
+    "long pauses stop": ("is_paused = failure.pause_seconds >=", "is_paused = 0 >=", "a_success_in_flight"),
+    "short pauses are applied": (
+        "pause_seconds if pause_seconds < LONG_PAUSE_SECONDS else 0.0",
+        "0.0",
+        "a_rate_limit_of",
+    ),
+    "short pauses raise no suspicion": (
+        "if not is_suspect and not is_rate_limit",
+        "if not is_suspect",
+        "a_rate_limit_of",
+    ),
+    "lasting short pauses do": (" and failing_seconds < IDLE_SECONDS", "", "a_lasting_429"),
+    "only a probe ends a stop": (
+        "record.circuit and record.circuit.probe_id == attempt.message_id and record.circuit.probe_at <= now",
+        "record.circuit",
+        "a_success_in_flight",
+    ),
+    "a reply ends a stop": ("circuit.early_probe_at or now", "circuit.early_probe_at", "a_stop_ends"),
+    "probes back off": ("min(2 * circuit.probe_seconds,", "min(circuit.probe_seconds,", "an_unreachable_provider"),
+    "a streak slows": ("failed >= self.threshold or ", "", "a_backlog_slows"),
+    "wording slows an idle provider": ("(blames_provider and _is_idle(record, now))", "False", "a_wrong_key"),
+    "one address is one failure": ("attempt.subject if", "attempt.message_id if", "emails_to_one_dead"),
+    "a success ends the slowing": ("if record.accepted_at <= record.failed_at:", "if True:", "an_unverified"),
+    "suspects raise no suspicion": ("if not is_suspect and not is_rate_limit", "if not is_rate_limit", "one_order"),
+    "urgent messages pass": ("attempt.urgent or ", "", "an_urgent_email"),
+    "other kinds pass": ("len(record.streak.get(attempt.kind, ())) >= self.threshold", "True", "a_failing_event_type"),
+    "other traits pass": ("attempt.traits.issuperset(", "bool(", "a_rejected_domain"),
+    "untried messages are sampled": ("if now >= circuit.early_probe_at:", "if False:", "a_good_message_passes"),
+    "the newest is sampled": ("-c.created_at", "c.created_at", "a_good_message_passes"),
+    "failed messages are retested": ("retest and not c.failed_at, ", "", "messages_that_waited"),
+    "an earlier cause holds nothing": ("history, release_parked)", "history)", "a_stop_ends"),
+    "lost responses are not sampled": ("early_probe_at=now + circuit.probe_seconds", "", "lost_responses"),
+    "only an idle provider is reported": ("not circuit.is_slowed or _is_idle(record, now)", "True", "an_unverified"),
+    "an idle provider is reported": (" or _is_idle(record, now)\n", "\n", "a_suspended_account"),
+    "a success between failures is a strike": ("+ (record.accepted_at > earlier.failed_at)", "", "dead_addresses"),
+    "one strike is not enough": ("min(STRIKES_TO_FAIL,", "min(1,", "two_outages"),
+    "a recovery clears strikes": ("        strikes = 0\n", "        pass\n", "an_error_that_other"),
+    "a streak caps strikes": ("strikes = min(strikes, 1)", "pass", "a_quota_that_admits"),
+    "operator errors use no attempts": (" and not failure.needs_operator", "", "an_unverified"),
+    "pauses use no attempts": (" and not failure.pause_seconds and not", " and not", "one_order"),
+    "transient errors use attempts": ("strikes > 0 or now - record.opened_at >= IDLE_SECONDS", "False", "a_transient"),
+    "but not after a streak": ("now - record.opened_at >= IDLE_SECONDS", "True", "a_rate_limit_in_words"),
+    "a busy server's first strike is free": ("strikes >= (STRIKES_TO_FAIL if", "strikes >= (1 if", "a_busy_server"),
+    "old messages fail": ("failing_seconds >= attempt.max_failing_seconds", "False", "bad_messages_fail"),
+    "old messages fail together": (
+        "min(circuit.probe_at, now + _FIRST_WAIT_SECONDS)",
+        "now + 120",
+        "bad_messages_fail",
+    ),
+    "waits back off": ("max(_FIRST_WAIT_SECONDS, failing_seconds / 2)", "_FIRST_WAIT_SECONDS", "emails_to_one_dead"),
+    "at-most-once is not repeated": ("return attempt.at_most_once or (", "return (", "an_at_most_once"),
+    "duplicates are limited": ("attempt.unknown_outcomes + 1 >= attempt.max_attempts", "False", "lost_responses"),
+}
+
+
+def list_functions(namespace):
+    members = {**namespace, **vars(namespace["FailurePolicy"])}.values()
+    functions = filter(inspect.isfunction, members)
+    return {each.__qualname__: each for each in functions if each.__code__.co_filename == failures.__file__}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rule", RULES)
+def test_a_case_fails_without_the_rule(simulator, monkeypatch, rule):
+    old, new, start = RULES[rule]
+    [case] = [function for name, function in CASES.items() if name.startswith(start)]
+    source, changed = Path(failures.__file__).read_text(), {"__name__": failures.__name__}
+    assert source.count(old) == 1
+    exec(compile(source.replace(old, new), failures.__file__, "exec"), changed)
+    for name, function in list_functions(vars(failures)).items():
+        monkeypatch.setattr(function, "__code__", list_functions(changed)[name].__code__)
+
+    with pytest.raises(AssertionError):
+        case(simulator)
