@@ -128,16 +128,18 @@ def build_last_acceptance_time_sql(outbox: Outbox) -> str:
     """Return a query for the time at which a provider last accepted a message.
 
     The query takes a ``provider`` parameter. It reads only the most recently sent messages, so it may find nothing
-    even though the provider has accepted older messages.
+    even though the provider has accepted older messages. It ignores partial deliveries, which become SENT when the
+    other recipients are given up.
     """
     accepted = f"m.status = '{Status.SENT}'"
     if outbox.route:
         # Matches the predicate of the per-provider index.
         accepted = f"m.{outbox.route} = %(provider)s AND m.status <> '{Status.FAILED}' AND m.sent_at IS NOT NULL"
     return f"""SELECT s.sent_at FROM (
-            SELECT m.sent_at, m.provider FROM {outbox.table} m
+            SELECT m.sent_at, m.provider, m.error_code FROM {outbox.table} m
             WHERE {accepted} ORDER BY m.sent_at DESC LIMIT {_MAX_ACCEPTED_ROWS}) s
-        WHERE s.provider = %(provider)s ORDER BY s.sent_at DESC LIMIT 1"""
+        WHERE s.provider = %(provider)s AND s.error_code IS DISTINCT FROM 'some_recipients_refused'
+        ORDER BY s.sent_at DESC LIMIT 1"""
 
 
 # Reading this mostly empty table during the claim saves a statement when choosing between providers.

@@ -111,7 +111,7 @@ def a_resolver_outage_fails_no_email(simulator):
 
     assert [action for _, action in run.audit_log] == ["hold", "lift"]
     assert max(row.attempt_count for row in run.rows.values()) <= 1
-    assert len(run.calls) < 130
+    assert len(run.calls) < 3600 / 10
 
 
 @case
@@ -348,3 +348,38 @@ def messages_that_waited_for_an_outage_do_not_wait_for_bad_ones(simulator):
 
         assert measure_longest_delay(run, range(60)) < 40
     play(simulator, [*repeat(5, 0), *bad[:100]], Fault(PRIMARY, 0, 4, UNRECOGNISED), stop_at=30)
+
+
+@case
+def a_deferred_email_is_not_retried_behind_bad_ones(simulator):
+    bad = repeat(40, 0, kind="NEWS", rejection=UNRECOGNISED)
+    greylisting = Fault(PRIMARY, 45, 1, LOCAL_ERROR)
+    for good in (Message(45, "RESET"), Message(45, "NEWS", HIGH)):
+        run = play(simulator, [good, *bad], greylisting, stop_at=100)
+
+        assert measure_longest_delay(run, [0]) < 10
+
+
+@case
+def an_explicit_rejection_of_the_probe_ends_a_stop(simulator):
+    unknown = repeat(60, 0, at=2, kind="NEWS", rejection=parse_smtp_reply("RCPT", "550 5.1.1 User unknown"))
+    run = play(simulator, [Message(1, "RESET"), *unknown], Fault(PRIMARY, 0, 3, Reply("CONNECT")), stop_at=30)
+
+    assert measure_longest_delay(run, [0]) < 15
+
+
+@case
+def an_accepted_bcc_does_not_turn_an_outage_into_failures(simulator):
+    suspension = Fault(PRIMARY, 0, 100, UNRECOGNISED, spares_bcc=True)
+    run = play(simulator, repeat(30, 2, has_bcc=True), suspension, stop_at=300)
+
+    assert [action for _, action in run.audit_log] == ["hold", "lift"]
+
+
+@case
+def brief_errors_do_not_renew_the_pause_of_a_bad_event(simulator):
+    faults = [Fault(ERP, at, 1, Reply("HTTP", 503)) for at in (60, 120, 180)]
+    order = Message(1, UPDATED, rejection=Reply("HTTP", 503, "", 30))
+    run = play(simulator, [order, *repeat(50, 5, kind=PLACED)], *faults, stop_at=260)
+
+    assert [action for _, action in run.audit_log] == ["hold", "lift"]

@@ -11,6 +11,8 @@ URGENT_DELAY_SECONDS = 5
 OTHER_KIND_DELAY_SECONDS = 15
 _THRESHOLD = 5
 _LEASE_SECONDS = 122
+_RECOVERY_SECONDS = 150
+"""The longest probe interval, and the time to release a backlog."""
 
 
 def check_isolation(run):
@@ -37,6 +39,22 @@ def check_isolation(run):
             yield f"good message {position} was delayed by {delay:.1f} s"
         if len(calls) > 1 and not calls[0].killed:
             yield f"good message {position} needed {len(calls)} calls to a healthy provider"
+
+
+def check_recovery(run):
+    """After a provider's last fault, bad messages of other kinds do not hold up a message that failed at most once."""
+    scenario, pauses = run.scenario, _list_honoured_pauses(run)
+    bad_kinds = {message.kind for message in scenario.messages if message.rejection}
+    for position, message in enumerate(scenario.messages):
+        row, providers = run.rows[position], scenario.get_providers(message)
+        if message.kind in bad_kinds or message.key or message.action or row.status != "SENT":
+            continue
+        ends = [fault.at + fault.seconds for fault in scenario.faults if fault.provider in providers]
+        ready_at = max([message.at, *ends])
+        own_pauses = [pause for pause in pauses if pause.provider in providers]
+        delay = row.ended_at - ready_at - _measure_ordinary_wait(run, own_pauses, ready_at, row.ended_at)
+        if delay > _RECOVERY_SECONDS and len(_list_calls(run, position)) <= 2:
+            yield f"good message {position} was sent {delay:.1f} s after the provider had recovered"
 
 
 def check_requested_pauses(run):
@@ -80,7 +98,10 @@ def check_calls_are_bounded(run):
             allowed = first_calls + min(fault.seconds, 30) + fault.seconds / 3
         if not fault.reply.is_connection_failure or any(c.received for c in run.calls if c.provider == fault.provider):
             allowed += sum(each.priority == HIGH for each in messages)
+            # The first few messages of each kind keep their own backoff.
+            rare = [kind for kind, number in Counter(each.kind for each in messages).items() if number < _THRESHOLD]
             allowed += _THRESHOLD * len({each.kind for each in messages})
+            allowed += sum(each.kind in rare for each in messages) * min(fault.seconds / 2, 15)
         allowed *= 1 + sum(each.action == "resume" for each in scenario.interruptions)
         if len(calls) > allowed and fault.reply.step != "SLOW":
             yield f"{fault.provider} got {len(calls)} calls in {fault.seconds} s, more than {allowed:.0f}"
@@ -146,6 +167,7 @@ def check_no_flapping(run):
 
 CHECKS = (
     check_isolation,
+    check_recovery,
     check_requested_pauses,
     check_good_messages_are_sent,
     check_calls_are_bounded,

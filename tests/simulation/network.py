@@ -79,7 +79,7 @@ class Network:
         """Return the failure that the current message meets at one of these steps, and record it."""
         call, fault = self.get_call(provider), self.find_fault(provider)
         rejection = self.scenario.messages[call.message].rejection
-        if fault and fault.reply.step in steps:
+        if fault and fault.reply.step in steps and not (fault.spares_bcc and recipient == "bcc"):
             window = (fault, (self.clock.now - fault.at) // fault.window_seconds)
             self._used[window] += 1
             if self._used[window] > fault.allowance:

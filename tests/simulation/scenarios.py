@@ -43,6 +43,7 @@ class Fault(NamedTuple):
     reply: Reply
     allowance: int = 0
     window_seconds: float = 1.0
+    spares_bcc: bool = False
 
 
 class Interruption(NamedTuple):
@@ -152,6 +153,7 @@ def _generate_faults(random, provider, protocol):
             faults.append(Fault(provider, at, 3, Reply("SLOW")))
         else:
             limit = random.choice(((5, 1), (1, 2), (10, 60))) if cause == "limit" else ()
-            faults.append(Fault(provider, at, seconds, draw_reply(random, protocol), *limit))
+            reply = draw_reply(random, protocol)
+            faults.append(Fault(provider, at, seconds, reply, *limit, spares_bcc=random.random() < 0.3))
         at += seconds + random.choice((5, 70))
     return faults

@@ -90,8 +90,9 @@ _IS_CANCELLABLE: Final = f"h.held_by <> '{HELD_BY_DESTINATIONS_FILE}' AND h.star
 # The id alone does not identify a hold over time, because rows are reused and provider holds are renumbered.
 _IS_UNCHANGED: Final = f"""h.created_at = %(created_at)s
     AND h.starts_at IS NOT DISTINCT FROM %(starts_at)s AND ({build_hold_is_active_sql("h")}) = %(active)s"""
-_IS_LISTED: Final = f"""(h.kind = 'pause' OR h.kind = 'breaker' AND h.until IS NULL AND {IS_REPORTED}
+_CAN_BE_ENDED: Final = f"""(h.kind = 'pause' OR h.kind = 'breaker' AND h.until IS NULL
     OR h.kind = 'maintenance' AND NOT {_IS_EXPIRED})"""
+_IS_LISTED: Final = f"({_CAN_BE_ENDED} AND {IS_REPORTED})"
 
 
 def list_holds(connection: Connection[Any], outbox: Outbox = MAIL) -> list[Hold]:
@@ -338,7 +339,7 @@ def _end_holds(
     return connection.execute(
         f"""UPDATE {outbox.holds} h SET until = least(h.until, now()),
                 repeats = CASE WHEN h.starts_at > now() THEN NULL ELSE h.repeats END
-            WHERE h.scope = %(scope)s AND h.value = %(value)s AND {_IS_LISTED} AND {condition}
+            WHERE h.scope = %(scope)s AND h.value = %(value)s AND {_CAN_BE_ENDED} AND {condition}
             RETURNING h.id, h.starts_at""",
         parameters,
     ).fetchall()

@@ -17,7 +17,7 @@ from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.group_commit import GroupCommit
 from outbox_mail.outbox.holds import circuit_breaker, provider_records
 from outbox_mail.outbox.holds.provider_state_lock import LockedProviderRecord
-from outbox_mail.outbox.policy.failures import FailurePolicy, record_success
+from outbox_mail.outbox.policy.failures import FailurePolicy, record_reply, record_success
 from outbox_mail.outbox.policy.model import (
     ClassifiedFailure,
     DeliveryAttempt,
@@ -82,7 +82,7 @@ class CircuitBreakers:
     ) -> tuple[FailureDecision, int | None]:
         """Record a failed send in the provider's circuit breaker, and decide what happens to the message.
 
-        Set ``is_partial`` if the provider accepted some recipients, which also counts as a success. Returns the
+        Set ``is_partial`` if the provider accepted the first recipient, which also counts as a success. Returns the
         decision and the id of the breaker's row in the holds table. The id is None if the breaker is closed.
         """
         if failure.error_class is ErrorClass.UNKNOWN:
@@ -122,6 +122,14 @@ class CircuitBreakers:
             locked.apply_update(attempt.message_id, record_success(attempt, locked.record, locked.now))
 
         self._update_provider_record(provider, apply_success)
+
+    def record_explicit_rejection(self, provider: str, attempt: DeliveryAttempt) -> None:
+        """Record that a provider with an open circuit breaker works well enough to reject this message."""
+
+        def apply_reply(locked: LockedProviderRecord) -> None:
+            locked.apply_update(attempt.message_id, record_reply(attempt, locked.record, locked.now))
+
+        self._update_provider_record(provider, apply_reply)
 
     def reroute_waiting_messages(self) -> None:
         """Release the messages that are waiting for an unavailable provider, so that they can try other providers."""

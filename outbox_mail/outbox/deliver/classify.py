@@ -26,7 +26,7 @@ def classify_error(error: DeliveryError) -> ClassifiedFailure:
         error.error_class,
         error.reach,
         error.code,
-        " ".join([error.error_class.value, error.code[:100], *codes]),
+        " ".join([error.error_class.value, error.code[:100], *codes, *(["pause"] if error.pause_seconds else ())]),
         error.retry_after_seconds or 0.0,
         error.pause_seconds or 0.0,
         is_connection_failure=error.is_connection_failure or error.code.endswith(_CONNECTION_CODES),

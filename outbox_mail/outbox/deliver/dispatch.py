@@ -19,7 +19,7 @@ from outbox_mail.outbox.deliver.classify import (
     extract_send_error,
     was_any_recipient_accepted,
 )
-from outbox_mail.outbox.deliver.provider import Deadline, PreparedMessage, Provider, SendResult
+from outbox_mail.outbox.deliver.provider import Deadline, PreparedMessage, Provider, RecipientState, SendResult
 from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
 from outbox_mail.outbox.policy.failures import (
     UNSUPPORTED_CODES,
@@ -148,7 +148,7 @@ class Dispatcher:
         """Update the providers' circuit breakers after the outcome of a message has been stored."""
         if sent.result is None or not was_any_recipient_accepted(sent.result):
             return
-        # The breaker has already seen a partial success if the other recipients' failure went through the policy.
+        # If the other recipients' failure went through the policy, the breaker has already weighed this result.
         is_recorded = isinstance(sent.error, ProviderError) and not is_message_specific(classify_error(sent.error))
         if not is_recorded and self.breakers.should_report_success(sent.provider, message):
             self.breakers.record_success(sent.provider, describe(sent.provider))
@@ -202,10 +202,15 @@ class Dispatcher:
         partial = result is not None and was_any_recipient_accepted(result)
         if is_message_specific(failure) or (stalled and error.error_class is ErrorClass.UNKNOWN):
             decision = decide_message_specific_failure(failure, describe(name))
+            if name in message.get_holds() and not stalled and decision.action is not FailureAction.SKIP:
+                self.breakers.record_explicit_rejection(name, describe(name))
         elif stalled and error.error_class is not ErrorClass.PERMANENT:
             decision = FailureDecision(FailureAction.THROTTLE, fail_over=True)
         else:
-            decision, hold_id = self.breakers.record_failure(name, describe(name), failure, error, is_partial=partial)
+            # An archive's Bcc may be accepted throughout an outage, so only the first recipient is evidence.
+            first = result.outcomes.get(prepared.recipients[0]) if result else None
+            works = first is not None and first.state is RecipientState.ACCEPTED
+            decision, hold_id = self.breakers.record_failure(name, describe(name), failure, error, is_partial=works)
             self._pause_provider(name, decision.pause_seconds)
         if result is not None and (
             partial or result.cut_short or decision.action in {FailureAction.RETRY, FailureAction.FAIL}

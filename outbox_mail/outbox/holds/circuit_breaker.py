@@ -14,7 +14,7 @@ from outbox_mail.outbox.claim_conditions import (
     build_first_unfinished_sql,
     build_hold_is_active_sql,
 )
-from outbox_mail.outbox.policy.failures import choose_probe_message
+from outbox_mail.outbox.policy.failures import choose_message_to_retry, choose_probe_message
 from outbox_mail.outbox.policy.model import OpenCircuit, ProbeCandidate
 from outbox_mail.outbox.records import AttemptFailure, Outbox
 from outbox_mail.outbox.status import Status
@@ -95,7 +95,7 @@ def close_circuit(connection: Connection[Any], outbox: Outbox, provider: str, ci
     )
     if circuit.is_reported:
         seconds = round(now - circuit.opened_at, 1)
-        _add_audit_entry(connection, outbox, "lift", provider, "a message got through", held_seconds=seconds)
+        _add_audit_entry(connection, outbox, "lift", provider, "the provider responded", held_seconds=seconds)
 
 
 def _add_audit_entry(
@@ -126,7 +126,7 @@ def release_due_probes(connection: Connection[Any], outbox: Outbox) -> int:
     Circuit breakers that are not yet due for a test are skipped. Returns the number of released messages.
     """
     released = 0
-    for hold_id, provider, probe_id, is_slowed, early_due, due in connection.execute(
+    for hold_id, provider, probe_id, is_slowed, early_due, due, now in connection.execute(
         _build_due_probes_sql(outbox)
     ).fetchall():
         target = {"hold_id": hold_id, "provider": provider}
@@ -137,8 +137,9 @@ def release_due_probes(connection: Connection[Any], outbox: Outbox) -> int:
                 released += connection.execute(_build_assign_probe_sql(outbox), change).rowcount
         if early_due:
             # Workers limit the rate of these early probes in ``FailurePolicy.try_admit_message``.
-            untried = _find_probe_candidates(connection, outbox, target, untried=True)
-            released += _release_probe_message(connection, outbox, hold_id, choose_probe_message(untried))
+            probe = choose_probe_message(_find_probe_candidates(connection, outbox, target, untried=True))
+            probe = probe or choose_message_to_retry(_find_probe_candidates(connection, outbox, target), now)
+            released += _release_probe_message(connection, outbox, hold_id, probe)
     return released
 
 
@@ -171,7 +172,8 @@ def _build_due_probes_sql(outbox: Outbox) -> str:
             h.probe_at <= now() AND (
                 SELECT m.status = '{Status.SENDING}'
                     OR m.status = '{Status.PENDING}' AND m.hold_id IS NULL AND m.due_at <= now()
-                FROM {outbox.table} m WHERE m.id = h.probe_id) IS NOT TRUE
+                FROM {outbox.table} m WHERE m.id = h.probe_id) IS NOT TRUE,
+            extract(epoch FROM now())::float8
         FROM {outbox.holds} h WHERE h.kind = 'breaker' AND h.until IS NULL"""
 
 
@@ -188,7 +190,7 @@ def _build_probe_candidates_sql(outbox: Outbox, *, untried: bool) -> str:
         WHERE m.hold_id = %(hold_id)s AND m.priority = each.priority
           {"AND m.failure_history -> %(provider)s::text IS NULL" if untried else ""}
         ORDER BY m.due_at {{}} LIMIT {_CANDIDATES_PER_PRIORITY}"""
-    failed_at = "f.failure_history -> %(provider)s::text -> 1"
+    failed_at, first_failed_at = (f"f.failure_history -> %(provider)s::text -> {index}" for index in (1, 2))
     # In the order of jsonb, only numbers lie between two numbers, so a malformed history cannot fail the cast.
     # A connection failure leaves no history, but parking the message sets its due time to the time of the failure.
     # Only the first message of an ordering key can be claimed.
@@ -196,7 +198,9 @@ def _build_probe_candidates_sql(outbox: Outbox, *, untried: bool) -> str:
         SELECT DISTINCT f.id::text, f.priority, extract(epoch FROM f.created_at)::float8,
             CASE WHEN {failed_at} BETWEEN '1' AND '1e12' THEN ({failed_at})::float8
                 WHEN f.provider = %(provider)s AND f.error_code NOT IN ('provider_held', 'limit_reached')
-                THEN extract(epoch FROM f.due_at)::float8 END
+                THEN extract(epoch FROM f.due_at)::float8 END,
+            CASE WHEN {failed_at} BETWEEN '1' AND '1e12' AND {first_failed_at} BETWEEN '1' AND '1e12'
+                THEN ({failed_at})::float8 - ({first_failed_at})::float8 ELSE 0 END
         FROM (VALUES {_PRIORITIES}) each (priority)
         CROSS JOIN LATERAL (({parked.format("DESC")}) UNION ({parked.format("ASC")})) p
         CROSS JOIN LATERAL (

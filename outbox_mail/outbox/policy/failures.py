@@ -68,7 +68,11 @@ class FailurePolicy:
         if not is_suspect and not is_rate_limit:
             record = self._extend_streak(failure, attempt, record)
             circuit = self._update_circuit(failure, attempt, circuit, record, now)
-        decision = _decide_action(failure, attempt, history, record, circuit, now)
+        # A message that differs from a run of bad ones must not queue behind them.
+        has_long_streak = any(len(entries) >= self.threshold for entries in record.streak.values())
+        differs = has_long_streak and not self._resembles_streak(attempt, record)
+        parks = circuit is not None and not (circuit.is_slowed and differs)
+        decision = _decide_action(failure, attempt, history, replace(record, circuit=circuit), now, parks=parks)
         if circuit and decision.action is FailureAction.FAIL and circuit.is_slowed:
             # Other waiting messages may have reached the age limit too.
             circuit = circuit._replace(probe_at=min(circuit.probe_at, now + _FIRST_WAIT_SECONDS))
@@ -97,16 +101,16 @@ class FailurePolicy:
         circuit = record.circuit
         if circuit is None or circuit.probe_id == attempt.message_id:
             return record
+        if circuit.early_probe_at is None:
+            is_due = circuit.probe_id is None and now >= circuit.probe_at
+            return replace(record, circuit=circuit._replace(probe_id=attempt.message_id)) if is_due else None
         is_untried = attempt.history is None or attempt.history.failed_at < record.accepted_at
-        if circuit.early_probe_at is not None and is_untried:
-            if attempt.urgent or not self._resembles_streak(attempt, record):
-                return record
-            if now >= circuit.early_probe_at:
-                seconds = min(max(1.0, (now - circuit.opened_at) / 30), self.probes.first_seconds)
-                return replace(record, circuit=circuit._replace(early_probe_at=now + seconds))
-        elif circuit.probe_id is None and now >= circuit.probe_at:
-            return replace(record, circuit=circuit._replace(probe_id=attempt.message_id))
-        return None
+        if (attempt.urgent and is_untried) or not self._resembles_streak(attempt, record):
+            return record
+        if now < circuit.early_probe_at:
+            return None
+        seconds = min(max(1.0, (now - circuit.opened_at) / 30), self.probes.first_seconds)
+        return replace(record, circuit=circuit._replace(early_probe_at=now + seconds))
 
     def _extend_streak(
         self, failure: ClassifiedFailure, attempt: DeliveryAttempt, record: ProviderRecord
@@ -174,10 +178,16 @@ def record_success(attempt: DeliveryAttempt, record: ProviderRecord, now: float)
     """Return the state changes to store after a provider accepts a message."""
     if attempt.history:
         record = replace(record, recovered_at=_remember(record.recovered_at, attempt.history.signature, now))
+    record = record_reply(attempt, record, now).record
+    return PolicyUpdate(_end_streak_after_success(replace(record, accepted_at=now)))
+
+
+def record_reply(attempt: DeliveryAttempt, record: ProviderRecord, now: float) -> PolicyUpdate:
+    """Close the circuit breaker if this message is its probe, and the provider accepted or explicitly rejected it."""
     # A send that was already in flight does not end a stop.
     if record.circuit and record.circuit.probe_id == attempt.message_id and record.circuit.probe_at <= now:
-        record = replace(record, circuit=None)
-    return PolicyUpdate(_end_streak_after_success(replace(record, accepted_at=now)))
+        record = replace(record, circuit=None, streak={}, shared_traits={})
+    return PolicyUpdate(record)
 
 
 def is_message_specific(failure: ClassifiedFailure) -> bool:
@@ -225,6 +235,16 @@ def choose_probe_message(candidates: Sequence[ProbeCandidate], *, retest: bool =
     )
 
 
+def choose_message_to_retry(candidates: Sequence[ProbeCandidate], now: float) -> ProbeCandidate | None:
+    """Return the most urgent failed message whose own backoff has ended, for a slowed provider to try early."""
+    due = [c for c in candidates if c.failed_at and now >= c.failed_at + _get_wait_seconds(c.failing_seconds)]
+    return min(due, key=lambda c: (c.priority, c.failed_at), default=None)
+
+
+def _get_wait_seconds(failing_seconds: float) -> float:
+    return max(_FIRST_WAIT_SECONDS, failing_seconds / 2)
+
+
 def _remember(values: Mapping[str, T], key: str, value: T) -> Mapping[str, T]:
     others = [item for item in values.items() if item[0] != key]
     return dict([*others[-_MAX_REMEMBERED:], (key, value)])
@@ -263,10 +283,11 @@ def _decide_action(
     attempt: DeliveryAttempt,
     history: FailureHistory | None,
     record: ProviderRecord,
-    circuit: OpenCircuit | None,
     now: float,
+    *,
+    parks: bool,
 ) -> FailureDecision:
-    is_unknown = failure.error_class is ErrorClass.UNKNOWN
+    circuit, is_unknown = record.circuit, failure.error_class is ErrorClass.UNKNOWN
     strikes = history.strikes if history else 0
     failing_seconds = now - history.first_failed_at if history else 0.0
     may_use_attempt = history is not None and not failure.pause_seconds and not failure.needs_operator
@@ -279,19 +300,21 @@ def _decide_action(
     if is_unknown:
         return _decide_to_retry(failure, attempt)
     held_seconds = 0.0 if circuit is None or circuit.is_slowed else max(0.0, circuit.probe_at - now)
-    if circuit and failure.retry_after_seconds <= held_seconds + _ROUNDING_SECONDS:
+    if parks and failure.retry_after_seconds <= held_seconds + _ROUNDING_SECONDS:
         return FailureDecision(FailureAction.PARK, held_seconds, fail_over=True)
     if failure.pause_seconds and not strikes:
         return FailureDecision(FailureAction.THROTTLE, failure.pause_seconds, fail_over=True)
     if failure.error_class is ErrorClass.TRANSIENT:
-        is_ordinary = strikes > 0 or now - record.opened_at >= IDLE_SECONDS
+        is_ordinary = strikes > 0 or (circuit is None and now - record.opened_at >= IDLE_SECONDS)
     else:
         # A server that says it is busy may reject a message twice by chance.
         is_ordinary = strikes >= (STRIKES_TO_FAIL if failure.error_class is ErrorClass.UNAVAILABLE else 1)
     if may_use_attempt and is_ordinary and attempt.number < attempt.max_attempts:
         return _decide_to_retry(failure, attempt)
     backoff = attempt.backoff
-    seconds = min(max(_FIRST_WAIT_SECONDS, failing_seconds / 2), backoff.longest_delay_seconds)
+    seconds = min(
+        _get_wait_seconds(failing_seconds), circuit.probe_seconds if circuit else backoff.longest_delay_seconds
+    )
     if failure.needs_operator:
         seconds = backoff.operator_delay_seconds
     elif is_ordinary:

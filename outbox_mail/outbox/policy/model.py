@@ -173,3 +173,5 @@ class ProbeCandidate(NamedTuple):
     created_at: float
     failed_at: float | None
     """The time of the message's last failure at this provider, or None if it is untried."""
+    failing_seconds: float = 0.0
+    """The time between the message's first and last failure at this provider."""

@@ -179,7 +179,7 @@ def test_pauses_and_circuits_log_start_and_end(connection: Connection, database_
         ("pause", "ayse", "r"),
         ("resume", "unknown", ""),
         ("hold", "outbox-mail", "smtp_535"),
-        ("lift", "outbox-mail", "a message got through"),
+        ("lift", "outbox-mail", "the provider responded"),
     ]
     assert found[0].about["value"] == "T"
     assert found[0].about["until"] == found[1].about["until"]
