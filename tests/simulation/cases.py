@@ -1,5 +1,7 @@
 """Scenarios with a known outcome. Each function runs one, checks every invariant and then the outcome."""
 
+from itertools import pairwise
+
 from tests.simulation.invariants import CHECKS, check_termination, find_violations
 from tests.simulation.replies import Reply, parse_smtp_reply
 from tests.simulation.scenarios import ERP, FALLBACK, HIGH, PRIMARY, Fault, Message, Scenario
@@ -93,7 +95,8 @@ def an_unverified_sender_waits_without_flapping(simulator):
 
     run = play(simulator, [Message(1, rejection=UNVERIFIED), *repeat(20, 50)], max_attempts=2, stop_at=1000)
     assert list_statuses(run, bad=True) == {"PENDING"}
-    assert count_calls(run, 0) <= 1000 / 60 + 1
+    times = [call.ended_at for call in run.calls if call.message == 0]
+    assert {60 <= later - earlier < 73 for earlier, later in pairwise(times)} == {True}
 
 
 @case
@@ -216,7 +219,16 @@ def a_wrong_key_is_reported_at_the_first_message(simulator):
 
 @case
 def a_backlog_slows_down_for_a_failing_provider(simulator):
-    play(simulator, [Message(0), *repeat(150, 0, at=2)], Fault(PRIMARY, 1, 40, UNRECOGNISED), stop_at=100)
+    run = play(simulator, [Message(0), *repeat(150, 0, at=2)], Fault(PRIMARY, 1, 40, UNRECOGNISED), stop_at=100)
+
+    assert measure_longest_delay(run, range(1, 151)) < 50
+
+
+@case
+def a_long_outage_gets_ever_fewer_calls(simulator):
+    run = play(simulator, repeat(150, 0), Fault(PRIMARY, 0, 200, UNRECOGNISED), stop_at=240)
+
+    assert sum(100 < call.started_at < 200 for call in run.calls) < 30
 
 
 @case
@@ -261,6 +273,7 @@ def lost_responses_cause_few_duplicates(simulator):
 
     run = play(simulator, [Message(0, rejection=Reply("LOST"))], stop_at=20_000)
     assert (run.rows[0].error_code, len(run.calls)) == ("outcome_unknown", 5)
+    assert run.rows[0].ended_at > 3600
 
 
 @case
@@ -291,10 +304,10 @@ def a_success_in_flight_does_not_end_a_pause(simulator):
 
 @case
 def a_stop_ends_when_the_provider_answers_a_bad_probe(simulator):
-    messages = [*repeat(3, 0, kind="NEWS", priority=HIGH, rejection=UNRECOGNISED), *repeat(3, 0, at=1)]
+    messages = [*repeat(3, 1), *repeat(40, 0, at=3, kind="NEWS", priority=HIGH, rejection=UNRECOGNISED)]
     run = play(simulator, messages, Fault(PRIMARY, 0, 5, Reply("CONNECT")), stop_at=100)
 
-    assert measure_longest_delay(run, range(3, 6)) < 15
+    assert measure_longest_delay(run, range(3)) < 15
 
 
 @case
@@ -319,6 +332,9 @@ def a_transient_error_follows_the_retry_schedule(simulator):
 
     assert (run.rows[0].status, run.rows[0].attempt_count, count_calls(run, 0)) == ("FAILED", 3, 3)
     assert 150 < run.rows[0].ended_at < 185
+
+    run = play(simulator, messages, max_attempts=2, stop_at=2000)
+    assert (run.rows[0].status, count_calls(run, 0)) == ("FAILED", 2)
 
 
 @case
@@ -347,7 +363,8 @@ def messages_that_waited_for_an_outage_do_not_wait_for_bad_ones(simulator):
         run = play(simulator, [*repeat(60, 0), *bad], Fault(PRIMARY, 0, 4, reply), stop_at=55)
 
         assert measure_longest_delay(run, range(60)) < 40
-    play(simulator, [*repeat(5, 0), *bad[:100]], Fault(PRIMARY, 0, 4, UNRECOGNISED), stop_at=30)
+    bad = repeat(60, 0, at=0.5, kind="NEWS", rejection=UNRECOGNISED)
+    play(simulator, [*repeat(5, 0), *bad], Fault(PRIMARY, 0, 8, UNRECOGNISED), stop_at=20)
 
 
 @case
@@ -383,3 +400,20 @@ def brief_errors_do_not_renew_the_pause_of_a_bad_event(simulator):
     run = play(simulator, [order, *repeat(50, 5, kind=PLACED)], *faults, stop_at=260)
 
     assert [action for _, action in run.audit_log] == ["hold", "lift"]
+
+
+@case
+def email_returns_from_the_fallback_to_the_primary(simulator):
+    run = play(simulator, repeat(10, 3), Fault(PRIMARY, 0, 5, Reply("CONNECT")), has_fallback=True, stop_at=40)
+
+    providers = [call.provider for call in run.calls if call.received]
+    assert (providers[0], providers[-1]) == (FALLBACK, PRIMARY)
+
+
+@case
+def a_failed_probe_does_not_end_a_later_pause(simulator):
+    messages = [*repeat(5, 0, kind=UPDATED, rejection=Reply("HTTP", 400)), Message(20, PLACED)]
+    faults = Fault(ERP, 10, 1.5, Reply("HANG")), Fault(ERP, 20, 1, Reply("HTTP", 429, "", 90))
+    run = play(simulator, messages, *faults, stop_at=130)
+
+    assert not [call for call in run.calls if 21 < call.started_at < 110]

@@ -44,7 +44,7 @@ RULES = {
     "a streak slows": ("failed >= self.threshold or ", "", "a_backlog_slows"),
     "wording slows an idle provider": ("(blames_provider and _is_idle(record, now))", "False", "a_wrong_key"),
     "one address is one failure": ("attempt.subject if", "attempt.message_id if", "emails_to_one_dead"),
-    "a success ends the slowing": ("if record.accepted_at <= record.failed_at:", "if True:", "an_unverified"),
+    "a success ends the slowing": ("if record.accepted_at <= record.failed_at:", "if True:", "a_backlog_slows"),
     "suspects raise no suspicion": ("if not is_suspect and not is_rate_limit", "if not is_rate_limit", "one_order"),
     "urgent messages pass": ("(attempt.urgent and is_untried) or ", "", "an_urgent_email"),
     "other kinds pass": ("len(record.streak.get(attempt.kind, ())) >= self.threshold", "True", "a_failing_event_type"),
@@ -84,6 +84,12 @@ RULES = {
     ),
     "waits back off": ("max(_FIRST_WAIT_SECONDS, failing_seconds / 2)", "_FIRST_WAIT_SECONDS", "emails_to_one_dead"),
     "at-most-once is not repeated": ("return attempt.at_most_once or (", "return (", "an_at_most_once"),
+    "passing messages probe": ("circuit.probe_id is None and now >= circuit.probe_at", "False", "email_returns"),
+    "a pause outlasts a probe": ("if circuit.probe_at > now:", "if False:", "a_failed_probe"),
+    "sampling slows down": ("max(1.0, (now - circuit.opened_at) / 30)", "1.0", "a_long_outage"),
+    "operator errors have their own delay": ("    if failure.needs_operator:", "    if False:", "an_unverified"),
+    "two attempts need one strike": ("max(1, attempt.max_attempts - 1)", "2", "a_transient"),
+    "unknown outcomes back off faster": (" + (is_unknown and attempt.number > 1)", "", "lost_responses"),
     "duplicates are limited": ("attempt.unknown_outcomes + 1 >= attempt.max_attempts", "False", "lost_responses"),
 }
 
