@@ -304,12 +304,13 @@ def _decide_action(
         return FailureDecision(FailureAction.PARK, held_seconds, fail_over=True)
     if failure.pause_seconds and not strikes:
         return FailureDecision(FailureAction.THROTTLE, failure.pause_seconds, fail_over=True)
+    # The retry schedule applies if the message is the likelier cause. Otherwise the message waits briefly.
     if failure.error_class is ErrorClass.TRANSIENT:
-        is_ordinary = strikes > 0 or (circuit is None and now - record.opened_at >= IDLE_SECONDS)
+        follows_schedule = strikes > 0 or (circuit is None and now - record.opened_at >= IDLE_SECONDS)
     else:
         # A server that says it is busy may reject a message twice by chance.
-        is_ordinary = strikes >= (STRIKES_TO_FAIL if failure.error_class is ErrorClass.UNAVAILABLE else 1)
-    if may_use_attempt and is_ordinary and attempt.number < attempt.max_attempts:
+        follows_schedule = strikes >= (STRIKES_TO_FAIL if failure.error_class is ErrorClass.UNAVAILABLE else 1)
+    if may_use_attempt and follows_schedule and attempt.number < attempt.max_attempts:
         return _decide_to_retry(failure, attempt)
     backoff = attempt.backoff
     seconds = min(
@@ -317,7 +318,7 @@ def _decide_action(
     )
     if failure.needs_operator:
         seconds = backoff.operator_delay_seconds
-    elif is_ordinary:
+    elif follows_schedule:
         seconds = max(seconds, backoff.get_delay_seconds(tries=attempt.number))
     return FailureDecision(FailureAction.WAIT, max(seconds, failure.retry_after_seconds), fail_over=True)
 
