@@ -1,24 +1,28 @@
 """Keeps the module paths and top-level names of earlier releases importable, as listed in ``compat.txt``.
 
 The table is read only after a normal import or attribute lookup has failed. Public names resolve silently; all others
-emit a ``DeprecationWarning``.
+emit a ``DeprecationWarning``. Renamed fields of public classes are declared with ``keep_old_field_names()``.
 """
 
 from __future__ import annotations
 
+import inspect
 import sys
 import warnings
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import cache, partial, wraps
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import find_spec
+from operator import attrgetter
 from pathlib import Path
 from types import CodeType, ModuleType
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 _SERVICE_PREFIX: Final = "outbox_mail.service."
 _root_packages: Final[set[str]] = set()
+
+_Class = TypeVar("_Class", bound=type[Any])
 
 
 class Alias(NamedTuple):
@@ -37,6 +41,35 @@ def install_aliases(package: str) -> None:
         sys.meta_path.append(_AliasFinder())
     _root_packages.add(package)
     _install_alias_getattr(sys.modules[package])
+
+
+def keep_old_field_names(**new_names: str) -> Callable[[_Class], _Class]:
+    """Return a decorator that keeps a frozen dataclass's renamed fields usable under their old names.
+
+    Each ``old="new"`` argument adds a read-only attribute and a constructor keyword. The old keyword takes precedence,
+    because ``dataclasses.replace()`` also passes the current value under the new name.
+    """
+
+    def decorate(cls: _Class) -> _Class:
+        initialize = cls.__init__
+
+        @wraps(initialize)
+        def initialize_with_old_names(self: object, /, *args: Any, **kwargs: Any) -> None:
+            for old, new in new_names.items():
+                if old in kwargs:
+                    kwargs[new] = kwargs.pop(old)
+            initialize(self, *args, **kwargs)
+
+        signature = inspect.signature(initialize)
+        parameters = list(signature.parameters.values())
+        for old, new in new_names.items():
+            parameters.append(signature.parameters[new].replace(name=old, kind=inspect.Parameter.KEYWORD_ONLY))
+            setattr(cls, old, property(attrgetter(new), doc=f"An alias of ``{new}``."))
+        vars(initialize_with_old_names)["__signature__"] = signature.replace(parameters=parameters)
+        cls.__init__ = initialize_with_old_names
+        return cls
+
+    return decorate
 
 
 @cache

@@ -63,7 +63,7 @@ class EventChannel:
 
     def get_policy(self, kind: str) -> DeliveryPolicy:  # noqa: ARG002 - all types share one policy
         """Return the retry and error handling policy, which is the same for all event types."""
-        return DeliveryPolicy(copies_matter=False)
+        return DeliveryPolicy(duplicates_matter=False)
 
     def read(self, row: Mapping[str, Any]) -> EventMessage:
         """Convert a claimed delivery row into an ``EventMessage``."""

@@ -64,12 +64,15 @@ class OutgoingEvent:
         return ()
 
     @property
-    def made_of(self) -> None:
-        """The template version, which is always None because events use no templates."""
+    def template_snapshot_id(self) -> None:
+        """The template snapshot's id, which is always None because events use no templates."""
 
     @property
-    def remains(self) -> None:
+    def redacted_parameters(self) -> None:
         """The template parameters to keep after delivery. This is always None, because events use no templates."""
+
+    made_of = template_snapshot_id  # Alias for compatibility with 0.2.
+    remains = redacted_parameters  # Alias for compatibility with 0.2.
 
     def to_received_event(self) -> Event:
         """Return the event as a consumer receives it, with ``data`` parsed."""

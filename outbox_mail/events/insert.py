@@ -56,7 +56,7 @@ _ENTITIES: Final = """
 _LOCK_SQL: Final = f"""
     WITH locked AS (
         INSERT INTO outbox_event_entities AS e (entity_type, entity_id, last_seq)
-        SELECT entity_type, entity_id, 0 FROM ({_ENTITIES}) asked
+        SELECT entity_type, entity_id, 0 FROM ({_ENTITIES}) requested
         ON CONFLICT (entity_type, entity_id) DO UPDATE SET last_seq = e.last_seq WHERE false)
     {SERIALIZABLE_TRANSACTION_SQL}"""
 """SQL that locks the entity rows without modifying them, and returns the id of a SERIALIZABLE transaction."""
@@ -123,7 +123,7 @@ def write_events(rows: Sequence[Row], *, use_copy: bool = False, use_savepoint: 
         if transaction_id and use_savepoint:
             ids, new_rows = _deduplicate(rows, {})
             insert = Statement(_INSERT_UNUSED_KEYS_SQL, _build_batch_parameters(new_rows))
-            if (yield from try_insert_without_lookup(transaction_id, insert, lambda made: len(made) == len(new_rows))):
+            if (yield from try_insert_without_lookup(transaction_id, insert, lambda rows: len(rows) == len(new_rows))):
                 return ids
     if len(rows) == 1:
         written = yield Statement(_build_insert_event_sql(tuple(rows[0])), rows[0], returns_rows=bool(keys))

@@ -103,11 +103,11 @@ class MailChannel:
             content = self.templates.render(
                 message.template, parameters, locale=message.locale, schema_version=message.schema_version
             )
-            if content.made_of is not None:
-                self.queue_snapshot(content.made_of)
+            if content.template_snapshot is not None:
+                self.queue_snapshot(content.template_snapshot)
             body_bytes = len(content.text or "") + len(content.html or "")
             body_bytes += sum(len(image.data) for image in content.images)
-            attachments, placeholders = self._load_attachments(message, body_bytes), content.stand_ins
+            attachments, placeholders = self._load_attachments(message, body_bytes), content.placeholders
         mail = compose(
             message,
             content,
@@ -128,7 +128,7 @@ class MailChannel:
         if encrypted or placeholders:
             secret = {name: build_placeholder(parameters[name]) for name in encrypted} | dict(placeholders)
             values = [parameters.get(name) for name in secret]
-            mail = replace(mail, remains=strip_secrets(parameters, secret), secrets=values)
+            mail = replace(mail, redacted_parameters=strip_secrets(parameters, secret), secrets=values)
         if self.budget:
             self.budget.watch(mail)
         return mail

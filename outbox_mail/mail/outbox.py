@@ -27,7 +27,7 @@ MAIL: Final = Outbox(
         "reply_to",
         "headers",
     ),
-    made_of="template_version",
+    template_snapshot_column="template_version",
     content="parameters",
     has_multiple_recipients=True,
     table_prefixes=("email_", "outbox_holds"),

@@ -35,7 +35,7 @@ class Outbox:
     """The column in ``claimed`` that names each row's provider, or None if routing rules choose the provider."""
     blocks: bool = False
     """Whether the table has a ``blocks`` column, which lets a FAILED row block later rows with its ordering key."""
-    made_of: str | None = None
+    template_snapshot_column: str | None = None
     """The column that stores the template snapshot of a SENT row, if any."""
     content: str | None = None
     """The name of the JSON column whose secrets are removed once the message is SENT, if any."""
@@ -131,9 +131,9 @@ class ProviderAcceptance(NamedTuple):
     """Per-recipient outcomes to merge into the row, if not every recipient was accepted."""
     note: tuple[str, str] | None = None
     """An error code and message to store despite the acceptance."""
-    made_of: str | None = None
+    template_snapshot_id: str | None = None
     """The UUID of the template snapshot that the message was rendered from, if any."""
-    remains: Mapping[str, Any] | None = None
+    redacted_parameters: Mapping[str, Any] | None = None
     """A replacement for the ``Outbox.content`` column with secrets removed, or None to keep the original."""
     remote_id: str | None = None
     """The provider's id for the message's entity, if it returned one."""
@@ -144,9 +144,9 @@ class ProviderAcceptance(NamedTuple):
 def build_acceptance_parameters(acceptances: Sequence[ProviderAcceptance]) -> dict[str, Any]:
     """Return the SQL parameters that mark a batch of messages SENT.
 
-    The keys ``remains`` and ``remote_ids`` are present only if at least one acceptance has such a value.
+    The keys ``redacted_parameters`` and ``remote_ids`` are present only if at least one acceptance has such a value.
     """
-    ids, providers, _, outcomes, notes, made_of, remains, *_ = zip(*acceptances, strict=True)
+    ids, providers, _, outcomes, notes, snapshot_ids, redacted, *_ = zip(*acceptances, strict=True)
     provider_message_ids = [each.provider_message_id or each.remote_id for each in acceptances]
     parameters = {
         "ids": format_uuid_array(ids),
@@ -155,11 +155,11 @@ def build_acceptance_parameters(acceptances: Sequence[ProviderAcceptance]) -> di
         "outcomes": [Jsonb(each) if each else None for each in outcomes],
         "error_codes": [note and note[0] for note in notes],
         "error_messages": [note and sanitize_error_text(note[1]) for note in notes],
-        "made_of": format_uuid_array(made_of),
+        "template_snapshot_ids": format_uuid_array(snapshot_ids),
         "calls": Jsonb({str(each.id): each.call.to_json() for each in acceptances if each.call}),
     }
-    if any(remains):
-        parameters["remains"] = [Jsonb(each) if each else None for each in remains]
+    if any(redacted):
+        parameters["redacted_parameters"] = [Jsonb(each) if each else None for each in redacted]
     if remote_ids := {str(each.id): sanitize_error_text(each.remote_id) for each in acceptances if each.remote_id}:
         parameters["remote_ids"] = Jsonb(remote_ids)
     return parameters

@@ -168,9 +168,11 @@ def resolve_failed_claim(connection: Connection[Any], outbox: Outbox, id_: UUID,
 def _build_mark_sent_sql(
     outbox: Outbox, *, wait_for_lock: bool, with_secrets: bool = False, with_ids: bool = False
 ) -> str:
-    made_of = f", {outbox.made_of} = a.made_of" if outbox.made_of else ""
-    remains = f", {outbox.content} = coalesce(a.remains, m.{outbox.content})" if with_secrets else ""
-    extra_array, extra_column = (", %(remains)s::jsonb[]", ", remains") if with_secrets else ("", "")
+    set_snapshot = f", {outbox.template_snapshot_column} = a.snapshot_id" if outbox.template_snapshot_column else ""
+    set_content = f", {outbox.content} = coalesce(a.redacted_parameters, m.{outbox.content})" if with_secrets else ""
+    extra_array, extra_column = (
+        (", %(redacted_parameters)s::jsonb[]", ", redacted_parameters") if with_secrets else ("", "")
+    )
     # A late acceptance must not bring back what an erasure has removed.
     unless_erased = f"CASE WHEN NOT {IS_ERASED} THEN {{}} END" if outbox.tracks_calls else "{}"
     history = build_history_assignment_sql(outbox, unless_erased.format("%(calls)s::jsonb -> m.id::text"))
@@ -180,10 +182,10 @@ def _build_mark_sent_sql(
             provider_message_id = {unless_erased.format("a.provider_message_id")},
             error_code = a.error_code, error_message = a.error_message,
             outcomes = CASE WHEN a.outcomes IS NULL THEN m.outcomes
-                ELSE coalesce(m.outcomes, '{{}}'::jsonb) || a.outcomes END{made_of}{remains}{history}
+                ELSE coalesce(m.outcomes, '{{}}'::jsonb) || a.outcomes END{set_snapshot}{set_content}{history}
         FROM unnest(%(ids)s::uuid[], %(providers)s::text[], %(provider_message_ids)s::text[], %(outcomes)s::jsonb[],
-            %(error_codes)s::text[], %(error_messages)s::text[], %(made_of)s::uuid[]{extra_array})
-            AS a (id, provider, provider_message_id, outcomes, error_code, error_message, made_of{extra_column})
+            %(error_codes)s::text[], %(error_messages)s::text[], %(template_snapshot_ids)s::uuid[]{extra_array})
+            AS a (id, provider, provider_message_id, outcomes, error_code, error_message, snapshot_id{extra_column})
         WHERE m.id = a.id AND {build_match_ids_sql(outbox, wait_for_lock=wait_for_lock)}
           AND {_build_guard_sql(status.ACCEPT)}"""
     if with_ids and outbox.store_remote_ids:
@@ -206,7 +208,10 @@ def mark_messages_sent(
     """
     parameters = build_acceptance_parameters(acceptances)
     sql = _build_mark_sent_sql(
-        outbox, wait_for_lock=wait_for_lock, with_secrets="remains" in parameters, with_ids="remote_ids" in parameters
+        outbox,
+        wait_for_lock=wait_for_lock,
+        with_secrets="redacted_parameters" in parameters,
+        with_ids="remote_ids" in parameters,
     )
     return {id_ for (id_,) in connection.execute(sql, parameters)}
 
@@ -344,7 +349,7 @@ def _build_reap_sql(outbox: Outbox) -> str:
     return f"""
         WITH stuck AS (
             SELECT m.id, m.at_most_once, format(%(message)s::text, {lease}::float8) AS message,
-                m.at_most_once OR {is_poison} AS hopeless,
+                m.at_most_once OR {is_poison} AS must_fail,
                 CASE WHEN m.at_most_once THEN 'outcome_unknown'
                     WHEN {is_poison} THEN 'poison' ELSE 'lease_expired' END AS code
             FROM {outbox.table} m
@@ -355,13 +360,13 @@ def _build_reap_sql(outbox: Outbox) -> str:
             UPDATE {outbox.table} m
             SET {_build_set_clause(status.REAP)}, reap_count = m.reap_count + 1, published_at = NULL,
                 error_code = stuck.code, error_message = stuck.message{history}
-            FROM stuck WHERE m.id = stuck.id AND NOT stuck.hopeless AND {_build_guard_sql(status.REAP)}
+            FROM stuck WHERE m.id = stuck.id AND NOT stuck.must_fail AND {_build_guard_sql(status.REAP)}
             RETURNING m.id, m.claims, stuck.code, stuck.message),
         given_up AS (
             UPDATE {outbox.table} m
             SET {_build_set_clause(status.GIVE_UP)}, reap_count = m.reap_count + 1,
                 error_code = stuck.code, error_message = stuck.message{history}
-            FROM stuck WHERE m.id = stuck.id AND stuck.hopeless AND {_build_guard_sql(status.GIVE_UP)}
+            FROM stuck WHERE m.id = stuck.id AND stuck.must_fail AND {_build_guard_sql(status.GIVE_UP)}
             RETURNING m.id, m.claims, stuck.code, stuck.message, m.{outbox.kind} AS kind, m.attempt_count),
         recorded AS (
             INSERT INTO {outbox.attempts} (message_id, claim, error_class, error_code, error_message)

@@ -141,7 +141,7 @@ def test_retention_waits_only_for_templates_that_it_needs(
         templated = enqueue(connection, to=TO, template="HELLO")
         assert jobs.apply_retention() == {"emails_removed": 1, "events_removed": 0}
         if evidence == "snapshot":
-            save_snapshot(connection, Templates([hello]).render("HELLO", {"name": "Ada"}).made_of)
+            save_snapshot(connection, Templates([hello]).render("HELLO", {"name": "Ada"}).template_snapshot)
         else:
             connection.execute(age, [templated])
         assert jobs.apply_retention() == {"emails_removed": 0, "events_removed": 0, "deferred": True}

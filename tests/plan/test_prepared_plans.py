@@ -33,7 +33,7 @@ BY_ID = {
     "outcomes": [None] * 16,
     "error_codes": [None] * 16,
     "error_messages": [None] * 16,
-    "made_of": [None] * 16,
+    "template_snapshot_ids": [None] * 16,
 }
 REAP = {"lease_seconds": 60, "max_reaps": 5, "limit": 500, "message": "m"}
 RETAIN = {"after": "-infinity", "older_than_seconds": 60, "limit": 100}

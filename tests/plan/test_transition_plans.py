@@ -49,7 +49,14 @@ ACCEPTED = {
     "providers": ["memory"],
     **{
         key: [None]
-        for key in ("provider_message_ids", "outcomes", "error_codes", "error_messages", "made_of", "remains")
+        for key in (
+            "provider_message_ids",
+            "outcomes",
+            "error_codes",
+            "error_messages",
+            "template_snapshot_ids",
+            "redacted_parameters",
+        )
     },
 }
 PARAMETERS = BY_ID | FAILURE | {"countdown": False, "reason": "r", "hold_id": 1}

@@ -72,8 +72,8 @@ def show(
                 connection, message_id, parameters=parameters, hidden=get_sensitive_parameter_names, outbox=outbox
             )
             timeline = build_timeline(connection, message_id, outbox)
-            delivery = build_delivery_report(connection, found) if outbox.made_of else DeliveryReport()
-        if parameters and outbox.made_of:
+            delivery = build_delivery_report(connection, found) if outbox.template_snapshot_column else DeliveryReport()
+        if parameters and outbox.template_snapshot_column:
             _record_parameter_view(connection, message_id)
         audit_entries = fetch_audit_entries(connection, [message_id]) if json else ()
     if json:
@@ -86,7 +86,7 @@ def show(
     out = create_console()
     out.print(build_timeline_table(timeline))
     _print_delivery_report(delivery)
-    if outbox.made_of and found["status"] == Status.SENT:
+    if outbox.template_snapshot_column and found["status"] == Status.SENT:
         out.print(f"\nView the content: outbox-mail read {found['id']}", soft_wrap=True)
     out.print()
     out.print(build_field_grid(format_columns(found)))

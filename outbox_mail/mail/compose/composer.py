@@ -121,7 +121,7 @@ def compose(
         recipients=recipients,
         data=mail.getvalue(),
         needs_smtputf8=not head.isascii(),
-        made_of=content.made_of.id if content.made_of else None,
+        template_snapshot_id=content.template_snapshot.id if content.template_snapshot else None,
     )
 
 

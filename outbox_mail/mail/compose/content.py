@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from outbox_mail.compat import keep_old_field_names
 from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.mime_tree import MimePart
 
@@ -23,6 +24,7 @@ class TemplateSnapshot:
     """The template's files and every file that they extend, include, import or embed, by relative path."""
 
 
+@keep_old_field_names(made_of="template_snapshot", stand_ins="placeholders")
 @dataclass(frozen=True, slots=True)
 class RenderedContent:
     """The subject, bodies and inline images produced by rendering a template. A blank body is stored as None."""
@@ -39,12 +41,12 @@ class RenderedContent:
     """The MIME tree of a prerendered email. If set, ``text`` and ``html`` are None."""
     message_id: str | None = None
     """A producer-supplied Message-ID, with angle brackets. By default it is derived from the row id."""
-    made_of: TemplateSnapshot | None = field(default=None, repr=False, compare=False)
+    template_snapshot: TemplateSnapshot | None = field(default=None, repr=False, compare=False)
     """The snapshot of the template that produced this content.
 
     It is None for prerendered emails, and for templates that have reached their limit of snapshots.
     """
-    stand_ins: Mapping[str, Any] = field(default_factory=dict, repr=False, compare=False)
+    placeholders: Mapping[str, Any] = field(default_factory=dict, repr=False, compare=False)
     """Maps each sensitive parameter to the placeholder that replaces its value after the email is sent."""
     raw_headers: Sequence[tuple[str, str]] = ()
     """The names and values of a prerendered email's own headers, already encoded and folded."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 from uuid import UUID
 
+from outbox_mail.compat import keep_old_field_names
 from outbox_mail.outbox.deliver.provider import Deadline, RecipientOutcome, RecipientState, SendResult
 
 __all__ = [
@@ -20,6 +21,7 @@ __all__ = [
 ]
 
 
+@keep_old_field_names(made_of="template_snapshot_id", remains="redacted_parameters")
 @dataclass(frozen=True, slots=True, weakref_slot=True)
 class ComposedEmail:
     """A fully rendered email that is ready to send.
@@ -45,9 +47,9 @@ class ComposedEmail:
 
     Bcc addresses are not in the headers, so they do not affect this flag.
     """
-    made_of: str | None = None
-    """The version of the template that the email was rendered from, which is stored in its outbox row."""
-    remains: Mapping[str, Any] | None = field(default=None, repr=False, compare=False)
+    template_snapshot_id: str | None = None
+    """The id of the template snapshot that the email was rendered from, which is stored in its outbox row."""
+    redacted_parameters: Mapping[str, Any] | None = field(default=None, repr=False, compare=False)
     """The template parameters to keep in the database after the email is sent, or None to keep all of them."""
     secrets: Sequence[Any] = field(default=(), repr=False, compare=False)
     """The values of the sensitive parameters, which are removed from the provider's response."""

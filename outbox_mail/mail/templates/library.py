@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar
 
 from jinja2 import Template
 
+from outbox_mail.compat import keep_old_field_names
 from outbox_mail.errors import ConfigurationError, TemplateError
 from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.content import RenderedContent, TemplateSnapshot
@@ -62,6 +63,7 @@ _NAMES_SECONDS: Final = 5.0
 _ONE_LINE: Final = re.compile(r"[\x00-\x20\x7f-\x9f\u2028\u2029]+")
 
 
+@keep_old_field_names(copies_matter="duplicates_matter")
 @dataclass(frozen=True, slots=True)
 class TemplatePolicy(DeliveryPolicy):
     """The delivery settings from a template's ``template.toml``, such as its attempt limit and expiry."""
@@ -188,8 +190,8 @@ class Templates:
             reply_to=loaded.manifest.reply_to,
             # Deduplicate, since several paths may refer to the same image.
             images=list({image.content_id: image for image in images.values()}.values()) if images else (),
-            made_of=self._get_snapshot(loaded, images),
-            stand_ins=build_placeholders(loaded.manifest, schema_version, parameters)
+            template_snapshot=self._get_snapshot(loaded, images),
+            placeholders=build_placeholders(loaded.manifest, schema_version, parameters)
             if loaded.manifest.sensitive
             else {},
         )

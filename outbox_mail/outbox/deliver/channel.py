@@ -26,7 +26,7 @@ class DeliveryPolicy:
     expires_after_seconds: float | None = None
     duplicate_rather_than_late: bool = False
     """Whether to allow immediate failover when the first provider may already have sent the message."""
-    copies_matter: bool = True
+    duplicates_matter: bool = True
     """Whether to fail the message after ``max_attempts`` tries that may each have delivered a duplicate.
 
     This limit applies even during a provider outage.

@@ -273,7 +273,7 @@ class DeliveryPipeline:
             traits=frozenset(compute_fingerprint(f"{name} {value}") for name, value in traits.items()),
             urgent=message.priority == Priority.HIGH,
             at_most_once=message.at_most_once,
-            duplicates_matter=policy.copies_matter or message.at_most_once,
+            duplicates_matter=policy.duplicates_matter or message.at_most_once,
             history=parse_failure_history(message.failure_history, provider),
         )
 
@@ -322,8 +322,8 @@ class DeliveryPipeline:
             result.provider_message_id,
             serialize_outcomes(outcomes) if refused or message.outcomes else None,
             ("some_recipients_refused" if refused else result.remark_code, note) if refused or note else None,
-            prepared.made_of,
-            prepared.remains,
+            prepared.template_snapshot_id,
+            prepared.redacted_parameters,
             remote_id,
         )
         return self._recorder.mark_sent(

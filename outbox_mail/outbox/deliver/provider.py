@@ -129,11 +129,11 @@ class PreparedMessage(Protocol):
         """The domain of each recipient, for per-domain rate limits."""
 
     @property
-    def made_of(self) -> str | None:
+    def template_snapshot_id(self) -> str | None:
         """The UUID of the template snapshot that the message was rendered from, or None if there is no snapshot."""
 
     @property
-    def remains(self) -> Mapping[str, Any] | None:
+    def redacted_parameters(self) -> Mapping[str, Any] | None:
         """The redacted content to store once the message is SENT, or None to keep the original."""
 
 

@@ -51,28 +51,32 @@ def build_insert_sql(table: TableSpec, *, keyed: bool, ordered: bool, lookup: bo
         f"coalesce(r.\"{name}\", '{table.defaults[name]}')" if name in table.defaults else f'r."{name}"'
         for name in table.types
     )
-    # The join with ``turns`` ensures that the advisory locks are taken before nextval is called.
+    # The join with ``ordering_locks`` ensures that the advisory locks are taken before nextval is called.
     lock_cte = (
-        f"""turns AS MATERIALIZED (SELECT count(*) AS keys FROM (
+        f"""ordering_locks AS MATERIALIZED (SELECT count(*) AS keys FROM (
             SELECT pg_advisory_xact_lock(hashtextextended(k.ordering_key, {AdvisoryLock.ORDERING})) FROM (
-                SELECT DISTINCT ordering_key COLLATE "C" AS ordering_key FROM asked
+                SELECT DISTINCT ordering_key COLLATE "C" AS ordering_key FROM requested
                 WHERE ordering_key IS NOT NULL ORDER BY 1) k
             OFFSET 0) locked),"""
         if ordered
         else ""
     )
     seq = f"CASE WHEN r.ordering_key IS NOT NULL THEN nextval('{ORDERING_SEQUENCE}') END" if ordered else "NULL"
-    source = "(SELECT asked.* FROM turns CROSS JOIN asked ORDER BY asked.n) r" if ordered else "asked r"
+    source = (
+        "(SELECT requested.* FROM ordering_locks CROSS JOIN requested ORDER BY requested.n) r"
+        if ordered
+        else "requested r"
+    )
     identity = table.identity.columns if keyed and lookup and table.identity else ()
     # An omitted column is compared using its default value.
-    requested = {
+    requested_values = {
         column: f"coalesce(a.\"{column}\", '{table.defaults[column]}')" if column in table.defaults else f'a."{column}"'
         for column in identity
     }
     unless = (
-        f"""WHERE NOT EXISTS (SELECT FROM asked a JOIN {table.name} e
+        f"""WHERE NOT EXISTS (SELECT FROM requested a JOIN {table.name} e
             ON e.idempotency_key = a.idempotency_key AND e.idempotency_key IS NOT NULL
-            WHERE {" OR ".join(f'e."{column}" <> {value}' for column, value in requested.items())})"""
+            WHERE {" OR ".join(f'e."{column}" <> {value}' for column, value in requested_values.items())})"""
         if identity
         else ""
     )
@@ -81,30 +85,30 @@ def build_insert_sql(table: TableSpec, *, keyed: bool, ordered: bool, lookup: bo
         if keyed
         else "RETURNING id"
     )
-    notify = build_notify_sql(table.name, "EXISTS (SELECT FROM asked WHERE send_at IS NULL OR send_at <= now())")
+    notify = build_notify_sql(table.name, "EXISTS (SELECT FROM requested WHERE send_at IS NULL OR send_at <= now())")
     existing = f"""SELECT e.id, e.idempotency_key, {build_request_identity_sql(table, "e")}::text AS request
         FROM {table.name} e WHERE e.idempotency_key IS NOT NULL"""
     # OFFSET 0 keeps the planner from reading the table before it knows that the row was not inserted.
     earlier = (
-        f"({existing}) earlier ON earlier.idempotency_key = asked.idempotency_key"
+        f"({existing}) earlier ON earlier.idempotency_key = requested.idempotency_key"
         if lookup
-        else f"""LATERAL ({existing} AND e.idempotency_key = asked.idempotency_key AND by_key.id IS NULL OFFSET 0)
-            earlier ON true"""
+        else f"""LATERAL ({existing} AND e.idempotency_key = requested.idempotency_key
+            AND by_key.id IS NULL OFFSET 0) earlier ON true"""
     )
     result = (
-        f"""SELECT asked.n, coalesce(by_id.id, by_key.id, earlier.id)::text, {notify}, earlier.request
-        FROM asked
-        LEFT JOIN made by_id ON by_id.id = asked.id
-        LEFT JOIN made by_key ON by_key.idempotency_key = asked.idempotency_key
+        f"""SELECT requested.n, coalesce(by_id.id, by_key.id, earlier.id)::text, {notify}, earlier.request
+        FROM requested
+        LEFT JOIN inserted by_id ON by_id.id = requested.id
+        LEFT JOIN inserted by_key ON by_key.idempotency_key = requested.idempotency_key
         LEFT JOIN {earlier}"""
         if keyed
         else f"SELECT {notify}"
     )
     return f"""
-        WITH asked AS MATERIALIZED (
+        WITH requested AS MATERIALIZED (
             SELECT * FROM json_to_recordset(CAST(%(rows)s AS json)) AS x(n int, {declared})),
         {lock_cte}
-        made AS (
+        inserted AS (
             INSERT INTO {table.name} ({names}, due_at, ordering_seq)
             SELECT {values}, greatest(r.send_at, now()), {seq} FROM {source}
             {unless} {conflict})

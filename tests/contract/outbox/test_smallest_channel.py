@@ -62,8 +62,8 @@ class PreparedNote:
     text: str
     recipients: Sequence[str] = ("everybody",)
     domains: Sequence[str] = ()
-    made_of: None = None
-    remains: None = None
+    template_snapshot_id: None = None
+    redacted_parameters: None = None
 
 
 class NoteChannel:

@@ -34,11 +34,13 @@ def sent_id(connection: psycopg.Connection[Any], body_file: Path) -> UUID:
     """The id of an email whose template changed after it was sent."""
     parameters = {"name": "Ada", "number": 42}
     id_ = enqueue(connection, to="Ada <ada@example.com>", template="HELLO", parameters=parameters)
-    made_of = Templates([body_file.parent.parent]).render("HELLO", parameters).made_of
-    assert made_of is not None
-    snapshots.save_snapshot(connection, made_of)
+    snapshot = Templates([body_file.parent.parent]).render("HELLO", parameters).template_snapshot
+    assert snapshot is not None
+    snapshots.save_snapshot(connection, snapshot)
     transitions.claim(connection, MAIL, id_, provider="smtp")
-    transitions.mark_messages_sent(connection, MAIL, [ProviderAcceptance(id_, "smtp", "<7@mx>", made_of=made_of.id)])
+    transitions.mark_messages_sent(
+        connection, MAIL, [ProviderAcceptance(id_, "smtp", "<7@mx>", template_snapshot_id=snapshot.id)]
+    )
     body_file.write_text("<p>Another</p>")
     return id_
 

@@ -186,7 +186,7 @@ def test_a_subject_uses_the_sent_version_and_the_current_sensitive_list(
 ) -> None:
     parameters = {"code": "731904x", "body_only": "Hello"}
     push_note_template(connection, tmp_path, "Old wording {{ code }}")
-    version = Templates([tmp_path]).render("NOTE", parameters).made_of
+    version = Templates([tmp_path]).render("NOTE", parameters).template_snapshot
     assert version is not None
     save_snapshot(connection, version)
     insert_email(connection, parameters=Jsonb(parameters), template_version=version.id)

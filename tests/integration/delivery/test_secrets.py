@@ -65,7 +65,10 @@ def test_sensitive_parameters_are_removed_when_sent(harness: DeliveryHarness) ->
 
 def test_group_commit_keeps_parameters_separate(harness: DeliveryHarness) -> None:
     plain, secret = (harness.enqueue(parameters={"name": name}) for name in ("Ada", CODE))
-    accepted = [ProviderAcceptance(plain, "memory"), ProviderAcceptance(secret, "memory", remains={"name": "(hidden)"})]
+    accepted = [
+        ProviderAcceptance(plain, "memory"),
+        ProviderAcceptance(secret, "memory", redacted_parameters={"name": "(hidden)"}),
+    ]
 
     assert mark_messages_sent(harness.connection, MAIL, accepted) == {plain, secret}
 
@@ -273,9 +276,9 @@ def test_archiving_waits_for_secret_removal(harness: DeliveryHarness, retain: An
 def test_archive_omits_secrets_of_missing_or_broken_templates(
     harness: DeliveryHarness, retain: Any, gone: bool
 ) -> None:
-    made_of = Templates([harness.folder]).render("CODE", {"name": "Ada", "code": CODE}).made_of
-    assert made_of
-    snapshots.save_snapshot(harness.connection, made_of)
+    snapshot = Templates([harness.folder]).render("CODE", {"name": "Ada", "code": CODE}).template_snapshot
+    assert snapshot
+    snapshots.save_snapshot(harness.connection, snapshot)
     id_ = insert_legacy_secret(harness)
     if gone:
         shutil.rmtree(harness.folder / "CODE")

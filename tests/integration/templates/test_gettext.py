@@ -178,8 +178,8 @@ def test_fallback_in_threads_and_snapshots(write: Write, folder: Path) -> None:
 
     def check_locale(locale: str | None) -> None:
         content = templates.render("T", {}, locale=locale)
-        assert content.made_of is not None
-        again = build_templates_from_snapshot(content.made_of).render("T", {}, locale=locale)
+        assert content.template_snapshot is not None
+        again = build_templates_from_snapshot(content.template_snapshot).render("T", {}, locale=locale)
         assert (content.subject, content.text) == (again.subject, again.text) == expected[locale]
 
     with ThreadPoolExecutor(8) as pool:

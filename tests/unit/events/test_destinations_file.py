@@ -32,7 +32,7 @@ class Sink:
     """A fake destination that records its configuration."""
 
     def __init__(self, url: str, secrets: tuple[str, ...]) -> None:
-        self.made_of = (url, secrets)
+        self.configuration = (url, secrets)
 
     @classmethod
     def from_table(cls, _name, table, environment):
@@ -65,7 +65,7 @@ def test_file_defines_subscriptions_limits_and_maintenance(read, encoding) -> No
     assert (erp.name, erp.events, erp.after_failure) == ("erp", ("order.*", "stock.moved"), "skip")
     assert erp.limit == SendLimit(rate_per_second=20, concurrency=4)
     assert [window.text for window in erp.maintenance] == ["Sun 02:00-04:00 Europe/Istanbul"]
-    assert found.make()["erp"].made_of == ("sink://erp.example/hooks", ("s3cret",))
+    assert found.make()["erp"].configuration == ("sink://erp.example/hooks", ("s3cret",))
 
 
 def test_without_a_file_there_are_no_destinations(tmp_path: Path) -> None:
@@ -155,7 +155,7 @@ def test_plugin_exception_is_reported_without_its_message(read, monkeypatch, err
 
 def test_url_with_password_is_read_from_environment(read) -> None:
     found = read('[destinations.bus]\nurl = "env:BUS"\nevents = "*"\n', BUS="sink://shop:s3cret@bus/")
-    assert found.make()["bus"].made_of == ("sink://shop:s3cret@bus/", ())
+    assert found.make()["bus"].configuration == ("sink://shop:s3cret@bus/", ())
 
 
 @pytest.mark.parametrize(
