@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.acceptance.test_installation import UV, run_command
+from tests.acceptance.environments import UV, run_command
 from tests.support.dev_process import start_dev
 
 

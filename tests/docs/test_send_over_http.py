@@ -16,7 +16,7 @@ from outbox_mail.api.request_models import Event, Message, validate_request
 from outbox_mail.embedded import ports
 from outbox_mail.operations.auth.api_tokens import hash_token, read_tokens_file
 from outbox_mail.testing.command import CommandRunner
-from tests.docs.test_tutorial import TutorialRunner, follow_tutorial
+from tests.support.tutorials import TutorialRunner, follow_tutorial
 
 
 @pytest.fixture(scope="module")

@@ -21,7 +21,7 @@ from outbox_mail.mail.templates import Templates
 from outbox_mail.manifests import Manifests
 from outbox_mail.operations.templates.folder_reader import read_folder
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.templates.test_reload import QUICK, outcome, put
+from tests.support.template_reload import QUICK_RELOAD, render_outcome, replace_files
 
 ROOTS = pytest.mark.parametrize("prefix", ["", "mail/"], ids=["mount point", "subfolder"])
 
@@ -30,7 +30,7 @@ def publish(volume: Path, files: Mapping[str, str]) -> None:
     """Update a volume as the kubelet does: write a hidden folder, swap ``..data``, and delete the previous folder."""
     previous = list(volume.glob("..2026_*"))
     current = Path(mkdtemp(prefix="..2026_", dir=volume))
-    put(current, dict(files))
+    replace_files(current, dict(files))
     for name in files:
         os.utime(current / name, (1, 1))  # Updates must be detected even within one clock tick.
     (volume / "..data_tmp").symlink_to(current.name)
@@ -99,24 +99,24 @@ def test_push_reads_one_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
 def test_template_loads_one_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, prefix: str, name: str) -> None:
     publish(tmp_path, build_template(1, prefix))
     publish_on_open(monkeypatch, name, tmp_path, build_template(2, prefix))
-    templates = Templates([tmp_path / prefix], timing=QUICK)
-    assert outcome(templates) == "s2|t2"
+    templates = Templates([tmp_path / prefix], timing=QUICK_RELOAD)
+    assert render_outcome(templates) == "s2|t2"
 
     publish(tmp_path, build_template(3, prefix))
-    wait_until(lambda: outcome(templates) == "s3|t3")
+    wait_until(lambda: render_outcome(templates) == "s3|t3")
 
 
 def test_each_template_can_be_its_own_volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "T").mkdir()
     publish(tmp_path / "T", {"subject.txt": "s1", "body.txt": "t1"})
-    assert outcome(Templates([tmp_path])) == "s1|t1"
+    assert render_outcome(Templates([tmp_path])) == "s1|t1"
 
     publish_on_open(monkeypatch, "subject.txt", tmp_path / "T", {"subject.txt": "s2", "body.txt": "t2"})
     assert read_folder(tmp_path) == {"T": {"subject.txt": b"s2", "body.txt": b"t2"}}
 
 
 def test_data_link_cannot_leave_the_root(tmp_path: Path) -> None:
-    put(tmp_path / "volume-other", build_template(1))
+    replace_files(tmp_path / "volume-other", build_template(1))
     volume = tmp_path / "volume"
     volume.mkdir()
     (volume / "..data").symlink_to("../volume-other")
@@ -128,12 +128,12 @@ def test_data_link_cannot_leave_the_root(tmp_path: Path) -> None:
         assert caught.value.code == "attachment_forbidden"
     with pytest.raises(UsageError, match="symbolic link"):
         read_folder(volume)
-    assert outcome(Templates([volume])) == "template_unreadable"
+    assert render_outcome(Templates([volume])) == "template_unreadable"
 
 
 @pytest.mark.parametrize("target", ["../.env", ".", "..", "link.txt", "missing.txt"])
 def test_push_rejects_hidden_circular_and_broken_links(tmp_path: Path, target: str) -> None:
-    put(tmp_path, build_template(1) | {".env": "PASSWORD=x"})
+    replace_files(tmp_path, build_template(1) | {".env": "PASSWORD=x"})
     (tmp_path / "T/link.txt").symlink_to(target)
 
     with pytest.raises(UsageError, match="symbolic link"):
@@ -141,7 +141,7 @@ def test_push_rejects_hidden_circular_and_broken_links(tmp_path: Path, target: s
 
 
 def test_push_limits_folders_that_links_multiply(tmp_path: Path) -> None:
-    put(tmp_path, build_template(1))
+    replace_files(tmp_path, build_template(1))
     for level in range(15):
         (tmp_path / f"T/{level}").mkdir()
         for name in "ab" if level else "":

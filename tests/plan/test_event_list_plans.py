@@ -8,7 +8,7 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.events import list_deliveries
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.outbox.status import Status
-from tests.plan.test_operation_plans import plan_recorder
+from tests.support.query_plans import plan_recorder
 
 __all__ = ["plan_recorder"]
 

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 import psycopg
 import pytest
-from psycopg import Cursor
 
 from outbox_mail.events.destination_status import list_destination_statuses
 from outbox_mail.events.outbox import EVENTS
@@ -27,47 +25,11 @@ from outbox_mail.outbox.stats.queue_counts import count_by_state, find_longest_b
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import load_settings
 from outbox_mail.telemetry.gauge_queries import read_gauges
+from tests.support.query_plans import PlanRecorder, plan_recorder
+
+__all__ = ["plan_recorder"]
 
 Connection = psycopg.Connection[Any]
-TABLES = (MAIL.table, EVENTS.table, "email_search")
-
-
-class PlanRecorder:
-    """Records each query and the scans in its plan."""
-
-    def __init__(self) -> None:
-        self.asked: list[str] = []
-        self.scans: list[tuple[str, str, str]] = []
-
-
-@pytest.fixture
-def plan_recorder(populated_db: Connection, monkeypatch: pytest.MonkeyPatch) -> Iterator[PlanRecorder]:
-    """Record the plan of every reading statement before it runs."""
-    seen = PlanRecorder()
-    execute = Cursor.execute
-
-    def explaining(self: Cursor[Any], query: Any, params: Any = None, **options: Any) -> Any:
-        if str(query).lstrip().startswith(("SELECT", "UPDATE", "WITH")) and any(
-            table in str(query) for table in TABLES
-        ):
-            seen.asked.append(str(query))
-            with self.connection.cursor(row_factory=psycopg.rows.tuple_row) as cursor:
-                (plan,) = execute(cursor, f"EXPLAIN (FORMAT JSON) {query}".encode(), params).fetchall()
-            seen.scans += scans(plan[0][0]["Plan"])
-        return execute(self, query, params, **options)
-
-    monkeypatch.setattr(Cursor, "execute", explaining)
-    yield seen
-    assert seen.asked
-    read_whole = [scan for scan in seen.scans if scan[1] in TABLES and scan[0] == "Seq Scan"]
-    assert read_whole == []
-
-
-def scans(plan: dict[str, Any]) -> Iterator[tuple[str, str, str]]:
-    if "Relation Name" in plan or "Index Name" in plan:
-        yield plan["Node Type"], plan.get("Relation Name", ""), plan.get("Index Name", "")
-    for child in plan.get("Plans", ()):
-        yield from scans(child)
 
 
 @pytest.mark.parametrize("status", list(Status))

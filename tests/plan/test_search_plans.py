@@ -7,7 +7,8 @@ from uuid import uuid4
 from outbox_mail.mail.search.indexer import update_search_index
 from outbox_mail.operations.messages.entities import read_entity_timeline
 from outbox_mail.operations.messages.lookup import find_matches
-from tests.plan.test_operation_plans import Connection, PlanRecorder, plan_recorder
+from tests.support.emails import Connection
+from tests.support.query_plans import PlanRecorder, plan_recorder
 
 __all__ = ["plan_recorder"]
 

@@ -5,8 +5,6 @@ Set ``SCREENSHOTS=docs/images`` to update the screenshots in the documentation.
 
 from __future__ import annotations
 
-import os
-import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
@@ -16,7 +14,7 @@ from uuid import UUID, uuid4
 
 import psycopg
 import pytest
-from playwright.sync_api import Browser, Page, expect, sync_playwright
+from playwright.sync_api import Browser, Page, expect
 from psycopg.types.json import Jsonb
 
 from outbox_mail import emit
@@ -27,62 +25,15 @@ from outbox_mail.operations.messages.actions import CANCEL, apply_action
 from outbox_mail.operations.preview import build_sample_preview
 from outbox_mail.operations.templates.versions import push_templates
 from outbox_mail.outbox.process_registry import record_heartbeat
-from tests.integration.console.test_console import run_console
+from tests.support.browser import CHROMIUM, PATIENCE_MILLISECONDS, assert_accessible, browser, page, wait_for_time_zone
+from tests.support.console_server import run_console
 
-CHROMIUM = shutil.which("chromium")
-AXE = Path(__file__).parents[3] / ".state/axe-core/axe.min.js"
+__all__ = ["browser", "page"]
+
 Connection = psycopg.Connection[Any]
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed: run .ci/browser")
-PATIENCE_MILLISECONDS = 60_000
 expect.set_options(timeout=PATIENCE_MILLISECONDS)
-
-
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Browser]:
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox", "--disable-quic"])
-        yield browser
-        browser.close()
-
-
-@pytest.fixture(params=["desk", "phone"])
-def page(request: pytest.FixtureRequest, browser: Browser) -> Iterator[Page]:
-    """A desktop page in light mode or a phone page in dark mode, in the Istanbul time zone."""
-    looks: dict[str, Any] = {
-        "desk": {"viewport": {"width": 1200, "height": 860}},
-        "phone": {"viewport": {"width": 390, "height": 760}, "color_scheme": "dark", "has_touch": True},
-    }
-    context = browser.new_context(timezone_id="Europe/Istanbul", **looks[request.param])
-    if AXE.is_file():
-        context.add_init_script(path=AXE)
-    page = context.new_page()
-    page.set_default_timeout(PATIENCE_MILLISECONDS)
-    problems: list[str] = []
-    # Chromium logs this for every error status, including that of a rejected form.
-    page.on("console", lambda said: said.type == "error" and " 400 " not in said.text and problems.append(said.text))
-    page.on("pageerror", lambda error: problems.append(str(error)))
-    yield page
-    context.close()
-    assert not problems
-
-
-def assert_accessible(page: Page, name: str = "") -> None:
-    """Check the page's accessibility and mobile layout. ``name`` identifies a documentation screenshot."""
-    width = page.evaluate("[document.documentElement.scrollWidth, innerWidth]")
-    assert width[0] <= width[1], f"{page.url} is wider than the window"
-    if AXE.is_file():
-        found = page.evaluate("axe.run().then(found => found.violations)")
-        assert not found, [(one["id"], [node["html"][:200] for node in one["nodes"]]) for one in found]
-    folder = os.environ.get("SCREENSHOTS")
-    if folder and name and page.viewport_size and page.viewport_size["width"] > 1000:
-        page.screenshot(path=f"{folder}/{name}.png")
-
-
-def wait_for_time_zone(page: Page) -> None:
-    """Wait for the reload that follows the first visit, when the browser reports its time zone."""
-    expect(page.locator("html")).to_have_attribute("data-zone", "Europe/Istanbul")
-    page.wait_for_load_state()
 
 
 def insert_sample_data(connection: Connection, root: Path) -> dict[str, UUID]:

@@ -16,17 +16,17 @@ from outbox_mail.operations.messages.lookup import find_matches
 from outbox_mail.operations.messages.timeline import build_timeline
 from outbox_mail.operations.status import overview
 from outbox_mail.outbox import transitions
-from tests.integration.console.test_events import Worker, accept_order, reject_order, worker
-from tests.integration.console.test_failed_list import insert_failed
-from tests.integration.console.test_search_box import Connection, insert_email
+from tests.support.emails import Connection, insert_email
+from tests.support.event_worker import Worker, accept_order, reject_order, worker
+from tests.support.sample_emails import insert_failed
 
 __all__ = ["worker"]
 
 
 @pytest.mark.parametrize("term", ["order 42", "order: 42", "order  42", "order #42"])
 def test_entity_is_found_without_the_exact_colon_form(connection: Connection, term: str) -> None:
-    id_ = insert_email(connection, entity_type="order", entity_id="42")
-    insert_email(connection, entity_type="order", entity_id="43")
+    id_ = insert_email(connection, "SENT", entity_type="order", entity_id="42")
+    insert_email(connection, "SENT", entity_type="order", entity_id="43")
 
     assert [(match.label, match.id) for match in find_matches(connection, term)] == [("order:42", id_)]
 
@@ -58,7 +58,7 @@ def test_rejected_event_reads_in_order_and_states_its_error_once(worker: Worker,
 
 
 def test_acceptance_without_a_provider_does_not_name_none(worker: Worker) -> None:
-    event, email = UUID(accept_order(worker, 1)), insert_email(worker.connection)
+    event, email = UUID(accept_order(worker, 1)), insert_email(worker.connection, "SENT")
     worker.connection.execute("UPDATE outbox_event_deliveries SET provider = NULL")
 
     assert build_timeline(worker.connection, event, EVENTS).events[-1].details == "by erp with id SO-1"

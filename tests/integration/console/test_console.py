@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 import base64
-import http.client
 import json
-import os
 import socket
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
-from pathlib import Path
-from typing import Any, NamedTuple
-from urllib.parse import urlsplit
-from uuid import uuid4
+from contextlib import ExitStack
+from typing import Any
 
 import psycopg
 import pytest
@@ -26,49 +21,13 @@ from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import AttemptFailure
 from outbox_mail.testing.command import CommandRunner
-from outbox_mail.testing.fork_server import start_python
 from tests.circuits import open_circuit
 from tests.logins import build_role_url
+from tests.support.console_server import Console, run_console
+from tests.support.sample_emails import insert_dead_letter
 
 HOSTILE = "</td><script>alert(1)</script><img src=x onerror=alert(1)>\"'{{ 7*7 }}\u202e"
 Connection = psycopg.Connection[Any]
-
-
-class ConsoleResponse(NamedTuple):
-    status: int
-    headers: http.client.HTTPMessage
-    text: str
-
-
-class Console:
-    """A running ``outbox-mail console``."""
-
-    def __init__(self, url: str) -> None:
-        self.address = urlsplit(url)
-
-    def get(self, path: str = "/", **headers: str) -> ConsoleResponse:
-        client = http.client.HTTPConnection(str(self.address.hostname), self.address.port, timeout=60)
-        try:
-            client.request("GET", path, headers=headers)
-            answer = client.getresponse()
-            return ConsoleResponse(answer.status, answer.headers, answer.read().decode())
-        finally:
-            client.close()
-
-
-@contextmanager
-def run_console(database_url: str, *arguments: str, **settings: str) -> Iterator[Console]:
-    environ = CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url).build_environment(**settings)
-    reader, writer = os.pipe()
-    with os.fdopen(reader) as said:
-        with os.fdopen(writer, "wb") as output, Path(os.devnull).open("r+b") as nothing:
-            command = ("-m", "outbox_mail.console", "--port=0", *arguments)
-            process = start_python(*command, files=(nothing, output, nothing), environ=environ, folder=Path.cwd())
-        with process:
-            try:
-                yield Console(said.readline().strip())
-            finally:
-                process.terminate()
 
 
 Start = Callable[..., Console]
@@ -79,21 +38,6 @@ def start(database_url: str) -> Iterator[Start]:
     with ExitStack() as stack:
         url = build_role_url("console", database_url)
         yield lambda *arguments, **settings: stack.enter_context(run_console(url, *arguments, **settings))
-
-
-def insert_dead_letter(connection: Connection, template: str = "ORDER", code: str = "smtp_550") -> str:
-    id_ = str(uuid4())
-    connection.execute(
-        """INSERT INTO email_messages (id, "to", template, parameters)
-            VALUES (%s, ARRAY['ayse@example.com'], %s, '{"code": "s3cret"}')""",
-        [id_, template],
-    )
-    connection.execute(
-        """UPDATE email_messages SET status = 'FAILED', failed_at = now(), error_code = %s,
-            error_message = 'no such user ayse' WHERE id = %s""",
-        [code, id_],
-    )
-    return id_
 
 
 def test_overview_shows_status_without_addresses(connection: Connection, start: Start) -> None:

@@ -18,7 +18,7 @@ from outbox_mail.outbox.records import AttemptFailure
 from outbox_mail.testing.command import CommandRunner
 from tests.circuits import open_circuit
 from tests.integration.console.conftest import Browser
-from tests.integration.console.test_console import insert_dead_letter
+from tests.support.sample_emails import insert_dead_letter
 
 Browse = Callable[..., Browser]
 Connection = psycopg.Connection[Any]

@@ -10,44 +10,14 @@ import pytest
 
 from outbox_mail import emit
 from outbox_mail.console.auth import AccessPolicy
-from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.routes import register_routes
 from outbox_mail.operations.auth.console_users import read_users_file
 from outbox_mail.operations.events import list_deliveries
-from tests.integration.events.test_delivery_history import Worker, worker
+from tests.support.console_server import PROXY_USERS_FILE
+from tests.support.event_worker import Worker, accept_order, read_delivery_statuses, reject_order, worker
 
 __all__ = ["worker"]
-
-USERS = """
-[proxy]
-addresses = ["10.0.0.0/24"]
-user_header = "X-Forwarded-User"
-groups_header = "X-Forwarded-Groups"
-operator = ["operator"]
-support = ["support"]
-viewer = ["viewer"]
-"""
-REJECTION = "erp returned 422: <b>unknown currency</b>"
-
-
-def reject_order(worker: Worker, number: int) -> str:
-    """Emit an event that the ERP rejects, and return its id."""
-    id_ = worker.emit(entity=("order", str(number)))
-    worker.deliver(id_, ProviderError("http_422", REJECTION, error_class=ErrorClass.PERMANENT, reach=FailureScope.ONE))
-    return str(id_)
-
-
-def accept_order(worker: Worker, number: int) -> str:
-    """Emit an event that the ERP accepts, and return its id."""
-    id_ = worker.emit(entity=("order", str(number)))
-    worker.deliver(id_, f"SO-{number}")
-    return str(id_)
-
-
-def read_statuses(worker: Worker) -> list[str]:
-    rows = worker.connection.execute("SELECT status FROM outbox_event_deliveries ORDER BY entity_id, ordering_seq")
-    return [status for (status,) in rows]
 
 
 def find_orders(response: Any) -> list[str]:
@@ -102,7 +72,7 @@ def test_selection_changes_only_the_selected_rows(worker: Worker, browse) -> Non
 
     assert "1 event requeued. 1 not changed" in page.text
     console.submit("/events", "/events/selected", action="skip", reason="a stale page", **selected)
-    assert read_statuses(worker) == ["FAILED", "PENDING", "SENT"]
+    assert read_delivery_statuses(worker) == ["FAILED", "PENDING", "SENT"]
 
 
 def test_replay_sends_the_counted_events_once(worker: Worker, browse) -> None:
@@ -116,7 +86,7 @@ def test_replay_sends_the_counted_events_once(worker: Worker, browse) -> None:
     assert console.submit(path, path, preview=key, reason="").status_code == 400
     assert "2 events will be sent to erp." in console.submit(path, path, preview=key, reason="restored").text
     assert console.submit(path, path, preview=key, reason="restored").status_code == 404
-    assert read_statuses(worker) == ["PENDING", "PENDING", "SENT"]
+    assert read_delivery_statuses(worker) == ["PENDING", "PENDING", "SENT"]
 
 
 def test_payload_is_shown_as_emitted(connection, browse) -> None:
@@ -134,7 +104,7 @@ def test_payload_is_shown_as_emitted(connection, browse) -> None:
 def test_roles_limit_what_is_shown_and_done(worker: Worker, browse, tmp_path, role: str) -> None:
     rejected, accepted = reject_order(worker, 1), accept_order(worker, 2)
     worker.connection.execute("""UPDATE outbox_events SET data = '{"card": "4111-card"}'""")
-    (tmp_path / "users.toml").write_text(USERS)
+    (tmp_path / "users.toml").write_text(PROXY_USERS_FILE)
     console = browse(AccessPolicy(users=read_users_file(tmp_path / "users.toml")), client="10.0.0.1")
     console.headers.update({"X-Forwarded-User": "sam", "X-Forwarded-Groups": role})
 

@@ -7,10 +7,8 @@ from playwright.sync_api import Page, expect
 
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.routes import register_routes
-from tests.integration.console.test_browser import CHROMIUM, assert_accessible, browser, page
-from tests.integration.console.test_events import REJECTION, accept_order, read_statuses, reject_order
-from tests.integration.console.test_support_browser import url
-from tests.integration.events.test_delivery_history import Worker, worker
+from tests.support.browser import CHROMIUM, assert_accessible, browser, page, url
+from tests.support.event_worker import REJECTION, Worker, accept_order, read_delivery_statuses, reject_order, worker
 
 __all__ = ["browser", "page", "url", "worker"]
 
@@ -36,7 +34,7 @@ def test_rejected_order_is_explained_and_requeued(page: Page, url: str, worker: 
 
     expect(page.get_by_text("The event was requeued.")).to_be_visible()
     assert page.url.startswith(f"{url}events/")
-    assert read_statuses(worker) == ["SENT", "PENDING", "FAILED"]
+    assert read_delivery_statuses(worker) == ["SENT", "PENDING", "FAILED"]
 
     page.goto(f"{url}events?status=FAILED")
     page.get_by_label("Select order.placed 43 for erp").check()

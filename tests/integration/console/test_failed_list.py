@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
-from uuid import UUID
 
 import psycopg
 import pytest
@@ -16,6 +15,7 @@ from outbox_mail.operations.messages.actions import DISMISSED_CODES
 from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.outbox.status import Status
 from tests.integration.console.conftest import Browser
+from tests.support.sample_emails import insert_failed
 
 Connection = psycopg.Connection[Any]
 FAILURES = MessageFilter(status=Status.FAILED, excluded_error_codes=DISMISSED_CODES)
@@ -24,16 +24,6 @@ FAILURES = MessageFilter(status=Status.FAILED, excluded_error_codes=DISMISSED_CO
 @pytest.fixture(autouse=True)
 def _lower_scan_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(search, "_SCAN_LIMIT", 100)
-
-
-def insert_failed(connection: Connection, code: str, count: int = 1) -> list[UUID]:
-    rows = connection.execute(
-        """INSERT INTO email_messages ("to", template, status, error_code, failed_at)
-            SELECT '{ada@example.com}', 'ORDER_SHIPPED', 'FAILED', %s, now() FROM generate_series(1, %s)
-            RETURNING id""",
-        [code, count],
-    )
-    return sorted(id_ for (id_,) in rows)
 
 
 def count_rows_read(connection: Connection) -> int:

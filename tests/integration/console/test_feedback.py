@@ -4,56 +4,26 @@ from __future__ import annotations
 
 import json
 import re
-from datetime import UTC, datetime, timedelta
 from typing import Any
-from uuid import UUID, uuid4
 
 import pytest
 from psycopg.types.json import Jsonb
 
 from outbox_mail.console.auth import AccessPolicy
-from outbox_mail.mail.feedback.model import Feedback, FeedbackKind
 from outbox_mail.operations.audit_log import list_audit_entries
 from outbox_mail.operations.auth.console_users import read_users_file
 from outbox_mail.operations.doctor.feedback import check_feedback
 from outbox_mail.operations.doctor.finding import Severity
-from outbox_mail.operations.feedback.recording import record_feedback
 from outbox_mail.operations.feedback.suppressions import add_suppressions, list_suppressions
 from outbox_mail.operations.messages.timeline import build_timeline
 from outbox_mail.settings import load_settings
 from outbox_mail.telemetry.gauge_queries import read_gauges
 from outbox_mail.telemetry.setup import make_connection_factory
 from outbox_mail.testing.command import CommandRunner
-from tests.integration.console.test_events import USERS
-from tests.integration.console.test_search_box import Connection, insert_email
 from tests.logins import build_role_url
-
-BOUNCE_TEXT = "550 5.1.1 <b>no such user</b> [red]\u202e"
-
-
-def report(connection: Connection, id_: UUID | None, recipient: str, kind: str, **fields: Any) -> None:
-    feedback = Feedback(event_key=str(uuid4()), kind=FeedbackKind(kind), recipient=recipient, message_id=id_, **fields)
-    record_feedback(connection, "ses", [feedback], suppress=True, emit_events=False)
-
-
-def insert_email_with_feedback(connection: Connection, **columns: Any) -> UUID:
-    """Insert an email whose four recipients each have a different delivery state."""
-    id_ = insert_email(
-        connection,
-        to=["Ada <Ada@example.com>", "bob@example.com"],
-        cc=["cem@example.com"],
-        bcc=["dan@example.com"],
-        provider="ses",
-        outcomes=Jsonb({"dan@example.com": {"state": "refused", "code": "suppressed", "text": "on the list"}}),
-        entity_type="order",
-        entity_id="42",
-        **columns,
-    )
-    report(connection, id_, "ada@example.com", "delivered", occurred_at=datetime.now(UTC) - timedelta(minutes=1))
-    for _ in range(2):
-        report(connection, id_, "bob@example.com", "deferred")
-    report(connection, id_, "bob@example.com", "hard_bounce", code="5.1.1", text=BOUNCE_TEXT)
-    return id_
+from tests.support.console_server import PROXY_USERS_FILE
+from tests.support.emails import Connection, insert_email
+from tests.support.sample_emails import insert_email_with_feedback, report_feedback
 
 
 @pytest.fixture
@@ -62,7 +32,7 @@ def command(database_url: str) -> CommandRunner:
 
 
 def test_show_lists_the_state_of_each_recipient(connection: Connection, command: CommandRunner) -> None:
-    id_, other = insert_email_with_feedback(connection), insert_email(connection)
+    id_, other = insert_email_with_feedback(connection), insert_email(connection, "SENT")
 
     shown = json.loads(command("show", str(id_), "--json").out)
     text = command("show", str(id_)).out
@@ -88,7 +58,7 @@ def test_timeline_lists_feedback_after_acceptance_despite_clock_skew(connection:
 
 
 def test_message_and_entity_pages_show_feedback_as_text(connection: Connection, browse) -> None:
-    id_, other = insert_email_with_feedback(connection), insert_email(connection)
+    id_, other = insert_email_with_feedback(connection), insert_email(connection, "SENT")
     console = browse()
 
     page, entity = console.get(f"/messages/{id_}").text, console.get(f"/entities/{id_}").text
@@ -110,7 +80,7 @@ def test_unknown_outcome_shows_what_feedback_proves(
     id_ = insert_email(connection, "FAILED", error_code="outcome_unknown", provider="ses")
     assert "Feedback proves" not in command("show", str(id_)).out
 
-    report(connection, id_, "ada@example.com", kind)
+    report_feedback(connection, id_, "ada@example.com", kind)
 
     assert f"Feedback proves that {proof}" in command("show", str(id_)).out
     assert f"Feedback proves that {proof}" in browse().get(f"/messages/{id_}").text
@@ -119,7 +89,7 @@ def test_unknown_outcome_shows_what_feedback_proves(
 def test_refusal_of_one_recipient_does_not_prove_acceptance(connection: Connection, command: CommandRunner) -> None:
     outcomes = Jsonb({"ada@example.com": {"state": "refused", "code": "550", "text": "5.1.1 no such user"}})
     id_ = insert_email(connection, "FAILED", error_code="outcome_unknown", cc=["bob@example.com"], outcomes=outcomes)
-    report(connection, id_, "ada@example.com", "hard_bounce")
+    report_feedback(connection, id_, "ada@example.com", "hard_bounce")
 
     shown = command("show", str(id_)).out
 
@@ -150,7 +120,7 @@ def test_roles_limit_changes_to_suppressions(
     connection: Connection, browse, tmp_path, role: str, one: int, several: int
 ) -> None:
     add_suppressions(connection, [f"old{number}@example.com" for number in range(3)], by="ayse", reason="test")
-    (tmp_path / "users.toml").write_text(USERS)
+    (tmp_path / "users.toml").write_text(PROXY_USERS_FILE)
     console = browse(AccessPolicy(users=read_users_file(tmp_path / "users.toml")), client="10.0.0.1")
     console.headers.update({"X-Forwarded-User": "sam", "X-Forwarded-Groups": "operator"})
     csrf = re.search(r'name="csrf" value="(\w+)"', console.get("/suppressions").text)[1]
@@ -216,8 +186,8 @@ def test_doctor_reports_silent_webhooks_and_many_bounces(connection: Connection,
     assert "no notification has arrived from ses" in silent.found
 
     for number in range(10):
-        report(connection, None, f"user{number}@example.com", "hard_bounce", provider_message_id=str(number))
+        report_feedback(connection, None, f"user{number}@example.com", "hard_bounce", provider_message_id=str(number))
     assert check_feedback(connection, settings).level is Severity.OK
-    report(connection, None, "last@example.com", "hard_bounce", provider_message_id="last")
+    report_feedback(connection, None, "last@example.com", "hard_bounce", provider_message_id="last")
     [bounces] = check_feedback(connection, settings)
     assert (bounces.level, "hard bounces 11" in bounces.found) == (Severity.WARNING, True)

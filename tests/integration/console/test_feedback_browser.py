@@ -8,10 +8,9 @@ from psycopg.types.json import Jsonb
 
 from outbox_mail.mail.templates.names import PLAIN
 from outbox_mail.operations.feedback.suppressions import list_suppressions
-from tests.integration.console.test_browser import CHROMIUM, assert_accessible, browser, page, wait_for_time_zone
-from tests.integration.console.test_feedback import insert_email_with_feedback
-from tests.integration.console.test_search_box import Connection
-from tests.integration.console.test_support_browser import url
+from tests.support.browser import CHROMIUM, assert_accessible, browser, page, url, wait_for_time_zone
+from tests.support.emails import Connection
+from tests.support.sample_emails import insert_email_with_feedback
 
 __all__ = ["browser", "page", "url"]
 

@@ -13,7 +13,6 @@ import psycopg
 import pytest
 from psycopg.types.json import Jsonb
 
-from outbox_mail import emit
 from outbox_mail.console.auth import AccessPolicy
 from outbox_mail.mail.search.indexer import update_search_index
 from outbox_mail.mail.templates import Templates
@@ -24,6 +23,8 @@ from outbox_mail.operations.auth.console_users import UserRegistry, hash_passwor
 from outbox_mail.operations.messages.lookup import find_matches
 from outbox_mail.operations.templates.versions import push_templates
 from tests.integration.console.conftest import Browser
+from tests.support.emails import insert_email, read_statuses
+from tests.support.failed_events import insert_failed_order_event
 
 Connection = psycopg.Connection[Any]
 
@@ -31,32 +32,6 @@ Connection = psycopg.Connection[Any]
 @pytest.fixture
 def console(browse: Callable[..., Browser]) -> Browser:
     return browse(below="/mail")
-
-
-def insert_email(connection: Connection, status: str = "SENT", **columns: Any) -> UUID:
-    """Insert an email with the given status and column values."""
-    defaults = {"to": ["ada@example.com"], "template": "NOTE", "error_code": "smtp_550" if status == "FAILED" else None}
-    values = defaults | columns | {"status": status}
-    [(id_,)] = connection.execute(
-        f"""INSERT INTO email_messages ({", ".join(f'"{name}"' for name in values)}, sent_at, failed_at)
-            VALUES ({", ".join(f"%({name})s" for name in values)},
-                CASE %(status)s WHEN 'SENT' THEN now() END, CASE %(status)s WHEN 'FAILED' THEN now() END)
-            RETURNING id""",
-        values,
-    )
-    return id_
-
-
-def insert_event(connection: Connection, **options: Any) -> tuple[UUID, UUID]:
-    """Emit an event for order 42 with one failed delivery, and return both ids."""
-    with connection.transaction():
-        event = emit(connection, type="order.placed", entity=("order", "42"), data={}, **options)
-    [(delivery,)] = connection.execute(
-        """INSERT INTO outbox_event_deliveries (event_id, destination, type, status, failed_at, error_code, entity_type,
-            entity_id) VALUES (%s, 'erp', 'order.placed', 'FAILED', now(), 'http_422', 'order', '42') RETURNING id""",
-        [event],
-    )
-    return event, delivery
 
 
 def push_note_template(connection: Connection, folder: Path, subject: str, manifest: str = "") -> None:
@@ -74,16 +49,10 @@ def list_ids(html: str) -> list[UUID]:
     return [UUID(id_) for id_ in re.findall(r'href="[./]*messages/([0-9a-f-]{36})"', html)]
 
 
-def read_statuses(connection: Connection) -> dict[UUID, str]:
-    """Return each email's status, or its error code if it has failed."""
-    sql = "SELECT id, CASE status WHEN 'FAILED' THEN error_code ELSE status END FROM email_messages"
-    return dict(connection.execute(sql).fetchall())
-
-
 def test_an_identifier_leads_straight_to_its_page(connection: Connection, console: Browser) -> None:
-    insert_email(connection, provider_message_id="other", idempotency_key="other")
-    email = insert_email(connection, provider_message_id="<A'b\\1@mx.example>", idempotency_key="receipt 42")
-    event, delivery = insert_event(connection, idempotency_key="placed:42")
+    insert_email(connection, "SENT", provider_message_id="other", idempotency_key="other")
+    email = insert_email(connection, "SENT", provider_message_id="<A'b\\1@mx.example>", idempotency_key="receipt 42")
+    event, delivery = insert_failed_order_event(connection, idempotency_key="placed:42")
     expected = {
         f" {str(email).upper()} ": f"messages/{email}",
         f"<{email}@example.com>": f"messages/{email}",
@@ -100,7 +69,7 @@ def test_an_identifier_leads_straight_to_its_page(connection: Connection, consol
 
 @pytest.mark.parametrize("term", ["ADA@example.com", "ada"])
 def test_a_recipient_is_listed_and_stays_out_of_the_url(connection: Connection, console: Browser, term: str) -> None:
-    sent, failed = insert_email(connection), insert_email(connection, "FAILED")
+    sent, failed = insert_email(connection, "SENT"), insert_email(connection, "FAILED")
     insert_email(connection, "FAILED", to=["grace@example.com"])
 
     response = search(console, term)
@@ -112,8 +81,8 @@ def test_a_recipient_is_listed_and_stays_out_of_the_url(connection: Connection, 
 
 
 def test_an_ambiguous_term_lists_every_match(connection: Connection, console: Browser) -> None:
-    email = insert_email(connection, idempotency_key="order:42")
-    event, _ = insert_event(connection, idempotency_key="order:42")
+    email = insert_email(connection, "SENT", idempotency_key="order:42")
+    event, _ = insert_failed_order_event(connection, idempotency_key="order:42")
 
     html = search(console, "order:42").text
 
@@ -121,7 +90,7 @@ def test_an_ambiguous_term_lists_every_match(connection: Connection, console: Br
 
 
 def test_unknown_and_invalid_terms_are_explained(connection: Connection, console: Browser) -> None:
-    insert_email(connection)
+    insert_email(connection, "SENT")
     for term in (str(uuid4()), "order:7", "<b>x</b>", "<>", "':* | \\", "nobody"):
         html = search(console, term).text
         assert "No matches" in html
@@ -166,11 +135,11 @@ def test_subjects_are_masked_and_bad_rows_are_still_listed(
 ) -> None:
     push_note_template(connection, tmp_path, "{{ name }}, your code is {{ code }}", 'sensitive = ["code"]')
     ids = {
-        insert_email(connection, parameters=Jsonb({"name": "<Ada>", "code": "731904x"})),
-        insert_email(connection, parameters=Jsonb({})),
-        insert_email(connection, parameters=Jsonb({"name": "x" * 2_000_000, "code": ["731904x"]})),
-        insert_email(connection, template="GONE", template_version=uuid4()),
-        insert_email(connection, template="../x", locale="?"),
+        insert_email(connection, "SENT", parameters=Jsonb({"name": "<Ada>", "code": "731904x"})),
+        insert_email(connection, "SENT", parameters=Jsonb({})),
+        insert_email(connection, "SENT", parameters=Jsonb({"name": "x" * 2_000_000, "code": ["731904x"]})),
+        insert_email(connection, "SENT", template="GONE", template_version=uuid4()),
+        insert_email(connection, "SENT", template="../x", locale="?"),
     }
     connection.execute("UPDATE email_messages SET sent_at = 'infinity' WHERE template = 'GONE'")
 
@@ -189,7 +158,7 @@ def test_a_subject_uses_the_sent_version_and_the_current_sensitive_list(
     version = Templates([tmp_path]).render("NOTE", parameters).template_snapshot
     assert version is not None
     save_snapshot(connection, version)
-    insert_email(connection, parameters=Jsonb(parameters), template_version=version.id)
+    insert_email(connection, "SENT", parameters=Jsonb(parameters), template_version=version.id)
     push_note_template(connection, tmp_path, "New wording", 'sensitive = ["code"]')
 
     html = console.get("/messages").text
@@ -199,10 +168,10 @@ def test_a_subject_uses_the_sent_version_and_the_current_sensitive_list(
 
 
 def test_the_entity_page_merges_emails_and_events(connection: Connection, console: Browser) -> None:
-    first = insert_email(connection, entity_type="order", entity_id="42")
-    event, delivery = insert_event(connection)
+    first = insert_email(connection, "SENT", entity_type="order", entity_id="42")
+    event, delivery = insert_failed_order_event(connection)
     last = insert_email(connection, "PENDING", entity_type="order", entity_id="42")
-    insert_email(connection, entity_type="order", entity_id="421")
+    insert_email(connection, "SENT", entity_type="order", entity_id="421")
 
     for id_ in (first, event, delivery):
         html = console.get(f"/entities/{id_}").text
@@ -227,7 +196,11 @@ def test_dismissed_emails_have_their_own_tabs(connection: Connection, console: B
 def test_an_action_changes_only_the_ticked_eligible_rows(
     connection: Connection, console: Browser, action: str, status: str, result: str
 ) -> None:
-    ticked, other, sent = insert_email(connection, status), insert_email(connection, status), insert_email(connection)
+    ticked, other, sent = (
+        insert_email(connection, status),
+        insert_email(connection, status),
+        insert_email(connection, "SENT"),
+    )
     before = read_statuses(connection)
     boxes = {f"id:{ticked}": "on", f"id:{sent}": "on"}
 

@@ -7,9 +7,9 @@ from playwright.sync_api import Page, expect
 from psycopg.types.json import Jsonb
 
 from outbox_mail.mail.templates.names import PLAIN
-from tests.integration.console.test_browser import CHROMIUM, assert_accessible, browser, page
-from tests.integration.console.test_search_box import Connection, insert_email, insert_event, read_statuses
-from tests.integration.console.test_support_browser import url
+from tests.support.browser import CHROMIUM, assert_accessible, browser, page, url
+from tests.support.emails import Connection, insert_email, read_statuses
+from tests.support.failed_events import insert_failed_order_event
 
 __all__ = ["browser", "page", "url"]
 
@@ -30,7 +30,7 @@ def test_three_selected_failures_are_requeued(page: Page, url: str, connection: 
         )
         for number in range(40, 45)
     }
-    insert_event(connection, idempotency_key="order:42")
+    insert_failed_order_event(connection, idempotency_key="order:42")
     before = read_statuses(connection)
     page.goto(url)
 

@@ -20,9 +20,10 @@ from outbox_mail.operations.holds.pause_resume import list_holds, pause
 from outbox_mail.operations.messages.actions import REQUEUE, apply_action
 from outbox_mail.testing.waiting import wait_until
 from tests.integration.console.conftest import Browser
-from tests.integration.operations.test_selection import AUDIT, insert_failed_delivery
+from tests.support.failed_events import insert_failed_delivery
 
 Connection = psycopg.Connection[Any]
+AUDIT: dict[str, Any] = {"by": "ayse", "reason": "ticket 12"}
 Form = tuple[str, dict[str, str]]
 
 

@@ -16,7 +16,6 @@ import psycopg
 import pytest
 from psycopg.types.json import Jsonb
 
-from outbox_mail import enqueue
 from outbox_mail.console.auth import AccessPolicy
 from outbox_mail.errors import RefusedError
 from outbox_mail.mail.attachments.stores import AttachmentStores
@@ -39,35 +38,11 @@ from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.deployment import Deployment
 from tests.integration.console.conftest import Browser
 from tests.logins import build_role_url
+from tests.support.sample_emails import insert_sent, insert_waiting, list_pending
 
 Browse = Callable[..., Browser]
 Connection = psycopg.Connection[Any]
-SHIPPED = {
-    "customer": {"name": "Ada"},
-    "order": {"number": 42},
-    "tracking": {"carrier": "Post", "number": "MK 1", "url": "https://track.example.com/1"},
-}
 RESET = {"customer": {"name": "Ada"}, "code": "401937", "minutes": 15}
-
-
-def insert_sent(connection: Connection, **message: Any) -> UUID:
-    content = {} if "subject" in message else {"template": "ORDER_SHIPPED", "parameters": SHIPPED}
-    id_ = enqueue(connection, **{"to": "ada@exmaple.com", **content, **message})
-    connection.execute("UPDATE email_messages SET status = 'SENT', sent_at = now(), claims = 1 WHERE id = %s", [id_])
-    return id_
-
-
-def insert_waiting(connection: Connection, **message: Any) -> UUID:
-    """Insert an email whose countdown task is due in an hour."""
-    id_ = enqueue(
-        connection, **{"to": "ada@example.com", "template": "ORDER_SHIPPED", "parameters": SHIPPED, **message}
-    )
-    connection.execute(
-        """UPDATE email_messages SET due_at = now() + interval '1 hour', published_at = now(), claims = 1,
-            attempt_count = 1 WHERE id = %s""",
-        [id_],
-    )
-    return id_
 
 
 def attach(connection: Connection, id_: UUID, file: Path, name: str = "invoice.pdf") -> None:
@@ -78,10 +53,6 @@ def attach(connection: Connection, id_: UUID, file: Path, name: str = "invoice.p
 
 def resend(console: Browser, id_: UUID, **fields: str) -> Any:
     return console.submit("/", f"/messages/{id_}/resend", **{"reason": "ticket 7", "idempotency_key": "a"} | fields)
-
-
-def list_pending(connection: Connection) -> list[Any]:
-    return connection.execute("""SELECT id, "to", cc, bcc FROM email_messages WHERE status = 'PENDING'""").fetchall()
 
 
 @pytest.fixture

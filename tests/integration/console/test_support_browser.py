@@ -2,37 +2,17 @@
 
 from __future__ import annotations
 
-import socket
-import threading
-from collections.abc import Iterator
-
 import pytest
-import uvicorn
 from playwright.sync_api import Page, expect
 
-from outbox_mail.testing.waiting import wait_until
-from tests.integration.console.test_browser import CHROMIUM, assert_accessible, browser, page
-from tests.integration.console.test_support_actions import Browse, Connection, insert_sent, insert_waiting, list_pending
+from tests.support.browser import CHROMIUM, assert_accessible, browser, page, url
+from tests.support.emails import Connection
+from tests.support.sample_emails import insert_sent, insert_waiting, list_pending
 
-__all__ = ["browser", "page"]
+__all__ = ["browser", "page", "url"]
+
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed: run .ci/browser")
-
-
-@pytest.fixture
-def url(request: pytest.FixtureRequest, browse: Browse, page: Page) -> Iterator[str]:
-    """The URL of a console that is served at the root or under a reverse proxy's path prefix."""
-    server = uvicorn.Server(uvicorn.Config(browse(below=request.param).app, lifespan="off", log_config=None))
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        thread = threading.Thread(target=server.run, args=([listener],))
-        thread.start()
-        try:
-            wait_until(lambda: server.started, what="the console to start")
-            yield f"http://127.0.0.1:{listener.getsockname()[1]}{request.param}/"
-            page.goto("about:blank")
-        finally:
-            server.should_exit = True
-            thread.join()
 
 
 @pytest.mark.parametrize(("page", "url"), [("desk", ""), ("phone", "/mail")], indirect=True)

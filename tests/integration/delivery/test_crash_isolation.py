@@ -16,6 +16,7 @@ from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool
 from outbox_mail.outbox.records import AttemptFailure
 from outbox_mail.outbox.signals import Withdrawn
 from outbox_mail.testing.waiting import wait_until
+from tests.support.leases import crash
 
 DeliveryHarness = Any
 
@@ -62,14 +63,6 @@ def pool(harness: DeliveryHarness, request: pytest.FixtureRequest) -> Iterator[P
         event.set()
     pool.senders.shutdown()
     pool.senders.wait_for_deliveries()
-
-
-def crash(harness: DeliveryHarness, id_: UUID, max_reaps: int = 5) -> UUID:
-    """Claim a message, let its lease expire and reap it."""
-    assert transitions.claim(harness.connection, MAIL, id_, provider=None)
-    harness.connection.execute("UPDATE email_messages SET locked_at = now() - interval '1 hour' WHERE id = %s", [id_])
-    transitions.reap_expired_leases(harness.connection, MAIL, lease_seconds=600, max_reaps=max_reaps, limit=10)
-    return id_
 
 
 def test_suspects_in_a_backlog_run_alone(harness: DeliveryHarness, pool: Pool) -> None:

@@ -21,7 +21,7 @@ from outbox_mail.outbox.deliver.batch import DeliveryBatch
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline, DeliveryResult, RateLimitHit
 from outbox_mail.outbox.deliver.thread_pool import QUEUED_PER_THREAD, DeliveryThreadPool
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.delivery.test_crash_isolation import crash
+from tests.support.leases import crash
 
 DeliveryHarness = Any
 Start = Callable[..., DeliveryThreadPool]

@@ -5,15 +5,12 @@ from __future__ import annotations
 import json
 import socket
 import ssl
-import threading
-from base64 import b64encode
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
-from uuid import UUID
 
 import pytest
 import time_machine
@@ -24,43 +21,27 @@ from standardwebhooks import Webhook, WebhookVerificationError
 from outbox_mail.errors import ConfigurationError, ErrorClass, FailureScope, ProviderError
 from outbox_mail.events.cloudevents import parse_cloudevent
 from outbox_mail.events.destinations.http import HttpDestination
-from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.outbox.deliver.provider import Deadline, RecipientState
-from outbox_mail.testing.apis.server import ApiServer, FakeApi, Fault, ReceivedRequest, Reply
+from outbox_mail.testing.apis.server import ApiServer, Fault, Reply
 from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase, DestinationConformance
-
-OLD, NEW = ("whsec_" + b64encode(letter * 16).decode() for letter in (b"\xfb\xff", b"\xbf\x3e"))
-ENVIRONMENT = {"OLD": OLD, "NEW": NEW, "TOKEN": "Bearer t0ken-of-tests"}
-EVENT = OutgoingEvent(
-    id=UUID("01890a5d-ac96-774b-bcce-b302099a8057"),
-    source="/shop",
-    type="order.cancelled",
-    version=2,
-    entity=("order", "42"),
-    sequence=3,
-    occurred_at=datetime(2026, 1, 31, 12, tzinfo=UTC),
-    data='{"order": 42, "reason": "ödenmedi"}',
-    destination="erp",
+from tests.support.http_destinations import (
+    ENVIRONMENT,
+    EVENT,
+    NEW,
+    OLD,
+    Receiver,
+    capture_send_error,
+    make_destination,
+    serve_response,
 )
+
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
-
-
-class Receiver(FakeApi):
-    """A receiver that accepts every event."""
-
-    def answer(self, received: ReceivedRequest) -> Reply:  # noqa: ARG002 - kept by the server
-        return Reply(204)
 
 
 @pytest.fixture
 def server() -> Iterator[ApiServer]:
     with ApiServer(Receiver()) as server:
         yield server
-
-
-def make_destination(url: str, **keys: Any) -> HttpDestination:
-    table = {"url": url, "secrets": ["env:OLD"], "allow": ["127.0.0.0/8"]} | keys
-    return HttpDestination.from_table("erp", table, ENVIRONMENT)
 
 
 @pytest.fixture
@@ -70,12 +51,6 @@ def destination(server: ApiServer) -> Iterator[HttpDestination]:
     )
     yield destination
     destination.close()
-
-
-def capture_send_error(destination: HttpDestination, seconds: float = 10) -> ProviderError:
-    with pytest.raises(ProviderError) as caught:
-        destination.send(EVENT, Deadline.after(seconds))
-    return caught.value
 
 
 def test_reference_libraries_parse_request(destination: HttpDestination, server: ApiServer) -> None:
@@ -244,29 +219,6 @@ def test_disconnect_before_request_is_sent(server: ApiServer) -> None:
 def test_endless_response_body_does_not_hide_status(destination: HttpDestination, server: ApiServer) -> None:
     server.next(Fault.ENDLESS)
     destination.send(EVENT, Deadline.after(10))
-
-
-@contextmanager
-def serve_response(answer: bytes, context: ssl.SSLContext | None = None) -> Iterator[int]:
-    """Serve ``answer`` in response to one request, and yield the server's port."""
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-
-        def serve() -> None:
-            connection, _ = listener.accept()
-            connection.settimeout(10)
-            try:
-                with connection if context is None else context.wrap_socket(connection, server_side=True) as talk:
-                    received = b""
-                    while not received.endswith(b"}}"):
-                        received += talk.recv(65536)
-                    talk.sendall(answer)
-            except OSError:
-                connection.close()
-
-        thread = threading.Thread(target=serve)
-        thread.start()
-        yield listener.getsockname()[1]
-        thread.join(10)
 
 
 def test_informational_response_is_skipped() -> None:

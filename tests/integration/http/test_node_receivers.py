@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from outbox_mail.outbox.deliver.provider import Deadline
-from tests.integration.http.test_http_destination import EVENT, OLD, capture_send_error, make_destination
+from tests.support.http_destinations import EVENT, OLD, capture_send_error, make_destination
 
 NODE = shutil.which("node")
 MODULES = Path(__file__).parents[3] / ".state/node-receivers/node_modules"

@@ -15,7 +15,7 @@ from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.testing.apis.server import ApiServer, Fault, Reply
 from outbox_mail.testing.sample_emails import build_composed_email
-from tests.integration.http.test_http_destination import Receiver, capture_send_error, make_destination, serve_response
+from tests.support.http_destinations import Receiver, capture_send_error, make_destination, serve_response
 
 
 @pytest.fixture

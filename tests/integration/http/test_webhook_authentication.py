@@ -21,7 +21,7 @@ from outbox_mail.events.destinations.http import HttpDestination
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.testing.apis.oauth import TokenApi
 from outbox_mail.testing.apis.server import ApiServer, FakeApi, ReceivedRequest, Reply
-from tests.integration.http.test_http_destination import EVENT, OLD, Receiver, capture_send_error
+from tests.support.http_destinations import EVENT, OLD, Receiver, capture_send_error
 
 Connect = Callable[..., HttpDestination]
 CLIENT_SECRET = "s3cret+with:special/characters"

@@ -27,8 +27,7 @@ from outbox_mail.events.destinations.python import PythonDestination
 from outbox_mail.events.event import Event
 from outbox_mail.outbox.write.drivers import Statement, make_statement_runner, run_statement_async
 from tests.handles import ASYNC_HANDLES, HANDLES, Handle, django_connection, driver_url, psycopg_connection
-from tests.integration.inbox.test_inbox import SECRET, sign_request
-from tests.integration.inbox.test_python_destination import capture_failure, send
+from tests.support.consumers import SECRET, capture_failure, send_event, sign_request
 from tests.support.proxy import Proxy
 
 NOT_COMMITTED = ("consumer_not_committed", ErrorClass.TRANSIENT)
@@ -124,7 +123,7 @@ def test_a_lost_transaction_fails_the_attempt_on_every_handle(
     )
     assert (refunds(), duplicate_counts()) == ([], [])
 
-    send(make_destination(build(WITH_SAVEPOINT), database), event)
+    send_event(make_destination(build(WITH_SAVEPOINT), database), event)
     assert (refunds(), duplicate_counts()) == ([7], [0])
 
 
@@ -149,7 +148,7 @@ def test_a_connection_lost_after_the_function_is_an_outage(
 
     assert capture_failure(destination, event) == ("database_unavailable", ErrorClass.UNAVAILABLE)
 
-    send(make_destination((run_steps_async if is_async else run_steps)([INSERT]), database), event)
+    send_event(make_destination((run_steps_async if is_async else run_steps)([INSERT]), database), event)
     assert refunds() == [7]
 
 
@@ -165,7 +164,7 @@ def test_a_lost_transaction_fails_the_attempt_on_the_built_in_connection(
     assert (refunds(), duplicate_counts()) == ([], [])
 
     healthy = make_destination(build(WITH_SAVEPOINT))
-    assert [bool(send(healthy, event).remark) for _ in range(2)] == [False, True]
+    assert [bool(send_event(healthy, event).remark) for _ in range(2)] == [False, True]
     assert (refunds(), duplicate_counts()) == ([7], [1])
 
 
@@ -194,7 +193,7 @@ def test_the_database_decides_whether_a_factory_committed(
         assert [capture_failure(destination, event) for _ in range(2)] == [NOT_COMMITTED] * 2
         shared.rollback()
 
-    send(make_destination(run_steps([INSERT, "commit"]), sessionmaker(engine).begin), make_event(7))
+    send_event(make_destination(run_steps([INSERT, "commit"]), sessionmaker(engine).begin), make_event(7))
     assert refunds() == [7]
 
 
@@ -254,7 +253,7 @@ def test_every_kind_of_awaitable_runs(make_destination: Make, finance_url: str, 
         make_destination(lambda *given: asyncio.run(on_sync_handle(*given))),
     ]
     for order, destination in enumerate(destinations):
-        send(destination, make_event(order))
+        send_event(destination, make_event(order))
 
     assert refunds() == list(range(6))
 
@@ -270,7 +269,7 @@ def test_async_consumers_run_concurrently_on_one_pooled_engine(
 
     destination = make_destination(function, async_sessionmaker(engine).begin)
     with ThreadPoolExecutor(3) as threads:
-        list(threads.map(lambda order: send(destination, make_event(order)), range(9)))
+        list(threads.map(lambda order: send_event(destination, make_event(order)), range(9)))
 
     assert refunds() == list(range(9))
     finance.execute("UPDATE outbox_inbox SET received_at = '2020-01-01'")
@@ -289,7 +288,7 @@ def test_a_consumer_that_exits_or_is_cancelled_fails_alone(
 
     for function in (exits, is_cancelled, lambda *_: sys.exit(0)):
         assert capture_failure(make_destination(function), make_event(1)) == RAISED
-    send(make_destination(refund), make_event(2))
+    send_event(make_destination(refund), make_event(2))
     assert refunds() == [2]
 
 
@@ -308,11 +307,11 @@ def test_an_async_consumer_recovers_from_a_silent_database(
 ) -> None:
     with Proxy(finance_url) as proxy:
         destination = make_destination(refund, url=proxy.url)
-        send(destination, make_event(1))
+        send_event(destination, make_event(1))
         proxy.stall()
         assert capture_failure(destination, make_event(2), seconds=0.2) == TIMEOUT
         proxy.heal()
-        send(destination, make_event(3))
+        send_event(destination, make_event(3))
     assert refunds() == [1, 3]
 
 
@@ -340,7 +339,7 @@ def test_an_overrun_is_blamed_on_its_event_and_never_overlaps_a_retry(
 
     destination, event = make_destination(slow), make_event(7)
     with ThreadPoolExecutor(1) as threads:
-        first = threads.submit(send, destination, event, 1)
+        first = threads.submit(send_event, destination, event, 1)
         assert started.wait(20)
         assert capture_failure(destination, event, seconds=1.6) == TIMEOUT
         finish.set()

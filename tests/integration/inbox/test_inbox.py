@@ -6,7 +6,6 @@ import asyncio
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -17,22 +16,12 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from outbox_mail.errors import ConfigurationError, EventVersionError, InvalidRequestError, UsageError
 from outbox_mail.events import Inbox
-from outbox_mail.events.cloudevents import serialize_cloudevent
 from outbox_mail.events.event import OutgoingEvent
-from outbox_mail.events.signing import sign
 from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.waiting import wait_until
 from tests.handles import ASYNC_HANDLES, HANDLES, Handle, django_connection, driver_url
-
-SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
-
-Request = tuple[dict[str, str], bytes]
-
-
-def sign_request(event: OutgoingEvent) -> Request:
-    body = serialize_cloudevent(event)
-    return sign([SECRET], str(event.id), int(time.time()), body), body
+from tests.support.consumers import SECRET, sign_request
 
 
 @pytest.fixture

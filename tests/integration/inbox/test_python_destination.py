@@ -23,11 +23,11 @@ from outbox_mail.embedded import ports
 from outbox_mail.errors import ConfigurationError, ErrorClass, EventRefusedError, ProviderError
 from outbox_mail.events.consumers import consumer
 from outbox_mail.events.destinations.python import PythonDestination
-from outbox_mail.events.event import Event, OutgoingEvent
+from outbox_mail.events.event import Event
 from outbox_mail.outbox.deliver.classify import classify_error
 from outbox_mail.outbox.deliver.outcomes import describe_call
-from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.testing.waiting import wait_until
+from tests.support.consumers import capture_failure, send_event
 
 _WORKER = """
 import os, signal, sys
@@ -79,24 +79,12 @@ def destination(finance_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[M
         one.close()
 
 
-def send(destination: PythonDestination, event: OutgoingEvent, seconds: float = 20) -> SendResult:
-    return destination.send(event, Deadline.after(seconds))
-
-
-def capture_failure(
-    destination: PythonDestination, event: OutgoingEvent, seconds: float = 20
-) -> tuple[str, ErrorClass]:
-    with pytest.raises(ProviderError) as caught:
-        send(destination, event, seconds)
-    return caught.value.code, caught.value.error_class
-
-
 def test_duplicate_event_is_processed_once(
     destination: Make, make_event: Any, refunds: Any, duplicate_counts: Any
 ) -> None:
     finance, event = destination(refund), make_event(7)
 
-    results = [send(finance, event) for _ in range(3)]
+    results = [send_event(finance, event) for _ in range(3)]
 
     assert (refunds(), duplicate_counts()) == ([7], [2])
     assert [result.remark and result.remark_code for result in results] == [None, "seen_before", "seen_before"]
@@ -117,7 +105,7 @@ def test_failed_event_is_processed_on_retry(
     assert capture_failure(finance, event) == ("consumer_error", ErrorClass.TRANSIENT)
     assert (refunds(), duplicate_counts()) == ([], [])
     broken.clear()
-    send(finance, event)
+    send_event(finance, event)
     assert refunds() == [7]
 
 
@@ -126,7 +114,7 @@ def test_exception_text_reaches_only_the_history_and_is_redacted(destination: Ma
         raise ValueError("no account for ayse@example.com, password=hunter2\n[parameters: 4111]")
 
     with pytest.raises(ProviderError) as caught:
-        send(destination(fail), make_event(7))
+        send_event(destination(fail), make_event(7))
 
     assert describe_call(caught.value, 0).text.endswith("ValueError: no account for ***@example.com, password=***")
     assert "no account" not in str(caught.value)
@@ -174,7 +162,7 @@ def test_only_a_failure_to_open_the_transaction_is_a_connection_failure(destinat
 
     def is_connection_failure(to: PythonDestination) -> bool:
         with pytest.raises(ProviderError) as caught:
-            send(to, make_event(7))
+            send_event(to, make_event(7))
         return classify_error(caught.value).is_connection_failure
 
     assert is_connection_failure(
@@ -187,12 +175,12 @@ def test_stale_connections_are_replaced(
     destination: Make, make_event: Any, refunds: Any, finance: psycopg.Connection[Any]
 ) -> None:
     to = destination(refund)
-    send(to, make_event(1))
+    send_event(to, make_event(1))
 
     ended = "SELECT count(pg_terminate_backend(pid, 5000)) FROM pg_stat_activity WHERE application_name ~ 'finance-'"
     assert finance.execute(ended).fetchone() == (1,)
 
-    send(to, make_event(2))
+    send_event(to, make_event(2))
     assert refunds() == [1, 2]
 
 
@@ -207,7 +195,7 @@ def test_consumer_reconnects_to_primary_after_failover(
     finally:
         finance.execute(f"{read_only} off")
 
-    send(to, make_event(1))
+    send_event(to, make_event(1))
     assert refunds() == [1]
 
 
@@ -260,7 +248,7 @@ def test_concurrent_duplicate_waits_for_first_delivery(
 
     def one() -> None:
         try:
-            outcomes.append(send(to, event).remark)
+            outcomes.append(send_event(to, event).remark)
         except ProviderError as error:
             outcomes.append(error.code)
 
@@ -290,7 +278,7 @@ def test_consumer_can_use_sqlalchemy_session(
     to, event = destination(by_session, database=sessionmaker(engine).begin), make_event(7)
 
     for _ in range(2):
-        send(to, event)
+        send_event(to, event)
 
     assert refunds() == [7]
     engine.dispose()
@@ -351,7 +339,7 @@ def test_documented_consumers_work(
     destination = PythonDestination.from_table("finance", {"python": f"{module}:{function}"}, os.environ)
     event = make_event(7)
     for _ in range(2):
-        send(destination, event)
+        send_event(destination, event)
 
     assert refunds() == [7]
     destination.close()

@@ -29,6 +29,7 @@ from outbox_mail.operations.messages.canary import apply_with_canary
 from outbox_mail.operations.messages.queries import fetch_message
 from outbox_mail.outbox import transitions
 from outbox_mail.testing.command import CommandRunner
+from tests.support.failed_events import insert_failed_delivery
 
 Connection = psycopg.Connection[Any]
 Make = Callable[..., UUID]
@@ -39,14 +40,6 @@ CONFIRMED = ("--reason", "ticket 12", "--yes", "--json")
 @pytest.fixture
 def run(database_url: str) -> CommandRunner:
     return CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
-
-
-def insert_failed_delivery(connection: Connection) -> UUID:
-    [(id_,)] = connection.execute(
-        """INSERT INTO outbox_event_deliveries (event_id, destination, type, status, failed_at, error_code)
-            VALUES (gen_random_uuid(), 'erp', 'order.placed', 'FAILED', now(), 'http_422') RETURNING id"""
-    )
-    return id_
 
 
 def schedule_and_cancel(connection: Connection, id_: UUID) -> None:

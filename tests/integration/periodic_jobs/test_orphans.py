@@ -15,7 +15,7 @@ from outbox_mail.mail.attachments.cleanup import queue_orphaned_files_for_remova
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.outbox.signals import FilesRemoved
 from outbox_mail.outbox.status import Status
-from tests.integration.periodic_jobs.test_owned_files import list_removal_signals, remove
+from tests.support.owned_files import list_removal_signals, run_file_removal
 
 CleanupHarness = Any
 
@@ -45,7 +45,7 @@ def test_orphans_are_swept_when_they_are_old_enough(harness: CleanupHarness) -> 
     assert sweep(harness) == 1
     assert harness.fetch_pending_removals() == [orphan["storage_ref"]]
     assert sweep(harness) == 0
-    assert remove(harness) == 1
+    assert run_file_removal(harness) == 1
 
     assert not harness.get_path(orphan).exists()
     assert harness.get_path(young).exists()
@@ -64,7 +64,7 @@ def test_file_from_rolled_back_transaction_is_swept(harness: CleanupHarness) -> 
         producer.rollback()
 
     sweep(harness)
-    remove(harness)
+    run_file_removal(harness)
 
     assert not harness.get_path(file).exists()
 
@@ -74,7 +74,7 @@ def test_orphan_referenced_after_sweep_is_kept(harness: CleanupHarness) -> None:
     sweep(harness)
     harness.insert(Status.PENDING, 0, file)
 
-    assert remove(harness) == 0
+    assert run_file_removal(harness) == 0
 
     assert harness.get_path(file).exists()
 
@@ -85,7 +85,7 @@ def test_sweep_does_not_shorten_grace_period(harness: CleanupHarness) -> None:
     harness.run_retention(grace_seconds=3600)
 
     assert sweep(harness) == 0
-    assert remove(harness, grace_seconds=3600) == 0
+    assert run_file_removal(harness, grace_seconds=3600) == 0
 
 
 def test_the_sweep_is_off_at_zero_days(harness: CleanupHarness) -> None:

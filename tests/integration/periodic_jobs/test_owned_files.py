@@ -27,17 +27,9 @@ from outbox_mail.outbox.retention import apply_retention
 from outbox_mail.outbox.signals import FilesRemoved
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import load_settings
+from tests.support.owned_files import list_removal_signals, run_file_removal
 
 CleanupHarness = Any
-
-
-def remove(harness: CleanupHarness, **changes: Any) -> int:
-    changes.setdefault("grace_seconds", 0)
-    return remove_unreferenced_files(harness.connection, harness.stores, harness.signals, **changes)
-
-
-def list_removal_signals(harness: CleanupHarness) -> list[FilesRemoved]:
-    return [signal for signal in harness.emitted_signals if isinstance(signal, FilesRemoved)]
 
 
 @pytest.mark.parametrize("archive", [False, True])
@@ -176,10 +168,10 @@ def test_reference_committed_within_grace_period_keeps_file(harness: CleanupHarn
                 VALUES (ARRAY['a@example.com'], 'T', %s)""",
             [psycopg.types.json.Jsonb([file])],
         )
-        remove(harness, grace_seconds=3600)
+        run_file_removal(harness, grace_seconds=3600)
     harness.connection.execute("UPDATE email_files_to_remove SET recorded_at = now() - interval '2 hours'")
 
-    remove(harness, grace_seconds=3600)
+    run_file_removal(harness, grace_seconds=3600)
 
     assert harness.get_path(file).exists()
     assert list_removal_signals(harness) == []
@@ -352,10 +344,10 @@ def test_file_removal_stops_on_request(harness: CleanupHarness) -> None:
     leaving = threading.Event()
     leaving.set()
 
-    assert remove(harness, wait=leaving.wait) == 0
-    assert remove(harness, max_seconds=0) == 0
+    assert run_file_removal(harness, wait=leaving.wait) == 0
+    assert run_file_removal(harness, max_seconds=0) == 0
     assert len(harness.fetch_pending_removals()) == 3
-    assert remove(harness) == 3
+    assert run_file_removal(harness) == 3
 
 
 def test_killed_run_neither_loses_nor_leaks_files(harness: CleanupHarness) -> None:
@@ -428,7 +420,7 @@ def test_removals_are_reported_after_connection_loss(harness: CleanupHarness) ->
         return False
 
     with pytest.raises(psycopg.OperationalError):
-        remove(harness, wait=disconnect)
+        run_file_removal(harness, wait=disconnect)
 
     assert list_removal_signals(harness) == [FilesRemoved(1, 0)]
 

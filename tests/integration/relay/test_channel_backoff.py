@@ -12,8 +12,7 @@ from outbox_mail.constants import Priority
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.testing.waiting import wait_until
 from tests.contract.outbox.channels import NOTES, insert, metadata
-from tests.integration.relay.test_channels import MAIL_FEED, NOTES_FEED
-from tests.integration.relay.test_database import outages
+from tests.support.relays import MAIL_FEED, NOTES_FEED, outages
 
 Connection = psycopg.Connection[Any]
 NOTES_QUEUE = NOTES_FEED.queues[Priority.NORMAL]

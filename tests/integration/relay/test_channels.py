@@ -9,14 +9,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 import psycopg
 import pytest
 from sqlalchemy import create_engine
 
 from outbox_mail import emit, enqueue
-from outbox_mail.constants import DELIVER_TASK, EVENT_QUEUES, NOTIFY_CHANNEL, QUEUES, Priority
+from outbox_mail.constants import DELIVER_TASK, EVENT_QUEUES, NOTIFY_CHANNEL, Priority
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import transitions
@@ -29,10 +29,9 @@ from relay.loop import SLOW_JOB_SECONDS, Relay
 from relay.wiring import build_relay
 from tests.contract.outbox.channels import NOTES, insert, metadata
 from tests.integration.relay.conftest import decode_ids
+from tests.support.relays import MAIL_FEED, NOTES_FEED
 
 Connection = psycopg.Connection[Any]
-MAIL_FEED: Final = ChannelConfig(MAIL, DELIVER_TASK, QUEUES)
-NOTES_FEED: Final = ChannelConfig(NOTES, "notes.deliver", {priority: f"notes.{priority.name}" for priority in Priority})
 
 
 def test_channels_have_separate_queues_and_all_recover_from_broker_loss(

@@ -13,14 +13,10 @@ import pytest
 
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.operations.migrate import migrate
-from outbox_mail.outbox.signals import DatabaseUnavailable
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.waiting import wait_until
 from relay.database import build_session_factory
-
-
-def outages(running: Any) -> list[DatabaseUnavailable]:
-    return [signal for signal in running.signals if isinstance(signal, DatabaseUnavailable)]
+from tests.support.relays import outages
 
 
 def test_relay_resumes_after_the_database_was_restarted(tmp_path: Path, relays: Any, broker: Any) -> None:

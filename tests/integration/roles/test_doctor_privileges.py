@@ -7,21 +7,10 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox_mail.operations.doctor import CheckResult, Severity
-from outbox_mail.operations.doctor.runner import _connect, _run_database_checks
+from outbox_mail.operations.doctor import Severity
 from outbox_mail.operations.health import summarize_checks
-from outbox_mail.settings import load_settings
 from tests.integration.roles.conftest import Login
-
-
-def run_database_checks(url: str, redis_url: str) -> list[CheckResult]:
-    settings = load_settings(database_url=url, broker_url=redis_url)
-    with _connect(settings) as connection:
-        return list(_run_database_checks(connection, settings))
-
-
-def filter_denied(checks: list[CheckResult]) -> list[CheckResult]:
-    return [check for check in checks if "permission denied" in str(check)]
+from tests.support.doctor_checks import filter_denied, run_database_checks
 
 
 def test_the_worker_role_can_run_every_check(login: Login, redis_url: str) -> None:

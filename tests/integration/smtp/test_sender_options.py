@@ -9,13 +9,15 @@ from dataclasses import replace
 import pytest
 
 from outbox_mail.errors import ConfigurationError
+from outbox_mail.mail.compose import compose
 from outbox_mail.mail.compose.dkim import DkimKeyRing
 from outbox_mail.mail.compose.dkim_keys import load_dkim_keys
 from outbox_mail.mail.providers.base import Deadline
 from outbox_mail.mail.providers.config import read_providers_file
 from outbox_mail.mail.providers.registry import provider_from_url
+from outbox_mail.testing.sample_rows import build_claimed_message
 from outbox_mail.testing.sink import Sink
-from tests.unit.compose.test_composer import CONTENT, build_claimed_message, compose, compose_email
+from tests.support.composed_emails import CONTENT, compose_email
 
 
 def send(provider, mail):

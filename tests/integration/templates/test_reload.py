@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -17,30 +16,12 @@ from outbox_mail.errors import ErrorClass, TemplateError
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.file_cache import FileBackedCache, FileChangeTracker, ReloadIntervals
 from outbox_mail.testing.waiting import wait_until
-
-QUICK = ReloadIntervals(check_seconds=0.02, settle_seconds=0, grace_seconds=0.3)
-
-
-def put(folder: Path, files: Mapping[str, str]) -> None:
-    for name, text in files.items():
-        path = folder / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        draft = path.with_name(f".{path.name}.new")
-        draft.write_text(text, encoding="utf-8")
-        draft.replace(path)
-
-
-def outcome(templates: Templates, name: str = "T", **options: Any) -> str:
-    try:
-        content = templates.render(name, {}, **options)
-    except TemplateError as error:
-        return error.code
-    return f"{content.subject}|{content.html or content.text}"
+from tests.support.template_reload import QUICK_RELOAD, render_outcome, replace_files
 
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    put(
+    replace_files(
         tmp_path,
         {
             "_layouts/base.html": "<1>{% block b %}{% endblock %}{% include '_layouts/foot.html' %}",
@@ -62,72 +43,72 @@ def folder(tmp_path: Path) -> Path:
     ],
 )
 def test_change_to_any_dependency_is_reloaded(folder: Path, file: str, text: str, expected: str) -> None:
-    templates = Templates([folder], timing=QUICK)
-    assert outcome(templates) == "s1|<1>b1<f1>"
-    put(folder, {file: text})
-    wait_until(lambda: outcome(templates) == expected)
+    templates = Templates([folder], timing=QUICK_RELOAD)
+    assert render_outcome(templates) == "s1|<1>b1<f1>"
+    replace_files(folder, {file: text})
+    wait_until(lambda: render_outcome(templates) == expected)
 
 
 def test_new_locales_bodies_layouts_and_manifests_are_detected(folder: Path) -> None:
-    templates = Templates([folder], timing=QUICK)
-    assert outcome(templates, locale="tr-TR") == "s1|<1>b1<f1>"
-    put(folder, {"_layouts/tr/base.html": "<tr>{% block b %}{% endblock %}"})
-    wait_until(lambda: outcome(templates, locale="tr-TR") == "s1|<tr>b1")
-    put(folder, {"T/tr/subject.txt": "konu", "T/tr-TR/body.html": "gövde"})
-    wait_until(lambda: outcome(templates, locale="tr-TR") == "konu|gövde")
-    assert outcome(templates) == "s1|<1>b1<f1>"
-    put(folder, {"T/body.txt": "text"})
+    templates = Templates([folder], timing=QUICK_RELOAD)
+    assert render_outcome(templates, locale="tr-TR") == "s1|<1>b1<f1>"
+    replace_files(folder, {"_layouts/tr/base.html": "<tr>{% block b %}{% endblock %}"})
+    wait_until(lambda: render_outcome(templates, locale="tr-TR") == "s1|<tr>b1")
+    replace_files(folder, {"T/tr/subject.txt": "konu", "T/tr-TR/body.html": "gövde"})
+    wait_until(lambda: render_outcome(templates, locale="tr-TR") == "konu|gövde")
+    assert render_outcome(templates) == "s1|<1>b1<f1>"
+    replace_files(folder, {"T/body.txt": "text"})
     wait_until(lambda: templates.render("T", {}).text == "text")
-    put(folder, {"T/template.toml": 'delivery = "at_most_once"\nsender = "a@b.example"'})
+    replace_files(folder, {"T/template.toml": 'delivery = "at_most_once"\nsender = "a@b.example"'})
     wait_until(lambda: templates.get_policy("T").at_most_once)
     wait_until(lambda: templates.render("T", {}).sender == "a@b.example")
 
 
 def test_template_that_is_added_or_removed_is_detected(folder: Path) -> None:
-    templates = Templates([folder], timing=QUICK)
-    assert outcome(templates, "NEW") == "template_not_found"
-    put(folder, {"NEW/subject.txt": "s", "NEW/body.txt": "t"})
-    wait_until(lambda: outcome(templates, "NEW") == "s|t")
+    templates = Templates([folder], timing=QUICK_RELOAD)
+    assert render_outcome(templates, "NEW") == "template_not_found"
+    replace_files(folder, {"NEW/subject.txt": "s", "NEW/body.txt": "t"})
+    wait_until(lambda: render_outcome(templates, "NEW") == "s|t")
     for file in ("NEW/subject.txt", "NEW/body.txt"):
         (folder / file).unlink()
-    wait_until(lambda: outcome(templates, "NEW") == "template_not_found")
+    wait_until(lambda: render_outcome(templates, "NEW") == "template_not_found")
 
 
 def test_change_with_same_size_and_mtime_is_detected_by_inode(folder: Path) -> None:
-    templates = Templates([folder], timing=QUICK)
-    assert outcome(templates).startswith("s1")
+    templates = Templates([folder], timing=QUICK_RELOAD)
+    assert render_outcome(templates).startswith("s1")
     before = (folder / "T/subject.txt").stat()
     draft = folder / "draft"
     draft.write_text("s2")
     os.utime(draft, ns=(before.st_atime_ns, before.st_mtime_ns))
     draft.replace(folder / "T/subject.txt")
-    wait_until(lambda: outcome(templates).startswith("s2"))
+    wait_until(lambda: render_outcome(templates).startswith("s2"))
 
 
 def test_atomic_symlink_swap_is_detected(tmp_path: Path) -> None:
     for version in ("1", "2"):
-        put(tmp_path / f"v{version}", {"T/subject.txt": f"s{version}", "T/body.txt": f"t{version}"})
+        replace_files(tmp_path / f"v{version}", {"T/subject.txt": f"s{version}", "T/body.txt": f"t{version}"})
     (tmp_path / "current").symlink_to("v1")
-    templates = Templates([tmp_path / "current"], timing=QUICK)
-    assert outcome(templates) == "s1|t1"
+    templates = Templates([tmp_path / "current"], timing=QUICK_RELOAD)
+    assert render_outcome(templates) == "s1|t1"
     (tmp_path / "next").symlink_to("v2")
     (tmp_path / "next").replace(tmp_path / "current")
-    wait_until(lambda: outcome(templates) == "s2|t2")
+    wait_until(lambda: render_outcome(templates) == "s2|t2")
 
 
 def test_broken_edit_uses_previous_version_then_fails_until_fixed(folder: Path) -> None:
-    templates = Templates([folder], timing=replace(QUICK, grace_seconds=2))
-    assert outcome(templates).startswith("s1")
-    put(folder, {"T/subject.txt": "{% if %}"})
-    time.sleep(2 * QUICK.check_seconds)
-    assert outcome(templates).startswith("s1")
-    wait_until(lambda: outcome(templates) == "template_error")
+    templates = Templates([folder], timing=replace(QUICK_RELOAD, grace_seconds=2))
+    assert render_outcome(templates).startswith("s1")
+    replace_files(folder, {"T/subject.txt": "{% if %}"})
+    time.sleep(2 * QUICK_RELOAD.check_seconds)
+    assert render_outcome(templates).startswith("s1")
+    wait_until(lambda: render_outcome(templates) == "template_error")
     with pytest.raises(TemplateError) as caught:
         templates.render("T", {})
     assert caught.value.error_class is ErrorClass.PERMANENT
     assert "T/subject.txt line 1" in str(caught.value)
-    put(folder, {"T/subject.txt": "s3"})
-    wait_until(lambda: outcome(templates).startswith("s3"))
+    replace_files(folder, {"T/subject.txt": "s3"})
+    wait_until(lambda: render_outcome(templates).startswith("s3"))
 
 
 def test_fix_made_while_idle_reaches_all_threads(tmp_path: Path) -> None:
@@ -142,10 +123,10 @@ def test_fix_made_while_idle_reaches_all_threads(tmp_path: Path) -> None:
             read_on.wait(10)
         return text
 
-    following = FileBackedCache(make, QUICK)
+    following = FileBackedCache(make, QUICK_RELOAD)
     assert following.get() == "broken"
     file.write_text("mended")
-    time.sleep(3 * QUICK.check_seconds)
+    time.sleep(3 * QUICK_RELOAD.check_seconds)
     with ThreadPoolExecutor(2) as threads:
         first = threads.submit(following.get)
         assert reads.wait(10)
@@ -157,38 +138,38 @@ def test_fix_made_while_idle_reaches_all_threads(tmp_path: Path) -> None:
 
 def test_file_is_not_reloaded_while_being_written(folder: Path) -> None:
     templates = Templates([folder], timing=ReloadIntervals(check_seconds=0, settle_seconds=2, grace_seconds=5))
-    assert outcome(templates).startswith("s1")
+    assert render_outcome(templates).startswith("s1")
     seen = set()
     with (folder / "T/subject.txt").open("w") as file:
         for piece in ("half ", "a ", "subject"):
             file.write(piece)
             file.flush()
-            seen.add(outcome(templates).partition("|")[0])
-    seen.add(outcome(templates).partition("|")[0])
+            seen.add(render_outcome(templates).partition("|")[0])
+    seen.add(render_outcome(templates).partition("|")[0])
     assert seen == {"s1"}
-    wait_until(lambda: outcome(templates).startswith("half a subject"))
+    wait_until(lambda: render_outcome(templates).startswith("half a subject"))
 
 
 def test_file_broken_at_startup_recovers_when_fixed(folder: Path) -> None:
-    put(folder, {"T/subject.txt": "{{ half"})
-    templates = Templates([folder], timing=QUICK)
-    assert outcome(templates) == "template_error"
-    put(folder, {"T/subject.txt": "whole"})
-    wait_until(lambda: outcome(templates).startswith("whole"))
+    replace_files(folder, {"T/subject.txt": "{{ half"})
+    templates = Templates([folder], timing=QUICK_RELOAD)
+    assert render_outcome(templates) == "template_error"
+    replace_files(folder, {"T/subject.txt": "whole"})
+    wait_until(lambda: render_outcome(templates).startswith("whole"))
 
 
 def test_file_with_future_mtime_is_loaded(folder: Path) -> None:
     templates = Templates([folder], timing=ReloadIntervals(check_seconds=0, settle_seconds=30))
-    assert outcome(templates).startswith("s1")
-    put(folder, {"T/subject.txt": "s2"})
+    assert render_outcome(templates).startswith("s1")
+    replace_files(folder, {"T/subject.txt": "s2"})
     ahead = time.time() + 3600
     os.utime(folder / "T/subject.txt", (ahead, ahead))
-    assert outcome(templates).startswith("s2")
+    assert render_outcome(templates).startswith("s2")
 
 
 def test_file_checks_are_rate_limited(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     templates = Templates([folder], timing=ReloadIntervals(check_seconds=60))
-    assert outcome(templates).startswith("s1")
+    assert render_outcome(templates).startswith("s1")
     looks = 0
     stat = os.stat
 
@@ -199,13 +180,13 @@ def test_file_checks_are_rate_limited(folder: Path, monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(os, "stat", counted)
     for _ in range(100):
-        assert outcome(templates).startswith("s1")
+        assert render_outcome(templates).startswith("s1")
     assert looks == 0
 
 
 def test_reload_check_needs_few_stat_calls(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     templates = Templates([folder], timing=ReloadIntervals(check_seconds=0))
-    assert outcome(templates, locale="tr-TR").startswith("s1")
+    assert render_outcome(templates, locale="tr-TR").startswith("s1")
     looks = 0
     stat = os.stat
 
@@ -215,7 +196,7 @@ def test_reload_check_needs_few_stat_calls(folder: Path, monkeypatch: pytest.Mon
         return stat(*args, **kwargs)
 
     monkeypatch.setattr(os, "stat", counted)
-    assert outcome(templates, locale="tr-TR").startswith("s1")
+    assert render_outcome(templates, locale="tr-TR").startswith("s1")
     # Four files and their two locales, the other body, the manifest.
     assert 0 < looks <= 20
 
@@ -224,7 +205,7 @@ def test_concurrent_renders_never_see_partial_update(folder: Path) -> None:
     def version(number: int) -> dict[str, str]:
         return {"T/body.html": f"{number}:" + "{% for i in range(20) %}" + f"{number}," + "{% endfor %}"}
 
-    put(folder, version(0))
+    replace_files(folder, version(0))
     templates = Templates([folder], timing=ReloadIntervals(check_seconds=0, settle_seconds=0))
     problems: list[str] = []
     latest: set[int] = set()
@@ -248,7 +229,7 @@ def test_concurrent_renders_never_see_partial_update(folder: Path) -> None:
     for thread in threads:
         thread.start()
     for number in range(1, 60):
-        put(folder, version(number))
+        replace_files(folder, version(number))
         time.sleep(0.005)
     wait_until(lambda: 59 in latest or problems)
     stop.set()

@@ -19,8 +19,8 @@ from outbox_mail.errors import ComposeError, ErrorClass
 from outbox_mail.mail.compose import LoadedAttachment, RenderedContent, compose
 from outbox_mail.mail.providers.base import ComposedEmail
 from outbox_mail.testing.sample_rows import build_claimed_message
+from tests.support.composed_emails import CONTENT, compose_email
 
-CONTENT: Final = RenderedContent("Order 42", "Hello\n", None)
 SUBJECT: Final = "Siparişiniz yola çıktı"
 BYTES: Final = """\
 From: Shop <shop@x.test>
@@ -51,14 +51,6 @@ Content-Transfer-Encoding: quoted-printable
 
 --=_0198f0a12b3c7d4e8f5061728394a5b6_2--
 """
-
-
-def compose_email(
-    content: RenderedContent = CONTENT, default_sender: str = "Shop <shop@x.test>", **row: Any
-) -> ComposedEmail:
-    return compose(
-        build_claimed_message(**row), content, (), default_sender=default_sender, message_id_domain="mail.x.test"
-    )
 
 
 def parse_headers(composed: ComposedEmail) -> EmailMessage:

@@ -1,0 +1,84 @@
+"""Fixtures that open the console in Chromium, and checks for its pages."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import uvicorn
+from playwright.sync_api import Browser, Page, expect, sync_playwright
+
+from outbox_mail.testing.waiting import wait_until
+
+CHROMIUM = shutil.which("chromium")
+AXE = Path(__file__).parents[2] / ".state/axe-core/axe.min.js"
+PATIENCE_MILLISECONDS = 60_000
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox", "--disable-quic"])
+        yield browser
+        browser.close()
+
+
+@pytest.fixture(params=["desk", "phone"])
+def page(request: pytest.FixtureRequest, browser: Browser) -> Iterator[Page]:
+    """A desktop page in light mode or a phone page in dark mode, in the Istanbul time zone."""
+    looks: dict[str, Any] = {
+        "desk": {"viewport": {"width": 1200, "height": 860}},
+        "phone": {"viewport": {"width": 390, "height": 760}, "color_scheme": "dark", "has_touch": True},
+    }
+    context = browser.new_context(timezone_id="Europe/Istanbul", **looks[request.param])
+    if AXE.is_file():
+        context.add_init_script(path=AXE)
+    page = context.new_page()
+    page.set_default_timeout(PATIENCE_MILLISECONDS)
+    problems: list[str] = []
+    # Chromium logs this for every error status, including that of a rejected form.
+    page.on("console", lambda said: said.type == "error" and " 400 " not in said.text and problems.append(said.text))
+    page.on("pageerror", lambda error: problems.append(str(error)))
+    yield page
+    context.close()
+    assert not problems, problems
+
+
+def assert_accessible(page: Page, name: str = "") -> None:
+    """Check the page's accessibility and mobile layout. ``name`` identifies a documentation screenshot."""
+    width = page.evaluate("[document.documentElement.scrollWidth, innerWidth]")
+    assert width[0] <= width[1], f"{page.url} is wider than the window"
+    if AXE.is_file():
+        found = page.evaluate("axe.run().then(found => found.violations)")
+        assert not found, [(one["id"], [node["html"][:200] for node in one["nodes"]]) for one in found]
+    folder = os.environ.get("SCREENSHOTS")
+    if folder and name and page.viewport_size and page.viewport_size["width"] > 1000:
+        page.screenshot(path=f"{folder}/{name}.png")
+
+
+def wait_for_time_zone(page: Page) -> None:
+    """Wait for the reload that follows the first visit, when the browser reports its time zone."""
+    expect(page.locator("html")).to_have_attribute("data-zone", "Europe/Istanbul")
+    page.wait_for_load_state()
+
+
+@pytest.fixture
+def url(request: pytest.FixtureRequest, browse: Callable[..., Any], page: Page) -> Iterator[str]:
+    """The URL of a console that is served at the root or under a reverse proxy's path prefix."""
+    server = uvicorn.Server(uvicorn.Config(browse(below=request.param).app, lifespan="off", log_config=None))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        thread = threading.Thread(target=server.run, args=([listener],))
+        thread.start()
+        try:
+            wait_until(lambda: server.started, what="the console to start")
+            yield f"http://127.0.0.1:{listener.getsockname()[1]}{request.param}/"
+            page.goto("about:blank")
+        finally:
+            server.should_exit = True
+            thread.join()
