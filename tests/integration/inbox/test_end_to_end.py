@@ -182,19 +182,34 @@ def cancelled(event, connection):
     order = event.data["order"]
     connection.execute("INSERT INTO refunds VALUES (%s)", [order])
     if order == 1:
-        time.sleep(3.5)
-    if order == 2:
         with suppress(Exception):
             connection.execute("INSERT INTO refunds VALUES (%s)", [order])
 
 @consumer("reports", database="FINANCE_DATABASE_URL")
 async def report(event, connection):
     await connection.execute("INSERT INTO refunds VALUES (%s)", [100 + event.data["order"]])
+
+@consumer("returns", database="FINANCE_DATABASE_URL")
+def returned(event, connection):
+    connection.execute("INSERT INTO refunds VALUES (%s)", [event.data["order"]])
+    time.sleep(3.5)
+"""
+# Only the slow consumer has a short deadline, which a healthy call could miss on a busy machine.
+_MIXED_FILE = f"""{_FILE}
+[destinations.reports]
+python = "finance:report"
+events = ["order.cancelled"]
+
+[destinations.returns]
+python = "finance:returned"
+events = ["order.returned"]
+deadline_seconds = 2
 """
 
 
 def test_slow_and_uncommitted_calls_use_attempt_and_back_off(
     deployment: Deployment,
+    connection: psycopg.Connection[Any],
     tmp_path: Path,
     cancelled_orders: list[int],
     finance_url: str,
@@ -203,14 +218,11 @@ def test_slow_and_uncommitted_calls_use_attempt_and_back_off(
 ) -> None:
     finance.execute("ALTER TABLE refunds ADD UNIQUE (order_id)")
     (tmp_path / "finance.py").write_text(_MIXED)
-    (tmp_path / "destinations.toml").write_text(
-        _FILE + '[destinations.reports]\npython = "finance:report"\nevents = ["*"]'
-    )
+    (tmp_path / "destinations.toml").write_text(_MIXED_FILE)
     del deployment.environment["OUTBOX_MAIL_WORKER_CONCURRENCY"]
     deployment.start(
         "relay.standalone",
         OUTBOX_MAIL_DESTINATIONS=str(tmp_path / "destinations.toml"),
-        OUTBOX_MAIL_SEND_DEADLINE_SECONDS="2",
         OUTBOX_MAIL_RETRY_SCHEDULE_SECONDS="600",
         FINANCE_DATABASE_URL=finance_url,
         PYTHONPATH=str(tmp_path),
@@ -218,9 +230,13 @@ def test_slow_and_uncommitted_calls_use_attempt_and_back_off(
     settled = "SELECT count(*) FROM outbox_event_deliveries WHERE status = 'SENT' OR attempt_count > 0"
 
     deployment.wait_until(lambda: deployment.query(settled) == [(40,)])
+    # Emitted last, so that the call does not spend its deadline competing for a connection.
+    emit(connection, "order.returned", {"order": 21}, entity=("order", 21))
+    deployment.wait_until(lambda: deployment.query(settled) == [(41,)])
 
     assert deployment.query(
         """SELECT entity_id, status, attempt_count, error_code, due_at > now() + interval '5 minutes'
             FROM outbox_event_deliveries WHERE status <> 'SENT' ORDER BY 1"""
-    ) == [("1", "PENDING", 1, "timeout", True), ("2", "PENDING", 1, "consumer_not_committed", True)]
-    assert refunds() == cancelled_orders[2:] + [100 + order for order in cancelled_orders]
+    ) == [("1", "PENDING", 1, "consumer_not_committed", True), ("21", "PENDING", 1, "timeout", True)]
+    assert deployment.query("SELECT * FROM outbox_event_holds WHERE kind = 'breaker'") == []
+    assert refunds() == cancelled_orders[1:] + [100 + order for order in cancelled_orders]
