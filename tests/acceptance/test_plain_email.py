@@ -12,7 +12,7 @@ from typing import Any
 
 import psycopg
 import pytest
-from psycopg.types.json import Jsonb
+from psycopg.sql import SQL
 
 from outbox_mail import Attachment, IdempotencyKeyError, InvalidRequestError, aenqueue, enqueue, enqueue_many
 from outbox_mail.mail.attachments.stores import AttachmentStores
@@ -33,6 +33,7 @@ from outbox_mail.testing.deliver_inline import InlineDelivery
 from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.enqueued_messages import list_enqueued_messages, render_message
 from outbox_mail.testing.outbox import RecordedOutbox
+from tests.support.emails import insert_email, insert_emails
 
 Connection = psycopg.Connection[Any]
 TO = "ayse@example.com"
@@ -160,12 +161,8 @@ def test_commands_need_templates_only_if_an_email_uses_one(connection: Connectio
 
 
 def test_secrets_of_large_emails_are_removed_in_bounded_memory(connection: Connection) -> None:
-    connection.execute(
-        """INSERT INTO email_messages ("to", template, parameters, status, sent_at)
-            SELECT %s, %s, jsonb_build_object('content', repeat('a', 3000000)), 'SENT', now()
-            FROM generate_series(1, 20)""",
-        [[TO], PRERENDERED],
-    )
+    parameters = SQL("jsonb_build_object('content', repeat('a', 3000000))")
+    insert_emails(connection, 20, "SENT", to=[TO], template=PRERENDERED, parameters=parameters)
     tracemalloc.start()
     try:
         assert encrypt_or_remove_stored_secrets(connection, {PRERENDERED: PRERENDERED_MANIFEST}, None) == (0, 20)
@@ -192,10 +189,7 @@ def test_email_that_an_old_worker_rejected_is_sent_by_a_service_without_template
     enqueue(connection, to=TO, template="HELLO", parameters={"name": "Ada"})
     malformed = [{"subject": "a\nBcc: b@example.com", "text": ""}, {"subject": "a"}, {"subject": "a", "html": 1}]
     for parameters in malformed:
-        connection.execute(
-            'INSERT INTO email_messages ("to", template, parameters) VALUES (%s, %s, %s)',
-            [[TO], PLAIN, Jsonb(parameters)],
-        )
+        insert_email(connection, to=[TO], template=PLAIN, parameters=parameters)
 
     del deployment.environment["OUTBOX_MAIL_TEMPLATES"]
     deployment.start("relay.standalone")

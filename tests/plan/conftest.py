@@ -7,19 +7,16 @@ from typing import Any
 
 import psycopg
 import pytest
+from psycopg.sql import SQL
 
 from outbox_mail.embedded import PostgresServer
+from tests.support.emails import insert_emails
 
-_FILL = """
-    INSERT INTO email_messages (id, "to", template, status, claims, sent_at, failed_at, error_code, locked_at, due_at)
-    SELECT gen_random_uuid(), ARRAY['a@example.com'], 'T', status, 1,
-        CASE status WHEN 'SENT' THEN now() - n * interval '1 second' END,
-        CASE status WHEN 'FAILED' THEN now() - n * interval '1 second' END,
-        CASE status WHEN 'FAILED' THEN 'smtp_550' END,
-        CASE status WHEN 'SENDING' THEN now() - n * interval '1 second' END,
-        now() - n * interval '1 second'
-    FROM (SELECT n, CASE WHEN n % 100 < 90 THEN 'SENT' WHEN n % 100 < 97 THEN 'FAILED'
-        WHEN n % 100 < 98 THEN 'SENDING' ELSE 'PENDING' END AS status FROM generate_series(1, 20000) n) rows"""
+_STATUS = SQL(
+    """CASE WHEN n % 100 < 90 THEN 'SENT' WHEN n % 100 < 97 THEN 'FAILED'
+        WHEN n % 100 < 98 THEN 'SENDING' ELSE 'PENDING' END"""
+)
+_TIME = SQL("now() - n * interval '1 second'")
 
 _FILL_EVENTS = """
     INSERT INTO outbox_event_deliveries (event_id, destination, type, status, claims, sent_at, failed_at, error_code,
@@ -46,7 +43,9 @@ def template_databases(postgres: PostgresServer) -> dict[str, str]:
             for table in _TABLES:
                 connection.execute(f"ALTER TABLE {table} SET (autovacuum_enabled = false)")
                 connection.execute(f"ANALYZE {table}")
-            connection.execute(_FILL)
+            insert_emails(
+                connection, 20_000, _STATUS, since=_TIME, due_at=_TIME, to=["a@example.com"], template="T", claims=1
+            )
             connection.execute(_FILL_EVENTS)
             if kind == "fresh statistics":
                 connection.execute(f"VACUUM ANALYZE {', '.join(_TABLES)}")

@@ -6,6 +6,7 @@ from typing import Any
 
 import psycopg
 import pytest
+from psycopg.sql import SQL
 
 from outbox_mail.events.destination_status import list_destination_statuses
 from outbox_mail.events.outbox import EVENTS
@@ -25,6 +26,7 @@ from outbox_mail.outbox.stats.queue_counts import count_by_state, find_longest_b
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import load_settings
 from outbox_mail.telemetry.gauge_queries import read_gauges
+from tests.support.emails import insert_emails
 from tests.support.query_plans import PlanRecorder, plan_recorder
 
 __all__ = ["plan_recorder"]
@@ -117,11 +119,15 @@ def test_operator_error_check_reads_a_bounded_number_of_rows(
 
 
 def test_blocking_message_lookup_reads_one_index_entry(populated_db: Connection, plan_recorder: PlanRecorder) -> None:
-    populated_db.execute(
-        """INSERT INTO email_messages ("to", template, due_at, ordering_key, ordering_seq, hold_id)
-            SELECT ARRAY['a@example.com'], 'T', now() - n * interval '1 min', 'k' || n % 5, n,
-                CASE WHEN n > 5 THEN 0 END
-            FROM generate_series(1, 5000) n"""
+    insert_emails(
+        populated_db,
+        5000,
+        to=["a@example.com"],
+        template="T",
+        due_at=SQL("now() - n * interval '1 min'"),
+        ordering_key=SQL("'k' || n % 5"),
+        ordering_seq=SQL("n"),
+        hold_id=SQL("CASE WHEN n > 5 THEN 0 END"),
     )
     waiting = find_longest_blocked_message(populated_db, MAIL)
     assert waiting is not None

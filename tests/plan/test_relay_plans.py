@@ -7,6 +7,7 @@ from typing import Any
 
 import psycopg
 import pytest
+from psycopg.sql import SQL
 
 from outbox_mail.constants import Priority
 from outbox_mail.mail.outbox import MAIL
@@ -16,6 +17,7 @@ from outbox_mail.outbox.holds import parking, throttle
 from outbox_mail.settings import load_settings
 from relay.broker import EMPTY
 from relay.database import build_session_factory
+from tests.support.emails import insert_emails
 
 Connection = psycopg.Connection[Any]
 pytestmark = pytest.mark.parametrize("sessions", [False, True], indirect=True, ids=["session", "behind a pooler"])
@@ -32,11 +34,16 @@ def sessions(request: pytest.FixtureRequest, database_url: str) -> SessionFactor
 @pytest.fixture
 def session(populated_db: Connection, sessions: SessionFactory) -> Iterator[Connection]:
     """A relay session on the populated table, with held, blocked and published rows."""
-    populated_db.execute(
-        """INSERT INTO email_messages ("to", template, published_at, due_at, ordering_key, ordering_seq, hold_id)
-            SELECT ARRAY['a@example.com'], 'T', CASE WHEN n % 2 = 0 THEN now() - n * interval '1 second' END,
-                now() - n * interval '1 second', 'k' || n % 50, n, CASE WHEN n % 2 = 1 THEN n % 3 END
-            FROM generate_series(1, 2000) n"""
+    insert_emails(
+        populated_db,
+        2000,
+        to=["a@example.com"],
+        template="T",
+        published_at=SQL("CASE WHEN n % 2 = 0 THEN now() - n * interval '1 second' END"),
+        due_at=SQL("now() - n * interval '1 second'"),
+        ordering_key=SQL("'k' || n % 50"),
+        ordering_seq=SQL("n"),
+        hold_id=SQL("CASE WHEN n % 2 = 1 THEN n % 3 END"),
     )
     with sessions.open() as connection, sessions.apply_timeouts(connection):
         yield connection
@@ -102,10 +109,7 @@ def test_releasing_held_rows_reads_each_hold_once(session: Connection) -> None:
 def test_empty_throttle_does_not_scan_rows_of_other_holds(session: Connection) -> None:
     throttle.upsert_throttle(session, MAIL, "provider", "smtp", 10)
     session.execute("TRUNCATE email_messages CASCADE")
-    session.execute(
-        """INSERT INTO email_messages ("to", template, hold_id)
-            SELECT ARRAY['a@example.com'], 'T', 1000 FROM generate_series(1, 20000)"""
-    )
+    insert_emails(session, 20_000, to=["a@example.com"], template="T", hold_id=1000)
     session.execute("ANALYZE email_messages")
 
     plan = explain(session, throttle._build_release_throttled_sql(MAIL), {"limit": 10})

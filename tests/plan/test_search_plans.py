@@ -7,17 +7,14 @@ from uuid import uuid4
 from outbox_mail.mail.search.indexer import update_search_index
 from outbox_mail.operations.messages.entities import read_entity_timeline
 from outbox_mail.operations.messages.lookup import find_matches
-from tests.support.emails import Connection
+from tests.support.emails import Connection, insert_email
 from tests.support.query_plans import PlanRecorder, plan_recorder
 
 __all__ = ["plan_recorder"]
 
 
 def test_lookups_read_their_indexes(populated_db: Connection, plan_recorder: PlanRecorder) -> None:
-    [(id_,)] = populated_db.execute(
-        """INSERT INTO email_messages ("to", template, entity_type, entity_id)
-            VALUES ('{ada@example.com}', 'T', 'invoice', '42') RETURNING id"""
-    )
+    id_ = insert_email(populated_db, template="T", entity_type="invoice", entity_id="42")
     update_search_index(populated_db)
     plan_recorder.scans.clear()
 

@@ -26,9 +26,9 @@ def insert_email(connection: Connection, status: str = "PENDING", **columns: Any
 def insert_emails(
     connection: Connection,
     count: int,
-    status: str | SQL = "PENDING",
+    status: str | Composable = "PENDING",
     *,
-    since: timedelta | SQL = timedelta(0),
+    since: timedelta | Composable = timedelta(0),
     **columns: Any,
 ) -> list[UUID]:
     """Insert ``count`` emails with one statement, and return their ids in order.

@@ -17,12 +17,14 @@ from zoneinfo import ZoneInfo
 
 import psycopg
 import pytest
+from psycopg.sql import SQL
 
 from outbox_mail.cli.app import app
 from outbox_mail.outbox.db import connections
 from outbox_mail.outbox.db.connections import TimeoutConnection
 from outbox_mail.testing.command import COMMAND, CommandRunner
 from outbox_mail.testing.waiting import wait_until
+from tests.support.emails import insert_emails
 
 Connection = psycopg.Connection[Any]
 
@@ -31,15 +33,9 @@ def insert_failed(
     connection: Connection, number: int, code: str = "parameter_missing", template: str = "ORDER"
 ) -> list[UUID]:
     """Insert FAILED messages and return their ids, oldest first."""
-    ids = [uuid4() for _ in range(number)]
-    with connection.cursor() as cursor:
-        cursor.executemany(
-            """INSERT INTO email_messages (id, "to", template, status, failed_at, created_at, error_code, error_message)
-                VALUES (%s, ARRAY['ayse@example.com'], %s, 'FAILED', now() + make_interval(secs => %s),
-                    now() + make_interval(secs => %s), %s, 'x')""",
-            [(id_, template, place, place, code) for place, id_ in enumerate(ids)],
-        )
-    return ids
+    moment = SQL("now() + make_interval(secs => n - 1)")
+    columns = {"to": ["ayse@example.com"], "template": template, "error_code": code, "error_message": "x"}
+    return insert_emails(connection, number, "FAILED", since=moment, created_at=moment, **columns)
 
 
 def count_by_status(connection: Connection, status: str) -> int:

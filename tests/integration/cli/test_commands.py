@@ -19,6 +19,7 @@ from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import AttemptFailure
 from outbox_mail.testing.command import CommandRunner
 from tests.circuits import open_circuit
+from tests.support.emails import insert_email
 
 Connection = psycopg.Connection[Any]
 ACTIONS = ("requeue", "cancel", "discard")
@@ -35,12 +36,7 @@ def failed_id(connection: Connection) -> UUID:
 def insert_message(
     connection: Connection, status: str = "PENDING", change: str = "claims = 0", to: str = "ayse@example.com"
 ) -> UUID:
-    id_ = uuid4()
-    connection.execute(
-        """INSERT INTO email_messages (id, "to", template, parameters, tags)
-            VALUES (%s, ARRAY[%s], 'ORDER', '{"code": "1234"}', ARRAY['vip'])""",
-        [id_, to],
-    )
+    id_ = insert_email(connection, to=[to], template="ORDER", parameters={"code": "1234"}, tags=["vip"])
     connection.execute(f"UPDATE email_messages SET status = '{status}', {change} WHERE id = %s", [id_])
     return id_
 

@@ -8,13 +8,13 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
-from uuid import uuid4
 
 import psycopg
 import pytest
 
 from outbox_mail.testing.command import COMMAND, CommandRunner
 from outbox_mail.testing.fork_server import start_python
+from tests.support.emails import insert_email, insert_emails
 
 Connection = psycopg.Connection[Any]
 
@@ -24,15 +24,11 @@ HOSTILE = "\x1b]0;owned\x07\x1b[31m[bold red]x[/bold red]\x9b2J\r\n\u202etxt.exe
 @pytest.fixture
 def hostile_id(connection: Connection) -> str:
     """The id of a message with terminal escape sequences in every text column."""
-    id_ = str(uuid4())
-    connection.execute(
-        """INSERT INTO email_messages (id, "to", template, parameters, tags, status, failed_at, error_code,
-                error_message, entity_type, entity_id, locale, sender, headers, outcomes, provider)
-            VALUES (%(id)s, ARRAY[%(x)s], left(%(x)s, 200), jsonb_build_object(%(x)s::text, %(x)s::text), ARRAY[%(x)s],
-                'FAILED', now(), %(x)s, %(x)s, %(x)s, %(x)s, %(x)s, %(x)s, jsonb_build_object(%(x)s::text, %(x)s::text),
-                jsonb_build_object(%(x)s::text, %(x)s::text), %(x)s)""",
-        {"id": id_, "x": HOSTILE},
-    )
+    texts = ("error_code", "error_message", "entity_type", "entity_id", "locale", "sender", "provider")
+    columns = dict.fromkeys(texts, HOSTILE) | {
+        name: {HOSTILE: HOSTILE} for name in ("parameters", "headers", "outcomes")
+    }
+    id_ = str(insert_email(connection, "FAILED", to=[HOSTILE], template=HOSTILE[:200], tags=[HOSTILE], **columns))
     connection.execute(
         """INSERT INTO email_attempts (message_id, claim, error_class, error_code, error_message, provider)
             VALUES (%(id)s, 1, %(x)s, %(x)s, %(x)s, %(x)s)""",
@@ -163,10 +159,7 @@ def test_bad_settings_are_named_without_their_values(run: CommandRunner) -> None
 
 
 def test_broken_pipe_is_not_an_error(run: CommandRunner, connection: Connection) -> None:
-    connection.execute(
-        """INSERT INTO email_messages ("to", template)
-            SELECT ARRAY['a@example.com'], repeat('x', 200) FROM generate_series(1, 900)"""
-    )
+    insert_emails(connection, 900, template="x" * 200)
     process = subprocess.Popen(
         [COMMAND, "list", "--limit", "900"], env=run.build_environment(), stdout=subprocess.PIPE, stderr=subprocess.PIPE
     )
@@ -203,10 +196,7 @@ def run_in_shell(run: CommandRunner, script: str) -> tuple[int, str]:
 def test_unwritable_output_fails_without_changes(
     run: CommandRunner, connection: Connection, output: str, reason: str
 ) -> None:
-    connection.execute(
-        """INSERT INTO email_messages ("to", template, status, sent_at)
-            VALUES ('{a@example.com}', 'X', 'SENT', now())"""
-    )
+    insert_email(connection, "SENT", to=["a@example.com"], template="X")
 
     for command in ("version", "list --json", "erase --to a@example.com --yes --json"):
         told = run_in_shell(run, f'exec "$0" {command} {output}')

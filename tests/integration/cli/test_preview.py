@@ -10,9 +10,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from psycopg.types.json import Jsonb
 
 from outbox_mail.testing.command import CommandResult, CommandRunner
 from outbox_mail.testing.sink import Sink
+from tests.support.emails import insert_email
 
 Preview = Callable[..., CommandResult]
 NAME = '{"name": "A<b"}'
@@ -314,14 +316,17 @@ def insert_message(connection: Any) -> Callable[[str, dict[str, Any], int], str]
     """A function that inserts a message with plain SQL and returns its id."""
 
     def insert(template: str, parameters: dict[str, Any], version: int) -> str:
-        row = connection.execute(
-            """INSERT INTO email_messages ("to", cc, template, parameters, schema_version, sender, attachments)
-                VALUES ('{"Ay <ay@shop.com>"}', '{b@shop.com}', %s, %s, %s, 'Shop <hi@shop.com>',
-                    '[{"filename": "a.pdf", "storage_ref": "file:///nowhere/a.pdf"}]')
-                RETURNING id""",
-            (template, json.dumps(parameters), version),
-        ).fetchone()
-        return str(row[0])
+        id_ = insert_email(
+            connection,
+            to=["Ay <ay@shop.com>"],
+            cc=["b@shop.com"],
+            sender="Shop <hi@shop.com>",
+            template=template,
+            parameters=parameters,
+            schema_version=version,
+            attachments=Jsonb([{"filename": "a.pdf", "storage_ref": "file:///nowhere/a.pdf"}]),
+        )
+        return str(id_)
 
     return insert
 

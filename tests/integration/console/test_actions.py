@@ -8,7 +8,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 from urllib.parse import urljoin
-from uuid import uuid4
 
 import psycopg
 import pytest
@@ -24,19 +23,15 @@ from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.templates.versions import push_templates
 from outbox_mail.testing.waiting import wait_until
 from tests.integration.console.conftest import Browser
+from tests.support.emails import insert_email
 
 Browse = Callable[..., Browser]
 Connection = psycopg.Connection[Any]
 
 
 def insert_failed(connection: Connection, to: str = "ada@example.com", template: str = "ORDER_SHIPPED") -> str:
-    id_ = str(uuid4())
-    connection.execute(
-        """INSERT INTO email_messages (id, "to", template, parameters, status, failed_at, error_code, error_message)
-            VALUES (%s, ARRAY[%s], %s, '{}', 'FAILED', now(), 'parameter_missing', 'parameters.carrier: missing')""",
-        [id_, to, template],
-    )
-    return id_
+    error = {"error_code": "parameter_missing", "error_message": "parameters.carrier: missing"}
+    return str(insert_email(connection, "FAILED", to=[to], template=template, **error))
 
 
 def test_failure_group_is_requeued_and_audited(connection: Connection, browse: Browse) -> None:
@@ -116,12 +111,8 @@ def test_times_use_browser_time_zone(connection: Connection, browse: Browse) -> 
 
 
 def test_blocked_email_links_to_head_of_ordering_key(connection: Connection, browse: Browse) -> None:
-    first, second = uuid4(), uuid4()
-    connection.execute(
-        """INSERT INTO email_messages (id, "to", template, ordering_key, ordering_seq, hold_id)
-            VALUES (%s, '{ada@example.com}', 'REMINDER', 'k', 1, NULL), (%s, '{ada@example.com}', 'CODE', 'k', 2, 0)""",
-        [first, second],
-    )
+    first = insert_email(connection, template="REMINDER", ordering_key="k")
+    second = insert_email(connection, template="CODE", ordering_key="k", hold_id=0)
 
     assert f'<a href="../messages/{first}">' in browse().get(f"/messages/{second}").text
 

@@ -10,12 +10,12 @@ from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
-from uuid import UUID, uuid4
+from uuid import UUID
 
 import psycopg
 import pytest
 from playwright.sync_api import Browser, Page, expect
-from psycopg.types.json import Jsonb
+from psycopg.sql import SQL
 
 from outbox_mail import emit
 from outbox_mail.mail.templates import Templates
@@ -27,6 +27,7 @@ from outbox_mail.operations.templates.versions import push_templates
 from outbox_mail.outbox.process_registry import record_heartbeat
 from tests.support.browser import CHROMIUM, PATIENCE_MILLISECONDS, assert_accessible, browser, page, wait_for_time_zone
 from tests.support.console_server import run_console
+from tests.support.emails import insert_email, insert_emails
 
 __all__ = ["browser", "page"]
 
@@ -48,29 +49,24 @@ def insert_sample_data(connection: Connection, root: Path) -> dict[str, UUID]:
         ("refused", "nobody@example.com", "MONTHLY_REPORT", "FAILED"),
         ("cancelled", "Linus <linus@example.com>", "ORDER_CONFIRMED", "PENDING"),
     ):
-        made[name], number = uuid4(), 42 + len(made)
+        number = 42 + len(made)
         parameters = {**build_sample_preview(templates, template, None).parameters}
         parameters["customer"] = {"name": "Ada Lovelace"}
         if "order" in parameters:
             parameters["order"] = {**parameters["order"], "number": number}
-        connection.execute(
-            """INSERT INTO email_messages (id, "to", template, parameters, claims, status, sent_at, failed_at,
-                    provider, error_code, error_message, entity_type, entity_id)
-                SELECT %(id)s, ARRAY[%(to)s], %(template)s, %(parameters)s, 1, s,
-                    CASE s WHEN 'SENT' THEN now() END, CASE s WHEN 'FAILED' THEN now() END, 'smtp',
-                    CASE s WHEN 'FAILED' THEN %(code)s END,
-                    CASE s WHEN 'FAILED' THEN 'parameters.tracking: missing' END,
-                    'order', %(order)s
-                FROM (SELECT %(status)s::text) x(s)""",
-            {
-                "id": made[name],
-                "to": to,
-                "order": str(number),
-                "template": template,
-                "parameters": Jsonb(parameters),
-                "status": status,
-                "code": "parameter_missing" if template == "ORDER_SHIPPED" else "smtp_550",
-            },
+        code = "parameter_missing" if template == "ORDER_SHIPPED" else "smtp_550"
+        error = {"error_code": code, "error_message": "parameters.tracking: missing"} if status == "FAILED" else {}
+        made[name] = insert_email(
+            connection,
+            status,
+            to=[to],
+            template=template,
+            parameters=parameters,
+            claims=1,
+            provider="smtp",
+            entity_type="order",
+            entity_id=str(number),
+            **error,
         )
     apply_action(connection, CANCEL, made["cancelled"], by="grace", reason="ordered twice")
     for kind, doing in (("relay", "publishing"), ("worker", "sending"), ("beat", "scheduling")):
@@ -99,15 +95,14 @@ def insert_sample_data(connection: Connection, root: Path) -> dict[str, UUID]:
 
 def insert_charted_emails(connection: Connection) -> None:
     """Insert sent emails until their count equals the total in the sample statistics."""
-    connection.execute(
-        """INSERT INTO email_messages (id, "to", template, parameters, claims, status, sent_at, provider)
-            SELECT gen_random_uuid(), ARRAY['reader' || n || '@example.com'], template, parameters, 1, status,
-                sent_at, provider
-            FROM (SELECT * FROM email_messages WHERE status = 'SENT' LIMIT 1) sample,
-                generate_series(
-                    (SELECT count(*) + 1 FROM email_messages WHERE status = 'SENT'),
-                    (SELECT sum(sent)::bigint FROM outbox_minutes WHERE channel = 'mail')
-                ) n"""
+    [(template, parameters, missing)] = connection.execute(
+        """SELECT template, parameters,
+                (SELECT sum(sent)::bigint FROM outbox_minutes WHERE channel = 'mail') - count(*) OVER ()
+            FROM email_messages WHERE status = 'SENT' LIMIT 1"""
+    )
+    to = SQL("ARRAY['reader' || n || '@example.com']")
+    insert_emails(
+        connection, missing, "SENT", to=to, template=template, parameters=parameters, claims=1, provider="smtp"
     )
 
 

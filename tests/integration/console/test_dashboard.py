@@ -18,6 +18,7 @@ from outbox_mail.outbox.records import AttemptFailure
 from outbox_mail.testing.command import CommandRunner
 from tests.circuits import open_circuit
 from tests.integration.console.conftest import Browser
+from tests.support.emails import insert_emails
 from tests.support.sample_emails import insert_dead_letter
 
 Browse = Callable[..., Browser]
@@ -107,11 +108,7 @@ def test_trailing_slash_redirect_keeps_the_prefix(browse: Browse, below: str) ->
 
 def test_mass_cancellation_does_not_claim_that_nothing_failed(browse: Browse, connection: Connection) -> None:
     insert_dead_letter(connection)
-    connection.execute(
-        """INSERT INTO email_messages (id, "to", template, parameters, status, failed_at, error_code)
-            SELECT gen_random_uuid(), ARRAY['ada@example.com'], 'NEWS', '{}', 'FAILED', now(), 'cancelled'
-            FROM generate_series(1, 10000)"""
-    )
+    insert_emails(connection, 10_000, "FAILED", template="NEWS", error_code="cancelled")
     console = browse()
 
     failures = console.get("/failures").text

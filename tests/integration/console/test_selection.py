@@ -20,6 +20,7 @@ from outbox_mail.operations.holds.pause_resume import list_holds, pause
 from outbox_mail.operations.messages.actions import REQUEUE, apply_action
 from outbox_mail.testing.waiting import wait_until
 from tests.integration.console.conftest import Browser
+from tests.support.emails import insert_emails
 from tests.support.failed_events import insert_failed_delivery
 
 Connection = psycopg.Connection[Any]
@@ -33,14 +34,8 @@ def console(browse: Callable[..., Browser]) -> Browser:
 
 
 def insert(connection: Connection, status: str, count: int = 1, provider: str | None = None) -> set[UUID]:
-    rows = connection.execute(
-        """INSERT INTO email_messages ("to", template, status, provider, error_code, failed_at, sent_at)
-            SELECT '{ada@example.com}', 'ORDER_SHIPPED', s, %s, 'expired',
-                CASE s WHEN 'FAILED' THEN now() END, CASE s WHEN 'SENT' THEN now() END
-            FROM unnest(%s::text[]) s RETURNING id""",
-        [provider, [status] * count],
-    )
-    return {id_ for (id_,) in rows}
+    columns = {"template": "ORDER_SHIPPED", "provider": provider, "error_code": "expired"}
+    return set(insert_emails(connection, count, status, **columns))
 
 
 def find_action_links(html: str) -> list[str]:

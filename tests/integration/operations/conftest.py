@@ -14,6 +14,7 @@ from uuid_utils.compat import uuid7
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import AttemptFailure, ProviderAcceptance
+from tests.support.emails import insert_email
 
 Make = Callable[..., UUID]
 
@@ -30,27 +31,19 @@ def _insert_message(
     ordering_key: str | None = None,
     priority: int = 2,
 ) -> UUID:
-    id_ = uuid7()
-    connection.execute(
-        """INSERT INTO email_messages (id, template, "to", bcc, parameters, tags, entity_type, entity_id, ordering_key,
-                ordering_seq, priority)
-            VALUES (%(id)s, %(template)s, %(to)s, %(bcc)s, %(parameters)s, %(tags)s, %(entity_type)s, %(entity_id)s,
-                %(ordering_key)s, CASE WHEN %(ordering_key)s::text IS NOT NULL
-                    THEN nextval('outbox_turns_seq_seq') END, %(priority)s)""",
-        {
-            "id": id_,
-            "template": template,
-            "to": [to],
-            "bcc": list(bcc),
-            "parameters": Jsonb(parameters or {}),
-            "tags": list(tags),
-            "entity_type": entity[0],
-            "entity_id": entity[1],
-            "ordering_key": ordering_key,
-            "priority": priority,
-        },
+    return insert_email(
+        connection,
+        id=uuid7(),
+        template=template,
+        to=[to],
+        bcc=list(bcc),
+        parameters=Jsonb(parameters or {}),
+        tags=list(tags),
+        entity_type=entity[0],
+        entity_id=entity[1],
+        ordering_key=ordering_key,
+        priority=priority,
     )
-    return id_
 
 
 @pytest.fixture

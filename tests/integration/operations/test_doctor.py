@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 from base64 import b64encode
 from collections.abc import Callable
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 from uuid import UUID
@@ -12,6 +13,7 @@ from uuid import UUID
 import psycopg
 import pytest
 from alembic import command
+from psycopg.sql import SQL
 from pydantic import SecretStr
 
 from outbox_mail import enqueue
@@ -31,6 +33,7 @@ from outbox_mail.settings import Settings, load_settings
 from outbox_mail.testing.apis.oauth import TokenApi
 from outbox_mail.testing.apis.server import ApiServer, Reply
 from tests.circuits import open_circuit
+from tests.support.emails import insert_email
 
 Connection = psycopg.Connection[Any]
 
@@ -124,11 +127,8 @@ def test_unconfigured_local_broker_is_not_a_problem(
 
 
 def test_overdue_and_stuck_messages_are_reported(settings: Settings, heartbeats: None, connection: Connection) -> None:
-    connection.execute(
-        """INSERT INTO email_messages ("to", template, status, claims, locked_at, due_at) VALUES
-            (ARRAY['a@example.com'], 'T', 'PENDING', 0, NULL, now() - interval '1 hour'),
-            (ARRAY['a@example.com'], 'T', 'SENDING', 1, now() - interval '1 hour', now())"""
-    )
+    insert_email(connection, due_at=timedelta(hours=-1))
+    insert_email(connection, "SENDING", since=timedelta(hours=-1))
 
     assert find_problems(settings) == dict.fromkeys(("oldest due PENDING", "SENDING"), Severity.PROBLEM)
 
@@ -137,11 +137,7 @@ def test_overdue_and_stuck_messages_are_reported(settings: Settings, heartbeats:
 def test_killed_workers_messages_do_not_imply_worker_shortage(
     settings: Settings, heartbeats: None, connection: Connection, minutes: int, says_so: bool
 ) -> None:
-    connection.execute(
-        """INSERT INTO email_messages ("to", template, due_at) VALUES
-            (ARRAY['a@example.com'], 'T', now() - make_interval(mins => %s))""",
-        [minutes],
-    )
+    insert_email(connection, due_at=timedelta(minutes=-minutes))
 
     advice = run_doctor(settings)["oldest due PENDING"].advice
     assert ("the message was lost with a killed worker and is republished after 5 min" in advice) is says_so
@@ -162,10 +158,7 @@ def test_forgotten_hold_is_a_problem(settings: Settings, heartbeats: None, conne
             VALUES ('template', 'T', 'typo', 'ayse', now() - interval '2 hours')"""
     )
     assert run_doctor(settings)["holds"].level is Severity.WARNING
-    connection.execute(
-        """INSERT INTO email_messages ("to", template, hold_id)
-            SELECT ARRAY['a@example.com'], 'T', id FROM outbox_holds"""
-    )
+    insert_email(connection, template="T", hold_id=SQL("(SELECT id FROM outbox_holds)"))
     check = run_doctor(settings)["holds"]
     assert (check.level, check.brief) == (Severity.PROBLEM, "template T is paused, 1 email waiting")
     connection.execute("UPDATE outbox_holds SET reason = 'maintenance: new design'")

@@ -30,6 +30,7 @@ from outbox_mail.outbox.retention import apply_retention
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import Settings
+from tests.support.emails import insert_email
 
 Connection = psycopg.Connection[Any]
 Make = Callable[..., UUID]
@@ -110,9 +111,7 @@ def test_unfinished_messages_are_kept_and_reported(connection: Connection, make_
 def test_pending_message_with_archived_copy_is_kept(connection: Connection, make_message: Make) -> None:
     id_ = make_message("FAILED")
     archive_all(connection)
-    connection.execute(
-        """INSERT INTO email_messages (id, template, "to") VALUES (%s, 'ORDER', '{ayse@example.com}')""", [id_]
-    )
+    insert_email(connection, id=id_, template="ORDER", to=["ayse@example.com"])
 
     erased = erasure.erase_messages(connection, [id_])
 

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
-from uuid import UUID, uuid4
+from uuid import UUID
 
 import psycopg
 import pytest
+from psycopg.sql import SQL
 from psycopg.types.json import Jsonb
 
 from outbox_mail import Attachment
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.retention import apply_email_retention
 from outbox_mail.outbox.signals import Signal, Signals
-from outbox_mail.outbox.status import STATUS_TIMESTAMPS, Status
+from outbox_mail.outbox.status import Status
+from tests.support.emails import insert_email, insert_emails
 
 
 @dataclass
@@ -36,30 +39,15 @@ class CleanupHarness:
 
     def insert(self, status: Status, days: float, *attachments: object, **columns: object) -> UUID:
         """Insert a row that has had ``status`` for ``days`` days."""
-        values: dict[str, object] = {"id": uuid4(), "to": ["a@example.com"], "template": "T", "status": status.value}
-        values |= {"claims": 0 if status is Status.PENDING else 1, "attachments": Jsonb(list(attachments))}
-        if status is Status.FAILED:
-            values["error_code"] = "smtp_550"
-        values |= columns
-        stamps = ["created_at", "due_at", *([STATUS_TIMESTAMPS[status]] if status in STATUS_TIMESTAMPS else [])]
-        names = ", ".join(f'"{name}"' for name in [*values, *stamps])
-        places = ", ".join(
-            [*(f"%({name})s" for name in values), *("now() - make_interval(secs => %(s)s)",) * len(stamps)]
-        )
-        self.connection.execute(
-            f"INSERT INTO email_messages ({names}) VALUES ({places})".encode(), {**values, "s": days * 86_400}
-        )
-        return UUID(str(values["id"]))
+        since = timedelta(days=-days)
+        defaults = {"to": ["a@example.com"], "template": "T", "claims": 0 if status is Status.PENDING else 1}
+        defaults |= {"attachments": Jsonb(list(attachments)), "created_at": since, "due_at": since}
+        return insert_email(self.connection, status, since=since, **defaults | columns)
 
     def insert_many(self, status: Status, count: int, days: float) -> None:
         """Insert ``count`` rows with timestamps one second apart."""
-        stamp = STATUS_TIMESTAMPS[status]
-        self.connection.execute(
-            f"""INSERT INTO email_messages ("to", template, status, claims, error_code, {stamp})
-                SELECT ARRAY['a@example.com'], 'T', %s, 1, %s, now() - make_interval(secs => %s - n)
-                FROM generate_series(1, %s) n""".encode(),
-            [status.value, "smtp_550" if status is Status.FAILED else None, days * 86_400, count],
-        )
+        since = SQL("now() - make_interval(secs => {} - n)").format(days * 86_400)
+        insert_emails(self.connection, count, status, since=since, to=["a@example.com"], template="T", claims=1)
 
     def store_owned_file(self, data: bytes = b"x") -> dict[str, Any]:
         """Store an owned file and return its attachment reference."""

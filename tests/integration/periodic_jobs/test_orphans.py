@@ -15,6 +15,7 @@ from outbox_mail.mail.attachments.cleanup import queue_orphaned_files_for_remova
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.outbox.signals import FilesRemoved
 from outbox_mail.outbox.status import Status
+from tests.support.emails import insert_email
 from tests.support.owned_files import list_removal_signals, run_file_removal
 
 CleanupHarness = Any
@@ -56,11 +57,7 @@ def test_orphans_are_swept_when_they_are_old_enough(harness: CleanupHarness) -> 
 def test_file_from_rolled_back_transaction_is_swept(harness: CleanupHarness) -> None:
     with psycopg.connect(harness.database_url) as producer:
         file = store_old_file(harness, 7.01)
-        producer.execute(
-            """INSERT INTO email_messages ("to", template, attachments)
-                VALUES (ARRAY['a@example.com'], 'T', %s)""",
-            [psycopg.types.json.Jsonb([file])],
-        )
+        insert_email(producer, attachments=psycopg.types.json.Jsonb([file]))
         producer.rollback()
 
     sweep(harness)

@@ -27,6 +27,7 @@ from outbox_mail.outbox.retention import apply_retention
 from outbox_mail.outbox.signals import FilesRemoved
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import load_settings
+from tests.support.emails import insert_email
 from tests.support.owned_files import list_removal_signals, run_file_removal
 
 CleanupHarness = Any
@@ -163,11 +164,7 @@ def test_reference_committed_within_grace_period_keeps_file(harness: CleanupHarn
     harness.insert(Status.SENT, 100, file)
     harness.run_retention(grace_seconds=3600)
     with psycopg.connect(harness.database_url) as producer:
-        producer.execute(
-            """INSERT INTO email_messages ("to", template, attachments)
-                VALUES (ARRAY['a@example.com'], 'T', %s)""",
-            [psycopg.types.json.Jsonb([file])],
-        )
+        insert_email(producer, attachments=psycopg.types.json.Jsonb([file]))
         run_file_removal(harness, grace_seconds=3600)
     harness.connection.execute("UPDATE email_files_to_remove SET recorded_at = now() - interval '2 hours'")
 

@@ -7,11 +7,13 @@ from uuid import UUID
 
 import psycopg
 import pytest
+from psycopg.sql import SQL
 
 from outbox_mail.mail.search.indexer import update_search_index
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.outbox.status import Status
+from tests.support.emails import insert_email
 
 Connection = psycopg.Connection[Any]
 ADA = MessageFilter(recipient="ada@example.com")
@@ -62,7 +64,7 @@ def test_new_mail_is_found_after_a_run(connection: Connection) -> None:
     ids=["none among them", "a list in a list", "long addresses", "long names"],
 )
 def test_malformed_recipients_do_not_block_indexing(connection: Connection, recipients: str) -> None:
-    connection.execute(f"""INSERT INTO email_messages ("to", template) VALUES ({recipients}, 'T')""".encode())
+    insert_email(connection, to=SQL(recipients))
     new = insert(connection)
 
     update_search_index(connection)

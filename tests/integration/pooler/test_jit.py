@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import urllib.request
 from collections.abc import Iterator
+from datetime import timedelta
 from typing import Any
 
 import psycopg
 import pytest
+from psycopg.sql import SQL
 
 from outbox_mail import enqueue_many
 from outbox_mail.embedded import PostgresServer, ports
@@ -17,18 +19,9 @@ from outbox_mail.operations.migrate import migrate
 from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.deployment import Deployment
 from tests.logins import make_logins
+from tests.support.emails import insert_email, insert_emails
 
 HELLO: dict[str, Any] = {"to": "a@example.com", "template": "HELLO", "parameters": {"name": "x"}}
-# Data typical of a long-running service. Some rows are due for deletion.
-_FINISHED = """
-    INSERT INTO email_messages ("to", template, status, claims, sent_at, failed_at, error_code)
-    SELECT ARRAY['a@example.com'], 'HELLO', CASE WHEN failed THEN 'FAILED' ELSE 'SENT' END, 1,
-        CASE WHEN NOT failed THEN now() - n * interval '10 minutes' END,
-        CASE WHEN failed THEN now() - n * interval '10 minutes' END, CASE WHEN failed THEN 'smtp_550' END
-    FROM (SELECT n, n % 10 = 0 AS failed FROM generate_series(1, 20000) n) rows"""
-_STUCK = """
-    INSERT INTO email_messages ("to", template, parameters, status, claims, locked_at)
-    VALUES (ARRAY['a@example.com'], 'HELLO', '{"name": "x"}', 'SENDING', 1, now() - interval '1 hour')"""
 
 
 @pytest.fixture(scope="module")
@@ -75,8 +68,10 @@ def test_no_service_query_is_jit_compiled(service: Deployment, postgres: Postgre
         **{name: value for name, value in service.environment.items() if name.startswith("OUTBOX_MAIL_")}
     )
     with psycopg.connect(service.database_url, autocommit=True) as mine:
-        mine.execute(_FINISHED)
-        mine.execute(_STUCK)
+        # Data typical of a long-running service. Some rows are due for deletion.
+        status = SQL("CASE WHEN n % 10 = 0 THEN 'FAILED' ELSE 'SENT' END")
+        insert_emails(mine, 20_000, status, since=SQL("now() - n * interval '10 minutes'"), template="HELLO", claims=1)
+        insert_email(mine, "SENDING", since=timedelta(hours=-1), **HELLO | {"to": [HELLO["to"]]})
         pause(mine, HoldScope.TEMPLATE, "PAUSED", by="me", reason="why")
         enqueue_many(mine, [HELLO] * 300)
         enqueue_many(mine, [HELLO | {"ordering_key": "k"}] * 20)

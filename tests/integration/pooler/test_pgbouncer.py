@@ -16,6 +16,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from outbox_mail import MessageRequest, aenqueue_many, enqueue, enqueue_many
 from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.deployment import Deployment
+from tests.support.emails import insert_email
 
 Pooler = Any
 HELLO = MessageRequest(to="a@example.com", template="HELLO", parameters={"name": "x"})
@@ -54,10 +55,8 @@ def test_email_is_delivered_through_small_pool(pooled: Deployment, pooler: Poole
         enqueue_many(mine, [HELLO] * 300)
         enqueue_many(mine, [HELLO | {"ordering_key": "k"}] * 20)
         # Simulate a claim left by a crashed worker.
-        mine.execute(
-            'INSERT INTO email_messages (id, "to", template, parameters, status, claims, locked_at) VALUES'
-            " (%s, ARRAY['a@example.com'], 'HELLO', '{\"name\": \"x\"}', 'SENDING', 1, now() - interval '1 hour')",
-            [uuid4()],
+        insert_email(
+            mine, "SENDING", since=timedelta(hours=-1), to=["a@example.com"], template="HELLO", parameters={"name": "x"}
         )
 
     pooled.wait_until(pooled.all_sent(321))

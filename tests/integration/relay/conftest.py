@@ -7,6 +7,7 @@ import json
 import threading
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Any
 from uuid import UUID
 
@@ -14,6 +15,7 @@ import psycopg
 import pytest
 import redis
 from celery import Celery
+from psycopg.sql import SQL
 
 from outbox_mail.constants import DELIVER_TASK, QUEUES, Priority
 from outbox_mail.mail.outbox import MAIL
@@ -22,6 +24,7 @@ from outbox_mail.settings import Settings
 from relay.broker import ChannelConfig
 from relay.loop import Relay
 from relay.publisher import Publisher
+from tests.support.emails import insert_emails
 
 
 @dataclass
@@ -146,25 +149,10 @@ class OutboxRows:
         """Insert rows and return their ids in due order. ``due_in`` and ``expires_in`` are seconds from now."""
         due_in = columns.pop("due_in", 0.0)
         expires_in = columns.pop("expires_in", None)
-        names = "".join(f', "{name}"' for name in columns)
-        values = "".join(f", %({name})s" for name in columns)
-        rows = self.connection.execute(
-            f"""INSERT INTO email_messages (id, "to", template, priority, due_at, expires_at, ordering_seq{names})
-                SELECT gen_random_uuid(), ARRAY['a@example.com'], 'T', %(priority)s,
-                    now() + make_interval(secs => %(due_in)s) - (%(count)s - n) * interval '1 microsecond',
-                    now() + make_interval(secs => %(expires_in)s),
-                    CASE WHEN %(ordered)s THEN nextval('outbox_turns_seq_seq') END{values}
-                FROM generate_series(1, %(count)s) n RETURNING id, due_at""".encode(),
-            {
-                "count": count,
-                "priority": priority.value,
-                "due_in": due_in,
-                "expires_in": expires_in,
-                "ordered": "ordering_key" in columns,
-                **columns,
-            },
-        ).fetchall()
-        return [id_ for id_, _ in sorted(rows, key=lambda row: row[1])]
+        due_at = SQL("now() + make_interval(secs => {}) - ({} - n) * interval '1 microsecond'").format(due_in, count)
+        expires_at = None if expires_in is None else timedelta(seconds=expires_in)
+        defaults = {"to": ["a@example.com"], "template": "T", "due_at": due_at, "expires_at": expires_at}
+        return insert_emails(self.connection, count, priority=priority, **defaults | columns)
 
     def value(self, sql: str, parameters: Sequence[Any] = ()) -> Any:
         row = self.connection.execute(sql.encode(), parameters).fetchone()

@@ -16,18 +16,18 @@ from outbox_mail.operations.migrate import migrate
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.waiting import wait_until
 from relay.database import build_session_factory
+from tests.support.emails import insert_email
 from tests.support.relays import outages
 
 
 def test_relay_resumes_after_the_database_was_restarted(tmp_path: Path, relays: Any, broker: Any) -> None:
-    insert = "INSERT INTO email_messages (\"to\", template) VALUES (ARRAY['a@example.com'], 'T')"
     with PostgresServer(tmp_path / "postgres") as server:
         server.create_database("own")
         relays.database_url = server.get_database_url("own")
         migrate(relays.database_url)
         running = relays.start(relay_poll_seconds=0.2)
         with psycopg.connect(relays.database_url, autocommit=True) as connection:
-            connection.execute(insert.encode())
+            insert_email(connection)
         wait_until(lambda: len(broker.ids()) == 1)
 
         server.kill()
@@ -36,7 +36,7 @@ def test_relay_resumes_after_the_database_was_restarted(tmp_path: Path, relays: 
         server.start()
 
         with psycopg.connect(relays.database_url, autocommit=True) as connection:
-            connection.execute(insert.encode())
+            insert_email(connection)
         wait_until(lambda: len(set(broker.ids())) == 2)
         running.stop()
 
@@ -75,7 +75,7 @@ def test_relay_waits_for_missing_table(relays: Any, postgres: PostgresServer, br
     migrate(relays.database_url)
 
     with psycopg.connect(relays.database_url, autocommit=True) as connection:
-        connection.execute("INSERT INTO email_messages (\"to\", template) VALUES (ARRAY['a@example.com'], 'T')")
+        insert_email(connection)
     wait_until(lambda: len(broker.ids()) == 1)
 
 

@@ -18,6 +18,7 @@ from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.signals import Failed, Published
 from outbox_mail.testing.waiting import wait_until
 from relay.backpressure import MIN_TASKS
+from tests.support.emails import insert_email
 
 
 def test_due_row_is_published_and_marked(relays: Any, broker: Any, rows: Any) -> None:
@@ -228,7 +229,7 @@ def test_window_refills_after_database_stall(relays: Any, rows: Any, connection:
 
 def test_transaction_that_commits_late_is_not_skipped(relays: Any, broker: Any, rows: Any, database_url: str) -> None:
     with psycopg.connect(database_url) as late:
-        late.execute("INSERT INTO email_messages (\"to\", template) VALUES (ARRAY['a@example.com'], 'LATE')")
+        insert_email(late, template="LATE")
         rows.add(5)
         assert relays.once() == 5
         late.commit()
@@ -239,7 +240,7 @@ def test_transaction_that_commits_late_is_not_skipped(relays: Any, broker: Any, 
 
 def test_row_that_is_rolled_back_is_never_published(relays: Any, broker: Any, rows: Any, database_url: str) -> None:
     with psycopg.connect(database_url) as undecided:
-        undecided.execute("INSERT INTO email_messages (\"to\", template) VALUES (ARRAY['a@example.com'], 'T')")
+        insert_email(undecided)
         assert relays.once() == 0
         undecided.rollback()
 

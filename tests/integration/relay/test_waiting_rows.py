@@ -8,12 +8,14 @@ from uuid import UUID
 
 import psycopg
 import pytest
+from psycopg.sql import SQL
 
 from outbox_mail.constants import ORDERING_HOLD_ID, Priority
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import relay_queries, transitions
 from outbox_mail.outbox.records import AttemptFailure, ProviderAcceptance
 from outbox_mail.testing.waiting import wait_until
+from tests.support.emails import insert_email, insert_emails
 
 Connection = psycopg.Connection[Any]
 
@@ -97,11 +99,7 @@ def test_backlog_on_one_key_is_parked_once_and_blocks_nothing(
 
 
 def test_keys_beyond_one_batch_are_released(relays: Any, broker: Any, rows: Any, connection: Connection) -> None:
-    connection.execute(
-        """INSERT INTO email_messages ("to", template, ordering_key, ordering_seq)
-            SELECT ARRAY['a@example.com'], 'T', 'key-' || n / 2, nextval('outbox_turns_seq_seq')
-            FROM generate_series(0, 1399) n"""
-    )
+    insert_emails(connection, 1400, ordering_key=SQL("'key-' || (n - 1) / 2"))
     relays.once()
     assert len(broker.ids()) == 700
     for id_ in broker.ids():
@@ -190,7 +188,7 @@ def test_held_rows_are_parked_in_batches_and_not_rescanned(
 ) -> None:
     rows.add(1000, due_in=-60)
     insert_hold(connection, "template", "T")
-    connection.execute("INSERT INTO email_messages (\"to\", template) VALUES (ARRAY['a@example.com'], 'FREE')")
+    insert_email(connection, template="FREE")
 
     assert relays.once(relay_batch_size=100) == 1
     assert rows.count("hold_id IS NOT NULL") == 1000

@@ -24,6 +24,7 @@ from outbox_mail.telemetry.metrics import Metrics
 from outbox_mail.telemetry.metrics_server import serve_metrics
 from outbox_mail.telemetry.setup import make_connection_factory
 from outbox_mail.testing.waiting import wait_until
+from tests.support.emails import insert_email
 from tests.support.proxy import Proxy
 
 Connection = psycopg.Connection[Any]
@@ -137,11 +138,8 @@ def test_maintenance_mutes_only_related_alerts(alertmanager: Alertmanager, root:
 def test_first_failures_alert_unless_template_is_in_maintenance(
     alertmanager: Alertmanager, root: Path, tmp_path: Path, database_url: str, connection: Connection
 ) -> None:
-    connection.execute(
-        """INSERT INTO email_messages ("to", template, status, claims, failed_at, error_code)
-            SELECT ARRAY['a@example.com'], t, 'FAILED', 1, now(), 'template_error'
-            FROM unnest(ARRAY['NEWS', 'ORDER']) t"""
-    )
+    for template in ("NEWS", "ORDER"):
+        insert_email(connection, "FAILED", template=template, error_code="template_error")
     pause(connection, "template", "ORDER", by="ayse", reason="maintenance: new design")
     metrics = Metrics()
     metrics.add_collector(DatabaseGaugeCollector(make_connection_factory(database_url)))

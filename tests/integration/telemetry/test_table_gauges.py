@@ -7,6 +7,7 @@ import time
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import timedelta
 from typing import Any
 
 import psycopg
@@ -24,6 +25,7 @@ from outbox_mail.settings import load_settings
 from outbox_mail.telemetry.gauges import GAUGES, MAIL_GAUGES, UP, DatabaseGaugeCollector
 from outbox_mail.telemetry.setup import configure_telemetry, make_connection_factory
 from tests.circuits import open_circuit
+from tests.support.emails import insert_email
 
 Connection = psycopg.Connection[Any]
 
@@ -92,11 +94,8 @@ def test_event_gauges_report_each_destination(database_url: str, connection: Con
 
 
 def test_gauges_match_table_contents(database_url: str, connection: Connection) -> None:
-    connection.execute(
-        """INSERT INTO email_messages ("to", template, due_at, hold_id) VALUES
-            (ARRAY['a@example.com'], 'T', now() - interval '90 s', NULL),
-            (ARRAY['a@example.com'], 'T', now() - interval '900 s', 1)"""
-    )
+    insert_email(connection, template="T", due_at=timedelta(seconds=-90))
+    insert_email(connection, template="T", due_at=timedelta(seconds=-900), hold_id=1)
     connection.execute(
         """INSERT INTO outbox_holds (scope, value, reason, held_by, until) VALUES
             ('all', '', 'Maintenance: new disks', 'a', NULL), ('tag', 'x', 'r', 'a', NULL),
@@ -121,13 +120,16 @@ def test_gauges_match_table_contents(database_url: str, connection: Connection) 
 
 
 def test_gauges_attribute_errors_from_the_first_failure(database_url: str, connection: Connection) -> None:
-    connection.execute(
-        """INSERT INTO email_messages ("to", template, status, claims, failed_at, error_code)
-            SELECT ARRAY['a@example.com'], 'ORDER', 'FAILED', 1, f.at, f.code FROM (VALUES
-                (now(), 'template_error'), (now(), 'parameter_missing'), (now(), 'parameter_invalid'),
-                (now(), 'recipients_refused'), (now(), 'smtp_554'), (now(), 'cancelled'),
-                (now() - interval '1 hour', 'template_error')) f(at, code)"""
-    )
+    for code in (
+        "template_error",
+        "parameter_missing",
+        "parameter_invalid",
+        "recipients_refused",
+        "smtp_554",
+        "cancelled",
+    ):
+        insert_email(connection, "FAILED", template="ORDER", error_code=code)
+    insert_email(connection, "FAILED", since=timedelta(hours=-1), template="ORDER", error_code="template_error")
     connection.execute("INSERT INTO outbox_minutes VALUES (now() - interval '5 min', 'mail', 'smtp', 40, 0, 0, 0, 0)")
     found = registry(DatabaseGaugeCollector(make_connection_factory(database_url)))
     assert {
