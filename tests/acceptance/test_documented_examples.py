@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import runpy
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -14,6 +13,7 @@ import pytest
 
 from outbox_mail import enqueue
 from outbox_mail.testing.asked import asked_for
+from tests.support.guide_provider import assert_sends_and_classifies_errors
 
 
 @pytest.fixture(scope="module")
@@ -53,12 +53,9 @@ def test_ordering_key_is_shared_between_sql_and_enqueue(
     assert found == [("ORDER_SHIPPED",), ("LATER",)]
 
 
-def test_released_example_provider_sends_and_classifies_errors(root: Path, released: Path) -> None:
+def test_released_example_provider_sends_and_classifies_errors(released: Path) -> None:
     page = (released / "docs/how-to/add-a-provider.md").read_text()
     provider: dict[str, Any] = {}
     exec(re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0], provider)
 
-    # Run the current guide's test against the provider from the 0.1.0 guide.
-    runpy.run_path(str(root / "tests/docs/test_add_a_provider.py"))[
-        "test_example_provider_sends_and_classifies_errors"
-    ](provider)
+    assert_sends_and_classifies_errors(provider["PigeonProvider"])

@@ -79,7 +79,7 @@ def test_each_render_has_a_budget_of_its_own(write: Write, folder: Path) -> None
     write({"T/subject.txt": "s", "T/body.txt": "{% for i in range(100) %}{{ i }}{% endfor %}"})
     templates = Templates([folder], limits=RenderLimits(work=5000))
     for _ in range(100):
-        assert templates.render("T", {}).text is not None
+        assert templates.render("T", {}).text == "".join(map(str, range(100)))
 
 
 def test_render_budget_counts_only_cpu_time(write: Write, folder: Path) -> None:

@@ -212,7 +212,7 @@ def test_a_hold_is_changed_in_place(run: CommandRunner) -> None:
     assert datetime.fromisoformat(later["until"]) == ends.replace(second=0, microsecond=0)
 
 
-def test_unknown_audit_action_is_rejected(run: CommandRunner) -> None:
+def test_unknown_audit_filter_gets_a_suggestion(run: CommandRunner) -> None:
     run("pause", "all", "--reason", "r")
     assert run("history", "--action", "paused").err == (
         "outbox-mail: no recent audit log entry matches 'paused'. Did you mean pause?\n"

@@ -213,7 +213,7 @@ def test_full_disk_gives_one_line_error(run: CommandRunner, tmp_path: Path, comm
     assert told == (1, "outbox-mail: cannot write output: File too large\n")
 
 
-def test_service_starts_with_closed_stdout(run: CommandRunner) -> None:
+def test_service_help_succeeds_with_closed_stdout(run: CommandRunner) -> None:
     assert run_in_shell(run, 'exec "$0" relay --help >&-') == (0, "")
 
 

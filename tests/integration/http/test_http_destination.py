@@ -218,7 +218,7 @@ def test_disconnect_before_request_is_sent(server: ApiServer) -> None:
 @pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
 def test_endless_response_body_does_not_hide_status(destination: HttpDestination, server: ApiServer) -> None:
     server.next(Fault.ENDLESS)
-    destination.send(EVENT, Deadline.after(10))
+    assert destination.send(EVENT, Deadline.after(10)).response_status == 200
 
 
 def test_informational_response_is_skipped() -> None:
@@ -299,6 +299,8 @@ class TestAddresses:
     @pytest.mark.parametrize("allow", ["127.0.0.0/8", "127.0.0.1", "localhost"])
     def test_allow_accepts_network_address_or_host(self, allow: str, server: ApiServer) -> None:
         make_destination(server.url.replace("127.0.0.1", "localhost"), allow=[allow]).send(EVENT, Deadline.after(10))
+
+        assert len(server.received) == 1
 
     def test_address_outside_allowed_network_is_rejected(self, server: ApiServer) -> None:
         assert (

@@ -141,7 +141,7 @@ def test_erasure_spans_batches(connection: Connection, monkeypatch: pytest.Monke
     assert fetch_ids(connection, MAIL.table) == set()
 
 
-def test_a_filter_without_a_condition_erases_nothing(connection: Connection, make_message: Make) -> None:
+def test_a_filter_without_a_condition_is_rejected(connection: Connection, make_message: Make) -> None:
     make_message("SENT")
 
     with pytest.raises(UsageError, match="empty filter"):

@@ -230,13 +230,15 @@ def test_wait_for_other_migration_times_out(empty_url: str) -> None:
 
 
 def test_lock_timeout_changes_nothing(empty_url: str) -> None:
+    pending = list_pending_migrations(empty_url)
     with psycopg.connect(empty_url) as other:
         # The name is taken by a transaction that does not end: CREATE TABLE waits for it.
         other.execute("CREATE TABLE email_files_to_remove (x int)")
         with pytest.raises(MigrationError, match="nothing was changed"):
             migrate(empty_url, lock_timeout_seconds=0.2)
         other.rollback()
-    assert list_pending_migrations(empty_url) != []
+        assert other.execute("SELECT to_regclass('email_messages')").fetchall() == [(None,)]
+    assert list_pending_migrations(empty_url) == pending
 
 
 def test_newer_schema_is_not_modified(database_url: str) -> None:

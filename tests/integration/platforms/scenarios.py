@@ -12,6 +12,7 @@ from typing import Any
 
 import psycopg
 import pytest
+import redis
 
 from outbox_mail import Attachment, enqueue
 from outbox_mail.cli import main
@@ -100,6 +101,8 @@ def test_darwin_server_can_be_killed_and_restarted(tmp_path: Path) -> None:
     with RedisServer(tmp_path / "redis") as server:
         server.kill()
         server.start()
+        with redis.Redis.from_url(server.url) as client:
+            assert client.ping()
 
 
 @pytest.mark.parametrize("command", ["dev", "run", "relay", "worker", "beat", "flower", "console", "api"])

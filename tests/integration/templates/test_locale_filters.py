@@ -63,7 +63,7 @@ def test_time_keeps_the_offset_that_it_was_written_with(render: Render) -> None:
     shown = render("'2026-07-01T09:30:00+03:00' | datetime('full')")
 
     assert "9:30:00" in shown
-    assert "+03" in shown.replace("GMT", "").replace(":00", "") or "3" in shown.rpartition("AM")[2]
+    assert shown.endswith("+03:00")
     assert "Coordinated" not in shown
 
 
@@ -159,7 +159,7 @@ def test_invalid_filter_input_is_permanent_and_names_the_filter(write: Write, ex
         templates.render("T", {"x": "a secret value"})
 
     assert caught.value.error_class is ErrorClass.PERMANENT
-    assert words in str(caught.value) or "not valid for the operation" in str(caught.value)
+    assert words in str(caught.value)
     assert "secret" not in str(caught.value)
 
 

@@ -239,7 +239,9 @@ def test_encoded_words_never_split_a_character(text: str) -> None:
         message_id_domain="mail.x.test",
     ).data
     head = data.partition(b"\r\n\r\n")[0].decode()
-    for kind, encoded in re.findall(r"=\?utf-8\?([qb])\?([^?]*)\?=", head):
+    words = re.findall(r"=\?utf-8\?([qb])\?([^?]*)\?=", head)
+    assert words
+    for kind, encoded in words:
         if kind == "b":
             assert b64decode(encoded, validate=True).decode()
         else:
@@ -253,5 +255,6 @@ def test_encoded_words_never_split_a_character(text: str) -> None:
 def test_encoded_words_can_be_joined_before_decoding(text: str) -> None:
     subject = f"aş{text}"
     words = re.findall(r"=\?utf-8\?([qb])\?([^?]*)\?=", " ".join(encode_words(subject, len("Subject: "))))
+    assert words
     for kind, encoded in words[:-1]:
         assert kind == "q" or not encoded.endswith("=")

@@ -97,6 +97,7 @@ def test_folder_containment_excludes_siblings(ref: str, folder: str, below: tupl
 
 
 @pytest.mark.parametrize("crooked", ["a/b{}x", "a/b;{}x=", "a/b; c=d{};{}x"])
+@pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
 def test_content_type_with_many_spaces_is_validated_quickly(crooked: str) -> None:
     # The content type of an upload is untrusted.
     with pytest.raises(InvalidRequestError, match="is not a media type"):

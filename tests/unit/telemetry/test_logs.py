@@ -200,6 +200,11 @@ def test_slow_or_closed_pipe_raises_no_error(root_logger: None, capsys: pytest.C
         os.close(reader)
         logging.getLogger("outbox_mail").info("event")
 
+    # Both failures occurred, and the logging module printed them instead of raising them.
+    printed = capsys.readouterr().err
+    assert "BlockingIOError" in printed
+    assert "BrokenPipeError" in printed
+
 
 def test_handler_filter_applies_to_files(root_logger: None, tmp_path: Path) -> None:
     with (tmp_path / "log").open("w") as stream:
@@ -222,11 +227,13 @@ def test_unencodable_character_is_escaped(root_logger: None, tmp_path: Path) -> 
 
 @pytest.mark.parametrize("log_format", ["json", "console"])
 def test_process_without_a_standard_error_starts_and_logs_nothing(
-    root_logger: None, monkeypatch: pytest.MonkeyPatch, log_format: Any
+    root_logger: None, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, log_format: Any
 ) -> None:
     monkeypatch.setattr("sys.stderr", None)
     configure_logging(log_format=log_format)
     logging.getLogger("outbox_mail.test").warning("nobody_hears")
+
+    assert capfd.readouterr() == ("", "")
 
 
 class Proxy:

@@ -37,11 +37,11 @@ def test_port_in_use_is_logged_and_not_fatal(caplog: pytest.LogCaptureFixture) -
     assert "in use" in record.__dict__["reason"]
 
 
-@pytest.mark.parametrize("host", ["203.0.113.1", "no such host", ""])
-def test_unbindable_address_is_not_fatal(host: str) -> None:
-    server = serve_metrics(Metrics(), host, 0)
-    if server is not None:
-        server.close()
+@pytest.mark.parametrize("host", ["203.0.113.1", "no such host"])
+def test_unbindable_address_is_logged_and_not_fatal(host: str, caplog: pytest.LogCaptureFixture) -> None:
+    assert serve_metrics(Metrics(), host, 0) is None
+
+    assert [(record.message, record.__dict__["host"]) for record in caplog.records] == [("metrics_not_served", host)]
 
 
 def test_idle_client_does_not_block_others() -> None:
