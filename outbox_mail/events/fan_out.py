@@ -71,7 +71,7 @@ _ROUTE: Final = f"""
         SELECT e.id, e.position, e.type, e.priority, e.entity_type, e.entity_id, e.seq, e.trace_context, e.created_at
         FROM outbox_events e WHERE e.routed_at IS NULL AND ({_ROUTES_UNCHANGED})
         ORDER BY e.position LIMIT %(limit)s),
-    made AS (
+    inserted AS (
         INSERT INTO outbox_event_deliveries (id, event_id, destination, type, priority, entity_type, entity_id,
             ordering_key, ordering_seq, trace_context, blocks, created_at, due_at, hold_id)
         SELECT {build_delivery_id_sql("b")}, b.id, d.name, b.type, b.priority, b.entity_type, b.entity_id,
@@ -94,7 +94,7 @@ _BACKFILL: Final = f"""
     erased AS (
         SELECT unnest(j.message_ids) AS id FROM outbox_journal j
         WHERE j.action = 'forget' AND j.message_ids && ARRAY(SELECT b.id FROM batch b)),
-    made AS (
+    inserted AS (
         INSERT INTO outbox_event_deliveries (id, event_id, destination, type, priority, entity_type, entity_id,
             ordering_key, ordering_seq, trace_context, blocks, tags, hold_id)
         SELECT {build_delivery_id_sql("b")}, b.id, d.name, b.type,
