@@ -50,7 +50,7 @@ class SnsSubscriptions:
         """Validate the topics' ARNs. Raises ``ConfigurationError`` if one is invalid."""
         self._hosts = {topic: _derive_host(topic) for topic in topics}
         self._fetch = fetch
-        if self._hosts and find_spec("httpcore") is None:
+        if self._hosts and find_spec("httptools") is None:
             raise ConfigurationError(f"{_SETTING}: requires the 'http' extra. Install outbox-mail[http]")
 
     def confirm(self, message: Notification) -> None:

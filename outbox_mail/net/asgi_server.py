@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 _PROXY_HEADERS: Final = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Real-IP")
 _DEFAULTS: Final[dict[str, Any]] = {
     "access_log": False,
+    # uvicorn prefers httptools if it is installed, but limits the size of request headers only with h11.
+    "http": "h11",
     "proxy_headers": False,
     "server_header": False,
     # Outlast the 60 s idle timeout of load balancers. Closing first could lose a request in transit.

@@ -21,6 +21,7 @@ from outbox_mail.testing.deployment import Deployment
 REMOVED_MODULES = tuple(f"outbox_mail.testing.{name}" for name in ("cpu", "crash", "proxy", "random_mails", "soak"))
 # Internals without a successor, by their released module.
 REMOVED_NAMES = {
+    "outbox_mail.http.sockets": "Sockets deadline_of_send",
     "outbox_mail.operations.revisions": "versions",
     "outbox_mail.outbox.conditions": "last_accepted",
     "outbox_mail.outbox.deliver.breakers": "P",

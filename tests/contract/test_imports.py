@@ -61,6 +61,6 @@ def test_no_import_cycles() -> None:
 
 @pytest.mark.parametrize("module", ["outbox_mail.providers", "outbox_mail.destinations"])
 def test_plugin_api_imports_without_the_http_extra_and_has_all_its_names(module: str) -> None:
-    program = f"import sys, {module}; assert 'httpcore' not in sys.modules; from {module} import *"
+    program = f"import sys, {module}; assert 'httptools' not in sys.modules; from {module} import *"
 
     subprocess.run([sys.executable, "-c", program], check=True)

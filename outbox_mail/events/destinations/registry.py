@@ -24,7 +24,7 @@ _PYTHON: Final = "python"
 _CALL: Final = "call"
 _API_CLASS: Final = "outbox_mail.events.destinations.api:ApiDestination"
 _UPCASTS: Final = "upcasts"
-_EXTRAS: Final = {"httpcore": "http", "httpx": "http", "confluent_kafka": "kafka"}
+_EXTRAS: Final = {"httptools": "http", "httpx": "http", "confluent_kafka": "kafka"}
 """The extra that installs each optional module."""
 _BUILTIN_CLASSES: Final = {
     "https": "outbox_mail.events.destinations.http:HttpDestination",

@@ -35,7 +35,7 @@ _BUILT_IN: Final = {
     "memory": "outbox_mail.mail.providers.memory:MemoryProvider.from_url",
 }
 
-_EXTRAS: Final = {"httpcore": "http", "botocore": "ses", "jwt": "oauth"}
+_EXTRAS: Final = {"httptools": "http", "botocore": "ses", "jwt": "oauth"}
 
 __all__ = [
     "ENTRY_POINTS",

@@ -3,32 +3,38 @@
 from __future__ import annotations
 
 import os
+import ssl
 import time
 import zlib
 from collections import deque
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import lru_cache
 from importlib.metadata import PackageNotFoundError, version
-from typing import Any, Final
-from urllib.parse import unquote, urlsplit
-
-import httpcore
+from typing import Final
+from urllib.parse import urlsplit
 
 from outbox_mail.errors import ConfigurationError, ErrorClass, FailureScope, ProviderError
 from outbox_mail.net.http.options import HttpOptions
+from outbox_mail.net.http.parser import IncomingResponse, InvalidResponseError, NoResponseError, read_response_head
+from outbox_mail.net.http.request import (
+    InvalidRequestError,
+    Origin,
+    Proxy,
+    Request,
+    encode_request,
+    encode_tunnel_request,
+    parse_proxy,
+    parse_url,
+)
 from outbox_mail.net.http.response import HttpResponse
-from outbox_mail.net.http.sockets import DeadlineBackend, current_deadline
-from outbox_mail.net.tcp import AddressFilter, allow_all_addresses
-from outbox_mail.outbox.deliver.pre_send_errors import report_pre_send_error, translate_pre_send_errors
+from outbox_mail.net.http.sockets import DeadlineStream
+from outbox_mail.net.tcp import AddressFilter, allow_all_addresses, describe_os_error
+from outbox_mail.outbox.deliver.pre_send_errors import report_pre_send_error
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.text import make_printable
 
 MAX_RESPONSE_BYTES: Final = 262_144
-_ERRORS: Final = (httpcore.TimeoutException, httpcore.NetworkError, httpcore.ProtocolError, httpcore.ProxyError)
-_MANAGED_HEADERS: Final = frozenset({"accept-encoding", "content-length", "transfer-encoding"})
-"""The request headers that the client always sets itself."""
 _GZIP_WINDOW_BITS: Final = 16 + zlib.MAX_WBITS
 
 
@@ -40,15 +46,18 @@ def get_user_agent() -> str:
         return "outbox-mail"
 
 
-@dataclass(frozen=True, slots=True)
-class _Request:
-    """An encoded request and the size limit of its response."""
+@dataclass(slots=True)
+class _RequestProgress:
+    """How far a request got, which decides what its failure means."""
 
-    method: str
-    url: str
-    fields: list[tuple[bytes, bytes]]
-    body: bytes | None
-    max_response_bytes: int
+    reused: bool = False
+    """Whether the request used a keep-alive connection."""
+    connected: bool = False
+    """Whether the connection was established, so that the request could have caused a failure."""
+    begun: bool = False
+    """Whether part of the body may have been written."""
+    sent: bool = False
+    """Whether the whole request was written."""
 
 
 class HttpClient:
@@ -74,11 +83,12 @@ class HttpClient:
         secure = options.ca_file or options.client_cert or options.api.startswith("https:")
         self._ssl_context = options.create_ssl_context() if secure else None
         self._user_agent = get_user_agent()
+        self._proxy = parse_proxy(options.proxy) if options.proxy else None
+        self._target = options.api.partition("://")[2]
+        """The name of the server in error messages."""
         self._pid = os.getpid()
-        # Used only as a connection factory, because httpcore scans its whole pool under a lock on every request.
-        self._pool = self._create_pool()
-        # Pairs of (idle since, connection).
-        self._idle: deque[tuple[float, httpcore.ConnectionInterface]] = deque()
+        # Triples of (idle since, origin, connection).
+        self._idle: deque[tuple[float, Origin, DeadlineStream]] = deque()
 
     def post(self, url: str, headers: Mapping[str, str], body: bytes, deadline: Deadline) -> HttpResponse:
         """Send a POST request and return the response. See ``request()`` for the errors that it raises."""
@@ -108,40 +118,29 @@ class HttpClient:
         """
         deadline.check_remaining("before the request was made")
         self._reset_after_fork()
-        with translate_pre_send_errors():
-            # A GET or DELETE request without a body has no Content-Length header.
-            content = body if body or method in {"POST", "PUT", "PATCH"} else None
-            request = _Request(method, url, self._encode_headers(headers), content, max_response_bytes)
+        origin, request = self._encode(method, url, headers, body)
         may_retry = True
-        token = current_deadline.set(deadline.get_transmission_deadline())
-        try:
-            while True:
-                progress = _RequestProgress(deadline)
-                try:
-                    return self._send_on_pooled_connection(request, progress)
-                except _ERRORS as error:
-                    # Retry any failure except a timeout, including an EOF in place of the response.
-                    if (
-                        may_retry
-                        and progress.reused
-                        and not progress.sent
-                        and not isinstance(error, httpcore.TimeoutException)
-                    ):
-                        may_retry = False
-                        continue
-                    failure = self._build_error(error, progress)
-                    failure.is_connection_failure = not progress.connected and failure.reach is FailureScope.ALL
-                    raise failure from None
-                except ProviderError as error:
-                    # The network backend raises these only for connecting and for TLS.
-                    error.is_connection_failure = True
+        while True:
+            progress = _RequestProgress()
+            try:
+                response = self._exchange(origin, request, deadline, max_response_bytes, progress)
+                return _build_response(response, max_response_bytes)
+            except (OSError, NoResponseError, InvalidResponseError) as error:
+                # Retry any failure except a timeout, including an EOF in place of the response.
+                if may_retry and progress.reused and not progress.sent and not _is_timeout(error):
+                    may_retry = False
+                    continue
+                failure = self._build_error(error, progress)
+                failure.is_connection_failure = not progress.connected and failure.reach is FailureScope.ALL
+                raise failure from None
+            except ProviderError as error:
+                # These are raised only for connecting, for the proxy's tunnel and for TLS.
+                error.is_connection_failure = True
+                raise
+            except Exception as error:
+                if progress.sent:
                     raise
-                except Exception as error:
-                    if progress.sent:
-                        raise
-                    raise report_pre_send_error(error, connecting=not progress.begun) from None
-        finally:
-            current_deadline.reset(token)
+                raise report_pre_send_error(error, connecting=not progress.connected) from None
 
     def close(self) -> None:
         """Close all connections that are not in use."""
@@ -150,110 +149,151 @@ class HttpClient:
         idle, self._idle = self._idle, deque()
         with suppress(IndexError):
             while True:
-                idle.pop()[1].close()
+                idle.pop()[2].close()
 
-    def _encode_headers(self, headers: Mapping[str, str] | Iterable[tuple[str, str]]) -> list[tuple[bytes, bytes]]:
-        pairs = headers.items() if isinstance(headers, Mapping) else headers
-        fields = [
-            (name.encode(), value.encode("latin-1", "replace"))
-            for name, value in pairs
-            if name.lower() not in _MANAGED_HEADERS
-        ]
-        if all(name.lower() != b"user-agent" for name, _ in fields):
-            fields.append((b"User-Agent", self._user_agent.encode()))
-        return [*fields, (b"Accept-Encoding", b"identity")]
-
-    def _send_on_pooled_connection(self, request: _Request, progress: _RequestProgress) -> HttpResponse:
-        idle, target = self._idle, _parse_url(request.url)
-        connection = _pop_idle_connection(idle, target.origin) or self._pool.create_connection(target.origin)
+    def _encode(
+        self, method: str, url: str, headers: Mapping[str, str] | Iterable[tuple[str, str]], body: bytes
+    ) -> tuple[Origin, Request]:
         try:
-            return _send_request(connection, target, request, progress)
+            parsed = parse_url(url)
+        except ValueError as error:
+            raise report_pre_send_error(error, connecting=True) from None
+        try:
+            pairs = headers.items() if isinstance(headers, Mapping) else headers
+            return parsed.origin, encode_request(method, parsed, pairs, body, self._user_agent, self._proxy)
+        except InvalidRequestError:
+            raise ProviderError(
+                "http_request_invalid",
+                f"the request to {self._target} was not sent, because its method, URL or a header has an invalid "
+                "character",
+                error_class=ErrorClass.TRANSIENT,
+                reach=FailureScope.ONE,
+            ) from None
+        except Exception as error:  # noqa: BLE001 - a plug-in may pass values of any type
+            raise report_pre_send_error(error) from None
+
+    def _exchange(
+        self, origin: Origin, request: Request, deadline: Deadline, limit_bytes: int, progress: _RequestProgress
+    ) -> IncomingResponse:
+        """Send the request on an idle or new connection, read the response, and keep the connection if possible."""
+        idle, send_by = self._idle, deadline.get_transmission_deadline()
+        stream = self._pop_idle_stream(origin)
+        progress.reused = stream is not None
+        stream = stream or self._connect(origin, send_by)
+        reusable = False
+        try:
+            stream.deadline = send_by
+            progress.connected, progress.begun = True, bool(request.body)
+            if _send_request(stream, request):
+                progress.sent, stream.deadline = True, deadline
+            response = read_response_head(stream.receive)
+            if request.method == "HEAD":
+                response.skip_body()
+            else:
+                # The status has arrived, which matters more than the body.
+                with suppress(OSError):
+                    response.read_body(stream.receive, limit_bytes)
+            reusable = progress.sent and request.keep_alive and response.is_complete and response.keep_alive
+            return response
         finally:
             now = time.monotonic()
-            if connection.is_available():
-                idle.append((now, connection))
+            if reusable:
+                idle.append((now, origin, stream))
             else:
-                connection.close()
+                stream.close()
             # The pool is LIFO, so connections left over from a burst collect at the front.
             with suppress(IndexError):  # another thread emptied the queue
                 while idle[0][0] < now - self._options.keep_seconds:
-                    idle.popleft()[1].close()
+                    idle.popleft()[2].close()
 
-    def _build_error(self, error: Exception, progress: _RequestProgress) -> ProviderError:
-        reason = _describe_error(error)
-        target = self._options.api.partition("://")[2]
-        if isinstance(error, httpcore.ProxyError):
-            # httpcore's message begins with the status of the response to CONNECT.
-            busy = str(error).startswith(("408", "429", "5"))
-            return ProviderError(
+    def _pop_idle_stream(self, origin: Origin) -> DeadlineStream | None:
+        """Remove and return the most recently used idle connection, or return None if no usable connection is idle."""
+        while True:
+            try:
+                idle_since, idle_origin, stream = self._idle.pop()
+            except IndexError:
+                return None
+            is_fresh = time.monotonic() <= idle_since + self._options.keep_seconds
+            if idle_origin == origin and is_fresh and stream.is_open_and_idle():
+                return stream
+            stream.close()
+
+    def _connect(self, origin: Origin, deadline: Deadline) -> DeadlineStream:
+        proxy = self._proxy
+        try:
+            stream = DeadlineStream(
+                proxy.origin if proxy else origin, deadline, self._options.connect_seconds, self._choose
+            )
+        except OSError as error:
+            # This is a local failure, such as running out of file descriptors.
+            raise report_pre_send_error(error, connecting=True) from None
+        try:
+            if proxy and proxy.origin.scheme == "https":
+                # ca_file and client_cert are meant for the API, not for the proxy.
+                stream.start_tls(ssl.create_default_context(), proxy.origin.host)
+            if origin.scheme == "https":
+                if proxy:
+                    self._open_tunnel(stream, origin, proxy)
+                stream.start_tls(self._ssl_context or ssl.create_default_context(), origin.host)
+        except BaseException:
+            stream.close()
+            raise
+        return stream
+
+    def _open_tunnel(self, stream: DeadlineStream, origin: Origin, proxy: Proxy) -> None:
+        _send_request(stream, encode_tunnel_request(origin, proxy))
+        response = read_response_head(stream.receive)
+        response.skip_body()
+        if response.status >= 300:
+            busy = response.status in {408, 429} or response.status // 100 == 5
+            raise ProviderError(
                 "http_proxy_refused",
-                f"the proxy did not connect to {target} ({make_printable(str(error))})."
+                f"the proxy did not connect to {self._target} ({response.status_text})."
                 + ("" if busy else " Check the proxy's user name, password and access rules"),
                 error_class=ErrorClass.UNAVAILABLE if busy else ErrorClass.OPERATOR,
                 reach=FailureScope.ALL,
             )
-        if isinstance(error, httpcore.LocalProtocolError) and not progress.sent:
-            # The exception text is omitted because it quotes the header value.
-            return ProviderError(
-                "http_request_invalid",
-                f"the request to {target} was not sent, because its method, URL or a header has an invalid character",
-                error_class=ErrorClass.TRANSIENT,
-                reach=FailureScope.ONE,
-            )
+
+    def _build_error(self, error: Exception, progress: _RequestProgress) -> ProviderError:
+        reason = _describe_error(error)
         if progress.sent:
             return ProviderError(
                 "outcome_unknown",
-                f"{target} may have accepted the request, because all data was sent before this error: {reason}",
+                f"{self._target} may have accepted the request, because all data was sent before this error: {reason}",
                 error_class=ErrorClass.UNKNOWN,
             )
         return ProviderError(
-            "timeout" if isinstance(error, httpcore.TimeoutException) else "http_connection_lost",
-            f"{target}: {reason}",
+            "timeout" if _is_timeout(error) else "http_connection_lost",
+            f"{self._target}: {reason}",
             # A server may disconnect because of the body. If none was sent, the message is not the cause.
             error_class=ErrorClass.TRANSIENT if progress.begun else ErrorClass.UNAVAILABLE,
-        )
-
-    def _create_pool(self) -> httpcore.ConnectionPool:
-        options = self._options
-        return httpcore.ConnectionPool(
-            ssl_context=self._ssl_context,
-            proxy=_parse_proxy(options.proxy) if options.proxy else None,
-            keepalive_expiry=options.keep_seconds,
-            network_backend=DeadlineBackend(options.connect_seconds, self._choose),
         )
 
     def _reset_after_fork(self) -> None:
         pid = os.getpid()
         if pid != self._pid:
-            # Drop inherited connections without close(), because parent threads may hold their locks.
+            # The inherited connections belong to the parent process.
             self._pid, self._idle = pid, deque()
 
 
-@lru_cache(maxsize=64)
-def _parse_url(url: str) -> httpcore.URL:
-    return httpcore.URL(url)
+def _send_request(stream: DeadlineStream, request: Request) -> bool:
+    """Write the request, and return False if the connection was lost first.
+
+    The caller should still read, because a server may respond with an error, such as 413, and then disconnect.
+    """
+    try:
+        stream.send(request)
+    except OSError as error:
+        if _is_timeout(error):
+            raise
+        return False
+    return True
 
 
-def _send_request(
-    connection: httpcore.ConnectionInterface, url: httpcore.URL, request: _Request, progress: _RequestProgress
-) -> HttpResponse:
-    limit_bytes, trace = request.max_response_bytes, {"trace": progress.record_trace_event}
-    with connection.stream(
-        request.method, url, headers=request.fields, content=request.body, extensions=trace
-    ) as response:
-        pairs = tuple((name.decode("latin-1").lower(), value.decode("latin-1")) for name, value in response.headers)
-        received = bytearray()
-        complete = True
-        try:
-            for chunk in response.iter_stream():
-                received += chunk
-                if len(received) > limit_bytes:
-                    complete = False
-                    break
-        except _ERRORS:
-            # The status has arrived, which matters more than the body.
-            complete = False
-    headers, body = dict(pairs), bytes(received[:limit_bytes])
+def _build_response(response: IncomingResponse, limit_bytes: int) -> HttpResponse:
+    pairs = tuple(response.header_pairs)
+    headers, body = dict(pairs), bytes(response.body[:limit_bytes])
+    complete = response.is_complete and len(response.body) <= limit_bytes
     # Some servers compress the body even though the request asks them not to.
     if body and headers.get("content-encoding", "").lower() in {"gzip", "x-gzip"}:
         body, decoded = _decompress_gzip(body, limit_bytes)
@@ -273,59 +313,16 @@ def _decompress_gzip(data: bytes, limit_bytes: int) -> tuple[bytes, bool]:
     return body[:limit_bytes], decoder.eof and not decoder.unused_data and len(body) <= limit_bytes
 
 
-def _pop_idle_connection(
-    idle: deque[tuple[float, httpcore.ConnectionInterface]], origin: httpcore.Origin
-) -> httpcore.ConnectionInterface | None:
-    """Remove and return the most recently used idle connection, or return None if no usable connection is idle."""
-    with suppress(IndexError):
-        while True:
-            _, connection = idle.pop()
-            if connection.can_handle_request(origin) and not connection.has_expired():
-                return connection
-            connection.close()
-    return None
-
-
-def _parse_proxy(url: str) -> httpcore.Proxy:
-    parts = urlsplit(url)
-    user = (unquote(parts.username), unquote(parts.password or "")) if parts.username else None
-    return httpcore.Proxy(f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}", auth=user)
-
-
-class _RequestProgress:
-    """Tracks how much of an HTTP request has been sent, using httpcore's trace events."""
-
-    def __init__(self, deadline: Deadline) -> None:
-        self._deadline = deadline
-        self.connected = False
-        """Whether the connection was established, so that the request could have caused a failure."""
-        self.begun = False
-        """Whether part of the body may have been written."""
-        self.sent = False
-        """Whether the whole body was written."""
-        self.reused = True
-        """Whether the request used a keep-alive connection."""
-        self._tunnel = False
-
-    def record_trace_event(self, event: str, info: dict[str, Any]) -> None:
-        """Record an event from httpcore's ``trace`` extension."""
-        if event == "connection.connect_tcp.started":
-            self.reused = False
-        elif event == "http11.send_request_headers.started":
-            self.connected = info["request"].method != b"CONNECT"
-        elif event == "http11.send_request_body.started":
-            self._tunnel = info["request"].method == b"CONNECT"
-            self.begun = not self._tunnel
-        elif event == "http11.send_request_body.complete" and not self._tunnel:
-            self.sent = True
-            current_deadline.set(self._deadline)
+def _is_timeout(error: Exception) -> bool:
+    """Return whether the deadline passed. A ``TimeoutError`` with an errno is a lost connection instead."""
+    return isinstance(error, TimeoutError) and error.errno is None
 
 
 def _describe_error(error: Exception) -> str:
-    if isinstance(error, httpcore.TimeoutException):
+    if _is_timeout(error):
         return "no response before the deadline"
-    if isinstance(error, httpcore.RemoteProtocolError) and str(error).startswith("Server disconnected"):
+    if isinstance(error, OSError):
+        return f"the connection was lost ({make_printable(describe_os_error(error))})"
+    if isinstance(error, NoResponseError):
         return "the connection was closed without an HTTP response"
-    if isinstance(error, httpcore.ProtocolError):
-        return f"the response is not valid HTTP ({make_printable(str(error))})"
-    return f"the connection was lost ({make_printable(str(error)) or type(error).__name__})"
+    return f"the response is not valid HTTP ({error})"

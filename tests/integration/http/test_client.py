@@ -233,7 +233,6 @@ def test_errors_and_logs_omit_api_key(client: HttpClient, server: ApiServer, cap
     with pytest.raises(ProviderError) as caught:
         post(client, server)
     assert SECRET not in f"{caught.value!r} {caught.value.__cause__!r} {client!r} {HttpOptions('x', SECRET)!r}"
-    assert any(record.name.startswith("httpcore") for record in caplog.records)
     assert SECRET not in caplog.text
 
 

@@ -175,7 +175,7 @@ def test_invalid_arguments_are_rejected(inbox: Inbox, make_event: Any, finance: 
 
 
 def test_inbox_imports_no_driver_or_service_dependency() -> None:
-    heavy = "celery kombu redis psycopg psycopg2 sqlalchemy pydantic msgspec httpcore"
+    heavy = "celery kombu redis psycopg psycopg2 sqlalchemy pydantic msgspec httptools"
     code = f"import sys, outbox_mail.events; print([name for name in '{heavy}'.split() if name in sys.modules])"
 
     assert subprocess.check_output([sys.executable, "-c", code], text=True).strip() == "[]"

@@ -140,7 +140,7 @@ class StrictDestination:
     [
         (RuntimeError("s3cret"), "destinations.erp: sink: cannot create the destination (RuntimeError)"),
         (ModuleNotFoundError(name="sinks"), "destinations.erp: this destination requires the module sinks"),
-        (ModuleNotFoundError(name="httpcore"), "destinations.erp: this destination requires the 'http' extra"),
+        (ModuleNotFoundError(name="httptools"), "destinations.erp: this destination requires the 'http' extra"),
     ],
 )
 def test_plugin_exception_is_reported_without_its_message(read, monkeypatch, error, said) -> None:

@@ -1,0 +1,131 @@
+"""Encodes HTTP/1.1 requests."""
+
+from __future__ import annotations
+
+import re
+from base64 import b64encode
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Final, NamedTuple
+from urllib.parse import unquote, urlparse
+
+_DEFAULT_PORTS: Final = {"http": 80, "https": 443}
+_MANAGED_HEADERS: Final = frozenset({"accept-encoding", "content-length", "transfer-encoding"})
+"""The request headers that the client always sets itself."""
+_TOKEN: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
+_TARGET: Final = re.compile(r"[!-~]+")
+_HEADER_VALUE: Final = re.compile(r"(?![ \t])[^\x00\n-\r]*(?<![ \t])")
+
+
+class InvalidRequestError(Exception):
+    """Raised when the method, URL or a header cannot be sent. It has no text, because headers contain secrets."""
+
+
+class Origin(NamedTuple):
+    """The scheme, host and port of a server."""
+
+    scheme: str
+    host: str
+    port: int
+
+
+@dataclass(frozen=True, slots=True)
+class Url:
+    """The parts of a URL that a request needs."""
+
+    origin: Origin
+    host_header: str
+    target: str
+    """The path and query."""
+    absolute_target: str
+    """The URL without credentials or a fragment, for a request that a proxy forwards."""
+
+
+@dataclass(frozen=True, slots=True)
+class Proxy:
+    """The address of an HTTP proxy, and the headers that authenticate to it."""
+
+    origin: Origin
+    headers: tuple[tuple[str, str], ...]
+
+
+class Request(NamedTuple):
+    """An encoded request."""
+
+    method: str
+    head: bytes
+    body: bytes
+    keep_alive: bool = True
+    """False if the request asks the server to close the connection."""
+
+
+@lru_cache(maxsize=64)
+def parse_url(url: str) -> Url:
+    """Parse an ASCII ``http`` or ``https`` URL. Raises ``ValueError`` for any other URL."""
+    parts = urlparse(url)
+    if not url.isascii() or parts.scheme not in _DEFAULT_PORTS:
+        raise ValueError("the URL must be ASCII and begin with http:// or https://")
+    host, default_port = parts.hostname or "", _DEFAULT_PORTS[parts.scheme]
+    authority = host if parts.port is None else f"{host}:{parts.port}"
+    target = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
+    return Url(
+        Origin(parts.scheme, host, parts.port or default_port),
+        host if parts.port == default_port else authority,
+        target,
+        f"{parts.scheme}://{authority}{target}",
+    )
+
+
+def parse_proxy(url: str) -> Proxy:
+    """Parse a proxy URL, which may contain a user name and password."""
+    parts = urlparse(url)
+    origin = parse_url(f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}").origin
+    if not parts.username:
+        return Proxy(origin, ())
+    credentials = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
+    return Proxy(origin, (("Proxy-Authorization", f"Basic {b64encode(credentials.encode()).decode()}"),))
+
+
+def encode_request(
+    method: str, url: Url, headers: Iterable[tuple[str, str]], body: bytes, user_agent: str, proxy: Proxy | None
+) -> Request:
+    """Encode a request and add the client's own headers. Raises ``InvalidRequestError`` if it is malformed."""
+    hosts: list[str] = []
+    lines: list[str] = []
+    target, names, keep_alive = url.target, set(), True
+    for name, value in headers:
+        lowered = name.lower()
+        if lowered in _MANAGED_HEADERS:
+            continue
+        if not (_TOKEN.fullmatch(name) and _HEADER_VALUE.fullmatch(value)):
+            raise InvalidRequestError
+        names.add(lowered)
+        (hosts if lowered == "host" else lines).append(f"{name}: {value}")
+        if lowered == "connection" and "close" in value.lower():
+            keep_alive = False
+    # An https:// request goes through a tunnel, so the proxy does not see it.
+    if proxy and url.origin.scheme == "http":
+        target = url.absolute_target
+        lines[:0] = [f"{name}: {value}" for name, value in proxy.headers if name.lower() not in names]
+    if len(hosts) > 1 or not (_TOKEN.fullmatch(method) and _TARGET.fullmatch(url.absolute_target)):
+        raise InvalidRequestError
+    if "user-agent" not in names:
+        lines.append(f"User-Agent: {user_agent}")
+    lines.append("Accept-Encoding: identity")
+    # A GET or DELETE request without a body has no Content-Length header.
+    if body or method in {"POST", "PUT", "PATCH"}:
+        lines.append(f"Content-Length: {len(body)}")
+    host = hosts[0] if hosts else f"Host: {url.host_header}"
+    return Request(method, _encode_head(method, target, [host, *lines]), body, keep_alive)
+
+
+def encode_tunnel_request(origin: Origin, proxy: Proxy) -> Request:
+    """Encode the CONNECT request that asks a proxy for a tunnel to ``origin``."""
+    target = f"{origin.host}:{origin.port}"
+    lines = [f"Host: {target}", "Accept: */*", *(f"{name}: {value}" for name, value in proxy.headers)]
+    return Request("CONNECT", _encode_head("CONNECT", target, lines), b"")
+
+
+def _encode_head(method: str, target: str, header_lines: list[str]) -> bytes:
+    return "\r\n".join([f"{method} {target} HTTP/1.1", *header_lines, "\r\n"]).encode("latin-1", "replace")
