@@ -103,8 +103,8 @@ class BusyError(OutboxMailError):
 
     No capacity is reserved. ``domain`` is the recipient domain whose limit was reached, or None if the limit applies to
     the whole provider. ``retry_after_seconds`` is how long to wait before trying again. ``pace_per_second`` is the
-    expected sending rate, or None if the provider requested a pause. ``guessed`` is true if ``pace_per_second`` is an
-    estimate rather than a measurement.
+    expected sending rate, or None if the provider requested a pause. ``guessed`` is true if a concurrency limit was
+    reached, so that both values are only estimates.
     """
 
     def __init__(

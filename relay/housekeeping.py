@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-import time
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Final
@@ -12,10 +10,11 @@ from psycopg import Connection
 
 from outbox_mail.operations.holds.expiry import process_expired_holds
 from outbox_mail.outbox import relay_queries, transitions
-from outbox_mail.outbox.holds import circuit_breaker, parking, throttle
+from outbox_mail.outbox.holds import circuit_breaker, parking
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings
 
+from .admission import Admission
 from .broker import Broker, ChannelConfig
 
 EXPIRE_SECONDS: Final = 5.0
@@ -23,19 +22,6 @@ IDLE_SECONDS: Final = 1.0
 """Seconds between checks for waiting messages that can be resumed, when there is no recent activity."""
 BUSY_SECONDS: Final = 0.04
 """Seconds between checks while messages delayed by an ordering key are being resumed."""
-THROTTLE_SECONDS: Final = 0.1
-"""Seconds between releases of rate-limited messages. Workers must be willing to wait longer than this for a slot."""
-THROTTLE_LINGER_SECONDS: Final = 5.0
-"""Seconds for which frequent checks continue after a release, because traffic near a limit soon reaches it again."""
-INITIAL_RELEASE_RATE: Final = 20.0
-"""The number of messages resumed per second just after a pause or provider outage ends.
-
-Starting slowly protects a provider that has just recovered.
-"""
-RELEASE_RATE_GROWTH: Final = 1.4
-"""The factor by which the rate of resuming messages grows every second."""
-MAX_RELEASE_BATCH: Final = 100
-"""The number of held messages resumed per statement. New messages wait for the statement, so it must be short."""
 KEYS_PER_BATCH: Final = 500
 
 
@@ -46,24 +32,25 @@ class Housekeeping:
     """
 
     def __init__(
-        self, config: ChannelConfig, settings: Settings, signals: Signals, publish: Callable[[], None]
+        self,
+        config: ChannelConfig,
+        settings: Settings,
+        signals: Signals,
+        admission: Admission,
+        publish: Callable[[], None],
     ) -> None:
         self._config, self._outbox, self._publish = config, config.outbox, publish
         self._signals = signals.for_channel(config.outbox.name)
         self._batch = settings.relay_batch_size
         self._republish_seconds = settings.republish_seconds
-        self._release_rate = INITIAL_RELEASE_RATE
+        self._admission = admission
         self._key: str | None = None
-        self._throttled_at = -math.inf
-        self.is_throttling = False
-        """Whether messages are waiting behind a rate limit."""
         self.jobs = (
             self.fail_expired_messages,
             self._release_unblocked_messages,
             self._process_ended_holds,
-            self._release_held_messages,
+            self._find_backlogs,
             self._release_due_probes,
-            self._release_throttled_messages,
         )
 
     def requeue_lost_messages(self, connection: Connection[Any], broker: Broker) -> int:
@@ -94,30 +81,16 @@ class Housekeeping:
         process_expired_holds(connection, self._outbox)
         return IDLE_SECONDS
 
-    def _release_held_messages(self, connection: Connection[Any]) -> float:
-        rate = min(self._batch, round(self._release_rate))
-        limit = min(rate, MAX_RELEASE_BATCH)
-        released = parking.release_held_messages(connection, self._outbox, limit=limit)
-        if released:
+    def _find_backlogs(self, connection: Connection[Any]) -> float:
+        self._admission.backlogs = parking.find_backlogs(connection, self._outbox)
+        if self._admission.backlogs:
             self._publish()
-        if released < limit:
-            self._release_rate = INITIAL_RELEASE_RATE
-            return IDLE_SECONDS
-        seconds = limit / rate
-        self._release_rate = min(self._release_rate * RELEASE_RATE_GROWTH**seconds, self._batch)
-        return seconds
+        return IDLE_SECONDS
 
     def _release_due_probes(self, connection: Connection[Any]) -> float:
         if circuit_breaker.release_due_probes(connection, self._outbox):
             self._publish()
         return IDLE_SECONDS
-
-    def _release_throttled_messages(self, connection: Connection[Any]) -> float:
-        self.is_throttling = throttle.release_throttled_messages(connection, self._outbox, limit=self._batch) > 0
-        if self.is_throttling:
-            self._throttled_at = time.monotonic()
-            self._publish()
-        return THROTTLE_SECONDS if time.monotonic() - self._throttled_at < THROTTLE_LINGER_SECONDS else IDLE_SECONDS
 
     def _release_unblocked_messages(self, connection: Connection[Any]) -> float:
         released, self._key = parking.release_unblocked_messages(

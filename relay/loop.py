@@ -21,6 +21,7 @@ from outbox_mail.outbox.signals import BrokerLost, DatabaseUnavailable, Publishe
 from outbox_mail.settings import Settings
 from outbox_mail.telemetry.probes import HealthState, compute_stall_limit_seconds
 
+from .admission import BACKLOG_POLL_SECONDS, Admission
 from .backoff import BACKOFF_SECONDS, ChannelBackoff, compute_backoff_seconds
 from .backpressure import PublishWindow, pack_into_tasks
 from .broker import Broker, BrokerError, ChannelConfig, SharedBrokerError, format_redacted_error
@@ -52,6 +53,7 @@ Job = Callable[[Connection[Any]], float]
 class _ChannelState:
     config: ChannelConfig
     window: PublishWindow
+    admission: Admission
     housekeeping: Housekeeping
     backoff: ChannelBackoff
     is_active: bool
@@ -72,16 +74,7 @@ class Relay:
     def __init__(self, settings: Settings, configs: Sequence[ChannelConfig], broker: Broker, signals: Signals) -> None:
         self._settings, self._broker, self._signals = settings, broker, signals
         self._sessions = build_session_factory(settings)
-        self._channels = [
-            _ChannelState(
-                config,
-                PublishWindow(config, broker, settings),
-                Housekeeping(config, settings, signals, partial(self._schedule_immediate_poll, config.outbox)),
-                ChannelBackoff(settings.relay_backoff_max_seconds),
-                is_active=config.is_needed is None,
-            )
-            for config in configs
-        ]
+        self._channels = [self._build_channel_state(config) for config in configs]
         self._publish_jobs: dict[Job, _ChannelState] = {
             partial(self._publish_due_messages, each): each for each in self._channels
         }
@@ -163,6 +156,8 @@ class Relay:
         The window limits how many messages are published. Raises ``BrokerError`` or
         ``psycopg.Error`` if the broker or the database is unavailable.
         """
+        for channel in self._channels:
+            channel.admission.allow_maximum()
         try:
             while not self._idle.stopping and (pending := self._list_unfinished_publish_jobs()):
                 self._idle.wait(min(map(self._get_next_run_time, pending)) - time.monotonic())
@@ -172,6 +167,18 @@ class Relay:
         if self._channel_error:
             raise self._channel_error
         return self._published
+
+    def _build_channel_state(self, config: ChannelConfig) -> _ChannelState:
+        settings, admission = self._settings, Admission(config.outbox)
+        publish = partial(self._schedule_immediate_poll, config.outbox)
+        return _ChannelState(
+            config,
+            PublishWindow(config, self._broker, settings),
+            admission,
+            Housekeeping(config, settings, self._signals, admission, publish),
+            ChannelBackoff(settings.relay_backoff_max_seconds),
+            is_active=config.is_needed is None,
+        )
 
     def _list_unfinished_publish_jobs(self) -> list[Job]:
         jobs = [(job, channel) for job, channel in self._publish_jobs.items() if channel.is_active]
@@ -272,9 +279,10 @@ class Relay:
         idle_rounds = self._idle_polls // sum(each.is_active for each in self._channels)
         if self._idle.is_notified and not channel.is_full:
             idle_rounds = max(idle_rounds, _NOTIFIED_IDLE_ROUNDS)
-        return compute_backoff_seconds(
+        seconds = compute_backoff_seconds(
             idle_rounds, self._settings.relay_busy_poll_seconds, self._settings.relay_poll_seconds
         )
+        return min(seconds, BACKLOG_POLL_SECONDS) if channel.admission.backlogs else seconds
 
     def _publish_batch(self, connection: Connection[Any], channel: _ChannelState) -> bool:
         """Mark a batch of due messages as published, send their ids to the broker, and commit.
@@ -282,7 +290,7 @@ class Relay:
         Return True if more messages may be due. If anything fails before the commit, the messages are published
         again later.
         """
-        config, window, housekeeping = channel.config, channel.window, channel.housekeeping
+        config, window, admission = channel.config, channel.window, channel.admission
         more = config.fill is not None and config.fill(connection)
         started = time.monotonic()
         # A broker that accepts ids but times out receives them again, so shrink the batch to limit duplicates.
@@ -290,25 +298,31 @@ class Relay:
         published = 0
         provider = self._workers_provider if config.workers_know_provider else config.provider
         capacity = window.capacity
+        allowances = admission.compute_allowances(connection, capacity, limit)
         with connection.transaction():
-            batch = relay_queries.take_due_rows(connection, config.outbox, capacity, limit=limit, provider=provider)
+            batch = relay_queries.take_due_rows(
+                connection, config.outbox, capacity, limit=limit, provider=provider, allowances=allowances
+            )
             if batch.at:
                 tasks = pack_into_tasks(
                     config,
                     batch.rows,
                     self._settings.relay_ids_per_task,
                     window.outstanding,
-                    is_throttling=housekeeping.is_throttling,
+                    is_throttling=bool(admission.backlogs),
                 )
                 published = self._broker.publish(tasks, batch.at)
         if published:
             self._report_published_batch(config, published, time.monotonic() - started, batch)
         window.record_published(batch.rows)
+        admission.record_published(batch)
         channel.is_full = batch.total >= min(capacity.values())
         if batch.expired:
-            housekeeping.fail_expired_messages(connection)
+            channel.housekeeping.fail_expired_messages(connection)
         window.recount_published(connection)
-        return more or batch.total >= limit
+        # Rows that were only moved out of a backlog have not used its allowance.
+        was_moved = bool(allowances.backlogs) and batch.total > len(batch.rows) + batch.expired
+        return more or was_moved or batch.total >= limit
 
     def _report_published_batch(
         self, config: ChannelConfig, count: int, seconds: float, batch: relay_queries.DueBatch

@@ -35,7 +35,6 @@ from outbox_mail.runtime.wiring import (
     build_email_delivery,
     build_event_delivery,
     build_thread_pool,
-    find_longest_deadline_seconds,
 )
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.telemetry.exporters import flush_exporters
@@ -119,11 +118,7 @@ def _build_delivery_pipelines() -> tuple[Database, DeliveryPipeline | None, Deli
             signals,
             process="worker",
             countdowns=_build_retry_scheduler(DELIVER_TASK, QUEUES),
-            limit_store=partial(
-                _build_rate_limit_store,
-                prefix="outbox_mail:limit",
-                deadline_seconds=get_settings().send_deadline_seconds,
-            ),
+            limit_store=partial(_build_rate_limit_store, prefix="outbox_mail:limit"),
         )
     database = mail.database if mail else build_database(get_settings(), signals, process="worker")
     events = build_event_delivery(
@@ -131,11 +126,7 @@ def _build_delivery_pipelines() -> tuple[Database, DeliveryPipeline | None, Deli
         signals,
         database,
         countdowns=_build_retry_scheduler(DELIVER_EVENTS_TASK, EVENT_QUEUES),
-        limit_store=partial(
-            _build_rate_limit_store,
-            prefix="outbox_mail:event_limit",
-            deadline_seconds=find_longest_deadline_seconds(get_settings()),
-        ),
+        limit_store=partial(_build_rate_limit_store, prefix="outbox_mail:event_limit"),
     )
     return database, mail, events
 
@@ -157,13 +148,10 @@ def build_periodic_jobs() -> PeriodicJobs:
     )
 
 
-def _build_rate_limit_store(share: ShareLookup, *, prefix: str, deadline_seconds: float) -> RedisRateLimitStore:
-    # The lease must outlast any send and the wait before it, or the concurrency limit could be exceeded.
-    lease_seconds = deadline_seconds + 30
+def _build_rate_limit_store(share: ShareLookup, *, prefix: str) -> RedisRateLimitStore:
     return RedisRateLimitStore(
         lambda: create_redis_client(app, REDIS_TIMEOUT_SECONDS),
         share,
-        lease_seconds=lease_seconds,
         longest_pause_seconds=get_settings().max_retry_after_seconds,
         prefix=prefix,
     )

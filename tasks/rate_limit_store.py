@@ -6,8 +6,8 @@ Checking the limits for a message takes one round trip to Redis.
 from __future__ import annotations
 
 import logging
+import threading
 import time
-from collections import defaultdict
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
@@ -23,11 +23,14 @@ from outbox_mail.outbox.deliver.rate_limit_store import (
     ShareLookup,
     SlotRequestResult,
 )
+from outbox_mail.outbox.heartbeat import HEARTBEAT_SECONDS
 
 REDIS_TIMEOUT_SECONDS: Final = 0.5
 """The timeout after which Redis is treated as unavailable, so that rate limiting cannot stall delivery."""
 RETRY_DELAY_SECONDS: Final = 1.0
 """The delay before Redis is tried again after a failure."""
+SLOT_LEASE_SECONDS: Final = 3 * HEARTBEAT_SECONDS
+"""How long a concurrency slot outlives its worker. A live worker renews it for as long as the call runs."""
 
 _MALFORMED_RESPONSE_ERRORS: Final = (IndexError, TypeError, ValueError)
 """The exceptions raised when parsing an unexpected script response."""
@@ -36,19 +39,28 @@ _log = logging.getLogger(__name__)
 
 # The script uses the Redis clock, because worker clocks may differ. The arithmetic matches ``compute_next_slot``.
 # KEYS: the provider's pause (its TTL is the duration), then each limit's rate key and set of sends in flight.
-# ARGV: timeout, burst, lease, maximum pause, token, then each limit's interval and concurrency (0 means unlimited).
+# ARGV: timeout, burst, lease, maximum pause, token, then each limit's interval and concurrency (0 means unlimited),
+# then 1 for an urgent message, and last the tokens whose release may not have reached Redis yet.
+# While an urgent message keeps asking for a concurrency slot, one slot is kept for it.
 # Expired leases are dropped. Values that no worker could have written are ignored, or they could block sends for years.
 _ACQUIRE_SCRIPT: Final = """
 local time = redis.call('TIME')
 local now = time[1] + time[2] / 1000000
 local timeout, burst, lease, longest = tonumber(ARGV[1]), tonumber(ARGV[2]), tonumber(ARGV[3]), tonumber(ARGV[4])
-local token, gates = ARGV[5], (#ARGV - 5) / 2
+local token, gates = ARGV[5], (#ARGV - 7) / 2
+local is_urgent = ARGV[#ARGV - 1] == '1'
 for gate = 1, gates do
     local slots, busy = tonumber(ARGV[5 + 2 * gate]), KEYS[1 + 2 * gate]
     if slots > 0 then
         redis.call('ZREMRANGEBYSCORE', busy, '-inf', now)
-        redis.call('ZREMRANGEBYSCORE', busy, now + 2 * lease, '+inf')
-        if redis.call('ZCARD', busy) >= slots then return {0, gate, '0'} end
+        redis.call('ZREMRANGEBYSCORE', busy, now + longest + lease, '+inf')
+        for released in string.gmatch(ARGV[#ARGV], '%S+') do redis.call('ZREM', busy, released) end
+        local wanted = busy .. ':urgent'
+        local kept = not is_urgent and math.abs(redis.call('PTTL', wanted) - 100) <= 100 and 1 or 0
+        if redis.call('ZCARD', busy) + kept >= slots then
+            if is_urgent then redis.call('SET', wanted, 1, 'PX', 200) end
+            return {0, gate, '0'}
+        end
     end
 end
 local pause = math.max(0, redis.call('PTTL', KEYS[1])) / 1000
@@ -77,13 +89,21 @@ for gate = 1, gates do
 end
 return {1, last, wait}
 """.replace("MOST_RECIPIENTS", str(MAX_RECIPIENTS))
+# KEYS: the set of each slot. ARGV: the lease, then the token of each slot.
+_RENEW_SCRIPT: Final = """
+local time, lease = redis.call('TIME'), tonumber(ARGV[1])
+for number, key in ipairs(KEYS) do
+    redis.call('ZADD', key, time[1] + time[2] / 1000000 + lease, ARGV[1 + number])
+    redis.call('EXPIRE', key, math.ceil(lease) + 1)
+end
+"""
 
 
 class RedisRateLimitStore(LocalRateLimitStore):
     """A rate-limit store that all workers share through Redis.
 
-    While Redis is unavailable, every process enforces a fraction of each limit locally. Reservations against a
-    concurrency limit expire automatically, so a crashed worker cannot hold them forever.
+    While Redis is unavailable, every process enforces a fraction of each limit locally. A concurrency slot is held for
+    as long as its call runs, even if the call hangs, and expires soon after its process has died.
     """
 
     def __init__(
@@ -91,13 +111,13 @@ class RedisRateLimitStore(LocalRateLimitStore):
         connect: Callable[[], redis.Redis],
         share: ShareLookup,
         *,
-        lease_seconds: float,
+        lease_seconds: float = SLOT_LEASE_SECONDS,
         longest_pause_seconds: float = 3600,
         prefix: str = "outbox_mail:limit",
     ) -> None:
         """Create the store. ``connect`` returns a Redis client, and is called again after a Redis error.
 
-        ``lease_seconds`` is the lifetime of a reservation, and must be longer than any send can take.
+        ``lease_seconds`` is how long a concurrency slot lasts unless it is renewed.
         ``longest_pause_seconds`` caps any wait time read from Redis. Each channel needs a different Redis key
         ``prefix``, because two channels may use the same provider name.
         """
@@ -108,8 +128,11 @@ class RedisRateLimitStore(LocalRateLimitStore):
         self._retry_at = 0.0
         # Runs releases and pauses in the background, so that they do not delay recording an acceptance.
         self._executor = ThreadPoolExecutor(1, "limits")
-        self._pending_releases: list[tuple[str, str]] = []
-        """The Redis key and token of every concurrency reservation that is waiting to be released."""
+        self._held: set[tuple[str, str]] = set()
+        """The Redis key and token of every concurrency slot of this process."""
+        self._released: list[tuple[str, str]] = []
+        """The slots that are waiting to be removed from Redis."""
+        self._is_renewing = False
 
     def acquire(
         self, provider: str, applied_limits: Sequence[AppliedLimit], token: str, *, timeout_seconds: float
@@ -118,41 +141,40 @@ class RedisRateLimitStore(LocalRateLimitStore):
 
         If no limit applies or Redis is unavailable, the in-process store makes the decision instead.
         """
+        result: SlotRequestResult | None = None
         if applied_limits:
-            keys = [self._make_key(provider, "pause")]
-            seconds = timeout_seconds, BURST_SECONDS, self._lease_seconds, self._longest_seconds
-            arguments: list[float | str] = [*seconds, token]
-            for limit in applied_limits:
-                keys += [self._make_key(limit.key, "rate"), self._make_key(limit.key, "sends")]
-                arguments += [limit.interval_seconds, limit.concurrency or 0]
-
-            def run_acquire_script(client: redis.Redis) -> SlotRequestResult:
-                taken, number, wait_seconds = client.register_script(_ACQUIRE_SCRIPT)(keys, arguments)
-                longest_seconds = timeout_seconds if taken else self._longest_seconds
-                return SlotRequestResult(
-                    taken == 1,
-                    _clamp_wait_seconds(float(wait_seconds), longest_seconds),
-                    applied_limits[number - 1] if number else None,
-                )
-
-            admission: SlotRequestResult | None = self._call_redis(run_acquire_script)
-            if admission is not None:
-                if admission.taken:
-                    with self._lock:
-                        self._in_flight.update(limit.key for limit in applied_limits)
-                return admission
-        return super().acquire(provider, applied_limits, token, timeout_seconds=timeout_seconds)
-
-    def release(self, applied_limits: Sequence[AppliedLimit], token: str) -> None:
-        """Release the concurrency reservations of a finished send. Redis is updated from a background thread."""
-        super().release(applied_limits, token)
-        ended = [(self._make_key(limit.key, "sends"), token) for limit in applied_limits if limit.concurrency]
-        if ended:
+            result = self._call_redis(
+                lambda client: self._run_acquire_script(client, provider, applied_limits, token, timeout_seconds)
+            )
+        if result is None:
+            result = super().acquire(provider, applied_limits, token, timeout_seconds=timeout_seconds)
+        elif result.taken:
             with self._lock:
-                is_first = not self._pending_releases
-                self._pending_releases += ended
+                self._in_flight.update(limit.key for limit in applied_limits if limit.concurrency)
+        if result.taken and (slots := self._list_slots(applied_limits, token)):
+            with self._lock:
+                self._held.update(slots)
+                was_renewing, self._is_renewing = self._is_renewing, True
+            if not was_renewing:
+                self._schedule_renewal()
+        return result
+
+    def release(self, applied_limits: Sequence[AppliedLimit], token: str, *, refund: bool = False) -> None:
+        """Release the concurrency slots of a send, from a background thread. ``refund`` also returns its rate."""
+        super().release(applied_limits, token, refund=refund)
+        if slots := self._list_slots(applied_limits, token):
+            with self._lock:
+                self._held.difference_update(slots)
+                is_first = not self._released
+                self._released += slots
             if is_first:
-                self._executor.submit(self._flush_released_reservations)
+                self._executor.submit(self._remove_released_slots)
+        if refund and (rates := [limit for limit in applied_limits if limit.interval_seconds]):
+            self._call_redis(
+                lambda client: [
+                    client.incrbyfloat(f"{self._prefix}:{each.rate_key}", -each.interval_seconds) for each in rates
+                ]
+            )
 
     def pause(self, provider: str, seconds: float) -> None:
         """Pause sending through the provider for the given number of seconds.
@@ -168,17 +190,51 @@ class RedisRateLimitStore(LocalRateLimitStore):
             lambda client: duration_ms <= client.pttl(key) <= max_ms or client.set(key, 1, px=duration_ms),
         )
 
-    def _flush_released_reservations(self) -> None:
-        """Remove all released concurrency reservations from Redis in a batch.
+    def _run_acquire_script(
+        self, client: redis.Redis, provider: str, limits: Sequence[AppliedLimit], token: str, timeout_seconds: float
+    ) -> SlotRequestResult:
+        keys = [self._make_key(provider, "pause")]
+        seconds = timeout_seconds, BURST_SECONDS, self._lease_seconds, self._longest_seconds
+        arguments: list[float | str] = [*seconds, token]
+        for limit in limits:
+            keys += [f"{self._prefix}:{limit.rate_key}", self._make_key(limit.key, "sends")]
+            arguments += [limit.interval_seconds, limit.concurrency or 0]
+        arguments += [int(limits[0].is_urgent), " ".join([released for _, released in self._released[:]])]
+        taken, number, wait_seconds = client.register_script(_ACQUIRE_SCRIPT)(keys, arguments)
+        wait_seconds = _clamp_wait_seconds(float(wait_seconds), timeout_seconds if taken else self._longest_seconds)
+        return SlotRequestResult(taken == 1, wait_seconds, limits[number - 1] if number else None)
 
-        Removing them one at a time would be too slow under load.
-        """
+    def _list_slots(self, limits: Sequence[AppliedLimit], token: str) -> list[tuple[str, str]]:
+        return [(self._make_key(limit.key, "sends"), token) for limit in limits if limit.concurrency]
+
+    def _remove_released_slots(self) -> None:
+        def remove(client: redis.Redis) -> None:
+            for key in {key for key, _ in slots}:
+                client.zrem(key, *(token for each, token in slots if each == key))
+
+        has_more = True
+        while has_more:
+            slots = self._released[:]
+            self._call_redis(remove)
+            with self._lock:
+                del self._released[: len(slots)]
+                has_more = bool(self._released)
+
+    def _schedule_renewal(self) -> None:
+        timer = threading.Timer(self._lease_seconds / 3, self._renew_slots)
+        timer.daemon = True
+        timer.start()
+
+    def _renew_slots(self) -> None:
         with self._lock:
-            ended, self._pending_releases = self._pending_releases, []
-        tokens = defaultdict(list)
-        for key, token in ended:
-            tokens[key].append(token)
-        self._call_redis(lambda client: [client.zrem(key, *each) for key, each in tokens.items()])
+            slots, self._is_renewing = list(self._held), bool(self._held)
+        if slots:
+            keys, tokens = zip(*slots, strict=True)
+            self._call_redis(lambda client: client.eval(_RENEW_SCRIPT, len(keys), *keys, self._lease_seconds, *tokens))
+            # The script has brought back any slot that was released in the meantime.
+            ended = [slot for slot in slots if slot not in self._held]
+            self._call_redis(lambda client: [client.zrem(*slot) for slot in ended])
+            self._schedule_renewal()
 
     def _call_redis(self, command: Callable[[redis.Redis], Any]) -> Any:
         """Call ``command`` with the Redis client and return its result, or return None if Redis is unavailable.

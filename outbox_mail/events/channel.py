@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from datetime import datetime
 from typing import Any, Final
@@ -10,15 +10,15 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.errors import BusyError, DeliveryError, ErrorClass, HeldError, ProviderError
+from outbox_mail.errors import DeliveryError, ErrorClass, HeldError, ProviderError
 from outbox_mail.events.destinations.base import DestinationCapabilities
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.missing_destinations import ERROR_CODE
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.outbox.deliver.channel import DeliveryPolicy
+from outbox_mail.outbox.deliver.channel import DeliveryPolicy, MessageRoute
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.provider import Deadline, Provider, SendResult
-from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.records import Outbox, format_uuid_array
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,20 +98,12 @@ class EventChannel:
                 "Emit the event again",
             ) from None
 
-    def find_same_limit(
-        self,
-        connection: Connection[Any],
-        routes: Any,  # noqa: ARG002 - each row names its destination
-        message: EventMessage,
-        busy: BusyError,  # noqa: ARG002 - all limits are per destination
-        ids: Collection[UUID],
-    ) -> list[UUID]:
-        """Return the ids of the deliveries that have the same destination as ``message``."""
+    def find_routes(self, connection: Connection[Any], routes: Any, ids: Sequence[UUID]) -> list[MessageRoute]:  # noqa: ARG002
+        """Return the destination of each delivery, which its row names."""
         rows = connection.execute(
-            "SELECT id FROM outbox_event_deliveries WHERE id = ANY (%s) AND destination = %s",
-            [list(ids), message.destination],
+            "SELECT id, destination FROM outbox_event_deliveries WHERE id = ANY (%s::uuid[])", [format_uuid_array(ids)]
         )
-        return [id_ for (id_,) in rows]
+        return [MessageRoute(id_, (destination,)) for id_, destination in rows]
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 from uuid import UUID
@@ -10,7 +10,8 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.rows import class_row
 
-from outbox_mail.errors import BusyError, DatabaseUnavailableError, TemplateError
+from outbox_mail.errors import DatabaseUnavailableError, TemplateError
+from outbox_mail.mail.addresses import MailboxError, parse_mailbox
 from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.attachments.deserialize import parse_attachment_refs
 from outbox_mail.mail.attachments.stores import AttachmentStores
@@ -32,13 +33,15 @@ from outbox_mail.mail.templates.manifest import PRERENDERED_MANIFEST
 from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.mail.templates.placeholders import build_placeholder, build_placeholders
 from outbox_mail.outbox.deliver.byte_budget import SMALL_MESSAGE_BYTES, BudgetRequest, ByteBudget
-from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.deliver.channel import MessageRoute
+from outbox_mail.outbox.records import Outbox, format_uuid_array
 
 _NO_POLICY: Final = TemplatePolicy()
 # Loads messages without their potentially large columns.
 _SUMMARY_SQL: Final = f"""SELECT id, claims, attempt_count, created_at, priority, tags, "to", cc, bcc, template,
-        sender, schema_version, NULL AS parameters, NULL AS attachments
-    FROM {MAIL.table} WHERE id = ANY (%s)"""
+        sender, schema_version, NULL AS parameters, NULL AS attachments,
+        CASE WHEN bound_until > now() THEN provider END AS bound_to
+    FROM {MAIL.table} WHERE id = ANY (%s::uuid[])"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,23 +170,21 @@ class MailChannel:
                 BudgetRequest(message.priority, message.created_at, message.id, message.claims, size_bytes)
             )
 
-    def find_same_limit(
-        self, connection: Connection[Any], routes: Any, message: Message, busy: BusyError, ids: Collection[UUID]
-    ) -> list[UUID]:
-        """Return the ids of the messages that are subject to the same domain or provider rate limit as ``message``."""
+    def find_routes(self, connection: Connection[Any], routes: Any, ids: Sequence[UUID]) -> Iterator[MessageRoute]:
+        """Yield the providers and recipient domains of each email, without loading its content."""
         with connection.cursor(row_factory=class_row(Message)) as cursor:
-            others = cursor.execute(_SUMMARY_SQL, [list(ids)]).fetchall()
-        if busy.domain:
-            return [other.id for other in others if busy.domain in _get_recipient_domains(other)]
-        order = routes.select_providers(message, _get_recipient_domains(message))
-        return [other.id for other in others if routes.select_providers(other, _get_recipient_domains(other)) == order]
+            messages = cursor.execute(_SUMMARY_SQL, [format_uuid_array(ids)]).fetchall()
+        for message in messages:
+            domains = [_get_domain(text) for text in (*message.to, *message.cc, *message.bcc)]
+            is_bound = message.bound_to in routes.providers
+            yield MessageRoute(
+                message.id, (str(message.bound_to),) if is_bound else routes.select_providers(message, domains), domains
+            )
 
 
-def _get_recipient_domains(message: Message) -> list[str]:
-    """Return the lowercase domain of every to, cc and bcc address, without converting it to punycode.
-
-    A Unicode domain does not match a rate limit written in punycode here, or vice versa. The limit is still enforced
-    when the message is sent.
-    """
-    texts = (*message.to, *message.cc, *message.bcc)
-    return [text.rpartition("@")[2].rstrip("> ").lower() for text in texts]
+def _get_domain(address: str) -> str:
+    """Return the lowercase ASCII domain of an address, or an empty string if the address is invalid."""
+    try:
+        return parse_mailbox(address or "").ascii_domain.lower()
+    except MailboxError:
+        return ""

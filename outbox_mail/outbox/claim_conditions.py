@@ -115,15 +115,6 @@ def build_first_unfinished_sql(outbox: Outbox, ordering_key: str, columns: str =
           AND {build_is_unfinished_sql(outbox, "e")} ORDER BY e.ordering_seq LIMIT 1"""
 
 
-def build_published_per_provider_sql(outbox: Outbox) -> str:
-    """Return a query that counts, for each provider, the due messages that are published but not yet claimed.
-
-    The outbox table must have a column that names the provider (``Outbox.route``).
-    """
-    return f"""SELECT m.{outbox.route} AS route, count(*) AS rows FROM {outbox.table} m
-        WHERE m.status = '{Status.PENDING}' AND m.published_at IS NOT NULL AND m.due_at <= now() GROUP BY 1"""
-
-
 def build_last_acceptance_time_sql(outbox: Outbox) -> str:
     """Return a query for the time at which a provider last accepted a message.
 

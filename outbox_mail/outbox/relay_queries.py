@@ -7,7 +7,7 @@ poll selects is published, put on hold or expired, so the next poll does not sca
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import cache
 from operator import itemgetter
@@ -15,19 +15,18 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from psycopg import Connection
+from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import ORDERING_HOLD_ID, Priority
 from outbox_mail.outbox.claim_conditions import (
     build_blocking_hold_sql,
     build_predecessors_finished_sql,
-    build_published_per_provider_sql,
     build_relay_can_expire_sql,
 )
 from outbox_mail.outbox.db.locks import AdvisoryLock
-from outbox_mail.outbox.holds.parking import put_messages_on_hold
-from outbox_mail.outbox.holds.throttle import MAX_PUBLISHED_PER_ROUTE, build_release_rate_sql, get_or_create_throttle
+from outbox_mail.outbox.holds.parking import get_or_create_throttle, put_messages_on_hold
 from outbox_mail.outbox.process_registry import FRESH_SECONDS, KILLED_AT
-from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.records import Outbox, format_uuid_array
 from outbox_mail.outbox.status import Status
 
 HEARTBEAT_TIMEOUT_SECONDS: Final = 20.0
@@ -52,6 +51,20 @@ class DueRow(NamedTuple):
     age_seconds: float
     """The time since the row became due."""
     trace_context: Mapping[str, Any] | None
+    route: str | None = None
+    """The provider that the row names, if the channel's rows name one."""
+    hold_id: int | None = None
+    """The throttle or ended hold under which the row was parked, if any."""
+
+
+class Allowances(NamedTuple):
+    """How many messages one poll may publish from each backlog, and for each provider that rows name."""
+
+    backlogs: Sequence[tuple[int, Priority, int]] = ()
+    """The id of a throttle or ended hold, a priority, and the number of its parked messages to take."""
+    routes: Mapping[tuple[str, Priority], int] = {}
+    other_routes: int | None = None
+    """The allowance of a provider that is not in ``routes``, or None for no limit."""
 
 
 class DueBatch(NamedTuple):
@@ -64,6 +77,8 @@ class DueBatch(NamedTuple):
     total: int
     """The number of rows selected, including parked and expired ones."""
     expired: int
+    throttles: Mapping[int, str] = {}
+    """The id and provider of each throttle under which rows were parked."""
 
 
 @cache
@@ -93,52 +108,55 @@ def count_published_messages(
 
 
 @cache
-def _build_take_due_rows_sql(outbox: Outbox) -> str:
-    hold = build_blocking_hold_sql(outbox)
-    decisions, route = "looked_at", "NULL"
+def _build_take_due_rows_sql(outbox: Outbox, *, with_backlogs: bool = False) -> str:
+    hold, route = build_blocking_hold_sql(outbox), f"m.{outbox.route}" if outbox.route else "NULL::text"
+    select = f"""SELECT m.id, m.priority, m.trace_context, {route} AS route, m.hold_id,
+            extract(epoch FROM now() - least(greatest(m.due_at, '{_EARLIEST}'), now()))::float8 AS age,
+            CASE WHEN m.expires_at <= now() AND {build_relay_can_expire_sql(outbox)} THEN 'expired'
+                WHEN m.due_at > now() THEN 'not_due'
+                WHEN EXISTS ({hold}) THEN 'held'
+                WHEN NOT {build_predecessors_finished_sql(outbox)} THEN 'out_of_turn'
+                ELSE 'published' END AS fate
+        FROM {outbox.table} m"""
+    candidates = f"""{select}
+        WHERE {_PENDING} AND m.published_at IS NULL AND m.hold_id IS NULL
+            AND m.priority = r.priority AND m.due_at <= now()
+        ORDER BY m.due_at LIMIT r.places FOR UPDATE OF m SKIP LOCKED"""
+    fates = {
+        "'published'": "published_at = now(), hold_id = NULL",
+        "'held'": f"hold_id = ({hold})",
+        "'out_of_turn'": f"hold_id = {ORDERING_HOLD_ID}",
+    }
+    if with_backlogs:
+        candidates = f"""
+            SELECT w.* FROM unnest(%(holds)s::bigint[], %(hold_priorities)s::smallint[], %(hold_places)s::int[])
+                b (hold_id, priority, places)
+            CROSS JOIN LATERAL ({select} WHERE m.hold_id = b.hold_id AND m.priority = b.priority
+                ORDER BY m.due_at LIMIT b.places FOR UPDATE OF m SKIP LOCKED) w
+            WHERE b.priority = r.priority
+            UNION ALL SELECT * FROM ({candidates}) f LIMIT r.places"""
+        fates["ANY ('{not_due,crowded}') AND l.hold_id IS NOT NULL"] = "hold_id = NULL"
+    fate = "l.fate"
     if outbox.route:
-        decisions, route = "shared_out", f"m.{outbox.route}"
-    route_limit_cte = (
-        f"""
-        shared_out AS MATERIALIZED (
-            SELECT l.id, l.priority, l.trace_context, l.age, l.route,
-                CASE WHEN l.fate = 'published'
-                    AND least({MAX_PUBLISHED_PER_ROUTE}, ceil({build_release_rate_sql("h")})) - coalesce(o.rows, 0)
-                        < row_number() OVER (PARTITION BY l.route, l.fate ORDER BY l.priority, l.age DESC)
-                    THEN 'crowded' ELSE l.fate END AS fate
-            FROM looked_at l LEFT JOIN ({build_published_per_provider_sql(outbox)}) o USING (route)
-                LEFT JOIN {outbox.holds} h ON h.scope = 'provider' AND h.value = l.route AND h.kind = 'pace'),"""
-        if outbox.route
-        else ""
+        fate = """CASE WHEN l.fate = 'published'
+            AND row_number() OVER (PARTITION BY l.route, l.priority, l.fate ORDER BY l.age DESC)
+                > coalesce((%(routes)s::jsonb ->> (l.priority || ' ' || l.route))::int, %(other_routes)s::int)
+            THEN 'crowded' ELSE l.fate END"""
+    updates = ",".join(
+        f"""update_{number} AS (UPDATE {outbox.table} m SET {assignments}
+            WHERE m.id = ANY (ARRAY(SELECT l.id FROM decided l WHERE l.fate = {matches})) AND {_PENDING})"""
+        for number, (matches, assignments) in enumerate(fates.items())
     )
     return f"""
         WITH room AS (
             SELECT pg_advisory_xact_lock_shared({AdvisoryLock.REPAIR}), set_config('synchronous_commit', 'off', true),
                 r.priority, r.places
             FROM unnest(%(priorities)s::smallint[], %(places)s::int[]) r(priority, places)),
-        looked_at AS MATERIALIZED (
-            SELECT d.* FROM room r CROSS JOIN LATERAL (
-                SELECT m.id, m.priority, m.trace_context, {route} AS route,
-                    extract(epoch FROM now() - greatest(m.due_at, '{_EARLIEST}'))::float8 AS age,
-                    CASE WHEN m.expires_at <= now() AND {build_relay_can_expire_sql(outbox)} THEN 'expired'
-                        WHEN EXISTS ({hold}) THEN 'held'
-                        WHEN NOT {build_predecessors_finished_sql(outbox)} THEN 'out_of_turn'
-                        ELSE 'published' END AS fate
-                FROM {outbox.table} m
-                WHERE {_PENDING} AND m.published_at IS NULL AND m.hold_id IS NULL
-                    AND m.priority = r.priority AND m.due_at <= now()
-                ORDER BY m.due_at LIMIT r.places FOR UPDATE OF m SKIP LOCKED) d
-            LIMIT %(limit)s),{route_limit_cte}
-        published AS (
-            UPDATE {outbox.table} m SET published_at = now()
-            WHERE m.id = ANY (ARRAY(SELECT l.id FROM {decisions} l WHERE l.fate = 'published')) AND {_PENDING}),
-        parked AS (
-            UPDATE {outbox.table} m SET hold_id = ({hold})
-            WHERE m.id = ANY (ARRAY(SELECT l.id FROM {decisions} l WHERE l.fate = 'held')) AND {_PENDING}),
-        behind AS (
-            UPDATE {outbox.table} m SET hold_id = {ORDERING_HOLD_ID}
-            WHERE m.id = ANY (ARRAY(SELECT l.id FROM {decisions} l WHERE l.fate = 'out_of_turn')) AND {_PENDING})
-        SELECT l.fate, l.id::text, l.priority, l.age, l.trace_context, now(), l.route FROM {decisions} l"""
+        decided AS MATERIALIZED (
+            SELECT {fate} AS fate, l.id, l.priority, l.age, l.trace_context, l.route, l.hold_id
+            FROM (SELECT d.* FROM room r CROSS JOIN LATERAL ({candidates}) d LIMIT %(limit)s) l),
+        {updates}
+        SELECT l.fate, l.id::text, l.priority, l.age, l.trace_context, l.route, l.hold_id, now() FROM decided l"""
 
 
 def take_due_rows(
@@ -148,11 +166,12 @@ def take_due_rows(
     *,
     limit: int,
     provider: str | None,
+    allowances: Allowances = Allowances(),  # noqa: B008 - immutable
 ) -> DueBatch:
     """Select up to ``limit`` due messages in priority order, mark them as published and return them.
 
     Call this in a transaction, and send the returned rows to the broker before committing. Messages that cannot be
-    delivered yet, for example because of a pause, are postponed instead.
+    delivered yet, for example because of a pause, or that exceed their provider's allowance, are parked instead.
 
     The transaction turns off ``synchronous_commit`` to reduce latency. At worst, a database crash causes a message
     id to be published twice.
@@ -160,34 +179,56 @@ def take_due_rows(
     available = {priority: count for priority, count in sorted(capacity.items()) if count > 0}
     if not available:
         return DueBatch((), None, 0, 0)
+    backlogs = allowances.backlogs
     found = connection.execute(
-        _build_take_due_rows_sql(outbox),
+        _build_take_due_rows_sql(outbox, with_backlogs=bool(backlogs)),
         {
             "priorities": [priority.value for priority in available],
             "places": list(available.values()),
             "limit": limit,
             "only_provider": provider,
+            "holds": [hold_id for hold_id, _, _ in backlogs],
+            "hold_priorities": [priority.value for _, priority, _ in backlogs],
+            "hold_places": [places for _, _, places in backlogs],
+            "routes": Jsonb({f"{priority.value} {name}": room for (name, priority), room in allowances.routes.items()}),
+            "other_routes": allowances.other_routes,
         },
         binary=True,
     ).fetchall()
-    decisions = Counter(map(itemgetter(0), found))
-    if decisions["crowded"]:
-        over_limit = defaultdict(list)
-        for decision, id_, *_, route in found:
-            if decision == "crowded":
-                over_limit[route].append(UUID(id_))
-        for route, ids in over_limit.items():
-            put_messages_on_hold(connection, outbox, ids, get_or_create_throttle(connection, outbox, route))
+    fates = Counter(map(itemgetter(0), found))
+    crowded, throttles = defaultdict(list), {}
+    for fate, id_, *_, route, _, _ in found if fates["crowded"] else ():
+        if fate == "crowded":
+            crowded[route].append(UUID(id_))
+    for route, ids in crowded.items():
+        throttles[hold_id := get_or_create_throttle(connection, outbox, route)] = route
+        put_messages_on_hold(connection, outbox, ids, hold_id)
     return DueBatch(
         rows=tuple(
-            DueRow(id_, _PRIORITIES[priority], age, trace if type(trace) is dict else None)
-            for decision, id_, priority, age, trace, *_ in found
-            if decision == "published"
+            DueRow(id_, _PRIORITIES[priority], age, trace if type(trace) is dict else None, route, hold_id)
+            for fate, id_, priority, age, trace, route, hold_id, _ in found
+            if fate == "published"
         ),
-        at=found[0][5] if decisions["published"] else None,
+        at=found[0][-1] if fates["published"] else None,
         total=len(found),
-        expired=decisions["expired"],
+        expired=fates["expired"],
+        throttles=throttles,
     )
+
+
+def find_unclaimed(connection: Connection[Any], outbox: Outbox, ids: Iterable[str]) -> dict[str, bool]:
+    """Return the published messages that no worker has taken, each with whether it was parked behind a limit."""
+    # The status is not in the WHERE clause, or the planner might scan a partial index instead of the primary key.
+    rows = connection.execute(
+        f"""SELECT id::text, is_parked FROM (
+                SELECT m.id, {_PUBLISHED} AND m.due_at <= now() AS is_waiting,
+                    m.hold_id = ANY (ARRAY(SELECT h.id FROM {outbox.holds} h WHERE h.kind = 'pace'))
+                        IS TRUE AS is_parked
+                FROM {outbox.table} m WHERE m.id = ANY (%s::uuid[]) OFFSET 0) m
+            WHERE is_waiting OR is_parked""",
+        [format_uuid_array(ids)],
+    )
+    return dict(rows.fetchall())
 
 
 def mark_lost_for_republishing(
@@ -202,12 +243,13 @@ def mark_lost_for_republishing(
     """Mark up to ``limit`` lost messages for republishing, and return the number marked.
 
     A published message is considered lost if no worker has claimed it within the given number of seconds, or if a
-    worker has failed since it was published. Messages published later than the ``before`` timestamp are skipped,
-    because they may still be in the broker's queue.
+    worker has failed since it was published, which includes the countdowns that the worker held. Messages published
+    later than the ``before`` timestamp are skipped, because they may still be in the broker's queue.
     """
     return connection.execute(
         f"""WITH lost AS MATERIALIZED (
-                SELECT greatest(now() - make_interval(secs => %(seconds)s), max(w.lost_at) + interval '5 s') AS at
+                SELECT now() - make_interval(secs => %(seconds)s) AS overdue_at,
+                    max(w.lost_at) + interval '5 s' AS worker_lost_at
                 FROM (SELECT greatest((p.details ->> '{KILLED_AT}')::timestamptz,
                         p.progress_at - CASE
                         WHEN p.progress_at < now() - make_interval(secs => {HEARTBEAT_TIMEOUT_SECONDS})
@@ -217,7 +259,8 @@ def mark_lost_for_republishing(
             UPDATE {outbox.table} m SET published_at = NULL WHERE {_PENDING} AND m.id = ANY (ARRAY(
                 SELECT m.id FROM {outbox.table} m
                 WHERE {_PUBLISHED} AND m.priority = %(priority)s
-                    AND m.published_at < least(%(before)s, (SELECT at FROM lost)) AND m.due_at < (SELECT at FROM lost)
+                    AND m.published_at < least(%(before)s, (SELECT greatest(overdue_at, worker_lost_at) FROM lost))
+                    AND (m.due_at < (SELECT overdue_at FROM lost) OR m.published_at < (SELECT worker_lost_at FROM lost))
                 ORDER BY m.published_at LIMIT %(limit)s FOR UPDATE OF m SKIP LOCKED))""",
         {"priority": priority.value, "seconds": seconds, "before": before, "limit": limit},
     ).rowcount

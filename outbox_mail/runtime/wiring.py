@@ -11,7 +11,6 @@ from typing import Any, Final, cast
 
 from outbox_mail.constants import EVENT_QUEUES, QUEUES
 from outbox_mail.events.channel import DestinationMap, DestinationRoutes, EventChannel
-from outbox_mail.events.concurrency import DestinationLimiter
 from outbox_mail.events.destinations.config import load_destinations
 from outbox_mail.events.destinations.dry_run import DryRunDestination
 from outbox_mail.events.outbox import EVENTS
@@ -24,7 +23,7 @@ from outbox_mail.mail.from_address import (
     parse_default_sender,
 )
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.providers.capability_check import check_and_send, supports_all_recipients
+from outbox_mail.mail.providers.capability_check import EmailSender
 from outbox_mail.mail.providers.config import load_provider_config
 from outbox_mail.mail.routes import ProviderRoutes
 from outbox_mail.mail.secrets.keys import parse_encryption_keys
@@ -58,7 +57,7 @@ from outbox_mail.telemetry.traces import open_delivery_span
 _SUBMIT_TIMEOUT_SECONDS: Final = 30.0
 """How long a Celery task waits for space in the thread pool's queue before leaving its messages to other workers."""
 _THREAD_SHARE_DIVISOR: Final = 4
-"""The worker thread count is divided by this value to get the default concurrency limit of a destination."""
+"""The worker thread count is divided by this value to get the threads of a destination without a concurrency."""
 
 _log = logging.getLogger(__name__)
 
@@ -146,8 +145,8 @@ def build_event_delivery(
     if not settings.only_events:
         database = database.create_channel_view()
     # Destinations with a configured concurrency are exempt, and may use all threads.
-    default_limit = SendLimit(concurrency=max(1, settings.worker_concurrency // _THREAD_SHARE_DIVISOR))
-    default_limits = {name: default_limit for name, each in configs.items() if each.limit.concurrency is None}
+    threads = max(1, settings.worker_concurrency // _THREAD_SHARE_DIVISOR)
+    thread_limits = {name: threads for name, each in configs.items() if each.limit.concurrency is None}
     configured_limits = {name: each.limit for name, each in configs.items() if each.limit != SendLimit()}
     share = LimitShareCalculator(database, EVENTS.name, EVENT_QUEUES.values())
     # The real destinations are created in a dry run too, which validates their configuration and connects nothing.
@@ -168,13 +167,9 @@ def build_event_delivery(
             instances,
             DestinationRoutes(tuple(configs)),
             build_circuit_breakers(settings, database, EVENTS, signals),
-            DestinationLimiter(
-                RateLimits(configured_limits),
-                limit_store(share),
-                own=RateLimiter(RateLimits(default_limits), LocalRateLimitStore()),
-                share=share,
-            ),
+            RateLimiter(RateLimits(configured_limits), limit_store(share), thread_limits),
             max_retry_after_seconds=settings.max_retry_after_seconds,
+            tracks_calls=EVENTS.tracks_calls,
         ),
         retry_policy=build_retry_policy(settings),
         signals=signals,
@@ -233,8 +228,7 @@ def build_dispatcher(
         config.routes,
         breakers,
         RateLimiter(config.limits, limit_store),
-        check_and_send,
-        supports_all_recipients,
+        EmailSender(),
         settings.max_retry_after_seconds,
     )
 

@@ -19,18 +19,23 @@ from outbox_mail.testing.deployment import Deployment
 
 # Internal test machinery, which is in tests/support and not in the wheel.
 REMOVED_MODULES = tuple(f"outbox_mail.testing.{name}" for name in ("cpu", "crash", "proxy", "random_mails", "soak"))
+# Internal modules without a successor.
+REMOVED_MODULES += ("outbox_mail.events.share", "outbox_mail.outbox.pace")
 # Internals without a successor, by their released module.
 REMOVED_NAMES = {
     "outbox_mail.http.sockets": "Sockets deadline_of_send",
     "outbox_mail.operations.revisions": "versions",
-    "outbox_mail.outbox.conditions": "last_accepted",
+    "outbox_mail.outbox.conditions": "last_accepted out_by_route",
     "outbox_mail.outbox.deliver.breakers": "P",
+    "outbox_mail.outbox.deliver.delivery": "Following Met",
     "outbox_mail.outbox.deliver.dispatch": "Sent",
     "outbox_mail.outbox.deliver.slots": "share_of",
+    "outbox_mail.outbox.parked": "free_held",
     "outbox_mail.outbox.provider_holds": (
         "Held attempts_in_doubt open_hold probe_failed probe_succeeded took_others win_probe"
     ),
     "outbox_mail.outbox.transitions": "take_back",
+    "relay.housekeeping": "FIRST_FLOW FLOW_GROWTH PACE_SECONDS",
 }
 PRINT_UNRESOLVED = """
 import json, sys

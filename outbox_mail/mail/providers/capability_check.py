@@ -17,6 +17,19 @@ from outbox_mail.mail.providers.base import (
 )
 from outbox_mail.mail.providers.email_parts import EmailParts
 from outbox_mail.mail.providers.quoted_secrets import redact_error, redact_result
+from outbox_mail.outbox.deliver.provider import Sender
+
+
+class EmailSender(Sender):
+    """Sends an email within the provider's capabilities."""
+
+    def send(self, provider: Provider, prepared: ComposedEmail, deadline: Deadline) -> SendResult:
+        """Check and send the email."""
+        return check_and_send(provider, prepared, deadline)
+
+    def supports_all_recipients(self, provider: Provider, prepared: ComposedEmail) -> bool:
+        """Return whether the provider supports every recipient address of the email."""
+        return supports_all_recipients(provider, prepared)
 
 
 def check_and_send(provider: Provider, mail: ComposedEmail, deadline: Deadline) -> SendResult:

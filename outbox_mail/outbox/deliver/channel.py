@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.errors import BusyError
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.provider import PreparedMessage
 from outbox_mail.outbox.records import Outbox
@@ -35,6 +34,14 @@ class DeliveryPolicy:
     """Has no effect. The field exists for compatibility with 0.2."""
     at_most_once: bool = False
     """Whether a message that may already have been delivered becomes FAILED instead of being retried."""
+
+
+class MessageRoute(NamedTuple):
+    """The providers that may send a message, in order of preference, and the domain of each of its recipients."""
+
+    id: UUID
+    providers: Sequence[str]
+    domains: Sequence[str] = ()
 
 
 @runtime_checkable
@@ -71,7 +78,5 @@ class Channel(Protocol):
     def prepare(self, message: Any) -> PreparedMessage:
         """Return the message in the form that providers send. Raise ``DeliveryError`` if it cannot be prepared."""
 
-    def find_same_limit(
-        self, connection: Connection[Any], routes: Any, message: Any, busy: BusyError, ids: Collection[UUID]
-    ) -> list[UUID]:
-        """Return the subset of ``ids`` whose messages are subject to the rate limit that ``message`` just hit."""
+    def find_routes(self, connection: Connection[Any], routes: Any, ids: Sequence[UUID]) -> Iterable[MessageRoute]:
+        """Return where each of these unclaimed messages would go, so that its limits can be applied before a claim."""

@@ -131,11 +131,13 @@ class CircuitBreakers:
 
         self._update_provider_record(provider, apply_reply)
 
-    def reroute_waiting_messages(self) -> None:
+    def reroute_waiting_messages(self, *, include_paused: bool = True) -> None:
         """Release the messages that are waiting for an unavailable provider, so that they can try other providers."""
         if self._outbox.route is None:
             self._run_with_retries(
-                lambda connection: circuit_breaker.reroute_waiting_messages(connection, self._outbox)
+                lambda connection: circuit_breaker.reroute_waiting_messages(
+                    connection, self._outbox, include_paused=include_paused
+                )
             )
 
     def _update_provider_record(
@@ -155,7 +157,7 @@ class CircuitBreakers:
         for signal in locked.signals:
             self._signals.emit(signal)
         if locked.has_closed:
-            self.reroute_waiting_messages()
+            self.reroute_waiting_messages(include_paused=False)
         return results
 
     def _run_with_retries(self, operation: Callable[[Connection[Any]], T]) -> T:

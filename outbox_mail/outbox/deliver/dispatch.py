@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
-from dataclasses import dataclass, replace
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple, Protocol
 
 from outbox_mail.constants import Priority
@@ -19,7 +19,9 @@ from outbox_mail.outbox.deliver.classify import (
     extract_send_error,
     was_any_recipient_accepted,
 )
-from outbox_mail.outbox.deliver.provider import Deadline, PreparedMessage, Provider, RecipientState, SendResult
+from outbox_mail.outbox.deliver.job import DeliveryJob
+from outbox_mail.outbox.deliver.outcomes import describe_call
+from outbox_mail.outbox.deliver.provider import Deadline, PreparedMessage, Provider, RecipientState, Sender, SendResult
 from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
 from outbox_mail.outbox.policy.failures import (
     UNSUPPORTED_CODES,
@@ -30,11 +32,9 @@ from outbox_mail.outbox.policy.failures import (
 from outbox_mail.outbox.policy.model import DeliveryAttempt, FailureAction, FailureDecision
 
 _SLOT_TIMEOUT_SECONDS: Final = 0.15
-"""The timeout for acquiring a rate-limit slot. Urgent messages wait longer, which gives them precedence.
-
-It must exceed the interval at which the relay releases rate-limited messages, or slots would go unused.
-"""
-_URGENT_SLOT_TIMEOUT_SECONDS: Final = 1.0
+"""How long a claimed message waits for a provider at which it has reserved no slot, such as a fallback."""
+_RESERVED_SLOT_TIMEOUT_SECONDS: Final = 1.0
+"""How long a message waits for its send time if it has reserved a slot, or is urgent."""
 _BOUND_RECHECK_SECONDS: Final = 60.0
 _STALL_SECONDS: Final = 1.0
 """If a send fails this many seconds after its deadline, the worker is assumed to have stalled."""
@@ -45,8 +45,6 @@ _MAINTENANCE_GRACE_SECONDS: Final = 10.0
 
 AttemptFactory = Callable[[str], DeliveryAttempt]
 """A function that takes a provider name and builds the ``DeliveryAttempt`` for the failure policy."""
-CallObserver = Callable[[SendResult | Exception, float], None]
-"""A function that receives the result or exception of each call to a provider, and the call's duration in seconds."""
 
 
 class DispatchResult(NamedTuple):
@@ -70,9 +68,13 @@ class ProviderSelector(Protocol):
         """Return the preferred provider, followed by the fallbacks."""
 
 
-def _send_through_provider(provider: Any, prepared: PreparedMessage, deadline: Deadline) -> SendResult:
-    result: SendResult = provider.send(prepared, deadline)
-    return result
+class SendRequest(NamedTuple):
+    """A claimed message that is ready to be sent."""
+
+    job: DeliveryJob
+    message: ClaimedMessage
+    prepared: PreparedMessage
+    build_attempt: AttemptFactory
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,31 +86,26 @@ class Dispatcher:
     breakers: CircuitBreakers
     limiter: RateLimiter | None = None
     """The rate limiter, or None to ignore rate limits and the short pauses that providers request."""
-    hand_over: Callable[[Any, Any, Deadline], SendResult] = _send_through_provider
-    """Sends a prepared message through a provider."""
-    reaches_all_recipients: Callable[[Any, Any], bool] = lambda _provider, _prepared: True
-    """A function that returns whether a provider supports all recipient addresses of a message."""
+    sender: Sender = field(default_factory=Sender)
     max_retry_after_seconds: float = math.inf
     """The upper limit on a delay or pause that a provider requests."""
+    tracks_calls: bool = False
+    """Whether to describe each call for the message's history."""
 
     @property
     def only_provider_name(self) -> str | None:
         """The name of the only provider, or None if there are several."""
         return self.routes.providers[0] if len(self.providers) == 1 else None
 
-    def send(
-        self,
-        message: ClaimedMessage,
-        prepared: PreparedMessage,
-        deadline: Deadline,
-        describe: AttemptFactory,
-        on_call: CallObserver = lambda _outcome, _seconds: None,
-    ) -> DispatchResult:
+    def send(self, request: SendRequest, deadline: Deadline) -> DispatchResult:
         """Try each eligible provider in order until the message is accepted or failover is not allowed.
 
         Returns the result that determines what happens to the message next.
         """
+        job, message, prepared, build_attempt = request
         order = self._select_providers(message, prepared)
+        if job.slot and job.slot.busy_providers:
+            order = sorted(order, key=job.slot.busy_providers.__contains__)
         if not prepared.recipients:
             # Every recipient got a final response in an earlier attempt, but the message's status was not updated.
             return DispatchResult(order[0], SendResult({}))
@@ -117,11 +114,11 @@ class Dispatcher:
         decisions: list[FailureDecision] = []
         for index, name in enumerate(order):
             hold = holds.get(name)
-            if hold and not (hold.may_probe and self.breakers.admit_probe_message(name, describe(name))):
+            if hold and not (hold.may_probe and self.breakers.admit_probe_message(name, build_attempt(name))):
                 result = _build_provider_held_result(hold)
             else:
                 share = deadline.limit_transmission(len(order) - index) if index + 1 < len(order) else deadline
-                result = self._try_provider(name, message, prepared, share, describe, on_call)
+                result = self._try_provider(name, request, share)
             if result.decision is None:
                 has_alternative = any(decision.action is not FailureAction.SKIP for decision in decisions)
                 return _defer_unsupported_recipients(result) if has_alternative else result
@@ -144,19 +141,20 @@ class Dispatcher:
         seconds = self.providers[provider].capabilities.idempotency_seconds
         return seconds if seconds and len(self.providers) > 1 else None
 
-    def update_circuit_breakers(self, message: ClaimedMessage, sent: DispatchResult, describe: AttemptFactory) -> None:
+    def update_circuit_breakers(self, request: SendRequest, sent: DispatchResult) -> None:
         """Update the providers' circuit breakers after the outcome of a message has been stored."""
+        _, message, _, build_attempt = request
         if sent.result is None or not was_any_recipient_accepted(sent.result):
             return
         # If the other recipients' failure went through the policy, the breaker has already weighed this result.
         is_recorded = isinstance(sent.error, ProviderError) and not is_message_specific(classify_error(sent.error))
         if not is_recorded and self.breakers.should_report_success(sent.provider, message):
-            self.breakers.record_success(sent.provider, describe(sent.provider))
+            self.breakers.record_success(sent.provider, build_attempt(sent.provider))
         for name, hold in message.get_holds().items():
             if name not in self.providers:
                 # The provider was removed from the settings, so no probe would ever close its circuit.
-                if hold.may_probe and self.breakers.admit_probe_message(name, describe(name)):
-                    self.breakers.record_success(name, describe(name))
+                if hold.may_probe and self.breakers.admit_probe_message(name, build_attempt(name)):
+                    self.breakers.record_success(name, build_attempt(name))
             elif name != sent.provider and hold.state == "probe":
                 # This message was parked, so the provider that accepted it is new or has recovered.
                 self.breakers.reroute_waiting_messages()
@@ -172,20 +170,13 @@ class Dispatcher:
         order = self.routes.select_providers(message, prepared.recipients)
         if len(order) == 1:
             return order
-        return [name for name in order if self.reaches_all_recipients(self.providers[name], prepared)] or order
+        return [name for name in order if self.sender.supports_all_recipients(self.providers[name], prepared)] or order
 
-    def _try_provider(
-        self,
-        name: str,
-        message: ClaimedMessage,
-        prepared: PreparedMessage,
-        deadline: Deadline,
-        describe: AttemptFactory,
-        on_call: CallObserver,
-    ) -> DispatchResult:
+    def _try_provider(self, name: str, request: SendRequest, deadline: Deadline) -> DispatchResult:
+        _, message, prepared, build_attempt = request
         result = None
         try:
-            result = self._call_provider(name, message, prepared, deadline, on_call)
+            result = self._call_provider(name, request, deadline)
             error = extract_send_error(result)
         except (BusyError, HeldError) as blocked:
             action = FailureAction.THROTTLE if isinstance(blocked, BusyError) else FailureAction.WAIT
@@ -201,16 +192,18 @@ class Dispatcher:
         stalled = result is None and time.monotonic() > deadline.at + _STALL_SECONDS
         partial = result is not None and was_any_recipient_accepted(result)
         if is_message_specific(failure) or (stalled and error.error_class is ErrorClass.UNKNOWN):
-            decision = decide_message_specific_failure(failure, describe(name))
+            decision = decide_message_specific_failure(failure, build_attempt(name))
             if name in message.get_holds() and not stalled and decision.action is not FailureAction.SKIP:
-                self.breakers.record_explicit_rejection(name, describe(name))
+                self.breakers.record_explicit_rejection(name, build_attempt(name))
         elif stalled and error.error_class is not ErrorClass.PERMANENT:
             decision = FailureDecision(FailureAction.THROTTLE, fail_over=True)
         else:
             # An archive's Bcc may be accepted throughout an outage, so only the first recipient is evidence.
             first = result.outcomes.get(prepared.recipients[0]) if result else None
             works = first is not None and first.state is RecipientState.ACCEPTED
-            decision, hold_id = self.breakers.record_failure(name, describe(name), failure, error, is_partial=works)
+            decision, hold_id = self.breakers.record_failure(
+                name, build_attempt(name), failure, error, is_partial=works
+            )
             self._pause_provider(name, decision.pause_seconds)
         if result is not None and (
             partial or result.cut_short or decision.action in {FailureAction.RETRY, FailureAction.FAIL}
@@ -219,24 +212,18 @@ class Dispatcher:
             decision = decision._replace(fail_over=False)
         return DispatchResult(name, result and defer_unsettled_recipients(result), error, decision, hold_id)
 
-    def _call_provider(
-        self, name: str, message: ClaimedMessage, prepared: PreparedMessage, deadline: Deadline, on_call: CallObserver
-    ) -> SendResult:
-        timeout_seconds = _URGENT_SLOT_TIMEOUT_SECONDS if message.priority == Priority.HIGH else _SLOT_TIMEOUT_SECONDS
-        limiter = self.limiter
-        with (
-            limiter.acquire_slot(name, prepared.domains, timeout_seconds=timeout_seconds) if limiter else nullcontext()
-        ):
+    def _call_provider(self, name: str, request: SendRequest, deadline: Deadline) -> SendResult:
+        with self._wait_for_slot(name, request):
             if time.monotonic() > deadline.held_at - _MAINTENANCE_MARGIN_SECONDS:
                 raise _build_maintenance_error(name, deadline)
             if not deadline.remaining_seconds():
                 # An earlier provider or the database used up the time, and the lease may have expired.
                 raise BusyError(name, None, retry_after_seconds=0.0)
             try:
-                result = self._send_and_observe(name, prepared, deadline, on_call)
+                result = self._send_and_note_call(name, request, deadline)
             except ProviderError as error:
                 self._cap_requested_delays(error)
-                if _is_due_to_maintenance(message, error, deadline):
+                if _is_due_to_maintenance(request.message, error, deadline):
                     raise _build_maintenance_error(name, deadline) from error
                 raise
             if result.cut_short:
@@ -245,19 +232,30 @@ class Dispatcher:
                 self._pause_provider(name, result.pause_seconds)
             return result
 
-    def _send_and_observe(
-        self, name: str, prepared: PreparedMessage, deadline: Deadline, on_call: CallObserver
-    ) -> SendResult:
-        started_at = time.monotonic()
+    def _wait_for_slot(self, name: str, request: SendRequest) -> AbstractContextManager[None]:
+        if self.limiter is None:
+            return nullcontext()
+        slot = request.job.slot
+        is_patient = (slot and slot.provider == name) or request.message.priority == Priority.HIGH
+        seconds = _RESERVED_SLOT_TIMEOUT_SECONDS if is_patient else _SLOT_TIMEOUT_SECONDS
+        return self.limiter.acquire_slot(name, request.prepared.domains, timeout_seconds=seconds, reserved=slot)
+
+    def _send_and_note_call(self, name: str, request: SendRequest, deadline: Deadline) -> SendResult:
+        job, started_at = request.job, time.monotonic()
         try:
-            result = self.hand_over(self.providers[name], prepared, deadline)
+            result = self.sender.send(self.providers[name], request.prepared, deadline)
         except Exception as error:
             # The placeholder for a provider that this worker lacks always raises, and sends nothing.
             if name in self.providers:
-                on_call(error, time.monotonic() - started_at)
+                self._note_call(job, error, started_at)
             raise
-        on_call(result, time.monotonic() - started_at)
+        self._note_call(job, result, started_at)
         return result
+
+    def _note_call(self, job: DeliveryJob, outcome: SendResult | Exception, started_at: float) -> None:
+        job.provider_called = True
+        if self.tracks_calls:
+            job.call = describe_call(outcome, time.monotonic() - started_at)
 
     def _cap_requested_delays(self, error: ProviderError) -> None:
         longest = self.max_retry_after_seconds

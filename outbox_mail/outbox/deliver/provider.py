@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
 
@@ -146,11 +146,26 @@ class IdempotencySupport(Protocol):
 
 
 class Provider(Protocol):
-    """An email provider or event destination. Each channel defines its own method for sending."""
+    """An email provider or event destination."""
 
     @property
     def capabilities(self) -> IdempotencySupport:
         """The features that the provider supports."""
 
+    def send(self, prepared: Any, deadline: Deadline, /) -> SendResult:
+        """Send the message that the channel has prepared. Raise ``ProviderError`` if the send fails."""
+
     def close(self) -> None:
         """Close any open connections. Safe to call twice."""
+
+
+class Sender:
+    """Passes a prepared message to a provider. A channel that needs checks around the call provides a subclass."""
+
+    def send(self, provider: Any, prepared: Any, deadline: Deadline) -> SendResult:
+        """Send the message through the provider."""
+        return cast("Provider", provider).send(prepared, deadline)
+
+    def supports_all_recipients(self, provider: Any, prepared: Any) -> bool:  # noqa: ARG002 - for subclasses
+        """Return whether the provider can send to every recipient of the message."""
+        return True

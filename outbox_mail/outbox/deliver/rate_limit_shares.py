@@ -12,6 +12,7 @@ from outbox_mail.errors import DatabaseUnavailableError
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.rate_limit_store import LimitShare
 from outbox_mail.outbox.process_registry import CONSUMED_QUEUES, LIMIT_KEYS, get_process_name, read_worker_details
+from outbox_mail.outbox.relay_queries import HEARTBEAT_TIMEOUT_SECONDS
 
 _REFRESH_SECONDS: Final = 5.0
 _MINIMAL_SHARE: Final = LimitShare(10_000, 10_001)
@@ -34,7 +35,8 @@ class LimitShareCalculator:
         with self._lock:
             if time.monotonic() >= self._refresh_at:
                 with suppress(DatabaseUnavailableError), self._database.connection() as connection:
-                    self._workers, self._shares = read_worker_details(connection), {}
+                    self._workers = read_worker_details(connection, fresh_seconds=HEARTBEAT_TIMEOUT_SECONDS)
+                    self._shares = {}
                 self._refresh_at = time.monotonic() + _REFRESH_SECONDS
             if self._workers is None:
                 return _MINIMAL_SHARE

@@ -24,6 +24,15 @@ class AppliedLimit(NamedTuple):
     interval_seconds: float
     """The delay required before the next message, or 0 if the rate is unlimited."""
     concurrency: int | None = None
+    is_early: bool = False
+    """Whether the limit is applied before the claim. The rate is counted separately then and just before the send."""
+    is_urgent: bool = False
+    """Whether the message gets the next free concurrency slot, ahead of the messages of other workers."""
+
+    @property
+    def rate_key(self) -> str:
+        """The name under which the next free send time is stored."""
+        return f"{self.key}:{'admission' if self.is_early else 'rate'}"
 
 
 def make_domain_key(domain: str) -> str:
@@ -127,21 +136,24 @@ class LocalRateLimitStore:
             at, last, free_at = start, None, {}
             for gate in applied_limits:
                 if gate.interval_seconds:
-                    slot, free_at[gate.key] = compute_next_slot(
-                        start, self._free_at.get(gate.key, 0.0), gate.interval_seconds * shares[gate.key].of
+                    slot, free_at[gate.rate_key] = compute_next_slot(
+                        start, self._free_at.get(gate.rate_key, 0.0), gate.interval_seconds * shares[gate.key].of
                     )
                     if slot > at:
                         at, last = slot, gate
             if at - now > timeout_seconds:
                 return SlotRequestResult(False, at - now, last)
             self._free_at.update(free_at)
-            self._in_flight.update(gate.key for gate in applied_limits)
+            self._in_flight.update(gate.key for gate in applied_limits if gate.concurrency)
             return SlotRequestResult(True, at - now, last)
 
-    def release(self, applied_limits: Sequence[AppliedLimit], token: str) -> None:  # noqa: ARG002
-        """Release the concurrency slots of a finished send, without blocking."""
+    def release(self, applied_limits: Sequence[AppliedLimit], token: str, *, refund: bool = False) -> None:  # noqa: ARG002
+        """Release the concurrency slots of a send, without blocking. ``refund`` also returns its share of the rate."""
         with self._lock:
-            self._in_flight.subtract(gate.key for gate in applied_limits)
+            self._in_flight.subtract(gate.key for gate in applied_limits if gate.concurrency)
+            for gate in applied_limits:
+                if refund and gate.rate_key in self._free_at:
+                    self._free_at[gate.rate_key] -= gate.interval_seconds
 
     def pause(self, provider: str, seconds: float) -> None:
         """Stop allowing sends through ``provider`` for the given number of seconds. The call returns immediately."""

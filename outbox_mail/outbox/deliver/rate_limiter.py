@@ -1,13 +1,20 @@
-"""Enforces rate and concurrency limits, waiting only briefly for a free slot."""
+"""Enforces rate and concurrency limits.
+
+A worker reserves a slot before it claims a message, so a message that must wait stays PENDING and occupies no thread.
+Claiming and rendering take a varying time, so the rate is checked once more just before the send.
+"""
 
 from __future__ import annotations
 
 import itertools
 import os
+import threading
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Final
+from dataclasses import dataclass
+from typing import Final, NamedTuple
 from uuid import uuid4
 
 from outbox_mail.errors import BusyError
@@ -19,86 +26,165 @@ from outbox_mail.outbox.deliver.rate_limit_store import (
 )
 from outbox_mail.outbox.deliver.rate_limits import RateLimits
 
-_POLL_SECONDS: Final = 0.02
-"""The polling interval while waiting for a concurrency slot."""
-_NEXT_SLOT_TIMEOUT_SECONDS: Final = 0.5
-"""How long a caller may wait for the very next rate-limit slot, even if its own timeout is shorter."""
-_INITIAL_SEND_SECONDS: Final = 0.2
-"""The assumed duration of a send until one has been measured."""
+POLL_SECONDS: Final = 0.05
+"""How often to ask again for a concurrency slot, which another worker may have freed."""
+_LEAD_SECONDS: Final = 0.02
+"""How long before its send time a message gets its slot."""
+_URGENT_LEAD_SECONDS: Final = 0.25
+"""Urgent messages reserve further ahead, which gives them precedence over the messages of other workers."""
+
+
+class Lane(NamedTuple):
+    """Identifies the messages that are subject to the same limits, and so wait in line together."""
+
+    providers: tuple[str, ...]
+    """The providers that may send the messages, in order of preference."""
+    domains: tuple[str, ...] = ()
+    """The domain of each recipient, as far as a limit depends on it."""
+
+
+@dataclass(slots=True)
+class Slot:
+    """Permission to send one message through a provider."""
+
+    provider: str
+    limits: Sequence[AppliedLimit]
+    token: str
+    busy_providers: Sequence[str] = ()
+    """The preferred providers that had no free slot."""
+    is_used: bool = False
+    is_released: bool = False
+
+    def covers(self, name: str | None) -> bool:
+        """Return whether the slot counts against the provider or recipient domain with this name."""
+        return name is not None and (name == self.provider or any(name == limit.domain for limit in self.limits))
 
 
 class RateLimiter:
     """Enforces rate and concurrency limits across all threads and processes that share a store. Thread-safe."""
 
-    def __init__(self, limits: RateLimits, limit_store: LocalRateLimitStore) -> None:
-        self._limits, self._store = limits, limit_store
-        self._send_seconds: dict[str, float] = {}
+    def __init__(
+        self, limits: RateLimits, limit_store: LocalRateLimitStore, thread_limits: Mapping[str, int] | None = None
+    ) -> None:
+        """Create the limiter. ``thread_limits`` has the most threads of this process that each provider may use."""
+        self._limits, self._store, self._thread_limits = limits, limit_store, thread_limits or {}
+        self._lock, self._threads = threading.Lock(), Counter[str]()
+        self.has_limits: Final = bool(limits.providers or limits.domains or thread_limits)
+        self.depends_on_recipients: Final = bool(limits.domains) or any(
+            limit.rate_counts == "recipients" for limit in limits.providers.values()
+        )
         # A random token for each send would release the GIL for a system call, which forces a thread switch.
         self._token_prefix, self._token_numbers = uuid4().hex, itertools.count()
 
-    @contextmanager
-    def acquire_slot(self, provider: str, domains: Collection[str], *, timeout_seconds: float) -> Iterator[None]:
-        """Wait until the rate and concurrency limits allow one message to be sent through ``provider``.
+    def make_lane(self, providers: Sequence[str], domains: Collection[str]) -> Lane:
+        """Return the lane of a message with these providers and recipient domains."""
+        limited = (name if name in self._limits.domains else "" for name in domains)
+        return Lane(tuple(providers), tuple(sorted(limited)) if self.depends_on_recipients else ())
 
-        Send the message inside the ``with`` block. ``domains`` lists the lowercase ASCII domain of each recipient.
-        Callers with a longer timeout can reserve a send time further ahead, which gives urgent messages precedence.
+    def reserve_slot(self, lane: Lane, *, is_urgent: bool) -> Slot:
+        """Return a slot of the lane's first provider that has one, without waiting.
 
-        Raises ``BusyError`` if the wait would exceed ``timeout_seconds``.
+        Pass the slot to ``acquire_slot()`` or ``release_slot()``. Raises the ``BusyError`` of the provider that is
+        worth asking again soonest.
         """
-        applied_limits = find_applicable_limits(self._limits, provider, domains)
-        token = ""
-        if applied_limits:
-            token = f"{self._token_prefix}:{os.getpid()}:{next(self._token_numbers)}"
-            # Otherwise callers that always arrive slightly early would leave the slots of a low rate unused.
-            timeout_seconds = max(timeout_seconds, min(_NEXT_SLOT_TIMEOUT_SECONDS, applied_limits[0].interval_seconds))
-        self._wait_for_slot(provider, applied_limits, token, timeout_seconds)
-        started_at, sent = time.monotonic(), True
+        errors: list[BusyError] = []
+        for provider in lane.providers:
+            try:
+                slot = self._reserve(provider, lane.domains, is_urgent=is_urgent)
+            except BusyError as busy:
+                errors.append(busy.with_traceback(None))
+            else:
+                slot.busy_providers = lane.providers[: len(errors)]
+                return slot
+        raise min(errors, key=lambda busy: busy.retry_after_seconds)
+
+    def release_slot(self, slot: Slot) -> None:
+        """Free a slot, unless it is already free. The rate that an unused slot reserved becomes available again."""
+        if not slot.is_released:
+            slot.is_released = True
+            self._add_threads(slot.provider, -1)
+            if slot.limits:
+                self._store.release(slot.limits, slot.token, refund=not slot.is_used)
+
+    @contextmanager
+    def acquire_slot(
+        self, provider: str, domains: Collection[str], *, timeout_seconds: float, reserved: Slot | None = None
+    ) -> Iterator[None]:
+        """Wait until the limits allow one message to be sent through ``provider``. Send it inside the ``with`` block.
+
+        ``domains`` lists the lowercase ASCII domain of each recipient. ``reserved`` is the slot that the message got
+        before it was claimed, which is freed afterwards. Raises ``BusyError`` if the wait would exceed
+        ``timeout_seconds``.
+        """
+        limits = find_applicable_limits(self._limits, provider, domains)
+        if reserved and reserved.provider != provider:
+            self.release_slot(reserved)
+        elif reserved and limits and not reserved.is_released:
+            held = {limit.key for limit in reserved.limits}
+            limits = [limit._replace(concurrency=None) if limit.key in held else limit for limit in limits]
+            limits = [limit for limit in limits if limit.interval_seconds or limit.concurrency]
+        token = self._make_token() if limits else ""
+        self._wait_for_slot(provider, limits, token, timeout_seconds)
         try:
             yield
-        except BusyError:
-            sent = False  # Another limit has no slot.
-            raise
         finally:
-            if applied_limits:
-                self._store.release(applied_limits, token)
-            if sent:
-                self._record_send_time(applied_limits, time.monotonic() - started_at)
+            if limits:
+                self._store.release(limits, token)
+            if reserved:
+                reserved.is_used = True
+                self.release_slot(reserved)
 
     def pause(self, provider: str, seconds: float) -> None:
         """Pause sending through ``provider`` in all workers, as the provider requested."""
         self._store.pause(provider, seconds)
 
-    def _wait_for_slot(
-        self, provider: str, applied_limits: Sequence[AppliedLimit], token: str, timeout_seconds: float
-    ) -> None:
+    def _reserve(self, provider: str, domains: Collection[str], *, is_urgent: bool) -> Slot:
+        if not self._add_threads(provider, 1):
+            raise _make_busy_error(provider, SlotRequestResult(False, 0.0, AppliedLimit(provider, None, 0.0)))
+        lead_seconds = _URGENT_LEAD_SECONDS if is_urgent else _LEAD_SECONDS
+        limits = find_applicable_limits(self._limits, provider, domains)
+        limits = [limit._replace(is_early=True, is_urgent=is_urgent) for limit in limits]
+        token = self._make_token() if limits else ""
+        result = self._store.acquire(provider, limits, token, timeout_seconds=lead_seconds)
+        if not result.taken:
+            self._add_threads(provider, -1)
+            raise _make_busy_error(provider, result, lead_seconds)
+        return Slot(provider, limits, token)
+
+    def _add_threads(self, provider: str, change: int) -> bool:
+        """Change the number of threads that a provider uses. Return False if that would exceed its thread limit."""
+        if (most := self._thread_limits.get(provider)) is None:
+            return True
+        with self._lock:
+            if fits := self._threads[provider] + change <= most:
+                self._threads[provider] += change
+            return fits
+
+    def _wait_for_slot(self, provider: str, limits: Sequence[AppliedLimit], token: str, timeout_seconds: float) -> None:
         until = time.monotonic() + timeout_seconds
         while True:
             left = max(0.0, until - time.monotonic())
-            admission = self._store.acquire(provider, applied_limits, token, timeout_seconds=left)
-            if admission.taken:
-                if admission.wait_seconds > 0:
-                    time.sleep(admission.wait_seconds)
+            result = self._store.acquire(provider, limits, token, timeout_seconds=left)
+            if result.taken:
+                if result.wait_seconds > 0:
+                    time.sleep(result.wait_seconds)
                 return
-            if admission.wait_seconds or not left:
-                raise self._make_busy_error(provider, admission)
-            time.sleep(min(left, _POLL_SECONDS))
+            if result.wait_seconds or not left:
+                raise _make_busy_error(provider, result)
+            time.sleep(min(left, POLL_SECONDS))
 
-    def _make_busy_error(self, provider: str, admission: SlotRequestResult) -> BusyError:
-        gate = admission.gate
-        if gate is None:
-            return BusyError(provider, None, retry_after_seconds=admission.wait_seconds)
-        rates = [1 / gate.interval_seconds] if gate.interval_seconds else []
-        if gate.concurrency:
-            rates.append(gate.concurrency / self._send_seconds.get(gate.key, _INITIAL_SEND_SECONDS))
-        return BusyError(
-            provider,
-            gate.domain,
-            retry_after_seconds=admission.wait_seconds or 1 / min(rates),
-            pace_per_second=min(rates),
-            guessed=bool(gate.concurrency) and gate.key not in self._send_seconds,
-        )
+    def _make_token(self) -> str:
+        return f"{self._token_prefix}:{os.getpid()}:{next(self._token_numbers)}"
 
-    def _record_send_time(self, applied_limits: Sequence[AppliedLimit], seconds: float) -> None:
-        for gate in applied_limits:
-            before = self._send_seconds.get(gate.key, seconds)
-            self._send_seconds[gate.key] = max(0.001, 0.9 * before + 0.1 * seconds)
+
+def _make_busy_error(provider: str, result: SlotRequestResult, lead_seconds: float = 0.0) -> BusyError:
+    seconds = result.wait_seconds - lead_seconds if result.wait_seconds else POLL_SECONDS
+    if (limit := result.gate) is None:
+        return BusyError(provider, None, retry_after_seconds=seconds)
+    return BusyError(
+        provider,
+        limit.domain,
+        retry_after_seconds=seconds,
+        pace_per_second=1 / (limit.interval_seconds or POLL_SECONDS),
+        guessed=not result.wait_seconds,
+    )

@@ -1,4 +1,4 @@
-"""A fixed-size pool of worker threads, with one queue of message ids per priority."""
+"""A fixed-size pool of worker threads, which take queued messages and run them through their pipeline."""
 
 from __future__ import annotations
 
@@ -9,19 +9,21 @@ import sys
 import threading
 import time
 import traceback
-from collections import deque
-from collections.abc import Callable, Iterable, Sequence
-from functools import partial
-from itertools import groupby
-from typing import Final, NamedTuple
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final
 from uuid import UUID
 
 from outbox_mail.constants import Priority
-from outbox_mail.errors import DatabaseUnavailableError, get_error_class_name
+from outbox_mail.errors import BusyError, DatabaseUnavailableError, get_error_class_name
+from outbox_mail.outbox.deliver import lanes
 from outbox_mail.outbox.deliver.batch import DeliveryBatch, Outcome
-from outbox_mail.outbox.deliver.delivery import DeliveryPipeline, RateLimitHit
+from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
+from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.deliver.memory_release import limit_malloc_retention
+from outbox_mail.outbox.deliver.message_queue import UNKNOWN_LANE, MessageQueue, QueuedMessage
 from outbox_mail.outbox.deliver.poison_isolation import IsolationSchedule
+from outbox_mail.outbox.deliver.rate_limiter import Lane, Slot
 
 _log = logging.getLogger(__name__)
 
@@ -40,6 +42,10 @@ Dozens of threads hold more live objects than the default of 700, and rescanning
 """
 _ISOLATION_POLL_SECONDS: Final = 0.25
 """How often idle threads check whether a suspected poison message can be started."""
+_MAX_WAIT_SECONDS: Final = 5.0
+"""How long a message may wait in this process for a limit, before it is parked in the database."""
+_SINGLE_THREAD_WAIT_SECONDS: Final = 1.0
+"""The same for a prefork or solo process, which receives no other task in the meantime."""
 _NOT_RECORDED: Final = Outcome("unknown", "not_recorded")
 
 
@@ -50,24 +56,43 @@ def optimize_python_for_threads() -> None:
     limit_malloc_retention()
 
 
-class _QueuedMessage(NamedTuple):
-    delivery: DeliveryPipeline
-    id: UUID
-    priority: Priority
-    batch: DeliveryBatch | None = None
-    isolated: bool = False
-
-
-def _report_deferred(messages: Iterable[_QueuedMessage], code: str) -> None:
+def _report_deferred(messages: Iterable[QueuedMessage], code: str) -> None:
     for message in messages:
         if message.batch:
             message.batch.defer([message.id], code)
 
 
-class _ThreadState(threading.local):
-    """Thread-local storage for the message that a worker thread has reserved to deliver next."""
+def _log_thread_error(error: Exception) -> None:
+    frames = "".join(traceback.format_tb(error.__traceback__))
+    _log.error("worker_thread_failed", extra={"exception": type(error).__name__, "traceback": frames})
 
-    reserved: _QueuedMessage | None = None
+
+def _make_messages(
+    pipeline: DeliveryPipeline,
+    priority: Priority,
+    ids: Sequence[UUID],
+    batch: DeliveryBatch | None,
+    lane: Lane | None = None,
+) -> list[QueuedMessage]:
+    lane, now = lane or lanes.get_common_lane(pipeline), time.monotonic()
+    return [QueuedMessage(pipeline, DeliveryJob(id_), priority, batch, lane, now) for id_ in ids]
+
+
+@dataclass(slots=True)
+class _Worker:
+    """The state of one thread of the pool."""
+
+    pool: DeliveryThreadPool
+    thread: int
+    message: QueuedMessage | None = None
+    next_message: QueuedMessage | None = None
+    """The message that was reserved, and possibly claimed, while the current one was being recorded."""
+    overflow: list[tuple[list[QueuedMessage], BusyError]] = field(default_factory=list)
+    """The messages to park behind a limit once the current message is recorded."""
+
+    def reserve_next_job(self) -> DeliveryJob | None:
+        self.next_message = self.pool._reserve_next_message(self)  # noqa: SLF001 - part of the pool
+        return self.next_message.job if self.next_message else None
 
 
 class DeliveryThreadPool:
@@ -83,17 +108,18 @@ class DeliveryThreadPool:
         running delivery can delay a suspected poison message, which must run alone.
         """
         self._timeout_seconds, self._hangs_after_seconds = timeout_seconds, hangs_after_seconds
-        self._queues: Final[dict[Priority, deque[_QueuedMessage]]] = {priority: deque() for priority in Priority}
-        self._capacity = QUEUED_PER_THREAD * number
+        self._queue = MessageQueue(
+            QUEUED_PER_THREAD * number, _MAX_WAIT_SECONDS if number > 1 else _SINGLE_THREAD_WAIT_SECONDS
+        )
+        self._wake_at = math.inf
+        """The time at which an idle thread will look at the queue again without being notified."""
         self._lock = threading.Lock()
         self._not_empty, self._not_full = threading.Condition(self._lock), threading.Condition(self._lock)
-        self._parking = threading.Lock()
         self._stopping = False
-        self._local = _ThreadState()
-        self._suspects: Final[dict[UUID, _QueuedMessage]] = {}
+        self._suspects: Final[dict[UUID, QueuedMessage]] = {}
         """Suspected poison messages awaiting isolation, still unclaimed. Keyed by id to ignore republished copies."""
         self._schedule = IsolationSchedule(lease_seconds)
-        self._suspended: Final[dict[int, dict[UUID, _QueuedMessage]]] = {}
+        self._suspended: Final[dict[int, dict[UUID, QueuedMessage]]] = {}
         """The queued messages of each suspended channel, keyed by the ``id()`` of its ``DeliveryPipeline``."""
         self._delivering: Final[dict[int, DeliveryPipeline]] = {}
         """The channel of each busy thread."""
@@ -116,33 +142,28 @@ class DeliveryThreadPool:
 
         def is_ready() -> bool:
             # A task of a suspended channel must not keep one of the prefetch slots that all channels share.
-            return id(delivery) in self._suspended or self._has_capacity(priority)
+            return id(delivery) in self._suspended or self._queue.get_room(priority) > 0
 
         with self._lock:
             self._not_full.wait_for(lambda: self._stopping or is_ready(), self._timeout_seconds)
-            taken = is_ready() and self._queue_messages(delivery, priority, ids, batch)
+            messages = _make_messages(delivery, priority, ids, batch)
+            taken = is_ready() and self._queue_messages(delivery, messages)
         if not taken:
-            self._refuse_messages(delivery, ids, batch)
+            self._refuse_messages(messages)
 
     def get_capacity(self) -> dict[Priority, int]:
         """Return the number of additional ids that can be queued at each priority."""
         with self._lock:
-            return {
-                priority: 0 if self._stopping else max(0, self._capacity - self._count_queued_ahead(priority))
-                for priority in Priority
-            }
+            return {priority: 0 if self._stopping else self._queue.get_room(priority) for priority in Priority}
 
     def submit_nowait(
         self, delivery: DeliveryPipeline, priority: Priority, ids: Sequence[UUID], batch: DeliveryBatch | None = None
     ) -> None:
         """Queue message ids for delivery without blocking, even if the queue is full.
 
-        To keep the queue bounded, call this only after checking ``get_capacity()`` or finishing a message.
+        To keep the queue bounded, call this only after checking ``get_capacity()``.
         """
-        with self._lock:
-            taken = self._queue_messages(delivery, priority, ids, batch)
-        if not taken:
-            self._refuse_messages(delivery, ids, batch)
+        self._queue_or_refuse(delivery, _make_messages(delivery, priority, ids, batch))
 
     def return_queued_messages(self, batch: DeliveryBatch) -> None:
         """Return the batch's queued messages to the relay for republishing, and close the batch to new messages.
@@ -151,9 +172,9 @@ class DeliveryThreadPool:
         """
         batch.takes_successors = False
         with self._lock:
-            rest = self._remove_queued(lambda each: each.batch is batch)
-        if rest:
-            self._refuse_messages(rest[0].delivery, [each.id for each in rest], batch)
+            rest = self._queue.remove(lambda each: each.batch is batch)
+            self._not_full.notify_all()
+        self._refuse_messages(rest)
 
     def suspend_channel(self, delivery: DeliveryPipeline) -> None:
         """Stop delivering the messages of a channel whose tables are locked.
@@ -164,12 +185,13 @@ class DeliveryThreadPool:
         with self._lock:
             if self._stopping:
                 return
-            unclaimed = [each for each in self._suspects.values() if each.delivery is delivery]
+            unclaimed = [each for each in self._suspects.values() if each.pipeline is delivery]
             for each in unclaimed:
                 del self._suspects[each.id]
-            unclaimed += self._remove_queued(lambda each: each.delivery is delivery)
-            self._suspended[id(delivery)] = {each.id: each._replace(batch=None) for each in unclaimed}
-            _report_deferred(unclaimed, "table_locked")
+            unclaimed += self._queue.remove(lambda each: each.pipeline is delivery)
+            self._not_full.notify_all()
+            self._suspended[id(delivery)] = {}
+            self._queue_messages(delivery, unclaimed)
             blocked = {thread for thread, each in self._delivering.items() if each is delivery} - self._replaced
             self._replaced.update(blocked)
             self._start_threads(len(blocked))
@@ -210,18 +232,14 @@ class DeliveryThreadPool:
         """Stop starting new deliveries, and mark the queued messages for the relay to publish again."""
         with self._lock:
             self._stopping = True
-            rest = [waiting for queue in self._queues.values() for waiting in queue]
+            rest = self._queue.remove(lambda _: True)
             rest += self._suspects.values()
             rest += [waiting for aside in self._suspended.values() for waiting in aside.values()]
             self._suspended.clear()
-            self._queues.clear()
             self._suspects.clear()
             self._not_empty.notify_all()
             self._not_full.notify_all()
-        for _, group in groupby(rest, key=lambda each: id(each.delivery)):
-            batch = list(group)
-            batch[0].delivery.unpublish([waiting.id for waiting in batch])
-        _report_deferred(rest, "shutdown")
+        self._refuse_messages(rest)
 
     def wait_for_deliveries(self) -> None:
         """Wait until all messages in flight are sent and recorded."""
@@ -235,70 +253,53 @@ class DeliveryThreadPool:
             alive[-1].start()
         self._threads = alive
 
-    def _queue_messages(
-        self, delivery: DeliveryPipeline, priority: Priority, ids: Sequence[UUID], batch: DeliveryBatch | None
-    ) -> bool:
-        """Queue the ids. Return False if the pool is shutting down."""
-        if id(delivery) in self._suspended:
-            self._suspended[id(delivery)].update({id_: _QueuedMessage(delivery, id_, priority) for id_ in ids})
-            if batch:
-                batch.defer(ids, "table_locked")
-        elif not self._stopping:
-            self._queues[priority].extend(_QueuedMessage(delivery, id_, priority, batch) for id_ in ids)
-            self._not_empty.notify(len(ids))
-        return not self._stopping
-
-    def _refuse_messages(self, delivery: DeliveryPipeline, ids: Sequence[UUID], batch: DeliveryBatch | None) -> None:
-        if batch:
-            batch.defer(ids, "shutdown" if self._stopping else "worker_busy")
-        delivery.unpublish(ids)
-
-    def _remove_queued(self, matches: Callable[[_QueuedMessage], bool]) -> list[_QueuedMessage]:
-        """Remove the matching messages from the queue and return them. The caller must hold the lock."""
-        removed = [each for queue in self._queues.values() for each in queue if matches(each)]
-        for priority, queue in self._queues.items():
-            self._queues[priority] = deque(each for each in queue if not matches(each))
-        self._not_full.notify_all()
-        return removed
-
-    def _count_queued_ahead(self, priority: Priority) -> int:
-        return sum(len(queue) for each, queue in self._queues.items() if each <= priority)
-
-    def _has_capacity(self, priority: Priority) -> bool:
-        return self._count_queued_ahead(priority) < self._capacity
-
     def _run_worker_loop(self) -> None:
-        thread = threading.get_ident()
-        while (waiting := self._wait_for_next_message(thread)) is not None:
-            fallback, requeued = _NOT_RECORDED, False
+        worker = _Worker(self, threading.get_ident())
+        while message := worker.next_message or self._wait_for_message(worker.thread):
+            # The thread is already counted as busy. Replacing a dict value needs no lock.
+            self._schedule.started_at[worker.thread] = time.monotonic()
+            worker.message, worker.next_message = message, None
             try:
-                requeued = self._deliver_message(waiting)
-            except DatabaseUnavailableError as error:
-                # The message is not lost: its row remains, and the relay republishes it.
-                _log.warning(
-                    "delivery_deferred", extra={"message_id": str(waiting.id), "error": get_error_class_name(error)}
-                )
-                fallback = Outcome("deferred", "database_unavailable")
+                if message.lane is UNKNOWN_LANE:
+                    self._assign_lanes(message)
+                elif self._reserve_slot(message, worker):
+                    self._deliver_message(message, worker)
+                while worker.overflow:
+                    self._park_messages(*worker.overflow.pop())
             except Exception as error:  # noqa: BLE001 - the thread must go on to the next message
-                frames = "".join(traceback.format_tb(error.__traceback__))
-                _log.error("worker_thread_failed", extra={"exception": type(error).__name__, "traceback": frames})
-                fallback = Outcome("unknown", "internal_error")
-            if fallback is _NOT_RECORDED:
-                self._failures.pop(id(waiting.delivery), None)
-            else:
-                self._failures[id(waiting.delivery)] = time.monotonic(), fallback.code == "database_unavailable"
-            if waiting.batch:
-                outcome = waiting.delivery.pop_outcome() or fallback
-                if not requeued:
-                    waiting.batch.record(waiting.id, outcome)
+                _log_thread_error(error)
 
-    def _wait_for_next_message(self, thread: int) -> _QueuedMessage | None:
-        if waiting := self._local.reserved:
-            # The reserved message may already be claimed, so the thread still counts as busy. Replacing a dict value
-            # needs no lock.
-            self._schedule.started_at[thread] = time.monotonic()
-            self._local.reserved = None
-            return waiting
+    def _deliver_message(self, message: QueuedMessage, worker: _Worker) -> None:
+        """Run a message's job, queue the follow-up work, and report the outcome to the message's batch."""
+        pipeline, job, fallback = message.pipeline, message.job, _NOT_RECORDED
+        try:
+            pipeline.run_job(job, None if job.is_isolated else worker)
+            if job.needs_isolation and self._queue_for_isolation(message):
+                return
+            if job.next_in_order:
+                # Where rows name their provider, an ordering key stays with one provider.
+                lane = message.lane if pipeline.channel.outbox.route else None
+                self._queue_successor(message, *job.next_in_order, lane)
+            for priority, id_ in job.resumed:
+                self._queue_successor(message, priority, id_)
+        except DatabaseUnavailableError as error:
+            # The message is not lost: its row remains, and the relay republishes it.
+            _log.warning("delivery_deferred", extra={"message_id": str(job.id), "error": get_error_class_name(error)})
+            fallback = Outcome("deferred", "database_unavailable")
+        except Exception as error:  # noqa: BLE001 - the batch must get an outcome
+            _log_thread_error(error)
+            fallback = Outcome("unknown", "internal_error")
+        finally:
+            if job.slot:
+                self._offer_slot(job.slot, worker.next_message)
+        if fallback is _NOT_RECORDED:
+            self._failures.pop(id(pipeline), None)
+        else:
+            self._failures[id(pipeline)] = time.monotonic(), fallback.code == "database_unavailable"
+        if message.batch:
+            message.batch.record(job.id, job.outcome or fallback)
+
+    def _wait_for_message(self, thread: int) -> QueuedMessage | None:
         with self._lock:
             self._schedule.finish_delivery(thread)
             if self._is_isolating_poison_messages():
@@ -306,98 +307,158 @@ class DeliveryThreadPool:
             self._delivering.pop(thread, None)
             if thread in self._replaced:
                 self._replaced.remove(thread)
+                self._wake_idle_thread()
                 return None
             while not self._stopping:
-                if waiting := self._start_next_message(thread):
-                    self._delivering[thread] = waiting.delivery
-                    return waiting
-                self._not_empty.wait(_ISOLATION_POLL_SECONDS if self._is_isolating_poison_messages() else None)
+                if message := self._start_next_message(thread):
+                    self._delivering[thread] = message.pipeline
+                    self._wake_idle_thread()
+                    return message
+                self._wait_while_idle()
         return None
+
+    def _wait_while_idle(self) -> None:
+        if self._is_isolating_poison_messages():
+            self._not_empty.wait(_ISOLATION_POLL_SECONDS)
+        elif (ready_at := self._queue.get_ready_at()) < self._wake_at:
+            # One thread is enough to watch the clock.
+            self._wake_at = ready_at
+            self._not_empty.wait(max(0.0, ready_at - time.monotonic()))
+            if self._wake_at == ready_at:
+                self._wake_at = math.inf
+        else:
+            self._not_empty.wait()
+
+    def _wake_idle_thread(self) -> None:
+        """Wake one thread if a message could otherwise be overlooked. That thread wakes the next, if necessary."""
+        if self._queue.get_ready_at() < self._wake_at:
+            self._not_empty.notify()
 
     def _is_isolating_poison_messages(self) -> bool:
         return bool(self._suspects) or self._schedule.is_isolation_active
 
-    def _start_next_message(self, thread: int) -> _QueuedMessage | None:
-        now = time.monotonic()
-        priority = next((priority for priority, queue in self._queues.items() if queue), None)
-        self._schedule.update_isolation_period(now, has_suspects=bool(self._suspects), waiting=priority)
+    def _start_next_message(self, thread: int) -> QueuedMessage | None:
+        head = self._queue.peek(now := time.monotonic())
+        self._schedule.update_isolation_period(
+            now, has_suspects=bool(self._suspects), waiting=head.priority if head else None
+        )
         if self._suspects and self._schedule.try_start_isolated_delivery(thread, now):
             return self._suspects.pop(min(self._suspects.values(), key=lambda suspect: suspect.priority).id)
-        if priority is not None and self._schedule.try_start_normal_delivery(thread, now, priority):
-            return self._pop_most_urgent()
+        if head and self._schedule.try_start_normal_delivery(thread, now, head.priority):
+            return self._pop_message(head, now)
         return None
 
-    def _pop_most_urgent(self) -> _QueuedMessage | None:
-        for priority, queue in self._queues.items():
-            if queue:
-                waiting = queue.popleft()
-                if self._has_capacity(priority):
-                    # Wake all submitters: the first may have lower-priority ids that do not fit yet.
-                    self._not_full.notify_all()
-                return waiting
-        return None
+    def _pop_message(self, message: QueuedMessage, now: float) -> QueuedMessage:
+        self._queue.pop(message, now)
+        if self._queue.get_room(message.priority):
+            # Wake all submitters: the first may have lower-priority ids that do not fit yet.
+            self._not_full.notify_all()
+        return message
 
-    def _reserve_next_message(self, delivery: DeliveryPipeline) -> UUID | None:
-        """Reserve the next queued message for the current thread and return its id.
-
-        Returns None if no message can be started, or if the next message belongs to a different channel.
-        """
+    def _reserve_next_message(self, worker: _Worker) -> QueuedMessage | None:
+        """Return the message for a worker's next job, if it can start now and belongs to the current job's channel."""
         with self._lock:
-            if self._stopping or self._is_isolating_poison_messages() or threading.get_ident() in self._replaced:
+            current = worker.message
+            if not current or self._is_isolating_poison_messages() or worker.thread in self._replaced:
                 return None
+            head = self._queue.peek(now := time.monotonic(), freed=current.job.slot)
             # Another channel's message stays queued: recording this one may block.
-            head = next((queue[0] for queue in self._queues.values() if queue), None)
-            if head is None or head.delivery is not delivery:
+            if head is None or head.pipeline is not current.pipeline or head.lane is UNKNOWN_LANE:
                 return None
-            self._local.reserved = self._pop_most_urgent()
-            return head.id
+            self._pop_message(head, now)
+        return head if self._reserve_slot(head, worker) else None
 
-    def _queue_for_isolation(self, waiting: _QueuedMessage) -> bool:
+    def _assign_lanes(self, message: QueuedMessage) -> None:
+        """Look up the lanes of a message and of those that are waiting behind it, and queue them again."""
+        with self._lock:
+            messages = [message, *self._queue.remove_line(message)]
+        found = lanes.find_lanes(message.pipeline, [each.id for each in messages])
+        for each in messages:
+            each.lane = found.get(each.id)
+        self._queue_or_refuse(message.pipeline, messages, wakes_thread=False)
+
+    def _reserve_slot(self, message: QueuedMessage, worker: _Worker) -> bool:
+        """Give a message a slot if its lane needs one. Return False if it has to wait, and is back in the queue."""
+        pipeline, job = message.pipeline, message.job
+        if job.slot or message.lane is None or (limiter := pipeline.dispatch.limiter) is None:
+            return True
+        try:
+            job.slot = limiter.reserve_slot(message.lane, is_urgent=message.priority is Priority.HIGH)
+        except BusyError as busy:
+            with self._lock:
+                if is_open := not self._stopping and id(pipeline) not in self._suspended:
+                    if overflow := self._queue.put_back(message, busy, time.monotonic()):
+                        worker.overflow.append((overflow, busy.with_traceback(None)))
+                    self._not_full.notify_all()
+                    self._wake_idle_thread()
+            if not is_open:
+                self._queue_or_refuse(pipeline, [message])
+            return False
+        except Exception as error:  # noqa: BLE001 - the previous message may still have to be recorded
+            # The message meets its limits after the claim instead.
+            _log_thread_error(error)
+        return True
+
+    def _offer_slot(self, freed: Slot, next_message: QueuedMessage | None) -> None:
+        """Let waiting messages try a released slot, unless the thread's next message has taken its place."""
+        taken = next_message and next_message.job.slot
+        if not taken or taken.provider != freed.provider or taken.limits != freed.limits:
+            with self._lock:
+                self._queue.retry_now(freed)
+                if next_message:
+                    self._wake_idle_thread()
+
+    def _park_messages(self, messages: Sequence[QueuedMessage], busy: BusyError) -> None:
+        lanes.park_behind_limit(messages[0].pipeline, [each.id for each in messages], busy)
+        _report_deferred(messages, "limit_reached")
+
+    def _queue_for_isolation(self, message: QueuedMessage) -> bool:
         """Queue a suspected poison message. Return False if it is already queued or the pool is shutting down."""
         with self._lock:
             if not self._stopping:
-                suspect = waiting._replace(isolated=True)
-                return self._suspects.setdefault(waiting.id, suspect) is suspect
-        waiting.delivery.unpublish([waiting.id])
+                suspect = replace(message, job=DeliveryJob(message.id, is_isolated=True), lane=None)
+                return self._suspects.setdefault(message.id, suspect) is suspect
+        message.pipeline.unpublish([message.id])
         return False
 
-    def _queue_successor(self, previous: _QueuedMessage, priority: Priority, id_: UUID) -> None:
+    def _queue_successor(
+        self, previous: QueuedMessage, priority: Priority, id_: UUID, lane: Lane | None = None
+    ) -> None:
         """Queue a follow-up message, such as the next one with the same ordering key.
 
         If the batch is full or closed, the message is published as a new task or left for the relay instead.
         """
-        delivery, batch = previous.delivery, previous.batch
+        pipeline, batch = previous.pipeline, previous.batch
         if batch is None or batch.add_successor(id_):
             # Queue it last, so that one busy ordering key cannot starve the others.
-            self.submit_nowait(delivery, priority, [id_], batch)
-        elif not (delivery.countdowns and delivery.countdowns.send(id_, priority, 0)):
-            delivery.unpublish([id_])
+            self._queue_or_refuse(pipeline, _make_messages(pipeline, priority, [id_], batch, lane))
+        elif not (pipeline.countdowns and pipeline.countdowns.send(id_, priority, 0)):
+            pipeline.unpublish([id_])
 
-    def _deliver_message(self, waiting: _QueuedMessage) -> bool:
-        """Deliver a message and queue the follow-up work. Return True if the message itself was queued again."""
-        delivery = waiting.delivery
-        result = delivery.deliver(
-            waiting.id, None if waiting.isolated else partial(self._reserve_next_message, delivery)
-        )
-        if result.needs_isolation:
-            return self._queue_for_isolation(waiting)
-        if result.next_in_order is not None:
-            self._queue_successor(waiting, *result.next_in_order)
-        for priority, id_ in result.resumed:
-            self._queue_successor(waiting, priority, id_)
-        if result.limit_hit is not None:
-            self._postpone_rate_limited_messages(delivery, result.limit_hit)
-        return False
+    def _queue_or_refuse(
+        self, pipeline: DeliveryPipeline, messages: Sequence[QueuedMessage], *, wakes_thread: bool = True
+    ) -> None:
+        with self._lock:
+            taken = self._queue_messages(pipeline, messages, wakes_thread=wakes_thread)
+        if not taken:
+            self._refuse_messages(messages)
 
-    def _postpone_rate_limited_messages(self, delivery: DeliveryPipeline, limit_hit: RateLimitHit) -> None:
-        if not self._parking.acquire(blocking=False):
-            # Many threads hit a limit at the same time, and only one needs to park the queued messages.
-            return
-        try:
-            with self._lock:
-                ids = [each.id for queue in self._queues.values() for each in queue if each.delivery is delivery]
-            if parked := set(delivery.postpone_rate_limited_messages(limit_hit, ids)):
-                with self._lock:
-                    _report_deferred(self._remove_queued(lambda each: each.id in parked), "limit_reached")
-        finally:
-            self._parking.release()
+    def _queue_messages(
+        self, pipeline: DeliveryPipeline, messages: Sequence[QueuedMessage], *, wakes_thread: bool = True
+    ) -> bool:
+        """Queue the messages. Return False if the pool is shutting down. The caller must hold the lock."""
+        if id(pipeline) in self._suspended:
+            self._suspended[id(pipeline)].update({each.id: replace(each, batch=None) for each in messages})
+            _report_deferred(messages, "table_locked")
+        elif not self._stopping:
+            self._queue.add(messages)
+            # Messages take no room in a line that is at a limit.
+            self._not_full.notify_all()
+            if wakes_thread:
+                self._wake_idle_thread()
+        return not self._stopping
+
+    def _refuse_messages(self, messages: Sequence[QueuedMessage]) -> None:
+        _report_deferred(messages, "shutdown" if self._stopping else "worker_busy")
+        for pipeline in {id(each.pipeline): each.pipeline for each in messages}.values():
+            pipeline.unpublish([each.id for each in messages if each.pipeline is pipeline])

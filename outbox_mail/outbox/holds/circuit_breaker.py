@@ -108,15 +108,17 @@ def _add_audit_entry(
     )
 
 
-def reroute_waiting_messages(connection: Connection[Any], outbox: Outbox) -> None:
+def reroute_waiting_messages(connection: Connection[Any], outbox: Outbox, *, include_paused: bool = True) -> None:
     """Let the messages that are waiting for an unavailable provider fail over to a provider that has recovered.
 
-    Every active hold on a provider gets a new id. The waiting messages still reference the old id, so the relay
-    treats their hold as ended and releases them.
+    The active holds on providers get a new id. The waiting messages still reference the old id, so the relay
+    treats their hold as ended. Pass ``include_paused=False`` if only a circuit breaker has closed: a message waits
+    under a pause only if all of its providers are paused.
     """
+    kind = "h.kind <> 'pace'" if include_paused else "h.kind = 'breaker'"
     connection.execute(
         f"""UPDATE {outbox.holds} h SET id = DEFAULT
-            WHERE h.scope = 'provider' AND h.kind <> 'pace' AND {build_hold_is_active_sql("h")}"""
+            WHERE h.scope = 'provider' AND {kind} AND {build_hold_is_active_sql("h")}"""
     )
 
 

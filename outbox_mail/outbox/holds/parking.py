@@ -1,6 +1,7 @@
 """Parks messages that cannot be delivered yet, and releases them later.
 
-A message is parked by setting its ``hold_id`` column, which makes the relay skip it.
+A message is parked by setting its ``hold_id`` column, which makes the relay skip it while the hold is active.
+A throttle is a hold that is never active: it is where messages wait for a rate or concurrency limit.
 """
 
 from __future__ import annotations
@@ -14,62 +15,71 @@ from psycopg import Connection
 
 from outbox_mail.constants import ORDERING_HOLD_ID, Priority
 from outbox_mail.outbox.claim_conditions import (
+    ON_HOLD_CONFLICT,
     build_first_unfinished_sql,
     build_hold_is_active_sql,
+    build_match_ids_sql,
     build_predecessors_finished_sql,
 )
-from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.records import Outbox, format_uuid_array
 from outbox_mail.outbox.status import Status
 
-_DIRECT_SUCCESSOR_RATE: Final = 200
-"""The rate per second from which successors bypass a destination's throttle, to save the relay two updates each."""
+_UNLIMITED_RATE: Final = 100_000
+"""The ``rows_per_second`` of a throttle. Only the relay of release 0.2 reads it."""
 
 
-def put_messages_on_hold(connection: Connection[Any], outbox: Outbox, ids: Sequence[UUID], hold_id: int) -> list[UUID]:
+def put_messages_on_hold(
+    connection: Connection[Any], outbox: Outbox, ids: Sequence[UUID], hold_id: int, *, wait_for_lock: bool = False
+) -> list[UUID]:
     """Put unclaimed messages on hold by setting ``hold_id``, so that the relay skips them. Return the updated ids."""
     rows = connection.execute(
         f"""UPDATE {outbox.table} m SET hold_id = %(hold_id)s, published_at = NULL
-            WHERE m.status = '{Status.PENDING}' AND m.hold_id IS NULL AND m.due_at <= now() AND m.id = ANY (ARRAY(
-                SELECT l.id FROM {outbox.table} l WHERE l.id = ANY (%(ids)s) FOR UPDATE SKIP LOCKED))
+            WHERE m.status = '{Status.PENDING}' AND m.hold_id IS NULL AND m.due_at <= now()
+                AND {build_match_ids_sql(outbox, wait_for_lock=wait_for_lock)}
             RETURNING m.id""",
-        {"ids": list(ids), "hold_id": hold_id},
+        {"ids": format_uuid_array(ids), "hold_id": hold_id},
     ).fetchall()
     return [id_ for (id_,) in rows]
 
 
-@cache
-def _build_release_held_sql(outbox: Outbox) -> str:
-    # Throttle the backlog, or it would delay newer messages for other providers. A message that must wait for its
-    # predecessor stays out of the throttle, where it would use up a release.
-    limit = (
-        f"""CASE WHEN {build_predecessors_finished_sql(outbox)} THEN (SELECT h.id FROM {outbox.holds} h
-            WHERE h.scope = 'provider' AND h.value = m.{outbox.route} AND h.kind = 'pace')
-            ELSE {ORDERING_HOLD_ID} END"""
-        if outbox.route
-        else "NULL"
+def get_or_create_throttle(
+    connection: Connection[Any], outbox: Outbox, provider: str, domain: str | None = None
+) -> int:
+    """Return the id of the throttle of a recipient domain or, if ``domain`` is None, of a provider."""
+    target = ["recipient_domain", domain] if domain else ["provider", provider]
+    select = f"SELECT id FROM {outbox.holds} WHERE scope = %s AND value = %s AND kind = 'pace'"
+    while (found := connection.execute(select, target).fetchone()) is None:
+        connection.execute(
+            f"""INSERT INTO {outbox.holds} (scope, value, kind, reason, held_by, rows_per_second, freed_at)
+                VALUES (%s, %s, 'pace', 'rate limit reached', 'outbox-mail', {_UNLIMITED_RATE}, now())
+                {ON_HOLD_CONFLICT} DO NOTHING""",
+            target,
+        )
+    return int(found[0])
+
+
+def list_held_providers(connection: Connection[Any], outbox: Outbox) -> set[str]:
+    """Return the names of the providers that are paused or have an open circuit breaker."""
+    rows = connection.execute(
+        f"""SELECT h.value FROM {outbox.holds} h
+            WHERE h.scope = 'provider' AND h.kind <> 'pace' AND {build_hold_is_active_sql("h")}"""
     )
-    return f"""
-        WITH RECURSIVE holds(id) AS (
-            (SELECT m.hold_id FROM {outbox.table} m WHERE m.hold_id > {ORDERING_HOLD_ID} ORDER BY m.hold_id LIMIT 1)
-            UNION ALL
-            SELECT (SELECT m.hold_id FROM {outbox.table} m WHERE m.hold_id > holds.id ORDER BY m.hold_id LIMIT 1)
-            FROM holds WHERE holds.id IS NOT NULL)
-        UPDATE {outbox.table} m SET hold_id = {limit}
-        WHERE m.status = '{Status.PENDING}' AND m.id = ANY (ARRAY(
-            SELECT p.id FROM holds CROSS JOIN LATERAL (
-                SELECT m.id FROM {outbox.table} m WHERE m.hold_id = holds.id
-                LIMIT %(limit)s FOR UPDATE OF m SKIP LOCKED) p
-            WHERE NOT EXISTS (
-                SELECT FROM {outbox.holds} h WHERE h.id = holds.id AND {build_hold_is_active_sql("h")})
-            LIMIT %(limit)s))"""
+    return {name for (name,) in rows}
 
 
-def release_held_messages(connection: Connection[Any], outbox: Outbox, *, limit: int) -> int:
-    """Resume up to ``limit`` messages that were waiting for a pause or other hold that has now ended.
-
-    Messages that another transaction has locked are skipped. Returns the number of resumed messages.
-    """
-    return connection.execute(_build_release_held_sql(outbox), {"limit": limit}).rowcount
+def find_backlogs(connection: Connection[Any], outbox: Outbox) -> dict[int, str | None]:
+    """Return the id of each throttle and ended hold under which messages are parked, with its provider, if any."""
+    rows = connection.execute(
+        f"""WITH RECURSIVE holds(id) AS (
+                (SELECT m.hold_id FROM {outbox.table} m WHERE m.hold_id > {ORDERING_HOLD_ID} ORDER BY m.hold_id LIMIT 1)
+                UNION ALL
+                SELECT (SELECT m.hold_id FROM {outbox.table} m WHERE m.hold_id > holds.id ORDER BY m.hold_id LIMIT 1)
+                FROM holds WHERE holds.id IS NOT NULL)
+            SELECT holds.id, CASE WHEN h.scope = 'provider' THEN h.value END
+            FROM holds LEFT JOIN {outbox.holds} h USING (id)
+            WHERE holds.id IS NOT NULL AND (h.id IS NULL OR h.kind = 'pace' OR NOT ({build_hold_is_active_sql("h")}))"""
+    )
+    return dict(rows.fetchall())
 
 
 @cache
@@ -113,23 +123,15 @@ def release_unblocked_messages(
 # Asynchronous commit is safe: if a crash undoes the update, the relay releases the row.
 @cache
 def _build_reserve_next_in_order_sql(outbox: Outbox) -> str:
-    assignments = "hold_id = NULL, published_at = now()"
-    if outbox.route:
-        # A throttle already releases as many messages as the destination accepts, so successors must queue behind it.
-        assignments = f"""(hold_id, published_at) = (
-            SELECT min(h.id), CASE WHEN count(*) = 0 THEN now() END FROM {outbox.holds} h
-            WHERE h.scope = 'provider' AND h.value = m.{outbox.route} AND h.kind = 'pace'
-                AND h.rows_per_second < {_DIRECT_SUCCESSOR_RATE}
-                AND (SELECT true FROM {outbox.table} w WHERE w.hold_id = h.id ORDER BY w.priority, w.due_at LIMIT 1))"""
     return f"""
-        UPDATE {outbox.table} m SET {assignments}
+        UPDATE {outbox.table} m SET hold_id = NULL, published_at = now()
         WHERE m.status = '{Status.PENDING}' AND m.due_at <= now()
             AND coalesce(m.hold_id, {ORDERING_HOLD_ID}) = {ORDERING_HOLD_ID}
           AND m.id = ANY (ARRAY(
             SELECT n.id FROM unnest(%(keys)s::text[]) k(key)
             CROSS JOIN LATERAL ({build_first_unfinished_sql(outbox, "k.key")}) f
             CROSS JOIN LATERAL (SELECT n.id FROM {outbox.table} n WHERE n.id = f.id FOR UPDATE OF n SKIP LOCKED) n))
-        RETURNING m.ordering_key, m.priority, m.id, m.hold_id, set_config('synchronous_commit', 'off', true)"""
+        RETURNING m.ordering_key, m.priority, m.id, set_config('synchronous_commit', 'off', true)"""
 
 
 def reserve_next_in_order(
@@ -138,7 +140,7 @@ def reserve_next_in_order(
     """Mark the next message of each ordering key as published, so that the caller can deliver it directly.
 
     Returns a mapping from ordering key to the priority and id of the message. A key is omitted if its next message
-    is not ready, is locked by another transaction, or must wait behind its destination's throttle.
+    is not ready or is locked by another transaction.
     """
     rows = connection.execute(_build_reserve_next_in_order_sql(outbox), {"keys": list(keys)}).fetchall()
-    return {key: (Priority(priority), id_) for key, priority, id_, hold_id, _ in rows if hold_id is None}
+    return {key: (Priority(priority), id_) for key, priority, id_, _ in rows}

@@ -1,0 +1,67 @@
+"""The state of one delivery, which a worker thread owns and passes from step to step."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple, Protocol
+from uuid import UUID
+
+from outbox_mail.constants import Priority
+from outbox_mail.outbox.deliver.rate_limiter import Slot
+from outbox_mail.outbox.records import ProviderCall
+from outbox_mail.outbox.signals import Signal
+
+
+class Claim(NamedTuple):
+    """A message that this worker has marked SENDING."""
+
+    row: Mapping[str, Any]
+    claimed_at: float
+    """The ``time.monotonic()`` value from just before the claim. The lease cannot have started earlier."""
+
+
+class NotClaimed(NamedTuple):
+    """The reason why a message could not be claimed, such as ``not_due`` or ``taken``."""
+
+    reason: str
+
+    @property
+    def needs_isolation(self) -> bool:
+        """Whether the message may have crashed a worker, and can be claimed only while nothing else is running."""
+        return self.reason == "suspect"
+
+
+@dataclass(slots=True)
+class DeliveryJob:
+    """One try to deliver one message. Each step of ``DeliveryPipeline.run_job()`` fills in more fields."""
+
+    id: UUID
+    is_isolated: bool = False
+    """Whether no other delivery is running in the process, which allows claiming a suspected poison message."""
+    slot: Slot | None = None
+    """The permission of the rate limiter, obtained before the claim."""
+    claim: Claim | NotClaimed | None = None
+    """The result of the claim. A job may already have been claimed when the thread recorded its previous job."""
+    at_most_once_kinds: Sequence[str] = ()
+    provider_called: bool = False
+    call: ProviderCall | None = None
+    """The history entry for the call to the provider, if the channel keeps a history."""
+    outcome: Signal | None = None
+    """The recorded outcome. It is set even if a later step raises an exception."""
+    next_in_order: tuple[Priority, UUID] | None = None
+    """The next message with the same ordering key, which the caller must queue."""
+    resumed: Sequence[tuple[Priority, UUID]] = ()
+    """Large messages that now fit in the byte budget, which the caller must queue."""
+
+    @property
+    def needs_isolation(self) -> bool:
+        """Whether the job must be repeated while no other delivery is running."""
+        return isinstance(self.claim, NotClaimed) and self.claim.needs_isolation
+
+
+class JobSource(Protocol):
+    """Supplies a thread's next job early, so that one database write records a job and claims the next."""
+
+    def reserve_next_job(self) -> DeliveryJob | None:
+        """Return the job that the thread will run next on the same pipeline, or None if no job can start now."""

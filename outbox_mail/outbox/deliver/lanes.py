@@ -1,0 +1,71 @@
+"""Finds the limits that apply to unclaimed messages, and returns the messages that cannot be sent soon to the relay."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+from uuid import UUID
+
+import psycopg
+from psycopg import Connection
+
+from outbox_mail.errors import BusyError, DatabaseUnavailableError, get_error_class_name
+from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
+from outbox_mail.outbox.deliver.message_queue import UNKNOWN_LANE
+from outbox_mail.outbox.deliver.rate_limiter import Lane
+from outbox_mail.outbox.holds import parking
+
+_TIMEOUT_SECONDS: Final = 60.0
+"""How long to retry while the database is unavailable."""
+
+_log = logging.getLogger(__name__)
+
+
+def get_common_lane(pipeline: DeliveryPipeline) -> Lane | None:
+    """Return the lane that all messages of a pipeline share, None if they need none, or else ``UNKNOWN_LANE``."""
+    limiter, only_provider = pipeline.dispatch.limiter, pipeline.dispatch.only_provider_name
+    if limiter is None:
+        return None
+    if only_provider and not pipeline.channel.outbox.route and not limiter.depends_on_recipients:
+        return Lane((only_provider,))
+    return UNKNOWN_LANE if limiter.has_limits else None
+
+
+def find_lanes(pipeline: DeliveryPipeline, ids: Sequence[UUID]) -> Mapping[UUID, Lane]:
+    """Return the lane of each message. A message without one is claimed at once, and meets its limits afterwards."""
+    dispatch, outbox = pipeline.dispatch, pipeline.channel.outbox
+    if (limiter := dispatch.limiter) is None:
+        return {}
+
+    def read_lanes(connection: Connection[Any]) -> dict[UUID, Lane]:
+        # A provider on hold has free slots, which would let its messages bypass the limits of their fallback.
+        can_fail_over = outbox.route is None and dispatch.only_provider_name is None
+        held = parking.list_held_providers(connection, outbox) if can_fail_over else ()
+        return {
+            id_: limiter.make_lane(usable, domains)
+            for id_, providers, domains in pipeline.channel.find_routes(connection, dispatch.routes, ids)
+            if (usable := [name for name in providers if name not in held])
+        }
+
+    try:
+        return pipeline.database.run_with_retries(read_lanes, timeout_seconds=_TIMEOUT_SECONDS)[0]
+    except Exception as error:  # noqa: BLE001 - a malformed row must not keep the others from being claimed
+        _log.warning("limit_lookup_failed", extra={"channel": outbox.name, "exception": type(error).__name__})
+        return {}
+
+
+def park_behind_limit(pipeline: DeliveryPipeline, ids: Sequence[UUID], busy: BusyError) -> None:
+    """Park unclaimed messages behind the limit that they reached. The relay publishes them when their lane has room."""
+    outbox = pipeline.channel.outbox
+
+    def park(connection: Connection[Any]) -> None:
+        hold_id = parking.get_or_create_throttle(connection, outbox, busy.provider, busy.domain)
+        parking.put_messages_on_hold(connection, outbox, ids, hold_id, wait_for_lock=True)
+
+    try:
+        pipeline.database.run_with_retries(park, timeout_seconds=_TIMEOUT_SECONDS)
+    except (DatabaseUnavailableError, psycopg.Error) as error:
+        # The relay republishes the messages after its timeout.
+        extra = {"channel": outbox.name, "messages": len(ids), "error": get_error_class_name(error)}
+        _log.warning("unpublish_failed", extra=extra)

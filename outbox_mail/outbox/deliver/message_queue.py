@@ -1,0 +1,152 @@
+"""The messages that a worker process has received but not yet claimed, in one line per priority and lane.
+
+A line that has reached a limit is passed over until it is worth asking again, so it delays no other line. The caller
+supplies the current time and handles locking.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from itertools import count
+from typing import Final, NamedTuple
+from uuid import UUID
+
+from outbox_mail.constants import Priority
+from outbox_mail.errors import BusyError
+from outbox_mail.outbox.deliver.batch import DeliveryBatch
+from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
+from outbox_mail.outbox.deliver.job import DeliveryJob
+from outbox_mail.outbox.deliver.rate_limiter import Lane, Slot
+from outbox_mail.outbox.recent_count import RecentCount
+
+UNKNOWN_LANE: Final = Lane(())
+"""The lane of messages whose providers have not been looked up yet."""
+_LONGEST_RETRY_SECONDS: Final = 0.5
+_ARRIVALS: Final = count()
+
+
+@dataclass(slots=True)
+class QueuedMessage:
+    """A message id that waits in a worker process. ``lane`` is None if no limit applies before the claim."""
+
+    pipeline: DeliveryPipeline
+    job: DeliveryJob
+    priority: Priority
+    batch: DeliveryBatch | None
+    lane: Lane | None
+    queued_at: float
+    arrival: int = field(default_factory=_ARRIVALS.__next__)
+
+    @property
+    def id(self) -> UUID:
+        """The id of the message."""
+        return self.job.id
+
+
+class _LineKey(NamedTuple):
+    priority: Priority
+    pipeline_id: int
+    lane: Lane | None
+
+
+@dataclass(slots=True)
+class _Line:
+    messages: deque[QueuedMessage] = field(default_factory=deque)
+    is_limited: bool = False
+    """Whether the line has reached a limit since it was last empty."""
+    retry_at: float = 0.0
+    waits_for: str | None = None
+    """The provider or recipient domain whose concurrency limit the line has reached, if any."""
+
+
+def _get_key(message: QueuedMessage) -> _LineKey:
+    return _LineKey(message.priority, id(message.pipeline), message.lane)
+
+
+class MessageQueue:
+    """Orders queued messages by priority and then by arrival, skipping the lanes that are at a limit."""
+
+    def __init__(self, capacity: int, max_wait_seconds: float) -> None:
+        """Create a queue that holds ``capacity`` messages, and lets them wait ``max_wait_seconds`` for a limit."""
+        self._capacity, self._max_wait_seconds = capacity, max_wait_seconds
+        self._lines: dict[_LineKey, _Line] = {}
+        self._started: defaultdict[_LineKey, RecentCount] = defaultdict(RecentCount)
+
+    def add(self, messages: Iterable[QueuedMessage]) -> None:
+        """Put each message at the end of its line."""
+        for message in messages:
+            self._get_line(message).messages.append(message)
+
+    def get_room(self, priority: Priority) -> int:
+        """Return how many more messages fit. Less urgent messages, and lines at a limit, take no room."""
+        lines = (line for key, line in self._lines.items() if key.priority <= priority and not line.is_limited)
+        return max(0, self._capacity - sum(len(line.messages) for line in lines))
+
+    def get_ready_at(self) -> float:
+        """Return the time from which ``peek()`` finds a message, or infinity if the queue is empty."""
+        return min((line.retry_at for line in self._lines.values()), default=math.inf)
+
+    def peek(self, now: float, *, freed: Slot | None = None) -> QueuedMessage | None:
+        """Return the message to try next. ``freed`` is a slot that the caller has just released."""
+        best = None
+        for line in self._lines.values():
+            if line.retry_at <= now or (freed and freed.covers(line.waits_for)):
+                head = line.messages[0]
+                if best is None or (head.priority, head.arrival) < (best.priority, best.arrival):
+                    best = head
+        return best
+
+    def pop(self, message: QueuedMessage, now: float) -> None:
+        """Remove the message that ``peek()`` returned."""
+        line = self._lines[key := _get_key(message)]
+        line.messages.popleft()
+        if line.is_limited:
+            self._started[key].add(1, now)
+        if not line.messages:
+            del self._lines[key]
+
+    def put_back(self, message: QueuedMessage, busy: BusyError, now: float) -> list[QueuedMessage]:
+        """Return a message that got no slot to the front of its line. Remove and return those that cannot wait here.
+
+        A line keeps as many messages as it will start within the longest wait, and none once that wait is exceeded.
+        """
+        key, line = _get_key(message), self._get_line(message)
+        line.messages.appendleft(message)
+        self._started[key].add(-line.is_limited, now)
+        line.is_limited, line.retry_at = True, now + min(busy.retry_after_seconds, _LONGEST_RETRY_SECONDS)
+        line.waits_for = (busy.domain or busy.provider) if busy.guessed else None
+        if now - message.queued_at > self._max_wait_seconds:
+            return list(self._lines.pop(key).messages)
+        kept = max(self._capacity, int(self._started[key].read(now) * self._max_wait_seconds))
+        return [line.messages.pop() for _ in range(len(line.messages) - kept)]
+
+    def retry_now(self, freed: Slot) -> None:
+        """Let the lines that may be able to use a released slot try again. An unused slot also frees its rate."""
+        for key, line in self._lines.items():
+            if freed.covers(line.waits_for) or (
+                not freed.is_used and key.lane and freed.provider in key.lane.providers
+            ):
+                line.retry_at = 0.0
+
+    def remove(self, matches: Callable[[QueuedMessage], bool]) -> list[QueuedMessage]:
+        """Remove the matching messages and return them."""
+        removed: list[QueuedMessage] = []
+        for key, line in list(self._lines.items()):
+            removed += filter(matches, line.messages)
+            line.messages = deque(each for each in line.messages if not matches(each))
+            if not line.messages:
+                del self._lines[key]
+        return removed
+
+    def remove_line(self, message: QueuedMessage) -> list[QueuedMessage]:
+        """Remove and return the other messages of the line that ``message`` came from."""
+        line = self._lines.pop(_get_key(message), None)
+        return list(line.messages) if line else []
+
+    def _get_line(self, message: QueuedMessage) -> _Line:
+        if (line := self._lines.get(key := _get_key(message))) is None:
+            line = self._lines[key] = _Line()
+        return line

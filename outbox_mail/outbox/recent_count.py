@@ -1,0 +1,22 @@
+"""A counter that forgets, for measuring how fast a queue is moving."""
+
+from __future__ import annotations
+
+import math
+
+
+class RecentCount:
+    """Estimates how many times something happened in the last second. The caller supplies the time."""
+
+    __slots__ = ("_count", "_counted_at")
+
+    def __init__(self) -> None:
+        self._count, self._counted_at = 0.0, -math.inf
+
+    def add(self, count: int, now: float) -> None:
+        """Record ``count`` occurrences."""
+        self._count, self._counted_at = self.read(now) + count, now
+
+    def read(self, now: float) -> float:
+        """Return the estimate, in which each occurrence fades exponentially."""
+        return self._count * math.exp(self._counted_at - now)

@@ -1,0 +1,118 @@
+"""Decides how many waiting messages the relay may publish for each destination and from each backlog.
+
+There is one rule. At each priority, a lane may have as many messages published and unclaimed as workers took from it
+in the last second, plus a few. A lane is an event destination, or the email that is parked behind one limit or one
+hold that has ended. A fast lane therefore doubles its share with each poll, and a slow one keeps about a second of work
+in the workers, where it delays nobody. The relay needs to know neither the limits nor the speed of any provider.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from psycopg import Connection
+
+from outbox_mail.constants import Priority
+from outbox_mail.outbox import relay_queries
+from outbox_mail.outbox.recent_count import RecentCount
+from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.relay_queries import Allowances, DueBatch
+
+BACKLOG_POLL_SECONDS: Final = 0.1
+"""The longest interval between polls while messages are parked behind a limit or an ended hold."""
+EXTRA_MESSAGES: Final = 32
+"""The messages that a lane may have beyond its recent throughput, which is also the allowance of an idle lane."""
+EXTRA_MESSAGES_WHEN_SLOW: Final = 2
+"""The same for a lane whose messages a worker has recently returned, because they waited too long."""
+MAX_ALLOWANCE: Final = 1000
+_SLOW_SECONDS: Final = 30.0
+_FORGET_SECONDS: Final = 10.0
+"""The age at which an unclaimed message stops counting, because a dead worker or a long broker queue may hold it."""
+_CHECK_SECONDS: Final = 0.02
+_CHECK_SECONDS_PER_MESSAGE: Final = 0.0001
+
+_LaneKey = tuple[str | int, Priority]
+"""A destination's name or a hold's id, and a priority."""
+
+
+@dataclass(slots=True)
+class _Lane:
+    published_at: dict[str, float] = field(default_factory=dict)
+    """The messages that are not yet known to have been claimed."""
+    taken: RecentCount = field(default_factory=RecentCount)
+    returned_at: float = -math.inf
+    checked_at: float = -math.inf
+
+
+class Admission:
+    """Tracks how fast the workers take the messages of each lane of one channel."""
+
+    def __init__(self, outbox: Outbox) -> None:
+        self._outbox, self._extra, self._polls = outbox, EXTRA_MESSAGES, 0
+        self._lanes: defaultdict[_LaneKey, _Lane] = defaultdict(_Lane)
+        self.backlogs: dict[int, str | None] = {}
+        """The throttles and ended holds that have parked messages, each with its provider if it has one."""
+
+    def allow_maximum(self) -> None:
+        """Give every lane the largest allowance, because the relay will not run long enough to measure anything."""
+        self._extra = MAX_ALLOWANCE
+
+    def compute_allowances(
+        self, connection: Connection[Any], capacity: Mapping[Priority, int], limit: int
+    ) -> Allowances:
+        """Return what the next poll may publish. Backlogs get half of a poll's capacity, and new messages the rest."""
+        self._check_lanes(connection, now := time.monotonic())
+        rooms = {key: self._get_room(lane, now) for key, lane in self._lanes.items()}
+        self._polls += 1
+        backlogs = []
+        for priority in Priority if self.backlogs else ():
+            wanted = {id_: room for id_ in self.backlogs if (room := self._get_backlog_room(id_, priority, rooms))}
+            # A single place goes to each side in turn.
+            if half := (min(capacity.get(priority, 0), limit) + self._polls % 2) // 2:
+                backlogs += [(id_, priority, min(room, math.ceil(half / len(wanted)))) for id_, room in wanted.items()]
+        routes = {(name, priority): room for (name, priority), room in rooms.items() if isinstance(name, str)}
+        return Allowances(backlogs, routes, self._extra)
+
+    def record_published(self, batch: DueBatch) -> None:
+        """Count the messages of a poll against their lanes."""
+        now = time.monotonic()
+        self.backlogs.update(batch.throttles)
+        for row in batch.rows:
+            if name := row.route or row.hold_id:
+                self._lanes[name, row.priority].published_at[row.id] = now
+
+    def _get_backlog_room(self, hold_id: int, priority: Priority, rooms: Mapping[_LaneKey, int]) -> int:
+        name = self.backlogs[hold_id] if self._outbox.route else hold_id
+        # A backlog of events for several destinations is sorted into their lanes.
+        return MAX_ALLOWANCE if name is None else rooms.get((name, priority), self._extra)
+
+    def _get_room(self, lane: _Lane, now: float) -> int:
+        extra = EXTRA_MESSAGES_WHEN_SLOW if now - lane.returned_at < _SLOW_SECONDS else self._extra
+        return max(0, min(MAX_ALLOWANCE, extra + round(lane.taken.read(now))) - len(lane.published_at))
+
+    def _check_lanes(self, connection: Connection[Any], now: float) -> None:
+        """Find out what has become of the published messages of the lanes that have used half of their allowance."""
+        due = []
+        for key, lane in list(self._lanes.items()):
+            count, age_seconds = len(lane.published_at), now - lane.checked_at
+            if not count and age_seconds > _SLOW_SECONDS:
+                del self._lanes[key]
+            elif count and age_seconds >= _CHECK_SECONDS + count * _CHECK_SECONDS_PER_MESSAGE:
+                due += [lane] if count >= self._get_room(lane, now) or age_seconds > _FORGET_SECONDS else []
+        if not due:
+            return
+        is_parked = relay_queries.find_unclaimed(
+            connection, self._outbox, [id_ for lane in due for id_ in lane.published_at]
+        )
+        for lane in due:
+            recent = {id_: at for id_, at in lane.published_at.items() if now - at < _FORGET_SECONDS}
+            lane.taken.add(len(recent.keys() - is_parked.keys()), now)
+            if any(map(is_parked.get, recent)):
+                lane.returned_at = now
+            lane.published_at = {id_: at for id_, at in recent.items() if is_parked.get(id_) is False}
+            lane.checked_at = now
