@@ -19,7 +19,7 @@ from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.channel import MailChannel
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import Provider
-from outbox_mail.mail.providers.capability_check import check_and_send
+from outbox_mail.mail.providers.capability_check import EmailSender
 from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.mail.routes import ProviderRoutes
 from outbox_mail.mail.templates import Templates
@@ -29,10 +29,11 @@ from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.dispatch import Dispatcher
 from outbox_mail.outbox.deliver.retry import RetryPolicy
-from outbox_mail.outbox.holds import circuit_breaker, parking
+from outbox_mail.outbox.holds import circuit_breaker
 from outbox_mail.outbox.policy.model import ProbePolicy
 from outbox_mail.outbox.signals import Signal, Signals
 from tests.circuits import age_failures
+from tests.support.holds import release_ended_holds
 
 
 @dataclass
@@ -57,9 +58,6 @@ class DeliveryHarness:
             after = self.delivery.deliver(waiting.popleft())
             if after.next_in_order:
                 waiting.appendleft(after.next_in_order[1])
-            if after.limit_hit:
-                parked = self.delivery.postpone_rate_limited_messages(after.limit_hit, waiting)
-                waiting = deque(id_ for id_ in waiting if id_ not in parked)
 
     def configure_channel(self, **changes: Any) -> None:
         """Replace attributes of the mail channel."""
@@ -92,7 +90,7 @@ class DeliveryHarness:
     def run_relay_round(self, room: int = 100) -> int:
         """Run one relay round, deliver its messages and return how many were due."""
         circuit_breaker.release_due_probes(self.connection, MAIL)
-        parking.release_held_messages(self.connection, MAIL, limit=10_000)
+        release_ended_holds(self.connection, MAIL)
         with self.connection.transaction():
             taken = relay_queries.take_due_rows(
                 self.connection,
@@ -148,7 +146,7 @@ def make_delivery(url: str, provider: Provider, folder: Path, signals: Signals, 
     }
     parts: dict[str, Any] = {
         "database": database,
-        "dispatch": Dispatcher({provider.name: provider}, routes, breakers, hand_over=check_and_send),
+        "dispatch": Dispatcher({provider.name: provider}, routes, breakers, sender=EmailSender()),
         "retry_policy": RetryPolicy(max_attempts=3, schedule_seconds=(30.0, 120.0), jitter=0.2),
         "signals": signals,
         "deadline_seconds": 5.0,
