@@ -1,0 +1,30 @@
+"""The page that follows one email shows the real claim statement, and names files and functions that exist."""
+
+import re
+
+import pytest
+
+from outbox_mail.mail.outbox import MAIL
+from outbox_mail.outbox import transitions
+
+
+@pytest.fixture
+def walkthrough(root):
+    return (root / "docs/architecture/delivery.md").read_text().partition("\n## Dispatch")[0]
+
+
+def test_claim_statement_is_the_one_that_workers_run(walkthrough):
+    documented = re.search(r"<!-- tested: claim -->\n```sql\n(.*?)```", walkthrough, re.DOTALL)[1]
+    real = transitions._build_claim_sql(MAIL, wait_for_lock=False).partition("RETURNING")[0]
+
+    assert re.sub(r"--.*", "", documented).split() == real.split()
+
+
+def test_named_functions_are_in_the_named_files(walkthrough, root):
+    paths = [*re.findall(r"`([\w/]+\.py)`", walkthrough), "outbox/deliver/group_commit.py"]
+    files = [root / path if path.startswith(("relay/", "tasks/")) else root / "outbox_mail" / path for path in paths]
+    defined = set(re.findall(r"def (\w+)", "".join(file.read_text() for file in files)))
+    named = set(re.findall(r"(\w+)\(\)`", walkthrough))
+
+    assert "run_job" in named
+    assert named <= defined
