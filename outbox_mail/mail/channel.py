@@ -133,7 +133,7 @@ class MailChannel:
             values = [parameters.get(name) for name in secret]
             mail = replace(mail, redacted_parameters=strip_secrets(parameters, secret), secrets=values)
         if self.budget:
-            self.budget.watch(mail)
+            self.budget.watch((message.id, message.claims), mail)
         return mail
 
     def remove_secrets(self, connection: Connection[Any], ids: Sequence[UUID]) -> None:

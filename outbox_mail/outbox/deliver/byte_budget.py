@@ -27,6 +27,9 @@ _MAX_WAITING: Final = 3000
 _RESUME_TIMEOUT_SECONDS: Final = 2.0
 """How long room is kept for a resumed message, which another worker may take. A late message keeps its rank."""
 
+ClaimKey = tuple[UUID, int]
+"""The id of a message and the number of its claim, which together identify one delivery."""
+
 
 class BudgetRequest(NamedTuple):
     """A request to reserve bytes for delivering one message. Requests sort by priority, then by message age."""
@@ -36,6 +39,11 @@ class BudgetRequest(NamedTuple):
     id: UUID
     claims: int
     size_bytes: int
+
+    @property
+    def key(self) -> ClaimKey:
+        """The delivery that makes the request."""
+        return self.id, self.claims
 
 
 class BudgetExceededError(Exception):
@@ -55,40 +63,38 @@ class ByteBudget:
     def __init__(self, limit_bytes: int, *, clock: Callable[[], float] = time.monotonic) -> None:
         self._limit_bytes, self._clock = limit_bytes, clock
         self._lock = threading.Lock()
-        self._reserved_bytes: dict[int, int] = {}
+        self._reserved_bytes: dict[ClaimKey, int] = {}
         self._waiting: list[BudgetRequest] = []
         self._resumed_at: dict[UUID, float] = {}
         self._collector = CycleCollector()
 
     def reserve(self, request: BudgetRequest) -> None:
-        """Reserve the requested bytes for the current thread, or raise ``BudgetExceededError`` if they do not fit.
+        """Reserve the requested bytes for the request's claim, or raise ``BudgetExceededError`` if they do not fit.
 
         Waiting requests that sort before this one count as reserved, so that small messages cannot starve a larger one.
         A request larger than the whole budget is granted once it is first in line and nothing else is reserved.
         """
-        thread = threading.get_ident()
         with self._lock:
             self._remove(request.id)
             self._remove_overdue()
             position = bisect_left(self._waiting, request)
-            taken_bytes = sum(size for owner, size in self._reserved_bytes.items() if owner != thread)
+            taken_bytes = sum(size for owner, size in self._reserved_bytes.items() if owner != request.key)
             taken_bytes += sum(each.size_bytes for each in self._waiting[:position])
             if not self._has_room(taken_bytes, request):
                 raise BudgetExceededError(request, _MIN_DELAY_SECONDS + position * _DELAY_PER_POSITION_SECONDS)
-            self._reserved_bytes[thread] = request.size_bytes
+            self._reserved_bytes[request.key] = request.size_bytes
 
-    def watch(self, prepared: object) -> None:
-        """Track the current thread's prepared message, so that ``release()`` can check that its memory was freed."""
-        if threading.get_ident() in self._reserved_bytes:
-            self._collector.watch(prepared)
+    def watch(self, key: ClaimKey, prepared: object) -> None:
+        """Track a claim's prepared message, so that ``release()`` can check that its memory was freed."""
+        if key in self._reserved_bytes:
+            self._collector.watch(key, prepared)
 
-    def release(self) -> None:
-        """End the current thread's reservation, if it has one."""
-        thread = threading.get_ident()
-        if size_bytes := self._reserved_bytes.get(thread):
-            self._collector.collect_if_retained(size_bytes)
+    def release(self, key: ClaimKey) -> None:
+        """End a claim's reservation, if it has one."""
+        if size_bytes := self._reserved_bytes.get(key):
+            self._collector.collect_if_retained(key, size_bytes)
             with self._lock:
-                del self._reserved_bytes[thread]
+                del self._reserved_bytes[key]
 
     def add_waiting(self, request: BudgetRequest) -> None:
         """Add a request that did not fit in the budget to the waiting list.

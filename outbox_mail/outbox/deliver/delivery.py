@@ -125,8 +125,8 @@ class DeliveryPipeline:
         finally:
             if job.slot and self.dispatch.limiter:
                 self.dispatch.limiter.release_slot(job.slot)
-            if self.budget:
-                self.budget.release()
+            if self.budget and isinstance(job.claim, Claim):
+                self.budget.release((job.id, job.claim.row["claims"]))
         if self.budget and not job.needs_isolation:
             job.resumed = self._resume_large_messages(self.budget, job.id)
 

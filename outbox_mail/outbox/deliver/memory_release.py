@@ -7,6 +7,7 @@ import gc
 import sys
 import threading
 import weakref
+from collections.abc import Hashable
 from typing import Final
 
 _M_TRIM_THRESHOLD: Final = -1
@@ -35,20 +36,20 @@ class CycleCollector:
     """
 
     def __init__(self) -> None:
-        self._watched: dict[int, weakref.ref[object]] = {}
+        self._watched: dict[Hashable, weakref.ref[object]] = {}
         self._retained_bytes = 0
         self._lock = threading.Lock()
 
-    def watch(self, prepared: object) -> None:
-        """Keep a weak reference to the message that the current thread has prepared."""
-        self._watched[threading.get_ident()] = weakref.ref(prepared)
+    def watch(self, key: Hashable, prepared: object) -> None:
+        """Keep a weak reference to the prepared message of the delivery that ``key`` identifies."""
+        self._watched[key] = weakref.ref(prepared)
 
-    def collect_if_retained(self, size_bytes: int) -> None:
+    def collect_if_retained(self, key: Hashable, size_bytes: int) -> None:
         """Run the garbage collector once the finished messages that are still in memory reach a size limit.
 
-        ``size_bytes`` is added to the total unless the current thread's message has already been freed.
+        ``size_bytes`` is added to the total unless the message watched under ``key`` has already been freed.
         """
-        watched = self._watched.pop(threading.get_ident(), None)
+        watched = self._watched.pop(key, None)
         if watched is not None and watched() is None:
             return
         with self._lock:

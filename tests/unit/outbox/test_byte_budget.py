@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from uuid import uuid4
 
@@ -21,8 +22,8 @@ def test_newer_request_passes_only_if_it_leaves_room_or_is_more_urgent() -> None
 
     with pytest.raises(BudgetExceededError):
         budget.reserve(make_request(2, 21))
-    budget.reserve(make_request(2, 20))
-    budget.release()
+    budget.reserve(small := make_request(2, 20))
+    budget.release(small.key)
     budget.reserve(make_request(2, 100, Priority.HIGH))
 
 
@@ -49,3 +50,18 @@ def test_delay_grows_with_the_backlog_up_to_a_limit() -> None:
         delays.append(refused.value.delay_seconds)
 
     assert delays == pytest.approx([5.1, 305, 305])
+
+
+def test_reservation_belongs_to_a_claim_and_not_to_a_thread() -> None:
+    budget, first = ByteBudget(100), make_request(1, 60)
+    budget.reserve(first)
+    budget.reserve(first._replace(size_bytes=70))
+    again = first._replace(claims=2)
+
+    budget.release(again.key)
+    with pytest.raises(BudgetExceededError):
+        budget.reserve(again)
+
+    with ThreadPoolExecutor(1) as other_thread:
+        other_thread.submit(budget.release, first.key).result()
+    budget.reserve(again)
