@@ -96,7 +96,7 @@ _TASKS_PER_THREAD: Final = 16
 """The limit on running tasks per delivery thread. Their threads start on demand and only wait.
 
 Each delivery thread can keep seven tasks open: one in flight and two queued at each priority. The rest is room for
-prefetched, countdown and periodic tasks.
+prefetched, countdown and periodic tasks, and for tasks whose messages wait for a limit.
 """
 
 _MALFORMED_MESSAGE_ERRORS: Final = (AttributeError, LookupError, RecursionError, TypeError, ValueError)

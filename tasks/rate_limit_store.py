@@ -18,6 +18,7 @@ from kombu.exceptions import KombuError
 from outbox_mail.constants import MAX_RECIPIENTS
 from outbox_mail.outbox.deliver.rate_limit_store import (
     BURST_SECONDS,
+    MAX_SEND_LAG_SECONDS,
     AppliedLimit,
     LocalRateLimitStore,
     ShareLookup,
@@ -38,7 +39,8 @@ _MALFORMED_RESPONSE_ERRORS: Final = (IndexError, TypeError, ValueError)
 _log = logging.getLogger(__name__)
 
 # The script uses the Redis clock, because worker clocks may differ. The arithmetic matches ``compute_next_slot``.
-# KEYS: the provider's pause (its TTL is the duration), then each limit's rate key and set of sends in flight.
+# KEYS: the provider's pause (its TTL is the duration), then each limit's rate key and set of sends in flight, and
+# last each limit's send rate key.
 # ARGV: timeout, burst, lease, maximum pause, token, then each limit's interval and concurrency (0 means unlimited),
 # then 1 for an urgent message, and last the tokens whose release may not have reached Redis yet.
 # While an urgent message keeps asking for a concurrency slot, one slot is kept for it.
@@ -56,12 +58,17 @@ for gate = 1, gates do
         redis.call('ZREMRANGEBYSCORE', busy, now + longest + lease, '+inf')
         for released in string.gmatch(ARGV[#ARGV], '%S+') do redis.call('ZREM', busy, released) end
         local wanted = busy .. ':urgent'
-        local kept = not is_urgent and math.abs(redis.call('PTTL', wanted) - 100) <= 100 and 1 or 0
+        local wanted_ms = is_urgent and 0 or redis.call('PTTL', wanted)
+        local kept = wanted_ms > 0 and wanted_ms <= 200 and 1 or 0
         if redis.call('ZCARD', busy) + kept >= slots then
             if is_urgent then redis.call('SET', wanted, 1, 'PX', 200) end
             return {0, gate, '0'}
         end
     end
+end
+local function read_time(key, interval)
+    local stored = tonumber(redis.call('GET', key) or 0) or 0
+    return stored <= now + longest + lease + MOST_RECIPIENTS * interval and stored or 0
 end
 local pause = math.max(0, redis.call('PTTL', KEYS[1])) / 1000
 local start = pause <= longest and now + pause or now
@@ -69,8 +76,8 @@ local at, last, free = start, 0, {}
 for gate = 1, gates do
     local interval = tonumber(ARGV[4 + 2 * gate])
     if interval > 0 then
-        local free_at = tonumber(redis.call('GET', KEYS[2 * gate]) or 0) or 0
-        if not (free_at <= now + longest + lease + MOST_RECIPIENTS * interval) then free_at = 0 end
+        local sendable_at = read_time(KEYS[1 + 2 * gates + gate], interval) - MAX_SEND_LAG
+        local free_at = math.max(read_time(KEYS[2 * gate], interval), sendable_at)
         local slot = math.max(start, free_at - burst)
         free[gate] = math.max(slot, free_at) + interval
         if slot > at then at, last = slot, gate end
@@ -88,13 +95,20 @@ for gate = 1, gates do
     end
 end
 return {1, last, wait}
-""".replace("MOST_RECIPIENTS", str(MAX_RECIPIENTS))
+""".replace("MOST_RECIPIENTS", str(MAX_RECIPIENTS)).replace("MAX_SEND_LAG", str(MAX_SEND_LAG_SECONDS))
 # KEYS: the set of each slot. ARGV: the lease, then the token of each slot.
 _RENEW_SCRIPT: Final = """
 local time, lease = redis.call('TIME'), tonumber(ARGV[1])
 for number, key in ipairs(KEYS) do
     redis.call('ZADD', key, time[1] + time[2] / 1000000 + lease, ARGV[1 + number])
     redis.call('EXPIRE', key, math.ceil(lease) + 1)
+end
+"""
+# KEYS: the rate key of each limit. ARGV: the interval of each limit. An expired key has nothing to refund.
+_REFUND_SCRIPT: Final = """
+for number, key in ipairs(KEYS) do
+    local free_at, ttl = tonumber(redis.call('GET', key) or ''), redis.call('PTTL', key)
+    if free_at and ttl > 0 then redis.call('SET', key, string.format('%.6f', free_at - ARGV[number]), 'PX', ttl) end
 end
 """
 
@@ -170,11 +184,9 @@ class RedisRateLimitStore(LocalRateLimitStore):
             if is_first:
                 self._executor.submit(self._remove_released_slots)
         if refund and (rates := [limit for limit in applied_limits if limit.interval_seconds]):
-            self._call_redis(
-                lambda client: [
-                    client.incrbyfloat(f"{self._prefix}:{each.rate_key}", -each.interval_seconds) for each in rates
-                ]
-            )
+            keys = [f"{self._prefix}:{limit.rate_key}" for limit in rates]
+            intervals = [limit.interval_seconds for limit in rates]
+            self._call_redis(lambda client: client.register_script(_REFUND_SCRIPT)(keys, intervals))
 
     def pause(self, provider: str, seconds: float) -> None:
         """Pause sending through the provider for the given number of seconds.
@@ -199,6 +211,7 @@ class RedisRateLimitStore(LocalRateLimitStore):
         for limit in limits:
             keys += [f"{self._prefix}:{limit.rate_key}", self._make_key(limit.key, "sends")]
             arguments += [limit.interval_seconds, limit.concurrency or 0]
+        keys += [f"{self._prefix}:{limit.send_rate_key}" for limit in limits]
         arguments += [int(limits[0].is_urgent), " ".join([released for _, released in self._released[:]])]
         taken, number, wait_seconds = client.register_script(_ACQUIRE_SCRIPT)(keys, arguments)
         wait_seconds = _clamp_wait_seconds(float(wait_seconds), timeout_seconds if taken else self._longest_seconds)
@@ -230,7 +243,7 @@ class RedisRateLimitStore(LocalRateLimitStore):
             slots, self._is_renewing = list(self._held), bool(self._held)
         if slots:
             keys, tokens = zip(*slots, strict=True)
-            self._call_redis(lambda client: client.eval(_RENEW_SCRIPT, len(keys), *keys, self._lease_seconds, *tokens))
+            self._call_redis(lambda client: client.register_script(_RENEW_SCRIPT)(keys, [self._lease_seconds, *tokens]))
             # The script has brought back any slot that was released in the meantime.
             ended = [slot for slot in slots if slot not in self._held]
             self._call_redis(lambda client: [client.zrem(*slot) for slot in ended])

@@ -9,7 +9,7 @@ import pytest
 import redis
 
 from outbox_mail.outbox.deliver.rate_limit_store import FULL_SHARE, AppliedLimit, LocalRateLimitStore
-from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
+from outbox_mail.outbox.deliver.rate_limiter import Lane, RateLimiter
 from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
 
 pytestmark = pytest.mark.bounds(cpu_seconds=2, memory_mb=150)
@@ -33,6 +33,9 @@ def connect_store(url: str, client: type[redis.Redis] = redis.Redis) -> LocalRat
     "command",
     [
         *(("SET", "outbox_mail:limit:smtp:rate", value) for value in ("9e99", "inf", "nan", "soon", "2145916800")),
+        ("SET", "outbox_mail:limit:smtp:admission", "9e99"),
+        ("SET", "outbox_mail:limit:smtp:sends:urgent", "1"),
+        ("SET", "outbox_mail:limit:smtp:sends:urgent", "1", "EX", TEN_YEARS),
         ("RPUSH", "outbox_mail:limit:smtp:rate", "x"),
         ("SET", "outbox_mail:limit:smtp:pause", "1", "EX", TEN_YEARS),
         ("ZADD", "outbox_mail:limit:smtp:sends", 4102444800, "somebody"),
@@ -44,7 +47,8 @@ def test_corrupt_redis_values_cause_only_bounded_delay(redis_url: str, command: 
         client.execute_command(*command)
 
     limiter = RateLimiter(RateLimits(providers={"smtp": SendLimit(100, 1)}), connect_store(redis_url))
-    with limiter.acquire_slot("smtp", [], timeout_seconds=5):
+    slot = limiter.reserve_slot(Lane(("smtp",)), is_urgent=False)
+    with limiter.acquire_slot("smtp", [], timeout_seconds=5, reserved=slot):
         pass
 
 

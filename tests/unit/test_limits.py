@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from outbox_mail.errors import BusyError, ConfigurationError
 from outbox_mail.outbox.deliver.rate_limit_store import FULL_SHARE, LimitShare, LocalRateLimitStore, compute_next_slot
-from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
+from outbox_mail.outbox.deliver.rate_limiter import Lane, RateLimiter
 from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit, parse_domain_limits, parse_send_limit
 
 RARELY = 0.001
@@ -203,18 +203,36 @@ def test_shared_limit_is_divided_between_processes() -> None:
         pass
 
 
-@pytest.mark.parametrize(
-    ("limit", "pace"),
-    [
-        (SendLimit(RARELY, rate_counts="recipients"), RARELY / 2),
-        (SendLimit(50, concurrency=1), 5),
-        (SendLimit(2, concurrency=1), 2),
-    ],
-)
-def test_busy_error_reports_sustainable_rate(limit: SendLimit, pace: float) -> None:
+@pytest.mark.parametrize("limit", [SendLimit(RARELY), SendLimit(concurrency=1)])
+def test_busy_error_tells_a_rate_limit_from_a_concurrency_limit(limit: SendLimit) -> None:
     limiter = make_limiter(RateLimits(providers={"ses": limit}))
-    mail: dict[str, Any] = {"provider": "ses", "domains": ["a.de", "b.de"], "timeout_seconds": 0}
-    with limiter.acquire_slot(**mail), pytest.raises(BusyError) as caught, limiter.acquire_slot(**mail):
-        pass
-    assert caught.value.pace_per_second == pytest.approx(pace, rel=0.05)
+    limiter.reserve_slot(Lane(("ses",)), is_urgent=False)
+
+    with pytest.raises(BusyError) as caught:
+        limiter.reserve_slot(Lane(("ses",)), is_urgent=False)
+
+    assert caught.value.pace_per_second is not None
     assert caught.value.guessed is (limit.concurrency is not None)
+
+
+@pytest.mark.parametrize("share", [FULL_SHARE, LimitShare(0, 4)])
+def test_only_an_unused_slot_is_refunded(share: LimitShare) -> None:
+    limiter, lane = make_limiter(RateLimits({"ses": SendLimit(RARELY, concurrency=4)}), share), Lane(("ses",))
+    limiter.release_slot(limiter.reserve_slot(lane, is_urgent=False))
+
+    slot = limiter.reserve_slot(lane, is_urgent=False)
+    with limiter.acquire_slot("ses", [], timeout_seconds=0, reserved=slot):
+        pass
+    limiter.release_slot(slot)
+
+    with pytest.raises(BusyError):
+        limiter.reserve_slot(lane, is_urgent=False)
+
+
+def test_reservation_counts_each_recipient() -> None:
+    limiter = make_limiter(RateLimits(providers={"ses": SendLimit(RARELY, rate_counts="recipients")}))
+    limiter.reserve_slot(limiter.make_lane(["ses"], ["a.de", "a.de", "b.de"]), is_urgent=False)
+
+    with pytest.raises(BusyError) as caught:
+        limiter.reserve_slot(limiter.make_lane(["ses"], ["a.de"]), is_urgent=False)
+    assert 2900 < caught.value.retry_after_seconds < 3300

@@ -34,7 +34,7 @@ from outbox_mail.outbox.policy.model import DeliveryAttempt, FailureAction, Fail
 _SLOT_TIMEOUT_SECONDS: Final = 0.15
 """How long a claimed message waits for a provider at which it has reserved no slot, such as a fallback."""
 _RESERVED_SLOT_TIMEOUT_SECONDS: Final = 1.0
-"""How long a message waits for its send time if it has reserved a slot, or is urgent."""
+"""How long a message waits for its send time if it has reserved a slot, is urgent, or has the process to itself."""
 _BOUND_RECHECK_SECONDS: Final = 60.0
 _STALL_SECONDS: Final = 1.0
 """If a send fails this many seconds after its deadline, the worker is assumed to have stalled."""
@@ -235,8 +235,8 @@ class Dispatcher:
     def _wait_for_slot(self, name: str, request: SendRequest) -> AbstractContextManager[None]:
         if self.limiter is None:
             return nullcontext()
-        slot = request.job.slot
-        is_patient = (slot and slot.provider == name) or request.message.priority == Priority.HIGH
+        job, slot = request.job, request.job.slot
+        is_patient = (slot and slot.provider == name) or job.is_isolated or request.message.priority == Priority.HIGH
         seconds = _RESERVED_SLOT_TIMEOUT_SECONDS if is_patient else _SLOT_TIMEOUT_SECONDS
         return self.limiter.acquire_slot(name, request.prepared.domains, timeout_seconds=seconds, reserved=slot)
 

@@ -11,6 +11,7 @@ import psycopg
 from psycopg import Connection
 
 from outbox_mail.errors import BusyError, DatabaseUnavailableError, get_error_class_name
+from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.message_queue import UNKNOWN_LANE
 from outbox_mail.outbox.deliver.rate_limiter import Lane
@@ -61,7 +62,10 @@ def park_behind_limit(pipeline: DeliveryPipeline, ids: Sequence[UUID], busy: Bus
 
     def park(connection: Connection[Any]) -> None:
         hold_id = parking.get_or_create_throttle(connection, outbox, busy.provider, busy.domain)
-        parking.put_messages_on_hold(connection, outbox, ids, hold_id, wait_for_lock=True)
+        parked = parking.put_messages_on_hold(connection, outbox, ids, hold_id, wait_for_lock=True)
+        # A message that is not due yet cannot be parked.
+        if others := set(ids).difference(parked):
+            relay_queries.unpublish(connection, outbox, list(others))
 
     try:
         pipeline.database.run_with_retries(park, timeout_seconds=_TIMEOUT_SECONDS)

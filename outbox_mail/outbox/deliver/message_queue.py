@@ -25,6 +25,8 @@ from outbox_mail.outbox.recent_count import RecentCount
 UNKNOWN_LANE: Final = Lane(())
 """The lane of messages whose providers have not been looked up yet."""
 _LONGEST_RETRY_SECONDS: Final = 0.5
+_LIMITED_SECONDS: Final = 2 * _LONGEST_RETRY_SECONDS
+"""How long a line counts as being at a limit. After that, it is waiting for threads and must not grow any further."""
 _ARRIVALS: Final = count()
 
 
@@ -55,8 +57,8 @@ class _LineKey(NamedTuple):
 @dataclass(slots=True)
 class _Line:
     messages: deque[QueuedMessage] = field(default_factory=deque)
-    is_limited: bool = False
-    """Whether the line has reached a limit since it was last empty."""
+    denied_at: float = -math.inf
+    """When a message of the line last found no free slot."""
     retry_at: float = 0.0
     waits_for: str | None = None
     """The provider or recipient domain whose concurrency limit the line has reached, if any."""
@@ -80,9 +82,10 @@ class MessageQueue:
         for message in messages:
             self._get_line(message).messages.append(message)
 
-    def get_room(self, priority: Priority) -> int:
+    def get_room(self, priority: Priority, now: float) -> int:
         """Return how many more messages fit. Less urgent messages, and lines at a limit, take no room."""
-        lines = (line for key, line in self._lines.items() if key.priority <= priority and not line.is_limited)
+        since = now - _LIMITED_SECONDS
+        lines = (line for key, line in self._lines.items() if key.priority <= priority and line.denied_at < since)
         return max(0, self._capacity - sum(len(line.messages) for line in lines))
 
     def get_ready_at(self) -> float:
@@ -103,8 +106,7 @@ class MessageQueue:
         """Remove the message that ``peek()`` returned."""
         line = self._lines[key := _get_key(message)]
         line.messages.popleft()
-        if line.is_limited:
-            self._started[key].add(1, now)
+        self._started[key].add(1, now)
         if not line.messages:
             del self._lines[key]
 
@@ -115,8 +117,8 @@ class MessageQueue:
         """
         key, line = _get_key(message), self._get_line(message)
         line.messages.appendleft(message)
-        self._started[key].add(-line.is_limited, now)
-        line.is_limited, line.retry_at = True, now + min(busy.retry_after_seconds, _LONGEST_RETRY_SECONDS)
+        self._started[key].add(-1, now)
+        line.denied_at, line.retry_at = now, now + min(busy.retry_after_seconds, _LONGEST_RETRY_SECONDS)
         line.waits_for = (busy.domain or busy.provider) if busy.guessed else None
         if now - message.queued_at > self._max_wait_seconds:
             return list(self._lines.pop(key).messages)

@@ -12,6 +12,8 @@ from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
 
 BURST_SECONDS: Final = 0.01
 """How long unused rate-limit slots stay available, so that a brief gap in traffic does not reduce throughput."""
+MAX_SEND_LAG_SECONDS: Final = 0.5
+"""How far sends may fall behind admissions, as they do after a send without a reservation, before admissions wait."""
 
 
 class AppliedLimit(NamedTuple):
@@ -32,7 +34,12 @@ class AppliedLimit(NamedTuple):
     @property
     def rate_key(self) -> str:
         """The name under which the next free send time is stored."""
-        return f"{self.key}:{'admission' if self.is_early else 'rate'}"
+        return f"{self.key}:admission" if self.is_early else self.send_rate_key
+
+    @property
+    def send_rate_key(self) -> str:
+        """The ``rate_key`` of the check just before the send."""
+        return f"{self.key}:rate"
 
 
 def make_domain_key(domain: str) -> str:
@@ -136,8 +143,11 @@ class LocalRateLimitStore:
             at, last, free_at = start, None, {}
             for gate in applied_limits:
                 if gate.interval_seconds:
+                    sendable_at = self._free_at.get(gate.send_rate_key, 0.0) - MAX_SEND_LAG_SECONDS
                     slot, free_at[gate.rate_key] = compute_next_slot(
-                        start, self._free_at.get(gate.rate_key, 0.0), gate.interval_seconds * shares[gate.key].of
+                        start,
+                        max(self._free_at.get(gate.rate_key, 0.0), sendable_at),
+                        gate.interval_seconds * shares[gate.key].of,
                     )
                     if slot > at:
                         at, last = slot, gate
@@ -148,12 +158,16 @@ class LocalRateLimitStore:
             return SlotRequestResult(True, at - now, last)
 
     def release(self, applied_limits: Sequence[AppliedLimit], token: str, *, refund: bool = False) -> None:  # noqa: ARG002
-        """Release the concurrency slots of a send, without blocking. ``refund`` also returns its share of the rate."""
+        """Release the concurrency slots of a send. ``refund`` also returns its share of the rate."""
+        refunds = {
+            gate.rate_key: gate.interval_seconds * self._share(gate.key).of
+            for gate in applied_limits
+            if refund and gate.rate_key in self._free_at
+        }
         with self._lock:
             self._in_flight.subtract(gate.key for gate in applied_limits if gate.concurrency)
-            for gate in applied_limits:
-                if refund and gate.rate_key in self._free_at:
-                    self._free_at[gate.rate_key] -= gate.interval_seconds
+            for key, seconds in refunds.items():
+                self._free_at[key] -= seconds
 
     def pause(self, provider: str, seconds: float) -> None:
         """Stop allowing sends through ``provider`` for the given number of seconds. The call returns immediately."""

@@ -145,9 +145,13 @@ class RateLimiter:
         limits = find_applicable_limits(self._limits, provider, domains)
         limits = [limit._replace(is_early=True, is_urgent=is_urgent) for limit in limits]
         token = self._make_token() if limits else ""
-        result = self._store.acquire(provider, limits, token, timeout_seconds=lead_seconds)
+        result = None
+        try:
+            result = self._store.acquire(provider, limits, token, timeout_seconds=lead_seconds)
+        finally:
+            if not (result and result.taken):
+                self._add_threads(provider, -1)
         if not result.taken:
-            self._add_threads(provider, -1)
             raise _make_busy_error(provider, result, lead_seconds)
         return Slot(provider, limits, token)
 

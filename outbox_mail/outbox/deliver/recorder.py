@@ -116,9 +116,10 @@ class DeliveryStateWriter:
             written = self._submit_to_group_commit(_WriteRequest(None, job))
             job.claim = written.claim if written and written.claim else self._claim_without_batching(job)
         if isinstance(job.claim, NotClaimed):
-            self._emit_outcome(job, Withdrawn(job.id, job.claim.reason))
+            self._signals.emit(withdrawn := Withdrawn(job.id, job.claim.reason))
             if job.claim.reason == "expired":
                 self._expire_message(job)
+            job.outcome = job.outcome or withdrawn
             return job.claim
         row = job.claim.row
         first_try_seconds = row["age_seconds"] if row["claims"] == 1 else None

@@ -142,7 +142,7 @@ class DeliveryThreadPool:
 
         def is_ready() -> bool:
             # A task of a suspended channel must not keep one of the prefetch slots that all channels share.
-            return id(delivery) in self._suspended or self._queue.get_room(priority) > 0
+            return id(delivery) in self._suspended or self._queue.get_room(priority, time.monotonic()) > 0
 
         with self._lock:
             self._not_full.wait_for(lambda: self._stopping or is_ready(), self._timeout_seconds)
@@ -154,7 +154,10 @@ class DeliveryThreadPool:
     def get_capacity(self) -> dict[Priority, int]:
         """Return the number of additional ids that can be queued at each priority."""
         with self._lock:
-            return {priority: 0 if self._stopping else self._queue.get_room(priority) for priority in Priority}
+            return {
+                priority: 0 if self._stopping else self._queue.get_room(priority, time.monotonic())
+                for priority in Priority
+            }
 
     def submit_nowait(
         self, delivery: DeliveryPipeline, priority: Priority, ids: Sequence[UUID], batch: DeliveryBatch | None = None
@@ -268,6 +271,8 @@ class DeliveryThreadPool:
                     self._park_messages(*worker.overflow.pop())
             except Exception as error:  # noqa: BLE001 - the thread must go on to the next message
                 _log_thread_error(error)
+            # The claimed row may be large or hold secrets, so an idle thread must not keep it.
+            worker.message = message = None
 
     def _deliver_message(self, message: QueuedMessage, worker: _Worker) -> None:
         """Run a message's job, queue the follow-up work, and report the outcome to the message's batch."""
@@ -350,7 +355,7 @@ class DeliveryThreadPool:
 
     def _pop_message(self, message: QueuedMessage, now: float) -> QueuedMessage:
         self._queue.pop(message, now)
-        if self._queue.get_room(message.priority):
+        if self._queue.get_room(message.priority, now):
             # Wake all submitters: the first may have lower-priority ids that do not fit yet.
             self._not_full.notify_all()
         return message
@@ -380,7 +385,7 @@ class DeliveryThreadPool:
     def _reserve_slot(self, message: QueuedMessage, worker: _Worker) -> bool:
         """Give a message a slot if its lane needs one. Return False if it has to wait, and is back in the queue."""
         pipeline, job = message.pipeline, message.job
-        if job.slot or message.lane is None or (limiter := pipeline.dispatch.limiter) is None:
+        if job.slot or job.claim or message.lane is None or (limiter := pipeline.dispatch.limiter) is None:
             return True
         try:
             job.slot = limiter.reserve_slot(message.lane, is_urgent=message.priority is Priority.HIGH)

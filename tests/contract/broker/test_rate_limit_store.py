@@ -55,12 +55,58 @@ def test_denied_request_consumes_no_other_limit(backend: Backend) -> None:
 
 
 def test_slot_of_a_dead_worker_expires(backend: Backend) -> None:
-    assert acquire(create_store(backend, lease_seconds=0.1), ONE_AT_A_TIME).taken
+    dead = create_store(backend, lease_seconds=0.1)
+    dead._schedule_renewal = lambda: None
+    assert acquire(dead, ONE_AT_A_TIME).taken
     survivor = create_store(backend)
 
     wait_until(lambda: acquire(survivor, ONE_AT_A_TIME).taken, what="the lease to expire")
 
     assert not acquire(create_store(backend), ONE_AT_A_TIME).taken
+
+
+def test_slot_is_renewed_until_it_is_released(backend: Backend, client: redis.Redis) -> None:
+    store, key = create_store(backend, lease_seconds=0.15), "outbox_mail:limit:@example.com:sends"
+    assert store.acquire("ses", [ONE_AT_A_TIME], "token", timeout_seconds=0).taken
+    seconds, microseconds = client.time()
+
+    wait_until(lambda: (client.zscore(key, "token") or 0) > seconds + microseconds / 1e6 + 0.3, what="renewals")
+    store.release([ONE_AT_A_TIME], "token")
+
+    wait_until(lambda: not store._is_renewing, what="the renewals to end")
+    wait_until(lambda: not client.exists(key), what="the released slot")
+
+
+def test_urgent_message_keeps_a_freed_slot_from_other_workers(backend: Backend, client: redis.Redis) -> None:
+    busy, other, urgent = create_store(backend), create_store(backend), ONE_AT_A_TIME._replace(is_urgent=True)
+
+    def is_slot_kept() -> bool:
+        assert busy.acquire("ses", [urgent], "token", timeout_seconds=0).taken
+        assert not acquire(other, urgent).taken
+        busy.release([urgent], "token")
+        # The claim on the slot lapses after 0.2 s, so a stalled test has to start again.
+        if taken := busy.acquire("ses", [ONE_AT_A_TIME], "token", timeout_seconds=0).taken:
+            busy.release([ONE_AT_A_TIME], "token")
+        client.delete("outbox_mail:limit:@example.com:sends")
+        wait_until(lambda: not busy._released)
+        return not taken
+
+    wait_until(is_slot_kept, what="the slot to be kept")
+    assert other.acquire("ses", [urgent], "urgent", timeout_seconds=0).taken
+    other.release([urgent], "urgent")
+    wait_until(lambda: acquire(busy, ONE_AT_A_TIME).taken, what="the slot, once no urgent message asks for it")
+
+
+def test_refund_returns_the_rate_to_all_workers(backend: Backend, client: redis.Redis) -> None:
+    store = create_store(backend)
+    store.release([RATE], "expired", refund=True)
+    assert client.keys() == []
+    assert acquire(store, RATE).taken
+
+    store.release([RATE], "token", refund=True)
+
+    assert -1 not in map(client.ttl, client.keys())
+    assert [acquire(create_store(backend), RATE).taken for _ in range(2)] == [True, False]
 
 
 def test_provider_pause_is_shared_and_capped(backend: Backend, client: redis.Redis) -> None:

@@ -7,7 +7,7 @@ Its tables are in ``channels.py``. Copy both files to start a new channel.
 from __future__ import annotations
 
 import threading
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any, Final
 from uuid import UUID
@@ -15,7 +15,7 @@ from uuid import UUID
 import psycopg
 import pytest
 
-from outbox_mail.outbox.deliver.channel import DeliveryPolicy
+from outbox_mail.outbox.deliver.channel import DeliveryPolicy, MessageRoute
 from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
@@ -83,10 +83,8 @@ class NoteChannel:
     def prepare(self, message: Note) -> PreparedNote:
         return PreparedNote(message.body)
 
-    def find_same_limit(
-        self, connection: Any, routes: Any, message: Note, busy: Any, ids: Collection[UUID]
-    ) -> list[UUID]:
-        return []
+    def find_routes(self, connection: Any, routes: Any, ids: Sequence[UUID]) -> list[MessageRoute]:
+        return [MessageRoute(id_, routes.providers) for id_ in ids]
 
 
 @dataclass

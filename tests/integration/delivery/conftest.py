@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Any
@@ -11,6 +11,7 @@ from uuid import UUID
 
 import psycopg
 import pytest
+import redis
 from psycopg.rows import dict_row
 
 from outbox_mail import enqueue
@@ -25,10 +26,15 @@ from outbox_mail.mail.routes import ProviderRoutes
 from outbox_mail.mail.templates import Templates
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.deliver import thread_pool
 from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.dispatch import Dispatcher
+from outbox_mail.outbox.deliver.rate_limit_store import FULL_SHARE, LocalRateLimitStore
+from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
+from outbox_mail.outbox.deliver.rate_limits import RateLimits
 from outbox_mail.outbox.deliver.retry import RetryPolicy
+from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool
 from outbox_mail.outbox.holds import circuit_breaker
 from outbox_mail.outbox.policy.model import ProbePolicy
 from outbox_mail.outbox.signals import Signal, Signals
@@ -86,6 +92,19 @@ class DeliveryHarness:
             self.delivery.dispatch, providers={provider.name: provider}, routes=routes, breakers=breakers
         )
         self.delivery = replace(self.delivery, dispatch=dispatch, retry_policy=RetryPolicy())
+
+    def use_limits(
+        self, limits: RateLimits, routes: ProviderRoutes | None = None, store: LocalRateLimitStore | None = None
+    ) -> None:
+        """Deliver under ``limits`` from now on. With ``routes``, each of their providers is a new memory provider."""
+        dispatch = replace(self.delivery.dispatch, limiter=RateLimiter(limits, store or LocalRateLimitStore()))
+        if routes is not None:
+            dispatch = replace(dispatch, providers={name: MemoryProvider() for name in routes.providers}, routes=routes)
+        self.delivery = replace(self.delivery, dispatch=dispatch)
+
+    def fetch_states(self, *ids: UUID) -> list[tuple[str, int, int]]:
+        """Return each message's status, attempt count and claim count."""
+        return [(row["status"], row["attempt_count"], row["claims"]) for row in map(self.fetch_row, ids)]
 
     def run_relay_round(self, room: int = 100) -> int:
         """Run one relay round, deliver its messages and return how many were due."""
@@ -177,3 +196,29 @@ def harness(database_url: str, connection: psycopg.Connection[Any], folder: Path
     made.write_template("HELLO", body="Hello {{ name | default('you') }}")
     yield made
     made.delivery.database.close()
+
+
+@pytest.fixture
+def start(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., DeliveryThreadPool]]:
+    """A factory for thread pools that are shut down after the test. By default, no message is parked for its age."""
+    made: list[DeliveryThreadPool] = []
+
+    def make(number: int, *, max_wait_seconds: float = 3600, **options: float) -> DeliveryThreadPool:
+        for name in ("_MAX_WAIT_SECONDS", "_SINGLE_THREAD_WAIT_SECONDS"):
+            monkeypatch.setattr(thread_pool, name, max_wait_seconds)
+        made.append(DeliveryThreadPool(number, **{"timeout_seconds": 60, "hangs_after_seconds": 60} | options))
+        return made[-1]
+
+    yield make
+    for pool in made:
+        pool.shutdown()
+        pool.wait_for_deliveries()
+
+
+@pytest.fixture
+def connect_store(redis_url: str, monkeypatch: pytest.MonkeyPatch) -> Callable[[], LocalRateLimitStore]:
+    """A factory for the rate-limit stores of workers that share one Redis server."""
+    monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", "postgresql://x@127.0.0.1:1/x")  # Importing ``tasks`` reads it.
+    from tasks.rate_limit_store import RedisRateLimitStore
+
+    return lambda: RedisRateLimitStore(lambda: redis.Redis.from_url(redis_url), lambda _: FULL_SHARE)

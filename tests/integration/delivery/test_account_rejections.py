@@ -12,9 +12,10 @@ from outbox_mail.mail.providers.base import RecipientOutcome, RecipientState, Se
 from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.mail.routes import ProviderRoutes
 from outbox_mail.operations.doctor.delivery import check_operator_errors
-from outbox_mail.outbox.holds import circuit_breaker, parking
+from outbox_mail.outbox.holds import circuit_breaker
 from outbox_mail.settings import load_settings
 from tests.circuits import age_failures
+from tests.support.holds import release_ended_holds
 
 
 class FakeAccount:
@@ -53,7 +54,7 @@ def release_held_messages(harness):
     harness.connection.execute("UPDATE outbox_holds SET probe_at = now() WHERE until IS NULL")
     harness.make_all_due()
     circuit_breaker.release_due_probes(harness.connection, MAIL)
-    parking.release_held_messages(harness.connection, MAIL, limit=1000)
+    release_ended_holds(harness.connection, MAIL)
 
 
 def allow_early_probe(harness):

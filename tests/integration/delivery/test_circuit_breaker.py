@@ -23,9 +23,10 @@ from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.mail.routes import ProviderRoutes
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
-from outbox_mail.outbox.holds import circuit_breaker, parking
+from outbox_mail.outbox.holds import circuit_breaker
 from outbox_mail.outbox.policy.model import ProbePolicy
 from outbox_mail.outbox.signals import Signals
+from tests.support.holds import release_ended_holds
 
 DeliveryHarness = Any
 
@@ -59,7 +60,7 @@ def make_probe_due(harness: DeliveryHarness) -> None:
 def release_held_messages(harness: DeliveryHarness) -> int:
     """Release probes and held messages as the relay would, and return the number released."""
     freed: int = circuit_breaker.release_due_probes(harness.connection, MAIL)
-    return freed + parking.release_held_messages(harness.connection, MAIL, limit=100)
+    return freed + release_ended_holds(harness.connection, MAIL)
 
 
 def test_unreachable_provider_opens_circuit_without_using_attempt(harness: DeliveryHarness) -> None:

@@ -12,6 +12,7 @@ import pytest
 from outbox_mail.constants import Priority
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import transitions
+from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool
 from outbox_mail.outbox.records import AttemptFailure
 from outbox_mail.outbox.signals import Withdrawn
@@ -141,12 +142,16 @@ def test_only_a_finished_attempt_clears_a_suspect(harness: DeliveryHarness, code
         harness.connection, MAIL, id_, 2, AttemptFailure("transient", code, ""), delay_seconds=None
     )
 
-    assert harness.delivery.deliver(id_, lambda: None).needs_isolation is is_suspect
+    harness.delivery.run_job(job := DeliveryJob(id_))
+
+    assert job.needs_isolation is is_suspect
 
 
 def test_a_suspect_that_is_not_due_does_not_drain_the_process(harness: DeliveryHarness) -> None:
     id_ = crash(harness, harness.enqueue())
     harness.connection.execute("UPDATE email_messages SET due_at = now() + interval '1 hour'")
 
-    assert not harness.delivery.deliver(id_, lambda: None).needs_isolation
+    harness.delivery.run_job(job := DeliveryJob(id_))
+
+    assert not job.needs_isolation
     assert harness.signals == [Withdrawn(id_, "not_due")]

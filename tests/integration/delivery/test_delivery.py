@@ -20,6 +20,7 @@ from outbox_mail.mail.sender_domains import SenderDomains
 from outbox_mail.mail.templates import Templates
 from outbox_mail.outbox import signals, transitions
 from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.signals import Claimed, DatabaseUnavailable, Signal
 from outbox_mail.testing.waiting import wait_until
 
@@ -129,9 +130,9 @@ def test_expired_message_has_no_outcome_until_its_failure_is_stored(harness: Del
     harness.connection.execute("ALTER TABLE email_messages ADD CHECK (status <> 'FAILED')")
 
     with pytest.raises(psycopg.errors.CheckViolation):
-        harness.deliver(id_)
+        harness.delivery.run_job(job := DeliveryJob(id_))
 
-    assert harness.delivery.pop_outcome() is None
+    assert job.outcome is None
 
 
 def test_operator_can_override_template_expiry(harness: DeliveryHarness) -> None:

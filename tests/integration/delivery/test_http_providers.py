@@ -13,9 +13,10 @@ import pytest
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.mail.routes import ProviderRoutes
-from outbox_mail.outbox.holds import circuit_breaker, parking
+from outbox_mail.outbox.holds import circuit_breaker
 from outbox_mail.testing.apis import postmark, resend
 from outbox_mail.testing.apis.server import ApiServer, FakeApi, Fault, Reply
+from tests.support.holds import release_ended_holds
 
 DeliveryHarness = Any
 
@@ -41,7 +42,7 @@ def deliver_until_finished(harness: DeliveryHarness, id_: UUID) -> int:
         harness.connection.execute("UPDATE outbox_holds SET probe_at = now()")
         harness.make_all_due()
         circuit_breaker.release_due_probes(harness.connection, MAIL)
-        parking.release_held_messages(harness.connection, MAIL, limit=100)
+        release_ended_holds(harness.connection, MAIL)
         harness.deliver(id_)
     raise AssertionError(harness.fetch_row(id_))
 

@@ -12,10 +12,11 @@ import pytest
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.mail.routes import ProviderRoutes
-from outbox_mail.outbox.holds import circuit_breaker, parking
+from outbox_mail.outbox.holds import circuit_breaker
 from outbox_mail.testing.apis.oauth import TokenApi
 from outbox_mail.testing.apis.server import ApiServer, Fault, Reply
 from outbox_mail.testing.sink import Sink, SinkBehaviour
+from tests.support.holds import release_ended_holds
 
 DeliveryHarness = Any
 
@@ -47,7 +48,7 @@ def deliver_all(harness: DeliveryHarness) -> list[tuple[str, int]]:
     harness.connection.execute("UPDATE outbox_holds SET probe_at = now()")
     harness.make_all_due()
     circuit_breaker.release_due_probes(harness.connection, MAIL)
-    parking.release_held_messages(harness.connection, MAIL, limit=100)
+    release_ended_holds(harness.connection, MAIL)
     ids = [id_ for (id_,) in harness.connection.execute("SELECT id FROM email_messages WHERE hold_id IS NULL")]
     for id_ in ids:
         harness.deliver(id_)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import gc
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
+from unittest.mock import Mock
 from uuid import UUID, uuid4
 
 import psycopg
@@ -15,68 +17,25 @@ import pytest
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import DatabaseUnavailableError, TemplateError
-from outbox_mail.mail.providers.base import ComposedEmail, Deadline, SendResult
+from outbox_mail.mail.outbox import MAIL
+from outbox_mail.mail.providers.base import ComposedEmail, Deadline
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.deliver.batch import DeliveryBatch
-from outbox_mail.outbox.deliver.delivery import DeliveryPipeline, DeliveryResult, RateLimitHit
+from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.deliver.thread_pool import QUEUED_PER_THREAD, DeliveryThreadPool
 from outbox_mail.testing.waiting import wait_until
 from tests.support.leases import crash
+from tests.support.thread_pools import BlockingProvider, submit_batch, wait_for_summary
 
 DeliveryHarness = Any
 Start = Callable[..., DeliveryThreadPool]
-
-
-class BlockingProvider:
-    """A provider whose sends block until the test releases them."""
-
-    def __init__(self, harness: DeliveryHarness) -> None:
-        self.asked: list[UUID] = []
-        self.places = threading.Semaphore(0)
-        self._send = harness.provider.send
-        harness.provider.send = self.send
-
-    def send(self, mail: ComposedEmail, deadline: Deadline) -> SendResult:
-        self.asked.append(mail.id)
-        assert self.places.acquire(timeout=60)
-        result: SendResult = self._send(mail, deadline)
-        return result
-
-
-@pytest.fixture
-def start() -> Iterator[Start]:
-    """A factory for thread pools that are shut down after the test."""
-    made: list[DeliveryThreadPool] = []
-
-    def make(number: int, *, timeout_seconds: float = 60, hangs_after_seconds: float = 60) -> DeliveryThreadPool:
-        made.append(
-            DeliveryThreadPool(number, timeout_seconds=timeout_seconds, hangs_after_seconds=hangs_after_seconds)
-        )
-        return made[-1]
-
-    yield make
-    for senders in made:
-        senders.shutdown()
-        senders.wait_for_deliveries()
 
 
 def fetch_statuses(harness: DeliveryHarness, ids: list[UUID]) -> list[str]:
     return [harness.fetch_row(id_)["status"] for id_ in ids]
 
 
-def submit_batch(senders: DeliveryThreadPool, delivery: DeliveryPipeline, *ids: UUID) -> DeliveryBatch:
-    batch = DeliveryBatch(ids)
-    senders.submit(delivery, Priority.NORMAL, ids, batch)
-    return batch
-
-
-def wait_for_summary(batch: DeliveryBatch) -> dict[str, Any]:
-    assert batch.wait(60)
-    return batch.summarize()
-
-
 def test_batch_reports_full_queue_and_locked_table(harness: DeliveryHarness, start: Start) -> None:
-    gate, senders = BlockingProvider(harness), start(1, timeout_seconds=0)
+    gate, senders = BlockingProvider(harness.provider), start(1, timeout_seconds=0)
     running, refused, late, *queued = (harness.enqueue() for _ in range(3 + QUEUED_PER_THREAD))
     batch = submit_batch(senders, harness.delivery, running, *queued)
     wait_until(lambda: gate.asked)
@@ -123,7 +82,7 @@ def test_submitted_messages_are_sent_once(harness: DeliveryHarness, start: Start
 
 def test_highest_priority_is_sent_first(harness: DeliveryHarness, start: Start) -> None:
     ids = {priority: harness.enqueue() for priority in Priority}
-    gate = BlockingProvider(harness)
+    gate = BlockingProvider(harness.provider)
     senders = start(1)
     first = harness.enqueue()
     senders.submit(harness.delivery, Priority.BULK, [first])
@@ -138,7 +97,7 @@ def test_highest_priority_is_sent_first(harness: DeliveryHarness, start: Start) 
 
 
 def test_full_queue_blocks_all_but_urgent_submissions(harness: DeliveryHarness, start: Start) -> None:
-    gate = BlockingProvider(harness)
+    gate = BlockingProvider(harness.provider)
     senders = start(1)
     under_way, *waiting = [harness.enqueue() for _ in range(1 + QUEUED_PER_THREAD)]
     senders.submit(harness.delivery, Priority.NORMAL, [under_way])
@@ -156,7 +115,7 @@ def test_full_queue_blocks_all_but_urgent_submissions(harness: DeliveryHarness, 
 
 
 def test_urgent_email_overtakes_waiting_bulk_submission(harness: DeliveryHarness, start: Start) -> None:
-    gate = BlockingProvider(harness)
+    gate = BlockingProvider(harness.provider)
     senders = start(1)
     under_way, *ids = [harness.enqueue() for _ in range(4 + 2 * QUEUED_PER_THREAD)]
     senders.submit(harness.delivery, Priority.NORMAL, [under_way])
@@ -175,7 +134,7 @@ def test_urgent_email_overtakes_waiting_bulk_submission(harness: DeliveryHarness
 
 
 def test_overflow_returns_to_relay_when_provider_is_slow(harness: DeliveryHarness, start: Start) -> None:
-    gate = BlockingProvider(harness)
+    gate = BlockingProvider(harness.provider)
     senders = start(1, timeout_seconds=0.05)
     ids = [harness.enqueue() for _ in range(2 + QUEUED_PER_THREAD)]
     harness.connection.execute("UPDATE email_messages SET published_at = now()")
@@ -190,7 +149,7 @@ def test_overflow_returns_to_relay_when_provider_is_slow(harness: DeliveryHarnes
 
 
 def test_shutdown_stops_claiming_and_records_in_flight_results(harness: DeliveryHarness, start: Start) -> None:
-    gate = BlockingProvider(harness)
+    gate = BlockingProvider(harness.provider)
     senders = start(2)
     ids = [harness.enqueue() for _ in range(5)]
     harness.connection.execute("UPDATE email_messages SET published_at = now()")
@@ -255,7 +214,9 @@ def test_prefetched_claim_survives_error_between_deliveries(
     start(1).submit(harness.delivery, Priority.NORMAL, ids)
 
     wait_until(lambda: harness.list_signal_names().count("Accepted") == 3)
-    assert [(step.acceptance and step.acceptance.id, step.claim and step.claim.id) for step in submitted] == [
+    assert [
+        (step.acceptance and step.acceptance.id, step.job_to_claim and step.job_to_claim.id) for step in submitted
+    ] == [
         (None, ids[0]),
         (ids[0], ids[1]),
         (ids[1], ids[2]),
@@ -336,7 +297,7 @@ def test_ordering_key_advances_without_relay(harness: DeliveryHarness, start: St
 
 def test_busy_ordering_key_does_not_starve_others(harness: DeliveryHarness, start: Start) -> None:
     keyed, other = [harness.enqueue(ordering_key="k") for _ in range(5)], harness.enqueue()
-    gate = BlockingProvider(harness)
+    gate = BlockingProvider(harness.provider)
     senders = start(1)
     senders.submit(harness.delivery, Priority.NORMAL, keyed[:1])
     wait_until(lambda: gate.asked == keyed[:1])
@@ -349,7 +310,7 @@ def test_busy_ordering_key_does_not_starve_others(harness: DeliveryHarness, star
 
 def test_shutdown_releases_next_message_of_ordering_key(harness: DeliveryHarness, start: Start) -> None:
     first, following = harness.enqueue(ordering_key="k"), harness.enqueue(ordering_key="k")
-    gate = BlockingProvider(harness)
+    gate = BlockingProvider(harness.provider)
     senders = start(1)
     senders.submit(harness.delivery, Priority.NORMAL, [first])
     wait_until(lambda: gate.asked == [first])
@@ -372,15 +333,9 @@ def test_shutdown_releases_next_message_of_ordering_key(harness: DeliveryHarness
 def test_thread_continues_after_error(
     harness: DeliveryHarness, start: Start, error: Exception, group: str, code: str
 ) -> None:
-    class Broken:
-        def pop_outcome(self) -> None:
-            pass
-
-        def deliver(self, _id: UUID, _following: object) -> None:
-            raise error
-
+    broken = replace(harness.delivery, channel=Mock(outbox=MAIL, list_at_most_once_kinds=Mock(side_effect=error)))
     senders = start(1)
-    batch = submit_batch(senders, cast("DeliveryPipeline", Broken()), id_ := uuid4())
+    batch = submit_batch(senders, broken, id_ := uuid4())
     assert wait_for_summary(batch) == {group: {code: [str(id_)]}}
     wait_for_summary(submit_batch(senders, harness.delivery, harness.enqueue()))
 
@@ -391,7 +346,7 @@ def test_thread_continues_after_error(
 
 
 def test_pool_reports_activity_until_thread_hangs(harness: DeliveryHarness, start: Start) -> None:
-    gate = BlockingProvider(harness)
+    gate = BlockingProvider(harness.provider)
     quick, slow = start(2), start(1, hangs_after_seconds=0)
     assert (quick.describe_activity(), slow.describe_activity()) == ("idle", "idle")
 
@@ -403,28 +358,11 @@ def test_pool_reports_activity_until_thread_hangs(harness: DeliveryHarness, star
     gate.places.release(3)
 
 
-def test_rate_limited_messages_free_queue_capacity(harness: DeliveryHarness, start: Start) -> None:
-    class Limited:
-        """A delivery whose messages all hit the same rate limit."""
+def test_idle_thread_does_not_keep_its_last_row_in_memory(harness: DeliveryHarness, start: Start) -> None:
+    id_, senders = harness.enqueue(), start(1)
+    wait_for_summary(submit_batch(senders, harness.delivery, id_))
+    wait_until(lambda: senders.describe_activity() == "idle")
 
-        def pop_outcome(self) -> None:
-            pass
+    gc.collect()
 
-        def deliver(self, _id: UUID, _following: object) -> DeliveryResult:
-            assert may_end.acquire(timeout=60)
-            return DeliveryResult(limit_hit=cast("RateLimitHit", "a limit"))
-
-        def postpone_rate_limited_messages(self, _met: RateLimitHit, ids: Sequence[UUID]) -> list[UUID]:
-            return list(ids)
-
-    may_end = threading.Semaphore(0)
-    senders, limited = start(1), cast("DeliveryPipeline", Limited())
-    batch = submit_batch(senders, limited, *[uuid4() for _ in range(1 + QUEUED_PER_THREAD)])
-    wait_until(lambda: senders.describe_activity() != "idle")
-    with ThreadPoolExecutor(2) as pool:
-        more = [pool.submit(senders.submit, harness.delivery, Priority.NORMAL, [harness.enqueue()]) for _ in range(2)]
-        may_end.release()
-        for each in more:
-            each.result(30)
-    wait_until(lambda: len(harness.provider.sent) == 2)
-    assert len(wait_for_summary(batch)["deferred"]["limit_reached"]) == QUEUED_PER_THREAD
+    assert not [each for each in gc.get_objects() if type(each) is DeliveryJob and each.id == id_]

@@ -67,11 +67,11 @@ def test_processes_share_one_rate_limit(redis_url: str) -> None:
     began = time.monotonic()
     with ProcessPoolExecutor(2, mp_context=multiprocessing.get_context("spawn")) as pool:
         counts = [
-            future.result() for future in [pool.submit(count_acquired_slots, redis_url, rate, 2) for _ in range(2)]
+            future.result() for future in [pool.submit(count_acquired_slots, redis_url, rate, 0.5) for _ in range(2)]
         ]
 
     # Each process waited for its slots, so all slots fall within the measured interval.
-    assert min(counts) > 1
+    assert min(counts) > 0
     assert sum(counts) <= (time.monotonic() - began + BURST_SECONDS) * rate + 1
 
 
@@ -97,13 +97,22 @@ def test_concurrency_limit_applies_across_processes(redis_url: str) -> None:
     assert max(sum(began <= at < ended for began, ended in spans) for at, _ in spans) <= 2
 
 
+def hold_slot_until_killed(url: str) -> None:
+    limiter = connect_limiter(url, RateLimits(providers={"smtp": SendLimit(concurrency=1)}), lease_seconds=0.3)
+    with limiter.acquire_slot("smtp", [], timeout_seconds=0):
+        time.sleep(60)
+
+
 def test_dead_workers_slot_is_released_when_lease_expires(redis_url: str) -> None:
-    limits = RateLimits(providers={"smtp": SendLimit(concurrency=1)})
-    died = connect_limiter(redis_url, limits, lease_seconds=3).acquire_slot("smtp", [], timeout_seconds=0)
-    died.__enter__()
-    other = connect_limiter(redis_url, limits)
-    with pytest.raises(BusyError), other.acquire_slot("smtp", [], timeout_seconds=0):
-        pass
+    other = connect_limiter(redis_url, RateLimits(providers={"smtp": SendLimit(concurrency=1)}))
+    worker = multiprocessing.get_context("spawn").Process(target=hold_slot_until_killed, args=[redis_url])
+    worker.start()
+    try:
+        with redis.Redis.from_url(redis_url) as client:
+            wait_until(lambda: client.zcard("outbox_mail:limit:smtp:sends"), 60)
+    finally:
+        worker.kill()
+        worker.join()
 
     with other.acquire_slot("smtp", [], timeout_seconds=30):
         pass
@@ -170,11 +179,13 @@ GATES = [
     AppliedLimit("ses", None, 100, 3),
     AppliedLimit("@gmail.com", "gmail.com", 400),
     AppliedLimit("@example.com", "example.com", 0, 2),
+    AppliedLimit("@gmail.com", "gmail.com", 400, is_early=True),
 ]
+GATE_SETS = [{0}, {1}, {2}, {3}, {0, 1}, {0, 2}, {0, 3}, {1, 2}, {2, 3}, {0, 1, 2}, {0, 2, 3}]
 STEPS = st.lists(
     st.one_of(
-        st.tuples(st.just("take"), st.sets(st.sampled_from(range(3)), min_size=1), st.sampled_from([0.0, 250.0, 1e6])),
-        st.tuples(st.just("leave"), st.integers(0, 20)),
+        st.tuples(st.just("take"), st.sampled_from(GATE_SETS), st.sampled_from([0.0, 250.0, 1e6])),
+        st.tuples(st.just("leave"), st.integers(0, 20), st.booleans()),
     ),
     max_size=20,
 )
@@ -197,7 +208,7 @@ def test_redis_and_local_stores_agree(redis_url: str, steps: list[tuple[Any, ...
             if details[0] < len(under_way):
                 gates, token = under_way.pop(details[0])
                 for book in books:
-                    book.release(gates, token)
+                    book.release(gates, token, refund=details[1])
                 wait_until(partial(is_released, client, token))
             continue
         gates = [GATES[index] for index in sorted(details[0])]

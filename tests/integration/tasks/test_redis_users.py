@@ -14,6 +14,7 @@ from examples.demo.services import build_redis_users
 from outbox_mail import enqueue
 from outbox_mail.embedded import RedisServer, ports
 from outbox_mail.operations.doctor.broker import probe_broker
+from outbox_mail.outbox.deliver.rate_limit_store import FULL_SHARE, AppliedLimit
 from outbox_mail.testing.deployment import Deployment
 
 
@@ -53,6 +54,21 @@ def test_delivery_flower_and_doctor_work_under_acl(
         assert probe_broker(login(server, user), 5) == "noeviction"
     with redis.Redis.from_url(server.url) as client:
         assert client.acl_log() == []
+
+
+def test_worker_may_renew_and_refund_slots(server: RedisServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", "postgresql://x@127.0.0.1:1/x")
+    from tasks.rate_limit_store import RedisRateLimitStore
+
+    client, limits = redis.Redis.from_url(login(server, "worker")), [AppliedLimit("ses", None, 1000, 1, is_early=True)]
+    store = RedisRateLimitStore(lambda: client, lambda _: FULL_SHARE)
+    assert store.acquire("ses", limits, "token", timeout_seconds=0).taken
+
+    store._renew_slots()
+    store.release(limits, "token", refund=True)
+
+    with redis.Redis.from_url(server.url) as administrator:
+        assert administrator.acl_log() == []
 
 
 @pytest.mark.parametrize(

@@ -2,38 +2,52 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
 from outbox_mail.errors import BusyError
-from outbox_mail.events.concurrency import DestinationLimiter
-from outbox_mail.outbox.deliver.rate_limit_store import LimitShare, LocalRateLimitStore
-from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
+from outbox_mail.outbox.deliver.rate_limit_store import FULL_SHARE, LocalRateLimitStore
+from outbox_mail.outbox.deliver.rate_limiter import Lane, RateLimiter
 from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
+
+ERP = Lane(("erp",))
+RARELY = RateLimits({"erp": SendLimit(0.001)})
+
+
+def test_thread_is_available_again_after_one_release() -> None:
+    limiter = RateLimiter(RateLimits(), LocalRateLimitStore(), {"erp": 1})
+    slot = limiter.reserve_slot(ERP, is_urgent=False)
+    limiter.release_slot(slot)
+    limiter.release_slot(slot)
+
+    limiter.reserve_slot(ERP, is_urgent=False)
+    with pytest.raises(BusyError):
+        limiter.reserve_slot(ERP, is_urgent=False)
 
 
 def test_rate_slot_is_not_consumed_without_free_thread() -> None:
-    own = RateLimiter(RateLimits({"erp": SendLimit(concurrency=1)}), LocalRateLimitStore())
-    senders = DestinationLimiter(
-        RateLimits({"erp": SendLimit(0.001)}), LocalRateLimitStore(), own=own, share=lambda _: LimitShare(0, 3)
-    )
-    event = {"provider": "erp", "domains": (), "timeout_seconds": 0}
-    with own.acquire_slot(**event), pytest.raises(BusyError) as caught, senders.acquire_slot(**event):
-        pass
-    assert caught.value.pace_per_second == pytest.approx(3 / 0.2)
+    store = LocalRateLimitStore()
+    with pytest.raises(BusyError):
+        RateLimiter(RARELY, store, {"erp": 0}).reserve_slot(ERP, is_urgent=False)
 
-    with senders.acquire_slot(**event):
-        pass
+    RateLimiter(RARELY, store).reserve_slot(ERP, is_urgent=False)
 
 
-def test_skipped_send_does_not_affect_duration_estimate() -> None:
-    own = RateLimiter(RateLimits({"erp": SendLimit(concurrency=1)}), LocalRateLimitStore())
-    limits, book = RateLimits({"erp": SendLimit(0.001)}), LocalRateLimitStore()
-    senders = DestinationLimiter(limits, book, own=own, share=lambda _: LimitShare(0, 1))
-    event = {"provider": "erp", "domains": (), "timeout_seconds": 0}
-    with RateLimiter(limits, book).acquire_slot(**event), pytest.raises(BusyError), senders.acquire_slot(**event):
-        pass
+def test_thread_is_not_consumed_without_rate_slot() -> None:
+    store = LocalRateLimitStore()
+    limiter, other = RateLimiter(RARELY, store, {"erp": 1}), RateLimiter(RARELY, store)
+    slot = other.reserve_slot(ERP, is_urgent=False)
+    with pytest.raises(BusyError):
+        limiter.reserve_slot(ERP, is_urgent=False)
+    other.release_slot(slot)
 
-    with own.acquire_slot(**event), pytest.raises(BusyError) as caught, senders.acquire_slot(**event):
-        pass
+    limiter.reserve_slot(ERP, is_urgent=False)
 
-    assert caught.value.pace_per_second == pytest.approx(1 / 0.2)
+
+def test_thread_is_not_consumed_by_an_error() -> None:
+    limiter = RateLimiter(RARELY, LocalRateLimitStore(Mock(side_effect=[KeyError("a bug"), FULL_SHARE])), {"erp": 1})
+    with pytest.raises(KeyError):
+        limiter.reserve_slot(ERP, is_urgent=False)
+
+    limiter.reserve_slot(ERP, is_urgent=False)

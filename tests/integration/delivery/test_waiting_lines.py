@@ -1,0 +1,235 @@
+"""Messages at a limit wait in the worker, unclaimed and without a thread, until a slot is free."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from copy import copy
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+from outbox_mail.constants import Priority
+from outbox_mail.mail.routes import ProviderRoutes, parse_provider_routes
+from outbox_mail.operations.holds import pause_resume
+from outbox_mail.operations.holds.scope import HoldScope
+from outbox_mail.outbox.deliver import rate_limiter
+from outbox_mail.outbox.deliver.rate_limit_store import LocalRateLimitStore
+from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
+from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
+from outbox_mail.outbox.deliver.thread_pool import QUEUED_PER_THREAD
+from outbox_mail.testing.waiting import wait_until
+from tests.support.event_worker import Worker
+from tests.support.thread_pools import BlockingProvider, submit_batch, wait_for_summary
+
+DeliveryHarness = Any
+RARELY = 0.001
+SENT_AT_ONCE, UNCLAIMED = ("SENT", 0, 1), ("PENDING", 0, 0)
+RATE, ONE_AT_A_TIME = SendLimit(100), SendLimit(concurrency=1)
+TWO_PROVIDERS = ProviderRoutes(("first", "second"))
+
+
+@pytest.fixture(autouse=True)
+def _keep_lines_in_the_worker(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Allow lines of any length, because their usual length depends on how fast the test runs."""
+    monkeypatch.setattr("outbox_mail.outbox.recent_count.RecentCount.read", lambda *_: 1000.0)
+
+
+def enqueue_published(harness: DeliveryHarness, count: int, **message: Any) -> list[UUID]:
+    ids = [harness.enqueue(**message) for _ in range(count)]
+    harness.connection.execute("UPDATE email_messages SET published_at = now()")
+    return ids
+
+
+@pytest.mark.parametrize(
+    ("limits", "routes", "paused"),
+    [
+        pytest.param(RateLimits({"memory": RATE}), None, None, id="provider rate"),
+        pytest.param(RateLimits({"memory": ONE_AT_A_TIME}), None, None, id="provider concurrency"),
+        pytest.param(RateLimits({"memory": SendLimit(200, rate_counts="recipients")}), None, None, id="recipients"),
+        pytest.param(RateLimits(domains={"gmail.com": RATE}), None, None, id="domain rate"),
+        pytest.param(RateLimits(domains={"gmail.com": ONE_AT_A_TIME}), None, None, id="domain concurrency"),
+        pytest.param(RateLimits({"first": SendLimit(RARELY), "second": RATE}), TWO_PROVIDERS, None, id="fallback"),
+        pytest.param(RateLimits({"second": ONE_AT_A_TIME}), TWO_PROVIDERS, "first", id="paused primary"),
+    ],
+)
+def test_two_workers_claim_each_limited_email_once(
+    harness: DeliveryHarness, start: Any, connect_store: Any, limits: RateLimits, routes: Any, paused: str | None
+) -> None:
+    if paused:
+        pause_resume.pause(harness.connection, HoldScope.PROVIDER, paused, reason="migration", by="test")
+    ids = [harness.enqueue(to=["a@gmail.com", *["b@example.com"][: number % 2]]) for number in range(16)]
+    batches = []
+    for share in (ids[:8], ids[8:]):
+        harness.use_limits(limits, routes, connect_store())
+        batches.append(submit_batch(start(4), harness.delivery, *share))
+
+    assert [list(wait_for_summary(batch)) for batch in batches] == [["sent"], ["sent"]]
+    assert harness.fetch_states(*ids) == [SENT_AT_ONCE] * len(ids)
+
+
+def test_line_at_a_limit_takes_neither_threads_nor_room_from_other_lines(harness: DeliveryHarness, start: Any) -> None:
+    routes = parse_provider_routes([{"tags": ["bulk"], "providers": ["slow"]}], ("quick", "slow"))
+    harness.use_limits(RateLimits({"slow": ONE_AT_A_TIME}), routes)
+    gate, pool = BlockingProvider(harness.delivery.dispatch.providers["slow"]), start(2)
+    slow = [harness.enqueue(tags=["bulk"]) for _ in range(4 * QUEUED_PER_THREAD)]
+    batch = submit_batch(pool, harness.delivery, *slow)
+    wait_until(lambda: gate.asked)
+
+    for priority in Priority:
+        other = harness.enqueue()
+        assert wait_for_summary(submit_batch(pool, harness.delivery, other, priority=priority)) == {
+            "sent": [str(other)]
+        }
+
+    assert sorted(harness.fetch_states(*slow)) == [*[UNCLAIMED] * (len(slow) - 1), ("SENDING", 0, 1)]
+    gate.places.release(len(slow))
+    assert list(wait_for_summary(batch)) == ["sent"]
+
+
+def test_blocked_submission_continues_when_the_queued_messages_meet_a_limit(
+    harness: DeliveryHarness, start: Any
+) -> None:
+    unlimited = harness.delivery
+    harness.use_limits(RateLimits({"memory": SendLimit(RARELY)}))
+    gate, pool = BlockingProvider(harness.provider), start(1)
+    submit_batch(pool, harness.delivery, *enqueue_published(harness, 1 + QUEUED_PER_THREAD))
+    wait_until(lambda: gate.asked)
+
+    with ThreadPoolExecutor(2) as executor:
+        batches = [executor.submit(submit_batch, pool, unlimited, harness.enqueue()) for _ in range(2)]
+        wait_until(lambda: len(pool._not_full._waiters) == 2)
+        gate.places.release(3)
+
+        assert [list(wait_for_summary(batch.result(60))) for batch in batches] == [["sent"], ["sent"]]
+
+
+def test_urgent_email_gets_the_next_free_slot(harness: DeliveryHarness, start: Any) -> None:
+    harness.use_limits(RateLimits({"memory": ONE_AT_A_TIME}))
+    gate, pool = BlockingProvider(harness.provider), start(1)
+    batch = submit_batch(pool, harness.delivery, *enqueue_published(harness, 3))
+    wait_until(lambda: gate.asked)
+    submit_batch(pool, harness.delivery, urgent := harness.enqueue(), priority=Priority.HIGH)
+
+    gate.places.release(4)
+
+    wait_for_summary(batch)
+    assert gate.asked[1] == urgent
+
+
+@pytest.mark.parametrize("template", ["HELLO", "MISSING"])
+def test_freed_slot_wakes_its_line_without_polling(
+    harness: DeliveryHarness, start: Any, monkeypatch: pytest.MonkeyPatch, template: str
+) -> None:
+    monkeypatch.setattr(rate_limiter, "POLL_SECONDS", 3600)
+    monkeypatch.setattr("outbox_mail.outbox.deliver.message_queue._LONGEST_RETRY_SECONDS", 3600)
+    harness.use_limits(RateLimits({"memory": ONE_AT_A_TIME}))
+    ids, pool = [harness.enqueue(template=template) for _ in range(30)], start(8)
+
+    for batch in [submit_batch(pool, harness.delivery, id_) for id_ in ids]:
+        wait_for_summary(batch)
+
+    assert {claims for *_, claims in harness.fetch_states(*ids)} == {1}
+
+
+def test_line_is_not_forgotten_while_the_thread_that_watched_it_is_busy(
+    harness: DeliveryHarness, start: Any, connect_store: Any
+) -> None:
+    routes = parse_provider_routes([{"tags": ["bulk"], "providers": ["limited"]}], ("hung", "limited"))
+    limits = RateLimits({"limited": ONE_AT_A_TIME})
+    harness.use_limits(limits, routes, connect_store())
+    gate, pool = BlockingProvider(harness.delivery.dispatch.providers["hung"]), start(3)
+
+    with RateLimiter(limits, connect_store()).acquire_slot("limited", [], timeout_seconds=0):
+        batch = submit_batch(pool, harness.delivery, waiting := harness.enqueue(tags=["bulk"]))
+        submit_batch(pool, harness.delivery, harness.enqueue(), harness.enqueue())
+        wait_until(lambda: len(gate.asked) == 2)
+
+    assert wait_for_summary(batch) == {"sent": [str(waiting)]}
+    gate.places.release(2)
+
+
+@pytest.mark.parametrize("code", ["shutdown", "table_locked", "worker_busy"])
+def test_waiting_line_returns_to_the_relay_unclaimed(harness: DeliveryHarness, start: Any, code: str) -> None:
+    harness.use_limits(RateLimits({"memory": SendLimit(RARELY)}))
+    first, *waiting = enqueue_published(harness, 4)
+    pool = start(2)
+    wait_for_summary(submit_batch(pool, harness.delivery, first))
+    batch = submit_batch(pool, harness.delivery, *waiting)
+    wait_until(lambda: pool.get_capacity()[Priority.NORMAL] == 2 * QUEUED_PER_THREAD)
+
+    if code == "shutdown":
+        pool.shutdown()
+    elif code == "table_locked":
+        pool.suspend_channel(harness.delivery)
+    else:
+        # A task repeats this call, because a thread may be asking for a message's slot at that moment.
+        wait_until(lambda: pool.return_queued_messages(batch) or batch.wait(0))
+
+    assert set(wait_for_summary(batch)["deferred"][code]) == set(map(str, waiting))
+    pool.resume_channel(harness.delivery)
+    wait_until(lambda: all(harness.fetch_row(id_)["published_at"] is None for id_ in waiting))
+    assert harness.fetch_states(*waiting) == [UNCLAIMED] * 3
+
+
+def test_claimed_message_never_goes_back_into_a_line(harness: DeliveryHarness, start: Any) -> None:
+    requests = []
+
+    class FailingOnce(LocalRateLimitStore):
+        def acquire(self, provider: str, applied_limits: Any, token: str, **options: Any) -> Any:
+            requests.append(token)
+            if len(requests) == 3:  # The second email's reservation, just before the first is recorded.
+                raise KeyError("a bug")
+            return super().acquire(provider, applied_limits, token, **options)
+
+    harness.use_limits(RateLimits({"memory": SendLimit(RARELY)}), store=FailingOnce())
+    ids = enqueue_published(harness, 2)
+
+    wait_for_summary(submit_batch(start(1, max_wait_seconds=0), harness.delivery, *ids))
+
+    assert harness.fetch_states(*ids) == [SENT_AT_ONCE, ("PENDING", 0, 1)]
+
+
+@pytest.fixture
+def events(connection: Any, database_url: str, tmp_path: Path) -> Iterator[Worker]:
+    """An event worker with two destinations, which accept every event."""
+    (file := tmp_path / "destinations.toml").write_text("""
+        [destinations]
+        erp = { url = "https://erp.example/", secrets = [], events = ["order.*"] }
+        crm = { url = "https://crm.example/", secrets = [], events = ["customer.*"] }
+    """)
+    worker = Worker(connection, database_url, file)
+    worker.response = None
+    yield worker
+    worker.database.close()
+
+
+def emit_deliveries(events: Worker, type_: str, count: int) -> list[UUID]:
+    emitted = [events.emit(type_, (type_, str(number))) for number in range(count)]
+    select = "SELECT id FROM outbox_event_deliveries WHERE event_id = ANY (%s)"
+    return [id_ for (id_,) in events.connection.execute(select, [emitted])]
+
+
+@pytest.mark.parametrize("limit", [RATE, ONE_AT_A_TIME, None], ids=["rate", "concurrency", "thread share"])
+def test_limited_events_are_claimed_once_and_delay_no_other_destination(
+    events: Worker, start: Any, connect_store: Any, limit: SendLimit | None
+) -> None:
+    threads = {} if limit is ONE_AT_A_TIME else {"erp": 1}
+    limiter = RateLimiter(RateLimits({"erp": limit} if limit else {}), connect_store(), threads)
+    erp = copy(events)
+    gate, pool = BlockingProvider(erp), start(2)
+    dispatch = replace(events.pipeline.dispatch, limiter=limiter, providers={"erp": erp, "crm": events})
+    pipeline = replace(events.pipeline, dispatch=dispatch)
+    orders = submit_batch(pool, pipeline, *emit_deliveries(events, "order.placed", 10))
+    wait_until(lambda: gate.asked)
+
+    customers = submit_batch(pool, pipeline, *emit_deliveries(events, "customer.added", 3))
+
+    assert list(wait_for_summary(customers)) == ["sent"]
+    assert len(gate.asked) == 1
+    gate.places.release(10)
+    assert list(wait_for_summary(orders)) == ["sent"]
+    assert events.connection.execute("SELECT DISTINCT claims FROM outbox_event_deliveries").fetchall() == [(1,)]

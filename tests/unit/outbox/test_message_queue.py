@@ -1,0 +1,78 @@
+"""The order in which a worker starts its queued messages, and how many may wait for a limit."""
+
+from __future__ import annotations
+
+from typing import Any
+from uuid import uuid4
+
+from outbox_mail.constants import Priority
+from outbox_mail.errors import BusyError
+from outbox_mail.outbox.deliver.job import DeliveryJob
+from outbox_mail.outbox.deliver.message_queue import MessageQueue, QueuedMessage
+from outbox_mail.outbox.deliver.rate_limiter import Lane
+
+PIPELINE: Any = object()
+BUSY = BusyError("slow", None, retry_after_seconds=0.25)
+
+
+def add(queue: MessageQueue, count: int, provider: str = "slow") -> list[QueuedMessage]:
+    lane = Lane((provider,))
+    messages = [QueuedMessage(PIPELINE, DeliveryJob(uuid4()), Priority.NORMAL, None, lane, 0.0) for _ in range(count)]
+    queue.add(messages)
+    return messages
+
+
+def take(queue: MessageQueue, now: float) -> QueuedMessage:
+    message = queue.peek(now)
+    assert message
+    queue.pop(message, now)
+    return message
+
+
+def deny(queue: MessageQueue, now: float) -> list[QueuedMessage]:
+    """Find no slot for the next message, and return the messages that must be parked."""
+    return queue.put_back(take(queue, now), BUSY, now)
+
+
+def test_line_at_a_limit_is_passed_over_and_keeps_its_place() -> None:
+    queue = MessageQueue(4, 5)
+    slow, quick = add(queue, 2), add(queue, 2, "quick")
+
+    deny(queue, 0)
+
+    assert [take(queue, now) for now in (0, 0.25, 0.25, 0.25)] == [quick[0], *slow, quick[1]]
+
+
+def test_line_takes_room_again_once_it_no_longer_meets_its_limit() -> None:
+    queue = MessageQueue(4, 5)
+    add(queue, 4)
+
+    deny(queue, 0)
+
+    assert [queue.get_room(Priority.NORMAL, now) for now in (0, 0.5, 2)] == [4, 4, 0]
+
+
+def test_whole_line_is_parked_after_the_longest_wait() -> None:
+    queue = MessageQueue(4, 5)
+    messages = add(queue, 3)
+
+    assert (deny(queue, 5), deny(queue, 6), queue.peek(60)) == ([], messages, None)
+
+
+def test_line_keeps_what_it_will_start_within_the_longest_wait() -> None:
+    queue = MessageQueue(4, 5)
+    messages = add(queue, 100)
+    for _ in range(10):
+        take(queue, 0)
+
+    assert deny(queue, 0)[::-1] == messages[60:]
+
+
+def test_denied_requests_do_not_count_as_throughput() -> None:
+    queue = MessageQueue(4, 5)
+    add(queue, 1)
+    for step in range(10):
+        deny(queue, step / 4)
+    add(queue, 9)
+
+    assert len(deny(queue, 2.5)) == 6
