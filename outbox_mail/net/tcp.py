@@ -35,6 +35,8 @@ RemainingSeconds = Callable[[], float]
 _Address = tuple[socket.AddressFamily, tuple[str, int] | tuple[str, int, int, int] | tuple[int, bytes]]
 _CHUNK_BYTES: Final = 262_144
 _TIMEVAL: Final = struct.Struct("ll")
+_MAX_RECEIVE_TIMEOUT_SECONDS: Final = 1.0
+"""A longer wait is made in steps, so that most receives use the same kernel timeout and need not set it."""
 
 
 class TcpConnectError(Exception):
@@ -131,13 +133,14 @@ class DeadlineSocket:
     On Linux it uses kernel timeouts, because Python's socket timeouts cost three system calls per operation.
     """
 
-    __slots__ = ("_nonblocking_flags", "socket")
+    __slots__ = ("_nonblocking_flags", "_receive_timeout_seconds", "socket")
 
     def __init__(self, connected: socket.socket) -> None:
         connected.setblocking(bool(_DONT_WAIT))
         self.socket = connected
         self._nonblocking_flags = _DONT_WAIT
         """The flags that make ``send()`` and ``recv()`` non-blocking, or 0 if the socket itself is non-blocking."""
+        self._receive_timeout_seconds = 0.0
 
     def send(self, data: bytes | memoryview, remaining: RemainingSeconds) -> None:
         """Write all of ``data`` to the socket, or raise an exception if the write cannot be completed."""
@@ -156,12 +159,12 @@ class DeadlineSocket:
         while True:
             try:
                 if self._nonblocking_flags:
-                    self._set_receive_timeout(remaining())
+                    self._set_receive_timeout(min(remaining(), _MAX_RECEIVE_TIMEOUT_SECONDS))
                 elif not (isinstance(self.socket, ssl.SSLSocket) and self.socket.pending()):
                     self._wait_until_ready(remaining)
                 return self.socket.recv(max_bytes)
             except (BlockingIOError, ssl.SSLWantReadError):
-                # Either the deadline passed, so ``remaining`` will raise, or a TLS record had no application data.
+                # The wait timed out, or a TLS record had no application data. ``remaining`` raises at the deadline.
                 continue
             except ssl.SSLWantWriteError:
                 self._wait_until_ready(remaining, writing=True)
@@ -191,6 +194,9 @@ class DeadlineSocket:
 
     def _set_receive_timeout(self, seconds: float) -> None:
         """Make a blocking receive fail with ``EAGAIN`` after ``seconds``."""
+        if seconds == self._receive_timeout_seconds:
+            return
+        self._receive_timeout_seconds = seconds
         whole, rest = divmod(math.ceil(seconds * 1_000_000), 1_000_000)
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _TIMEVAL.pack(whole, rest))
 

@@ -7,6 +7,7 @@ control over the output.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
 from io import BytesIO
 from typing import Any, Final
 
@@ -146,6 +147,11 @@ def _resolve_sender(message: Message, content: RenderedContent, default_sender: 
     if content.sender is not None:
         location = f"{_describe_template(message)}, {MANIFEST}: sender"
         return _parse_address(location, content.sender, "invalid_sender", _FIX_TEMPLATE)
+    return _parse_default_sender(default_sender)
+
+
+@lru_cache(maxsize=8)
+def _parse_default_sender(default_sender: str) -> Mailbox:
     try:
         return parse_mailbox(default_sender)
     except MailboxError as error:

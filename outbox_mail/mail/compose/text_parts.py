@@ -17,6 +17,7 @@ _QP_SAFE: Final = bytes(byte for byte in range(32, 127) if byte != 0x3D) + b"\t\
 
 # binascii emits a 77-character line when it has to encode trailing whitespace.
 _OVERLONG_LINE: Final = re.compile(rb"(?m)^([^\r\n]{74})(=20|=09)(?=\r\n)")
+_TRAILING_WHITESPACE: Final = re.compile(rb"\r(?<=[ \t]\r)")
 _FROM_LINE: Final = re.compile(rb"(?m)^From ([^\r\n]*)")
 _LINE: Final = 76
 
@@ -72,7 +73,7 @@ def _encode_quoted_printable(data: bytes) -> bytes:
     ``data`` must end with CRLF, because binascii infers the line ending style from the first one it finds.
     """
     encoded = b2a_qp(data)
-    if b" \r\n" in data or b"\t\r\n" in data:
+    if _TRAILING_WHITESPACE.search(data):
         encoded = _OVERLONG_LINE.sub(rb"\1=\r\n\2", encoded)
     if b"From " in encoded:
         encoded = _FROM_LINE.sub(_escape_mbox_from_line, encoded)

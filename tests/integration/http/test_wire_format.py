@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import ssl
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from itertools import chain, repeat
@@ -248,3 +249,15 @@ class TestTlsWithProxy:
             with pytest.raises(ProviderError) as caught:
                 client.post("https://api.test/", {}, b"x", Deadline.after(30))
         assert (caught.value.error_class, caught.value.is_connection_failure) == (ErrorClass.UNAVAILABLE, True)
+
+
+def test_response_may_take_longer_than_one_kernel_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("outbox_mail.net.tcp._MAX_RECEIVE_TIMEOUT_SECONDS", 0.01)
+
+    def talk(connection: socket.socket) -> None:
+        connection.recv(65536)
+        time.sleep(0.1)
+        connection.sendall(OK + SIZED)
+
+    with serve(talk) as host, closing(HttpClient(HttpOptions(f"http://{host}"))) as client:
+        assert client.post(f"http://{host}", {}, b"x", Deadline.after(30)).body == b"ok"
