@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -53,7 +53,9 @@ class Admission:
     """Tracks how fast the workers take the messages of each lane of one channel."""
 
     def __init__(self, outbox: Outbox) -> None:
-        self._outbox, self._extra, self._polls = outbox, EXTRA_MESSAGES, 0
+        self._outbox, self._extra = outbox, EXTRA_MESSAGES
+        self._turns: Counter[Priority] = Counter()
+        """The number of polls that had capacity at each priority."""
         self._lanes: defaultdict[_LaneKey, _Lane] = defaultdict(_Lane)
         self.backlogs: dict[int, str | None] = {}
         """The throttles and ended holds that have parked messages, each with its provider if it has one."""
@@ -65,18 +67,20 @@ class Admission:
     def compute_allowances(
         self, connection: Connection[Any], capacity: Mapping[Priority, int], limit: int
     ) -> Allowances:
-        """Return what the next poll may publish. Backlogs get half of a poll's capacity, and new messages the rest."""
+        """Return what the next poll may publish."""
         self._check_lanes(connection, now := time.monotonic())
         rooms = {key: self._get_room(lane, now) for key, lane in self._lanes.items()}
-        self._polls += 1
         backlogs = []
-        for priority in Priority if self.backlogs else ():
-            wanted = {id_: room for id_ in self.backlogs if (room := self._get_backlog_room(id_, priority, rooms))}
-            # A single place goes to each side in turn.
-            if half := (min(capacity.get(priority, 0), limit) + self._polls % 2) // 2:
-                backlogs += [(id_, priority, min(room, math.ceil(half / len(wanted)))) for id_, room in wanted.items()]
+        for priority, count in capacity.items() if self.backlogs else ():
+            self._turns[priority] += count > 0
+            turn, is_odd = divmod(self._turns[priority], 2)
+            # A poll gives backlogs half of its places, rounded up. A single place goes to each side in turn.
+            if min(count, limit) > is_odd:
+                wanted = [(id_, priority, self._get_backlog_room(id_, priority, rooms)) for id_ in self.backlogs]
+                # Each backlog comes first in turn, because the first may take all of the places.
+                backlogs += wanted[turn % len(wanted) :] + wanted[: turn % len(wanted)]
         routes = {(name, priority): room for (name, priority), room in rooms.items() if isinstance(name, str)}
-        return Allowances(backlogs, routes, self._extra)
+        return Allowances([each for each in backlogs if each[2]], routes, self._extra)
 
     def record_published(self, batch: DueBatch) -> None:
         """Count the messages of a poll against their lanes."""

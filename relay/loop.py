@@ -320,9 +320,10 @@ class Relay:
         if batch.expired:
             channel.housekeeping.fail_expired_messages(connection)
         window.recount_published(connection)
-        # Rows that were only moved out of a backlog have not used its allowance.
-        was_moved = bool(allowances.backlogs) and batch.total > len(batch.rows) + batch.expired
-        return more or was_moved or batch.total >= limit
+        if not allowances.backlogs:
+            return more or batch.total >= limit
+        # Backlogs fill only half of a batch, and rows that were merely moved out of one have not used its allowance.
+        return more or 2 * batch.total >= limit or batch.total > len(batch.rows) + batch.expired
 
     def _report_published_batch(
         self, config: ChannelConfig, count: int, seconds: float, batch: relay_queries.DueBatch

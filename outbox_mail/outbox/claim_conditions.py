@@ -49,6 +49,11 @@ def build_hold_is_active_sql(hold: str) -> str:
         AND ({hold}.until IS NULL OR {hold}.until > now())"""
 
 
+def build_active_hold_ids_sql(outbox: Outbox) -> str:
+    """Return a SQL array of the ids of the pauses, maintenance windows and circuit breakers that are in effect."""
+    return f"ARRAY(SELECT h.id FROM {outbox.holds} h WHERE h.kind <> 'pace' AND {build_hold_is_active_sql('h')})"
+
+
 def build_is_unfinished_sql(outbox: Outbox, row: str) -> str:
     """Return a SQL condition that is true if a message is unfinished and so blocks others with its ordering key.
 

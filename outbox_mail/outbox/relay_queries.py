@@ -19,6 +19,7 @@ from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import ORDERING_HOLD_ID, Priority
 from outbox_mail.outbox.claim_conditions import (
+    build_active_hold_ids_sql,
     build_blocking_hold_sql,
     build_predecessors_finished_sql,
     build_relay_can_expire_sql,
@@ -61,7 +62,10 @@ class Allowances(NamedTuple):
     """How many messages one poll may publish from each backlog, and for each provider that rows name."""
 
     backlogs: Sequence[tuple[int, Priority, int]] = ()
-    """The id of a throttle or ended hold, a priority, and the number of its parked messages to take."""
+    """The id of a throttle or ended hold, a priority, and the number of its parked messages to take.
+
+    The backlogs are served in this order until they have half of the poll's places at that priority.
+    """
     routes: Mapping[tuple[str, Priority], int] = {}
     other_routes: int | None = None
     """The allowance of a provider that is not in ``routes``, or None for no limit."""
@@ -128,12 +132,14 @@ def _build_take_due_rows_sql(outbox: Outbox, *, with_backlogs: bool = False) -> 
         "'out_of_turn'": f"hold_id = {ORDERING_HOLD_ID}",
     }
     if with_backlogs:
+        # A hold may have become active again since the caller listed it.
         candidates = f"""
-            SELECT w.* FROM unnest(%(holds)s::bigint[], %(hold_priorities)s::smallint[], %(hold_places)s::int[])
+            (SELECT w.* FROM unnest(%(holds)s::bigint[], %(hold_priorities)s::smallint[], %(hold_places)s::int[])
                 b (hold_id, priority, places)
             CROSS JOIN LATERAL ({select} WHERE m.hold_id = b.hold_id AND m.priority = b.priority
                 ORDER BY m.due_at LIMIT b.places FOR UPDATE OF m SKIP LOCKED) w
-            WHERE b.priority = r.priority
+            WHERE b.priority = r.priority AND b.hold_id <> ALL ({build_active_hold_ids_sql(outbox)})
+            LIMIT (least(r.places, %(limit)s) + 1) / 2)
             UNION ALL SELECT * FROM ({candidates}) f LIMIT r.places"""
         fates["ANY ('{not_due,crowded}') AND l.hold_id IS NOT NULL"] = "hold_id = NULL"
     fate = "l.fate"
@@ -200,7 +206,8 @@ def take_due_rows(
     for fate, id_, *_, route, _, _ in found if fates["crowded"] else ():
         if fate == "crowded":
             crowded[route].append(UUID(id_))
-    for route, ids in crowded.items():
+    # Sorted, so that two relays that create the same throttles cannot deadlock.
+    for route, ids in sorted(crowded.items()):
         throttles[hold_id := get_or_create_throttle(connection, outbox, route)] = route
         put_messages_on_hold(connection, outbox, ids, hold_id)
     return DueBatch(

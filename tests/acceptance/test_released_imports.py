@@ -20,7 +20,7 @@ from outbox_mail.testing.deployment import Deployment
 # Internal test machinery, which is in tests/support and not in the wheel.
 REMOVED_MODULES = tuple(f"outbox_mail.testing.{name}" for name in ("cpu", "crash", "proxy", "random_mails", "soak"))
 # Internal modules without a successor.
-REMOVED_MODULES += ("outbox_mail.events.share", "outbox_mail.outbox.pace")
+REMOVED_MODULES += ("outbox_mail.events.share",)
 # Internals without a successor, by their released module.
 REMOVED_NAMES = {
     "outbox_mail.http.sockets": "Sockets deadline_of_send",
@@ -30,12 +30,13 @@ REMOVED_NAMES = {
     "outbox_mail.outbox.deliver.delivery": "Following Met",
     "outbox_mail.outbox.deliver.dispatch": "Sent",
     "outbox_mail.outbox.deliver.slots": "share_of",
+    "outbox_mail.outbox.pace": "FASTEST GROWTH LONGEST_SECONDS ROUTE_GROWTH SHARE SURPLUS free_paced pace_hold pace_of",
     "outbox_mail.outbox.parked": "free_held",
     "outbox_mail.outbox.provider_holds": (
         "Held attempts_in_doubt open_hold probe_failed probe_succeeded took_others win_probe"
     ),
     "outbox_mail.outbox.transitions": "take_back",
-    "relay.housekeeping": "FIRST_FLOW FLOW_GROWTH PACE_SECONDS",
+    "relay.housekeeping": "FIRST_FLOW FLOW_GROWTH",
 }
 PRINT_UNRESOLVED = """
 import json, sys

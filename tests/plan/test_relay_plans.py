@@ -13,7 +13,7 @@ from outbox_mail.constants import Priority
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.db.connections import SessionFactory
-from outbox_mail.outbox.holds import parking, throttle
+from outbox_mail.outbox.holds import parking
 from outbox_mail.settings import load_settings
 from relay.broker import EMPTY
 from relay.database import build_session_factory
@@ -97,24 +97,6 @@ def test_published_count_uses_index_and_stops_at_limit(session: Connection) -> N
 
     assert indexes(plan) == {"email_messages_out"}
     assert rows_read(plan, "email_messages_out") <= 100
-
-
-def test_releasing_held_rows_reads_each_hold_once(session: Connection) -> None:
-    plan = explain(session, parking._build_release_held_sql(MAIL), {"limit": 10})
-
-    assert indexes(plan) <= {"email_messages_held", "email_messages_pkey"}
-    assert rows_read(plan, "email_messages_held") <= 10 + 6
-
-
-def test_empty_throttle_does_not_scan_rows_of_other_holds(session: Connection) -> None:
-    throttle.upsert_throttle(session, MAIL, "provider", "smtp", 10)
-    session.execute("TRUNCATE email_messages CASCADE")
-    insert_emails(session, 20_000, to=["a@example.com"], template="T", hold_id=1000)
-    session.execute("ANALYZE email_messages")
-
-    plan = explain(session, throttle._build_release_throttled_sql(MAIL), {"limit": 10})
-
-    assert rows_read(plan, "email_messages_held") == 0
 
 
 def test_releasing_ordered_rows_reads_each_key_once(session: Connection) -> None:

@@ -16,6 +16,7 @@ from psycopg import Connection
 from outbox_mail.constants import ORDERING_HOLD_ID, Priority
 from outbox_mail.outbox.claim_conditions import (
     ON_HOLD_CONFLICT,
+    build_active_hold_ids_sql,
     build_first_unfinished_sql,
     build_hold_is_active_sql,
     build_match_ids_sql,
@@ -67,19 +68,26 @@ def list_held_providers(connection: Connection[Any], outbox: Outbox) -> set[str]
     return {name for (name,) in rows}
 
 
+def build_backlogs_sql(outbox: Outbox) -> str:
+    """Return a query for the throttles and ended holds under which messages are parked. It skips over the messages.
+
+    The columns are ``id``, ``provider``, ``is_throttle`` and ``until``. An ended hold may have been deleted.
+    """
+    return f"""
+        WITH RECURSIVE holds(id) AS (
+            (SELECT m.hold_id FROM {outbox.table} m WHERE m.hold_id > {ORDERING_HOLD_ID} ORDER BY m.hold_id LIMIT 1)
+            UNION ALL
+            SELECT (SELECT m.hold_id FROM {outbox.table} m WHERE m.hold_id > holds.id ORDER BY m.hold_id LIMIT 1)
+            FROM holds WHERE holds.id IS NOT NULL)
+        SELECT holds.id, CASE WHEN h.scope = 'provider' THEN h.value END AS provider,
+            h.kind IS NOT DISTINCT FROM 'pace' AS is_throttle, h.until
+        FROM holds LEFT JOIN {outbox.holds} h USING (id)
+        WHERE holds.id IS NOT NULL AND holds.id <> ALL ({build_active_hold_ids_sql(outbox)})"""
+
+
 def find_backlogs(connection: Connection[Any], outbox: Outbox) -> dict[int, str | None]:
     """Return the id of each throttle and ended hold under which messages are parked, with its provider, if any."""
-    rows = connection.execute(
-        f"""WITH RECURSIVE holds(id) AS (
-                (SELECT m.hold_id FROM {outbox.table} m WHERE m.hold_id > {ORDERING_HOLD_ID} ORDER BY m.hold_id LIMIT 1)
-                UNION ALL
-                SELECT (SELECT m.hold_id FROM {outbox.table} m WHERE m.hold_id > holds.id ORDER BY m.hold_id LIMIT 1)
-                FROM holds WHERE holds.id IS NOT NULL)
-            SELECT holds.id, CASE WHEN h.scope = 'provider' THEN h.value END
-            FROM holds LEFT JOIN {outbox.holds} h USING (id)
-            WHERE holds.id IS NOT NULL AND (h.id IS NULL OR h.kind = 'pace' OR NOT ({build_hold_is_active_sql("h")}))"""
-    )
-    return dict(rows.fetchall())
+    return {id_: provider for id_, provider, _, _ in connection.execute(build_backlogs_sql(outbox)).fetchall()}
 
 
 @cache

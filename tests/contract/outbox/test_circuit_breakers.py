@@ -17,7 +17,6 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.classify import classify_error
-from outbox_mail.outbox.holds import parking
 from outbox_mail.outbox.holds.circuit_breaker import release_due_probes
 from outbox_mail.outbox.holds.provider_records import count_unknown_outcomes, lock_provider_record
 from outbox_mail.outbox.policy.model import FailureAction, FailureDecision, FailureHistory
@@ -27,6 +26,7 @@ from outbox_mail.outbox.status import Status
 from outbox_mail.testing.waiting import wait_until
 from tests.circuits import age_failures, make_attempt, open_breakers, open_circuit, pass_probe
 from tests.contract.outbox.channels import CLAIMS, fetch_row, insert
+from tests.support.holds import release_ended_holds
 
 Connection = psycopg.Connection[Any]
 FAILURE = AttemptFailure("transient", "smtp_421", "busy", "smtp")
@@ -200,7 +200,7 @@ def test_message_parked_under_lifted_hold_is_released(
 
     transitions.release(connection, outbox, id_, row["claims"], FAILURE, delay_seconds=None, hold_id=hold_id)
 
-    assert parking.release_held_messages(connection, outbox, limit=10) == 1
+    assert release_ended_holds(connection, outbox) == 1
 
 
 def test_recent_acceptance_by_provider_is_found(connection: Connection, outbox: Outbox) -> None:

@@ -10,15 +10,15 @@ import psycopg
 import pytest
 
 from outbox_mail.constants import ORDERING_HOLD_ID, Priority
-from outbox_mail.events.outbox import EVENTS
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox import transitions as t
-from outbox_mail.outbox.holds import parking, throttle
+from outbox_mail.outbox.holds import parking
 from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import AttemptFailure, Outbox, ProviderAcceptance
 from outbox_mail.outbox.status import Status
 from tests.circuits import open_circuit
 from tests.contract.outbox.channels import CHANNELS, fetch_row, insert, insert_hold
+from tests.support.holds import release_ended_holds
 
 Connection = psycopg.Connection[Any]
 
@@ -43,11 +43,11 @@ def test_hold_blocks_publishing_and_claims_until_it_ends(connection: Connection,
     assert t.claim(connection, outbox, covered, provider="smtp") is None
     assert publish_due_rows(connection, outbox) == (set() if covers_both else {free})
     assert fetch_row(connection, outbox, covered)["hold_id"] == hold_id
-    assert parking.release_held_messages(connection, outbox, limit=10) == 0
+    assert release_ended_holds(connection, outbox) == 0
     assert (t.claim(connection, outbox, free, provider="smtp") is None) is covers_both
 
     connection.execute(f"UPDATE {outbox.holds} SET until = now()")
-    assert parking.release_held_messages(connection, outbox, limit=10) == (2 if covers_both else 1)
+    assert release_ended_holds(connection, outbox) == (2 if covers_both else 1)
     assert covered in publish_due_rows(connection, outbox)
 
 
@@ -55,7 +55,7 @@ def test_hold_applies_to_one_channel(connection: Connection, outbox: Outbox) -> 
     other = next(each for each in CHANNELS if each is not outbox)
     insert_hold(connection, other, "all")
     open_circuit(connection, other, "smtp", AttemptFailure("transient", "x", "y"))
-    throttle.upsert_throttle(connection, other, "provider", "smtp", 1)
+    parking.get_or_create_throttle(connection, other, "smtp")
     id_ = insert(connection, outbox)
 
     assert publish_due_rows(connection, outbox) == {id_}
@@ -65,63 +65,15 @@ def test_hold_applies_to_one_channel(connection: Connection, outbox: Outbox) -> 
     assert claimed["provider_holds"] is None
 
 
-def test_throttled_rows_are_released_at_the_limit_rate(connection: Connection, outbox: Outbox) -> None:
-    ids = [insert(connection, outbox) for _ in range(5)]
-    hold_id = throttle.upsert_throttle(connection, outbox, "provider", "smtp", 1)
-    assert set(parking.put_messages_on_hold(connection, outbox, ids, hold_id)) == set(ids)
-    assert publish_due_rows(connection, outbox) == set()
+def test_successor_is_reserved_despite_a_throttled_backlog(connection: Connection, outbox: Outbox) -> None:
+    insert(connection, outbox, hold_id=parking.get_or_create_throttle(connection, outbox, "smtp"))
+    successor = insert(connection, outbox, ordering_key="k", ordering_seq=2, hold_id=ORDERING_HOLD_ID)
 
-    connection.execute(f"UPDATE {outbox.holds} SET freed_at = now() - interval '1 second'")
-    assert throttle.release_throttled_messages(connection, outbox, limit=10) == 1
+    assert parking.reserve_next_in_order(connection, outbox, ["k"]) == {"k": (Priority.NORMAL, successor)}
 
-    assert len(publish_due_rows(connection, outbox)) == 2
-
-
-def test_slow_provider_backlog_does_not_block_other_rows(
-    connection: Connection,
-) -> None:
-    # This needs a channel whose rows name their provider.
-    ids = [insert(connection, EVENTS) for _ in range(100)]
-    parking.put_messages_on_hold(
-        connection, EVENTS, ids, throttle.upsert_throttle(connection, EVENTS, "provider", "smtp", 5)
-    )
-
-    for _ in range(20):
-        connection.execute(f"UPDATE {EVENTS.holds} SET freed_at = now() - interval '1 second'")
-        throttle.release_throttled_messages(connection, EVENTS, limit=100)
-        publish_due_rows(connection, EVENTS)
-
-    assert 5 <= relay_queries.count_published_messages(connection, EVENTS, bound=100)[0][Priority.NORMAL] <= 10
-
-
-@pytest.mark.parametrize(
-    ("rate", "others_wait", "is_parked"), [(50, True, True), (50, False, False), (5000, True, False)]
-)
-def test_successor_queues_behind_a_slow_throttle_with_a_backlog(connection, rate, others_wait, is_parked):
-    hold_id = throttle.upsert_throttle(connection, EVENTS, "provider", "smtp", rate)
-    if others_wait:
-        insert(connection, EVENTS, hold_id=hold_id)
-    successor = insert(connection, EVENTS, ordering_key="k", ordering_seq=2, hold_id=ORDERING_HOLD_ID)
-    unaffected = insert(connection, EVENTS, ordering_key="o", ordering_seq=2, destination="other")
-
-    reserved = parking.reserve_next_in_order(connection, EVENTS, ["k", "o"])
-
-    assert {id_ for _, id_ in reserved.values()} == ({unaffected} if is_parked else {successor, unaffected})
-    row = fetch_row(connection, EVENTS, successor)
-    assert (row["hold_id"], row["published_at"] is None) == ((hold_id, True) if is_parked else (None, False))
-    connection.execute(f"UPDATE {EVENTS.holds} SET freed_at = now() - interval '1 second'")
-    throttle.release_throttled_messages(connection, EVENTS, limit=10)
-    assert (successor in publish_due_rows(connection, EVENTS)) == is_parked
-
-
-def test_only_the_first_message_of_a_key_enters_the_throttle_when_a_hold_ends(connection):
-    throttle_id = throttle.upsert_throttle(connection, EVENTS, "provider", "smtp", 50)
-    ids = [insert(connection, EVENTS, ordering_key="k", ordering_seq=n, hold_id=throttle_id + 1) for n in (1, 2, 3)]
-
-    assert parking.release_held_messages(connection, EVENTS, limit=10) == 3
-
-    holds = [fetch_row(connection, EVENTS, id_)["hold_id"] for id_ in ids]
-    assert holds == [throttle_id, ORDERING_HOLD_ID, ORDERING_HOLD_ID]
+    row = fetch_row(connection, outbox, successor)
+    assert row["hold_id"] is None
+    assert row["published_at"] is not None
 
 
 def test_messages_with_same_ordering_key_are_sequential(connection: Connection, outbox: Outbox) -> None:
@@ -168,3 +120,24 @@ def test_killed_workers_rows_are_unpublished_when_successor_starts(connection: C
     record_heartbeat(connection, "worker", "sending", started=True)
     record_heartbeat(connection, "worker", "sending")
     assert (free(), free()) == (1, 0)
+
+
+@pytest.mark.parametrize(("silent_seconds", "is_freed"), [(5, False), (30, True)])
+def test_countdown_is_freed_when_a_workers_heartbeat_stops(
+    connection: Connection, outbox: Outbox, silent_seconds: int, is_freed: bool
+) -> None:
+    connection.execute("DELETE FROM outbox_processes")
+    record_heartbeat(connection, "worker", "sending", started=True)
+    connection.execute("UPDATE outbox_processes SET progress_at = now() - make_interval(secs => %s)", [silent_seconds])
+    earlier, later = (
+        insert(connection, outbox, due_at="now() + interval '1 min'", published_at=f"now() - interval '{seconds} s'")
+        for seconds in (40, 1)
+    )
+
+    relay_queries.mark_lost_for_republishing(
+        connection, outbox, Priority.NORMAL, before=datetime.now(UTC), seconds=10, limit=10
+    )
+
+    assert (fetch_row(connection, outbox, earlier)["published_at"] is None) is is_freed
+    assert fetch_row(connection, outbox, later)["published_at"] is not None
+    assert publish_due_rows(connection, outbox) == set()

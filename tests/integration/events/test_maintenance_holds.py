@@ -10,7 +10,7 @@ from outbox_mail.events.maintenance_holds import schedule_maintenance_holds
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.holds.expiry import process_expired_holds
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.holds import parking
+from tests.support.holds import release_ended_holds
 
 HOLDS = "SELECT value, starts_at, until, reason FROM outbox_event_holds WHERE kind = 'maintenance' ORDER BY starts_at"
 
@@ -81,7 +81,7 @@ def test_claim_query_enforces_window(connection) -> None:
     assert list(rows) == [other]
     assert rows[other]["held_in_seconds"] is None
     assert transitions.resolve_failed_claim(connection, EVENTS, second, provider=None) == "held"
-    assert parking.release_held_messages(connection, EVENTS, limit=10) == 0
+    assert release_ended_holds(connection, EVENTS) == 0
     connection.execute("UPDATE outbox_event_holds SET until = now()")
-    assert parking.release_held_messages(connection, EVENTS, limit=10) == 1
+    assert release_ended_holds(connection, EVENTS) == 1
     assert try_claim(connection, [second, third]) == {second, third}

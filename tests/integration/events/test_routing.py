@@ -8,16 +8,12 @@ from typing import Any, Final
 import psycopg
 
 from outbox_mail import emit, emit_many
-from outbox_mail.constants import Priority
 from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.messages.queries import list_messages
-from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.db.locks import AdvisoryLock
-from outbox_mail.outbox.holds import parking
-from outbox_mail.outbox.holds.throttle import upsert_throttle
 
 Connection = psycopg.Connection[Any]
 
@@ -49,30 +45,6 @@ def test_each_event_is_routed_once_and_in_order(connection: Connection) -> None:
         ("erp", "order.cancelled", "erp:order:1", 3, True),
         ("erp", "order.placed", "erp:order:1", 1, True),
     ]
-
-
-def test_recovered_destination_drains_backlog_at_own_rate(connection: Connection) -> None:
-    emit_many(connection, [{"type": "order.placed", "data": {}, "entity": ("order", n)} for n in range(50)])
-    route_events(connection, make_config("order.*"))
-    connection.execute("UPDATE outbox_event_deliveries SET hold_id = 4711")  # an expired hold
-    upsert_throttle(connection, EVENTS, "provider", "erp", 5)
-    emit(connection, "stock.moved", {}, entity=("stock", 1))
-    route_events(connection, make_config("*", name="bus"))
-
-    assert parking.release_held_messages(connection, EVENTS, limit=100) == 50
-    with connection.transaction():
-        taken = relay_queries.take_due_rows(
-            connection, EVENTS, dict.fromkeys(Priority, 1000), limit=1000, provider=None
-        )
-
-    # Deliveries that were never held are also capped at one second's worth of the rate limit.
-    assert taken.total == 1
-    connection.execute("UPDATE outbox_event_deliveries SET hold_id = NULL")
-    with connection.transaction():
-        taken = relay_queries.take_due_rows(
-            connection, EVENTS, dict.fromkeys(Priority, 1000), limit=1000, provider=None
-        )
-    assert (taken.total, len(taken.rows)) == (50, 7)
 
 
 def test_the_newest_deliveries_are_listed_first(connection: Connection) -> None:

@@ -18,7 +18,6 @@ from outbox_mail.operations.holds.expiry import process_expired_holds
 from outbox_mail.operations.holds.pause_resume import list_holds, pause, resume
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.audit_log import END
-from outbox_mail.outbox.holds.parking import release_held_messages
 from outbox_mail.outbox.stats.queue_counts import measure_queue_ages
 
 Connection = psycopg.Connection[Any]
@@ -47,9 +46,9 @@ def test_backlog_and_drain_are_audited(connection: Connection, make_message: Mak
 
     advance_time(connection, minutes=35)
     process_expired_holds(connection, MAIL)
-    for _ in waiting:
+    for id_ in waiting:
         assert "drained_seconds" not in list_audit_entries(connection, action=END).entries[0].about
-        assert release_held_messages(connection, MAIL, limit=1) == 1
+        connection.execute("UPDATE email_messages SET hold_id = NULL WHERE id = %s", [id_])
         process_expired_holds(connection, MAIL)
     process_expired_holds(connection, MAIL)
 

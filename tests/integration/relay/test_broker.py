@@ -19,8 +19,7 @@ from outbox_mail.embedded import RedisServer
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.health import assess_health
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.holds.parking import put_messages_on_hold
-from outbox_mail.outbox.holds.throttle import upsert_throttle
+from outbox_mail.outbox.holds.parking import get_or_create_throttle, put_messages_on_hold
 from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.relay_queries import BROKER_LOST
 from outbox_mail.outbox.signals import BrokerLost, Published, PublishFailed
@@ -83,7 +82,7 @@ def test_broker_outage_changes_no_row_and_relay_resumes(
 def test_released_rows_do_not_shorten_broker_backoff(
     isolated_relays: Any, server: RedisServer, rows: Any, connection: Connection
 ) -> None:
-    put_messages_on_hold(connection, MAIL, rows.add(500), upsert_throttle(connection, MAIL, "provider", "ses", 100))
+    put_messages_on_hold(connection, MAIL, rows.add(500), get_or_create_throttle(connection, MAIL, "ses"))
     server.kill()
     started = time.monotonic()
     running = isolated_relays.start(relay_backoff_max_seconds=5, broker_timeout_seconds=0.1)

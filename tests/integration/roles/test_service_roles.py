@@ -9,12 +9,19 @@ import psycopg
 import pytest
 
 from outbox_mail import Attachment, emit, enqueue, enqueue_many
+from outbox_mail.constants import Priority
 from outbox_mail.events.inbox_store import record_event
+from outbox_mail.events.outbox import EVENTS
+from outbox_mail.mail.outbox import MAIL
+from outbox_mail.outbox.holds.parking import find_backlogs
+from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.relay_queries import Allowances, find_unclaimed, take_due_rows
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.periodic_jobs import PeriodicJobs
 from outbox_mail.runtime.wiring import build_attachment_stores, build_database
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.deployment import Deployment
+from tests.contract.outbox.channels import insert
 from tests.integration.roles.conftest import Login
 
 _DESTINATIONS = """
@@ -67,6 +74,22 @@ def test_service_processes_work_with_their_roles(
     logs = "".join(deployment.log(child) for child in deployment.children)
     assert "permission denied" not in logs
     assert "InsufficientPrivilege" not in logs
+
+
+@pytest.mark.parametrize("outbox", [MAIL, EVENTS], ids=lambda outbox: outbox.name)
+def test_relay_admits_backlogs_with_its_role(connection: psycopg.Connection[Any], login: Login, outbox: Outbox) -> None:
+    for due_at in ("now()", "now()", "now() + interval '1 hour'"):
+        insert(connection, outbox, hold_id=99, due_at=due_at)
+
+    with psycopg.connect(login("relay")) as relay:
+        backlogs = [(hold_id, Priority.NORMAL, 10) for hold_id in find_backlogs(relay, outbox)]
+        batch = take_due_rows(
+            relay, outbox, {Priority.NORMAL: 10}, limit=10, provider=None, allowances=Allowances(backlogs, {}, 1)
+        )
+        ids = [row.id for row in batch.rows]
+
+        assert (len(ids), len(batch.throttles)) == ((1, 1) if outbox is EVENTS else (2, 0))
+        assert find_unclaimed(relay, outbox, ids) == dict.fromkeys(ids, False)
 
 
 @pytest.mark.parametrize("mode", ["archive", "delete"])
