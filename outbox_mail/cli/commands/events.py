@@ -41,6 +41,7 @@ from outbox_mail.cli.parsing import (
     read_setting,
 )
 from outbox_mail.cli.suggestions import warn_unknown_name
+from outbox_mail.constants import ORDERING_HOLD_ID
 from outbox_mail.errors import ConfigurationError, OutboxMailError
 from outbox_mail.text import format_quantity
 
@@ -243,7 +244,7 @@ def _describe_delivery(delivery: dict[str, Any]) -> Iterator[str]:
         yield delivery["error_code"]
     if hold := delivery["hold"]:
         yield f"held: {hold['reason']}"
-    elif delivery["hold_id"] is not None:
+    elif delivery["hold_id"] == ORDERING_HOLD_ID:
         yield "waiting for an earlier event of the same entity"
     if delivery["blocks"] and delivery["status"] == "FAILED":
         yield "(blocks later events of its entity)"

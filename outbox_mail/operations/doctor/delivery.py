@@ -33,6 +33,7 @@ from outbox_mail.operations.messages.ordering import find_blocking_message
 from outbox_mail.operations.status.processes import PROCESS_KINDS, read_process_health
 from outbox_mail.operations.status.throughput import read_recent_stats
 from outbox_mail.outbox.claim_conditions import IS_REPORTED, build_hold_is_active_sql
+from outbox_mail.outbox.holds.parking import find_backlogs
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.stats.queue_counts import (
     count_messages_by_hold,
@@ -77,6 +78,14 @@ def check_oldest_pending(connection: Connection[Any], settings: Settings) -> Che
                 f"More workers will not help. If {limited} allows it, raise its rate_per_second or concurrency in "
                 "the providers file (OUTBOX_MAIL_PROVIDERS)",
                 f"{brief}, mostly because of the rate limit of {limited}",
+            )
+        if 2 * sum(count_messages_by_hold(connection, MAIL, list(find_backlogs(connection, MAIL))).values()) > rows:
+            return report_problem(
+                "oldest due PENDING",
+                f"has waited for {format_duration(waited)}; most late emails were delayed by a hold or a limit",
+                "Check the other findings. If they are all OK, the backlog is being sent as fast as the workers and "
+                "the limits in the providers file (OUTBOX_MAIL_PROVIDERS) allow",
+                brief,
             )
         republish_seconds = settings.republish_seconds
         killed = (

@@ -12,6 +12,7 @@ from outbox_mail.errors import NotFoundError, RefusedError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.messages.queries import HIDDEN
 from outbox_mail.operations.row_loading import open_dict_cursor, read_column_privileges
+from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql
 
 _EVENT_SQL: Final = """
     SELECT e.id, e.type, e.version, e.entity_type, e.entity_id, e.seq, e.occurred_at, e.created_at, e.routed_at,
@@ -72,7 +73,8 @@ def fetch_event(connection: Connection[Any], id_: UUID, *, data: bool = False) -
                 [delivery["id"]],
             ).fetchall()
             delivery["hold"] = cursor.execute(
-                f"SELECT scope, value, kind, reason, held_by, until FROM {EVENTS.holds} WHERE id = %s",
+                f"""SELECT scope, value, kind, reason, held_by, until FROM {EVENTS.holds} h
+                    WHERE h.id = %s AND {build_hold_is_active_sql("h")}""",
                 [delivery["hold_id"]],
             ).fetchone()
     event = event or {"id": event_id}

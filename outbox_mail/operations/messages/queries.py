@@ -27,6 +27,7 @@ from outbox_mail.operations.messages.pagination import (
 )
 from outbox_mail.operations.messages.search import scan_failures, search_emails, search_rare_failures
 from outbox_mail.operations.row_loading import open_dict_cursor, read_column_privileges
+from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
@@ -131,7 +132,11 @@ def fetch_message(
             [id_],
         ).fetchall()
         # Do not prepare the statement: a migration may add a column during this session.
-        hold = cursor.execute(f"SELECT * FROM {outbox.holds} WHERE id = %s", [row["hold_id"]], prepare=False).fetchone()
+        hold = cursor.execute(
+            f"SELECT * FROM {outbox.holds} h WHERE h.id = %s AND {build_hold_is_active_sql('h')}",
+            [row["hold_id"]],
+            prepare=False,
+        ).fetchone()
     names = hidden(row[outbox.kind]) if parameters else None
     values = row.get("parameters")
     if isinstance(values, dict):

@@ -22,6 +22,7 @@ from outbox_mail.operations.messages.delivery_report import UNNAMED_RECIPIENT, g
 from outbox_mail.operations.messages.ordering import find_blocking_message
 from outbox_mail.operations.messages.sent_content import SentContent, reconstruct_content
 from outbox_mail.operations.row_loading import FAR_FUTURE, open_dict_cursor, read_column_privileges
+from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql
 from outbox_mail.outbox.deliver.provider import RecipientState
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
@@ -135,7 +136,11 @@ def build_timeline(connection: Connection[Any], id_: UUID, outbox: Outbox = MAIL
             attempts = cursor.execute(
                 f"SELECT * FROM {outbox.attempts} WHERE message_id = %(id)s ORDER BY id", ids, prepare=False
             ).fetchall()
-            hold = cursor.execute(f"SELECT * FROM {outbox.holds} WHERE id = %(hold)s", ids, prepare=False).fetchone()
+            hold = cursor.execute(
+                f"SELECT * FROM {outbox.holds} h WHERE h.id = %(hold)s AND {build_hold_is_active_sql('h')}",
+                ids,
+                prepare=False,
+            ).fetchone()
             entries += _build_message_entries(row, attempts, hold, logged_actions, outbox)
             if hold is None:
                 entries += _describe_past_holds(cursor, row, outbox)

@@ -13,6 +13,8 @@ from psycopg import Connection
 
 from outbox_mail.constants import MAX_COUNTED_ROWS, ORDERING_HOLD_ID, Priority
 from outbox_mail.outbox.audit_log import END, RESUME
+from outbox_mail.outbox.claim_conditions import build_active_hold_ids_sql
+from outbox_mail.outbox.holds.parking import build_backlogs_sql
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
@@ -41,7 +43,7 @@ class QueueCounts:
 
     PENDING messages are divided into these states:
 
-    - ``due``: waiting for the relay.
+    - ``due``: waiting for the relay, including the messages that are still parked under a hold that has ended.
     - ``scheduled``: due at a later time, including retries.
     - ``out``: published to the broker.
     - ``countdown``: waiting for a retry that is scheduled in Celery.
@@ -100,6 +102,7 @@ class BlockedMessage(NamedTuple):
 def _build_state_conditions(outbox: Outbox) -> dict[str, tuple[str, str]]:
     """Return the SQL condition and the index name suffix for counting the messages in each queue state."""
     throttles = f"ARRAY(SELECT h.id FROM {outbox.holds} h WHERE h.kind = 'pace')"
+    ended = f"ARRAY(SELECT b.id FROM ({build_backlogs_sql(outbox)}) b WHERE NOT b.is_throttle)"
     return {
         "due": (f"{_UNPUBLISHED} AND m.priority IN ({_PRIORITIES}) AND m.due_at <= now()", "due"),
         "scheduled": (f"{_UNPUBLISHED} AND m.priority IN ({_PRIORITIES}) AND m.due_at > now()", "due"),
@@ -107,7 +110,8 @@ def _build_state_conditions(outbox: Outbox) -> dict[str, tuple[str, str]]:
         "countdown": (f"{_PENDING} AND m.published_at IS NOT NULL AND m.due_at > now()", "out"),
         "in_line": (f"m.hold_id = {ORDERING_HOLD_ID}", "held"),
         "limited": (f"m.hold_id > {ORDERING_HOLD_ID} AND m.hold_id = ANY ({throttles})", "held"),
-        "held": (f"m.hold_id > {ORDERING_HOLD_ID} AND m.hold_id <> ALL ({throttles})", "held"),
+        "held": (f"m.hold_id > {ORDERING_HOLD_ID} AND m.hold_id = ANY ({build_active_hold_ids_sql(outbox)})", "held"),
+        "resumed": (f"m.hold_id > {ORDERING_HOLD_ID} AND m.hold_id = ANY ({ended})", "held"),
         "sending": (f"m.status = '{Status.SENDING}'", "locked"),
         "sent": (f"m.status = '{Status.SENT}'", "sent"),
         "failed": (f"m.status = '{Status.FAILED}'", "failed"),
@@ -135,7 +139,8 @@ def count_by_state(connection: Connection[Any], outbox: Outbox) -> QueueCounts:
             counted[name] = RowCount(max(rows, entries.get(index, 0) - siblings), estimated=True)
         else:
             counted[name] = RowCount(rows)
-    return QueueCounts(**counted)
+    due, resumed = counted.pop("due"), counted.pop("resumed")
+    return QueueCounts(due=RowCount(due.rows + resumed.rows, due.estimated or resumed.estimated), **counted)
 
 
 def count_overdue(connection: Connection[Any], outbox: Outbox, *, seconds: float) -> int:
@@ -148,7 +153,7 @@ def count_overdue(connection: Connection[Any], outbox: Outbox, *, seconds: float
     waiting = " UNION ALL ".join(
         f"(SELECT 1 FROM {outbox.table} m WHERE {buckets[name][0]} AND m.due_at < now() - make_interval(secs => %(s)s)"
         f" LIMIT {MAX_COUNTED_ROWS + 1})"
-        for name in ("due", "out", "limited")
+        for name in ("due", "out", "limited", "resumed")
     )
     [(rows,)] = connection.execute(
         f"SELECT count(*) FROM (SELECT FROM ({waiting}) w LIMIT {MAX_COUNTED_ROWS + 1}) b", {"s": seconds}
@@ -187,9 +192,10 @@ def measure_queue_ages(connection: Connection[Any], outbox: Outbox) -> QueueAges
         " ORDER BY m.due_at LIMIT 1)"
         for priority in Priority
     )
-    limited = f"""SELECT o.due_at FROM {outbox.holds} h CROSS JOIN (VALUES {_EACH_PRIORITY}) p(priority)
+    backlogs = f"""SELECT greatest(o.due_at, CASE WHEN b.until <= now() THEN b.until END)
+        FROM ({build_backlogs_sql(outbox)}) b CROSS JOIN (VALUES {_EACH_PRIORITY}) p(priority)
         CROSS JOIN LATERAL (SELECT m.due_at FROM {outbox.table} m
-            WHERE m.hold_id = h.id AND m.priority = p.priority ORDER BY m.due_at LIMIT 1) o WHERE h.kind = 'pace'"""
+            WHERE m.hold_id = b.id AND m.priority = p.priority ORDER BY m.due_at LIMIT 1) o"""
     # Measure from the end of the last hold, or every maintenance window would end with an alert. Subtracting -infinity
     # is an error before PostgreSQL 17.
     (row,) = connection.execute(
@@ -197,7 +203,7 @@ def measure_queue_ages(connection: Connection[Any], outbox: Outbox) -> QueueAges
                 SELECT CASE WHEN o.due_at IS NOT NULL THEN greatest(o.due_at, '0001-01-01', ({_LAST_HOLD_END})) END
                 FROM (SELECT min(w.due_at) FILTER (WHERE w.due_at <= now()) AS due_at FROM ({due}
                     UNION ALL SELECT min(m.due_at) FROM {outbox.table} m WHERE {_PENDING} AND m.published_at IS NOT NULL
-                    UNION ALL {limited}) w) o))::float8,
+                    UNION ALL {backlogs}) w) o))::float8,
             extract(epoch FROM now() - (SELECT m.locked_at FROM {outbox.table} m
                 WHERE m.status = '{Status.SENDING}' ORDER BY m.locked_at LIMIT 1))::float8""",
         {"channel": outbox.name},

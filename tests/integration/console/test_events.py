@@ -10,10 +10,13 @@ import pytest
 
 from outbox_mail import emit
 from outbox_mail.console.auth import AccessPolicy
+from outbox_mail.constants import ORDERING_HOLD_ID
 from outbox_mail.events.destinations.config import read_destinations
+from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import register_routes
 from outbox_mail.operations.auth.console_users import read_users_file
 from outbox_mail.operations.events import list_deliveries
+from tests.contract.outbox.channels import insert_hold
 from tests.support.console_server import PROXY_USERS_FILE
 from tests.support.event_worker import Worker, accept_order, read_delivery_statuses, reject_order, worker
 
@@ -123,3 +126,22 @@ def test_timeline_names_the_destination_once(worker: Worker) -> None:
 
     assert "erp returned 422" in shown
     assert "erp: erp" not in shown
+
+
+def test_event_says_why_it_waits_only_while_that_is_true(worker: Worker, browse) -> None:
+    event_id = accept_order(worker, 1)
+    hold_id = insert_hold(worker.connection, EVENTS, "provider", "erp")
+    worker.connection.execute(f"UPDATE {EVENTS.holds} SET reason = 'stocktaking'")
+    worker.connection.execute(f"UPDATE {EVENTS.table} SET status = 'PENDING', sent_at = NULL, hold_id = %s", [hold_id])
+    console = browse()
+
+    def find_reasons() -> list[list[str]]:
+        texts = (console.get(f"/events/{event_id}").text, worker.run("show", event_id).out)
+        return [sorted(set(re.findall("stocktaking|earlier event", text))) for text in texts]
+
+    assert find_reasons() == [["stocktaking"]] * 2
+    for end in ("UPDATE {} SET until = now()", "DELETE FROM {}"):
+        worker.connection.execute(end.format(EVENTS.holds))
+        assert find_reasons() == [[]] * 2
+    worker.connection.execute(f"UPDATE {EVENTS.table} SET hold_id = {ORDERING_HOLD_ID}")
+    assert find_reasons() == [["earlier event"]] * 2

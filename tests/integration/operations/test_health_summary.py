@@ -118,6 +118,19 @@ def test_problems_are_ordered_by_severity(connection: Connection, settings: Sett
     assert "More workers will not help" in part.advice
 
 
+def test_late_backlog_of_an_ended_hold_is_reported(
+    connection: Connection, settings: Settings, make_message: Make
+) -> None:
+    for _ in range(3):
+        make_message()
+    connection.execute("UPDATE email_messages SET due_at = now() - interval '9 min', hold_id = 99")
+
+    (part,) = assess_health(connection, settings).parts
+
+    assert part.found == "3 emails are late, the oldest by 9 min."
+    assert "as fast as the workers and the limits" in part.advice
+
+
 def test_long_wait_behind_scheduled_email_is_reported(
     connection: Connection, settings: Settings, make_message: Make
 ) -> None:

@@ -12,7 +12,7 @@ import pytest
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.status.overview import read_overview
 from outbox_mail.operations.status.processes import read_process_health
-from outbox_mail.outbox.holds.throttle import upsert_throttle
+from outbox_mail.outbox.holds.parking import get_or_create_throttle
 from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.stats import queue_counts
 
@@ -30,6 +30,7 @@ def test_an_empty_outbox_has_no_ages(connection: Connection) -> None:
 
 def test_oldest_due_includes_published_and_excludes_held(connection: Connection, make_message: Make) -> None:
     waiting = {"due": make_message(priority=3), "out": make_message(), "held": make_message()}
+    connection.execute("INSERT INTO outbox_holds (scope, value, reason, held_by) VALUES ('tag', 'a', 'r', 'me')")
     connection.execute("UPDATE email_messages SET due_at = now() - interval '100 s' WHERE id = %s", [waiting["due"]])
     connection.execute(
         "UPDATE email_messages SET due_at = now() - interval '200 s', published_at = now() WHERE id = %s",
@@ -45,7 +46,7 @@ def test_oldest_due_includes_published_and_excludes_held(connection: Connection,
 
 
 def test_rate_limited_messages_count_as_waiting(connection: Connection, make_message: Make) -> None:
-    limit = upsert_throttle(connection, MAIL, "provider", "ses", 50)
+    limit = get_or_create_throttle(connection, MAIL, "ses")
     for seconds, priority in ((100, 1), (300, 2), (200, 3)):
         connection.execute(
             "UPDATE email_messages SET due_at = now() - make_interval(secs => %s), hold_id = %s WHERE id = %s",

@@ -15,10 +15,10 @@ from outbox_mail.errors import NotFoundError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds import pause_resume
+from outbox_mail.operations.messages.queries import fetch_message
 from outbox_mail.operations.messages.timeline import build_timeline
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.audit_log import add_entry
-from outbox_mail.outbox.holds.parking import release_held_messages
 from outbox_mail.outbox.records import AttemptFailure, ProviderAcceptance
 from outbox_mail.outbox.retention import apply_retention
 from outbox_mail.outbox.signals import Signals
@@ -113,7 +113,6 @@ def test_timeline_shows_error_that_cost_no_attempt(connection: Connection, make_
     assert row is not None
     key = AttemptFailure("operator", "smtp_535", "535 wrong password", "smtp")
     transitions.release(connection, MAIL, id_, row["claims"], key, delay_seconds=60)
-    release_held_messages(connection, MAIL, limit=10)
 
     assert fetch_timeline(connection, id_)[1:] == [
         ("deferred", "535 wrong password; time not recorded"),
@@ -173,3 +172,15 @@ def test_event_is_found_by_event_or_delivery_id(connection: Connection) -> None:
 def test_timeline_of_deleted_message(connection: Connection) -> None:
     with pytest.raises(NotFoundError):
         build_timeline(connection, uuid4())
+
+
+def test_ended_hold_is_not_shown_as_the_reason_for_waiting(connection: Connection, make_message: Make) -> None:
+    id_ = make_message()
+    hold = pause_resume.pause(connection, "all", "", by="me", reason="r")
+    connection.execute("UPDATE email_messages SET hold_id = %s", [hold.id])
+    assert fetch_timeline(connection, id_)[-1][0] == "held"
+
+    connection.execute("UPDATE outbox_holds SET until = now()")
+
+    assert fetch_timeline(connection, id_)[-1] == ("due", "earliest send time")
+    assert fetch_message(connection, id_)["hold"] is None
