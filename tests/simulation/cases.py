@@ -137,10 +137,10 @@ def recipients_wait_while_the_server_relays_only_a_local_bcc(simulator):
 
 
 @case
-def a_rejected_recipient_of_every_email_does_not_slow_the_others(simulator):
-    run = play(simulator, repeat(40, 0, has_bcc=True, rejection=UNRECOGNISED), stop_at=1)
+def a_rejected_bcc_of_every_email_does_not_slow_the_others(simulator):
+    run = play(simulator, repeat(40, 0, has_bcc=True, rejection=UNRECOGNISED, rejected_recipient="bcc"), stop_at=1)
 
-    assert sum(call.received == ["bcc"] for call in run.calls) == 40
+    assert sum(call.received == ["to"] for call in run.calls) == 40
 
 
 @case

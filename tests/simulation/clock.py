@@ -1,9 +1,12 @@
 """A virtual clock that PostgreSQL and the service share, with threads that run one at a time."""
 
+import math
 import sys
 import threading
 import time
 from contextlib import nullcontext
+from dataclasses import dataclass, field
+from functools import partial
 from importlib import import_module
 from types import SimpleNamespace
 
@@ -17,6 +20,7 @@ _TIMED_MODULES = (
     "outbox_mail.net.",
     "outbox_mail.events.",
 )
+_SHORTEST_SLEEP_SECONDS = 1e-4
 _LAZY_MODULES = ("mail.providers.smtp.provider", "events.destinations.http", "events.destinations.api")
 
 
@@ -39,6 +43,13 @@ def install_database_clock(connection):
         connection.execute(f'ALTER TABLE {table} ALTER "{column}" SET DEFAULT simulation.now()')
 
 
+@dataclass(eq=False)
+class _Sleeper:
+    wakeup_at: float
+    turn: threading.Semaphore = field(default_factory=partial(threading.Semaphore, 0))
+    killed: bool = False
+
+
 class VirtualClock:
     """Stands in for the ``time`` module. Time passes only when the main thread advances it."""
 
@@ -48,7 +59,7 @@ class VirtualClock:
         self._yielded = threading.Semaphore(0)
         self._main = threading.current_thread()
         self._error = None
-        self.now = 0.0
+        self.now = -math.inf
         """The seconds since the start of the scenario."""
         self.advance_to(0.0)
 
@@ -65,32 +76,36 @@ class VirtualClock:
         for name, module in list(sys.modules.items()):
             if name.startswith(_TIMED_MODULES) and vars(module).get("time") is time:
                 patch.setattr(module, "time", self)
+        locks = {"Lock": nullcontext, "Condition": lambda _lock: _Condition(self)}
+        # The connection pool's only thread closes idle connections.
         patch.setattr(
             "outbox_mail.mail.providers.smtp.connections.threading",
+            SimpleNamespace(**locks, Thread=lambda **_: SimpleNamespace(start=lambda: None)),
+        )
+        patch.setattr(
+            "outbox_mail.outbox.deliver.thread_pool.threading",
             SimpleNamespace(
-                Lock=nullcontext,
-                Condition=lambda _lock: _Condition(self),
-                Thread=lambda **_: SimpleNamespace(start=lambda: None),
+                **locks,
+                Thread=lambda target, **_: SimpleNamespace(start=partial(self.start_thread, target)),
+                get_ident=threading.get_ident,
             ),
         )
 
     def advance_to(self, seconds):
-        self.now = max(self.now, seconds)
-        self._connection.execute("SELECT setval('simulation.microseconds', %s)", [round(self.time() * 1e6)])
-
-    @property
-    def thread_count(self):
-        return len(self._sleepers)
+        if seconds > self.now:
+            self.now = seconds
+            self._connection.execute("SELECT setval('simulation.microseconds', %s)", [round(self.time() * 1e6)])
 
     @property
     def next_wakeup_at(self):
-        return min((sleeper.wakeup_at for sleeper in self._sleepers), default=float("inf"))
+        return min((sleeper.wakeup_at for sleeper in self._sleepers), default=math.inf)
 
     def start_thread(self, work):
-        """Run ``work`` in a new thread until it sleeps or ends."""
+        """Create a thread that starts ``work`` at the next call of ``wake_threads()``."""
 
         def run():
             try:
+                self._wait_for_turn(sleeper)
                 work()
             except Killed:
                 pass
@@ -98,25 +113,31 @@ class VirtualClock:
                 self._error = error
             self._yielded.release()
 
+        self._sleepers.append(sleeper := _Sleeper(self.now))
         threading.Thread(target=run, daemon=True).start()
-        self._wait_for_thread()
 
     def sleep(self, seconds):
+        self.suspend(_Sleeper(self.now + max(seconds, _SHORTEST_SLEEP_SECONDS)))
+
+    def suspend(self, sleeper):
+        """Let other threads run until the sleeper's wakeup time, which they may bring forward."""
         assert threading.current_thread() is not self._main
-        sleeper = SimpleNamespace(wakeup_at=self.now + max(seconds, 1e-4), turn=threading.Semaphore(0), killed=False)
         self._sleepers.append(sleeper)
         self._yielded.release()
-        sleeper.turn.acquire()
-        if sleeper.killed:
-            raise Killed
+        self._wait_for_turn(sleeper)
 
     def wake_threads(self, *, kill=False):
-        """Resume the threads whose sleep has ended, or kill all threads."""
-        for sleeper in [each for each in self._sleepers if kill or each.wakeup_at <= self.now]:
+        """Run threads until all of them are asleep, or kill all threads."""
+        while sleeper := next((each for each in self._sleepers if kill or each.wakeup_at <= self.now), None):
             self._sleepers.remove(sleeper)
             sleeper.killed = kill
             sleeper.turn.release()
             self._wait_for_thread()
+
+    def _wait_for_turn(self, sleeper):
+        sleeper.turn.acquire()
+        if sleeper.killed:
+            raise Killed
 
     def _wait_for_thread(self):
         self._yielded.acquire()
@@ -130,18 +151,25 @@ class _Condition(nullcontext):
 
     def __init__(self, clock):
         super().__init__()
-        self._clock, self._notifications = clock, 0
+        self._clock, self._waiters = clock, []
 
     def notify(self):
-        self._notifications += 1
+        if self._waiters:
+            self._waiters.pop(0).wakeup_at = self._clock.now
 
-    notify_all = notify
+    def notify_all(self):
+        while self._waiters:
+            self.notify()
 
-    def wait(self, timeout):
-        seen = self._notifications
-        self.wait_for(lambda: self._notifications > seen, max(timeout, 0.001))
+    def wait(self, timeout=math.inf):
+        self._waiters.append(sleeper := _Sleeper(self._clock.now + max(timeout, _SHORTEST_SLEEP_SECONDS)))
+        try:
+            self._clock.suspend(sleeper)
+        finally:
+            if sleeper in self._waiters:
+                self._waiters.remove(sleeper)
 
     def wait_for(self, predicate, timeout):
         until = self._clock.now + timeout
         while not predicate() and self._clock.now < until:
-            self._clock.sleep(min(0.1, until - self._clock.now))
+            self.wait(until - self._clock.now)

@@ -1,14 +1,15 @@
-"""The guarantees of the failure policy. Each check reads a ``Run`` and yields a description of every violation."""
+"""The guarantees of the failure policy and of admission. Each check reads a ``Run`` and describes every violation."""
 
 from collections import Counter
 from itertools import pairwise
 
 from tests.simulation.replies import is_explicit_rejection, is_unknown_outcome
-from tests.simulation.scenarios import HIGH
-from tests.simulation.system import THREADS
+from tests.simulation.scenarios import HIGH, THREADS
 
 URGENT_DELAY_SECONDS = 5
 OTHER_KIND_DELAY_SECONDS = 15
+_ADMISSION_SECONDS = 2
+"""The time that a message may need to get from its table to a free thread."""
 _THRESHOLD = 5
 _LEASE_SECONDS = 122
 _RECOVERY_SECONDS = 150
@@ -30,11 +31,7 @@ def check_isolation(run):
             [message.at, *(run.rows[each].ended_at or float("inf") for each in _list_earlier(run, position))]
         )
         tried_at = calls[0].started_at if calls else row.ended_at or scenario.stop_at or float("inf")
-        delay = (
-            tried_at
-            - ready_at
-            - _measure_ordinary_wait(run, [p for p in pauses if p.provider in providers], ready_at, tried_at)
-        )
+        delay = tried_at - ready_at - _measure_ordinary_wait(run, providers, pauses, ready_at, tried_at)
         if delay > (URGENT_DELAY_SECONDS if message.priority == HIGH else OTHER_KIND_DELAY_SECONDS):
             yield f"good message {position} was delayed by {delay:.1f} s"
         if len(calls) > 1 and not calls[0].killed:
@@ -51,8 +48,7 @@ def check_recovery(run):
             continue
         ends = [fault.at + fault.seconds for fault in scenario.faults if fault.provider in providers]
         ready_at = max([message.at, *ends])
-        own_pauses = [pause for pause in pauses if pause.provider in providers]
-        delay = row.ended_at - ready_at - _measure_ordinary_wait(run, own_pauses, ready_at, row.ended_at)
+        delay = row.ended_at - ready_at - _measure_ordinary_wait(run, providers, pauses, ready_at, row.ended_at)
         if delay > _RECOVERY_SECONDS and len(_list_calls(run, position)) <= 2:
             yield f"good message {position} was sent {delay:.1f} s after the provider had recovered"
 
@@ -103,7 +99,7 @@ def check_calls_are_bounded(run):
             allowed += _THRESHOLD * len({each.kind for each in messages})
             allowed += sum(each.kind in rare for each in messages) * min(fault.seconds / 2, 15)
         allowed *= 1 + sum(each.action == "resume" for each in scenario.interruptions)
-        if len(calls) > allowed and fault.reply.step != "SLOW":
+        if len(calls) > allowed and fault.reply.step not in {"SLOW", "STUCK"}:
             yield f"{fault.provider} got {len(calls)} calls in {fault.seconds} s, more than {allowed:.0f}"
 
 
@@ -123,7 +119,7 @@ def check_no_duplicates(run):
     for position, message in enumerate(run.scenario.messages):
         calls = _list_calls(run, position)
         copies = max(Counter(recipient for call in calls for recipient in call.received).values(), default=0)
-        allowed = 1 + sum(call.killed or (bool(call.reply) and call.reply.step == "LOST") for call in calls)
+        allowed = 1 + sum(call.killed or (bool(call.reply) and call.reply.step in {"LOST", "STUCK"}) for call in calls)
         if not message.is_event:
             allowed = min(allowed, run.scenario.max_attempts + sum(call.killed for call in calls))
         if copies > (1 if run.scenario.is_at_most_once(message) else allowed):
@@ -157,12 +153,61 @@ def check_no_flapping(run):
     replies = [call.reply for call in run.calls if call.reply]
     if any(reply.is_connection_failure or reply.pause_seconds for reply in replies) or scenario.has_fallback:
         return
-    if len({message.is_event for message in scenario.messages}) == 1:
+    if len({scenario.get_providers(message) for message in scenario.messages}) == 1:
         reports = [at for at, action in run.audit_log if action == "hold"]
         resumed = any(each.action == "resume" for each in scenario.interruptions)
         for earlier, later in pairwise(reports):
             if later - earlier < 59 and not resumed:
                 yield f"the provider was reported as failing at {earlier:.1f} and again at {later:.1f}"
+
+
+def check_limits(run):
+    """No provider gets more calls at once, or in one second, than its limits allow."""
+    scenario = run.scenario
+    for provider in sorted({call.provider for call in run.calls}):
+        calls = [call for call in run.calls if call.provider == provider]
+        for since, _, number in _count_overlaps(calls):
+            if number > scenario.get_concurrency(provider):
+                yield f"{provider} had {number} calls at once at {since:.2f}"
+        if rate := scenario.rate_per_second:
+            for first, last in zip(calls, calls[rate + 1 :], strict=False):
+                if last.started_at - first.started_at < 1:
+                    yield f"{provider} got {rate + 2} calls in the second from {first.started_at:.2f}"
+
+
+def check_no_claims_for_limits(run):
+    """A message is not claimed only to be released for a limit, unless it is the limit of a fallback."""
+    scenario = run.scenario
+    for job in run.jobs:
+        first, *fallbacks = scenario.get_providers(scenario.messages[job.message])
+        has_failed = any(call.provider == first and call.reply and call.ended_at <= job.ended_at for call in run.calls)
+        was_paused = any(each.provider == first and each.at <= job.ended_at for each in scenario.interruptions)
+        if job.released_for == "limit_reached" and not (fallbacks and (has_failed or was_paused)):
+            yield f"message {job.message} was claimed at {job.started_at:.2f}, and released for a limit"
+
+
+def check_providers_are_independent(run):
+    """A message for a healthy provider waits for other providers only while they are allowed to use every thread."""
+    full = [(since, until) for since, until, number in _count_overlaps(run.jobs) if number >= THREADS]
+    for position, providers, tried_at in _list_first_tries_at_healthy_providers(run):
+        since = run.scenario.messages[position].at
+        busy = full + [(call.started_at, call.ended_at) for call in run.calls if call.provider in providers]
+        delay = tried_at - since - _measure_overlap(busy, since, tried_at)
+        delay -= _measure_imposed_wait(run, providers, since, tried_at)
+        if delay > _ADMISSION_SECONDS:
+            yield f"message {position} waited {delay:.1f} s although a thread and {providers[0]} were free"
+
+
+def check_priorities(run):
+    """An urgent message for a healthy provider is not overtaken by the provider's backlog."""
+    messages = run.scenario.messages
+    for position, providers, tried_at in _list_first_tries_at_healthy_providers(run):
+        since = messages[position].at
+        ready_at = since + _ADMISSION_SECONDS / 2 + _measure_interruptions(run, providers, since, tried_at)
+        earlier = [call for call in run.calls if call.provider in providers and ready_at < call.started_at < tried_at]
+        overtaking = sum(messages[call.message].priority != HIGH for call in earlier)
+        if messages[position].priority == HIGH and overtaking >= THREADS:
+            yield f"urgent message {position} was overtaken by {overtaking} others"
 
 
 CHECKS = (
@@ -176,6 +221,10 @@ CHECKS = (
     check_cancelled_and_expired_are_not_sent,
     check_order,
     check_no_flapping,
+    check_limits,
+    check_no_claims_for_limits,
+    check_providers_are_independent,
+    check_priorities,
 )
 
 
@@ -189,10 +238,15 @@ def _list_calls(run, position):
 
 
 def _list_earlier(run, position):
-    """Return the earlier messages of the same channel with the same ordering key."""
-    messages = run.scenario.messages
-    key, is_event = messages[position].key, messages[position].is_event
-    return [n for n, each in enumerate(messages[:position]) if key and (each.key, each.is_event) == (key, is_event)]
+    """Return the earlier messages with the same ordering key. All email shares its keys, and no destination does."""
+    scenario = run.scenario
+
+    def get_key(message):
+        return message.key, message.is_event and scenario.get_providers(message)
+
+    message = scenario.messages[position]
+    earlier = scenario.messages[:position] if message.key else ()
+    return [number for number, each in enumerate(earlier) if get_key(each) == get_key(message)]
 
 
 def _is_blocked(run, position):
@@ -241,19 +295,59 @@ def _waited_for_connection(run, call):
     return any(each.ended_at - each.started_at > 1 and each.ended_at <= call.started_at for each in run.calls)
 
 
-def _measure_ordinary_wait(run, pauses, since, until):
-    """Return how much of a period is explained by busy threads, the rate limit, pauses and a killed worker."""
+def _list_first_tries_at_healthy_providers(run):
+    """Yield the position, providers and time of the first call of each plain message whose providers never fail."""
     scenario = run.scenario
+    failing = {call.provider for call in run.calls if call.reply}
+    for position, message in enumerate(scenario.messages):
+        providers = scenario.get_providers(message)
+        if failing.isdisjoint(providers) and not (message.key or message.action):
+            never_at = run.rows[position].ended_at or scenario.stop_at or float("inf")
+            yield position, providers, next((call.started_at for call in _list_calls(run, position)), never_at)
 
-    def overlap(start, end):
-        return max(0, min(end, until) - max(start, since))
 
-    seconds = sum(overlap(call.started_at, call.ended_at) for call in run.calls) / THREADS
-    if scenario.rate_per_second:
-        seconds += sum(since <= call.started_at <= until for call in run.calls) * 2 / scenario.rate_per_second
-    # After a pause, the relay needs two rounds to send a probe and release the other messages.
-    seconds += sum(overlap(each.ended_at, each.ended_at + each.reply.pause_seconds * 1.2 + 2) for each in pauses)
-    for each in scenario.interruptions:
-        length = {"pause": each.seconds + 2, "kill": _LEASE_SECONDS}.get(each.action, 0)
-        seconds += overlap(each.at, each.at + length)
+def _count_overlaps(activities):
+    """Yield the start and end of each period in which the same number of calls or jobs ran, with that number."""
+    changes = sorted(change for each in activities for change in ((each.started_at, 1), (each.ended_at, -1)))
+    number = 0
+    for (since, change), (until, _) in pairwise(changes):
+        number += change
+        if until > since:
+            yield since, until, number
+
+
+def _measure_overlap(periods, since, until):
+    return sum(max(0, min(end, until) - max(start, since)) for start, end in periods)
+
+
+def _measure_interruptions(run, providers, since, until):
+    """Return how much of a period is explained by an operator's pause of these providers, or by a killed worker."""
+    periods = [
+        (each.at, each.at + (_LEASE_SECONDS if each.action == "kill" else each.seconds + 2))
+        for each in run.scenario.interruptions
+        if each.action == "kill" or (each.action == "pause" and each.provider in providers)
+    ]
+    return _measure_overlap(periods, since, until)
+
+
+def _measure_imposed_wait(run, providers, since, until):
+    """Return how much of a period is explained by the rate limit and by interruptions."""
+    seconds = _measure_interruptions(run, providers, since, until)
+    if rate := run.scenario.rate_per_second:
+        seconds += (
+            sum(call.provider in providers and since <= call.started_at <= until for call in run.calls) * 2 / rate
+        )
     return seconds
+
+
+def _measure_ordinary_wait(run, providers, pauses, since, until):
+    """Return how much of a period is explained by busy threads, limits, pauses and a killed worker."""
+    seconds = _measure_imposed_wait(run, providers, since, until)
+    for call in run.calls:
+        slots = run.scenario.get_concurrency(call.provider) if call.provider in providers else THREADS
+        seconds += _measure_overlap([(call.started_at, call.ended_at)], since, until) / slots
+    # After a pause, the relay needs two rounds to send a probe and release the other messages.
+    own = [each for each in pauses if each.provider in providers]
+    return seconds + _measure_overlap(
+        [(each.ended_at, each.ended_at + each.reply.pause_seconds * 1.2 + 2) for each in own], since, until
+    )

@@ -10,9 +10,9 @@ from outbox_mail.events.destinations.api import ApiDestination
 from outbox_mail.net.tcp import TcpConnectError
 from tests.simulation.clock import Killed
 from tests.simulation.replies import Reply
-from tests.simulation.scenarios import ERP, FALLBACK, PRIMARY
+from tests.simulation.scenarios import CRM, ERP, FALLBACK, MARKETING, PRIMARY
 
-PORTS = {PRIMARY: 1, FALLBACK: 2, ERP: 3}
+PORTS = {PRIMARY: 1, FALLBACK: 2, ERP: 3, CRM: 4, MARKETING: 5}
 LATENCY_SECONDS = 0.02
 _SLOW_SECONDS = 25
 
@@ -78,14 +78,19 @@ class Network:
     def find_failure(self, provider, *steps, recipient="to"):
         """Return the failure that the current message meets at one of these steps, and record it."""
         call, fault = self.get_call(provider), self.find_fault(provider)
-        rejection = self.scenario.messages[call.message].rejection
+        message = self.scenario.messages[call.message]
         if fault and fault.reply.step in steps and not (fault.spares_bcc and recipient == "bcc"):
             window = (fault, (self.clock.now - fault.at) // fault.window_seconds)
             self._used[window] += 1
             if self._used[window] > fault.allowance:
                 call.reply, call.caused_by_provider = fault.reply, True
                 return fault.reply
-        if rejection and rejection.step in steps and recipient == "to":
+        rejection = message.rejection
+        if (
+            rejection
+            and rejection.step in steps
+            and (rejection.step != "RCPT" or recipient == message.rejected_recipient)
+        ):
             call.reply = rejection
             return rejection
         return None
@@ -190,6 +195,9 @@ class _HttpConnection(_Connection):
         if not found or len(body) < int(re.search(rb"(?i)content-length: (\d+)", head)[1]) or self._hangs():
             return False
         self._input = b""
+        if self._network.find_failure(self._provider, "STUCK"):
+            fault = self._network.find_fault(self._provider)
+            self._clock.sleep(fault.at + fault.seconds - self._clock.now)
         reply = self._accept_or_fail("HTTP", ["to", "bcc"] if b'"Bcc"' in body else ["to"])
         reply = reply or Reply("HTTP", 200, '{"ErrorCode": 0, "MessageID": "accepted"}')
         header = f"Retry-After: {reply.retry_after_seconds}\r\n" if reply.retry_after_seconds else ""

@@ -12,7 +12,8 @@ class Reply(NamedTuple):
     """What a server does instead of accepting a message.
 
     ``step`` is CONNECT, GREETING, MAIL, RCPT or DATA for SMTP, and CONNECT or HTTP for HTTP. It can also be LOST, to
-    accept the message and drop the connection, SLOW, to accept it after 25 s, or HANG, to accept no data.
+    accept the message and drop the connection, SLOW, to accept it after 25 s, or HANG, to accept no data. STUCK
+    is an SDK call that ignores its deadline, and is accepted when the provider's fault ends.
     """
 
     step: str
@@ -102,4 +103,4 @@ def is_unknown_outcome(reply, protocol, *, at_most_once):
     # A function cannot tell whether its write had an effect, unless the API refused it.
     if protocol == "function" and at_most_once and reply.code in {301, 500}:
         return True
-    return reply.step == "LOST" or (reply.step == "HANG" and protocol != "smtp") or is_gateway_failure
+    return reply.step in {"LOST", "STUCK"} or (reply.step == "HANG" and protocol != "smtp") or is_gateway_failure

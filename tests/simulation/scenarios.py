@@ -9,7 +9,12 @@ HIGH, NORMAL, BULK = "high", "normal", "bulk"
 TEMPLATES = ("ORDER", "NEWS", "RESET", "ONCE")
 """The email templates. ONCE is at-most-once."""
 EVENT_TYPES = ("order.placed", "product.updated", "invoice.issued")
-PRIMARY, FALLBACK, ERP = "primary", "fallback", "erp"
+"""The types of the events for the ERP."""
+CAMPAIGN, CUSTOMER_CHANGED = "CAMPAIGN", "customer.changed"
+"""The only template that is routed to the marketing provider, and the only event type for the CRM."""
+PRIMARY, FALLBACK, MARKETING, ERP, CRM = "primary", "fallback", "marketing", "erp", "crm"
+DESTINATIONS = (ERP, CRM)
+THREADS = 4
 
 
 class Message(NamedTuple):
@@ -19,7 +24,8 @@ class Message(NamedTuple):
     kind: str = "ORDER"
     priority: str = NORMAL
     rejection: Reply | None = None
-    """What every provider does with this bad message. A RCPT reply concerns only the first recipient."""
+    """What every provider does with this bad message. A RCPT reply concerns only ``rejected_recipient``."""
+    rejected_recipient: str = "to"
     to: str | None = None
     sender: str | None = None
     key: str | None = None
@@ -31,7 +37,7 @@ class Message(NamedTuple):
 
     @property
     def is_event(self):
-        return self.kind in EVENT_TYPES
+        return self.kind in {*EVENT_TYPES, CUSTOMER_CHANGED}
 
 
 class Fault(NamedTuple):
@@ -64,16 +70,27 @@ class Scenario(NamedTuple):
     has_fallback: bool = False
     at_most_once_events: bool = False
     rate_per_second: int | None = None
+    concurrency: int | None = None
+    """The limit of the primary provider and the ERP, which may otherwise use all threads. The CRM has the default."""
     max_attempts: int = 5
     max_failing_seconds: float = 1500.0
     """Far below the default, so that a scenario need not simulate days of probes."""
     stop_at: float | None = None
 
     def get_protocol(self, provider):
-        return self.event_protocol if provider == ERP else self.email_protocol
+        return self.event_protocol if provider in DESTINATIONS else self.email_protocol
 
     def get_providers(self, message):
-        return (ERP,) if message.is_event else (PRIMARY, FALLBACK)[: 1 + self.has_fallback]
+        if message.is_event:
+            return (CRM if message.kind == CUSTOMER_CHANGED else ERP,)
+        return (MARKETING,) if message.kind == CAMPAIGN else (PRIMARY, FALLBACK)[: 1 + self.has_fallback]
+
+    def get_concurrency(self, provider):
+        """Return the most calls that a provider may have at once."""
+        return {PRIMARY: self.concurrency, ERP: self.concurrency, CRM: THREADS // 4}.get(provider) or THREADS
+
+    def has_kind(self, kind):
+        return any(message.kind == kind for message in self.messages)
 
     def is_at_most_once(self, message):
         return self.at_most_once_events if message.is_event else message.kind == "ONCE"
@@ -103,10 +120,35 @@ def generate_scenario(seed):
             if random.random() < 0.15:
                 at = random.choice(messages).at + 0.01 if messages else 0
                 interruptions.append(Interruption(action, at, random.choice(providers), random.choice((5, 60))))
+    scenario = scenario._replace(messages=tuple(messages), faults=tuple(faults), interruptions=tuple(interruptions))
+    if messages and random.random() < 0.5:
+        scenario = _add_competition(random, scenario)
+    return scenario._replace(messages=tuple(sorted(scenario.messages, key=lambda message: message.at)))
+
+
+def _add_competition(random, scenario):
+    """Add a concurrency limit, traffic for a provider with its own route, and a situation that strains capacity."""
+    first = scenario.messages[0]
+    provider, kinds = scenario.get_providers(first)[0], EVENT_TYPES if first.is_event else TEMPLATES
+    other_kind = random.choice((CUSTOMER_CHANGED, CUSTOMER_CHANGED if first.is_event else CAMPAIGN))
+    messages, faults, interruptions = _generate_good_messages(random, [other_kind]), [], []
+    at, situation = random.choice((0, 10)), random.choice(("backlog", "hang", "pause"))
+    if situation == "backlog":
+        messages += [Message(at, kinds[0], BULK)] * 50
+        messages += [Message(at + seconds, kinds[1], HIGH) for seconds in (0.1, 1.2)]
+    elif situation == "hang":
+        slow = random.choice((provider, CRM)) if other_kind == CUSTOMER_CHANGED else provider
+        step = "STUCK" if scenario.get_protocol(slow) == "function" else random.choice(("HANG", "SLOW"))
+        if all(fault.provider != slow for fault in scenario.faults):
+            faults.append(Fault(slow, at, random.choice((3, 20, 50)), Reply(step)))
+    else:
+        paused = CRM if other_kind == CUSTOMER_CHANGED else MARKETING
+        interruptions.append(Interruption("pause", at, paused, 60))
     return scenario._replace(
-        messages=tuple(sorted(messages, key=lambda message: message.at)),
-        faults=tuple(faults),
-        interruptions=tuple(interruptions),
+        messages=(*scenario.messages, *messages),
+        faults=(*scenario.faults, *faults),
+        interruptions=(*scenario.interruptions, *interruptions),
+        concurrency=random.choice((None, 1, 2)),
     )
 
 

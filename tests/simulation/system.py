@@ -1,16 +1,18 @@
 """Runs a scenario through the service's own tables, relay, delivery pipelines, clients and reaper.
 
-Only the network and the clock are simulated. A queue in memory and a few threads take the place of Celery.
+Only the network and the clock are simulated. A queue in memory takes the place of Celery.
 """
 
 import heapq
 import math
 import random
+from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
 from itertools import count
+from typing import NamedTuple
 from uuid import UUID
 
 import psycopg
@@ -25,17 +27,34 @@ from outbox_mail.events.routes import register_routes
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.messages.actions import CANCEL, REQUEUE, apply_action
-from outbox_mail.outbox.signals import Signals
+from outbox_mail.outbox.deliver import lanes
+from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
+from outbox_mail.outbox.deliver.job import Claim
+from outbox_mail.outbox.relay_queries import HEARTBEAT_TIMEOUT_SECONDS
+from outbox_mail.outbox.signals import Released, Signals
 from outbox_mail.runtime import wiring
 from outbox_mail.runtime.periodic_jobs import PeriodicJobs
 from outbox_mail.settings import Settings
 from relay.broker import Broker
+from relay.loop import LOST_CHECK_SECONDS
 from relay.wiring import build_relay
 from tests.simulation.clock import SEARCH_PATH, START_AT, VirtualClock, install_database_clock
 from tests.simulation.network import PORTS, Call, Network
-from tests.simulation.scenarios import ERP, FALLBACK, PRIMARY, TEMPLATES, Scenario
+from tests.simulation.scenarios import (
+    CAMPAIGN,
+    CRM,
+    CUSTOMER_CHANGED,
+    DESTINATIONS,
+    ERP,
+    EVENT_TYPES,
+    FALLBACK,
+    MARKETING,
+    PRIMARY,
+    TEMPLATES,
+    THREADS,
+    Scenario,
+)
 
-THREADS = 4
 _RELAY_ROUND_SECONDS = 0.5
 _HOUSEKEEPING_SECONDS = 1.0
 """The longest interval of the relay's jobs. If they change nothing for this long, the clock skips ahead."""
@@ -59,12 +78,27 @@ _PROGRESS = f"""
         EXISTS (SELECT FROM m WHERE ended_at IS NULL AND least(expires_at, locked_at + interval '120 s') <= now())"""
 
 
+class Job(NamedTuple):
+    """A message that a worker thread claimed."""
+
+    message: int
+    started_at: float
+    ended_at: float
+    is_isolated: bool
+    """Whether the message ran alone, because its lease had expired before."""
+    released_for: str | None
+    """The error code if the claim was released without a call to any provider."""
+
+
 @dataclass
 class Run:
     """What happened in a scenario. Messages are identified by their position in it."""
 
     scenario: Scenario
     calls: list[Call]
+    jobs: list[Job] = field(default_factory=list)
+    publications: Counter = field(default_factory=Counter)
+    """How often the relay published each message."""
     rows: dict = field(default_factory=dict)
     """The final row of each message, with its status, error_code, attempt_count and ended_at."""
     cancellations: dict = field(default_factory=dict)
@@ -83,7 +117,8 @@ class Simulator:
         self.url, self.folder = f"{database_url}?options=-csearch_path%3D{SEARCH_PATH}", folder
         with psycopg.connect(database_url, autocommit=True) as connection:
             install_database_clock(connection)
-        for name in TEMPLATES:
+            _remove_database_randomness(connection)
+        for name in (*TEMPLATES, CAMPAIGN):
             (folder / name).mkdir()
             for file in ("subject.txt", "body.txt"):
                 (folder / name / file).write_text(name)
@@ -92,7 +127,7 @@ class Simulator:
     def run(self, scenario):
         with psycopg.connect(self.url, autocommit=True) as connection, pytest.MonkeyPatch.context() as patch:
             connection.execute(f"SET session_replication_role = replica; TRUNCATE {', '.join(_TABLES)} CASCADE")
-            connection.execute("RESET session_replication_role")
+            connection.execute("RESET session_replication_role; SELECT setval('simulation.ids', 1)")
             service = _Service(scenario, self._write_settings(scenario), connection, patch)
             try:
                 return service.run()
@@ -100,36 +135,72 @@ class Simulator:
                 service.close()
 
     def _write_settings(self, scenario):
-        rate = f"rate_per_second = {scenario.rate_per_second}\n" if scenario.rate_per_second else ""
-        url = {"smtp": "smtp://127.0.0.1:{}?tls=none", "postmark": "postmark://key@?api=http://127.0.0.1:{}"}
-        how = {"webhook": "secrets = []", "function": 'call = "tests.simulation.network:post_event"'}[
-            scenario.event_protocol
-        ]
         providers, destinations = self.folder / "providers.toml", self.folder / "destinations.toml"
-        providers.write_text(
-            "".join(
-                f'[providers.{name}]\nurl = "{url[scenario.email_protocol].format(PORTS[name])}"\n{rate}'
-                for name in (PRIMARY, FALLBACK)[: 1 + scenario.has_fallback]
-            )
-        )
-        destinations.write_text(
-            f'[destinations.{ERP}]\nevents = ["*"]\nurl = "http://127.0.0.1:{PORTS[ERP]}/"\n{how}\n'
-            f'allow = ["127.0.0.1"]\nconcurrency = {THREADS}\n{rate}'
-            + 'delivery = "at_most_once"\n'
-            * scenario.at_most_once_events
-        )
+        providers.write_text(_format_providers(scenario))
+        destinations.write_text(_format_destinations(scenario))
         values = {
             "database_url": self.url,
             "providers": str(providers),
             "templates": str(self.folder),
             "default_sender": "shop@example.com",
+            "worker_concurrency": THREADS,
             "max_attempts": scenario.max_attempts,
             "max_failing_seconds": scenario.max_failing_seconds,
         }
         if any(message.is_event for message in scenario.messages):
             values["destinations"] = str(destinations)
-        # Earlier releases lack some settings, and scenarios can be replayed against them.
-        return Settings(**{name: value for name, value in values.items() if name in Settings.model_fields})
+        return Settings(**values)
+
+
+def _remove_database_randomness(connection):
+    """Make ids repeatable, and keep autovacuum from changing the query plans, which decide the order of equal rows."""
+    connection.execute(
+        """CREATE UNLOGGED SEQUENCE simulation.ids;
+            CREATE FUNCTION simulation.gen_random_uuid() RETURNS uuid LANGUAGE sql
+                AS $$SELECT lpad(to_hex(nextval('simulation.ids')), 32, '0')::uuid$$"""
+    )
+    for (table,) in connection.execute("SELECT tablename FROM pg_tables WHERE schemaname = 'public'").fetchall():
+        connection.execute(f"ALTER TABLE {table} SET (autovacuum_enabled = false)")
+
+
+def _format_table(header, **keys):
+    return f"{header}\n" + "".join(f"{key} = {value!r}\n" for key, value in keys.items() if value is not None)
+
+
+def _format_providers(scenario):
+    url = {"smtp": "smtp://127.0.0.1:{}?tls=none", "postmark": "postmark://key@?api=http://127.0.0.1:{}"}
+    names, routes = [PRIMARY, FALLBACK][: 1 + scenario.has_fallback], ""
+    if scenario.has_kind(CAMPAIGN):
+        routes = _format_table("[[routes]]", templates=[CAMPAIGN], providers=[MARKETING])
+        routes += _format_table("[[routes]]", templates=["*"], providers=names)
+        names.append(MARKETING)
+    return routes + "".join(
+        _format_table(
+            f"[providers.{name}]",
+            url=url[scenario.email_protocol].format(PORTS[name]),
+            rate_per_second=scenario.rate_per_second,
+            concurrency=scenario.concurrency if name == PRIMARY else None,
+        )
+        for name in names
+    )
+
+
+def _format_destinations(scenario):
+    how = {"webhook": {"secrets": []}, "function": {"call": "tests.simulation.network:post_event"}}
+    tables = {ERP: {"events": list(EVENT_TYPES), "concurrency": scenario.get_concurrency(ERP)}}
+    if scenario.has_kind(CUSTOMER_CHANGED):
+        tables[CRM] = {"events": [CUSTOMER_CHANGED]}
+    return "".join(
+        _format_table(
+            f"[destinations.{name}]",
+            url=f"http://127.0.0.1:{PORTS[name]}/",
+            allow=["127.0.0.1"],
+            rate_per_second=scenario.rate_per_second,
+            delivery="at_most_once" if scenario.at_most_once_events else None,
+            **keys | how[scenario.event_protocol],
+        )
+        for name, keys in tables.items()
+    )
 
 
 class _Service(Broker):
@@ -147,9 +218,16 @@ class _Service(Broker):
         self._relay = build_relay(settings, signals, self, mail=has_email or not scenario.messages)
         patch.setattr("outbox_mail.outbox.deliver.retry.random", random.Random(0))
         patch.setattr("outbox_mail.mail.providers.smtp.recipients.random", random.Random(0))
+        ids = (UUID(int=number << 96, version=4) for number in count(1))
+        patch.setattr("outbox_mail.outbox.write.options.uuid7", ids.__next__)
+        self._errors = []
+        self._observe_worker(patch)
+        self._start_worker = partial(wiring.build_thread_pool, settings, THREADS)
+        self._pool = self._start_worker()
         register_routes(connection, load_destinations(settings).configs)
         self._positions, self._queue, self._agenda, self._order = {}, [], [], count()
-        self._relay_at = self._changed_at = self._timer_at = 0.0
+        self._relay_at = self._changed_at = self._timer_at = self._inspect_at = 0.0
+        self._is_notified = False
         self._checksum, self._polls = None, self._relay._publish_jobs
         for position, message in enumerate(scenario.messages):
             self._schedule(message.at, self._add_message, position)
@@ -166,12 +244,14 @@ class _Service(Broker):
             clock.advance_to(at)
             while self._agenda and self._agenda[0][0] <= clock.now:
                 heapq.heappop(self._agenda)[2]()
+                self._is_notified = True
                 self._note_change(relay_in_seconds=0.001)
             clock.wake_threads()
             if self._relay_at <= clock.now:
                 self._run_relay_and_reaper()
-            while self._queue and clock.thread_count < THREADS:
-                clock.start_thread(partial(self._deliver, *heapq.heappop(self._queue)[2:]))
+            self._feed_worker()
+            if self._errors:
+                raise self._errors[0]
         return self._read_results()
 
     def close(self):
@@ -181,14 +261,31 @@ class _Service(Broker):
         self._pipelines[MAIL].database.close()
 
     def publish(self, tasks, _published_at):
-        rows = [(task.priority, task.config.outbox, UUID(id_)) for task in tasks for id_ in task.ids]
-        # Rows that are due at the same time come in the order of their random ids.
-        for row in sorted(rows, key=lambda row: self._find_position(*row[1:])):
-            self._submit(*row)
-        return len(rows)
+        for task in tasks:
+            outbox, ids = task.config.outbox, [UUID(id_) for id_ in task.ids]
+            self._run.publications.update(self._find_position(outbox, id_) for id_ in ids)
+            heapq.heappush(self._queue, (task.priority, next(self._order), outbox, ids))
+        return sum(len(task.ids) for task in tasks)
 
-    def _submit(self, priority, outbox, id_):
-        heapq.heappush(self._queue, (priority, next(self._order), outbox, id_))
+    def _feed_worker(self):
+        """Pass tasks to the thread pool while it has room for them, as Celery does."""
+        while self._queue and self._pool.get_capacity()[self._queue[0][0]]:
+            priority, _, outbox, ids = heapq.heappop(self._queue)
+            self._pool.submit_nowait(self._pipelines[outbox], priority, ids)
+            self._clock.wake_threads()
+
+    def _observe_worker(self, patch):
+        run_job, park = DeliveryPipeline.run_job, lanes.park_behind_limit
+
+        def park_and_note(*arguments):
+            park(*arguments)
+            if not self._has_backlogs():
+                self._run_relay_in(_HOUSEKEEPING_SECONDS)
+
+        patch.setattr(lanes, "park_behind_limit", park_and_note)
+        patch.setattr(DeliveryPipeline, "run_job", lambda *arguments: self._observe_job(run_job, *arguments))
+        # A worker thread only logs an unexpected exception.
+        patch.setattr("outbox_mail.outbox.deliver.thread_pool._log_thread_error", self._errors.append)
 
     def _find_position(self, outbox, id_):
         if id_ not in self._positions:
@@ -197,46 +294,71 @@ class _Service(Broker):
             self._positions[id_] = self._positions[self._relay._connection.execute(sql, [id_]).fetchone()[0]]
         return self._positions[id_]
 
-    def _deliver(self, outbox, id_):
-        calls = self._network.begin_delivery(self._find_position(outbox, id_))
+    def _observe_job(self, run_job, pipeline, job, source):
+        position, started_at = self._positions[job.id], self._clock.now
+        calls = self._network.begin_delivery(position)
         try:
-            result = self._pipelines[outbox].deliver(id_)
+            run_job(pipeline, job, source)
         except BaseException:
             for call in calls.values():
                 call.killed = True
             raise
         finally:
+            if isinstance(job.claim, Claim):
+                code = job.outcome.error_code if isinstance(job.outcome, Released) and not calls else None
+                self._run.jobs.append(Job(position, started_at, self._clock.now, job.is_isolated, code))
             self._note_change(relay_in_seconds=_RELAY_ROUND_SECONDS)
-        if result.next_in_order:
-            self._submit(result.next_in_order[0], outbox, result.next_in_order[1])
 
     def _note_change(self, *, relay_in_seconds):
         self._changed_at = self._clock.now
         self._relay_at = min(self._relay_at, self._clock.now + relay_in_seconds)
 
     def _run_relay_and_reaper(self):
+        """Run the relay when it asks to while it has backlogs, and otherwise only if it may have something to do."""
+        relay, now = self._relay, self._clock.now
+        if self._is_notified or not self._has_backlogs():
+            relay._schedule_immediate_poll()
+        self._is_notified = False
+        relay._run_iteration()
+        if self._get_seconds_until_poll() <= 0:
+            relay._run_iteration()
+        if not self._has_backlogs() or now >= self._inspect_at:
+            self._inspect_tables()
+        if self._has_backlogs():
+            self._changed_at, self._relay_at = now, now + max(0, self._get_seconds_until_poll()) + 0.001
+        else:
+            settled_at = self._changed_at + _HOUSEKEEPING_SECONDS
+            self._relay_at = max(now + 0.1, min(self._timer_at, settled_at if settled_at > now else math.inf) + 0.001)
+
+    def _has_backlogs(self):
+        return any(channel.admission.backlogs for channel in self._polls.values())
+
+    def _get_seconds_until_poll(self):
+        return min(self._relay._due_at[job] for job in self._polls) - self._clock.monotonic()
+
+    def _inspect_tables(self):
+        """Run the reaper if it is needed, and find the next time at which a row or a hold becomes due."""
         now = self._clock.now
-        self._relay._schedule_immediate_poll()
-        self._relay._run_iteration()
-        if any(at <= self._clock.monotonic() for job, at in self._relay._due_at.items() if job in self._polls):
-            self._relay._run_iteration()
         checksum, timer_at, needs_reaper = self._connection.execute(_PROGRESS).fetchone()
         if needs_reaper:
             self._jobs.recover_stuck_messages()
         if needs_reaper or checksum != self._checksum or self._timer_at <= now:
             self._changed_at = now
         self._checksum, self._timer_at = checksum, math.inf if timer_at is None else timer_at
-        settled_at = self._changed_at + _HOUSEKEEPING_SECONDS
-        self._relay_at = max(now + 0.1, min(self._timer_at, settled_at if settled_at > now else math.inf) + 0.001)
+        self._inspect_at = now + _HOUSEKEEPING_SECONDS
 
     def _schedule(self, at, action, argument):
         heapq.heappush(self._agenda, (at, next(self._order), partial(action, argument)))
+
+    def _run_relay_in(self, seconds):
+        """Keep the clock from skipping a periodic job of the relay that will have work by then."""
+        self._schedule(self._clock.now + seconds, lambda _: None, None)
 
     def _add_message(self, position):
         message = self._scenario.messages[position]
         self._clock.advance_to(self._clock.now + 1e-5)
         if message.is_event:
-            entity = ("order", message.key or position)
+            entity = ("customer" if message.kind == CUSTOMER_CHANGED else "order", message.key or position)
             id_ = emit(self._connection, message.kind, {}, entity=entity, priority=message.priority)
         else:
             seconds = message.expires_after_seconds
@@ -272,15 +394,25 @@ class _Service(Broker):
 
     def _interrupt(self, interruption):
         action, provider = interruption.action, interruption.provider
-        options = {"by": "operator", "reason": "simulated", "outbox": EVENTS if provider == ERP else MAIL}
+        options = {"by": "operator", "reason": "simulated", "outbox": EVENTS if provider in DESTINATIONS else MAIL}
         with suppress(NotFoundError, RefusedError):
             if action == "kill":
-                self._clock.wake_threads(kill=True)
+                self._replace_worker()
             elif action == "pause":
                 until = datetime.fromtimestamp(self._clock.time() + interruption.seconds, UTC)
                 pause_resume.pause(self._connection, "provider", provider, until=until, **options)
             else:
                 pause_resume.resume(self._connection, "provider", provider, **options)
+
+    def _replace_worker(self):
+        """Kill the worker, which loses its queued messages and leaves its last heartbeat, and start another."""
+        self._clock.wake_threads(kill=True)
+        self._connection.execute(
+            "INSERT INTO outbox_processes (name, kind, host, pid, doing) VALUES (%s, 'worker', 'dead', 1, 'idle')",
+            [f"worker@dead:{next(self._order)}"],
+        )
+        self._pool = self._start_worker()
+        self._run_relay_in(HEARTBEAT_TIMEOUT_SECONDS + LOST_CHECK_SECONDS + 1)
 
     def _read_results(self):
         run, cursor = self._run, self._connection.cursor(row_factory=namedtuple_row)

@@ -2,9 +2,15 @@
 
 import pytest
 
+from tests.simulation.capacity_cases import CAPACITY_CASES
 from tests.simulation.cases import CASES
 
 
 @pytest.mark.parametrize("name", CASES)
 def test_case(simulator, name):
     CASES[name](simulator)
+
+
+@pytest.mark.parametrize("name", CAPACITY_CASES)
+def test_capacity_case(simulator, name):
+    CAPACITY_CASES[name](simulator)
