@@ -20,7 +20,8 @@ from outbox_mail.mail.providers.base import (
 from outbox_mail.mail.routes import ProviderRoutes
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
-from outbox_mail.outbox.deliver.dispatch import Dispatcher, DispatchResult
+from outbox_mail.outbox.deliver.dispatch import Dispatcher, DispatchResult, SendRequest
+from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.policy.model import FailureAction, ProbePolicy
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.testing.sample_emails import build_composed_email
@@ -77,7 +78,10 @@ def dispatch(legacy_provider: LegacyProvider, database_url: str) -> Iterator[Dis
 
 def send(dispatch: Dispatcher, *recipients: str) -> DispatchResult:
     mail = build_composed_email(*recipients)
-    return dispatch.send(build_claimed_message(id=mail.id), mail, Deadline.after(10), lambda _: make_attempt(mail.id))
+    request = SendRequest(
+        DeliveryJob(mail.id), build_claimed_message(id=mail.id), mail, lambda _: make_attempt(mail.id)
+    )
+    return dispatch.send(request, Deadline.after(10))
 
 
 def test_legacy_provider_reports_recipient_outcomes(legacy_provider: LegacyProvider, dispatch: Dispatcher) -> None:
