@@ -101,7 +101,8 @@ def test_thread_is_hung_only_after_the_longest_deadline(busy_seconds, activity, 
         pool.shutdown()
 
 
-def test_concurrency_slot_outlasts_the_deadline(deployment, connection, redis_url, server, path) -> None:
+def test_long_deadline_does_not_lengthen_the_slot_lease(deployment, connection, redis_url, server, path) -> None:
+    """A live worker renews its slots, so a dead one does not keep them for the 600 s of this deadline."""
     slot_seconds = []
 
     def respond(_request) -> Reply:
@@ -117,4 +118,4 @@ def test_concurrency_slot_outlasts_the_deadline(deployment, connection, redis_ur
 
     deployment.wait_until(lambda: deployment.query(f"SELECT FROM {EVENTS.table} WHERE status = 'SENT'"))
 
-    assert min(slot_seconds) > 600
+    assert 0 < max(slot_seconds) < 60
