@@ -13,12 +13,13 @@ from uuid import UUID
 import pytest
 
 from outbox_mail.constants import Priority
+from outbox_mail.errors import BusyError
 from outbox_mail.mail.routes import ProviderRoutes, parse_provider_routes
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox.deliver import rate_limiter
 from outbox_mail.outbox.deliver.rate_limit_store import LocalRateLimitStore
-from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
+from outbox_mail.outbox.deliver.rate_limiter import Lane, RateLimiter
 from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
 from outbox_mail.outbox.deliver.thread_pool import QUEUED_PER_THREAD
 from outbox_mail.testing.waiting import wait_until
@@ -36,6 +37,12 @@ TWO_PROVIDERS = ProviderRoutes(("first", "second"))
 def _keep_lines_in_the_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     """Allow lines of any length, because their usual length depends on how fast the test runs."""
     monkeypatch.setattr("outbox_mail.outbox.recent_count.RecentCount.read", lambda *_: 1000.0)
+
+
+@pytest.fixture
+def _without_polling(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rate_limiter, "POLL_SECONDS", 3600)
+    monkeypatch.setattr("outbox_mail.outbox.deliver.message_queue._LONGEST_RETRY_SECONDS", 3600)
 
 
 def enqueue_published(harness: DeliveryHarness, count: int, **message: Any) -> list[UUID]:
@@ -107,12 +114,14 @@ def test_blocked_submission_continues_when_the_queued_messages_meet_a_limit(
         assert [list(wait_for_summary(batch.result(60))) for batch in batches] == [["sent"], ["sent"]]
 
 
+@pytest.mark.usefixtures("_without_polling")
 def test_urgent_email_gets_the_next_free_slot(harness: DeliveryHarness, start: Any) -> None:
     harness.use_limits(RateLimits({"memory": ONE_AT_A_TIME}))
-    gate, pool = BlockingProvider(harness.provider), start(1)
+    gate, pool = BlockingProvider(harness.provider), start(2)
     batch = submit_batch(pool, harness.delivery, *enqueue_published(harness, 3))
     wait_until(lambda: gate.asked)
     submit_batch(pool, harness.delivery, urgent := harness.enqueue(), priority=Priority.HIGH)
+    wait_until(lambda: len(pool._not_empty._waiters) == 1)
 
     gate.places.release(4)
 
@@ -120,12 +129,23 @@ def test_urgent_email_gets_the_next_free_slot(harness: DeliveryHarness, start: A
     assert gate.asked[1] == urgent
 
 
-@pytest.mark.parametrize("template", ["HELLO", "MISSING"])
-def test_freed_slot_wakes_its_line_without_polling(
-    harness: DeliveryHarness, start: Any, monkeypatch: pytest.MonkeyPatch, template: str
+def test_urgent_email_reserves_a_send_time_ahead_of_other_workers(
+    connect_store: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rate_limiter, "POLL_SECONDS", 3600)
-    monkeypatch.setattr("outbox_mail.outbox.deliver.message_queue._LONGEST_RETRY_SECONDS", 3600)
+    monkeypatch.setattr(rate_limiter, "_URGENT_LEAD_SECONDS", 1500)
+    busy, other = (RateLimiter(RateLimits({"ses": SendLimit(RARELY)}), connect_store()) for _ in range(2))
+    busy.reserve_slot(lane := Lane(("ses",)), is_urgent=False)
+
+    other.reserve_slot(lane, is_urgent=True)
+
+    with pytest.raises(BusyError) as caught:
+        busy.reserve_slot(lane, is_urgent=False)
+    assert caught.value.retry_after_seconds > 1500
+
+
+@pytest.mark.parametrize("template", ["HELLO", "MISSING"])
+@pytest.mark.usefixtures("_without_polling")
+def test_freed_slot_wakes_its_line_without_polling(harness: DeliveryHarness, start: Any, template: str) -> None:
     harness.use_limits(RateLimits({"memory": ONE_AT_A_TIME}))
     ids, pool = [harness.enqueue(template=template) for _ in range(30)], start(8)
 
