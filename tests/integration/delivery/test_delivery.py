@@ -20,7 +20,6 @@ from outbox_mail.mail.sender_domains import SenderDomains
 from outbox_mail.mail.templates import Templates
 from outbox_mail.outbox import signals, transitions
 from outbox_mail.outbox.db.pool import Database
-from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.signals import Claimed, DatabaseUnavailable, Signal
 from outbox_mail.testing.waiting import wait_until
 
@@ -122,17 +121,6 @@ def test_expired_message_fails(harness: DeliveryHarness) -> None:
     assert (harness.fetch_row(id_)["status"], harness.fetch_row(id_)["error_code"]) == ("FAILED", "expired")
     assert harness.provider.sent == []
     assert harness.list_signal_names() == ["Withdrawn", "Failed"]
-
-
-def test_expired_message_has_no_outcome_until_its_failure_is_stored(harness: DeliveryHarness) -> None:
-    id_ = harness.enqueue(expires_at=datetime.now(UTC) + timedelta(hours=1))
-    harness.connection.execute("UPDATE email_messages SET expires_at = now() - interval '1 second'")
-    harness.connection.execute("ALTER TABLE email_messages ADD CHECK (status <> 'FAILED')")
-
-    with pytest.raises(psycopg.errors.CheckViolation):
-        harness.delivery.run_job(job := DeliveryJob(id_))
-
-    assert job.outcome is None
 
 
 def test_operator_can_override_template_expiry(harness: DeliveryHarness) -> None:

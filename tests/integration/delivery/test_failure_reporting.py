@@ -1,7 +1,7 @@
 """What operators see of failures that do not stop a provider."""
 
 from dataclasses import replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import psycopg
 import pytest
@@ -15,6 +15,7 @@ from outbox_mail.operations.doctor.delivery import check_failing_providers, chec
 from outbox_mail.operations.health import assess_health
 from outbox_mail.operations.holds.pause_resume import list_holds
 from outbox_mail.outbox.deliver.classify import classify_error
+from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.deliver.retry import RetryPolicy
 from outbox_mail.settings import load_settings
 from outbox_mail.telemetry.gauge_queries import read_gauges
@@ -178,3 +179,14 @@ def test_a_postponed_message_waits_alone_for_the_requested_time(harness, seconds
 
 def read_clock(harness):
     return harness.connection.execute("SELECT now()").fetchone()[0]
+
+
+def test_expired_message_has_no_outcome_until_its_failure_is_stored(harness):
+    id_ = harness.enqueue(expires_at=datetime.now(UTC) + timedelta(hours=1))
+    harness.connection.execute("UPDATE email_messages SET expires_at = now() - interval '1 second'")
+    harness.connection.execute("ALTER TABLE email_messages ADD CHECK (status <> 'FAILED')")
+
+    with pytest.raises(psycopg.errors.CheckViolation):
+        harness.delivery.run_job(job := DeliveryJob(id_))
+
+    assert job.outcome is None
