@@ -295,7 +295,7 @@ class _Service(Broker):
         return self._positions[id_]
 
     def _observe_job(self, run_job, pipeline, job, source):
-        position, started_at = self._positions[job.id], self._clock.now
+        position, started_at = self._find_position(pipeline.channel.outbox, job.id), self._clock.now
         calls = self._network.begin_delivery(position)
         try:
             run_job(pipeline, job, source)

@@ -9,8 +9,8 @@ from tests.simulation.replies import Reply
 from tests.simulation.scenarios import PRIMARY, Fault, Message, Scenario, generate_scenario
 from tests.simulation.shrinking import explain_failure
 
-QUICK_SEEDS = range(10)
-SLOW_SEEDS = range(10, 300)
+QUICK_SEEDS = range(3)
+SLOW_SEEDS = range(3, 300)
 
 
 @pytest.mark.parametrize("seed", [*QUICK_SEEDS, *(pytest.param(seed, marks=pytest.mark.slow) for seed in SLOW_SEEDS)])

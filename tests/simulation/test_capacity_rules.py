@@ -1,0 +1,53 @@
+"""The invariants about capacity notice when the rule behind them is removed."""
+
+import pytest
+
+from outbox_mail.outbox.deliver import lanes, message_queue
+from outbox_mail.outbox.deliver.rate_limit_store import LocalRateLimitStore, SlotRequestResult
+from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
+from tests.simulation import invariants
+from tests.simulation.cases import PLACED, repeat
+from tests.simulation.replies import Reply
+from tests.simulation.scenarios import BULK, CRM, CUSTOMER_CHANGED, HIGH, Fault, Message, Scenario
+
+AT_A_RATE_LIMIT = Scenario(tuple(repeat(12, 0)), rate_per_second=5, stop_at=4)
+BESIDE_A_SLOW_DESTINATION = Scenario(
+    (*repeat(4, 0, kind=CUSTOMER_CHANGED), Message(1, PLACED)), (Fault(CRM, 0, 1, Reply("SLOW")),), stop_at=5
+)
+
+
+def get_checks_that_fail(simulator, scenario):
+    return invariants.find_violations(simulator.run(scenario)).keys()
+
+
+@pytest.mark.parametrize("limit", [{"rate_per_second": 5}, {"concurrency": 1}], ids=["rate", "concurrency"])
+def test_an_exceeded_limit_is_noticed(simulator, monkeypatch, limit):
+    monkeypatch.setattr(LocalRateLimitStore, "acquire", lambda *_, **__: SlotRequestResult(True, 0.0))
+
+    assert invariants.check_limits in get_checks_that_fail(simulator, Scenario(tuple(repeat(12, 0)), **limit))
+
+
+def test_a_claim_without_a_slot_is_noticed(simulator, monkeypatch):
+    monkeypatch.setattr(lanes, "get_common_lane", lambda _: None)
+
+    assert invariants.check_no_claims_for_limits in get_checks_that_fail(simulator, AT_A_RATE_LIMIT)
+
+
+def test_a_destination_that_takes_every_thread_is_noticed(simulator, monkeypatch):
+    monkeypatch.setattr(RateLimiter, "_add_threads", lambda *_: True)
+
+    assert invariants.check_limits in get_checks_that_fail(simulator, BESIDE_A_SLOW_DESTINATION)
+
+
+def test_a_line_that_blocks_other_destinations_is_noticed(simulator, monkeypatch):
+    monkeypatch.setattr(message_queue, "_get_key", lambda _: message_queue._LineKey(0, 0, None))
+    monkeypatch.setattr(message_queue.MessageQueue, "remove_line", lambda *_: [])
+
+    assert invariants.check_providers_are_independent in get_checks_that_fail(simulator, BESIDE_A_SLOW_DESTINATION)
+
+
+def test_a_backlog_that_overtakes_an_urgent_message_is_noticed(simulator, monkeypatch):
+    monkeypatch.setattr(message_queue, "_get_key", lambda _: message_queue._LineKey(0, 0, None))
+    scenario = Scenario((*repeat(20, 0, priority=BULK), Message(0.3, priority=HIGH)), rate_per_second=5, stop_at=6)
+
+    assert invariants.check_priorities in get_checks_that_fail(simulator, scenario)
