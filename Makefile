@@ -33,7 +33,7 @@ help:
 	@echo 'make demo    run the end-to-end demo until Ctrl-C   ARGS="--orders 200 --exit"'
 	@echo 'make check   run lint, unit and contract tests (about a minute)'
 	@echo 'make test    run the tests, with a private PostgreSQL and Redis   ARGS="tests/unit -x"'
-	@echo 'make slow    run the tests that take minutes'
+	@echo 'make slow    run the slowest fault, mutation and old-release tests'
 	@echo 'make matrix  test on other Python versions and on the minimum dependency versions'
 	@echo 'make simulate  check the failure policy in new random scenarios   ARGS="--seconds 60 --seed 7"'
 	@echo 'make soak    inject random faults under email and event load   ARGS="--seconds 60 --seed 7 --json"'
@@ -63,8 +63,9 @@ test: .venv/.installed-dev
 matrix: .venv/.installed-dev
 	@$(TESTS) --numprocesses=3 --dist=load -m matrix $$(grep -rlF --include='test_*.py' mark.matrix tests) $(ARGS)
 
+# Tests with the same xdist_group share a costly fixture, and so run in one process.
 slow: .venv/.installed-dev
-	@$(TESTS) --numprocesses=3 --dist=load -m slow $$(grep -rlF --include='test_*.py' mark.slow tests) $(ARGS)
+	@$(TESTS) --numprocesses=4 --dist=loadgroup -m slow $$(grep -rlF --include='test_*.py' mark.slow tests) $(ARGS)
 
 simulate: .venv/.installed-dev
 	@exec $(RUN) -m tests.simulation $(ARGS)

@@ -97,6 +97,7 @@ class BackgroundDemo:
         return self.log.read_text()
 
 
+@pytest.mark.slow
 def test_killed_demo_leaves_no_processes_and_next_run_succeeds(tmp_path: Path) -> None:
     folder = tmp_path / "demo"
     with BackgroundDemo(folder) as demo:

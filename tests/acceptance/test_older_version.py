@@ -128,6 +128,7 @@ def assert_delivered_intact(accepted: Sequence[AcceptedEmail], id_: str) -> None
 
 
 @pytest.mark.parametrize("downgrade", [False, True], ids=["upgrade", "downgrade"])
+@pytest.mark.slow
 def test_upgrade_during_provider_outage_sends_each_email_once(
     deployment: Deployment, older: Deployment, tmp_path: Path, downgrade: bool
 ) -> None:
@@ -152,6 +153,7 @@ def test_upgrade_during_provider_outage_sends_each_email_once(
 
 
 @pytest.mark.parametrize("older_relay", [True, False], ids=["0.1.0 relay", "current relay"])
+@pytest.mark.slow
 def test_a_producer_wakes_the_relay_of_the_other_version(
     deployment: Deployment, older: Deployment, tmp_path: Path, older_relay: bool
 ) -> None:
@@ -163,6 +165,7 @@ def test_a_producer_wakes_the_relay_of_the_other_version(
     deployment.wait_until(lambda: deployment.query("SELECT FROM email_messages WHERE published_at IS NOT NULL"))
 
 
+@pytest.mark.slow
 def test_both_versions_share_the_backlog_and_rate_limit(
     deployment: Deployment, older: Deployment, tmp_path: Path
 ) -> None:
@@ -202,6 +205,7 @@ def find_missing_keys(old: Any, new: Any, path: str = "") -> set[str]:
     return set()
 
 
+@pytest.mark.slow
 def test_the_commands_of_both_versions_work_on_one_outbox(deployment: Deployment, older: Deployment) -> None:
     later = datetime.now(UTC) + timedelta(days=1)
     mail: Any = {"template": "HELLO", "parameters": {"name": "x"}, "tags": ["shop"]}

@@ -13,6 +13,8 @@ from outbox_mail.embedded import PostgresServer
 from outbox_mail.testing.dev import build_libpq_environment
 from outbox_mail.testing.fork_server import start_python
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def checkout(root: Path, format_5_release: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:

@@ -56,6 +56,7 @@ def find_public_names(release: Path) -> Iterator[str]:
                 yield ".".join(file.relative_to(release).with_suffix("").parts).removesuffix(".__init__")
 
 
+@pytest.mark.slow
 def test_public_names_keep_their_members_and_arguments(root: Path, each_release: Path, released: Path) -> None:
     returned = {f"outbox_mail.{name}" for name in RETURNED_CLASSES}
     old = run_script("interface.py", each_release, sorted({*find_public_names(each_release), *returned}))["names"]

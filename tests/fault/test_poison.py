@@ -33,14 +33,15 @@ STATUSES = "SELECT status FROM email_messages UNION ALL SELECT status FROM outbo
 
 
 @pytest.mark.parametrize("module", ["tasks.start", "relay.standalone"])
+@pytest.mark.slow
 def test_only_the_culprits_end_as_poison(
     deployment: Deployment, connection: psycopg.Connection[Any], tmp_path: Path, module: str
 ) -> None:
     (tmp_path / "crasher.py").write_text(CONSUMER)
     (tmp_path / "destinations.toml").write_text(DESTINATIONS)
     assert "OUTBOX_MAIL_WORKER_CONCURRENCY" not in deployment.environment
+    deployment.root = tmp_path
     deployment.environment |= {
-        "PYTHONPATH": str(tmp_path),
         "CRASHER_DATABASE_URL": deployment.database_url,
         "OUTBOX_MAIL_DESTINATIONS": str(tmp_path / "destinations.toml"),
         "OUTBOX_MAIL_MAX_REAPS": "2",

@@ -16,6 +16,7 @@ from benchmarks.version_comparison import ComparisonError, Version, Workload, ex
 RELEASE = "e6c9391a"
 
 
+@pytest.mark.slow
 def test_release_runs_its_own_code(tmp_path: Path) -> None:
     if subprocess.run(["git", "-C", ROOT, "cat-file", "-e", RELEASE], capture_output=True, check=False).returncode:
         pytest.skip(f"{RELEASE} is not in this checkout's history")
