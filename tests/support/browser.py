@@ -12,19 +12,31 @@ from typing import Any
 
 import pytest
 import uvicorn
-from playwright.sync_api import Browser, Page, expect, sync_playwright
+from playwright.sync_api import Browser, Page, Playwright, expect, sync_playwright
 
 from outbox_mail.testing.waiting import wait_until
 
-CHROMIUM = shutil.which("chromium")
+# The headless shell renders the same pages with much less processor time.
+CHROMIUM = shutil.which("chromium-headless-shell") or shutil.which("chromium")
 AXE = Path(__file__).parents[2] / ".state/axe-core/axe.min.js"
 PATIENCE_MILLISECONDS = 60_000
+# Collecting the details of the rules that passed takes longer than checking them.
+_FIND_VIOLATIONS = """() => {
+    if (!window.axe) loadAxe();
+    return axe.run({resultTypes: ["violations"]}).then(found => found.violations);
+}"""
+
+
+def launch_chromium(playwright: Playwright) -> Browser:
+    # Without a GPU, compositing in software is cheaper than emulating one.
+    arguments = ["--no-sandbox", "--disable-quic", "--disable-gpu", "--disable-software-rasterizer"]
+    return playwright.chromium.launch(executable_path=CHROMIUM, args=arguments)
 
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox", "--disable-quic"])
+        browser = launch_chromium(playwright)
         yield browser
         browser.close()
 
@@ -38,7 +50,8 @@ def page(request: pytest.FixtureRequest, browser: Browser) -> Iterator[Page]:
     }
     context = browser.new_context(timezone_id="Europe/Istanbul", **looks[request.param])
     if AXE.is_file():
-        context.add_init_script(path=AXE)
+        # Most pages are never checked, so only frames load axe in advance.
+        context.add_init_script(f"window.loadAxe = () => {{{AXE.read_text()}\n}}; if (window !== top) loadAxe();")
     page = context.new_page()
     page.set_default_timeout(PATIENCE_MILLISECONDS)
     problems: list[str] = []
@@ -55,7 +68,7 @@ def assert_accessible(page: Page, name: str = "") -> None:
     width = page.evaluate("[document.documentElement.scrollWidth, innerWidth]")
     assert width[0] <= width[1], f"{page.url} is wider than the window"
     if AXE.is_file():
-        found = page.evaluate("axe.run().then(found => found.violations)")
+        found = page.evaluate(_FIND_VIOLATIONS)
         assert not found, [(one["id"], [node["html"][:200] for node in one["nodes"]]) for one in found]
     folder = os.environ.get("SCREENSHOTS")
     if folder and name and page.viewport_size and page.viewport_size["width"] > 1000:

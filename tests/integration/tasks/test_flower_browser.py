@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 from typing import Any
 
 import psycopg
@@ -14,9 +13,7 @@ from playwright.sync_api import expect, sync_playwright
 from outbox_mail import enqueue
 from outbox_mail.embedded import ports
 from outbox_mail.testing.deployment import Deployment
-
-CHROMIUM = shutil.which("chromium")
-PATIENCE_MILLISECONDS = 60_000
+from tests.support.browser import CHROMIUM, PATIENCE_MILLISECONDS, launch_chromium
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed: run .ci/browser")
@@ -39,7 +36,7 @@ def test_flower_tells_sent_greylisted_and_rejected_emails_apart(
     deployment.wait_until(lambda: deployment.count_by_status() == {"SENT": 2, "FAILED": 1})
 
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox", "--disable-quic"])
+        browser = launch_chromium(playwright)
         page = browser.new_page(viewport={"width": 1720, "height": 590})
         page.set_default_timeout(PATIENCE_MILLISECONDS)
         rows = page.locator("#tasks-table tbody tr")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,8 +9,8 @@ import pytest
 from playwright.sync_api import Page, sync_playwright
 
 from outbox_mail.mail.templates.inline_css import inline_css
+from tests.support.browser import CHROMIUM, launch_chromium
 
-CHROMIUM = shutil.which("chromium")
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed: run .ci/browser")
 
 PHONE, DARK = "@media (max-width: 600px)", "@media (prefers-color-scheme: dark)"
@@ -71,7 +70,7 @@ LOAD = """([html, isOriginal]) => {
 @pytest.fixture(scope="module")
 def page() -> Iterator[Page]:
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox", "--disable-quic"])
+        browser = launch_chromium(playwright)
         page = browser.new_page(offline=True)
         # The policy outlives document.open(), and stops the samples from requesting images and fonts.
         policy = "default-src 'unsafe-inline' 'unsafe-eval'"
