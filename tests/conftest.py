@@ -41,9 +41,14 @@ settings.register_profile("patient", settings(), deadline=None, suppress_health_
 settings.load_profile("patient")
 _LONGEST = (
     "tests/fault/test_every_fault.py",
-    "tests/acceptance/",
     "tests/fault/",
-    "tests/docs/test_tutorial.py",
+    "tests/acceptance/",
+    "tests/simulation/",
+    "tests/docs/",
+    "tests/examples/",
+    "tests/contract/providers/test_conformance.py",
+    "tests/hostile/",
+    "tests/plan/",
     "tests/integration/tasks/",
     "tests/integration/relay/",
     "tests/property/",
@@ -61,6 +66,8 @@ gc.disable()
 def pytest_collection_finish() -> None:
     """Re-enable garbage collection for new objects."""
     gc.freeze()
+    # At the default threshold, Hypothesis and the AST checks spend much of their time collecting.
+    gc.set_threshold(10_000)
     gc.enable()
 
 

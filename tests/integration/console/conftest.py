@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
-from typing import Any
+from types import CodeType
+from typing import Any, ClassVar
 
 import pytest
+from jinja2 import Environment
+from jinja2.bccache import Bucket, BytecodeCache
 from starlette.testclient import TestClient
 from starlette.types import Receive, Scope, Send
 
+from outbox_mail.console import pages
 from outbox_mail.console.app import create_app
 from outbox_mail.console.auth import AccessPolicy
 from outbox_mail.outbox.signals import Signals
@@ -33,12 +38,25 @@ class Browser(TestClient):
         )
 
 
+class _CompiledPages(BytecodeCache):
+    """Shares pages between the tests' consoles, because compiling a page costs more than rendering it."""
+
+    _code: ClassVar[dict[tuple[str, str], CodeType | None]] = {}
+
+    def load_bytecode(self, bucket: Bucket) -> None:
+        bucket.code = self._code.get((bucket.key, bucket.checksum))
+
+    def dump_bytecode(self, bucket: Bucket) -> None:
+        self._code[bucket.key, bucket.checksum] = bucket.code
+
+
 @pytest.fixture
-def browse(database_url: str, root: Path) -> Iterator[Callable[..., Browser]]:
+def browse(database_url: str, root: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Browser]]:
     """A factory for console clients.
 
     ``client`` sets the remote address, and ``below`` mounts the console under a reverse proxy's path prefix.
     """
+    monkeypatch.setattr(pages, "Environment", partial(Environment, bytecode_cache=_CompiledPages()))
     settings = load_settings(
         database_url=build_role_url("console", database_url),
         provider_url="console:",

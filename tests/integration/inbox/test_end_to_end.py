@@ -56,6 +56,13 @@ _REPLAY = ("events", "replay", "finance", "--since", "1d", "--reason", "a test",
 
 
 @pytest.fixture
+def deployment(deployment: Deployment, tmp_path: Path) -> Deployment:
+    """Import consumers from the working directory, because setting PYTHONPATH would bypass the fork server."""
+    deployment.root = tmp_path
+    return deployment
+
+
+@pytest.fixture
 def cancelled_orders(connection: psycopg.Connection[Any]) -> list[int]:
     """Emit a cancellation event for each of several orders, and return the order ids."""
     orders = list(range(1, 21))
@@ -81,7 +88,6 @@ def test_consumer_processes_once_despite_crashes_and_replay(
         "OUTBOX_MAIL_LEASE_SECONDS": "3",
         "OUTBOX_MAIL_REAP_INTERVAL_SECONDS": "1",
         "FINANCE_DATABASE_URL": finance_url,
-        "PYTHONPATH": str(tmp_path),
     }
     finance.execute("INSERT INTO outbox_inbox VALUES ('finance', '/shop', 'long ago', now() - interval '1 year')")
     is_forgotten = "SELECT count(*) FROM outbox_inbox WHERE event_id = 'long ago'"
@@ -158,7 +164,6 @@ def test_unsupported_version_waits_while_other_events_succeed(
         "OUTBOX_MAIL_MAX_ATTEMPTS": "1",
         "OUTBOX_MAIL_OPERATOR_DELAY_SECONDS": "0.2",
         "FINANCE_DATABASE_URL": finance_url,
-        "PYTHONPATH": str(tmp_path),
     }
     emit(connection, "order.cancelled", {}, entity=("order", 1), version=2)
     deployment.start("relay.standalone")
@@ -225,7 +230,6 @@ def test_slow_and_uncommitted_calls_use_attempt_and_back_off(
         OUTBOX_MAIL_DESTINATIONS=str(tmp_path / "destinations.toml"),
         OUTBOX_MAIL_RETRY_SCHEDULE_SECONDS="600",
         FINANCE_DATABASE_URL=finance_url,
-        PYTHONPATH=str(tmp_path),
     )
     settled = "SELECT count(*) FROM outbox_event_deliveries WHERE status = 'SENT' OR attempt_count > 0"
 
