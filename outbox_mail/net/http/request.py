@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final, NamedTuple
-from urllib.parse import unquote, urlparse
+from urllib.parse import unquote, urlsplit
 
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 _MANAGED_HEADERS: Final = frozenset({"accept-encoding", "content-length", "transfer-encoding"})
@@ -63,23 +63,28 @@ class Request(NamedTuple):
 @lru_cache(maxsize=64)
 def parse_url(url: str) -> Url:
     """Parse an ASCII ``http`` or ``https`` URL. Raises ``ValueError`` for any other URL."""
-    parts = urlparse(url)
+    parts = urlsplit(url)
     if not url.isascii() or parts.scheme not in _DEFAULT_PORTS:
         raise ValueError("the URL must be ASCII and begin with http:// or https://")
     host, default_port = parts.hostname or "", _DEFAULT_PORTS[parts.scheme]
-    authority = host if parts.port is None else f"{host}:{parts.port}"
+    name = _format_host(host)
+    authority = name if parts.port is None else f"{name}:{parts.port}"
     target = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
     return Url(
         Origin(parts.scheme, host, parts.port or default_port),
-        host if parts.port == default_port else authority,
+        name if parts.port == default_port else authority,
         target,
         f"{parts.scheme}://{authority}{target}",
     )
 
 
+def _format_host(host: str) -> str:
+    return f"[{host}]" if ":" in host else host
+
+
 def parse_proxy(url: str) -> Proxy:
     """Parse a proxy URL, which may contain a user name and password."""
-    parts = urlparse(url)
+    parts = urlsplit(url)
     origin = parse_url(f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}").origin
     if not parts.username:
         return Proxy(origin, ())
@@ -122,7 +127,7 @@ def encode_request(
 
 def encode_tunnel_request(origin: Origin, proxy: Proxy) -> Request:
     """Encode the CONNECT request that asks a proxy for a tunnel to ``origin``."""
-    target = f"{origin.host}:{origin.port}"
+    target = f"{_format_host(origin.host)}:{origin.port}"
     lines = [f"Host: {target}", "Accept: */*", *(f"{name}: {value}" for name, value in proxy.headers)]
     return Request("CONNECT", _encode_head("CONNECT", target, lines), b"")
 

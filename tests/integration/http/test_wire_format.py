@@ -261,3 +261,17 @@ def test_response_may_take_longer_than_one_kernel_timeout(monkeypatch: pytest.Mo
 
     with serve(talk) as host, closing(HttpClient(HttpOptions(f"http://{host}"))) as client:
         assert client.post(f"http://{host}", {}, b"x", Deadline.after(30)).body == b"ok"
+
+
+@pytest.mark.parametrize(
+    ("url", "target", "host"),
+    [
+        ("http://api.test/orders;v=2?a=b", "/orders;v=2?a=b", "api.test"),
+        ("http://[::1]/", "/", "[::1]"),
+        ("http://[::1]:81/", "/", "[::1]:81"),
+    ],
+)
+def test_path_parameters_and_ipv6_hosts_are_sent_as_written(url, target, host):
+    request = encode_request("GET", parse_url(url), [], b"", "agent", None)
+
+    assert request.head.startswith(f"GET {target} HTTP/1.1\r\nHost: {host}\r\n".encode())
