@@ -323,7 +323,8 @@ class Relay:
         if not allowances.backlogs:
             return more or batch.total >= limit
         # Backlogs fill only half of a batch, and rows that were merely moved out of one have not used its allowance.
-        return more or 2 * batch.total >= limit or batch.total > len(batch.rows) + batch.expired
+        is_half_full = 2 * batch.total >= max(1, min(limit, max(capacity.values())))
+        return more or is_half_full or batch.total > len(batch.rows) + batch.expired
 
     def _report_published_batch(
         self, config: ChannelConfig, count: int, seconds: float, batch: relay_queries.DueBatch
