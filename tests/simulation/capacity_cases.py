@@ -1,6 +1,6 @@
 """Scenarios in which messages compete for threads and limits. Each checks every invariant and then the outcome."""
 
-from tests.simulation.cases import PLACED, UPDATED, measure_longest_delay, play, repeat
+from tests.simulation.cases import PLACED, UNRECOGNISED, UPDATED, measure_longest_delay, play, repeat
 from tests.simulation.replies import Reply
 from tests.simulation.scenarios import (
     BULK,
@@ -71,6 +71,14 @@ def a_backlog_uses_its_concurrency_in_full_with_one_claim_each(simulator):
 
 
 @case
+def email_for_one_of_several_providers_waits_unclaimed_for_its_limit_while_it_is_slowed(simulator):
+    bad = repeat(6, 0, kind="NEWS", rejection=UNRECOGNISED)
+    run = play(simulator, [*repeat(20, 0, at=1.5), *bad, Message(0, CAMPAIGN)], rate_per_second=5, stop_at=10)
+
+    assert sum(job.message < 20 for job in run.jobs) == 20
+
+
+@case
 def a_slow_destination_gets_a_quarter_of_the_threads_by_default(simulator):
     messages = [*repeat(10, 1, kind=PLACED), *repeat(10, 1), *repeat(40, 0, kind=CUSTOMER_CHANGED)]
     run = play(simulator, messages, Fault(CRM, 0, 1, Reply("SLOW")), stop_at=30)
@@ -95,6 +103,13 @@ def calls_that_outlive_their_lease_keep_their_slots_and_delay_no_other_destinati
 
     assert sum(call.provider == ERP and call.started_at < 135 for call in run.calls) == 2
     assert measure_longest_delay(run, range(14)) < 0.5
+
+
+@case
+def isolating_the_event_of_a_hung_call_delays_no_other_destination(simulator):
+    messages = [Message(130, CUSTOMER_CHANGED), Message(0, PLACED), Message(100, PLACED)]
+    stuck = Fault(ERP, 0, 250, Reply("STUCK"))
+    play(simulator, messages, stuck, event_protocol="function", concurrency=3, stop_at=400)
 
 
 @case

@@ -43,10 +43,11 @@ def find_lanes(pipeline: DeliveryPipeline, ids: Sequence[UUID]) -> Mapping[UUID,
         # A provider on hold has free slots, which would let its messages bypass the limits of their fallback.
         can_fail_over = outbox.route is None and dispatch.only_provider_name is None
         held = parking.list_held_providers(connection, outbox) if can_fail_over else ()
+        # If all are on hold, a message may still be let through as a probe, or because its provider is only slowed.
         return {
-            id_: limiter.make_lane(usable, domains)
+            id_: limiter.make_lane([name for name in providers if name not in held] or providers, domains)
             for id_, providers, domains in pipeline.channel.find_routes(connection, dispatch.routes, ids)
-            if (usable := [name for name in providers if name not in held])
+            if providers
         }
 
     try:
