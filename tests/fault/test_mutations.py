@@ -21,6 +21,8 @@ from psycopg import sql
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.operations.migrate import migrate
 
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("mutations")]
+
 _COPIED = ("outbox_mail", "relay", "tasks", "migrations", "tests", "docs", "celeryconfig.py", "pyproject.toml")
 _TEMPLATE = "migrated"
 # Preloads third-party modules and forks for each requested test.
@@ -119,8 +121,8 @@ MUTATIONS = (
     Mutation(
         "two senders are given the same message",
         "outbox_mail/outbox/deliver/recorder.py",
-        "rows.pop(claim.id, None)",
-        "rows.get(claim.id)",
+        "claims.pop(job.id, None)",
+        "claims.get(job.id)",
         "tests/integration/delivery/test_thread_pool.py::test_contended_message_is_sent_once",
         "AssertionError",
     ),
@@ -143,8 +145,8 @@ MUTATIONS = (
     Mutation(
         "what merely waits in the broker is published again",
         "outbox_mail/outbox/relay_queries.py",
-        "least(%(before)s, (SELECT at FROM lost))",
-        "(SELECT at FROM lost)",
+        "least(%(before)s, (SELECT greatest(overdue_at, worker_lost_at) FROM lost))",
+        "(SELECT greatest(overdue_at, worker_lost_at) FROM lost)",
         f"{BROKER}::test_queued_backlog_is_not_republished",
         "AssertionError",
     ),
