@@ -10,6 +10,8 @@ from functools import partial
 from importlib import import_module
 from types import SimpleNamespace
 
+from outbox_mail.outbox.deliver import rate_limiter
+
 START_AT = 1_800_000_000.0
 SEARCH_PATH = "simulation,public,pg_catalog"
 """Listing ``pg_catalog`` last makes the service's SQL call the functions below instead of the built-in ones."""
@@ -41,6 +43,12 @@ def install_database_clock(connection):
             WHERE table_schema = 'public' AND column_default = 'now()'"""
     ).fetchall():
         connection.execute(f'ALTER TABLE {table} ALTER "{column}" SET DEFAULT simulation.now()')
+
+
+def _make_busy_error(make, *arguments):
+    busy = make(*arguments)
+    busy.retry_after_seconds = max(busy.retry_after_seconds, _SHORTEST_SLEEP_SECONDS)
+    return busy
 
 
 @dataclass(eq=False)
@@ -76,6 +84,8 @@ class VirtualClock:
         for name, module in list(sys.modules.items()):
             if name.startswith(_TIMED_MODULES) and vars(module).get("time") is time:
                 patch.setattr(module, "time", self)
+        # Time stands still while a thread runs, so a wait that is lost in rounding would be retried forever.
+        patch.setattr(rate_limiter, "_make_busy_error", partial(_make_busy_error, rate_limiter._make_busy_error))
         locks = {"Lock": nullcontext, "Condition": lambda _lock: _Condition(self)}
         # The connection pool's only thread closes idle connections.
         patch.setattr(
