@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import os
 import sys
 from collections.abc import Sequence
 from copy import copy
-from typing import Any
+from typing import Any, Final
 
 from outbox_mail.cli import stdio
 from outbox_mail.cli.env_files import apply_env_files
@@ -14,9 +16,12 @@ from outbox_mail.cli.error_reporting import FAILURE, TRACEBACK_VARIABLE, USAGE, 
 from outbox_mail.cli.safe_output import escape_command_output
 from outbox_mail.errors import OutboxMailError
 
+_OBJECTS_PER_COLLECTION: Final = 20_000
+
 
 def run() -> None:
     """Run ``outbox-mail``. Exit with 0 on success, 1 on failure, or 2 for invalid arguments or settings."""
+    _reduce_garbage_collection()
     stdout_error = stdio.describe_stdout_problem()
     stdio.reopen_closed_streams()
     stdio.escape_unencodable_output()
@@ -46,6 +51,12 @@ def run() -> None:
         if os.environ.get(TRACEBACK_VARIABLE):
             raise
         sys.exit(report_exception(error))
+
+
+def _reduce_garbage_collection() -> None:
+    """Avoid rescanning the imported modules at startup and exit, which takes a third of a short command's CPU time."""
+    gc.set_threshold(_OBJECTS_PER_COLLECTION)
+    atexit.register(gc.freeze)
 
 
 def _escape_output_of_commands(app: Any) -> None:
