@@ -93,9 +93,10 @@ class RabbitServer(EmbeddedServer):
             "RABBITMQ_MNESIA_BASE": self._data_folder,
             "RABBITMQ_NODENAME": node,
             "RABBITMQ_PID_FILE": self._folder / "beam.pid",
-            # Use one scheduler to leave CPU cores for the test processes.
+            # Use one scheduler and no busy waiting, to leave CPU cores for the test processes.
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": f"-sname {node} -erl_epmd_port "
-            f"{self._control_port} -kernel inet_dist_use_interface {{127,0,0,1}} +S 1:1",
+            f"{self._control_port} -kernel inet_dist_use_interface {{127,0,0,1}} +S 1:1 "
+            "+sbwt none +sbwtdcpu none +sbwtdio none",
             # Child Erlang VMs inherit this. Otherwise the server starts an epmd on all interfaces every minute.
             "ERL_FLAGS": "-start_epmd false",
             "ERL_CRASH_DUMP_BYTES": "0",
