@@ -13,6 +13,9 @@ def make_logins(database_url: str) -> None:
     """Grant the roles their privileges and create a login for each."""
     with psycopg.connect(database_url, autocommit=True) as owner:
         owner.execute(build_roles_sql().encode())
+        # Hashing the password 4,096 times would be a large part of the cost of each connection.
+        if owner.info.server_version >= 160000:
+            owner.execute("SET scram_iterations = 1")
         for part in DATABASE_ROLES:
             owner.execute(f"CREATE ROLE test_{part} LOGIN PASSWORD 'x' IN ROLE outbox_{part}".encode())
         owner.execute("CREATE ROLE test_run LOGIN PASSWORD 'x' IN ROLE outbox_relay, outbox_worker, outbox_beat")

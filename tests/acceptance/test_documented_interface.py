@@ -40,6 +40,7 @@ def read_sources(checkout: Path) -> list[str]:
 
 
 @cache
+@cache
 def find_literals(checkout: Path) -> set[str]:
     """Return the string literals in the source code, and those in its SQL."""
     nodes = (node for source in read_sources(checkout) for node in ast.walk(ast.parse(source)))

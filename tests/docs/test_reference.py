@@ -78,6 +78,8 @@ def find_error_codes(root: Path) -> set[str]:
             source = path.read_text()
             found |= set(re.findall(r"error_code = '(\w+)'", source))
             found |= set(re.findall(r"(?:THEN|ELSE) '(\w+)'(?: END)?(?=[^;]{0,200} AS code)", source))
+            if not any(name in source for name in positions):
+                continue
             for node in ast.walk(ast.parse(source)):
                 if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in positions:
                     given = node.args[positions[node.func.id] :][:1]
@@ -100,7 +102,9 @@ def test_every_exception_is_documented(root: Path) -> None:
     page = (root / "docs/reference/errors.md").read_text()
     raised = set()
     for path in (root / "outbox_mail").rglob("*.py"):
-        for node in ast.walk(ast.parse(path.read_text())):
+        if "OutboxMailError" not in (source := path.read_text()):
+            continue
+        for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.ClassDef) and any("OutboxMailError" in ast.unparse(base) for base in node.bases):
                 raised.add(node.name)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import product
 from typing import Any
 
 import psycopg
@@ -56,16 +57,16 @@ def test_unfiltered_list_reads_only_newest_rows(populated_db: Connection, plan_r
     assert {index for _, _, index in plan_recorder.scans if index} == {"email_messages_created"}
 
 
-@pytest.mark.parametrize("status", [None, Status.SENT])
-@pytest.mark.parametrize("wanted", [{"recipient": "nobody@example.com"}, {"recipient": "nob"}, {"kind": "U"}])
-def test_search_reads_indexes_only(
-    populated_db: Connection, plan_recorder: PlanRecorder, wanted: dict[str, str], status: Status | None
-) -> None:
+def test_search_reads_indexes_only(populated_db: Connection, plan_recorder: PlanRecorder) -> None:
+    # The searches share one test, because building the index takes far longer than they do.
     update_search_index(populated_db)
+    searches: list[dict[str, Any]] = [{"recipient": "nobody@example.com"}, {"recipient": "nob"}, {"kind": "U"}]
 
-    assert list_messages(populated_db, MessageFilter(status=status, **wanted)).messages == []  # type: ignore[arg-type]
+    for wanted, status in product(searches, [None, Status.SENT]):
+        search, earlier = MessageFilter(status=status, **wanted), len(plan_recorder.scans)
 
-    assert "email_search_words" in {index for _, _, index in plan_recorder.scans}
+        assert list_messages(populated_db, search).messages == [], search
+        assert "email_search_words" in {index for _, _, index in plan_recorder.scans[earlier:]}, search
 
 
 @pytest.mark.parametrize("more", [{"status": Status.FAILED}, {"entity": ("order", "42")}, {"error_code": "smtp_551"}])

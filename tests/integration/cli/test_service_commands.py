@@ -25,7 +25,8 @@ def site_packages(tmp_path_factory: pytest.TempPathFactory, root: Path) -> Path:
     wheel = tomllib.loads((root / "pyproject.toml").read_text())["tool"]["hatch"]["build"]["targets"]["wheel"]
     for source, target in ({name: name for name in wheel["packages"]} | wheel["force-include"]).items():
         if (root / source).is_dir():
-            shutil.copytree(root / source, folder / target, ignore=shutil.ignore_patterns("__pycache__"))
+            # The bytecode stays valid, because the copy keeps the modification times.
+            shutil.copytree(root / source, folder / target)
         else:
             shutil.copy(root / source, folder / target)
     return folder
