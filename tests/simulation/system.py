@@ -153,7 +153,7 @@ class Simulator:
 
 
 def _remove_database_randomness(connection):
-    """Make ids repeatable, and keep autovacuum from changing the query plans, which decide the order of equal rows."""
+    """Make ids repeatable, and keep autovacuum from changing the query plans, and so the order of rows."""
     connection.execute(
         """CREATE UNLOGGED SEQUENCE simulation.ids;
             CREATE FUNCTION simulation.gen_random_uuid() RETURNS uuid LANGUAGE sql
@@ -218,6 +218,7 @@ class _Service(Broker):
         self._relay = build_relay(settings, signals, self, mail=has_email or not scenario.messages)
         patch.setattr("outbox_mail.outbox.deliver.retry.random", random.Random(0))
         patch.setattr("outbox_mail.mail.providers.smtp.recipients.random", random.Random(0))
+        patch.setattr("relay.backoff.random", random.Random(0))
         ids = (UUID(int=number << 96, version=4) for number in count(1))
         patch.setattr("outbox_mail.outbox.write.options.uuid7", ids.__next__)
         self._errors = []
@@ -295,6 +296,8 @@ class _Service(Broker):
         return self._positions[id_]
 
     def _observe_job(self, run_job, pipeline, job, source):
+        # Jobs that fail at the same instant get the same due time, and PostgreSQL returns such rows in any order.
+        self._clock.advance_to(self._clock.now + 1.3e-5)
         position, started_at = self._find_position(pipeline.channel.outbox, job.id), self._clock.now
         calls = self._network.begin_delivery(position)
         try:
