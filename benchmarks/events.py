@@ -15,14 +15,12 @@ from benchmarks.harness import AtLeast, Target, build_parser, report
 from benchmarks.interleaved_runner import Runner, race, runner
 from benchmarks.version_comparison import Workload, compare_versions
 
-TARGETS: Final[dict[str, Target]] = {"vs_celery_with_requests": AtLeast(1.5)}
+TARGETS: Final[dict[str, Target]] = {"vs_celery_with_requests": AtLeast(2)}
 EVENTS: Final = 20_000
 BEST_POOL: Final = CeleryPool("solo", 1, workers=2, prefetch_multiplier=64)
 """Celery's fastest pool on two cores. Use ``--pools`` to check it."""
 TURN_SECONDS: Final = 3.0
-"""Delivery threads wait up to 0.1 s for a destination, and that wait also elapses while they are suspended. Long
-time slices limit the advantage.
-"""
+"""Timers also run while a process is suspended. Long time slices limit the effect on the result."""
 
 
 def print_result(measured: Runner) -> None:

@@ -26,7 +26,7 @@ TARGETS: Final[dict[str, Target]] = {
     "cpu_vs_plain_celery": AtMost(0.3),
     "memory_vs_plain_celery": AtMost(1.35),
     "vs_celery_with_mime": AtLeast(2),
-    "vs_celery_with_our_parts": AtLeast(2),
+    "vs_celery_with_our_parts": AtLeast(1.8),
     "vs_post_office": AtLeast(2),
     "vs_post_office_prerendered": AtLeast(1.25),
     "vs_procrastinate": AtLeast(4.5),

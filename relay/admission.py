@@ -1,9 +1,9 @@
 """Decides how many waiting messages the relay may publish for each destination and from each backlog.
 
 There is one rule. At each priority, a lane may have as many messages published and unclaimed as workers took from it
-in the last second, plus a few. A lane is an event destination, or the email that is parked behind one limit or one
-hold that has ended. A fast lane therefore doubles its share with each poll, and a slow one keeps about a second of work
-in the workers, where it delays nobody. The relay needs to know neither the limits nor the speed of any provider.
+in the last second, plus a few. A lane is an event destination, or the email that is parked under one throttle.
+A fast lane therefore doubles its share with each poll, and a slow one keeps about a second of work in the workers,
+where it delays nobody. The relay needs to know neither the limits nor the speed of any provider.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _CHECK_SECONDS: Final = 0.02
 _CHECK_SECONDS_PER_MESSAGE: Final = 0.0001
 
 _LaneKey = tuple[str | int, Priority]
-"""A destination's name or a hold's id, and a priority."""
+"""A destination's name or a throttle's id, and a priority."""
 
 
 @dataclass(slots=True)
@@ -58,7 +58,7 @@ class Admission:
         """The number of polls that had capacity at each priority."""
         self._lanes: defaultdict[_LaneKey, _Lane] = defaultdict(_Lane)
         self.backlogs: dict[int, str | None] = {}
-        """The throttles and ended holds that have parked messages, each with its provider if it has one."""
+        """The throttles and ended holds that have parked messages, each with its lane if it has only one."""
 
     def allow_maximum(self) -> None:
         """Give every lane the largest allowance, because the relay will not run long enough to measure anything."""
@@ -87,13 +87,16 @@ class Admission:
         now = time.monotonic()
         self.backlogs.update(batch.throttles)
         for row in batch.rows:
-            if name := row.route or row.hold_id:
-                self._lanes[name, row.priority].published_at[row.id] = now
+            if row.route:
+                self._lanes[row.route, row.priority].published_at[row.id] = now
+            elif row.hold_id and self.backlogs.get(row.hold_id):
+                self._lanes[row.hold_id, row.priority].published_at[row.id] = now
 
     def _get_backlog_room(self, hold_id: int, priority: Priority, rooms: Mapping[_LaneKey, int]) -> int:
-        name = self.backlogs[hold_id] if self._outbox.route else hold_id
-        # A backlog of events for several destinations is sorted into their lanes.
-        return MAX_ALLOWANCE if name is None else rooms.get((name, priority), self._extra)
+        if (name := self.backlogs[hold_id]) is None:
+            # Like new messages, these must be sorted into their lanes, and a slow lane must not hold up the others.
+            return MAX_ALLOWANCE
+        return rooms.get((name if self._outbox.route else hold_id, priority), self._extra)
 
     def _get_room(self, lane: _Lane, now: float) -> int:
         extra = EXTRA_MESSAGES_WHEN_SLOW if now - lane.returned_at < _SLOW_SECONDS else self._extra

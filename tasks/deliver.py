@@ -22,6 +22,8 @@ _MAX_IDS: Final = 10_000
 _PRIORITIES: Final = {queue: priority for queues in (QUEUES, EVENT_QUEUES) for priority, queue in queues.items()}
 _POLL_SECONDS: Final = 2.0
 """How often a waiting task checks whether it should end early."""
+_BLOCKING_POLL_SECONDS: Final = 0.01
+"""The same in a prefork or solo pool, where a task must not wait for a rate limit."""
 _TIME_SLICE_SECONDS: Final = 5.0
 """How long a task keeps starting deliveries in a prefork or solo pool, where it occupies a whole process."""
 
@@ -61,16 +63,18 @@ def _run_delivery_task(delivery: DeliveryPipeline | None, priority: Priority, id
 
 def _wait_for_outcomes(delivery: DeliveryPipeline, batch: DeliveryBatch, *, blocks_other_tasks: bool) -> None:
     pool, started_at = process.get_components().thread_pool, time.monotonic()
-    while not batch.wait(_POLL_SECONDS):
+    while not batch.wait(_BLOCKING_POLL_SECONDS if blocks_other_tasks else _POLL_SECONDS):
         if process.stopping.is_set():
             # Celery returns its countdown and prefetched tasks to the broker only after all running tasks have ended.
             # The process still waits for a slower send before it exits.
             batch.wait(_POLL_SECONDS)
             break
-        if blocks_other_tasks and pool.is_suspended(delivery):
-            break
-        if blocks_other_tasks and time.monotonic() - started_at > _TIME_SLICE_SECONDS:
-            pool.return_queued_messages(batch)
+        if blocks_other_tasks:
+            if pool.is_suspended(delivery):
+                break
+            pool.detach_waiting_messages(batch)
+            if time.monotonic() - started_at > _TIME_SLICE_SECONDS:
+                pool.return_queued_messages(batch)
     batch.takes_successors = False
 
 

@@ -42,26 +42,26 @@ _log = logging.getLogger(__name__)
 # KEYS: the provider's pause (its TTL is the duration), then each limit's rate key and set of sends in flight, and
 # last each limit's send rate key.
 # ARGV: timeout, burst, lease, maximum pause, token, then each limit's interval and concurrency (0 means unlimited),
-# then 1 for an urgent message, and last the tokens whose release may not have reached Redis yet.
-# While an urgent message keeps asking for a concurrency slot, one slot is kept for it.
+# then the message's priority, and last the tokens whose release may not have reached Redis yet.
+# While a message keeps asking for a concurrency slot, less urgent messages leave one slot free.
 # Expired leases are dropped. Values that no worker could have written are ignored, or they could block sends for years.
 _ACQUIRE_SCRIPT: Final = """
 local time = redis.call('TIME')
 local now = time[1] + time[2] / 1000000
 local timeout, burst, lease, longest = tonumber(ARGV[1]), tonumber(ARGV[2]), tonumber(ARGV[3]), tonumber(ARGV[4])
 local token, gates = ARGV[5], (#ARGV - 7) / 2
-local is_urgent = ARGV[#ARGV - 1] == '1'
+local priority = tonumber(ARGV[#ARGV - 1])
 for gate = 1, gates do
     local slots, busy = tonumber(ARGV[5 + 2 * gate]), KEYS[1 + 2 * gate]
     if slots > 0 then
         redis.call('ZREMRANGEBYSCORE', busy, '-inf', now)
         redis.call('ZREMRANGEBYSCORE', busy, now + longest + lease, '+inf')
         for released in string.gmatch(ARGV[#ARGV], '%S+') do redis.call('ZREM', busy, released) end
-        local wanted = busy .. ':urgent'
-        local wanted_ms = is_urgent and 0 or redis.call('PTTL', wanted)
-        local kept = wanted_ms > 0 and wanted_ms <= 200 and 1 or 0
-        if redis.call('ZCARD', busy) + kept >= slots then
-            if is_urgent then redis.call('SET', wanted, 1, 'PX', 200) end
+        local wanted = busy .. ':wanted'
+        local wanted_ms = redis.call('PTTL', wanted)
+        local wanted_by = wanted_ms > 0 and wanted_ms <= 200 and tonumber(redis.call('GET', wanted)) or priority
+        if redis.call('ZCARD', busy) + (wanted_by < priority and 1 or 0) >= slots then
+            if priority <= wanted_by then redis.call('SET', wanted, priority, 'PX', 200) end
             return {0, gate, '0'}
         end
     end
@@ -212,7 +212,7 @@ class RedisRateLimitStore(LocalRateLimitStore):
             keys += [f"{self._prefix}:{limit.rate_key}", self._make_key(limit.key, "sends")]
             arguments += [limit.interval_seconds, limit.concurrency or 0]
         keys += [f"{self._prefix}:{limit.send_rate_key}" for limit in limits]
-        arguments += [int(limits[0].is_urgent), " ".join([released for _, released in self._released[:]])]
+        arguments += [int(limits[0].priority), " ".join([released for _, released in self._released[:]])]
         taken, number, wait_seconds = client.register_script(_ACQUIRE_SCRIPT)(keys, arguments)
         wait_seconds = _clamp_wait_seconds(float(wait_seconds), timeout_seconds if taken else self._longest_seconds)
         return SlotRequestResult(taken == 1, wait_seconds, limits[number - 1] if number else None)

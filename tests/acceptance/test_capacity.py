@@ -114,6 +114,44 @@ def test_an_urgent_event_passes_bulk_events_that_queue_behind_a_mailing(system: 
     assert system.count_deliveries("status = 'PENDING'") > 1000
 
 
+def limit_a_domain(system: System) -> None:
+    url = system.deployment.environment.pop("OUTBOX_MAIL_PROVIDER_URL")
+    (path := system.deployment.folder / "providers.toml").write_text(
+        f'[providers.smtp]\nurl = "{url}"\n[recipient_domains."slow.example"]\nrate_per_second = 1\n'
+    )
+    system.set(providers=path)
+
+
+@pytest.mark.parametrize("pool", ["solo", "prefork"])
+def test_a_limited_domain_does_not_occupy_a_pool_of_processes(system: System, pool: str) -> None:
+    limit_a_domain(system)
+    system.set(relay_ids_per_task=1)
+    system.enqueue(200, to="ada@slow.example")
+    system.enqueue(1)
+    system.deployment.start_relay()
+    system.deployment.start_worker(f"--pool={pool}", "--concurrency=1")
+
+    system.deployment.wait_until(
+        lambda: system.count("email_messages", "'ada@example.com' = ANY (\"to\") AND claims = 1"), 30
+    )
+    assert system.count("email_messages", "status = 'PENDING' AND claims = 0") > 150
+
+
+def test_a_limited_domain_does_not_hold_up_the_rest_of_an_ended_pause(system: System) -> None:
+    limit_a_domain(system)
+    pause_resume.pause(system.connection, "provider", "smtp", reason="maintenance", by="test")
+    system.enqueue(300, to="ada@slow.example")
+    system.enqueue(5)
+    system.start()
+    system.deployment.wait_until(lambda: system.count("email_messages", "hold_id > 0") == 305)
+
+    system.connection.execute("UPDATE outbox_holds SET until = now()")
+
+    is_sent = "'ada@example.com' = ANY (\"to\") AND status = 'SENT'"
+    system.deployment.wait_until(lambda: system.count("email_messages", is_sent) == 5, 30)
+    assert system.count("email_messages", "status = 'PENDING'") > 250
+
+
 def kill_a_worker_that_holds_eight_countdowns(system: System, redis_url: str) -> None:
     system.write_destinations(erp={"rate_per_second": 2})
     system.set(retry_schedule_seconds=25, breaker_failures=100)

@@ -34,8 +34,8 @@ def connect_store(url: str, client: type[redis.Redis] = redis.Redis) -> LocalRat
     [
         *(("SET", "outbox_mail:limit:smtp:rate", value) for value in ("9e99", "inf", "nan", "soon", "2145916800")),
         ("SET", "outbox_mail:limit:smtp:admission", "9e99"),
-        ("SET", "outbox_mail:limit:smtp:sends:urgent", "1"),
-        ("SET", "outbox_mail:limit:smtp:sends:urgent", "1", "EX", TEN_YEARS),
+        ("SET", "outbox_mail:limit:smtp:sends:wanted", "1"),
+        ("SET", "outbox_mail:limit:smtp:sends:wanted", "1", "EX", TEN_YEARS),
         ("RPUSH", "outbox_mail:limit:smtp:rate", "x"),
         ("SET", "outbox_mail:limit:smtp:pause", "1", "EX", TEN_YEARS),
         ("ZADD", "outbox_mail:limit:smtp:sends", 4102444800, "somebody"),
@@ -47,7 +47,7 @@ def test_corrupt_redis_values_cause_only_bounded_delay(redis_url: str, command: 
         client.execute_command(*command)
 
     limiter = RateLimiter(RateLimits(providers={"smtp": SendLimit(100, 1)}), connect_store(redis_url))
-    slot = limiter.reserve_slot(Lane(("smtp",)), is_urgent=False)
+    slot = limiter.reserve_slot(Lane(("smtp",)))
     with limiter.acquire_slot("smtp", [], timeout_seconds=5, reserved=slot):
         pass
 

@@ -206,10 +206,10 @@ def test_shared_limit_is_divided_between_processes() -> None:
 @pytest.mark.parametrize("limit", [SendLimit(RARELY), SendLimit(concurrency=1)])
 def test_busy_error_tells_a_rate_limit_from_a_concurrency_limit(limit: SendLimit) -> None:
     limiter = make_limiter(RateLimits(providers={"ses": limit}))
-    limiter.reserve_slot(Lane(("ses",)), is_urgent=False)
+    limiter.reserve_slot(Lane(("ses",)))
 
     with pytest.raises(BusyError) as caught:
-        limiter.reserve_slot(Lane(("ses",)), is_urgent=False)
+        limiter.reserve_slot(Lane(("ses",)))
 
     assert caught.value.pace_per_second is not None
     assert caught.value.guessed is (limit.concurrency is not None)
@@ -218,21 +218,21 @@ def test_busy_error_tells_a_rate_limit_from_a_concurrency_limit(limit: SendLimit
 @pytest.mark.parametrize("share", [FULL_SHARE, LimitShare(0, 4)])
 def test_only_an_unused_slot_is_refunded(share: LimitShare) -> None:
     limiter, lane = make_limiter(RateLimits({"ses": SendLimit(RARELY, concurrency=4)}), share), Lane(("ses",))
-    limiter.release_slot(limiter.reserve_slot(lane, is_urgent=False))
+    limiter.release_slot(limiter.reserve_slot(lane))
 
-    slot = limiter.reserve_slot(lane, is_urgent=False)
+    slot = limiter.reserve_slot(lane)
     with limiter.acquire_slot("ses", [], timeout_seconds=0, reserved=slot):
         pass
     limiter.release_slot(slot)
 
     with pytest.raises(BusyError):
-        limiter.reserve_slot(lane, is_urgent=False)
+        limiter.reserve_slot(lane)
 
 
 def test_reservation_counts_each_recipient() -> None:
     limiter = make_limiter(RateLimits(providers={"ses": SendLimit(RARELY, rate_counts="recipients")}))
-    limiter.reserve_slot(limiter.make_lane(["ses"], ["a.de", "a.de", "b.de"]), is_urgent=False)
+    limiter.reserve_slot(limiter.make_lane(["ses"], ["a.de", "a.de", "b.de"]))
 
     with pytest.raises(BusyError) as caught:
-        limiter.reserve_slot(limiter.make_lane(["ses"], ["a.de"]), is_urgent=False)
+        limiter.reserve_slot(limiter.make_lane(["ses"], ["a.de"]))
     assert 2900 < caught.value.retry_after_seconds < 3300

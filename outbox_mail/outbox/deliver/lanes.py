@@ -10,7 +10,7 @@ from uuid import UUID
 import psycopg
 from psycopg import Connection
 
-from outbox_mail.errors import BusyError, DatabaseUnavailableError, get_error_class_name
+from outbox_mail.errors import DatabaseUnavailableError, get_error_class_name
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.message_queue import UNKNOWN_LANE
@@ -19,6 +19,7 @@ from outbox_mail.outbox.holds import parking
 
 _TIMEOUT_SECONDS: Final = 60.0
 """How long to retry while the database is unavailable."""
+_MAX_NAME_CHARS: Final = 1000
 
 _log = logging.getLogger(__name__)
 
@@ -57,12 +58,16 @@ def find_lanes(pipeline: DeliveryPipeline, ids: Sequence[UUID]) -> Mapping[UUID,
         return {}
 
 
-def park_behind_limit(pipeline: DeliveryPipeline, ids: Sequence[UUID], busy: BusyError) -> None:
-    """Park unclaimed messages behind the limit that they reached. The relay publishes them when their lane has room."""
+def park_behind_limit(pipeline: DeliveryPipeline, ids: Sequence[UUID], lane: Lane) -> None:
+    """Park unclaimed messages under the throttle of their lane. The relay publishes them as fast as the lane moves."""
     outbox = pipeline.channel.outbox
+    # Lanes must not share a throttle, or the faster would move at the speed of the slower.
+    providers, domains = ", ".join(lane.providers), ", ".join(sorted(set(filter(None, lane.domains))))
+    if domains and pipeline.dispatch.only_provider_name is None:
+        domains += f" through {providers}"
 
     def park(connection: Connection[Any]) -> None:
-        hold_id = parking.get_or_create_throttle(connection, outbox, busy.provider, busy.domain)
+        hold_id = parking.get_or_create_throttle(connection, outbox, providers, domains[:_MAX_NAME_CHARS])
         parked = parking.put_messages_on_hold(connection, outbox, ids, hold_id, wait_for_lock=True)
         # A message that is not due yet cannot be parked.
         if others := set(ids).difference(parked):

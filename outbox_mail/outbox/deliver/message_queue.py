@@ -88,6 +88,11 @@ class MessageQueue:
         lines = (line for key, line in self._lines.items() if key.priority <= priority and line.denied_at < since)
         return max(0, self._capacity - sum(len(line.messages) for line in lines))
 
+    def list_limited(self, now: float) -> list[QueuedMessage]:
+        """Return the messages of the lines that are at a limit."""
+        since = now - _LIMITED_SECONDS
+        return [message for line in self._lines.values() if line.denied_at >= since for message in line.messages]
+
     def get_ready_at(self) -> float:
         """Return the time from which ``peek()`` finds a message, or infinity if the queue is empty."""
         return min((line.retry_at for line in self._lines.values()), default=math.inf)

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from typing import Final, NamedTuple
 
+from outbox_mail.constants import Priority
 from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
 
 BURST_SECONDS: Final = 0.01
@@ -28,8 +29,8 @@ class AppliedLimit(NamedTuple):
     concurrency: int | None = None
     is_early: bool = False
     """Whether the limit is applied before the claim. The rate is counted separately then and just before the send."""
-    is_urgent: bool = False
-    """Whether the message gets the next free concurrency slot, ahead of the messages of other workers."""
+    priority: int = Priority.NORMAL
+    """A message that waits for a concurrency slot gets it ahead of the less urgent messages of other workers."""
 
     @property
     def rate_key(self) -> str:

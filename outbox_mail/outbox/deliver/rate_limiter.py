@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 from uuid import uuid4
 
+from outbox_mail.constants import Priority
 from outbox_mail.errors import BusyError
 from outbox_mail.outbox.deliver.rate_limit_store import (
     AppliedLimit,
@@ -28,10 +29,9 @@ from outbox_mail.outbox.deliver.rate_limits import RateLimits
 
 POLL_SECONDS: Final = 0.05
 """How often to ask again for a concurrency slot, which another worker may have freed."""
-_LEAD_SECONDS: Final = 0.02
-"""How long before its send time a message gets its slot."""
-_URGENT_LEAD_SECONDS: Final = 0.25
-"""Urgent messages reserve further ahead, which gives them precedence over the messages of other workers."""
+_LEAD_SECONDS: Final = {Priority.HIGH: 0.25, Priority.NORMAL: 0.07, Priority.BULK: 0.02}
+"""How long before its send time a message gets its slot. Reserving further ahead gives precedence in all workers."""
+_LONGEST_EXTRA_WAIT_SECONDS: Final = 10.0
 
 
 class Lane(NamedTuple):
@@ -81,7 +81,7 @@ class RateLimiter:
         limited = (name if name in self._limits.domains else "" for name in domains)
         return Lane(tuple(providers), tuple(sorted(limited)) if self.depends_on_recipients else ())
 
-    def reserve_slot(self, lane: Lane, *, is_urgent: bool) -> Slot:
+    def reserve_slot(self, lane: Lane, priority: Priority = Priority.NORMAL) -> Slot:
         """Return a slot of the lane's first provider that has one, without waiting.
 
         Pass the slot to ``acquire_slot()`` or ``release_slot()``. Raises the ``BusyError`` of the provider that is
@@ -90,7 +90,7 @@ class RateLimiter:
         errors: list[BusyError] = []
         for provider in lane.providers:
             try:
-                slot = self._reserve(provider, lane.domains, is_urgent=is_urgent)
+                slot = self._reserve(provider, lane.domains, priority)
             except BusyError as busy:
                 errors.append(busy.with_traceback(None))
             else:
@@ -120,7 +120,9 @@ class RateLimiter:
         if reserved and reserved.provider != provider:
             self.release_slot(reserved)
         elif reserved and limits and not reserved.is_released:
-            held = {limit.key for limit in reserved.limits}
+            held = {limit.key: limit.interval_seconds for limit in reserved.limits}
+            unreserved = [limit.interval_seconds for limit in limits if held.get(limit.key) == 0]
+            timeout_seconds += min(max(unreserved, default=0.0), _LONGEST_EXTRA_WAIT_SECONDS)
             limits = [limit._replace(concurrency=None) if limit.key in held else limit for limit in limits]
             limits = [limit for limit in limits if limit.interval_seconds or limit.concurrency]
         token = self._make_token() if limits else ""
@@ -138,12 +140,20 @@ class RateLimiter:
         """Pause sending through ``provider`` in all workers, as the provider requested."""
         self._store.pause(provider, seconds)
 
-    def _reserve(self, provider: str, domains: Collection[str], *, is_urgent: bool) -> Slot:
+    def _reserve(self, provider: str, domains: Collection[str], priority: Priority) -> Slot:
         if not self._add_threads(provider, 1):
             raise _make_busy_error(provider, SlotRequestResult(False, 0.0, AppliedLimit(provider, None, 0.0)))
-        lead_seconds = _URGENT_LEAD_SECONDS if is_urgent else _LEAD_SECONDS
-        limits = find_applicable_limits(self._limits, provider, domains)
-        limits = [limit._replace(is_early=True, is_urgent=is_urgent) for limit in limits]
+        lead_seconds, limits = _LEAD_SECONDS[priority], find_applicable_limits(self._limits, provider, domains)
+        # The rates of several busy domains are never free at the same moment, so the others are met before the send.
+        slowest = max(limits, key=lambda limit: limit.interval_seconds if limit.domain else 0.0, default=None)
+        limits = [
+            limit._replace(
+                interval_seconds=limit.interval_seconds if limit is slowest or not limit.domain else 0.0,
+                is_early=True,
+                priority=priority,
+            )
+            for limit in limits
+        ]
         token = self._make_token() if limits else ""
         result = None
         try:

@@ -44,8 +44,6 @@ _ISOLATION_POLL_SECONDS: Final = 0.25
 """How often idle threads check whether a suspected poison message can be started."""
 _MAX_WAIT_SECONDS: Final = 5.0
 """How long a message may wait in this process for a limit, before it is parked in the database."""
-_SINGLE_THREAD_WAIT_SECONDS: Final = 1.0
-"""The same for a prefork or solo process, which receives no other task in the meantime."""
 _NOT_RECORDED: Final = Outcome("unknown", "not_recorded")
 
 
@@ -87,7 +85,7 @@ class _Worker:
     message: QueuedMessage | None = None
     next_message: QueuedMessage | None = None
     """The message that was reserved, and possibly claimed, while the current one was being recorded."""
-    overflow: list[tuple[list[QueuedMessage], BusyError]] = field(default_factory=list)
+    overflow: list[tuple[list[QueuedMessage], Lane]] = field(default_factory=list)
     """The messages to park behind a limit once the current message is recorded."""
 
     def reserve_next_job(self) -> DeliveryJob | None:
@@ -108,9 +106,7 @@ class DeliveryThreadPool:
         running delivery can delay a suspected poison message, which must run alone.
         """
         self._timeout_seconds, self._hangs_after_seconds = timeout_seconds, hangs_after_seconds
-        self._queue = MessageQueue(
-            QUEUED_PER_THREAD * number, _MAX_WAIT_SECONDS if number > 1 else _SINGLE_THREAD_WAIT_SECONDS
-        )
+        self._queue = MessageQueue(QUEUED_PER_THREAD * number, _MAX_WAIT_SECONDS)
         self._wake_at = math.inf
         """The time at which an idle thread will look at the queue again without being notified."""
         self._lock = threading.Lock()
@@ -178,6 +174,14 @@ class DeliveryThreadPool:
             rest = self._queue.remove(lambda each: each.batch is batch)
             self._not_full.notify_all()
         self._refuse_messages(rest)
+
+    def detach_waiting_messages(self, batch: DeliveryBatch) -> None:
+        """Report the batch's messages that wait for a limit as deferred. They stay queued, and are sent later."""
+        with self._lock:
+            for message in self._queue.list_limited(time.monotonic()):
+                if message.batch is batch:
+                    _report_deferred([message], "limit_reached")
+                    message.batch = None
 
     def suspend_channel(self, delivery: DeliveryPipeline) -> None:
         """Stop delivering the messages of a channel whose tables are locked.
@@ -388,12 +392,12 @@ class DeliveryThreadPool:
         if job.slot or job.claim or message.lane is None or (limiter := pipeline.dispatch.limiter) is None:
             return True
         try:
-            job.slot = limiter.reserve_slot(message.lane, is_urgent=message.priority is Priority.HIGH)
+            job.slot = limiter.reserve_slot(message.lane, message.priority)
         except BusyError as busy:
             with self._lock:
                 if is_open := not self._stopping and id(pipeline) not in self._suspended:
                     if overflow := self._queue.put_back(message, busy, time.monotonic()):
-                        worker.overflow.append((overflow, busy.with_traceback(None)))
+                        worker.overflow.append((overflow, message.lane))
                     self._not_full.notify_all()
                     self._wake_idle_thread()
             if not is_open:
@@ -413,8 +417,8 @@ class DeliveryThreadPool:
                 if next_message:
                     self._wake_idle_thread()
 
-    def _park_messages(self, messages: Sequence[QueuedMessage], busy: BusyError) -> None:
-        lanes.park_behind_limit(messages[0].pipeline, [each.id for each in messages], busy)
+    def _park_messages(self, messages: Sequence[QueuedMessage], lane: Lane) -> None:
+        lanes.park_behind_limit(messages[0].pipeline, [each.id for each in messages], lane)
         _report_deferred(messages, "limit_reached")
 
     def _queue_for_isolation(self, message: QueuedMessage) -> bool:

@@ -71,23 +71,27 @@ def list_held_providers(connection: Connection[Any], outbox: Outbox) -> set[str]
 def build_backlogs_sql(outbox: Outbox) -> str:
     """Return a query for the throttles and ended holds under which messages are parked. It skips over the messages.
 
-    The columns are ``id``, ``provider``, ``is_throttle`` and ``until``. An ended hold may have been deleted.
+    The columns are ``id``, ``lane``, ``is_throttle`` and ``until``. An ended hold may have been deleted.
     """
+    is_lane = "h.scope = 'provider'" if outbox.route else "h.kind = 'pace'"
     return f"""
         WITH RECURSIVE holds(id) AS (
             (SELECT m.hold_id FROM {outbox.table} m WHERE m.hold_id > {ORDERING_HOLD_ID} ORDER BY m.hold_id LIMIT 1)
             UNION ALL
             SELECT (SELECT m.hold_id FROM {outbox.table} m WHERE m.hold_id > holds.id ORDER BY m.hold_id LIMIT 1)
             FROM holds WHERE holds.id IS NOT NULL)
-        SELECT holds.id, CASE WHEN h.scope = 'provider' THEN h.value END AS provider,
+        SELECT holds.id, CASE WHEN {is_lane} THEN h.value END AS lane,
             h.kind IS NOT DISTINCT FROM 'pace' AS is_throttle, h.until
         FROM holds LEFT JOIN {outbox.holds} h USING (id)
         WHERE holds.id IS NOT NULL AND holds.id <> ALL ({build_active_hold_ids_sql(outbox)})"""
 
 
 def find_backlogs(connection: Connection[Any], outbox: Outbox) -> dict[int, str | None]:
-    """Return the id of each throttle and ended hold under which messages are parked, with its provider, if any."""
-    return {id_: provider for id_, provider, _, _ in connection.execute(build_backlogs_sql(outbox)).fetchall()}
+    """Return the id of each throttle and ended hold under which messages are parked.
+
+    Each id maps to the name of the messages' lane, or to None if they may belong to several lanes.
+    """
+    return {id_: lane for id_, lane, _, _ in connection.execute(build_backlogs_sql(outbox)).fetchall()}
 
 
 @cache

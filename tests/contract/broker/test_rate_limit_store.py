@@ -7,6 +7,7 @@ from uuid import uuid4
 
 import redis
 
+from outbox_mail.constants import Priority
 from outbox_mail.outbox.deliver.rate_limit_store import FULL_SHARE, AppliedLimit, LocalRateLimitStore, SlotRequestResult
 from outbox_mail.testing.waiting import wait_until
 from tests.contract.broker.conftest import Backend
@@ -78,7 +79,7 @@ def test_slot_is_renewed_until_it_is_released(backend: Backend, client: redis.Re
 
 
 def test_urgent_message_keeps_a_freed_slot_from_other_workers(backend: Backend, client: redis.Redis) -> None:
-    busy, other, urgent = create_store(backend), create_store(backend), ONE_AT_A_TIME._replace(is_urgent=True)
+    busy, other, urgent = create_store(backend), create_store(backend), ONE_AT_A_TIME._replace(priority=Priority.HIGH)
 
     def is_slot_kept() -> bool:
         assert busy.acquire("ses", [urgent], "token", timeout_seconds=0).taken

@@ -204,8 +204,7 @@ def start(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., DeliveryThr
     made: list[DeliveryThreadPool] = []
 
     def make(number: int, *, max_wait_seconds: float = 3600, **options: float) -> DeliveryThreadPool:
-        for name in ("_MAX_WAIT_SECONDS", "_SINGLE_THREAD_WAIT_SECONDS"):
-            monkeypatch.setattr(thread_pool, name, max_wait_seconds)
+        monkeypatch.setattr(thread_pool, "_MAX_WAIT_SECONDS", max_wait_seconds)
         made.append(DeliveryThreadPool(number, **{"timeout_seconds": 60, "hangs_after_seconds": 60} | options))
         return made[-1]
 

@@ -129,18 +129,47 @@ def test_urgent_email_gets_the_next_free_slot(harness: DeliveryHarness, start: A
     assert gate.asked[1] == urgent
 
 
-def test_urgent_email_reserves_a_send_time_ahead_of_other_workers(
-    connect_store: Any, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("higher", "lower"), [(Priority.HIGH, Priority.NORMAL), (Priority.NORMAL, Priority.BULK)])
+def test_more_urgent_email_reserves_a_send_time_ahead_of_other_workers(
+    connect_store: Any, monkeypatch: pytest.MonkeyPatch, higher: Priority, lower: Priority
 ) -> None:
-    monkeypatch.setattr(rate_limiter, "_URGENT_LEAD_SECONDS", 1500)
+    # Scale the lead times, so that only the longer one spans the interval of 1,030 s.
+    leads = rate_limiter._LEAD_SECONDS
+    monkeypatch.setattr(rate_limiter, "_LEAD_SECONDS", {each: 1500 * leads[each] / leads[higher] for each in leads})
     busy, other = (RateLimiter(RateLimits({"ses": SendLimit(RARELY)}), connect_store()) for _ in range(2))
-    busy.reserve_slot(lane := Lane(("ses",)), is_urgent=False)
+    busy.reserve_slot(lane := Lane(("ses",)), lower)
+    with pytest.raises(BusyError):
+        busy.reserve_slot(lane, lower)
 
-    other.reserve_slot(lane, is_urgent=True)
+    other.reserve_slot(lane, higher)
 
     with pytest.raises(BusyError) as caught:
-        busy.reserve_slot(lane, is_urgent=False)
+        busy.reserve_slot(lane, lower)
     assert caught.value.retry_after_seconds > 1500
+
+
+def test_email_for_two_limited_domains_needs_a_slot_only_at_the_slower(connect_store: Any) -> None:
+    limiter = RateLimiter(
+        RateLimits(domains={"a.de": SendLimit(RARELY), "b.de": SendLimit(2 * RARELY)}), connect_store()
+    )
+    limiter.reserve_slot(Lane(("ses",), ("b.de",)))
+
+    limiter.reserve_slot(Lane(("ses",), ("a.de", "b.de")))
+
+    with pytest.raises(BusyError, match=r"a\.de"):
+        limiter.reserve_slot(Lane(("ses",), ("a.de",)))
+
+
+def test_lanes_that_reach_the_same_limit_are_parked_separately(harness: DeliveryHarness, start: Any) -> None:
+    harness.use_limits(RateLimits({"memory": SendLimit(RARELY)}, {"slow.example": RATE}))
+    pool = start(2, max_wait_seconds=0)
+    wait_for_summary(submit_batch(pool, harness.delivery, harness.enqueue()))
+
+    ids = [harness.enqueue(to=f"a@{domain}") for domain in ("slow.example", "other.example")]
+    wait_for_summary(submit_batch(pool, harness.delivery, *ids))
+
+    throttles = "SELECT m.id, h.value FROM email_messages m JOIN outbox_holds h ON h.id = m.hold_id"
+    assert dict(harness.connection.execute(throttles).fetchall()) == {ids[0]: "slow.example", ids[1]: "memory"}
 
 
 @pytest.mark.parametrize("template", ["HELLO", "MISSING"])
