@@ -35,6 +35,8 @@ _FORGET_SECONDS: Final = 10.0
 """The age at which an unclaimed message stops counting, because a dead worker or a long broker queue may hold it."""
 _CHECK_SECONDS: Final = 0.02
 _CHECK_SECONDS_PER_MESSAGE: Final = 0.0001
+_SUPPLIED_SECONDS: Final = 0.2
+"""How long to leave a lane whose messages already wait in the workers. Topping it up less often makes larger tasks."""
 
 _LaneKey = tuple[str | int, Priority]
 """A destination's name or a throttle's id, and a priority."""
@@ -47,6 +49,7 @@ class _Lane:
     taken: RecentCount = field(default_factory=RecentCount)
     returned_at: float = -math.inf
     checked_at: float = -math.inf
+    is_supplied: bool = False
 
 
 class Admission:
@@ -107,9 +110,10 @@ class Admission:
         due = []
         for key, lane in list(self._lanes.items()):
             count, age_seconds = len(lane.published_at), now - lane.checked_at
+            pause_seconds = _SUPPLIED_SECONDS if lane.is_supplied else _CHECK_SECONDS
             if not count and age_seconds > _SLOW_SECONDS:
                 del self._lanes[key]
-            elif count and age_seconds >= _CHECK_SECONDS + count * _CHECK_SECONDS_PER_MESSAGE:
+            elif count and age_seconds >= pause_seconds + count * _CHECK_SECONDS_PER_MESSAGE:
                 due += [lane] if count >= self._get_room(lane, now) or age_seconds > _FORGET_SECONDS else []
         if not due:
             return
@@ -123,3 +127,4 @@ class Admission:
                 lane.returned_at = now
             lane.published_at = {id_: at for id_, at in recent.items() if is_parked.get(id_) is False}
             lane.checked_at = now
+            lane.is_supplied = now - min(lane.published_at.values(), default=now) > 2 * _SUPPLIED_SECONDS

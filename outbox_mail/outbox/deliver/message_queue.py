@@ -75,7 +75,8 @@ class MessageQueue:
         """Create a queue that holds ``capacity`` messages, and lets them wait ``max_wait_seconds`` for a limit."""
         self._capacity, self._max_wait_seconds = capacity, max_wait_seconds
         self._lines: dict[_LineKey, _Line] = {}
-        self._started: defaultdict[_LineKey, RecentCount] = defaultdict(RecentCount)
+        self._started: defaultdict[_LineKey, RecentCount] = defaultdict(lambda: RecentCount(_LIMITED_SECONDS))
+        self._denied_at = self._limited_since = -math.inf
 
     def add(self, messages: Iterable[QueuedMessage]) -> None:
         """Put each message at the end of its line."""
@@ -125,7 +126,11 @@ class MessageQueue:
         self._started[key].add(-1, now)
         line.denied_at, line.retry_at = now, now + min(busy.retry_after_seconds, _LONGEST_RETRY_SECONDS)
         line.waits_for = (busy.domain or busy.provider) if busy.guessed else None
-        if now - message.queued_at > self._max_wait_seconds:
+        if now - self._denied_at > _LIMITED_SECONDS:
+            # The process was stalled, or its threads were busy. That time was not spent waiting for a limit.
+            self._limited_since = now
+        self._denied_at = now
+        if now - max(message.queued_at, self._limited_since) > self._max_wait_seconds:
             return list(self._lines.pop(key).messages)
         kept = max(self._capacity, int(self._started[key].read(now) * self._max_wait_seconds))
         return [line.messages.pop() for _ in range(len(line.messages) - kept)]

@@ -138,7 +138,8 @@ def _build_reserve_next_in_order_sql(outbox: Outbox) -> str:
     return f"""
         UPDATE {outbox.table} m SET hold_id = NULL, published_at = now()
         WHERE m.status = '{Status.PENDING}' AND m.due_at <= now()
-            AND coalesce(m.hold_id, {ORDERING_HOLD_ID}) = {ORDERING_HOLD_ID}
+            AND coalesce(m.hold_id, {ORDERING_HOLD_ID}) = ANY (
+                ARRAY(SELECT h.id FROM {outbox.holds} h WHERE h.kind = 'pace') || {ORDERING_HOLD_ID}::bigint)
           AND m.id = ANY (ARRAY(
             SELECT n.id FROM unnest(%(keys)s::text[]) k(key)
             CROSS JOIN LATERAL ({build_first_unfinished_sql(outbox, "k.key")}) f
@@ -152,7 +153,8 @@ def reserve_next_in_order(
     """Mark the next message of each ordering key as published, so that the caller can deliver it directly.
 
     Returns a mapping from ordering key to the priority and id of the message. A key is omitted if its next message
-    is not ready or is locked by another transaction.
+    is not ready or is locked by another transaction. A message under a throttle is ready: it takes the place of its
+    predecessor in the lane.
     """
     rows = connection.execute(_build_reserve_next_in_order_sql(outbox), {"keys": list(keys)}).fetchall()
     return {key: (Priority(priority), id_) for key, priority, id_, _ in rows}

@@ -65,6 +65,16 @@ def test_hold_applies_to_one_channel(connection: Connection, outbox: Outbox) -> 
     assert claimed["provider_holds"] is None
 
 
+@pytest.mark.parametrize(("kind", "is_reserved"), [("pace", True), ("pause", False)])
+def test_successor_is_taken_from_a_throttle_but_not_from_a_pause(
+    connection: Connection, outbox: Outbox, kind: str, is_reserved: bool
+) -> None:
+    hold_id = insert_hold(connection, outbox, "provider", "smtp", kind=kind)
+    insert(connection, outbox, ordering_key="k", ordering_seq=2, hold_id=hold_id)
+
+    assert bool(parking.reserve_next_in_order(connection, outbox, ["k"])) is is_reserved
+
+
 def test_successor_is_reserved_despite_a_throttled_backlog(connection: Connection, outbox: Outbox) -> None:
     insert(connection, outbox, hold_id=parking.get_or_create_throttle(connection, outbox, "smtp"))
     successor = insert(connection, outbox, ordering_key="k", ordering_seq=2, hold_id=ORDERING_HOLD_ID)

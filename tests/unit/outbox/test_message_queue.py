@@ -56,7 +56,17 @@ def test_whole_line_is_parked_after_the_longest_wait() -> None:
     queue = MessageQueue(4, 5)
     messages = add(queue, 3)
 
-    assert (deny(queue, 5), deny(queue, 6), queue.peek(60)) == ([], messages, None)
+    assert [deny(queue, now) for now in range(6)] == [[]] * 6
+    assert (deny(queue, 6), queue.peek(60)) == (messages, None)
+
+
+def test_stalled_process_keeps_a_line_that_was_moving() -> None:
+    queue = MessageQueue(4, 5)
+    add(queue, 100)
+    for _ in range(50):
+        take(queue, 0)
+
+    assert (deny(queue, 0), deny(queue, 60)) == ([], [])
 
 
 def test_line_keeps_what_it_will_start_within_the_longest_wait() -> None:
