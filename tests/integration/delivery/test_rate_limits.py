@@ -43,7 +43,10 @@ def test_emails_over_limit_are_parked_unclaimed(harness: DeliveryHarness, delive
     first, *others = [harness.enqueue() for _ in range(5)]
     harness.connection.execute("UPDATE email_messages SET published_at = now()")
 
-    assert deliver(first, *others) == {"deferred": {"limit_reached": list(map(str, others))}, "sent": [str(first)]}
+    summary = deliver(first, *others)
+
+    summary["deferred"]["limit_reached"].sort()
+    assert summary == {"deferred": {"limit_reached": sorted(map(str, others))}, "sent": [str(first)]}
 
     assert harness.fetch_states(first, *others) == [("SENT", 0, 1), *[UNCLAIMED] * 4]
     assert fetch_throttles(harness, *others) == [("provider", "memory")] * 4
