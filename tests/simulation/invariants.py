@@ -1,6 +1,8 @@
 """The guarantees of the failure policy and of admission. Each check reads a ``Run`` and describes every violation."""
 
+from bisect import bisect_left
 from collections import Counter
+from functools import cache
 from itertools import pairwise
 
 from tests.simulation.replies import is_explicit_rejection, is_unknown_outcome
@@ -55,11 +57,13 @@ def check_recovery(run):
 
 def check_requested_pauses(run):
     """A provider gets no call during a pause that it requested, unless the request came for a suspect message."""
+    calls = sorted(run.calls, key=lambda call: call.started_at)
+    starts = [call.started_at for call in calls]
     for pause in _list_honoured_pauses(run):
         ends_at = pause.ended_at + pause.reply.pause_seconds
         if any(each.action == "resume" and pause.ended_at <= each.at <= ends_at for each in run.scenario.interruptions):
             continue
-        for call in run.calls:
+        for call in calls[bisect_left(starts, pause.ended_at) : bisect_left(starts, ends_at)]:
             # A thread that is already waiting for a slot of the rate limit still sends.
             if call.provider == pause.provider and pause.ended_at + 1 < call.started_at < ends_at - 0.01:
                 yield f"{call.provider} was called at {call.started_at:.1f}, in a pause until {ends_at:.1f}"
@@ -278,15 +282,20 @@ def _may_fail(run, position):
 
 def _list_honoured_pauses(run):
     """Return the calls that requested a pause, except for messages that had failed before while others succeeded."""
-    pauses = []
+
+    @cache
+    def find_first_failure(provider, message, since):
+        calls = (each for each in run.calls if each.provider == provider and each.message == message)
+        return min(each.ended_at for each in calls if each.reply and each.ended_at >= since)
+
+    pauses, accepted = [], [each for each in run.calls if each.received]
     for call in run.calls:
         if call.reply and call.reply.pause_seconds and not call.killed:
-            calls = [each for each in run.calls if each.provider == call.provider]
-            since = (
-                max(run.requeues.get(call.message, 0), 0) if run.requeues.get(call.message, 0) < call.ended_at else 0
+            requeued_at = run.requeues.get(call.message, 0)
+            failed_at = find_first_failure(
+                call.provider, call.message, requeued_at if requeued_at < call.ended_at else 0
             )
-            failed_at = min(c.ended_at for c in calls if c.message == call.message and c.reply and c.ended_at >= since)
-            if not any(each.received and failed_at < each.ended_at < call.ended_at for each in calls):
+            if not any(c.provider == call.provider and failed_at < c.ended_at < call.ended_at for c in accepted):
                 pauses.append(call)
     return pauses
 
