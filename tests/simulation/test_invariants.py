@@ -14,6 +14,7 @@ SLOW_SEEDS = range(3, 300)
 
 
 @pytest.mark.parametrize("seed", [*QUICK_SEEDS, *(pytest.param(seed, marks=pytest.mark.slow) for seed in SLOW_SEEDS)])
+@pytest.mark.timeout(900)  # A few scenarios retry a message thousands of times.
 def test_invariants_hold(simulator, seed):
     scenario = generate_scenario(seed)
 
