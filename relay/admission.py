@@ -36,7 +36,7 @@ _FORGET_SECONDS: Final = 10.0
 _CHECK_SECONDS: Final = 0.02
 _CHECK_SECONDS_PER_MESSAGE: Final = 0.0001
 _SUPPLIED_SECONDS: Final = 0.2
-"""How long to leave a lane whose messages already wait in the workers. Topping it up less often makes larger tasks."""
+"""The interval between checks of a lane whose messages are waiting in workers. Fewer checks make larger tasks."""
 
 _LaneKey = tuple[str | int, Priority]
 """A destination's name or a throttle's id, and a priority."""

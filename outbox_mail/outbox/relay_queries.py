@@ -59,7 +59,7 @@ class DueRow(NamedTuple):
 
 
 class Allowances(NamedTuple):
-    """How many messages one poll may publish from each backlog, and for each provider that rows name."""
+    """The number of messages that one poll may publish from each backlog and for each event destination."""
 
     backlogs: Sequence[tuple[int, Priority, int]] = ()
     """The id of a throttle or ended hold, a priority, and the number of its parked messages to take.

@@ -48,7 +48,7 @@ def get_user_agent() -> str:
 
 @dataclass(slots=True)
 class _RequestProgress:
-    """How far a request got, which decides what its failure means."""
+    """The stage that a request has reached, which determines how a failure is classified."""
 
     reused: bool = False
     """Whether the request used a keep-alive connection."""

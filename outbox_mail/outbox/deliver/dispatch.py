@@ -32,9 +32,9 @@ from outbox_mail.outbox.policy.failures import (
 from outbox_mail.outbox.policy.model import DeliveryAttempt, FailureAction, FailureDecision
 
 _SLOT_TIMEOUT_SECONDS: Final = 0.15
-"""How long a claimed message waits for a provider at which it has reserved no slot, such as a fallback."""
+"""The timeout for acquiring a slot that was not reserved before the claim, such as a fallback provider's."""
 _RESERVED_SLOT_TIMEOUT_SECONDS: Final = 1.0
-"""How long a message waits for its send time if it has reserved a slot, is urgent, or has the process to itself."""
+"""The timeout for a message that has reserved a slot, is urgent, or is being delivered in isolation."""
 _BOUND_RECHECK_SECONDS: Final = 60.0
 _STALL_SECONDS: Final = 1.0
 """If a send fails this many seconds after its deadline, the worker is assumed to have stalled."""

@@ -18,7 +18,7 @@ from outbox_mail.outbox.deliver.rate_limiter import Lane
 from outbox_mail.outbox.holds import parking
 
 _TIMEOUT_SECONDS: Final = 60.0
-"""How long to retry while the database is unavailable."""
+"""The timeout for retrying a query while the database is unavailable."""
 _MAX_NAME_CHARS: Final = 1000
 
 _log = logging.getLogger(__name__)

@@ -26,7 +26,7 @@ UNKNOWN_LANE: Final = Lane(())
 """The lane of messages whose providers have not been looked up yet."""
 _LONGEST_RETRY_SECONDS: Final = 0.5
 _LIMITED_SECONDS: Final = 2 * _LONGEST_RETRY_SECONDS
-"""How long a line counts as being at a limit. After that, it is waiting for threads and must not grow any further."""
+"""The period after a denied slot in which a line counts as limited, and so takes no room in the queue."""
 _ARRIVALS: Final = count()
 
 

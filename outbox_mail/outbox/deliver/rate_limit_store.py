@@ -14,7 +14,7 @@ from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
 BURST_SECONDS: Final = 0.01
 """How long unused rate-limit slots stay available, so that a brief gap in traffic does not reduce throughput."""
 MAX_SEND_LAG_SECONDS: Final = 0.5
-"""How far sends may fall behind admissions, as they do after a send without a reservation, before admissions wait."""
+"""The maximum delay between a reservation and its send. New reservations wait while it is exceeded."""
 
 
 class AppliedLimit(NamedTuple):

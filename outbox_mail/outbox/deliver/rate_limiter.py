@@ -28,9 +28,9 @@ from outbox_mail.outbox.deliver.rate_limit_store import (
 from outbox_mail.outbox.deliver.rate_limits import RateLimits
 
 POLL_SECONDS: Final = 0.05
-"""How often to ask again for a concurrency slot, which another worker may have freed."""
+"""The polling interval for a concurrency slot, which another worker may have freed."""
 _LEAD_SECONDS: Final = {Priority.HIGH: 0.25, Priority.NORMAL: 0.07, Priority.BULK: 0.02}
-"""How long before its send time a message gets its slot. Reserving further ahead gives precedence in all workers."""
+"""The time by which a reservation may precede its send. A longer time gives precedence in all workers."""
 _LONGEST_EXTRA_WAIT_SECONDS: Final = 10.0
 
 

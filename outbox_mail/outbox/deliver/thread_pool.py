@@ -43,7 +43,7 @@ Dozens of threads hold more live objects than the default of 700, and rescanning
 _ISOLATION_POLL_SECONDS: Final = 0.25
 """How often idle threads check whether a suspected poison message can be started."""
 _MAX_WAIT_SECONDS: Final = 5.0
-"""How long a message may wait in this process for a limit, before it is parked in the database."""
+"""The maximum time that a message waits in this process for a limit, before it is parked in the database."""
 _NOT_RECORDED: Final = Outcome("unknown", "not_recorded")
 
 
