@@ -27,6 +27,7 @@ from outbox_mail.events.routes import register_worker_routes
 from outbox_mail.mail.providers.startup_check import require_configured_provider, warn_if_email_disabled
 from outbox_mail.operations.schema.version_check import wait_for_schema
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
+from outbox_mail.outbox.deliver.hung_calls import start_hung_call_monitors
 from outbox_mail.outbox.deliver.lock_monitor import start_lock_monitors
 from outbox_mail.outbox.deliver.rate_limit_store import LocalRateLimitStore
 from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool, optimize_python_for_threads
@@ -147,6 +148,7 @@ def main() -> int:
     if not wait_for_schema(settings, signals, process="run", wait=relay.wait):
         return 0
     start_lock_monitors(thread_pool, list(deliveries.values()), stopping.wait)
+    start_hung_call_monitors(list(deliveries.values()), stopping.wait)
     jobs = PeriodicJobs(settings, database, build_attachment_stores(settings), signals, stopping.wait)
     for job, first_seconds, pause_seconds in (
         (jobs.recover_stuck_messages, 0.0, lambda: settings.reap_interval_seconds),

@@ -23,6 +23,7 @@ from outbox_mail.mail.providers.startup_check import require_configured_provider
 from outbox_mail.operations.schema.version_check import wait_for_schema
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
+from outbox_mail.outbox.deliver.hung_calls import start_hung_call_monitors
 from outbox_mail.outbox.deliver.lock_monitor import start_lock_monitors
 from outbox_mail.outbox.deliver.rate_limit_store import ShareLookup
 from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool, optimize_python_for_threads
@@ -107,6 +108,7 @@ def get_components() -> WorkerComponents:
             )
             writer.start()
             start_lock_monitors(_components[pid].thread_pool, _components[pid].deliveries, stopping.wait)
+            start_hung_call_monitors(_components[pid].deliveries, stopping.wait)
         return _components[pid]
 
 

@@ -218,6 +218,25 @@ def test_hung_sdk_calls_take_no_more_threads_than_their_concurrency(system: Syst
     system.deployment.wait_until(lambda: len(system.receiver.list_sequences("erp")) == 30)
 
 
+@pytest.mark.parametrize(
+    ("delivery", "outcome"),
+    [("at_least_once", ("PENDING", "call_hung")), ("at_most_once", ("FAILED", "outcome_unknown"))],
+)
+def test_a_hung_call_is_not_taken_for_a_crash_and_may_still_succeed(system: System, delivery, outcome) -> None:
+    system.write_destinations(erp=SDK | {"delivery": delivery})
+    system.set(send_deadline_seconds=1, lease_seconds=2)
+    system.receiver.responders["erp"] = system.hang
+    system.start()
+    system.emit("erp", ["a"])
+    state = "SELECT status, error_code FROM outbox_event_deliveries WHERE attempt_count = 1 AND reap_count = 0"
+    system.deployment.wait_until(lambda: system.deployment.query(state) == [outcome])
+
+    system.release.set()
+
+    system.deployment.wait_until(lambda: system.count_deliveries("status = 'SENT'") == 1)
+    assert len(system.hung_calls) == 1
+
+
 def test_a_recovery_releases_no_email_that_waits_for_a_paused_provider(system: System) -> None:
     deployment, sink, waiting = system.deployment, system.deployment.sink, 400
     (path := deployment.folder / "providers.toml").write_text(

@@ -106,10 +106,30 @@ def calls_that_outlive_their_lease_keep_their_slots_and_delay_no_other_destinati
 
 
 @case
-def isolating_the_event_of_a_hung_call_delays_no_other_destination(simulator):
-    messages = [Message(130, CUSTOMER_CHANGED), Message(0, PLACED), Message(100, PLACED)]
+def repeating_the_event_of_a_hung_call_delays_no_other_destination(simulator):
+    messages = [*repeat(24, 10, at=1, kind=CUSTOMER_CHANGED), Message(0, PLACED), Message(100, PLACED)]
     stuck = Fault(ERP, 0, 250, Reply("STUCK"))
-    play(simulator, messages, stuck, event_protocol="function", concurrency=3, stop_at=400)
+    run = play(simulator, messages, stuck, event_protocol="function", concurrency=3, stop_at=400)
+
+    assert measure_longest_delay(run, range(24)) < 0.5
+    assert not any(job.is_isolated for job in run.jobs)
+
+
+@case
+def a_crash_suspect_waits_unclaimed_for_a_requested_pause(simulator):
+    limited = Reply("HTTP", 429, retry_after_seconds=2)
+    messages = [Message(at, PLACED, HIGH, rejection=limited) for at in (10, 11)]
+    kill = Interruption("kill", 18.01, ERP, 60)
+    run = play(
+        simulator,
+        messages,
+        Fault(ERP, 6, 3, Reply("SLOW")),
+        interruptions=(kill,),
+        event_protocol="function",
+        stop_at=300,
+    )
+
+    assert {job.message for job in run.jobs if job.is_isolated} == {0}
 
 
 @case

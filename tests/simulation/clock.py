@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from outbox_mail.outbox.deliver import rate_limiter
 
 START_AT = 1_800_000_000.0
+MONOTONIC_START_AT = 1000
 SEARCH_PATH = "simulation,public,pg_catalog"
 """Listing ``pg_catalog`` last makes the service's SQL call the functions below instead of the built-in ones."""
 _TIMED_MODULES = (
@@ -72,7 +73,7 @@ class VirtualClock:
         self.advance_to(0.0)
 
     def monotonic(self):
-        return self.now + 1000
+        return self.now + MONOTONIC_START_AT
 
     def time(self):
         return self.now + START_AT

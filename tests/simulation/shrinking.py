@@ -1,14 +1,22 @@
 """Reduces a failing scenario to a short one that violates the same invariant."""
 
+import time
+
 from tests.simulation.invariants import find_violations
 from tests.simulation.scenarios import Message, Scenario
 
 _MAX_RUNS = 80
+_MAX_SECONDS = 120
 
 
 def explain_failure(simulator, scenario, check):
     """Return the violation in the shrunk scenario, with Python source that replays it."""
-    scenario = shrink(scenario, lambda candidate: bool(find_violations(simulator.run(candidate), [check])))
+    until = time.monotonic() + _MAX_SECONDS
+
+    def fails(candidate):
+        return time.monotonic() < until and bool(find_violations(simulator.run(candidate), [check]))
+
+    scenario = shrink(scenario, fails)
     violation = find_violations(simulator.run(scenario), [check]).get(check)
     return f"{check.__name__}: {violation}\n{format_source(scenario)}"
 

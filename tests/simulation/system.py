@@ -27,7 +27,7 @@ from outbox_mail.events.routes import register_routes
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.messages.actions import CANCEL, REQUEUE, apply_action
-from outbox_mail.outbox.deliver import lanes
+from outbox_mail.outbox.deliver import hung_calls, lanes
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.job import Claim
 from outbox_mail.outbox.relay_queries import HEARTBEAT_TIMEOUT_SECONDS
@@ -38,7 +38,7 @@ from outbox_mail.settings import Settings
 from relay.broker import Broker
 from relay.loop import LOST_CHECK_SECONDS
 from relay.wiring import build_relay
-from tests.simulation.clock import SEARCH_PATH, START_AT, VirtualClock, install_database_clock
+from tests.simulation.clock import MONOTONIC_START_AT, SEARCH_PATH, START_AT, VirtualClock, install_database_clock
 from tests.simulation.network import PORTS, Call, Network
 from tests.simulation.scenarios import (
     CAMPAIGN,
@@ -241,8 +241,12 @@ class _Service(Broker):
         clock, scenario = self._clock, self._scenario
         bad = sum(bool(message.rejection) for message in scenario.messages)
         stop_at = scenario.stop_at or (bad + 2) * (scenario.max_failing_seconds + 2400)
-        while (at := min(self._relay_at, clock.next_wakeup_at, *(each[0] for each in self._agenda[:1]))) < stop_at:
+        while (at := self._find_next_change()) < stop_at:
             clock.advance_to(at)
+            if self._find_next_hang() <= clock.now:
+                for pipeline in filter(None, self._pipelines.values()):
+                    hung_calls.abandon_hung_calls(pipeline)
+                self._note_change(relay_in_seconds=0.001)
             while self._agenda and self._agenda[0][0] <= clock.now:
                 heapq.heappop(self._agenda)[2]()
                 self._is_notified = True
@@ -254,6 +258,14 @@ class _Service(Broker):
             if self._errors:
                 raise self._errors[0]
         return self._read_results()
+
+    def _find_next_change(self):
+        planned = (each[0] for each in self._agenda[:1])
+        return min(self._relay_at, self._clock.next_wakeup_at, self._find_next_hang(), *planned)
+
+    def _find_next_hang(self):
+        times = [at for pipeline in filter(None, self._pipelines.values()) for at, _ in pipeline.list_calls()]
+        return min(times, default=math.inf) - MONOTONIC_START_AT + hung_calls.GRACE_SECONDS + 0.001
 
     def close(self):
         self._clock.wake_threads(kill=True)

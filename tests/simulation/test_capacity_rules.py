@@ -2,7 +2,7 @@
 
 import pytest
 
-from outbox_mail.outbox.deliver import lanes, message_queue
+from outbox_mail.outbox.deliver import lanes, message_queue, thread_pool
 from outbox_mail.outbox.deliver.rate_limit_store import LocalRateLimitStore, SlotRequestResult
 from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
 from tests.simulation import invariants
@@ -48,6 +48,7 @@ def test_a_line_that_blocks_other_destinations_is_noticed(simulator, monkeypatch
 
 def test_a_backlog_that_overtakes_an_urgent_message_is_noticed(simulator, monkeypatch):
     monkeypatch.setattr(message_queue, "_get_key", lambda _: message_queue._LineKey(0, 0, None))
+    monkeypatch.setattr(thread_pool, "QUEUED_PER_THREAD", 10)
     scenario = Scenario((*repeat(20, 0, priority=BULK), Message(0.3, priority=HIGH)), rate_per_second=5, stop_at=6)
 
     assert invariants.check_priorities in get_checks_that_fail(simulator, scenario)

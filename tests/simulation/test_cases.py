@@ -14,9 +14,5 @@ def test_case(simulator, name):
 
 
 @pytest.mark.parametrize("name", CAPACITY_CASES)
-def test_capacity_case(simulator, name, request):
-    if name == "isolating_the_event_of_a_hung_call_delays_no_other_destination":
-        reason = "crash isolation stops the whole worker until its other hung calls have outlived their leases"
-        request.applymarker(pytest.mark.xfail(reason=reason, raises=AssertionError))
-
+def test_capacity_case(simulator, name):
     CAPACITY_CASES[name](simulator)

@@ -34,6 +34,7 @@ from outbox_mail.outbox.deliver.job import Claim, DeliveryJob, JobSource
 from outbox_mail.outbox.deliver.outcomes import (
     build_attempt_failure,
     build_rejection_failure,
+    describe_call,
     format_rejections,
     merge_recipient_states,
     serialize_outcomes,
@@ -129,6 +130,24 @@ class DeliveryPipeline:
                 self.budget.release((job.id, job.claim.row["claims"]))
         if self.budget and not job.needs_isolation:
             job.resumed = self._resume_large_messages(self.budget, job.id)
+
+    def list_calls(self) -> list[tuple[float, SendRequest]]:
+        """Return each call to a provider that is in flight, with the time by which it must have returned."""
+        return [
+            (claim.claimed_at + self._get_timeouts(claim).send_within_seconds, request)
+            for request in self.dispatch.calls_in_flight.copy().values()
+            if isinstance(claim := request.job.claim, Claim)
+        ]
+
+    def abandon_call(self, request: SendRequest, error: DeliveryError) -> None:
+        """Retry or fail the message of a call that is still in flight. If it succeeds later, the message is SENT."""
+        if self.dispatch.calls_in_flight.pop(id(request), None) and isinstance(claim := request.job.claim, Claim):
+            job = DeliveryJob(request.job.id, provider_called=True)
+            if self.dispatch.tracks_calls:
+                job.call = describe_call(error, time.monotonic() - claim.claimed_at)
+            self._handle_error(job, request.message, error, sending=True)
+            if job.next_in_order:
+                self.unpublish([job.next_in_order[1]])
 
     def unpublish(self, ids: Sequence[UUID]) -> None:
         """Mark unclaimed messages as unpublished, so that the relay publishes them again when they are due.
@@ -354,11 +373,14 @@ class DeliveryPipeline:
             history=parse_failure_history(message.failure_history, provider),
         )
 
+    def _get_timeouts(self, claim: Claim) -> SendTimeouts | DeliveryPipeline:
+        route = self.channel.outbox.route
+        return (route and self.timeouts_by_provider.get(claim.row[route])) or self
+
     def _get_deadline(self, claim: Claim) -> Deadline:
-        row, route = claim.row, self.channel.outbox.route
-        timeouts = (route and self.timeouts_by_provider.get(row[route])) or self
+        timeouts = self._get_timeouts(claim)
         now, until = time.monotonic(), claim.claimed_at + timeouts.send_within_seconds
-        held_in_seconds = row["held_in_seconds"]
+        held_in_seconds = claim.row["held_in_seconds"]
         held_at = math.inf if held_in_seconds is None else claim.claimed_at + held_in_seconds
         if now >= until:
             # The process stalled or the database was slow. Nothing was sent, so no attempt is counted.

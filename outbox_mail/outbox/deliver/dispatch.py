@@ -91,6 +91,8 @@ class Dispatcher:
     """The upper limit on a delay or pause that a provider requests."""
     tracks_calls: bool = False
     """Whether to describe each call for the message's history."""
+    calls_in_flight: dict[int, SendRequest] = field(default_factory=dict, init=False, repr=False, compare=False)
+    """The requests that a provider is working on, keyed by their ``id()``."""
 
     @property
     def only_provider_name(self) -> str | None:
@@ -242,6 +244,7 @@ class Dispatcher:
 
     def _send_and_note_call(self, name: str, request: SendRequest, deadline: Deadline) -> SendResult:
         job, started_at = request.job, time.monotonic()
+        self.calls_in_flight[id(request)] = request
         try:
             result = self.sender.send(self.providers[name], request.prepared, deadline)
         except Exception as error:
@@ -249,6 +252,8 @@ class Dispatcher:
             if name in self.providers:
                 self._note_call(job, error, started_at)
             raise
+        finally:
+            self.calls_in_flight.pop(id(request), None)
         self._note_call(job, result, started_at)
         return result
 

@@ -27,6 +27,8 @@ UNKNOWN_LANE: Final = Lane(())
 _LONGEST_RETRY_SECONDS: Final = 0.5
 _LIMITED_SECONDS: Final = 2 * _LONGEST_RETRY_SECONDS
 """The period after a denied slot in which a line counts as limited, and so takes no room in the queue."""
+_CATCH_UP_SECONDS: Final = 0.01
+"""The lateness that a line makes up for, so that high rates do not depend on punctual wake-ups."""
 _ARRIVALS: Final = count()
 
 
@@ -60,6 +62,8 @@ class _Line:
     denied_at: float = -math.inf
     """When a message of the line last found no free slot."""
     retry_at: float = 0.0
+    interval_seconds: float = 0.0
+    """The time between tries under a rate limit. It keeps idle threads from all asking for the same slot."""
     waits_for: str | None = None
     """The provider or recipient domain whose concurrency limit the line has reached, if any."""
 
@@ -98,11 +102,11 @@ class MessageQueue:
         """Return the time from which ``peek()`` finds a message, or infinity if the queue is empty."""
         return min((line.retry_at for line in self._lines.values()), default=math.inf)
 
-    def peek(self, now: float, *, freed: Slot | None = None) -> QueuedMessage | None:
-        """Return the message to try next. ``freed`` is a slot that the caller has just released."""
-        best = None
+    def peek(self, now: float, *, after: QueuedMessage | None = None) -> QueuedMessage | None:
+        """Return the message to try next. ``after`` is the message that the caller has just sent."""
+        best, freed, own_line = None, after and after.job.slot, after and self._lines.get(_get_key(after))
         for line in self._lines.values():
-            if line.retry_at <= now or (freed and freed.covers(line.waits_for)):
+            if line.retry_at <= now or line is own_line or (freed and freed.covers(line.waits_for)):
                 head = line.messages[0]
                 if best is None or (head.priority, head.arrival) < (best.priority, best.arrival):
                     best = head
@@ -113,6 +117,8 @@ class MessageQueue:
         line = self._lines[key := _get_key(message)]
         line.messages.popleft()
         self._started[key].add(1, now)
+        if line.interval_seconds:
+            line.retry_at = min(max(line.retry_at, now - _CATCH_UP_SECONDS), now) + line.interval_seconds
         if not line.messages:
             del self._lines[key]
 
@@ -126,6 +132,10 @@ class MessageQueue:
         self._started[key].add(-1, now)
         line.denied_at, line.retry_at = now, now + min(busy.retry_after_seconds, _LONGEST_RETRY_SECONDS)
         line.waits_for = (busy.domain or busy.provider) if busy.guessed else None
+        has_one_rate = not busy.guessed and message.lane is not None and len(message.lane.providers) == 1
+        pace = busy.pace_per_second if has_one_rate else None
+        # Trying faster than the limit allows keeps the line marked as limited.
+        line.interval_seconds = min(0.8 / pace, _LONGEST_RETRY_SECONDS) if pace else 0.0
         if now - self._denied_at > _LIMITED_SECONDS:
             # The process was stalled, or its threads were busy. That time was not spent waiting for a limit.
             self._limited_since = now

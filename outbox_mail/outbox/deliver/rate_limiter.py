@@ -31,6 +31,7 @@ POLL_SECONDS: Final = 0.05
 """The polling interval for a concurrency slot, which another worker may have freed."""
 _LEAD_SECONDS: Final = {Priority.HIGH: 0.25, Priority.NORMAL: 0.07, Priority.BULK: 0.02}
 """The time by which a reservation may precede its send. A longer time gives precedence in all workers."""
+_RESERVATION_TIMEOUT_SECONDS: Final = 1.0
 _LONGEST_EXTRA_WAIT_SECONDS: Final = 10.0
 
 
@@ -98,6 +99,17 @@ class RateLimiter:
                 return slot
         raise min(errors, key=lambda busy: busy.retry_after_seconds)
 
+    def wait_for_reservation(self, lane: Lane) -> Slot:
+        """Return a slot as ``reserve_slot()`` does, but ahead of other messages and after waiting up to a second."""
+        until = time.monotonic() + _RESERVATION_TIMEOUT_SECONDS
+        while True:
+            try:
+                return self.reserve_slot(lane, Priority.HIGH)
+            except BusyError as busy:
+                if time.monotonic() + busy.retry_after_seconds > until:
+                    raise
+                time.sleep(busy.retry_after_seconds)
+
     def release_slot(self, slot: Slot) -> None:
         """Free a slot, unless it is already free. The rate that an unused slot reserved becomes available again."""
         if not slot.is_released:
@@ -162,7 +174,8 @@ class RateLimiter:
             if not (result and result.taken):
                 self._add_threads(provider, -1)
         if not result.taken:
-            raise _make_busy_error(provider, result, lead_seconds)
+            # Asking again halfway through the lead leaves the slot to a thread that can claim as it records a send.
+            raise _make_busy_error(provider, result, lead_seconds / 2)
         return Slot(provider, limits, token)
 
     def _add_threads(self, provider: str, change: int) -> bool:

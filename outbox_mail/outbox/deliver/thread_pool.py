@@ -370,7 +370,7 @@ class DeliveryThreadPool:
             current = worker.message
             if not current or self._is_isolating_poison_messages() or worker.thread in self._replaced:
                 return None
-            head = self._queue.peek(now := time.monotonic(), freed=current.job.slot)
+            head = self._queue.peek(now := time.monotonic(), after=current)
             # Another channel's message stays queued: recording this one may block.
             if head is None or head.pipeline is not current.pipeline or head.lane is UNKNOWN_LANE:
                 return None
@@ -392,8 +392,12 @@ class DeliveryThreadPool:
         if job.slot or job.claim or message.lane is None or (limiter := pipeline.dispatch.limiter) is None:
             return True
         try:
-            job.slot = limiter.reserve_slot(message.lane, message.priority)
+            if job.is_isolated:
+                job.slot = limiter.wait_for_reservation(message.lane)
+            else:
+                job.slot = limiter.reserve_slot(message.lane, message.priority)
         except BusyError as busy:
+            job.is_isolated = False
             with self._lock:
                 if is_open := not self._stopping and id(pipeline) not in self._suspended:
                     if overflow := self._queue.put_back(message, busy, time.monotonic()):
@@ -425,7 +429,7 @@ class DeliveryThreadPool:
         """Queue a suspected poison message. Return False if it is already queued or the pool is shutting down."""
         with self._lock:
             if not self._stopping:
-                suspect = replace(message, job=DeliveryJob(message.id, is_isolated=True), lane=None)
+                suspect = replace(message, job=DeliveryJob(message.id, is_isolated=True))
                 return self._suspects.setdefault(message.id, suspect) is suspect
         message.pipeline.unpublish([message.id])
         return False
