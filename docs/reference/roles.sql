@@ -162,8 +162,8 @@ GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_processes TO outbox_beat;
 
 -- outbox_console cannot change the recipients of an email, or store templates.
 GRANT SELECT, DELETE ON email_messages, outbox_event_deliveries, email_attempts, outbox_event_attempts,
-    email_messages_archive, outbox_event_deliveries_archive, email_search, email_search_progress,
-    outbox_event_remote_ids TO outbox_console;
+    email_messages_archive, outbox_event_deliveries_archive, email_search, email_search_progress TO outbox_console;
+GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_event_remote_ids TO outbox_console;
 GRANT UPDATE (status, due_at, expires_at, published_at, locked_at, sent_at, failed_at, claims, reap_count,
     attempt_count, at_most_once, error_code, error_message, hold_id, staging, provider, bound_until, failure_history,
     refund_claim, provider_message_id, outcomes, template_version) ON email_messages TO outbox_console;

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from sqlalchemy import (
     BigInteger,
+    Boolean,
     CheckConstraint,
     Column,
     DateTime,
@@ -122,6 +123,17 @@ outbox_event_remote_ids: Final = Table(
         server_default=func.gen_random_uuid(),
         comment="identifies the row in the erasure log",
     ),
+    Column("first_seq", BigInteger, comment="of the first event that returned an id; NULL: unknown"),
+    Column(
+        "assigned_at",
+        DateTime(timezone=True),
+        nullable=False,
+        server_default=func.now(),
+        comment="when this value was first stored; for older rows, the time of the migration",
+    ),
+    Column("url_hash", Text, comment="of the url that the id belongs to; NULL: unknown"),
+    Column("stale", Boolean, nullable=False, server_default="false", comment="may have been reassigned"),
+    Column("revision", Integer, nullable=False, server_default="0", comment="fences calls in progress"),
 )
 """The table that stores each destination's own id for an entity. Retention never deletes its rows."""
 

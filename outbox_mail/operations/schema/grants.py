@@ -262,7 +262,8 @@ _SUPPORT: Final = (
 )
 
 _CONSOLE: Final = (
-    Grant("SELECT, DELETE", (*_MESSAGES, *_ATTEMPTS, *_ARCHIVES, *_SEARCH, *_REMOTE_IDS)),
+    Grant("SELECT, DELETE", (*_MESSAGES, *_ATTEMPTS, *_ARCHIVES, *_SEARCH)),
+    Grant(_ALL, _REMOTE_IDS),
     *_TRANSITION_GRANTS,
     Grant("INSERT", (EVENTS.table,), (*_STATE_COLUMNS, *_DELIVERY_COLUMNS, "error_message", "history")),
     Grant("UPDATE", (EVENTS.archive,), ("error_message", "outcomes", "history", "provider_message_id")),

@@ -16,6 +16,7 @@ _MARKERS: Final = {
     "0008": ("outbox_event_routes", "ctid"),
     "0009": ("outbox_event_remote_ids", "ctid"),
     "0010": ("email_feedback", "ctid"),
+    "0011": ("outbox_event_remote_ids", "url_hash"),
 }
 """Maps each revision to a ``(table, column)`` pair whose existence shows that the revision has been applied.
 

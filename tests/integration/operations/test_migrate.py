@@ -59,10 +59,10 @@ def test_tables_created_from_metadata_are_adopted(empty_url: str) -> None:
     assert list_pending_migrations(empty_url) == []
 
     with _open_transaction(empty_url) as connection:
-        command.stamp(_build_alembic_config(connection), "0010")
+        command.stamp(_build_alembic_config(connection), "0011")
         command.downgrade(_build_alembic_config(connection), "0003")
         connection.exec_driver_sql("DROP TABLE outbox_alembic_version")
-    assert [revision.id for revision in migrate(empty_url)] == ["0004", "0005", "0006", "0007", "0008", "0009", "0010"]
+    assert [revision.id for revision in migrate(empty_url)] == [f"{number:04}" for number in range(4, 12)]
     assert list_pending_migrations(empty_url) == []
 
 
@@ -72,7 +72,7 @@ def test_new_tables_use_existing_schema(empty_url: str) -> None:
     with _open_transaction(url) as connection:
         command.downgrade(_build_alembic_config(connection), "0003")
 
-    assert [revision.id for revision in migrate(url)] == ["0004", "0005", "0006", "0007", "0008", "0009", "0010"]
+    assert [revision.id for revision in migrate(url)] == [f"{number:04}" for number in range(4, 12)]
 
     with _open_transaction(url) as connection:
         command.downgrade(_build_alembic_config(connection), "0004")
@@ -83,6 +83,7 @@ def test_new_tables_use_existing_schema(empty_url: str) -> None:
         "0008",
         "0009",
         "0010",
+        "0011",
     ]
 
     with psycopg.connect(empty_url) as asked:
