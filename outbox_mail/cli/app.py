@@ -11,6 +11,7 @@ from outbox_mail.cli.commands import (
     development,
     doctor,
     encrypt,
+    event_ids,
     event_preview,
     events,
     feedback,
@@ -88,6 +89,7 @@ app.command()(preview.read)
 app.command()(preview.preview)
 app.command("send-test")(preview.send_test)
 events.app.command("preview")(event_preview.preview)
+events.app.add_typer(event_ids.app)
 app.add_typer(events.app)
 app.add_typer(feedback.app)
 app.add_typer(suppressions.app)

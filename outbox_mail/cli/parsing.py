@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta, tzinfo
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, overload
 
 from outbox_mail.config.maintenance_windows import parse_time_zone
 from outbox_mail.config.timestamps import parse_clock_time, parse_timestamp
@@ -139,6 +139,10 @@ def _parse_zone(name: str, zone: str) -> tzinfo:
         raise UsageError(name, problem, hint or "Correct or omit the time zone") from None
 
 
+@overload
+def parse_entity(raw: str) -> tuple[str, str]: ...
+@overload
+def parse_entity(raw: None) -> None: ...
 def parse_entity(raw: str | None) -> tuple[str, str] | None:
     """Split a value such as ``order:42`` into entity type and id."""
     if raw is None:

@@ -14,7 +14,8 @@ from outbox_mail.errors import DeliveryError, ErrorClass, HeldError, ProviderErr
 from outbox_mail.events.destinations.base import DestinationCapabilities
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.missing_destinations import ERROR_CODE
-from outbox_mail.events.outbox import EVENTS
+from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
+from outbox_mail.events.remote_ids import StoredRemoteId, choose_remote_id
 from outbox_mail.outbox.deliver.channel import DeliveryPolicy, MessageRoute
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.provider import Deadline, Provider, SendResult
@@ -32,7 +33,9 @@ class EventMessage(ClaimedMessage):
     event: Any
     """The columns read from ``outbox_events``, such as the data and version. ``prepare()`` validates them."""
     may_be_duplicate: bool = False
-    remote_id: str | None = None
+    stored_id: StoredRemoteId | None = None
+    url_hash: str | None = None
+    """The hash of the destination's URL on this worker."""
 
     @property
     def kind(self) -> str:
@@ -43,8 +46,15 @@ class EventMessage(ClaimedMessage):
         """Return the key used to group failures, which is the ordering key if set and the delivery id otherwise."""
         return self.ordering_key or str(self.id)
 
+    def get_remote_id_context(self) -> Mapping[str, Any]:
+        """Return the values that ``remote_ids.STORE_SQL`` needs to decide whether a returned id is stored."""
+        if (stored := self.stored_id) is None:
+            return {"url_hash": self.url_hash}
+        replaces = stored.remote_id if stored.stale or REPLAY_TAG in (self.tags or ()) else None
+        return {"url_hash": self.url_hash, "revision": stored.revision, "replaces": replaces}
 
-_COLUMNS: Final = tuple(each.name for each in fields(EventMessage))
+
+_COLUMNS: Final = tuple(each.name for each in fields(EventMessage) if each.name not in {"stored_id", "url_hash"})
 _MISSING_RETRY_SECONDS: Final = 1.0
 
 
@@ -56,6 +66,8 @@ class EventChannel:
     """The CloudEvents ``source``, which identifies the producer to receivers."""
     outbox: Outbox = EVENTS
     at_most_once_destinations: tuple[str, ...] = ()
+    url_hashes: Mapping[str, str | None] = field(default_factory=dict, compare=False)
+    """The hash of each API destination's URL, keyed by name."""
 
     def list_at_most_once_kinds(self) -> Sequence[str]:
         """Return the names of the destinations that must never receive an event twice."""
@@ -67,10 +79,18 @@ class EventChannel:
 
     def read(self, row: Mapping[str, Any]) -> EventMessage:
         """Convert a claimed delivery row into an ``EventMessage``."""
-        return EventMessage(**{name: row[name] for name in _COLUMNS})
+        return EventMessage(
+            **{name: row[name] for name in _COLUMNS},
+            stored_id=StoredRemoteId(*row["stored_id"]) if row["stored_id"] else None,
+            url_hash=self.url_hashes.get(row["destination"]),
+        )
 
     def prepare(self, message: EventMessage) -> OutgoingEvent:
-        """Build the outgoing event. Raises ``DeliveryError`` if the event is missing, erased or malformed."""
+        """Build the outgoing event.
+
+        Raises ``DeliveryError`` if the event is missing, erased or malformed, or must wait for a valid remote id.
+        """
+        stored = message.stored_id
         try:
             event = message.event
             if event["data"] is None:
@@ -87,8 +107,10 @@ class EventChannel:
                 destination=message.destination,
                 # A manual INSERT can store any JSON here, and an invalid trace context must not fail the event.
                 trace_context=message.trace_context if isinstance(message.trace_context, dict) else None,
-                may_be_duplicate=message.may_be_duplicate,
-                remote_id=message.remote_id,
+                may_be_duplicate=message.may_be_duplicate or (stored is not None and stored.stale),
+                remote_id=choose_remote_id(
+                    stored, sequence=message.ordering_seq, url_hash=message.url_hash, claims=message.claims
+                ),
                 at_most_once=message.at_most_once,
             )
         except (TypeError, KeyError, ValueError) as error:

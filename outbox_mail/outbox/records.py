@@ -139,6 +139,8 @@ class ProviderAcceptance(NamedTuple):
     """The provider's id for the message's entity, if it returned one."""
     call: ProviderCall | None = None
     """The call to add to the message's history, if any."""
+    remote_id_context: Mapping[str, Any] | None = None
+    """Further values for the statement that stores ``remote_id``."""
 
 
 def build_acceptance_parameters(acceptances: Sequence[ProviderAcceptance]) -> dict[str, Any]:
@@ -160,7 +162,12 @@ def build_acceptance_parameters(acceptances: Sequence[ProviderAcceptance]) -> di
     }
     if any(redacted):
         parameters["redacted_parameters"] = [Jsonb(each) if each else None for each in redacted]
-    if remote_ids := {str(each.id): sanitize_error_text(each.remote_id) for each in acceptances if each.remote_id}:
+    remote_ids = {
+        str(each.id): {"remote_id": sanitize_error_text(each.remote_id), **(each.remote_id_context or {})}
+        for each in acceptances
+        if each.remote_id
+    }
+    if remote_ids:
         parameters["remote_ids"] = Jsonb(remote_ids)
     return parameters
 

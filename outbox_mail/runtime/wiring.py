@@ -161,6 +161,7 @@ def build_event_delivery(
         channel=EventChannel(
             destinations.source,
             at_most_once_destinations=tuple(name for name, each in configs.items() if each.at_most_once),
+            url_hashes={name: each.compute_url_hash() for name, each in configs.items()},
         ),
         database=database,
         dispatch=Dispatcher(

@@ -266,6 +266,10 @@ def replay(
         str | None, typer.Option(help="Replay only events emitted before this time. Same format as --since.")
     ] = None,
     rate: options.Rate = None,
+    keep_ids: Annotated[
+        bool,
+        typer.Option("--keep-ids", help="Keep passing the stored remote ids. Use it only if no document was lost."),
+    ] = False,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Count the events by type without replaying them.")
     ] = False,
@@ -277,6 +281,8 @@ def replay(
     The command warns if an event would arrive out of order. Replayed events keep their ids, so a receiver that
     deduplicates with an inbox table ignores known events unless you first delete their inbox entries. Newer events
     for the same entities wait for the replayed events, even if --rate slows the replay down.
+
+    Remote ids that were assigned since --since, or by a replayed event, are not passed on until they are renewed.
     """
     from outbox_mail.operations.events.replay import ReplayFilter, get_destination, plan_replay
     from outbox_mail.operations.events.replay import replay_events as send
@@ -302,18 +308,40 @@ def replay(
                 f"{destination} has already received a later event of the same entity. "
                 "Check that the receiver compares sequence numbers.\n"
             )
-        if found.ids and not (yes or dry_run):
+        stale, unrenewed = (0, 0) if keep_ids else (found.stale_ids, found.unrenewed_ids)
+        if stale:
+            sys.stderr.write(
+                f"outbox-mail: warning: the replay marks {format_quantity(stale, 'remote id')} as stale, and cannot "
+                f"renew {unrenewed:,} of them. Events wait for a stale id until it is renewed, set, cleared or "
+                f"confirmed. If {destination} has lost no documents, add --keep-ids.\n"
+            )
+        if (found.ids or stale) and not (yes or dry_run):
             minutes = f" in {max(1, round(len(found.ids) / rate / 60)):,} min" if rate else ""
             events = f"{format_quantity(len(found.ids), 'event')} to {escape_control_characters(destination)}"
             actions.confirm(f"send {events}{minutes}, ahead of pending events of the same entities?")
         done = (
             0
             if dry_run
-            else send(connection, described, found.ids, by=name, reason=audit_reason, criteria=criteria, rate=rate)
+            else send(
+                connection,
+                described,
+                found.ids,
+                by=name,
+                reason=audit_reason,
+                criteria=criteria,
+                rate=rate,
+                keep_ids=keep_ids,
+            )
         )
     if json:
         print_json(
-            {"destination": destination, "found": found.by_type, "replayed": done, "out_of_order": found.out_of_order}
+            {
+                "destination": destination,
+                "found": found.by_type,
+                "replayed": done,
+                "out_of_order": found.out_of_order,
+                "stale_ids": stale,
+            }
         )
     elif found.ids and not dry_run:
         events = "1 event" if done == 1 else f"{done:,} events"

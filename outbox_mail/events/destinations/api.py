@@ -38,9 +38,9 @@ from outbox_mail.events.destinations.base import DestinationCapabilities
 from outbox_mail.events.destinations.http_config import read_http_config
 from outbox_mail.events.destinations.http_statuses import summarize_response
 from outbox_mail.events.event import OutgoingEvent
+from outbox_mail.events.remote_ids import MAX_REMOTE_ID_LENGTH
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 
-MAX_REMOTE_ID_LENGTH: Final = 255
 _OVERRUN_SECONDS: Final = 0.5
 """The grace period after the deadline. A later failure is attributed to the function instead of the API."""
 _STILL_RUNNING_RETRY_SECONDS: Final = 5.0

@@ -30,6 +30,7 @@ from outbox_mail.config.validation import (
 from outbox_mail.events.destinations.base import Destination
 from outbox_mail.events.destinations.patterns import check_event_type_pattern
 from outbox_mail.events.destinations.registry import build_destination, is_local_destination
+from outbox_mail.events.remote_ids import compute_url_hash
 from outbox_mail.outbox.deliver.rate_limits import Concurrency, RatePerSecond, SendLimit
 from outbox_mail.settings import Settings
 
@@ -63,6 +64,8 @@ class DestinationConfig:
     """Whether an event fails, instead of being sent again, when the outcome of an attempt is unknown."""
     deadline_seconds: float | None = None
     """The timeout for delivering one event, or None to use the ``send_deadline_seconds`` setting."""
+    compute_url_hash: Callable[[], str | None] = field(default=lambda: None, compare=False, repr=False)
+    """A function that returns the hash of an API destination's URL, which is stored with its remote ids."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +155,7 @@ def read_destinations(path: Path, environment: Mapping[str, str]) -> ConfiguredD
             is_local=partial(is_local_destination, entry.model_extra or {}, environment),
             at_most_once=entry.delivery == "at_most_once",
             deadline_seconds=entry.deadline_seconds,
+            compute_url_hash=partial(compute_url_hash, entry.model_extra or {}, environment),
         )
         for name, entry in file.destinations.items()
     }

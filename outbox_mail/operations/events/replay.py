@@ -21,6 +21,8 @@ from outbox_mail.events.fan_out import build_delivery_id_sql, build_ordering_key
 from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
 from outbox_mail.events.routes import list_routes, merge_routes
 from outbox_mail.operations.audit_log import redact_filter
+from outbox_mail.operations.events.remote_ids import resume_waiting_events
+from outbox_mail.operations.events.stale_ids import find_stale_ids, mark_stale
 from outbox_mail.operations.filters import (
     Moment,
     build_timestamp_parameters,
@@ -131,6 +133,10 @@ class ReplayPlan:
     by_type: Mapping[str, int]
     out_of_order: int = 0
     """The number of events that would arrive after a later event of the same entity."""
+    stale_ids: int = 0
+    """The number of remote ids that would no longer be passed on, because the destination may have reused them."""
+    unrenewed_ids: int = 0
+    """The number of those ids whose creating event is not replayed, so that their entities' events would wait."""
 
 
 def plan_replay(
@@ -182,8 +188,11 @@ def plan_replay(
                 f"events: more than {limit:,} events match. Narrow the filter, or use outbox-mail events replay"
             )
         ids = [id_ for id_, _ in rows]
+        stale = find_stale_ids(connection, destination.name, ids, since=criteria.since, entity=criteria.entity)
         out_of_order = _count_out_of_order_events(connection, destination.name, ids)
-    return ReplayPlan(ids, Counter(type_ for _, type_ in rows), out_of_order)
+    return ReplayPlan(
+        ids, Counter(type_ for _, type_ in rows), out_of_order, len(stale), len(stale) - sum(stale.values())
+    )
 
 
 def _count_out_of_order_events(connection: Connection[Any], destination: str, ids: list[UUID]) -> int:
@@ -213,21 +222,36 @@ def replay_events(
     reason: str,
     criteria: ReplayFilter | None = None,
     rate: float | None = None,
+    keep_ids: bool = False,
 ) -> int:
     """Queue the given events for delivery to ``destination``, in order, and return how many were queued.
 
     Events keep their ids, so the receiver can recognise duplicates. They are committed in batches. ``rate`` is the
-    maximum number of events per second, and ``criteria`` is used only for the audit log.
+    maximum number of events per second.
+
+    Unless ``keep_ids`` is true, the remote ids that these events first returned, and those assigned since
+    ``criteria.since``, are first marked as stale.
     """
     if rate is not None and not rate > 0:
         raise UsageError("rate", f"must be positive, got {rate:g}", "Specify events per second, such as 20")
-    if not ids:
+    criteria, stale = criteria or ReplayFilter(), []
+    if not keep_ids:
+        with extend_timeout(connection), connection.transaction():
+            connection.execute("SET LOCAL statement_timeout = 0")
+            stale = [*find_stale_ids(connection, destination.name, ids, since=criteria.since, entity=criteria.entity)]
+    if not (ids or stale):
         return 0
     by, reason = validate_actor(by), validate_reason(reason)
     about = {"destination": destination.name, **redact_filter(criteria)}
+    if stale:
+        about["stale_ids"] = str(len(stale))
     with audit_log.track_bulk_action(
         connection, EVENTS, "replay", by=by, reason=reason, about=about, message_ids=ids
     ) as done:
+        if stale:
+            with extend_timeout(connection), connection.transaction():
+                connection.execute("SET LOCAL statement_timeout = 0")
+                mark_stale(connection, stale)
         for start in range(0, len(ids), _BATCH_SIZE):
             parameters = {
                 "ids": list(ids[start : start + _BATCH_SIZE]),
@@ -242,6 +266,9 @@ def replay_events(
                 parameters["histories"] = Jsonb(dict(connection.execute(_DELETE_SENT_SQL, parameters).fetchall()))
                 inserted = connection.execute(_INSERT_DELIVERIES_SQL, parameters).fetchall()
             done.extend(event_id for (event_id,) in inserted)
+    if stale:
+        with extend_timeout(connection):
+            resume_waiting_events(connection, destination.name, criteria.entity)
     return len(done)
 
 

@@ -77,6 +77,10 @@ class ClaimedMessage:
         """Return what a provider might object to in this message, apart from its kind and its recipients."""
         return {}
 
+    def get_remote_id_context(self) -> Mapping[str, Any]:
+        """Return the values that the channel's ``store_remote_ids`` statement needs besides the returned id."""
+        return {}
+
     @property
     def kind(self) -> str:
         """The category of the message, such as an email's template name. It selects the delivery policy."""

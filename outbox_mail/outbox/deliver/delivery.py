@@ -247,6 +247,7 @@ class DeliveryPipeline:
             prepared.redacted_parameters,
             None if result.remote_id is None else str(result.remote_id),
             job.call,
+            None if result.remote_id is None else message.get_remote_id_context(),
         )
         next_job = source.reserve_next_job() if source else None
         return self._recorder.mark_sent(

@@ -191,6 +191,7 @@ def test_replay_resends_accepted_events_in_order(connection: Connection, run: Ca
         "found": {"order.placed": 1, "order.paid": 1},
         "replayed": 0,
         "out_of_order": 2,
+        "stale_ids": 0,
     }
     assert run("replay", "erp", "--entity", "order:42", *REASON, "--yes", "--json").json["replayed"] == 2
 

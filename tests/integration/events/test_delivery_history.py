@@ -89,8 +89,6 @@ def test_older_events_do_not_overwrite_a_remote_id(worker: Worker) -> None:
         for event, remote_id in ((second, "new"), (first, "old"))
     ]
     assert len(transitions.mark_messages_sent(worker.connection, EVENTS, acceptances)) == 2
-    worker.replay("--type", "order.placed")
-    worker.deliver(first, "replayed")
 
     assert worker.deliver(worker.emit("order.cancelled")).remote_id == "new"
 

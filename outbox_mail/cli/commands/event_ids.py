@@ -1,0 +1,196 @@
+"""The ``events ids`` commands, which manage the ids that destinations have assigned to entities."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from outbox_mail.cli import options
+from outbox_mail.cli.commands import actions
+from outbox_mail.cli.commands.events import get_destinations_path
+from outbox_mail.cli.help_groups import SectionedHelpGroup
+from outbox_mail.cli.output import build_table, create_console, escape_control_characters, format_time, print_json
+from outbox_mail.cli.parsing import connect_database, get_operator_name, parse_entity, parse_time
+from outbox_mail.errors import ConfigurationError, NotFoundError, UsageError
+from outbox_mail.text import format_quantity
+
+if TYPE_CHECKING:
+    from outbox_mail.operations.events.remote_ids import RemoteIdFilter
+
+app = typer.Typer(
+    name="ids",
+    help="Manage the ids that a destination has assigned to entities.",
+    cls=SectionedHelpGroup,
+    no_args_is_help=True,
+    rich_markup_mode=None,
+)
+
+Destination = Annotated[str, typer.Argument(help="The name of the destination.")]
+Since = Annotated[
+    str | None,
+    typer.Option(
+        help="Select only ids assigned since this time, such as 2h or 2026-07-01T09:30. Ids that are older than "
+        "migration 0011 have the time of that migration."
+    ),
+]
+Stale = Annotated[bool, typer.Option("--stale", help="Select only ids that a replay has marked as stale.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Count the ids without changing them.")]
+Reason = Annotated[
+    str | None,
+    typer.Option(help="The reason to record in the audit log. Omit personal data. Required unless --dry-run is set."),
+]
+
+
+@app.command("list")
+def list_ids(
+    destination: Destination,
+    *,
+    entity: options.Entity = None,
+    since: Since = None,
+    stale: Stale = False,
+    limit: Annotated[int, typer.Option(min=1, max=1_000_000, help="Show at most this many ids.")] = 100,
+    json: options.Json = False,
+) -> None:
+    """List a destination's remote ids, newest first.
+
+    An id is valid, stale or url_changed. The last state is detected only if the destinations file can be read.
+    """
+    from outbox_mail.operations.events.remote_ids import list_remote_ids
+
+    criteria, url_hash = _parse_filter(entity, since, stale=stale or None), None
+    # Support staff may lack the file, and a retired destination is no longer in it.
+    with suppress(ConfigurationError, UsageError):
+        url_hash = _read_url_hash(destination)
+    with connect_database() as connection:
+        found = list_remote_ids(connection, destination, criteria, url_hash=url_hash, limit=limit + 1)
+    if json:
+        print_json({"ids": found[:limit]})
+    elif found:
+        rows = [(":".join(each.entity), each.remote_id, format_time(each.assigned_at), each.state) for each in found]
+        create_console().print(build_table(("entity", "remote id", "assigned", "state"), rows[:limit]))
+    else:
+        typer.echo("No remote id matches.")
+    if len(found) > limit:
+        typer.echo("More ids match. Increase --limit.", err=True)
+
+
+@app.command("set")
+def set_id(
+    destination: Destination,
+    entity: Annotated[str, typer.Argument(help="The entity as TYPE:ID, such as order:42.")],
+    remote_id: Annotated[str, typer.Argument(help="The destination's id for the entity.")],
+    *,
+    reason: options.Reason,
+    by: options.OperatorName = None,
+    json: options.Json = False,
+) -> None:
+    """Set an entity's remote id. Events that were waiting for it are sent."""
+    from outbox_mail.operations.events.remote_ids import set_remote_id
+
+    named, url_hash, operator = parse_entity(entity), _read_url_hash(destination), get_operator_name(by)
+    with connect_database() as connection:
+        set_remote_id(connection, destination, named, remote_id, url_hash=url_hash, by=operator, reason=reason)
+    if json:
+        print_json({"destination": destination, "entity": named, "remote_id": remote_id})
+    else:
+        typer.echo(escape_control_characters(f"{entity} is now {remote_id} at {destination}."))
+
+
+@app.command()
+def clear(
+    destination: Destination,
+    *,
+    entity: options.Entity = None,
+    since: Since = None,
+    stale: Stale = False,
+    reason: Reason = None,
+    by: options.OperatorName = None,
+    dry_run: DryRun = False,
+    yes: options.Yes = False,
+    json: options.Json = False,
+) -> None:
+    """Delete remote ids, so that the entities' events are sent without one.
+
+    Without a filter, all of the destination's ids are deleted. A function that receives no id may create a new
+    document.
+    """
+    from outbox_mail.operations.events.remote_ids import clear_remote_ids
+
+    criteria = _parse_filter(entity, since, stale=stale or None)
+    clear_ids = partial(clear_remote_ids, by=get_operator_name(by))
+    _change_ids("clear", clear_ids, destination, criteria, reason=reason, dry_run=dry_run, yes=yes, json=json)
+
+
+@app.command()
+def confirm(
+    destination: Destination,
+    *,
+    entity: options.Entity = None,
+    since: Since = None,
+    stale: Stale = False,
+    reason: Reason = None,
+    by: options.OperatorName = None,
+    dry_run: DryRun = False,
+    yes: options.Yes = False,
+    json: options.Json = False,
+) -> None:
+    """Confirm that remote ids are valid at the url in the local destinations file.
+
+    Events that were waiting for the ids are sent. Stale ids are confirmed only with --stale or --entity.
+    """
+    from outbox_mail.operations.events.remote_ids import confirm_remote_ids
+
+    criteria = _parse_filter(entity, since, stale=stale or (None if entity else False))
+    confirm_ids = partial(confirm_remote_ids, url_hash=_read_url_hash(destination), by=get_operator_name(by))
+    _change_ids("confirm", confirm_ids, destination, criteria, reason=reason, dry_run=dry_run, yes=yes, json=json)
+
+
+def _change_ids(
+    verb: str,
+    change: Callable[..., int],
+    destination: str,
+    criteria: RemoteIdFilter,
+    *,
+    reason: str | None,
+    dry_run: bool,
+    yes: bool,
+    json: bool,
+) -> None:
+    """Count the matching ids, ask before a bulk change, apply it and print the result."""
+    from outbox_mail.operations.events.remote_ids import count_remote_ids
+
+    reason, changed = "" if dry_run else actions.require_reason(reason), 0
+    with connect_database() as connection:
+        found = count_remote_ids(connection, destination, criteria)
+        if not dry_run:
+            if not found:
+                raise NotFoundError("no remote id matches. Run outbox-mail events ids list")
+            if not (yes or criteria.entity):
+                name = escape_control_characters(destination)
+                actions.confirm(f"{verb} {format_quantity(found, 'remote id')} of {name}?")
+            changed = change(connection, destination, criteria, reason=reason)
+    if json:
+        print_json({"destination": destination, "found": found, f"{verb}ed": changed})
+    elif dry_run:
+        typer.echo(f"Would {verb} {format_quantity(found, 'remote id')}.")
+    else:
+        typer.echo(f"{verb.capitalize()}ed {format_quantity(changed, 'remote id')}.")
+
+
+def _parse_filter(entity: str | None, since: str | None, *, stale: bool | None) -> RemoteIdFilter:
+    from outbox_mail.operations.events.remote_ids import RemoteIdFilter
+
+    return RemoteIdFilter(entity=parse_entity(entity), since=parse_time("since", since), stale=stale)
+
+
+def _read_url_hash(destination: str) -> str | None:
+    from outbox_mail.events.destinations.config import read_destinations
+    from outbox_mail.operations.events.replay import get_destination
+
+    configs = read_destinations(get_destinations_path(), os.environ).configs
+    return get_destination(configs, destination).compute_url_hash()

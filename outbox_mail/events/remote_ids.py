@@ -1,0 +1,114 @@
+"""The rules for passing a destination's own id for an entity to later events, and for storing a returned id."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+from urllib.parse import urlsplit
+
+from outbox_mail.config.toml_table import TomlKeys
+from outbox_mail.errors import ConfigurationError, DeliveryError, ErrorClass
+
+MAX_REMOTE_ID_LENGTH: Final = 255
+STALE_CODE: Final = "remote_id_stale"
+URL_CHANGED_CODE: Final = "remote_id_url_changed"
+_RECHECK_STEP_SECONDS: Final = 5.0
+_MAX_RECHECK_SECONDS: Final = 300.0
+_LONG_WORD: Final = re.compile(r"[\w-]{16,}")
+_TOKEN_PART: Final = re.compile(r"(?=[^\W_]*\d)(?=[^\W_]*[^\W\d_])[^\W_]{16}")
+
+CLAIM_SQL: Final = """(
+    SELECT json_build_array(r.remote_id, r.first_seq, r.url_hash, r.stale, r.revision) FROM outbox_event_remote_ids r
+    WHERE r.entity_type = m.entity_type AND r.entity_id = m.entity_id AND r.destination = m.destination) AS stored_id"""
+
+_SAME_KEY: Final = "(n.entity_type, n.entity_id, n.destination) = (r.entity_type, r.entity_id, r.destination)"
+
+# A call stores nothing if an operator or a replay has changed the row since its claim. An older event overwrites a
+# newer event's id only if it is a replay and that id is still the one that it saw. Sorting makes concurrent batches
+# lock their rows in the same order. A delivery that was erased has no provider_message_id.
+STORE_SQL: Final = f"""
+    WITH returned AS (
+        SELECT DISTINCT ON (1, 2, 3) s.entity_type, s.entity_id, s.destination, s.ordering_seq AS seq, c.*
+        FROM sent s, jsonb_to_record(%(remote_ids)s::jsonb -> s.id::text)
+            AS c (remote_id text, url_hash text, revision integer, replaces text)
+        WHERE c.remote_id IS NOT NULL AND s.entity_type IS NOT NULL AND s.ordering_seq IS NOT NULL
+            AND s.provider_message_id IS NOT NULL
+        ORDER BY 1, 2, 3, 4 DESC)
+    INSERT INTO outbox_event_remote_ids AS r (entity_type, entity_id, destination, seq, first_seq, remote_id, url_hash)
+    SELECT n.entity_type, n.entity_id, n.destination, n.seq, n.seq, n.remote_id, n.url_hash FROM returned n
+    WHERE n.revision IS NULL OR EXISTS (SELECT FROM outbox_event_remote_ids r WHERE {_SAME_KEY})
+    ORDER BY 1, 2, 3
+    ON CONFLICT (entity_type, entity_id, destination) DO UPDATE
+    SET seq = greatest(r.seq, excluded.seq), remote_id = excluded.remote_id, stale = false,
+        url_hash = coalesce(excluded.url_hash, r.url_hash),
+        first_seq = CASE WHEN r.stale THEN excluded.seq ELSE r.first_seq END,
+        assigned_at = CASE WHEN r.stale OR r.remote_id <> excluded.remote_id THEN now() ELSE r.assigned_at END
+    WHERE EXISTS (SELECT FROM returned n WHERE {_SAME_KEY} AND coalesce(n.revision, 0) = r.revision
+        AND (n.seq >= r.seq OR n.replaces = r.remote_id))"""
+
+
+class StoredRemoteId(NamedTuple):
+    """An entity's remote id, as it was stored when a delivery was claimed."""
+
+    remote_id: str
+    first_seq: int | None
+    """The sequence number of the first event that returned an id, or None if it is unknown."""
+    url_hash: str | None
+    stale: bool
+    """Whether a replay has shown that the destination may have lost the document and reused its id."""
+    revision: int
+    """The number of times that a replay or an operator has replaced the id or marked it as stale."""
+
+
+def choose_remote_id(stored: StoredRemoteId | None, *, sequence: int, url_hash: str | None, claims: int) -> str | None:
+    """Return the id to pass with an event. Raise ``DeliveryError`` to make the event wait if the id is in doubt."""
+    if stored is None:
+        return None
+    if stored.stale:
+        # These events had no id the first time either, so the function knows how to handle them.
+        if sequence <= (stored.first_seq or 1):
+            return None
+        code = STALE_CODE
+        message = (
+            "The entity's remote id may belong to another document since a replay. Replay the event that created the "
+            "document, or run outbox-mail events ids set, clear or confirm"
+        )
+    elif has_other_url(stored.url_hash, url_hash):
+        code = URL_CHANGED_CODE
+        message = (
+            "The entity's remote id was assigned under another url. If it is the same system, run outbox-mail events "
+            "ids confirm. Otherwise, run outbox-mail events ids set or clear"
+        )
+    else:
+        return stored.remote_id
+    seconds = min(claims * _RECHECK_STEP_SECONDS, _MAX_RECHECK_SECONDS)
+    raise DeliveryError(code, message, error_class=ErrorClass.UNAVAILABLE, retry_after_seconds=seconds)
+
+
+def has_other_url(stored_hash: str | None, url_hash: str | None) -> bool:
+    """Return whether an id is known to have been assigned under another URL than the destination's."""
+    return bool(stored_hash and url_hash and stored_hash != url_hash)
+
+
+def compute_url_hash(table: Mapping[str, Any], environment: Mapping[str, str]) -> str | None:
+    """Return a hash of the system that an API destination calls, or None if the destination has no such URL.
+
+    The scheme and credentials are ignored. So are the parts of an ``env:`` URL that look like a token, because
+    rotating it does not change the system.
+    """
+    if "call" not in table or "url" not in table:
+        return None
+    url = TomlKeys(table, environment).text("url")
+    if not url.lower().startswith(("http:", "https:")):
+        return None  # A plug-in may have its own key named "call".
+    try:
+        parts = urlsplit(url)
+        port = None if parts.port in {80, 443} else parts.port
+    except ValueError:
+        raise ConfigurationError("url: must be a valid URL. Check the host and port") from None
+    resource = f"{parts.path.rstrip('/')}?{parts.query}"
+    if url != table["url"]:
+        resource = _LONG_WORD.sub(lambda word: "*" if _TOKEN_PART.search(word[0]) else word[0], resource)
+    return hashlib.sha256(f"{parts.hostname} {port} {resource}".encode(errors="replace")).hexdigest()[:16]

@@ -1,0 +1,63 @@
+"""Find and mark the remote ids that a replay puts in doubt.
+
+A destination that needs a replay may have lost its newest documents, and given their ids to other documents.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+from uuid import UUID
+
+from psycopg import Connection
+
+from outbox_mail.events.outbox import EVENTS
+from outbox_mail.operations.events.remote_ids import build_lock_sql
+from outbox_mail.operations.filters import Moment, build_timestamp_parameters, build_timestamp_sql
+from outbox_mail.outbox.records import format_uuid_array
+
+# Older releases did not record how an id was assigned, so `first_call` is the earliest stored call that returned it.
+# That can only be too late, which errs towards doubt.
+_FIND_SQL: Final = f"""
+    WITH replayed AS MATERIALIZED (
+        SELECT e.entity_type, e.entity_id, array_agg(e.seq) AS seqs FROM outbox_events e
+        WHERE e.id = ANY (%(ids)s::uuid[]) GROUP BY 1, 2)
+    SELECT r.id, coalesce(coalesce(r.first_seq, 1) = ANY (p.seqs), false)
+    FROM outbox_event_remote_ids r LEFT JOIN replayed p USING (entity_type, entity_id)
+    CROSS JOIN LATERAL (
+        SELECT min(e.seq) AS seq, min(d.sent_at) AS sent_at FROM outbox_events e CROSS JOIN LATERAL (
+            SELECT sent_at, destination, provider_message_id FROM {EVENTS.table} WHERE event_id = e.id
+            UNION ALL SELECT sent_at, destination, provider_message_id FROM {EVENTS.archive} WHERE event_id = e.id
+            OFFSET 0) d
+        WHERE r.first_seq IS NULL AND e.entity_type = r.entity_type AND e.entity_id = r.entity_id
+            AND d.destination = r.destination AND d.provider_message_id = r.remote_id) first_call
+    WHERE r.destination = %(destination)s AND (p.seqs IS NOT NULL OR r.assigned_at >= {build_timestamp_sql("since")})
+        AND (%(type)s::text IS NULL OR (r.entity_type, r.entity_id) = (%(type)s, %(id)s))
+        AND (coalesce(r.first_seq, first_call.seq, 1) = ANY (p.seqs)
+            OR least(r.assigned_at, first_call.sent_at) >= {build_timestamp_sql("since")})"""
+
+
+def find_stale_ids(
+    connection: Connection[Any],
+    destination: str,
+    events: Sequence[UUID],
+    *,
+    since: Moment | None,
+    entity: tuple[str, str] | None,
+) -> dict[UUID, bool]:
+    """Return the rows of the ids that were assigned since ``since``, or that one of ``events`` first returned.
+
+    Each row's id maps to whether replaying ``events`` can renew the remote id.
+    """
+    entity_type, entity_id = entity or (None, None)
+    parameters = {"destination": destination, "ids": format_uuid_array(events), "type": entity_type, "id": entity_id}
+    return dict(connection.execute(_FIND_SQL, parameters | build_timestamp_parameters("since", since)).fetchall())
+
+
+def mark_stale(connection: Connection[Any], rows: Sequence[UUID]) -> None:
+    """Keep the given ids from being passed on, and calls in progress from storing them again."""
+    connection.execute(
+        f"""UPDATE outbox_event_remote_ids r SET stale = true, revision = r.revision + 1
+            WHERE {build_lock_sql("r.id IN (SELECT unnest(%s::uuid[]))")}""",
+        [format_uuid_array(rows)],
+    )
