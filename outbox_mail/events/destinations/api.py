@@ -72,8 +72,6 @@ class ApiDestination:
             return cls(name, function)
         config, login = read_http_config(keys, table, environment), read_login(keys)
         keys.reject_unknown(others=("upcasts",))
-        if "?" in config.url:
-            raise ConfigurationError("url: must not have a query string. Set client.params in a login function instead")
         return cls(name, function, ApiSession(name, config, login, base_url=config.url))
 
     def send(self, event: OutgoingEvent, deadline: Deadline) -> SendResult:

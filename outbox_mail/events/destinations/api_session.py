@@ -18,6 +18,7 @@ from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.events.destinations.api_errors import classify_login_exception, copy_error
 from outbox_mail.events.destinations.api_functions import UserFunction, call_function, load_function
+from outbox_mail.events.destinations.api_queries import add_missing_fields, encode_params, remove_fields, replace_query
 from outbox_mail.events.destinations.api_secrets import find_environment_secrets, mask_credentials
 from outbox_mail.events.destinations.api_transport import (
     ALLOW_INCOMPLETE,
@@ -31,7 +32,12 @@ from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.outbox.deliver.provider import Deadline
 
 _EXPIRED_STATUSES: Final = frozenset({401, 403})
-_PUBLIC_HEADERS: Final = frozenset({"accept", "accept-language", "content-type", "prefer", "user-agent"})
+_MOVED_STATUSES: Final = frozenset({301, 307, 308})
+"""The redirects that show that a write was not processed."""
+_DEFAULT_HEADERS: Final = {"Accept": "*/*", "Accept-Encoding": "gzip, deflate", "Connection": "keep-alive"}
+_PUBLIC_HEADERS: Final = frozenset(
+    {"accept", "accept-encoding", "accept-language", "content-type", "prefer", "user-agent"}
+)
 _REMEMBERED_LOGINS: Final = 4
 
 _is_sending: Final = ContextVar("is_sending", default=False)
@@ -49,6 +55,8 @@ def read_login(keys: TomlKeys) -> UserFunction | None:
 class LoginState:
     """The client settings that one login produced. Only the cookie jar changes afterwards."""
 
+    url: httpx.URL
+    """The base URL as it was configured, with its query and without an added slash."""
     base_url: httpx.URL
     headers: httpx.Headers
     params: httpx.QueryParams = field(default_factory=httpx.QueryParams)
@@ -71,8 +79,11 @@ class ApiSession:
         """Create the session without logging in. ``base_url`` defaults to the origin of the configured URL."""
         self.config, self.login = config, login
         self._name, self._sender = name, sender
-        self._base_url = httpx.URL(base_url) if base_url else httpx.URL(config.url).copy_with(raw_path=b"/")
-        self._headers = httpx.Headers({"Accept": "*/*", "User-Agent": get_user_agent()})
+        self._url = httpx.URL(base_url) if base_url else httpx.URL(config.url).copy_with(raw_path=b"/")
+        self._base_url = self._url.copy_with(query=None)
+        # A webhook needs little more than the status, so it does not ask for compression.
+        defaults = _DEFAULT_HEADERS if base_url else {"Accept": "*/*"}
+        self._headers = httpx.Headers({**defaults, "User-Agent": get_user_agent()})
         self._headers.update(config.headers)
         self._environment_secrets = find_environment_secrets(os.environ)
         self._login_secrets: deque[set[str]] = deque(maxlen=_REMEMBERED_LOGINS)
@@ -87,7 +98,7 @@ class ApiSession:
     def open_client(self, transport: ApiTransport, deadline: Deadline) -> SessionClient:
         """Return a client for one delivery attempt. Raises ``ProviderError`` if a login is needed and fails."""
         if self.login is None:
-            return SessionClient(transport, LoginState(self._base_url, self._headers))
+            return SessionClient(transport, LoginState(self._url, self._base_url, self._headers))
         if self._pid != os.getpid():
             # The lock may be held by a parent thread that does not exist in the child.
             self._lock, self._state, self._pid = threading.Lock(), None, os.getpid()
@@ -141,7 +152,7 @@ class ApiSession:
 
     def _log_in(self, deadline: Deadline) -> LoginState:
         transport = self.create_transport(deadline)
-        with SessionClient(transport, LoginState(self._base_url, self._headers)) as client:
+        with SessionClient(transport, LoginState(self._url, self._base_url, self._headers)) as client:
             initial_path = client.base_url.path
             try:
                 if self.login:
@@ -158,7 +169,7 @@ class ApiSession:
                 set(client.base_url.path.split("/")) - set(initial_path.split("/")),
             )
         )
-        return LoginState(client.base_url, client.headers, client.params, client.cookies.jar, client.auth)
+        return LoginState(self._url, client.base_url, client.headers, client.params, client.cookies.jar, client.auth)
 
 
 class SessionClient(httpx.Client):
@@ -181,6 +192,20 @@ class SessionClient(httpx.Client):
         self.headers.update(state.headers)
         self.login_state, self._renewal = state, renewal
 
+    def build_request(self, method: str, url: httpx.URL | str, **options: Any) -> httpx.Request:
+        """Build a request that keeps the query in ``url``, which httpx discards if there are other parameters."""
+        target, configured = httpx.URL(url), self.login_state.url
+        written = target.query.decode()
+        if not str(url).partition("?")[0] and self.base_url.path == f"{configured.path}/":
+            # httpx would request the base URL with the slash that it has added.
+            target = configured.copy_with(query=None)
+        request = super().build_request(method, target, **options)
+        params = httpx.QueryParams(options.get("params"))
+        if written or params or self.params or configured.query:
+            defaults = encode_params(self.params.merge(params)), configured.query.decode()
+            request.url = replace_query(request.url, add_missing_fields(remove_fields(written, params), *defaults))
+        return request
+
     def send(self, request: httpx.Request, **options: Any) -> httpx.Response:
         """Send the request. Raises ``httpx.HTTPStatusError`` unless the status is 2xx or in ``accept_statuses``."""
         accepted = request.extensions.get("accept_statuses", ())
@@ -190,6 +215,10 @@ class SessionClient(httpx.Client):
         token = _is_sending.set(True)
         try:
             response = super().send(request, **options)
+            if response.status_code not in accepted and self._requires_slash(request, response):
+                response.read()
+                request.url = replace_query(self.base_url, request.url.query.decode())
+                response = super().send(request, **options)
             if self._renewal and response.status_code in _EXPIRED_STATUSES.difference(accepted):
                 response.read()
                 session, deadline = self._renewal
@@ -204,6 +233,14 @@ class SessionClient(httpx.Client):
             response.raise_for_status()
         return response
 
+    def _requires_slash(self, request: httpx.Request, response: httpx.Response) -> bool:
+        """Return whether the server redirected a request for the base URL only to add a trailing slash."""
+        return (
+            response.next_request is not None
+            and response.next_request.url.path == self.base_url.path == f"{request.url.path}/"
+            and (response.status_code in _MOVED_STATUSES or not is_write_request(request))
+        )
+
     def _switch_state(self, new: LoginState, request: httpx.Request) -> None:
         """Move the client and the request to a new login, keeping the values that the function has set itself."""
         old, self.login_state = self.login_state, new
@@ -214,7 +251,10 @@ class SessionClient(httpx.Client):
                     headers.update({name: new.headers[name]} if name in new.headers else {})
         self.params = _replace_params(self.params, old, new)
         if old.params != new.params:
-            request.url = request.url.copy_with(params=_replace_params(request.url.params, old, new))
+            params = request.url.params
+            stale = {name for name in old.params if params.get(name) == old.params[name]}
+            query = remove_fields(request.url.query.decode(), stale)
+            request.url = replace_query(request.url, add_missing_fields(query, encode_params(new.params)))
         self.base_url, request.url = _replace_base(self.base_url, old, new), _replace_base(request.url, old, new)
         if self.auth is old.auth:
             self.auth = new.auth  # type: ignore[assignment]  # The setter also accepts None.

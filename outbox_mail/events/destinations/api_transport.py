@@ -13,6 +13,7 @@ import httpx
 from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
 from outbox_mail.events.destinations.api_secrets import iter_field_secrets, iter_header_secrets
 from outbox_mail.events.destinations.http_config import HttpConfig
+from outbox_mail.net.http.compression import CODINGS
 from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.outbox.deliver.provider import Deadline
 
@@ -25,6 +26,8 @@ ALLOW_INCOMPLETE: Final = "outbox_mail.allow_incomplete"
 _READ_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 _TOKEN: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
 _HEADER_VALUE: Final = re.compile(r"(?![ \t])[^\x00-\x08\x0a-\x1f\x7f]*(?<![ \t])")
+_HEADER_NAME: Final = re.compile(rb"\n([^:\s]+):")
+_STATUS_LINE: Final = re.compile(rb"(\S+) +\d+ ?([^\r\n]*)")
 
 Headers = list[tuple[str, str]]
 RequestSender = Callable[[httpx.Request, Deadline], HttpResponse]
@@ -58,19 +61,16 @@ class ApiTransport(httpx.BaseTransport):
             iter_header_secrets(headers), iter_field_secrets(request.url.query), iter_field_secrets(request.read())
         )
         _validate_request(request.method, headers)
-        response = self._send_with_token(request, headers)
+        response = self._send_with_token(request, _limit_codings(headers))
         self.last_response = response
         self.secrets.update(iter_header_secrets(response.header_pairs))
         if response.accepted and not response.whole and not request.extensions.get(ALLOW_INCOMPLETE):
-            text = f"the response was cut off or is larger than {MAX_RESPONSE_BYTES // 2**20} MiB"
+            text = "the response was cut off or cannot be decompressed"
+            if len(response.body) >= MAX_RESPONSE_BYTES:
+                text = f"the response is larger than {MAX_RESPONSE_BYTES // 2**20} MiB"
             cause = ProviderError("http_response_incomplete", text, error_class=ErrorClass.UNKNOWN)
             raise httpx.ReadError(text) from cause
-        return httpx.Response(
-            response.status,
-            headers=[(name.encode("latin-1"), value.encode("latin-1")) for name, value in _list_headers(response)],
-            stream=httpx.ByteStream(response.body),
-            extensions={RAW_RESPONSE: response},
-        )
+        return _convert_response(response)
 
     def _send_with_token(self, request: httpx.Request, headers: Headers) -> HttpResponse:
         tokens = self._config.tokens
@@ -121,9 +121,30 @@ def _get_origin(url: httpx.URL) -> tuple[str, str, int | None]:
     return url.scheme, url.host, url.port
 
 
-def _list_headers(response: HttpResponse) -> Headers:
-    """Return the headers without ``Content-Encoding``, because httpx would decompress the body without a size limit."""
-    return [(name, value) for name, value in response.header_pairs if name != "content-encoding"]
+def _limit_codings(headers: Headers) -> Headers:
+    """Remove the codings that cannot be decompressed within a size limit, such as ``br``, from ``Accept-Encoding``."""
+
+    def limit(value: str) -> str:
+        kept = [item for item in value.split(",") if item.partition(";")[0].strip().lower() in {*CODINGS, "identity"}]
+        return ",".join(kept).strip() or "identity"
+
+    return [(name, limit(value) if name.lower() == "accept-encoding" else value) for name, value in headers]
+
+
+def _convert_response(response: HttpResponse) -> httpx.Response:
+    spellings = {name.decode("latin-1").lower(): name for name in _HEADER_NAME.findall(response.head)}
+    headers = [
+        (spellings.get(name) or name.encode("latin-1"), value.encode("latin-1"))
+        for name, value in response.header_pairs
+        # httpx would decompress the body without a size limit.
+        if name != "content-encoding" or not response.body
+    ]
+    extensions: dict[str, object] = {RAW_RESPONSE: response}
+    if status_line := _STATUS_LINE.match(response.head):
+        extensions |= {"http_version": status_line[1], "reason_phrase": status_line[2]}
+    return httpx.Response(
+        response.status, headers=headers, stream=httpx.ByteStream(response.body), extensions=extensions
+    )
 
 
 def _validate_request(method: str, headers: Headers) -> None:

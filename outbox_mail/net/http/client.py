@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import ssl
 import time
-import zlib
 from collections import deque
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -15,6 +14,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from outbox_mail.errors import ConfigurationError, ErrorClass, FailureScope, ProviderError
+from outbox_mail.net.http.compression import CODINGS, decompress_body
 from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.net.http.parser import IncomingResponse, InvalidResponseError, NoResponseError, read_response_head
 from outbox_mail.net.http.request import (
@@ -35,7 +35,6 @@ from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.text import make_printable
 
 MAX_RESPONSE_BYTES: Final = 262_144
-_GZIP_WINDOW_BITS: Final = 16 + zlib.MAX_WBITS
 
 
 def get_user_agent() -> str:
@@ -294,23 +293,15 @@ def _build_response(response: IncomingResponse, limit_bytes: int) -> HttpRespons
     pairs = tuple(response.header_pairs)
     headers, body = dict(pairs), bytes(response.body[:limit_bytes])
     complete = response.is_complete and len(response.body) <= limit_bytes
-    # Some servers compress the body even though the request asks them not to.
-    if body and headers.get("content-encoding", "").lower() in {"gzip", "x-gzip"}:
-        body, decoded = _decompress_gzip(body, limit_bytes)
-        complete = complete and decoded
-        pairs = tuple(pair for pair in pairs if pair[0] not in {"content-encoding", "content-length"})
-        headers = dict(pairs)
-    return HttpResponse(response.status, headers, body, complete, header_pairs=pairs)
-
-
-def _decompress_gzip(data: bytes, limit_bytes: int) -> tuple[bytes, bool]:
-    """Return at most ``limit_bytes`` of the decompressed data, and whether that is all of it."""
-    decoder = zlib.decompressobj(_GZIP_WINDOW_BITS)
-    try:
-        body = decoder.decompress(data, limit_bytes + 1)
-    except zlib.error:
-        return b"", False
-    return body[:limit_bytes], decoder.eof and not decoder.unused_data and len(body) <= limit_bytes
+    # Some servers compress the body even if the request asks them not to.
+    if body and "content-encoding" in headers:
+        labels = ",".join(value for name, value in pairs if name == "content-encoding").lower().split(",")
+        if codings := [label.strip() for label in labels if label.strip() in CODINGS]:
+            body, decoded = decompress_body(body, codings, limit_bytes)
+            complete = complete and decoded
+            pairs = tuple(pair for pair in pairs if pair[0] not in {"content-encoding", "content-length"})
+            headers = dict(pairs)
+    return HttpResponse(response.status, headers, body, complete, header_pairs=pairs, head=response.head)
 
 
 def _is_timeout(error: Exception) -> bool:

@@ -15,6 +15,7 @@ MAX_HEAD_BYTES: Final = 102_400
 
 _END_OF_HEAD: Final = re.compile(rb"\n\r?\n")
 _CONTENT_LENGTH: Final = re.compile(rb"^content-length:(.*)\n", re.IGNORECASE | re.MULTILINE)
+_TRANSFER_ENCODING: Final = re.compile(rb"\ntransfer-encoding *:(.*(?:\n[ \t].*)*)", re.IGNORECASE)
 
 Receive = Callable[[], bytes]
 """A function that returns the next bytes from the server, or no bytes at EOF."""
@@ -38,7 +39,7 @@ class IncomingResponse:
         self.is_complete = False
         self.keep_alive = False
         """Whether the connection can be reused once the response is complete."""
-        self._head, self._unparsed, self._in_body = head, unparsed, False
+        self.head, self._unparsed, self._in_body = head, unparsed, False
         self._parser = HttpResponseParser(self)
         # Tolerate what browsers and curl tolerate, because rejecting a response may cause a duplicate delivery.
         # Strict parsing protects servers and proxies from request smuggling, and this client forwards nothing.
@@ -60,7 +61,7 @@ class IncomingResponse:
     @property
     def status_text(self) -> str:
         """The status code and reason phrase, such as ``403 Forbidden``."""
-        return make_printable(self._head.partition(b"\n")[0].partition(b" ")[2].decode("ascii", "ignore").strip())
+        return make_printable(self.head.partition(b"\n")[0].partition(b" ")[2].decode("ascii", "ignore").strip())
 
     def skip_body(self) -> None:
         """Finish a response to HEAD or CONNECT, which has no body whatever its headers say."""
@@ -124,7 +125,8 @@ def read_response_head(receive: Receive) -> IncomingResponse:
         except InvalidResponseError:
             response = IncomingResponse(_merge_content_lengths(head), data)
         if response.status >= 200:
-            return response
+            # llhttp reports a Transfer-Encoding that it does not recognize as a body that ends with the connection.
+            return response if response.keep_alive else _repair_framing(response, data)
         if response.status < 100 or response.status == 101:
             raise InvalidResponseError(f"unexpected status {response.status}")
         response.skip_body()
@@ -143,6 +145,19 @@ def _split_head(data: bytes, receive: Receive) -> tuple[bytes, bytes]:
         searched_bytes = max(0, len(data) - 2)
         data += received
     raise InvalidResponseError("it does not begin with a status line")
+
+
+def _repair_framing(response: IncomingResponse, unparsed: bytes) -> IncomingResponse:
+    """Reduce an unusual ``Transfer-Encoding`` to ``chunked`` or nothing, because the server may never disconnect."""
+    codings = b",".join(_TRANSFER_ENCODING.findall(response.head)).lower()
+    if codings in {b"", b" chunked\r"}:
+        return response
+    response.skip_body()
+    status_line, _, headers = _TRANSFER_ENCODING.sub(b"", response.head).partition(b"\n")
+    framing = b"Transfer-Encoding: chunked\r\n" if b"chunked" in codings else b""
+    repaired = IncomingResponse(b"%b\n%b%b" % (status_line, framing, headers), unparsed)
+    repaired.keep_alive = False
+    return repaired
 
 
 def _merge_content_lengths(head: bytes) -> bytes:

@@ -11,8 +11,8 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
-_MANAGED_HEADERS: Final = frozenset({"accept-encoding", "content-length", "transfer-encoding"})
-"""The request headers that the client always sets itself."""
+_MANAGED_HEADERS: Final = frozenset({"content-length", "transfer-encoding"})
+"""The request headers that the client derives from the body."""
 _TOKEN: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
 _TARGET: Final = re.compile(r"[!-~]+")
 _HEADER_VALUE: Final = re.compile(r"(?![ \t])[^\x00\n-\r]*(?<![ \t])")
@@ -69,7 +69,7 @@ def parse_url(url: str) -> Url:
     host, default_port = parts.hostname or "", _DEFAULT_PORTS[parts.scheme]
     name = _format_host(host)
     authority = name if parts.port is None else f"{name}:{parts.port}"
-    target = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
+    target = (parts.path or "/") + (f"?{parts.query}" if "?" in url.partition("#")[0] else "")
     return Url(
         Origin(parts.scheme, host, parts.port or default_port),
         name if parts.port == default_port else authority,
@@ -101,11 +101,11 @@ def encode_request(
     target, names, keep_alive = url.target, set(), True
     for name, value in headers:
         lowered = name.lower()
+        names.add(lowered)
         if lowered in _MANAGED_HEADERS:
             continue
         if not (_TOKEN.fullmatch(name) and _HEADER_VALUE.fullmatch(value)):
             raise InvalidRequestError
-        names.add(lowered)
         (hosts if lowered == "host" else lines).append(f"{name}: {value}")
         if lowered == "connection" and "close" in value.lower():
             keep_alive = False
@@ -117,9 +117,10 @@ def encode_request(
         raise InvalidRequestError
     if "user-agent" not in names:
         lines.append(f"User-Agent: {user_agent}")
-    lines.append("Accept-Encoding: identity")
-    # A GET or DELETE request without a body has no Content-Length header.
-    if body or method in {"POST", "PUT", "PATCH"}:
+    if "accept-encoding" not in names:
+        lines.append("Accept-Encoding: identity")
+    # A GET or DELETE request without a body has no Content-Length header, unless the caller set one.
+    if body or method in {"POST", "PUT", "PATCH"} or "content-length" in names:
         lines.append(f"Content-Length: {len(body)}")
     host = hosts[0] if hosts else f"Host: {url.host_header}"
     return Request(method, _encode_head(method, target, [host, *lines]), body, keep_alive)

@@ -35,6 +35,8 @@ class HttpResponse:
     """
     header_pairs: tuple[tuple[str, str], ...] = field(default=(), repr=False, compare=False)
     """Every header in the order received, including repeated headers such as ``set-cookie``."""
+    head: bytes = field(default=b"", repr=False, compare=False)
+    """The unparsed status line and headers."""
 
     @property
     def accepted(self) -> bool:

@@ -43,7 +43,7 @@ def test_function_makes_several_requests_and_returns_the_remote_id(build, server
 
     assert (result.remote_id, result.response_status, result.response_text) == ("SO-1", 200, '{"id": "SO-1"}')
     lookup, change = server.seen
-    assert (lookup.method, lookup.path, lookup.headers["user-agent"]) == ("GET", "/api/orders?ref=a+b", "shop")
+    assert (lookup.method, lookup.path, lookup.headers["user-agent"]) == ("GET", "/api/orders?ref=a%20b", "shop")
     assert (change.method, change.path, change.headers["if-match"]) == ("PATCH", "/api/orders/1", "7")
     assert change.json() == {"order": 42}
 
@@ -157,7 +157,6 @@ def generator(event, client):
         (None, {}, "call: shop_api has no function send"),
         (create, {"login": create}, "login: the function has the wrong parameters"),
         (create, {"url": None}, "allow: is not valid without url"),
-        (create, {"url": "https://erp.example/?a=1"}, "url: must not have a query string"),
         (create, {"secrets": []}, "secrets: there is no such key"),
         (create, {"python": "shop_api:send"}, "python: cannot be combined with"),
     ],

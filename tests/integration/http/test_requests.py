@@ -33,7 +33,8 @@ def client(server: ApiServer) -> Iterator[HttpClient]:
 def test_all_methods_share_a_connection(client: HttpClient, server: ApiServer) -> None:
     requests = [("GET", b""), ("PUT", b"POST is how this body begins"), ("POST", b""), ("DELETE", b"{}")]
     for method, body in requests:
-        assert client.request(method, server.url, {"Content-Length": "1"}, body, Deadline.after(30)).status == 204
+        headers = {} if method == "GET" else {"Content-Length": "1"}
+        assert client.request(method, server.url, headers, body, Deadline.after(30)).status == 204
     assert [(received.method, received.body) for received in server.received] == requests
     assert [received.headers.get("content-length") for received in server.received] == [None, "28", "0", "2"]
     assert server.connections == 1
@@ -52,9 +53,10 @@ def test_repeated_response_headers_are_preserved(client: HttpClient, server: Api
         (gzip.compress(b"x" * 5001), b"x" * 5000, False),
         (gzip.compress(b"x" * 4_000_000), b"x" * 5000, False),
         (gzip.compress(b"order")[:-4], b"order", False),
-        (b"not compressed", b"", False),
+        (b"\x1f\x8b and no gzip data", b"", False),
+        (b"not compressed", b"not compressed", True),
     ],
-    ids=["at the limit", "over the limit", "highly compressed", "truncated", "invalid"],
+    ids=["at the limit", "over the limit", "highly compressed", "truncated", "invalid", "mislabelled"],
 )
 def test_unrequested_gzip_is_decoded_within_the_limit(
     content: bytes, body: bytes, whole: bool, client: HttpClient, server: ApiServer

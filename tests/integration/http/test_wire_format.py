@@ -98,6 +98,26 @@ def test_response_is_parsed_however_it_is_split(data: bytes, body: bytes, comple
 
 
 @pytest.mark.parametrize(
+    "framing",
+    [
+        b"Transfer-Encoding: chunked\t\r\n\r\n2\r\nok\r\n0\r\n\r\n",
+        b"Transfer-Encoding:\tChunked \t\n\n2\r\nok\r\n0\r\n\r\n",
+        b"Transfer-Encoding: chunked,\r\n identity\r\n\r\n2\r\nok\r\n0\r\n\r\n",
+        b"Transfer-Encoding: chunked\r\nTransfer-Encoding: identity\r\n\r\n2\r\nok\r\n0\r\n\r\n",
+        b"Transfer-Encoding: identity\r\n" + SIZED,
+        b"Content-Length: 2\r\nTransfer-Encoding: identity\r\n\r\nok",
+        b"Content-Length: 2\r\nTransfer-Encoding: identity\r\n" + SIZED,
+        b"Transfer-Encoding: binary\r\n" + SIZED,
+    ],
+)
+def test_unusual_transfer_encoding_does_not_wait_for_a_disconnect(framing: bytes) -> None:
+    receive = iter([OK + framing]).__next__  # A second read raises StopIteration.
+    response = read_response_head(receive)
+    response.read_body(receive, 100)
+    assert (response.body, response.is_complete, response.keep_alive) == (b"ok", True, False)
+
+
+@pytest.mark.parametrize(
     "data",
     [
         b"\x15\x03\x01",

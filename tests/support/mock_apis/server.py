@@ -84,9 +84,9 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         url, length = urlsplit(self.path), int(self.headers.get("Content-Length", 0))
-        request = Request(
-            self.command, unquote(url.path), dict(parse_qsl(url.query)), self.headers, self.rfile.read(length)
-        )
+        # As in OData servers, a plus sign is not a space.
+        query = dict(parse_qsl(url.query.replace("+", "%2B")))
+        request = Request(self.command, unquote(url.path), query, self.headers, self.rfile.read(length))
         response = self.server.api.respond(request) if len(request.body) == length else None
         if response is None:
             self.close_connection = True
