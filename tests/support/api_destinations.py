@@ -40,14 +40,15 @@ def server() -> Iterator[ApiServer]:
 def build(server: ApiServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Destination]]:
     """Build a destination for ``server`` from functions and further keys. A key set to None is left out."""
 
-    def build_with(send: Any, login: Any = None, **keys: Any) -> Destination:
+    def build_with(send: Any, login: Any = None, *, environment: Any = (), **keys: Any) -> Destination:
         module = ModuleType("shop_api")
         module.__dict__.update(send=send, login=login)
         monkeypatch.setitem(sys.modules, "shop_api", module)
         table = {"url": f"{server.url}/api", "allow": ["127.0.0.1"], "call": "shop_api:send"}
         table |= {"login": login and "shop_api:login", **keys}
         table = {key: value for key, value in table.items() if value is not None}
-        return stack.enter_context(closing(build_destination("erp", table, {"SECRET": "configured-secret"})))
+        variables = {"SECRET": "configured-secret", **dict(environment)}
+        return stack.enter_context(closing(build_destination("erp", table, variables)))
 
     with ExitStack() as stack:
         yield build_with

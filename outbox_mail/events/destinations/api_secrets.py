@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Final
-from urllib.parse import parse_qsl, quote, quote_plus
+from urllib.parse import parse_qsl, quote, quote_plus, unquote, urlsplit
 
 from outbox_mail.text import mask_secrets
 
@@ -25,6 +25,9 @@ _SECRET_NAME: Final = re.compile(
 )
 _SECRET_VARIABLE: Final = re.compile(r"PASSW|SECRET|TOKEN|KEY$", re.IGNORECASE)
 _JSON_FIELD: Final = re.compile(r'"([\w.-]{1,80})"\s{0,8}:\s{0,8}"((?:[^"\\]|\\.){1,4096})"')
+_URL_WORD: Final = re.compile(r"[\w-]+")
+_MAX_URL_WORD_LETTERS: Final = 7
+"""The length up to which a part of a URL with only letters, such as ``orders``, is not treated as a token."""
 _MAX_SCANNED_BYTES: Final = 65_536
 
 
@@ -50,7 +53,9 @@ def iter_header_secrets(headers: Iterable[tuple[str, str]]) -> Iterator[str]:
             yield credentials or value
             if scheme.lower() == "basic":
                 with suppress(ValueError):
-                    yield base64.b64decode(credentials).decode().partition(":")[2]
+                    user, _, password = base64.b64decode(credentials).decode().partition(":")
+                    # Some APIs take the key as the user name, with an empty or dummy password.
+                    yield password if len(password) >= _MIN_SECRET_LENGTH else user
 
 
 def iter_field_secrets(content: bytes) -> Iterator[str]:
@@ -62,6 +67,33 @@ def iter_field_secrets(content: bytes) -> Iterator[str]:
             yield value
             with suppress(ValueError):
                 yield json.loads(f'"{value}"')
+
+
+def iter_url_secrets(url: str) -> Iterator[str]:
+    """Yield the parts of a secret URL that may be a token, because a server can quote each of them on its own."""
+    parts = urlsplit(url)
+    values = [field.split("=", 1)[-1] for field in parts.query.split("&")]
+    values += [parts.username or "", parts.password or "", *parts.path.split("/")]
+    words = [word for value in values for word in _URL_WORD.findall(unquote(value))]
+    for part in (parts.path.strip("/"), *values, *words):
+        if len(part) > _MAX_URL_WORD_LETTERS or (len(part) >= _MIN_SECRET_LENGTH and not part.isalpha()):
+            yield part
+
+
+def mask_encoded_secrets(text: str, secrets: Iterable[str]) -> str:
+    """Mask the secrets in order, whichever of their characters are percent-encoded."""
+    if "%" not in text:
+        return mask_secrets(text, secrets)
+    decoded = unquote(text)
+    for secret in filter(None, secrets):
+        if secret in decoded:
+            text = re.sub("".join(map(_build_character_pattern, secret)), MASK, text)
+        text = mask_secrets(text, [secret])
+    return text
+
+
+def _build_character_pattern(character: str) -> str:
+    return f"(?:(?i:%{character.encode(errors='replace').hex('%')})|{re.escape(character)})"
 
 
 def mask_credentials(text: str, secrets: Iterable[str]) -> str:
@@ -79,5 +111,5 @@ def mask_credentials(text: str, secrets: Iterable[str]) -> str:
         )
     }
     # Mask the longest form first, because masking a secret that is part of another would leave the rest visible.
-    text = mask_secrets(text, sorted(forms, key=len, reverse=True))
+    text = mask_encoded_secrets(text, sorted(forms, key=len, reverse=True))
     return _JSON_FIELD.sub(lambda field: f'"{field[1]}": "{MASK}"' if is_secret_name(field[1]) else field[0], text)

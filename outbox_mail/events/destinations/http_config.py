@@ -5,19 +5,21 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import SplitResult, quote, urlsplit
+from urllib.parse import SplitResult, quote, unquote, unquote_plus, urlsplit
 
 from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.config.secret_files import SUFFIX, Secret
 from outbox_mail.config.toml_table import VARIABLE_PREFIX, TomlKeys, prefix_errors
 from outbox_mail.errors import ConfigurationError
+from outbox_mail.events.destinations.api_secrets import iter_url_secrets, mask_encoded_secrets
 from outbox_mail.events.destinations.ssrf import parse_allowlist
 from outbox_mail.net.http.client import HttpClient
 from outbox_mail.net.http.options import HttpOptions
+from outbox_mail.net.http.request import parse_proxy
 from outbox_mail.net.oauth import OAuthClient, OAuthGrant
-from outbox_mail.text import mask_secrets
 
 _RESERVED_HEADERS: Final = re.compile(
     "accept-encoding|connection|content-(?!type$).+|expect|host|te|trailer|transfer-encoding|upgrade|webhook-.+"
@@ -47,9 +49,7 @@ class HttpConfig:
     def redact(self, text: str, extra: Iterable[str] = ()) -> str:
         """Mask the configured secrets, the recent OAuth tokens and the ``extra`` secrets in ``text``."""
         secrets = (*self.hidden, *(self.tokens.secrets if self.tokens else ()), *extra)
-        forms = {form for secret in secrets for form in _iter_secret_variants(secret)}
-        # Masking a short secret first could break up a longer secret that contains it.
-        return mask_secrets(text, sorted(forms, key=len, reverse=True))
+        return mask_encoded_secrets(text, _list_secret_variants(secrets))
 
 
 def read_http_config(keys: TomlKeys, table: Mapping[str, Any], environment: Mapping[str, str]) -> HttpConfig:
@@ -82,7 +82,14 @@ def read_http_config(keys: TomlKeys, table: Mapping[str, Any], environment: Mapp
 
     client, tokens = create_client(parts), OAuthClient(grant, create_client(token_parts)) if grant else None
     hidden = [headers[key] for key, text in table.get("headers", {}).items() if text != headers[key]]
-    return HttpConfig(url, client, headers, tokens, tuple(filter(None, [*hidden, parts.query])))
+    if url != table["url"]:
+        hidden += iter_url_secrets(url)
+    if parts.query and "call" not in table:
+        hidden += [parts.query, *iter_url_secrets(f"?{parts.query}")]
+    if options.proxy:
+        hidden += iter_url_secrets(options.proxy)
+        hidden += [value for _, value in parse_proxy(options.proxy).headers]
+    return HttpConfig(url, client, headers, tokens, tuple(dict.fromkeys(filter(None, hidden))))
 
 
 def _read_connection_options(keys: TomlKeys) -> HttpOptions:
@@ -174,7 +181,15 @@ def _read_headers(keys: TomlKeys) -> dict[str, str]:
     return headers
 
 
+@lru_cache(maxsize=256)
+def _list_secret_variants(secrets: tuple[str, ...]) -> tuple[str, ...]:
+    variants = {variant for secret in secrets for variant in _iter_secret_variants(secret)}
+    # Masking a short secret first could break up a longer secret that contains it.
+    return tuple(sorted(variants, key=len, reverse=True))
+
+
 def _iter_secret_variants(secret: str) -> Iterator[str]:
     """Yield the forms in which a secret may appear in a response, such as percent-encoded, so they can be redacted."""
     for word in [word for word in secret.split() if len(word) >= _MIN_MASKED_LENGTH] or [secret]:
         yield from (word, word.removeprefix("whsec_"), quote(word, safe=""))
+        yield from (unquote(word), unquote_plus(word), unquote(word).replace(" ", "+"))

@@ -50,7 +50,10 @@ def build_destination(name: str, table: Mapping[str, Any], environment: Mapping[
         return _instantiate_destination(_PYTHON, name, table, environment)
     options, scheme = {key: value for key, value in table.items() if key != _UPCASTS}, None
     if "url" in table:
-        options["url"], scheme = _read_url(table, environment)
+        url, scheme = _read_url(table, environment)
+        # HTTP destinations resolve the URL themselves, because they mask one that comes from the environment.
+        if scheme not in {"http", "https"}:
+            options["url"] = url
     # A plug-in may have its own key named "call".
     if _CALL in table and scheme in {"http", "https"}:
         scheme = None
