@@ -34,6 +34,7 @@ from outbox_mail.events.destinations.api_functions import UserFunction, call_fun
 from outbox_mail.events.destinations.api_secrets import find_environment_secrets, mask_credentials
 from outbox_mail.events.destinations.api_session import ApiSession, read_login
 from outbox_mail.events.destinations.api_transport import ApiTransport
+from outbox_mail.events.destinations.application_database import release_application_connections
 from outbox_mail.events.destinations.base import DestinationCapabilities
 from outbox_mail.events.destinations.http_config import read_http_config
 from outbox_mail.events.destinations.http_statuses import summarize_response
@@ -78,7 +79,7 @@ class ApiDestination:
         """Call the function with the event. Raises ``ProviderError`` unless it returns a remote id or None."""
         deadline.check_remaining("before the function was called")
         transport = self.session.create_transport(deadline) if self.session else None
-        with self._reserve_entity(event):
+        with self._reserve_entity(event), release_application_connections():
             try:
                 returned = self._call(event, deadline, transport)
             except BaseException as error:  # A function's sys.exit() must not end the delivery thread.

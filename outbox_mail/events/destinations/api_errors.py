@@ -19,6 +19,7 @@ from outbox_mail.errors import (
     SessionExpiredError,
 )
 from outbox_mail.events.destinations.api_transport import RAW_RESPONSE
+from outbox_mail.events.destinations.application_database import is_connection_lost
 from outbox_mail.events.destinations.http_statuses import classify_response
 from outbox_mail.net.http.response import StatusRule
 from outbox_mail.text import make_printable, redact_text
@@ -147,6 +148,9 @@ def _classify_by_type(name: str, error: BaseException) -> ProviderError:
     if isinstance(error, SessionExpiredError):
         message = f"{name}: the function reported an expired session. If this continues, check the login function"
         return ProviderError("session_expired", message, error_class=ErrorClass.OPERATOR)
+    if is_connection_lost(error):
+        message = f"{name}: the function's database is unavailable ({type(error).__name__}). Check the database log"
+        return ProviderError("database_unavailable", message, error_class=ErrorClass.UNAVAILABLE)
     # Log only the traceback, because the exception message may contain event data.
     kind, frames = type(error).__name__, "".join(traceback.format_tb(error.__traceback__))
     _log.error("destination_function_failed", extra={"destination": name, "exception": kind, "traceback": frames})

@@ -23,6 +23,12 @@ from outbox_mail.errors import (
     TransactionAbortedError,
 )
 from outbox_mail.events.consumers import Consumer
+from outbox_mail.events.destinations.application_database import (
+    find_sqlstate,
+    is_connection_lost,
+    is_database_unavailable,
+    release_application_connections,
+)
 from outbox_mail.events.destinations.base import Destination, DestinationCapabilities
 from outbox_mail.events.destinations.consumer_database import ConsumerCall, ConsumerDatabase
 from outbox_mail.events.event import OutgoingEvent
@@ -39,9 +45,6 @@ _DEDUPLICATION_SECONDS: Final = 90 * 86_400.0
 _BATCH_SECONDS: Final = 30.0
 _PAUSE_SECONDS: Final = 0.05
 _CANCELED: Final = "57014"
-_CONNECTION_EXCEPTION: Final = "08000"
-_UNAVAILABLE_SQLSTATES: Final = ("08", "25006", "53", "57P", "58")
-"""SQLSTATE prefixes that indicate an unavailable or temporarily read-only server."""
 
 
 class PythonDestination:
@@ -92,7 +95,8 @@ class PythonDestination:
         call = ConsumerCall(self._consumer, self._database, deadline)
         try:
             # Upcast first: an event that can't be read must not be recorded as seen.
-            call.run(upcast_event(event.to_received_event(), self._consumer.versions))
+            with release_application_connections():
+                call.run(upcast_event(event.to_received_event(), self._consumer.versions))
         except BaseException as error:  # A consumer's sys.exit() or CancelledError must not end the delivery thread.
             failure = self._classify_error(event, error, deadline, connecting=call.connecting)
             overran = call.function_called and time.monotonic() > deadline.at + _OVERRUN_SECONDS
@@ -123,7 +127,8 @@ class PythonDestination:
         """
         total, removal = 0, build_inbox_cleanup_statement(sender_keeps_days=sender_keeps_days, limit=batch_size)
         while True:
-            removed = int(self._database.fetch_value(removal, Deadline.after(_BATCH_SECONDS)))
+            with release_application_connections():
+                removed = int(self._database.fetch_value(removal, Deadline.after(_BATCH_SECONDS)))
             total += removed
             if removed < batch_size or wait(_PAUSE_SECONDS):
                 return total
@@ -138,7 +143,7 @@ class PythonDestination:
         if isinstance(error, ProviderError):
             return error
         if isinstance(error, TransactionAbortedError):
-            if error.__cause__ and _is_connection_lost(error.__cause__):
+            if error.__cause__ and is_connection_lost(error.__cause__):
                 return self._classify_unexpected_error(event, error.__cause__, deadline, connecting=connecting)
             return ProviderError("consumer_not_committed", f"{self.name}: {error}", error_class=ErrorClass.TRANSIENT)
         if isinstance(error, EventRefusedError):
@@ -150,7 +155,7 @@ class PythonDestination:
     def _classify_unexpected_error(
         self, event: OutgoingEvent, error: BaseException, deadline: Deadline, *, connecting: bool
     ) -> ProviderError:
-        name, state = self.name, _find_sqlstate(error)
+        name, state = self.name, find_sqlstate(error)
         if state == _CANCELED or ((state or isinstance(error, TimeoutError)) and not deadline.remaining_seconds()):
             return ProviderError(
                 "timeout",
@@ -158,7 +163,7 @@ class PythonDestination:
                 error_class=ErrorClass.TRANSIENT,
             )
         # asyncpg reports a failed connection attempt as a plain OSError.
-        if (state and state.startswith(_UNAVAILABLE_SQLSTATES)) or (isinstance(error, OSError) and connecting):
+        if is_database_unavailable(error) or (isinstance(error, OSError) and connecting):
             return ProviderError(
                 "database_unavailable",
                 f"{name}: the consumer's database is unavailable ({type(error).__name__}). Check the database log",
@@ -212,20 +217,3 @@ def _load_consumer(reference: str) -> Consumer:
         )
         raise ConfigurationError(f"python: {reference}: {problem}")
     return found
-
-
-def _is_connection_lost(error: BaseException) -> bool:
-    """Return whether the server or the network ended the connection, as opposed to the consumer closing it."""
-    # psycopg raises OperationalError in both cases, and only the text differs.
-    is_closed = "connection is closed" in str(error)
-    return not is_closed and (_find_sqlstate(error) or "").startswith(_UNAVAILABLE_SQLSTATES)
-
-
-def _find_sqlstate(error: BaseException) -> str | None:
-    """Return the SQLSTATE code of a database error, even if an ORM has wrapped it. Return None for other exceptions."""
-    for cause in (error, getattr(error, "orig", None), error.__cause__):
-        for name in ("sqlstate", "pgcode"):
-            if hasattr(cause, name):
-                disconnected = any(kind.__name__ == "OperationalError" for kind in type(cause).__mro__)
-                return getattr(cause, name) or (_CONNECTION_EXCEPTION if disconnected else None)
-    return None
