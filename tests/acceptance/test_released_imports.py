@@ -76,6 +76,7 @@ def find_defined_names(file: Path) -> Iterator[str]:
                 yield from (name.id for name in ast.walk(target) if isinstance(name, ast.Name))
 
 
+@pytest.mark.slow
 def test_every_released_module_and_name_resolves(format_5_release: Path) -> None:
     paths = []
     for package in ("outbox_mail", "relay", "tasks"):
@@ -108,6 +109,7 @@ def extended_copy(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "warning_count"),
     [
