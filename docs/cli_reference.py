@@ -108,13 +108,12 @@ def _render_events_variant(command: str, mail: list[Parameter], events: list[Par
     return f"{text}."
 
 
-def _list_commands() -> Iterator[tuple[typer.models.CommandInfo, str]]:
-    for command in app.registered_commands:
-        yield command, ""
-    for group in app.registered_groups:
+def _list_commands(parent: typer.Typer = app, prefix: str = "") -> Iterator[tuple[typer.models.CommandInfo, str]]:
+    for command in parent.registered_commands:
+        yield command, prefix
+    for group in parent.registered_groups:
         if group.typer_instance is not None:
-            for command in group.typer_instance.registered_commands:
-                yield command, f"{group.typer_instance.info.name} "
+            yield from _list_commands(group.typer_instance, f"{prefix}{group.typer_instance.info.name} ")
 
 
 def _parse_parameter(given: inspect.Parameter) -> Parameter:

@@ -39,7 +39,7 @@ _FREE_OF_PERSONAL_DATA = {
     "outbox_event_attempts": "error_class error_code provider",
     "outbox_events": "type entity_type",
     "outbox_event_entities": "entity_type",
-    "outbox_event_remote_ids": "entity_type destination",
+    "outbox_event_remote_ids": "entity_type destination url_hash",
     "outbox_event_routes": "destination fingerprint events after_failure maintenance",
     "outbox_holds": _HOLD_STATE,
     "outbox_event_holds": _HOLD_STATE,

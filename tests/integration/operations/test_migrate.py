@@ -52,7 +52,7 @@ def test_tables_created_from_metadata_are_adopted(empty_url: str) -> None:
     engine = create_engine(driver_url(empty_url, "psycopg"))
     inbox_metadata.create_all(engine)
     engine.dispose()
-    assert len(migrate(empty_url)) == 10
+    assert len(migrate(empty_url)) == 11
 
     with _open_transaction(empty_url) as connection:
         connection.exec_driver_sql("DROP TABLE outbox_alembic_version")
