@@ -30,9 +30,9 @@ REVOKE ALL ON email_attempts, email_feedback, email_files_to_remove, email_messa
     email_template_activations, email_template_files, email_template_retention, email_template_versions,
     outbox_alembic_version, outbox_event_attempts, outbox_event_deliveries, outbox_event_deliveries_archive,
     outbox_event_entities, outbox_event_holds, outbox_event_remote_ids, outbox_event_routes, outbox_events,
-    outbox_holds, outbox_inbox, outbox_journal, outbox_minutes, outbox_processes, outbox_provider_records,
-    outbox_relay_state FROM outbox_producer, outbox_api, outbox_relay, outbox_worker, outbox_beat, outbox_console,
-    outbox_support, outbox_author;
+    outbox_holds, outbox_inbox, outbox_journal, outbox_minutes, outbox_oauth_tokens, outbox_processes,
+    outbox_provider_records, outbox_relay_state FROM outbox_producer, outbox_api, outbox_relay, outbox_worker,
+    outbox_beat, outbox_console, outbox_support, outbox_author;
 
 REVOKE ALL ON SEQUENCE outbox_turns_seq_seq, email_attempts_id_seq, email_template_activations_id_seq,
     outbox_event_attempts_id_seq, outbox_event_holds_id_seq, outbox_event_routes_id_seq, outbox_events_position_seq,
@@ -143,8 +143,8 @@ GRANT SELECT ON outbox_journal TO outbox_worker;
 GRANT INSERT (channel, action, done_by, reason, about, messages, message_ids) ON outbox_journal TO outbox_worker;
 GRANT DELETE ON email_messages_archive TO outbox_worker;
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_holds, outbox_event_holds, outbox_processes, outbox_minutes,
-    outbox_provider_records, email_search, email_search_progress, email_files_to_remove, email_sent_templates,
-    email_sent_template_files, email_template_retention TO outbox_worker;
+    outbox_provider_records, outbox_oauth_tokens, email_search, email_search_progress, email_files_to_remove,
+    email_sent_templates, email_sent_template_files, email_template_retention TO outbox_worker;
 GRANT SELECT ON email_template_versions, email_template_files, email_template_activations, outbox_relay_state,
     outbox_alembic_version TO outbox_worker;
 GRANT SELECT, INSERT ON email_feedback TO outbox_worker;

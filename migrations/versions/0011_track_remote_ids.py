@@ -1,4 +1,4 @@
-"""Record where and when remote ids were assigned
+"""Record where and when remote ids were assigned, and store OAuth tokens
 
 Revision: 0011, after 0010
 """
@@ -20,10 +20,20 @@ def upgrade() -> None:
     """Apply the migration. No table is rewritten, and workers written for revision 0010 keep running."""
     for column in _define_remote_id_columns():
         op.add_column(_REMOTE_IDS, column)
+    op.create_table(
+        "outbox_oauth_tokens",
+        sa.Column("id", sa.Text, primary_key=True, comment="a hash of the encryption key"),
+        sa.Column("ciphertext", sa.LargeBinary, comment="NULL: no token was issued yet"),
+        sa.Column("claims", sa.BigInteger, nullable=False, comment="counts the leases"),
+        sa.Column("saved_claim", sa.BigInteger, nullable=False, comment="the lease that wrote the ciphertext"),
+        sa.Column("locked_until", sa.DateTime(timezone=True), comment="the end of the lease for requesting a token"),
+        sa.Column("expires_at", sa.DateTime(timezone=True), comment="NULL: holds a rotated refresh token"),
+    )
 
 
 def downgrade() -> None:
     """Revert the migration."""
+    op.drop_table("outbox_oauth_tokens")
     for column in _define_remote_id_columns():
         op.drop_column(_REMOTE_IDS, column.name)
 

@@ -101,6 +101,18 @@ outbox_processes: Final = define_processes_table(metadata)
 outbox_relay_state: Final = define_relay_state_table(metadata)
 outbox_turns: Final = define_ordering_sequence_table(metadata)
 
+outbox_oauth_tokens: Final = Table(
+    "outbox_oauth_tokens",
+    metadata,
+    Column("id", Text, primary_key=True, comment="a hash of the encryption key"),
+    Column("ciphertext", LargeBinary, comment="NULL: no token was issued yet"),
+    Column("claims", BigInteger, nullable=False, comment="counts the leases"),
+    Column("saved_claim", BigInteger, nullable=False, comment="the lease that wrote the ciphertext"),
+    Column("locked_until", DateTime(timezone=True), comment="the end of the lease for requesting a token"),
+    Column("expires_at", DateTime(timezone=True), comment="NULL: holds a rotated refresh token"),
+)
+"""The encrypted OAuth tokens of email providers and event destinations."""
+
 email_search: Final = Table(
     "email_search",
     metadata,

@@ -33,6 +33,7 @@ from outbox_mail.mail.templates.database_source import DatabaseSource
 from outbox_mail.mail.templates.hook import load_template_hook
 from outbox_mail.mail.templates.snapshots import SnapshotWriter
 from outbox_mail.mail.templates.sources import open_template_sources
+from outbox_mail.net.oauth_store import share_tokens
 from outbox_mail.operations.feedback.suppression_screen import SCREENED_MAIL, SuppressionScreen
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.byte_budget import ByteBudget
@@ -151,6 +152,7 @@ def build_event_delivery(
     share = LimitShareCalculator(database, EVENTS.name, EVENT_QUEUES.values())
     # The real destinations are created in a dry run too, which validates their configuration and connects nothing.
     instances = DestinationMap(destinations.make())
+    share_tokens(instances.values(), database.connection)
     staging = load_staging_restrictions(settings) if settings.dry_run else None
     if staging:
         instances = DestinationMap(dict.fromkeys(instances, DryRunDestination()))
@@ -221,6 +223,7 @@ def build_dispatcher(
     """
     config, staging = load_provider_config(settings), load_staging_restrictions(settings)
     providers = config.create_providers()
+    share_tokens(providers.values(), database.connection)
     if staging is not None:
         providers = {name: GuardedProvider(provider, staging) for name, provider in providers.items()}
     breakers = build_circuit_breakers(settings, database, MAIL, signals)

@@ -47,4 +47,5 @@ def test_email_waits_for_rotated_secret_without_logging_it(deployment: Deploymen
     shown = "".join(deployment.log(child) for child in deployment.children)
     shown += str(deployment.query("SELECT * FROM outbox_holds")) + str(deployment.query("SELECT * FROM email_attempts"))
     assert "oauth_refused" in shown
+    assert deployment.query("SELECT count(ciphertext) FROM outbox_oauth_tokens") == [(1,)]
     assert [hidden for hidden in ("expired-secret", api.key, *api.given) if hidden in shown] == []

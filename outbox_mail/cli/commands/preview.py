@@ -209,6 +209,7 @@ def _send_directly(settings: Settings, mail: ComposedEmail, name: str | None) ->
     from outbox_mail.mail.providers.config import load_provider_config
     from outbox_mail.mail.providers.console import PROVIDER_NOT_SET_MESSAGE
     from outbox_mail.mail.staging_safeguards import GuardedProvider, load_staging_restrictions
+    from outbox_mail.operations.doctor.oauth import share_tokens_with_workers
 
     if settings.provider_is_missing:
         raise ConfigurationError(PROVIDER_NOT_SET_MESSAGE)
@@ -218,6 +219,8 @@ def _send_directly(settings: Settings, mail: ComposedEmail, name: str | None) ->
     if name not in urls:
         raise UsageError("--provider", f"there is no provider {name[:80]!r}", f"Choose from: {', '.join(urls)}")
     provider = config.create_provider(name)
+    if read_setting(DATABASE_VARIABLE):
+        share_tokens_with_workers({name: provider}, settings, command="send-test")
     report: dict[str, Any] = {"provider": name, "message_id": mail.message_id, "provider_message_id": None}
     if staging := load_staging_restrictions(settings):
         provider = GuardedProvider(provider, staging)

@@ -58,6 +58,7 @@ class ApiDestination:
     def __init__(self, name: str, function: UserFunction, session: ApiSession | None = None) -> None:
         """Configure the destination. Without a session, the function receives None instead of a client."""
         self.name, self.function, self.session = name, function, session
+        self.oauth_client = session.config.tokens if session else None
         self._environment_secrets = find_environment_secrets(os.environ)
         self._running: dict[tuple[int, tuple[str, str]], int] = {}
         """The threads that are running the function, keyed by process id and entity."""

@@ -55,6 +55,7 @@ class HttpDestination:
         responses. If there is a ``session``, it sends the requests and adds its OAuth token or login state.
         """
         self._name, self._secrets, self._accept_statuses, self._session = name, secrets, accept_statuses, session
+        self.oauth_client = session.config.tokens if session else None
         if all(header.lower() != "content-type" for header in headers):
             headers = {**headers, "Content-Type": CONTENT_TYPE}
         self._config = HttpConfig(url, client, headers, hidden=(*secrets, *hidden))

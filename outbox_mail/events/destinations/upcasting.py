@@ -8,6 +8,7 @@ from outbox_mail.errors import ErrorClass, EventVersionError, ProviderError
 from outbox_mail.events.destinations.base import Destination
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.upcast import get_latest_version, upcast_event
+from outbox_mail.net.oauth_store import find_oauth_client
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.outbox.write.text_encoding import encode_json
 
@@ -18,6 +19,7 @@ class UpcastingDestination:
     def __init__(self, destination: Destination) -> None:
         self.destination = destination
         self.capabilities = destination.capabilities
+        self.oauth_client = find_oauth_client(destination)
 
     def send(self, event: OutgoingEvent, deadline: Deadline) -> SendResult:
         """Convert the event to its latest schema version and send it. An up-to-date event is sent unchanged."""

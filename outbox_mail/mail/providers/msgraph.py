@@ -86,7 +86,7 @@ class GraphProvider(HttpProvider):
         super().__init__(options)
         self._path = f"/v1.0/users/{quote(mailbox, safe='@')}/sendMail"
         with prefix_errors("provider URL: "):
-            self._tokens = OAuthClient(grant, HttpClient(replace(options, api=grant.token_url)))
+            self.oauth_client = OAuthClient(grant, HttpClient(replace(options, api=grant.token_url)))
 
     @classmethod
     def from_url(cls, url: str) -> Self:
@@ -112,9 +112,9 @@ class GraphProvider(HttpProvider):
             headers = {**request.headers, "Authorization": f"Bearer {token}"}
             return HttpProvider.post_request(self, replace(request, headers=headers), deadline)
 
-        token = self._tokens.get_valid_token(deadline)
+        token = self.oauth_client.get_valid_token(deadline)
         answer = post(token)
-        return post(self._tokens.replace_rejected_token(token, deadline)) if answer.status == 401 else answer
+        return post(self.oauth_client.replace_rejected_token(token, deadline)) if answer.status == 401 else answer
 
     def request(self, mail: ComposedEmail) -> ApiRequest:
         """Build the ``POST /v1.0/users/<mailbox>/sendMail`` request, without its access token."""
@@ -126,7 +126,7 @@ class GraphProvider(HttpProvider):
             return None
         error = answer.object.get("error")
         fields = error if isinstance(error, dict) else {}
-        message = mask_secrets(str(fields.get("message") or answer.text), self._tokens.secrets)
+        message = mask_secrets(str(fields.get("message") or answer.text), self.oauth_client.secrets)
         rejection = self.classify_by_rules(answer, str(fields.get("code") or ""), message)
         return replace(rejection, code=re.sub(r"(?<=[a-z])(?=[A-Z])", "_", rejection.code.removeprefix("Error")))
 
@@ -149,7 +149,9 @@ def _parse_grant(query: UrlOptions, api: str) -> OAuthGrant:
         missing = "tenant" if not token_url else "client_id" if client_id is None else "client_secret_file"
         raise ConfigurationError(f"provider URL: a required option is missing. Add {missing}=…")
     validate_api_url(token_url, "token_url")
-    return OAuthGrant(token_url, scope=f"{api}/.default", client_id=client_id, client_secret=secret)
+    return OAuthGrant(
+        token_url, scope=f"{api}/.default", client_id=client_id, client_secret=secret, keeps_earlier_tokens=True
+    )
 
 
 def _address_to_pending_recipients(mail: ComposedEmail) -> bytes:

@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 from outbox_mail.mail.providers.base import ComposedEmail, Deadline, Provider, SendResult
+from outbox_mail.net.oauth_store import find_oauth_client
 
 _SIGNATURES: Final = re.compile(rb"(?:DKIM-Signature:.*\n(?:[ \t].*\n)*)+")
 """Matches the signature headers, which the composer writes at the very start of an email."""
@@ -35,6 +36,7 @@ class UnsignedProvider:
     def __init__(self, provider: Provider) -> None:
         self.wrapped = provider
         self.name, self.capabilities = provider.name, provider.capabilities
+        self.oauth_client = find_oauth_client(provider)
 
     def send(self, mail: ComposedEmail, deadline: Deadline) -> SendResult:
         """Send the email through the wrapped provider, without its signatures."""

@@ -29,7 +29,7 @@ from outbox_mail.operations.auth.api_tokens import load_api_callers
 from outbox_mail.operations.auth.console_users import read_users_file
 from outbox_mail.operations.doctor.broker import ClusterNotSupportedError, CommandRefusedError, probe_broker
 from outbox_mail.operations.doctor.finding import CheckResult, report_ok, report_problem, report_warning
-from outbox_mail.operations.doctor.oauth import check_access_token
+from outbox_mail.operations.doctor.oauth import check_access_tokens
 from outbox_mail.operations.status.processes import read_process_health
 from outbox_mail.outbox.db.connections import open_session
 from outbox_mail.outbox.process_registry import PRUNE_AFTER_SECONDS, list_provider_names
@@ -86,7 +86,7 @@ def check_provider(settings: Settings) -> list[CheckResult]:
     if non_delivering := [name for name, instance in created.items() if instance.name in _NON_DELIVERING_PROVIDERS]:
         by = "" if not settings.providers else f"{', '.join(non_delivering)} of "
         found = report_warning(title, f"{by}{summary} does not deliver email", f"Set {setting} before going live")
-    tokens = [token for name, instance in created.items() if (token := check_access_token(name, instance))]
+    tokens = check_access_tokens(created, settings)
     for instance in created.values():
         instance.close()
     return [found, *tokens]

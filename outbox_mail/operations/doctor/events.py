@@ -26,6 +26,7 @@ from outbox_mail.operations.doctor.finding import (
     report_problem,
     report_warning,
 )
+from outbox_mail.operations.doctor.oauth import check_access_tokens
 from outbox_mail.operations.formatting import format_capped_count
 from outbox_mail.operations.status.processes import list_processes
 from outbox_mail.outbox.process_registry import FRESH_SECONDS
@@ -37,13 +38,12 @@ _UNROUTED_SECONDS: Final = 60.0
 
 
 def check_destinations(settings: Settings) -> CheckResult | list[CheckResult]:
-    """Validate the destinations file, if one is configured, without connecting to any destination."""
+    """Validate the destinations file, if one is configured, and obtain OAuth tokens. No event is sent."""
     if not settings.destinations:
         return []
     try:
         config = load_destinations(settings)
-        for destination in config.make().values():
-            destination.close()
+        created = config.make()
     except ConfigurationError as error:
         return report_problem(
             "destinations", str(error), f"Fix the file or {_SETTING}. Workers cannot start until then"
@@ -54,7 +54,17 @@ def check_destinations(settings: Settings) -> CheckResult | list[CheckResult]:
             f"{settings.destinations} defines no destinations, so no events are delivered",
             "Add a destination to the file as a [destinations.NAME] table",
         )
-    return report_ok("destinations", ", ".join(config.configs))
+    # A staging system may have production's credentials, and requesting a token could revoke production's.
+    live = {
+        name: destination
+        for name, destination in created.items()
+        if not settings.dry_run and (not settings.dry_run_remote_events or config.configs[name].is_local())
+    }
+    tokens = check_access_tokens(live, settings)
+    for destination in created.values():
+        destination.close()
+    found = report_ok("destinations", ", ".join(config.configs))
+    return [found, *tokens] if tokens else found
 
 
 def check_routing(connection: Connection[Any], settings: Settings) -> CheckResult | list[CheckResult]:

@@ -11,7 +11,7 @@ from outbox_mail.settings import Settings
 def examine(settings: Settings) -> Iterator[CheckResult]:
     """Run all diagnostic checks and yield their results.
 
-    The checks do not change data or send messages. A failed check yields a result instead of raising an exception.
+    The checks send no messages and store nothing but OAuth tokens. A failed check yields a result instead of raising.
     """
     from outbox_mail.operations.doctor.runner import run_checks  # noqa: PLC0415 - would double the imports of ``status``
 

@@ -231,6 +231,7 @@ _WORKER: Final = (
             "outbox_processes",
             "outbox_minutes",
             "outbox_provider_records",
+            "outbox_oauth_tokens",
             *_SEARCH,
             "email_files_to_remove",
             *_SENT_TEMPLATES,

@@ -33,6 +33,10 @@ class TokenApi(FakeApi):
         self.refresh_token = "refresh-token-of-tests"  # noqa: S105 - test credential
         self.rotates = False
         """If true, each response issues a new refresh token and invalidates the previous one."""
+        self.revokes_previous = False
+        """If true, issuing an access token invalidates the earlier ones."""
+        self.refuses_early = False
+        """If true, no token is issued while another is in ``alive``."""
         self.requires_basic = False
         """If true, the client must authenticate with HTTP Basic instead of form fields."""
         self.public_key: Any = None
@@ -99,6 +103,10 @@ class TokenApi(FakeApi):
         )
 
     def _issue_token(self) -> Reply:
+        if self.refuses_early and self.alive:
+            return build_error_response(400, "invalid_grant", "The access token has not expired.")
+        if self.revokes_previous:
+            self.alive.clear()
         token = f"token-{len(self.given)}-".ljust(self.token_bytes, "x")
         self.given.append(token)
         self.alive.add(token)

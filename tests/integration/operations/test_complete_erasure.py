@@ -45,6 +45,7 @@ _FREE_OF_PERSONAL_DATA = {
     "outbox_event_holds": _HOLD_STATE,
     "outbox_journal": "channel action done_by",
     "outbox_minutes": "channel provider",
+    "outbox_oauth_tokens": "id ciphertext",
     "outbox_processes": "name kind host doing details",
     "outbox_provider_records": "channel provider state",
     "outbox_relay_state": "broker_mark",

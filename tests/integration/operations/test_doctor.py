@@ -304,9 +304,9 @@ def test_oauth_token_is_checked(settings: Settings, heartbeats: None) -> None:
             f"&client_id={api.client_id}&client_secret="
         )
         good, wrong = ({"provider_url": SecretStr(url + secret)} for secret in (api.key, "hunter2"))
-        assert run_doctor(settings, **good)["access token"].level is Severity.OK
         endpoint.next(Reply(503))
         assert find_problems(settings, **good) == {"access token": Severity.WARNING}
+        assert run_doctor(settings, **good)["access token"].level is Severity.OK
         assert find_problems(settings, **wrong) == {"access token": Severity.PROBLEM}
         found = run_doctor(settings, **wrong)
     assert "the secret may have expired" in found["access token"].found

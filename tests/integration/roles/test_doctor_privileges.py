@@ -22,7 +22,12 @@ def test_the_worker_role_can_run_every_check(login: Login, redis_url: str) -> No
 
 @pytest.mark.parametrize(
     "privilege",
-    ["ALL ON outbox_event_routes", "ALL ON outbox_event_remote_ids", "UPDATE (blocks) ON outbox_event_deliveries"],
+    [
+        "ALL ON outbox_event_routes",
+        "ALL ON outbox_event_remote_ids",
+        "ALL ON outbox_oauth_tokens",
+        "UPDATE (blocks) ON outbox_event_deliveries",
+    ],
 )
 def test_outdated_grants_are_a_problem(
     login: Login, redis_url: str, connection: psycopg.Connection[Any], privilege: str

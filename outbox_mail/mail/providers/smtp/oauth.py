@@ -68,6 +68,8 @@ class OAuthOptions:
     proxy: str | None = field(default=None, repr=False)
     client_auth: str = "body"
     """Where the client id and secret are sent: in the request ``body``, or with HTTP ``basic`` authentication."""
+    keeps_earlier_tokens: bool = False
+    """Whether the service is known to issue a token at any time without revoking earlier ones."""
 
 
 def parse_oauth_options(query: UrlOptions, service_name: str, mailbox: str, ca_file: str | None) -> OAuthOptions:
@@ -114,6 +116,7 @@ def parse_oauth_options(query: UrlOptions, service_name: str, mailbox: str, ca_f
         ca_file=ca_file,
         proxy=proxy,
         client_auth=client_auth,
+        keeps_earlier_tokens=service_name != "generic",
     )
 
 

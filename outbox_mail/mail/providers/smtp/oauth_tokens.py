@@ -34,6 +34,9 @@ class TokenSource(OAuthClient):
             refresh_token=options.refresh_token,
             client_auth=options.client_auth,
             sign_assertion=partial(_sign_jwt_assertion, options, key) if key else None,
+            assertion_key=key,
+            subject=options.mailbox if key else "",
+            keeps_earlier_tokens=options.keeps_earlier_tokens,
         )
         super().__init__(
             grant, HttpClient(HttpOptions(api=options.token_url, ca_file=options.ca_file, proxy=options.proxy))

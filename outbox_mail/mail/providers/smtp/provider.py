@@ -43,7 +43,7 @@ class SmtpProvider:
 
     def __init__(self, options: SmtpOptions) -> None:
         """Create the provider without connecting. Raises ``ConfigurationError`` if ``ca_file`` is unreadable."""
-        self._options = options
+        self._options, self.oauth_client = options, options.tokens
         self._context = None if options.tls is TlsMode.NONE else options.create_ssl_context()
         self._pid = os.getpid()
         self._pool = ConnectionPool(self._connect)
