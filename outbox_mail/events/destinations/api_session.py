@@ -254,7 +254,8 @@ class SessionClient(httpx.Client):
             params = request.url.params
             stale = {name for name in old.params if params.get(name) == old.params[name]}
             query = remove_fields(request.url.query.decode(), stale)
-            request.url = replace_query(request.url, add_missing_fields(query, encode_params(new.params)))
+            fresh = remove_fields(encode_params(new.params), set(old.params) - stale)
+            request.url = replace_query(request.url, add_missing_fields(query, fresh))
         self.base_url, request.url = _replace_base(self.base_url, old, new), _replace_base(request.url, old, new)
         if self.auth is old.auth:
             self.auth = new.auth  # type: ignore[assignment]  # The setter also accepts None.

@@ -366,10 +366,14 @@ def test_query_survives_a_new_login(build, server) -> None:
     sessions = iter(["first one", "second one"])
 
     def login(client):
-        client.params = {"session": next(sessions)}
+        client.params = {"session": next(sessions), "company": "north"}
+
+    def send(event, client):
+        client.params = client.params.remove("company")
+        client.get(f"orders?{FILTER}")
 
     server.replies, server.requests = [reply(status="401 Unauthorized"), reply()], []
-    deliver(build(lambda _, client: client.get(f"orders?{FILTER}").text, login, url=f"{server.url}/api?client=100"))
+    deliver(build(send, login, url=f"{server.url}/api?client=100"))
     assert [received.target.decode() for received, _ in server.requests] == [
         f"/api/orders?{FILTER}&session=first%20one&client=100",
         f"/api/orders?{FILTER}&client=100&session=second%20one",
