@@ -377,7 +377,7 @@ def forget(
     """
     from outbox_mail.operations.privacy.erase_events import erase_entity_events as erase
 
-    named = [found for raw in entities if (found := parse_entity(raw))]
+    named = [parse_entity(raw) for raw in entities]
     name = get_operator_name(by)
     if not yes:
         actions.confirm(f"erase the payloads of all events of {escape_control_characters(', '.join(entities))}?")

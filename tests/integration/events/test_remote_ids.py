@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -12,6 +14,7 @@ import pytest
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import ProviderAcceptance
+from tests.docs.guides import read_section
 from tests.support.event_worker import Connection, Worker, accept_order, worker
 
 __all__ = ["worker"]
@@ -334,3 +337,12 @@ def test_audit_log_names_neither_entities_nor_ids(worker: Worker) -> None:
         (action, "ayse", "restored", [listed["id"]]) for action in ("set_id", "confirm_ids", "clear_ids")
     ]
     assert "private" not in str(entries)
+
+
+def test_documented_commands_succeed(worker: Worker) -> None:
+    accept_order(worker, 42)
+    lines = re.findall(r"^outbox-mail events (.*)", read_section("call-an-api", "Manage remote IDs"), re.MULTILINE)
+    for arguments in map(shlex.split, lines):
+        assert worker.run(*arguments, *(["--yes"] if arguments[1] in {"confirm", "clear"} else [])).code == 0
+
+    assert list_ids(worker) == {}
