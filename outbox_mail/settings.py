@@ -170,7 +170,9 @@ class Settings(BaseSettings):
         5, ge=1, le=100, description="number of failed attempts after which a message becomes FAILED"
     )
     retry_schedule_seconds: Annotated[tuple[float, ...], NoDecode] = Field(
-        (30, 120, 600, 1800), description="delays before successive retries. Further retries use the last delay"
+        (30, 120, 600, 1800),
+        description="delays before successive retries. Further retries use the last delay. From the second attempt "
+        "on, an unknown outcome, such as a lost response, waits one step longer: by default 600 s instead of 120 s",
     )
     retry_jitter: float = Field(0.2, ge=0, le=1, description="maximum random fraction added to each retry delay")
     max_retry_after_seconds: float = Field(3600, gt=0, description="upper limit on a delay requested by a provider")

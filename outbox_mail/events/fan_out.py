@@ -11,9 +11,10 @@ from psycopg.types.json import Jsonb
 from outbox_mail.constants import Priority
 from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.destinations.patterns import to_like_pattern
-from outbox_mail.events.routes import Subscription, list_routes, merge_routes, register_routes
+from outbox_mail.events.routes import GAP_PREFIX, Subscription, list_routes, merge_routes, register_routes
 from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql
 from outbox_mail.outbox.db.locks import AdvisoryLock
+from outbox_mail.outbox.status import Status
 
 BATCH_SIZE: Final = 500
 """The maximum number of events routed per batch, so that event routing does not delay email."""
@@ -47,17 +48,18 @@ _ACTIVE_HOLD: Final = f"""
 
 # A backfill scans the events in (entity type, entity id, number) order, and its cursor divides the work: new events up
 # to the cursor are routed as usual, and those beyond it are left to the scan. So an entity's deliveries are always
-# created in order.
-_CURSOR: Final = """
+# created in order. A destination that was retired during a backfill may return with a second one, which is behind.
+_BACKFILLS: Final = f"""
     SELECT r.backfill_cursor ->> 0 AS entity_type, r.backfill_cursor ->> 1 AS entity_id,
-        (r.backfill_cursor ->> 2)::bigint AS seq, r.registered_at
-    FROM outbox_event_routes r WHERE r.destination = d.name AND r.backfill_cursor IS NOT NULL ORDER BY r.id LIMIT 1"""
+        (r.backfill_cursor ->> 2)::bigint AS seq, r.registered_at,
+        CASE WHEN starts_with(r.fingerprint, '{GAP_PREFIX}') THEN r.retired_at END AS gap_started_at
+    FROM outbox_event_routes r WHERE r.destination = d.name AND r.backfill_cursor IS NOT NULL"""
 
 # Patterns contain no spaces.
 _SUBSCRIPTIONS: Final = f"""
     SELECT d.*, c.*, ({_ACTIVE_HOLD}) AS hold_id
     FROM unnest(%(names)s::text[], %(patterns)s::text[], %(blocks)s::boolean[]) AS d (name, patterns, blocks)
-    LEFT JOIN LATERAL ({_CURSOR}) c ON true"""
+    LEFT JOIN LATERAL ({_BACKFILLS} ORDER BY r.id DESC LIMIT 1) c ON true"""
 
 # A route registered after the caller read the table must not miss events that were emitted after its registration.
 _ROUTES_UNCHANGED: Final = """
@@ -81,9 +83,11 @@ _ROUTE: Final = f"""
         WHERE d.seq IS NULL OR (b.entity_type, b.entity_id, b.seq) <= (d.entity_type, d.entity_id, d.seq)
         ORDER BY b.position
         ON CONFLICT (event_id, destination) DO NOTHING)
-    UPDATE outbox_events e SET routed_at = now() WHERE e.id = ANY (ARRAY(SELECT b.id FROM batch b))"""
+    UPDATE outbox_events e SET routed_at = statement_timestamp() WHERE e.id = ANY (ARRAY(SELECT b.id FROM batch b))"""
 
-# The relay's role cannot read event data, so it finds erased events in the audit log.
+# The relay's role cannot read event data, so it finds erased events in the audit log. Events from before a gap are
+# excluded by time, because retention may have removed their deliveries. Deliveries that were cancelled during the gap
+# become blocking: only an operator can decide whether later events make sense without them.
 _BACKFILL: Final = f"""
     WITH wanted AS MATERIALIZED ({_SUBSCRIPTIONS}),
     batch AS MATERIALIZED (
@@ -94,6 +98,19 @@ _BACKFILL: Final = f"""
     erased AS (
         SELECT unnest(j.message_ids) AS id FROM outbox_journal j
         WHERE j.action = 'forget' AND j.message_ids && ARRAY(SELECT b.id FROM batch b)),
+    backfills AS MATERIALIZED (SELECT s.* FROM wanted d CROSS JOIN LATERAL ({_BACKFILLS}) s),
+    candidates AS MATERIALIZED (
+        SELECT b.*, (SELECT min(coalesce(s.gap_started_at, '-infinity')) FROM backfills s
+            WHERE (b.entity_type, b.entity_id, b.seq) > (s.entity_type, s.entity_id, s.seq)) AS gap_started_at
+        FROM batch b JOIN wanted d ON b.type LIKE ANY (string_to_array(d.patterns, ' '))
+        WHERE b.id NOT IN (SELECT id FROM erased)),
+    blocked AS (
+        UPDATE outbox_event_deliveries m SET blocks = true WHERE m.id = ANY (ARRAY(
+            SELECT c.id FROM candidates b CROSS JOIN wanted d CROSS JOIN LATERAL (
+                SELECT c.id, c.status, c.error_code, c.failed_at FROM outbox_event_deliveries c
+                WHERE c.event_id = b.id AND c.destination = d.name LIMIT 1) c
+            WHERE d.blocks AND isfinite(b.gap_started_at) AND c.status = '{Status.FAILED}'
+                AND c.error_code = 'cancelled' AND c.failed_at >= b.gap_started_at))),
     inserted AS (
         INSERT INTO outbox_event_deliveries (id, event_id, destination, type, priority, entity_type, entity_id,
             ordering_key, ordering_seq, trace_context, blocks, tags, hold_id)
@@ -101,10 +118,15 @@ _BACKFILL: Final = f"""
             CASE WHEN b.routed_at < d.registered_at THEN {Priority.BULK.value} ELSE b.priority END,
             b.entity_type, b.entity_id, {build_ordering_key_sql("d.name", "b")}, b.seq, b.trace_context, d.blocks,
             CASE WHEN b.routed_at < d.registered_at THEN ARRAY['backfill'] ELSE '{{}}' END, d.hold_id
-        FROM batch b JOIN wanted d ON b.type LIKE ANY (string_to_array(d.patterns, ' '))
-        WHERE b.routed_at IS NOT NULL AND b.id NOT IN (SELECT id FROM erased)
+        FROM candidates b CROSS JOIN wanted d WHERE b.routed_at >= b.gap_started_at
         ON CONFLICT (event_id, destination) DO NOTHING)
     SELECT b.entity_type, b.entity_id, b.seq FROM batch b ORDER BY 1, 2, 3 OFFSET %(limit)s - 1"""
+
+_ADVANCE_CURSORS: Final = """
+    UPDATE outbox_event_routes SET backfill_cursor = %(cursor)s
+    WHERE destination = %(destination)s AND backfill_cursor IS NOT NULL AND (%(cursor)s::jsonb IS NULL
+        OR (backfill_cursor ->> 0, backfill_cursor ->> 1, (backfill_cursor ->> 2)::bigint)
+            < (%(cursor)s::jsonb ->> 0, %(cursor)s::jsonb ->> 1, (%(cursor)s::jsonb ->> 2)::bigint))"""
 
 
 def route_events(
@@ -138,11 +160,7 @@ def create_backfill_deliveries(connection: Connection[Any], *, limit: int = BATC
         for name, subscription in merge_routes(each for each in list_routes(connection) if each.backfilling).items():
             # The statement returns the last event of a full batch, and nothing at the end of the table.
             cursor = connection.execute(_BACKFILL, _build_routing_parameters({name: subscription}, limit)).fetchone()
-            connection.execute(
-                """UPDATE outbox_event_routes SET backfill_cursor = %s
-                    WHERE destination = %s AND backfill_cursor IS NOT NULL""",
-                [cursor and Jsonb(cursor), name],
-            )
+            connection.execute(_ADVANCE_CURSORS, {"cursor": cursor and Jsonb(cursor), "destination": name})
             more = more or cursor is not None
     return more
 

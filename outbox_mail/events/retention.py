@@ -18,7 +18,8 @@ _REMOVE: Final = """
         SELECT e.id FROM outbox_events e
         WHERE e.routed_at >= %(after)s AND e.routed_at < now() - make_interval(secs => %(older_than_seconds)s)
             AND NOT EXISTS (SELECT FROM outbox_event_deliveries d WHERE d.event_id = e.id)
-            AND NOT EXISTS (SELECT FROM outbox_event_routes WHERE backfill_cursor IS NOT NULL AND retired_at IS NULL)
+            AND NOT EXISTS (SELECT FROM outbox_event_routes b JOIN outbox_event_routes r USING (destination)
+                WHERE b.backfill_cursor IS NOT NULL AND r.retired_at IS NULL)
         ORDER BY e.routed_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED),
     removed AS (DELETE FROM outbox_events e WHERE e.id = ANY (ARRAY(SELECT o.id FROM old o)) RETURNING e.routed_at)
     SELECT count(*), coalesce(max(routed_at), '-infinity')::text FROM removed"""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -17,13 +18,33 @@ from psycopg import Connection
 from psycopg.rows import class_row
 
 from outbox_mail.events.destinations.config import DestinationConfig
+from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.process_registry import FRESH_SECONDS
 from outbox_mail.outbox.status import Status
+
+_log = logging.getLogger(__name__)
 
 HEARTBEAT_KEY: Final = "routes"
 """The key in the heartbeat JSON under which a process lists its destinations and the hashes of their settings."""
 
 IS_RUNNING_SQL: Final = f"p.progress_at > now() - make_interval(secs => {FRESH_SECONDS})"
+
+GAP_PREFIX: Final = "gap "
+"""The start of the fingerprint of a row that records a period in which a destination had no active route.
+
+Such a row is never active. The period lasts from its ``retired_at`` to its ``registered_at``.
+"""
+
+_FIRST_CURSOR: Final = """'["", "", 0]'::jsonb"""
+
+# The fingerprint is derived from the start of the gap, so processes that register concurrently record it only once.
+_RECORD_GAP: Final = f"""
+    INSERT INTO outbox_event_routes
+        (destination, fingerprint, events, after_failure, maintenance, backfill_cursor, retired_at)
+    SELECT %(destination)s, '{GAP_PREFIX}' || extract(epoch FROM max(retired_at)), '{{}}', %(after_failure)s, '{{}}',
+        CASE WHEN %(backfill)s THEN {_FIRST_CURSOR} END, max(retired_at)
+    FROM outbox_event_routes WHERE destination = %(destination)s HAVING bool_and(retired_at IS NOT NULL)
+    ON CONFLICT DO NOTHING RETURNING retired_at"""
 
 # Existing deliveries identify a destination that predates the routes table, which must not be backfilled.
 _REGISTER: Final = f"""
@@ -33,7 +54,7 @@ _REGISTER: Final = f"""
             AND NOT EXISTS (SELECT FROM outbox_event_routes WHERE destination = %(destination)s)
             AND NOT EXISTS (SELECT FROM outbox_event_deliveries
                 WHERE destination = %(destination)s AND status <> '{Status.FAILED}')
-        THEN '["", "", 0]'::jsonb END)
+        THEN {_FIRST_CURSOR} END)
     ON CONFLICT (destination, fingerprint) DO UPDATE SET retired_at = NULL"""
 
 
@@ -83,7 +104,10 @@ def _extract_routing_settings(destination: DestinationConfig) -> dict[str, Any]:
 
 
 def register_routes(connection: Connection[Any], destinations: Mapping[str, DestinationConfig]) -> None:
-    """Store the routing settings of each destination in the routes table, unless they are already active there."""
+    """Store the routing settings of each destination in the routes table, unless they are already active there.
+
+    With ``backfill``, a new destination gets all stored events, and a retired one gets those that it has missed.
+    """
     if not destinations:
         return
     active = connection.execute("SELECT destination, fingerprint FROM outbox_event_routes WHERE retired_at IS NULL")
@@ -92,7 +116,15 @@ def register_routes(connection: Connection[Any], destinations: Mapping[str, Dest
         with connection.transaction():
             for name, fingerprint in sorted(missing):
                 row = {"destination": name, "fingerprint": fingerprint, "backfill": destinations[name].backfill}
-                connection.execute(_REGISTER, row | _extract_routing_settings(destinations[name]))
+                row |= _extract_routing_settings(destinations[name])
+                if (gap := connection.execute(_RECORD_GAP, row).fetchone()) and not destinations[name].backfill:
+                    _log.warning("route_gap_skipped", extra={"destination": name, "retired_at": gap[0].isoformat()})
+                connection.execute(_REGISTER, row)
+
+
+def lock_routing(connection: Connection[Any]) -> None:
+    """Wait until no relay is creating deliveries, and keep relays from doing so until the transaction ends."""
+    connection.execute(f"SELECT pg_advisory_xact_lock({AdvisoryLock.ROUTING})")
 
 
 def register_worker_routes(

@@ -57,7 +57,7 @@ class DestinationConfig:
     limit: SendLimit = field(default_factory=SendLimit)
     maintenance: tuple[MaintenanceWindow, ...] = ()
     backfill: bool = False
-    """Whether a newly added destination also receives the stored events that were emitted before it was added."""
+    """Whether a new or returning destination also receives the stored events that it has missed."""
     is_local: Callable[[], bool] = field(default=lambda: False, compare=False, repr=False)
     """A function that returns whether the destination is on this machine."""
     at_most_once: bool = False

@@ -10,7 +10,13 @@ from psycopg import Connection
 from outbox_mail.errors import UsageError
 from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.routes import Route, build_route_processes_query, compute_route_fingerprints, list_routes
+from outbox_mail.events.routes import (
+    Route,
+    build_route_processes_query,
+    compute_route_fingerprints,
+    list_routes,
+    lock_routing,
+)
 from outbox_mail.operations.messages.actions import validate_actor, validate_reason
 from outbox_mail.outbox import audit_log
 
@@ -51,9 +57,11 @@ def retire_routes(connection: Connection[Any], routes: Sequence[Route], *, by: s
     by, reason = validate_actor(by), validate_reason(reason)
     retired = []
     with connection.transaction():
+        # A later backfill relies on retired_at to separate the events that were routed here from those that were not.
+        lock_routing(connection)
         for route in routes:
             if connection.execute(
-                f"""UPDATE outbox_event_routes r SET retired_at = now()
+                f"""UPDATE outbox_event_routes r SET retired_at = statement_timestamp()
                     WHERE r.destination = %s AND r.fingerprint = %s AND r.retired_at IS NULL
                         AND NOT EXISTS ({build_route_processes_query("r")})""",
                 [route.destination, route.fingerprint],

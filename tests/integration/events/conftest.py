@@ -13,8 +13,10 @@ import psycopg
 import pytest
 
 from outbox_mail.events.destinations.patterns import matches_any_pattern
+from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.deployment import Deployment
 from tests.integration.events.receiver import Receiver
+from tests.logins import build_role_url
 from tests.polling import LeastPrivilegeDeployment
 
 _EMIT = """
@@ -58,7 +60,8 @@ class EventPipeline:
         lines = []
         for name, keys in described.items():
             table = {"url": f"plain://127.0.0.1:{self.receiver.port}/{name}", "events": ["*"], **keys}
-            lines += [f"[destinations.{name}]", *(f"{key} = {value!r}" for key, value in table.items())]
+            values = {key: str(value).lower() if isinstance(value, bool) else repr(value) for key, value in table.items()}
+            lines += [f"[destinations.{name}]", *(f"{key} = {value}" for key, value in values.items())]
         path = self.folder / "destinations.toml"
         path.write_text("\n".join(lines))
         self.deployment.environment["OUTBOX_MAIL_DESTINATIONS"] = str(path)
@@ -68,6 +71,14 @@ class EventPipeline:
         """Emit ``each`` events for each of ``entities`` orders, starting at order ``first``, in one transaction."""
         given = {"type": type_, "entities": entities, "each": each, "first": first}
         self.deployment.query(_EMIT + " RETURNING 1", given)
+
+    def run(self, *arguments: str) -> Any:
+        """Run a command as an operator who has the current destinations file."""
+        return CommandRunner(
+            OUTBOX_MAIL_DATABASE_URL=build_role_url("console", self.deployment.database_url),
+            OUTBOX_MAIL_DESTINATIONS=str(self.folder / "destinations.toml"),
+            USER="ayse",
+        )(*arguments)
 
     def connect(self) -> psycopg.Connection[Any]:
         """Open a producer connection."""

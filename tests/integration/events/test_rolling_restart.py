@@ -75,11 +75,33 @@ def test_a_backfill_precedes_the_live_events_of_each_entity(pipeline: EventPipel
     process.wait()
     pipeline.emit("order.cancelled", entities=10)
 
-    pipeline.write_destinations(erp={}, crm={})
-    with (pipeline.folder / "destinations.toml").open("a") as file:
-        file.write("\nbackfill = true\n")
+    pipeline.write_destinations(erp={}, crm={"backfill": True})
     pipeline.deployment.start("relay.standalone")
 
     pipeline.deployment.wait_until(lambda: pipeline.all_accepted("erp", "crm"))
     for name in ("erp", "crm"):
         assert pipeline.receiver.list_sequences(name) == {f"order/{n}": [1, 2] for n in range(1, 11)}
+
+
+def test_a_returning_destination_receives_the_gap_before_newer_events(pipeline: EventPipeline) -> None:
+    deployment = pipeline.deployment
+    pipeline.write_destinations(erp={}, crm={})
+    process = deployment.start("relay.standalone")
+    pipeline.emit(entities=10)
+    deployment.wait_until(lambda: pipeline.all_accepted("erp", "crm"))
+    process.terminate()
+    process.wait()
+    pipeline.write_destinations(erp={})
+    deployment.start("relay.standalone")
+    assert pipeline.run("events", "retire", "crm", "--reason", "test", "--yes").code == 0
+    deployment.query("DELETE FROM outbox_event_deliveries WHERE destination = 'crm' RETURNING 1")
+    pipeline.emit(entities=10, each=2)
+    deployment.wait_until(lambda: pipeline.all_accepted("erp"))
+
+    pipeline.write_destinations(erp={}, crm={"backfill": True})
+    deployment.start("relay.standalone")
+    pipeline.emit(entities=10)
+
+    deployment.wait_until(lambda: pipeline.all_accepted("erp") and pipeline.count_deliveries("crm").accepted == 30)
+    assert pipeline.receiver.list_sequences("crm") == {f"order/{n}": [1, 2, 3, 4] for n in range(1, 11)}
+    assert len(pipeline.receiver.requests["crm"]) == 40

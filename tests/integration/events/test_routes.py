@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,7 @@ from outbox_mail.outbox.holds.circuit_breaker import lock_circuit
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.command import CommandRunner
+from outbox_mail.testing.waiting import wait_until
 from tests.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
@@ -256,6 +258,115 @@ def test_an_existing_destination_is_not_backfilled(connection: Connection, empti
     connection.execute(f"DELETE FROM {emptied}")
     register_routes(connection, configure("crm", "order.*", backfill=True))
     assert {each.backfilling for each in list_routes(connection)} == {False}
+
+
+def retire(connection: Connection, name: str) -> None:
+    set_workers(connection, ERP)
+    assert retire_routes(connection, find_unused_routes(connection, name, {}), by="ayse", reason="test")
+
+
+def list_deliveries(connection: Connection, name: str) -> list[tuple[str, int]]:
+    query = "SELECT entity_id, ordering_seq FROM outbox_event_deliveries WHERE destination = %s ORDER BY 1, 2"
+    return connection.execute(query, [name]).fetchall()
+
+
+@pytest.mark.parametrize("role", ["relay", "worker"])
+@pytest.mark.parametrize("pattern", ["*", "order.*"], ids=["same route", "changed route"])
+@pytest.mark.parametrize("archive", [True, False])
+def test_a_returning_destination_gets_only_the_gap(
+    connection: Connection, database_url: str, role: str, pattern: str, archive: bool
+) -> None:
+    set_workers(connection, ERP | CRM)
+    emit_and_route(connection)
+    retire(connection, "crm")
+    emit_and_route(connection)
+    emit_and_route(connection, order=2)
+    connection.execute("UPDATE outbox_event_deliveries SET status = 'SENT', sent_at = now() WHERE destination = 'crm'")
+    apply_event_retention(connection, Signals(), sent_days=0, failed_days=0, batch_size=10, archive=archive)
+
+    with psycopg.connect(build_role_url(role, database_url), autocommit=True) as process:
+        register_routes(process, configure("crm", pattern, backfill=True))
+    emit_and_route(connection, order=2)
+
+    assert list_deliveries(connection, "crm") == [("1", 2), ("2", 1), ("2", 2)]
+    assert not any(route.backfilling for route in list_routes(connection))
+
+
+def test_a_backfill_that_was_interrupted_by_retirement_is_completed(connection: Connection) -> None:
+    returning = configure("crm", backfill=True)
+    set_workers(connection, ERP)
+    for order in (1, 2, 3, 4):
+        emit_and_route(connection, order=order)
+    register_routes(connection, returning)
+    create_backfill_deliveries(connection, limit=3)
+    retire(connection, "crm")
+    connection.execute("DELETE FROM outbox_event_deliveries WHERE destination = 'crm'")
+    emit_and_route(connection, order=1)
+
+    register_routes(connection, returning)
+    while create_backfill_deliveries(connection, limit=1):
+        pass
+
+    assert list_deliveries(connection, "crm") == [("1", 2), ("4", 1)]
+
+
+def test_a_gap_is_recorded_once_by_concurrent_processes(connection: Connection, database_url: str) -> None:
+    register_routes(connection, CRM)
+    retire(connection, "crm")
+    emit_and_route(connection)
+    returning = configure("crm", backfill=True)
+
+    with ThreadPoolExecutor() as pool, psycopg.connect(database_url, autocommit=True) as other:
+        with connection.transaction():
+            register_routes(connection, returning)
+            second = pool.submit(register_routes, other, returning)
+            wait_until(lambda: connection.execute("SELECT FROM pg_locks WHERE NOT granted").rowcount)
+        second.result()
+
+    assert connection.execute("SELECT FROM outbox_event_routes WHERE backfill_cursor IS NOT NULL").rowcount == 1
+
+
+def test_retention_removes_no_event_while_a_gap_is_backfilled(connection: Connection) -> None:
+    register_routes(connection, CRM)
+    retire(connection, "crm")
+    emit_and_route(connection)
+    connection.execute("DELETE FROM outbox_event_deliveries")
+    register_routes(connection, configure("crm", backfill=True))
+
+    assert apply_event_retention(connection, Signals(), sent_days=0, failed_days=0, batch_size=9, archive=False) == 0
+
+
+def test_a_gap_without_backfill_is_logged(connection: Connection, caplog: pytest.LogCaptureFixture) -> None:
+    register_routes(connection, CRM)
+    retire(connection, "crm")
+    emit_and_route(connection)
+
+    register_routes(connection, CRM)
+    register_routes(connection, configure("crm", backfill=True))
+    emit_and_route(connection)
+
+    assert list_deliveries(connection, "crm") == [("1", 2)]
+    assert [record.destination for record in caplog.records if record.message == "route_gap_skipped"] == ["crm"]
+
+
+@pytest.mark.parametrize("action", ["requeue", "skip"])
+def test_events_cancelled_after_retirement_block_until_an_operator_decides(
+    connection: Connection, database_url: str, run: CommandRunner, action: str
+) -> None:
+    blocking = "SELECT entity_id FROM outbox_event_deliveries WHERE status = 'FAILED' AND blocks"
+    set_workers(connection, CRM)
+    emit_and_route(connection, order=1)
+    run("events", "cancel", "--destination", "crm", *CONFIRMED)
+    emit_and_route(connection, order=2)
+    retire(connection, "crm")
+    run("events", "cancel", "--destination", "crm", *CONFIRMED)
+
+    with psycopg.connect(build_role_url("relay", database_url), autocommit=True) as relay:
+        EventRouter(configure("crm", backfill=True)).create_deliveries(relay)
+
+    assert connection.execute(blocking).fetchall() == [("2",)]
+    assert run("events", action, "--destination", "crm", "--error-code", "cancelled", *CONFIRMED).code == 0
+    assert connection.execute(blocking).fetchall() == []
 
 
 def test_a_replay_warns_if_it_would_reorder(connection: Connection, run: CommandRunner, crm_file: Path) -> None:
