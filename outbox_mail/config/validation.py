@@ -90,10 +90,15 @@ def build_choice_validator(allowed: Collection[str]) -> AfterValidator:
     return build_predicate_validator(allowed.__contains__, f"must be one of {', '.join(allowed)}")
 
 
+def is_slug(name: str, max_length: int) -> bool:
+    """Return whether a name is short and made of lowercase letters, digits, hyphens and underscores."""
+    return re.fullmatch(f"[a-z0-9][a-z0-9_-]{{0,{max_length - 1}}}", name) is not None
+
+
 def build_slug_validator(max_length: int) -> AfterValidator:
     """Return a validator that accepts only short names made of lowercase letters, digits, hyphens and underscores."""
     return build_predicate_validator(
-        re.compile(f"[a-z0-9][a-z0-9_-]{{0,{max_length - 1}}}").fullmatch,
+        lambda name: is_slug(name, max_length),
         f"invalid name. Use up to {max_length} lowercase letters, digits, '-' and '_'",
     )
 

@@ -25,6 +25,8 @@ PRINTED = {
     "show": "http_422",
     "replay": "order.placed",
     "routes": "crm",
+    "rename": "Renamed erp to sap",
+    "destination": "destination",
 }
 
 
@@ -54,7 +56,9 @@ def test_documented_event_commands_succeed(
         )
         if command[1] == "cancel":
             connection.execute(f"UPDATE {EVENTS.table} SET destination = 'crm', status = 'PENDING', failed_at = NULL")
-        prompts = command[1] not in {"status", "list", "show", "routes"}
+        if command[1] == "rename":
+            file.write_text(file.read_text().replace("destinations.erp", "destinations.sap"))
+        prompts = command[1] not in {"status", "list", "show", "routes", "destination"}
         result = run(*command, *(["--yes"] if prompts else []))
         assert result.code == 0, result
         assert PRINTED.get(command[1], "1") in result.out
@@ -72,5 +76,9 @@ def test_documented_event_commands_succeed(
         "routes",
         "retire",
         "cancel",
+        "destination",
+        "rename",
+        "destination",
+        "destination",
         "forget",
     ]

@@ -1,9 +1,10 @@
-"""The commands ``events routes`` and ``events retire``."""
+"""The commands ``events routes``, ``events retire`` and ``events rename``."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -66,6 +67,57 @@ def retire(
         create_console().print(f"Routes retired: {len(retired)} of {len(unused)}.")
     if len(retired) < len(unused):
         raise typer.Exit(1)
+
+
+def rename(
+    old: Annotated[str, typer.Argument(help="The name under which the destination is stored.")],
+    new: Annotated[str, typer.Argument(help="The name in the new destinations file.")],
+    *,
+    reason: Annotated[
+        str | None,
+        typer.Option(
+            help="The reason to record in the audit log. Omit personal data. Required unless --dry-run is set."
+        ),
+    ] = None,
+    by: options.OperatorName = None,
+    merge: Annotated[
+        bool, typer.Option("--merge", help="Continue although events have already been sent under the new name.")
+    ] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Run the checks and count what would move, without changing anything.")
+    ] = False,
+    yes: options.Yes = False,
+    json: options.Json = False,
+) -> None:
+    """Rename a destination with its remote ids, deliveries, pauses and routes.
+
+    First pause the new name, change the destinations file, and restart the relays and workers. The old name is left
+    paused, so that a process with the old file cannot send to it. If the command is interrupted, run it again.
+    """
+    from outbox_mail.events.destinations.config import read_destinations
+    from outbox_mail.operations.events.rename_checks import validate_names
+    from outbox_mail.operations.events.rename_destination import plan_rename, rename_destination
+
+    reason, operator = "" if dry_run else actions.require_reason(reason), get_operator_name(by)
+    path = read_setting("OUTBOX_MAIL_DESTINATIONS")
+    validate_names(old, new, read_destinations(Path(path), os.environ).configs if path else None)
+    with connect_database() as connection:
+        counts = asdict(plan_rename(connection, old, new, merge=merge))
+        if not json:
+            columns = [name.replace("_", " ") for name in counts]
+            create_console().print(build_table(columns, [[f"{count:,}" for count in counts.values()]]))
+        if not dry_run:
+            if not yes:
+                actions.confirm(f"rename {old} to {new}?")
+            rename_destination(connection, old, new, by=operator, reason=reason, merge=merge)
+    if json:
+        print_json({"old": old, "new": new, "found": counts, "renamed": not dry_run})
+    elif not dry_run:
+        create_console().print(
+            f"Renamed {old} to {new}. If {new} is paused, run: outbox-mail resume destination {new}\n"
+            f"Once no process can start with the old file, run: outbox-mail resume destination {old}",
+            soft_wrap=True,
+        )
 
 
 def _print_routes(routes: Sequence[Route]) -> None:

@@ -14,7 +14,7 @@ import typer
 from outbox_mail.cli import options
 from outbox_mail.cli.commands import actions
 from outbox_mail.cli.commands.channel_commands import adapt_command_to_channel, build_channel_group
-from outbox_mail.cli.commands.event_routes import retire, show_routes
+from outbox_mail.cli.commands.event_routes import rename, retire, show_routes
 from outbox_mail.cli.commands.history import fetch_audit_entries, print_audit_log_on_not_found
 from outbox_mail.cli.commands.show import (
     MAX_ATTEMPTS_SHOWN,
@@ -112,6 +112,8 @@ def _print_report(found: DestinationsFileReport) -> None:
             )
     if found.unwanted:
         out.print(build_text(f"No destination subscribes to {', '.join(found.unwanted)}", "yellow"), soft_wrap=True)
+    for warning in found.warnings:
+        out.print(build_text(warning, "yellow"), soft_wrap=True)
 
 
 def _format_next_maintenance_window(item: DestinationReport) -> str:
@@ -439,3 +441,4 @@ app.command("secret")(secret)
 app.command("check")(check)
 app.command("routes")(show_routes)
 app.command("retire")(retire)
+app.command("rename")(rename)

@@ -35,6 +35,7 @@ from outbox_mail.outbox.deliver.rate_limits import Concurrency, RatePerSecond, S
 from outbox_mail.settings import Settings
 
 MAX_DEADLINE_SECONDS: Final = 600
+MAX_NAME_LENGTH: Final = 40
 _SOURCE: Final = re.compile(r"[A-Za-z0-9._~:/?#\[\]@!$&'()*+,;=%-]{1,200}")
 _TYPO_SIMILARITY: Final = 0.85
 """The ``difflib`` similarity ratio at which an unknown key is reported as a misspelling of a standard key.
@@ -119,7 +120,9 @@ class _DestinationsFileSchema(ConfigTable):
             _SOURCE.fullmatch, 'must be a URI reference, such as "/shop" or "https://shop.example"'
         ),
     ] = ConfiguredDestinations().source
-    destinations: dict[Annotated[str, build_slug_validator(40)], _DestinationSchema] = Field(default_factory=dict)
+    destinations: dict[Annotated[str, build_slug_validator(MAX_NAME_LENGTH)], _DestinationSchema] = Field(
+        default_factory=dict
+    )
 
 
 def load_destinations(settings: Settings) -> ConfiguredDestinations:

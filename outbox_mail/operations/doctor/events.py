@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC
 from typing import Any, Final
@@ -27,6 +27,7 @@ from outbox_mail.operations.doctor.finding import (
     report_warning,
 )
 from outbox_mail.operations.doctor.oauth import check_access_tokens
+from outbox_mail.operations.events.rename_checks import find_possible_renames
 from outbox_mail.operations.formatting import format_capped_count
 from outbox_mail.operations.status.processes import list_processes
 from outbox_mail.outbox.process_registry import FRESH_SECONDS
@@ -126,6 +127,21 @@ def check_route_consistency(connection: Connection[Any], settings: Settings) -> 
     return checks or [report_ok("routes", "the database and all destinations files agree")]
 
 
+def check_renamed_destinations(connection: Connection[Any], settings: Settings) -> list[CheckResult]:
+    """Warn if a destination seems to have been renamed in the destinations file, leaving its remote ids behind."""
+    try:
+        configured: dict[str, Sequence[str]] = {
+            name: config.events for name, config in load_destinations(settings).configs.items()
+        }
+    except ConfigurationError:
+        return []  # Reported by check_destinations.
+    configured = configured or {route.destination: route.events for route in list_routes(connection) if route.processes}
+    return [
+        report_warning(f"remote ids of {rename.old}", rename.description, rename.advice)
+        for rename in find_possible_renames(connection, configured)
+    ]
+
+
 def check_configured_destinations(connection: Connection[Any], settings: Settings) -> list[CheckResult]:
     """Report the delivery status of each destination in the destinations file.
 
@@ -223,4 +239,10 @@ def check_personal_data(connection: Connection[Any], _settings: Settings) -> lis
     ]
 
 
-CHECKS: Final = (check_routing, check_route_consistency, check_configured_destinations, check_personal_data)
+CHECKS: Final = (
+    check_routing,
+    check_renamed_destinations,
+    check_route_consistency,
+    check_configured_destinations,
+    check_personal_data,
+)

@@ -15,6 +15,7 @@ from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destinations.config import DestinationConfig, read_destinations
 from outbox_mail.events.destinations.patterns import matches_any_pattern
 from outbox_mail.events.outbox import EVENTS
+from outbox_mail.operations.events.rename_checks import find_possible_renames
 from outbox_mail.operations.holds.pause_resume import list_holds
 
 RECENT_EVENTS: Final = 10_000
@@ -56,6 +57,8 @@ class DestinationsFileReport:
     destinations: Sequence[DestinationReport]
     unwanted: Sequence[str]
     """The recently emitted event types that no destination receives."""
+    warnings: Sequence[str] = ()
+    """A warning for each destination that may have been renamed without its remote ids."""
 
 
 def check_destinations_file(
@@ -71,7 +74,13 @@ def check_destinations_file(
     planned = _list_scheduled_maintenance(connection) if connection else {}
     checked = [_check_destination(item, types, planned.get(item.name, ())) for item in found.configs.values()]
     subscribed = {type_ for item in checked for type_ in item.types}
-    return DestinationsFileReport(found.source, checked, [type_ for type_ in types if type_ not in subscribed])
+    renames = find_possible_renames(connection, {item.name: item.events for item in checked}) if connection else ()
+    return DestinationsFileReport(
+        found.source,
+        checked,
+        [type_ for type_ in types if type_ not in subscribed],
+        [f"{rename.description}. {rename.advice}" for rename in renames],
+    )
 
 
 def _check_destination(

@@ -274,6 +274,10 @@ _CONSOLE: Final = (
     Grant(_ALL, _HOLDS),
     Grant(_READ, _ROUTES),
     Grant("UPDATE", _ROUTES, ("retired_at",)),
+    # Needed to rename a destination.
+    Grant("UPDATE", (EVENTS.table, *_ROUTES), ("destination",)),
+    Grant("UPDATE", (EVENTS.archive,), ("destination", "provider")),
+    Grant("DELETE", _ROUTES),
     *_AUDIT_LOG_GRANTS,
     # AUDIT_LOG_GUARD_SQL limits this to recording the result of a bulk action once.
     Grant("UPDATE", _AUDIT_LOG, ("messages", "message_ids")),

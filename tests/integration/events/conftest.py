@@ -60,7 +60,9 @@ class EventPipeline:
         lines = []
         for name, keys in described.items():
             table = {"url": f"plain://127.0.0.1:{self.receiver.port}/{name}", "events": ["*"], **keys}
-            values = {key: str(value).lower() if isinstance(value, bool) else repr(value) for key, value in table.items()}
+            values = {
+                key: str(value).lower() if isinstance(value, bool) else repr(value) for key, value in table.items()
+            }
             lines += [f"[destinations.{name}]", *(f"{key} = {value}" for key, value in values.items())]
         path = self.folder / "destinations.toml"
         path.write_text("\n".join(lines))

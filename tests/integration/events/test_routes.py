@@ -9,18 +9,17 @@ from typing import Any
 
 import psycopg
 import pytest
-from psycopg.types.json import Jsonb
 
 from outbox_mail import emit
 from outbox_mail.config.maintenance_windows import parse_maintenance_window
 from outbox_mail.constants import Priority
 from outbox_mail.events import fan_out
-from outbox_mail.events.destinations.config import DestinationConfig, read_destinations
+from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import create_backfill_deliveries, route_events
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.retention import apply_event_retention
 from outbox_mail.events.router import EventRouter
-from outbox_mail.events.routes import Route, list_routes, register_routes, register_worker_routes
+from outbox_mail.events.routes import Route, list_routes, register_routes
 from outbox_mail.operations.doctor import Severity, events
 from outbox_mail.operations.events.retire_routes import find_unused_routes, retire_routes
 from outbox_mail.operations.privacy.erase_events import erase_entity_events
@@ -30,14 +29,10 @@ from outbox_mail.settings import load_settings
 from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.waiting import wait_until
 from tests.logins import build_role_url
+from tests.support.event_routes import File, configure, emit_and_route, set_workers
 
 Connection = psycopg.Connection[Any]
-File = dict[str, DestinationConfig]
 CONFIRMED = ("--reason", "test", "--yes", "--json")
-
-
-def configure(name: str, *patterns: str, **keys: Any) -> File:
-    return {name: DestinationConfig(name, patterns or ("*",), make=pytest.fail, **keys)}
 
 
 ERP, CRM = configure("erp"), configure("crm")
@@ -53,24 +48,6 @@ def crm_file(tmp_path: Path) -> Path:
     path = tmp_path / "destinations.toml"
     path.write_text('[destinations.crm]\nurl = "https://crm.example/"\nsecrets = ["env:KEY"]\nevents = ["*"]\n')
     return path
-
-
-def set_workers(connection: Connection, *files: File) -> None:
-    """Replace the running workers with one per file."""
-    connection.execute("DELETE FROM outbox_processes")
-    for pid, file in enumerate(files):
-        connection.execute(
-            "INSERT INTO outbox_processes (name, kind, host, pid, details) VALUES (%s, 'worker', 'a', %s, %s)",
-            [f"worker@a:{pid}", pid, Jsonb(register_worker_routes(file, connection))],
-        )
-
-
-def emit_and_route(connection: Connection, type_: str = "order.placed", *, order: int = 1) -> set[str]:
-    """Route one new event through a relay without a file, and return its destinations."""
-    id_ = emit(connection, type_, {}, entity=("order", order))
-    EventRouter({}).create_deliveries(connection)
-    rows = connection.execute("SELECT destination FROM outbox_event_deliveries WHERE event_id = %s", [id_])
-    return {name for (name,) in rows}
 
 
 def list_held(connection: Connection, kind: str) -> set[str]:
