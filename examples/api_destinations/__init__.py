@@ -1,1 +1,1 @@
-"""Functions that deliver events to business APIs. They were tested against local mocks only."""
+"""Functions that deliver events to business APIs. Only ``tryton`` was tested against a real system."""

@@ -1,0 +1,270 @@
+"""Real workers run the Tryton example against a real Tryton server, whose tables must then match the shop's."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Iterator
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+from psycopg.types.json import Jsonb
+
+from outbox_mail import emit
+from outbox_mail.testing.command import CommandRunner
+from outbox_mail.testing.deployment import Deployment
+from tests.support.mock_apis.example_deployment import configure_example, count_deliveries
+from tests.support.tryton import CUSTOMER, PASSWORD, SKUS, TEMPLATE, UNSALABLE_SKU, USER, LossyProxy, Sale, Tryton
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("tryton"),
+    pytest.mark.skipif(not TEMPLATE.exists(), reason="Tryton is not installed: run .ci/tryton"),
+]
+
+WRITES = {"sale.sale.create", "sale.sale.write", "sale.sale.cancel"}
+
+
+class Shop:
+    """An application that changes an order and emits its event in one transaction."""
+
+    def __init__(self, connection: psycopg.Connection[Any]) -> None:
+        self._connection = connection
+        self.event_count = 0
+        connection.execute("CREATE TABLE orders (reference text PRIMARY KEY, is_cancelled boolean, lines jsonb)")
+
+    def place(self, reference: str, skus: list[str] = SKUS[:2]) -> None:
+        self._save("order.placed", reference, "INSERT INTO orders VALUES (%(reference)s, false, %(lines)s)", skus)
+
+    def change(self, reference: str) -> None:
+        sql = "UPDATE orders SET lines = %(lines)s WHERE reference = %(reference)s"
+        self._save("order.changed", reference, sql, SKUS[1:4])
+
+    def cancel(self, reference: str) -> None:
+        sql = "UPDATE orders SET is_cancelled = true WHERE reference = %(reference)s"
+        self._save("order.cancelled", reference, sql, [])
+
+    def list_expected_sales(self) -> list[Sale]:
+        orders = self._connection.execute("SELECT reference, is_cancelled, lines FROM orders")
+        return sorted(
+            (
+                reference,
+                "cancelled" if is_cancelled else "draft",
+                [(line["sku"], line["quantity"], Decimal(line["price"])) for line in lines],
+            )
+            for reference, is_cancelled, lines in orders
+        )
+
+    def _save(self, event_type: str, reference: str, sql: str, skus: list[str]) -> None:
+        self.event_count += 1
+        # Each event has its own quantity, so that an event applied to the wrong sale or out of order shows.
+        lines = [{"sku": sku, "quantity": self.event_count, "price": "19.90"} for sku in skus]
+        with self._connection.transaction():
+            self._connection.execute(sql, {"reference": reference, "lines": Jsonb(lines)})
+            data = {"customer": CUSTOMER, "lines": lines}
+            emit(self._connection, type=event_type, entity=("order", reference), data=data)
+
+
+class Runbook:
+    """Runs the commands of the runbook for a restored ERP, as the manual gives them."""
+
+    def __init__(self, deployment: Deployment) -> None:
+        page = (deployment.root / "docs/operations/runbooks.md").read_text()
+        section = page.partition("\n## The ERP was restored from a backup\n")[2].partition("\n## ")[0]
+        self._commands = re.findall(r"`outbox-mail events ([^`]*)`", section)
+        self._deployment = deployment
+        self._values = {"erp": "tryton"}
+
+    def note_time(self, placeholder: str) -> None:
+        [(now,)] = self._deployment.query("SELECT clock_timestamp()")
+        self._values[placeholder] = now.isoformat()
+
+    def run(self, beginning: str) -> str:
+        """Run the command with the given beginning, and return its output."""
+        [command] = [each for each in self._commands if each.startswith(beginning)]
+        arguments = [self._values.get(word, word) for word in shlex.split(command)]
+        if arguments[0] in {"replay", "requeue"}:
+            arguments.append("--yes")
+        names = ("OUTBOX_MAIL_DATABASE_URL", "OUTBOX_MAIL_DESTINATIONS")
+        run = CommandRunner(**{name: self._deployment.environment[name] for name in names}, USER="ayse")
+        result = run("events", *arguments)
+        assert result.code == 0, result
+        return result.out
+
+
+@pytest.fixture(scope="module")
+def tryton(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tryton]:
+    server = Tryton(tmp_path_factory.mktemp("tryton"))
+    server.start()
+    try:
+        server.create_master_data()
+        yield server
+    finally:
+        server.stop()
+
+
+@pytest.fixture
+def proxy(tryton: Tryton) -> Iterator[LossyProxy]:
+    with LossyProxy(tryton) as proxy:
+        yield proxy
+        proxy.shutdown()
+
+
+@pytest.fixture
+def shop(deployment: Deployment, connection: psycopg.Connection[Any], tryton: Tryton, proxy: LossyProxy) -> Shop:
+    """A shop whose relay is running, and whose ERP has no sales. Each test starts its own workers."""
+    tryton.query("DELETE FROM sale_line")
+    tryton.query("DELETE FROM sale_sale")
+    configure_example(deployment, "tryton", proxy)
+    deployment.environment |= {"TRYTON_USER": USER, "TRYTON_PASSWORD": PASSWORD}
+    deployment.start_relay()
+    return Shop(connection)
+
+
+def wait_for_deliveries(deployment: Deployment, count: int) -> None:
+    """Wait until there are ``count`` deliveries, and all are SENT or FAILED."""
+    deployment.wait_until(
+        lambda: (counts := count_deliveries(deployment)).keys() <= {"SENT", "FAILED"} and sum(counts.values()) == count
+    )
+
+
+def list_errors(deployment: Deployment) -> list[str]:
+    rows = deployment.query("SELECT error_message FROM outbox_event_deliveries WHERE status = 'FAILED'")
+    return sorted(message for (message,) in rows)
+
+
+def assert_tryton_matches_shop(deployment: Deployment, tryton: Tryton, shop: Shop) -> None:
+    wait_for_deliveries(deployment, shop.event_count)
+    assert list_errors(deployment) == []
+    assert tryton.read_sales() == shop.list_expected_sales()
+
+
+def test_sales_follow_orders_across_an_expired_session(
+    deployment: Deployment, tryton: Tryton, proxy: LossyProxy, shop: Shop
+) -> None:
+    deployment.start_worker()
+    shop.place("A")
+    shop.place("B")
+    shop.place("large", SKUS)
+    assert_tryton_matches_shop(deployment, tryton, shop)
+    # Tryton labels a large response as gzip even if the request does not accept it.
+    assert any(b"Content-Encoding: gzip" in response for response in proxy.responses)
+
+    tryton.expire_sessions()
+    shop.change("A")
+    shop.cancel("B")
+    shop.place("C")
+    assert_tryton_matches_shop(deployment, tryton, shop)
+    assert any(response.startswith(b"HTTP/1.1 401") for response in proxy.responses)
+
+
+def test_lost_responses_create_no_duplicates(
+    deployment: Deployment, tryton: Tryton, proxy: LossyProxy, shop: Shop
+) -> None:
+    proxy.lossy_methods = WRITES
+    deployment.start_worker()
+    for reference in "ABCD":
+        shop.place(reference)
+        shop.change(reference)
+    shop.cancel("A")
+    shop.cancel("C")
+
+    assert_tryton_matches_shop(deployment, tryton, shop)
+    assert len(proxy.lost) == shop.event_count
+
+
+def test_killed_worker_creates_no_duplicates(
+    deployment: Deployment, tryton: Tryton, proxy: LossyProxy, shop: Shop
+) -> None:
+    deployment.start_beat(OUTBOX_MAIL_REAP_INTERVAL_SECONDS="1")
+    proxy.lossy_methods, proxy.keeps_client_waiting = WRITES, True
+    worker = deployment.start_worker()
+    for action in (shop.place, shop.change, shop.cancel):
+        action("A")
+        deployment.wait_until(lambda: len(proxy.lost) == shop.event_count)
+        worker.kill()
+        worker.wait()
+        # A lease short enough to wait for could also expire during a request on a busy machine.
+        deployment.query(
+            "UPDATE outbox_event_deliveries SET locked_at = now() - interval '1 hour' WHERE locked_at IS NOT NULL"
+            " RETURNING id"
+        )
+        worker = deployment.start_worker()
+        assert_tryton_matches_shop(deployment, tryton, shop)
+
+    assert deployment.query("SELECT reap_count FROM outbox_event_deliveries") == [(1,)] * 3
+
+
+def test_events_that_tryton_cannot_apply_become_dead_letters(
+    deployment: Deployment, tryton: Tryton, shop: Shop
+) -> None:
+    deployment.start_worker()
+    shop.place("A")
+    assert_tryton_matches_shop(deployment, tryton, shop)
+    tryton.query("UPDATE sale_sale SET state = 'confirmed'")
+
+    shop.cancel("A")
+    shop.place("B", ["unknown"])
+    shop.place("C", [UNSALABLE_SKU])
+    wait_for_deliveries(deployment, shop.event_count)
+
+    confirmed, not_salable, unknown = list_errors(deployment)
+    assert "its state is confirmed" in confirmed
+    assert UNSALABLE_SKU in not_salable
+    assert "no product.product with the code unknown" in unknown
+    assert [sale[:2] for sale in tryton.read_sales()] == [("A", "confirmed")]
+
+
+@pytest.mark.parametrize("damaged", [False, True], ids=["paused in time", "paused after damage"])
+def test_runbook_recovers_from_a_restore_that_reuses_ids(
+    damaged: bool, deployment: Deployment, tryton: Tryton, shop: Shop, tmp_path: Path
+) -> None:
+    runbook = Runbook(deployment)
+    deployment.start_worker()
+    shop.place("old")
+    assert_tryton_matches_shop(deployment, tryton, shop)
+    runbook.note_time("BACKUP")
+    tryton.back_up(backup := tmp_path / "backup.sqlite")
+    shop.change("old")
+    for reference in ("A", "open"):
+        shop.place(reference)
+        assert_tryton_matches_shop(deployment, tryton, shop)
+    if not damaged:
+        shop.cancel("A")
+        assert_tryton_matches_shop(deployment, tryton, shop)
+    reused_id = tryton.find_sale_id("A")
+
+    runbook.note_time("RESTORE")
+    tryton.restore(backup)
+    shop.place("B")
+    wait_for_deliveries(deployment, shop.event_count)
+    assert tryton.find_sale_id("B") == reused_id
+    if damaged:
+        # Nothing reveals the restore, so one event reaches B's sale and another finds no sale.
+        shop.cancel("A")
+        shop.change("open")
+        wait_for_deliveries(deployment, shop.event_count)
+        assert tryton.query("SELECT reference FROM sale_sale WHERE state = 'cancelled'") == [("B",)]
+        assert len(list_errors(deployment)) == 1
+
+    runbook.run("pause")
+    shop.change("B")
+    shop.cancel("open")
+    shop.place("C")
+    sent = json.loads(runbook.run("list --destination"))["messages"]
+    ids = json.loads(runbook.run("ids list erp --since"))["ids"]
+    assert sorted(each["entity"][1] for each in ids if each["remote_id"] == str(reused_id)) == ["A", "B"]
+    assert [each["type"] for each in sent if each["type"] != "order.placed"] == ["order.cancelled"] * damaged
+    if damaged:
+        # The two lists lead the operator to the sale that was cancelled by mistake.
+        tryton.call("sale.sale.draft", [reused_id])
+    runbook.run("replay erp --since")
+    runbook.run("requeue")
+    runbook.run("resume")
+
+    assert_tryton_matches_shop(deployment, tryton, shop)
+    assert "order:" not in runbook.run("ids list erp --stale")

@@ -1,0 +1,179 @@
+"""A real Tryton server, and a proxy that loses its responses."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import signal
+import socket
+import sqlite3
+import threading
+import time
+from contextlib import closing, suppress
+from decimal import Decimal
+from http.client import parse_headers
+from pathlib import Path
+from socketserver import StreamRequestHandler, ThreadingTCPServer
+from typing import Any
+
+import httpx
+
+from examples.api_destinations.tryton import call
+from outbox_mail.embedded.ports import LOOPBACK, pick_free_port
+from outbox_mail.embedded.process import spawn_child_process
+
+INSTALLATION = Path(__file__).parents[2] / ".state/tryton"
+TEMPLATE = INSTALLATION / "template.sqlite"
+USER, PASSWORD = "shop", "only-for-tests"
+CUSTOMER = "C-1"
+SKUS = [f"SKU-{number}" for number in range(40)]
+UNSALABLE_SKU = "SAMPLE"
+_TIMEOUT_SECONDS = 120
+
+Line = tuple[str, int, Decimal]
+"""The SKU, quantity and unit price."""
+Sale = tuple[str, str, list[Line]]
+"""The reference, state and lines."""
+
+
+class Tryton:
+    """A Tryton process with its own copy of the database that ``.ci/tryton`` creates."""
+
+    def __init__(self, folder: Path) -> None:
+        self.port = pick_free_port()
+        self._folder, self._database = folder, folder / "erp.sqlite"
+        shutil.copy(TEMPLATE, self._database)
+
+    def start(self) -> None:
+        """Start the server and wait until it accepts connections."""
+        environ = {
+            "TRYTOND_DATABASE__PATH": str(self._folder),
+            "TRYTOND_WEB__LISTEN": f"{LOOPBACK}:{self.port}",
+        }
+        command = [INSTALLATION / "bin/python", "-m", "trytond.cli", "--database", "erp"]
+        log_path = self._folder / "tryton.log"
+        with log_path.open("ab") as log:
+            self._process = spawn_child_process(command, log=log, death_signal=signal.SIGKILL, environ=environ)
+        deadline_at = time.monotonic() + _TIMEOUT_SECONDS
+        while self._process.poll() is None and time.monotonic() < deadline_at:
+            with suppress(ConnectionError), socket.create_connection((LOOPBACK, self.port)):
+                return
+            time.sleep(0.1)
+        self.stop()
+        raise AssertionError(f"Tryton did not start:\n{log_path.read_text()}")
+
+    def stop(self) -> None:
+        self._process.kill()
+        self._process.wait()
+
+    def call(self, method: str, *arguments: Any) -> Any:
+        """Call a model's method as the administrator."""
+        url = f"http://{LOOPBACK}:{self.port}/erp/"
+        with httpx.Client(base_url=url, auth=("admin", PASSWORD), timeout=_TIMEOUT_SECONDS, trust_env=False) as client:
+            return call(client, method, *arguments)
+
+    def create_master_data(self) -> None:
+        """Create a company, a customer, the products and a user who may only work with sales."""
+        [currency] = self.call("currency.currency.create", [{"name": "Euro", "code": "EUR", "symbol": "€"}])
+        owner, _ = self.call("party.party.create", [{"name": "Shop"}, {"name": "Ayşe", "code": CUSTOMER}])
+        [company] = self.call("company.company.create", [{"party": owner, "currency": currency}])
+        [unit] = self.call("product.uom.search", [["name", "=", "Unit"]])
+        product = {"type": "goods", "default_uom": unit, "sale_uom": unit, "products": [["create", [{}]]]}
+        self.call(
+            "product.template.create",
+            [product | {"name": sku, "code": sku, "salable": sku in SKUS} for sku in (*SKUS, UNSALABLE_SKU)],
+        )
+        groups = self.call("res.group.search", [["name", "=", "Sales"]])
+        access = {"groups": [["add", groups]], "companies": [["add", [company]]], "company": company}
+        self.call("res.user.create", [{"name": USER, "login": USER, "password": PASSWORD} | access])
+
+    def query(self, sql: str, *parameters: object) -> list[tuple[Any, ...]]:
+        """Run a statement directly on Tryton's database."""
+        with closing(sqlite3.connect(self._database, timeout=_TIMEOUT_SECONDS, isolation_level=None)) as connection:
+            return connection.execute(sql, parameters).fetchall()
+
+    def read_sales(self) -> list[Sale]:
+        """Return every sale in Tryton's tables, ordered by reference."""
+        sales = self.query("SELECT id, reference, state FROM sale_sale ORDER BY reference")
+        return [(reference, state, self._read_lines(id_)) for id_, reference, state in sales]
+
+    def find_sale_id(self, reference: str) -> int:
+        [(id_,)] = self.query("SELECT id FROM sale_sale WHERE reference = ?", reference)
+        return id_
+
+    def expire_sessions(self) -> None:
+        """Make all sessions older than Tryton's limit of 30 days."""
+        self.query("UPDATE ir_session SET create_date = datetime('now', '-31 days')")
+
+    def back_up(self, backup: Path) -> None:
+        self.query("VACUUM INTO ?", str(backup))
+
+    def restore(self, backup: Path) -> None:
+        """Restart the server with the database in the backup."""
+        self.stop()
+        for path in self._folder.glob("erp.sqlite*"):
+            path.unlink()
+        shutil.copy(backup, self._database)
+        self.start()
+
+    def _read_lines(self, sale_id: int) -> list[Line]:
+        rows = self.query(
+            "SELECT product.code, line.quantity, CAST(line.unit_price AS TEXT) FROM sale_line AS line"
+            " JOIN product_product AS product ON product.id = line.product WHERE line.sale = ? ORDER BY line.id",
+            sale_id,
+        )
+        return [(sku, quantity, Decimal(price)) for sku, quantity, price in rows]
+
+
+class LossyProxy(ThreadingTCPServer):
+    """An HTTP proxy that relays Tryton's responses byte for byte, or loses them after Tryton has committed."""
+
+    daemon_threads = True
+    request_queue_size = 128
+
+    def __init__(self, tryton: Tryton) -> None:
+        super().__init__((LOOPBACK, 0), _Handler)
+        self.target = (LOOPBACK, tryton.port)
+        self.origin = f"http://{LOOPBACK}:{self.server_address[1]}"
+        self.lossy_methods: set[str] = set()
+        """The methods whose first successful response for each sale is lost."""
+        self.keeps_client_waiting = False
+        """Whether a lost response leaves the connection open, instead of closing it."""
+        self.lost: set[tuple[str, str]] = set()
+        """The method and first argument of each call whose response was lost."""
+        self.responses: list[bytes] = []
+        threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
+
+    def should_lose(self, request: dict[str, Any], response: bytes) -> bool:
+        """Return whether to lose the response, and record the loss."""
+        method = request.get("method", "").removeprefix("model.")
+        if method not in self.lossy_methods or b'"result":' not in response:
+            return False
+        key = (method, json.dumps(request["params"][0]))
+        is_first = key not in self.lost
+        self.lost.add(key)
+        return is_first
+
+
+class _Handler(StreamRequestHandler):
+    server: LossyProxy
+
+    def handle(self) -> None:
+        # Tests kill workers and stop Tryton.
+        with suppress(ConnectionError):
+            if request_line := self.rfile.readline():
+                self._relay(request_line)
+
+    def _relay(self, request_line: bytes) -> None:
+        headers = parse_headers(self.rfile)
+        body = self.rfile.read(int(headers["Content-Length"]))
+        head = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+        with socket.create_connection(self.server.target) as upstream, upstream.makefile("rb") as reader:
+            upstream.sendall(request_line + head.encode() + b"\r\n" + body)
+            # Tryton closes the connection after each response.
+            response = reader.read()
+        self.server.responses.append(response)
+        if not self.server.should_lose(json.loads(body), response):
+            self.wfile.write(response)
+        elif self.server.keeps_client_waiting:
+            self.rfile.read()
