@@ -41,6 +41,7 @@ def downgrade() -> None:
 def _define_remote_id_columns() -> list[sa.Column[Any]]:
     return [
         sa.Column("first_seq", sa.BigInteger, comment="of the first event that returned an id; NULL: unknown"),
+        sa.Column("assigned_seq", sa.BigInteger, comment="of the event that assigned this value; 0: being renewed"),
         sa.Column(
             "assigned_at",
             sa.DateTime(timezone=True),

@@ -26,8 +26,8 @@ CLAIM_SQL: Final = """(
 _SAME_KEY: Final = "(n.entity_type, n.entity_id, n.destination) = (r.entity_type, r.entity_id, r.destination)"
 
 # A call stores nothing if an operator or a replay has changed the row since its claim. An older event overwrites a
-# newer event's id only if it is a replay and that id is still the one that it saw. Sorting makes concurrent batches
-# lock their rows in the same order. A delivery that was erased has no provider_message_id.
+# newer event's id only if it is a replay, that id is still the one that it saw, and no later event assigned it. Sorting
+# makes concurrent batches lock their rows in the same order. A delivery that was erased has no provider_message_id.
 STORE_SQL: Final = f"""
     WITH returned AS (
         SELECT DISTINCT ON (1, 2, 3) s.entity_type, s.entity_id, s.destination, s.ordering_seq AS seq, c.*
@@ -36,17 +36,19 @@ STORE_SQL: Final = f"""
         WHERE c.remote_id IS NOT NULL AND s.entity_type IS NOT NULL AND s.ordering_seq IS NOT NULL
             AND s.provider_message_id IS NOT NULL
         ORDER BY 1, 2, 3, 4 DESC)
-    INSERT INTO outbox_event_remote_ids AS r (entity_type, entity_id, destination, seq, first_seq, remote_id, url_hash)
-    SELECT n.entity_type, n.entity_id, n.destination, n.seq, n.seq, n.remote_id, n.url_hash FROM returned n
+    INSERT INTO outbox_event_remote_ids AS r
+        (entity_type, entity_id, destination, seq, first_seq, assigned_seq, remote_id, url_hash)
+    SELECT n.entity_type, n.entity_id, n.destination, n.seq, n.seq, n.seq, n.remote_id, n.url_hash FROM returned n
     WHERE n.revision IS NULL OR EXISTS (SELECT FROM outbox_event_remote_ids r WHERE {_SAME_KEY})
     ORDER BY 1, 2, 3
     ON CONFLICT (entity_type, entity_id, destination) DO UPDATE
     SET seq = greatest(r.seq, excluded.seq), remote_id = excluded.remote_id, stale = false,
         url_hash = coalesce(excluded.url_hash, r.url_hash),
         first_seq = CASE WHEN r.stale THEN excluded.seq ELSE r.first_seq END,
+        assigned_seq = CASE WHEN r.stale OR r.remote_id <> excluded.remote_id THEN excluded.seq ELSE r.assigned_seq END,
         assigned_at = CASE WHEN r.stale OR r.remote_id <> excluded.remote_id THEN now() ELSE r.assigned_at END
     WHERE EXISTS (SELECT FROM returned n WHERE {_SAME_KEY} AND coalesce(n.revision, 0) = r.revision
-        AND (n.seq >= r.seq OR n.replaces = r.remote_id))"""
+        AND (n.seq >= r.seq OR (n.replaces = r.remote_id AND n.seq >= coalesce(r.assigned_seq, r.seq))))"""
 
 
 class StoredRemoteId(NamedTuple):

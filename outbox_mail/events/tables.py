@@ -124,6 +124,7 @@ outbox_event_remote_ids: Final = Table(
         comment="identifies the row in the erasure log",
     ),
     Column("first_seq", BigInteger, comment="of the first event that returned an id; NULL: unknown"),
+    Column("assigned_seq", BigInteger, comment="of the event that assigned this value; 0: being renewed"),
     Column(
         "assigned_at",
         DateTime(timezone=True),

@@ -51,6 +51,10 @@ _SAVE: Final = """
         saved_claim = excluded.claims, claims = greatest(t.claims, excluded.claims),
         locked_until = CASE WHEN t.claims > excluded.claims THEN t.locked_until END
     WHERE t.saved_claim < excluded.claims"""
+# Another process may already be using the alias's row for newer tokens.
+_ADD_ALIAS: Final = """
+    INSERT INTO outbox_oauth_tokens (id, claims, saved_claim, ciphertext, expires_at)
+    VALUES (%(id)s, 1, 1, %(ciphertext)s, now() + interval '90 days') ON CONFLICT (id) DO NOTHING"""
 _PRUNE: Final = """
     DELETE FROM outbox_oauth_tokens
     WHERE id IN (SELECT id FROM outbox_oauth_tokens WHERE expires_at < now() FOR UPDATE SKIP LOCKED)"""
@@ -127,12 +131,11 @@ class TokenStore:
         }
         content = {"refresh_token": grant.refresh_token, "access_tokens": tokens}
         # A rotated refresh token cannot be obtained again, so its row never expires.
-        rows = [_encrypt(grant.key, content) | {"claim": claim, "expires": not grant.refresh_token}]
-        if alias and alias != grant.key:
-            rows.append(_encrypt(alias, {"alias_of": grant.key.hex()}) | {"claim": 1, "expires": True})
+        row = _encrypt(grant.key, content) | {"claim": claim, "expires": not grant.refresh_token}
         with self._open_connection() as connection, connection.transaction():
-            for row in rows:
-                connection.execute(_SAVE, row)
+            connection.execute(_SAVE, row)
+            if alias and alias != grant.key:
+                connection.execute(_ADD_ALIAS, _encrypt(alias, {"alias_of": grant.key.hex()}))
             connection.execute(_PRUNE)
 
     @contextmanager

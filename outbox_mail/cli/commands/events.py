@@ -315,7 +315,8 @@ def replay(
             sys.stderr.write(
                 f"outbox-mail: warning: the replay marks {format_quantity(stale, 'remote id')} as stale, and cannot "
                 f"renew {unrenewed:,} of them. Events wait for a stale id until it is renewed, set, cleared or "
-                f"confirmed. If {destination} has lost no documents, add --keep-ids.\n"
+                f"confirmed. If {destination} has lost no documents, add --keep-ids, or a function that does not look "
+                "for a document first will create it again.\n"
             )
         if (found.ids or stale) and not (yes or dry_run):
             minutes = f" in {max(1, round(len(found.ids) / rate / 60)):,} min" if rate else ""

@@ -10,7 +10,7 @@ from functools import cache
 from typing import Any, Final
 
 _CONNECTION_EXCEPTION: Final = "08000"
-_UNAVAILABLE_SQLSTATES: Final = ("08", "25006", "53", "57P", "58")
+_UNAVAILABLE_SQLSTATES: Final = ("08", "25006", "530", "531", "532", "533", "57P", "58")
 """SQLSTATE prefixes that indicate an unavailable or temporarily read-only server."""
 
 _sessions_by_thread: Final[dict[int, set[Any]]] = {}

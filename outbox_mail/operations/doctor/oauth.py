@@ -43,13 +43,14 @@ def check_access_token(name: str, provider: object) -> CheckResult | None:
     """
     if (client := find_oauth_client(provider)) is None:
         return None
+    if not can_store_tokens():
+        # A request could use up a rotating refresh token, and the next one could not be stored.
+        found = f"not checked for {name}, because processes cannot share tokens without the cryptography package"
+        return report_warning(_TITLE, found, "Install outbox-mail[http] again")
     try:
         is_new = client.check_credentials(Deadline.after(_REQUEST_SECONDS))
     except ProviderError as error:
         if error.error_class is ErrorClass.OPERATOR:
             return report_problem(_TITLE, f"{name}: {error}", "Its messages are delayed until the error is fixed")
         return report_warning(_TITLE, f"{name}: {error}", "Delivery resumes automatically when a token is available")
-    if not can_store_tokens():
-        found = f"obtained for {name}, but processes cannot share it without the cryptography package"
-        return report_warning(_TITLE, found, "Install outbox-mail[http] again")
     return report_ok(_TITLE, f"obtained for {name}" if is_new else f"the stored token for {name} has not expired")

@@ -188,7 +188,7 @@ def plan_replay(
                 f"events: more than {limit:,} events match. Narrow the filter, or use outbox-mail events replay"
             )
         ids = [id_ for id_, _ in rows]
-        stale = find_stale_ids(connection, destination.name, ids, since=criteria.since, entity=criteria.entity)
+        stale = find_stale_ids(connection, destination.name, ids, criteria)
         out_of_order = _count_out_of_order_events(connection, destination.name, ids)
     return ReplayPlan(
         ids, Counter(type_ for _, type_ in rows), out_of_order, len(stale), len(stale) - sum(stale.values())
@@ -234,11 +234,11 @@ def replay_events(
     """
     if rate is not None and not rate > 0:
         raise UsageError("rate", f"must be positive, got {rate:g}", "Specify events per second, such as 20")
-    criteria, stale = criteria or ReplayFilter(), []
+    criteria, stale = criteria or ReplayFilter(), dict[UUID, bool]()
     if not keep_ids:
         with extend_timeout(connection), connection.transaction():
             connection.execute("SET LOCAL statement_timeout = 0")
-            stale = [*find_stale_ids(connection, destination.name, ids, since=criteria.since, entity=criteria.entity)]
+            stale = find_stale_ids(connection, destination.name, ids, criteria)
     if not (ids or stale):
         return 0
     by, reason = validate_actor(by), validate_reason(reason)

@@ -1,10 +1,12 @@
 """Functions use the application's database across an outage, and keep no connection or transaction of their own."""
 
 import pytest
+from psycopg import errors
 from sqlalchemy.dialects import postgresql
 from sqlalchemy.schema import CreateTable
 
 from outbox_mail import emit
+from outbox_mail.events.destinations.api_errors import classify_exception
 from outbox_mail.events.tables import outbox_inbox
 from tests.support.proxy import Proxy
 
@@ -51,3 +53,11 @@ def test_events_wait_for_the_database_and_leave_nothing_open(
 
         deployment.wait_until(lambda: count_deliveries("status = 'SENT' AND attempt_count = 0") == 100)
     assert deployment.query("SELECT count(*) FROM seen") == [(100,)]
+
+
+@pytest.mark.parametrize(
+    ("error", "code"),
+    [(errors.TooManyConnections, "database_unavailable"), (errors.ConfigurationLimitExceeded, "function_error")],
+)
+def test_only_an_error_of_the_whole_server_is_an_outage(error, code) -> None:
+    assert classify_exception("erp", error(), str).code == code

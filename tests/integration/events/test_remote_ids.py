@@ -76,7 +76,8 @@ def place_and_cancel(worker: Worker) -> tuple[UUID, UUID]:
 
 def convert_to_format_8(worker: Worker) -> None:
     worker.connection.execute(
-        "UPDATE outbox_event_remote_ids SET first_seq = DEFAULT, assigned_at = DEFAULT, url_hash = DEFAULT"
+        """UPDATE outbox_event_remote_ids
+            SET first_seq = DEFAULT, assigned_seq = DEFAULT, assigned_at = DEFAULT, url_hash = DEFAULT"""
     )
 
 
@@ -153,6 +154,52 @@ def test_event_that_replaced_an_id_after_the_backup_waits(worker: Worker) -> Non
     worker.replay("--since", backup)
 
     assert_waits(worker, placed, STALE)
+
+
+@pytest.mark.parametrize("old_format", [False, True])
+@pytest.mark.parametrize("arguments", [(), ("--keep-ids",)])
+def test_partial_replay_does_not_bring_back_an_earlier_id(worker: Worker, arguments, old_format) -> None:
+    worker.deliver(quoted := worker.emit("order.quoted"), "Q-1")
+    worker.deliver(worker.emit(), "SO-1")
+    if old_format:
+        convert_to_format_8(worker)
+    worker.replay("--type", "order.quoted", *arguments)
+    worker.deliver(quoted, "Q-1")
+
+    assert list_ids(worker)["1"][0] == "SO-1"
+
+
+@pytest.mark.parametrize("old_format", [False, True])
+def test_full_replay_renews_each_id_in_turn(worker: Worker, old_format: bool) -> None:
+    worker.deliver(quoted := worker.emit("order.quoted"), "Q-1")
+    worker.deliver(placed := worker.emit(), "SO-1")
+    if old_format:
+        convert_to_format_8(worker)
+    worker.replay("--since", "1h")
+    worker.deliver(quoted, "Q-9")
+
+    assert worker.deliver(placed, "SO-9").remote_id == "Q-9"
+    assert list_ids(worker) == {"1": ("SO-9", "valid")}
+
+
+@pytest.mark.parametrize("arguments", [("--type", "order.shipped"), ("--until", "30m")])
+def test_replay_leaves_the_ids_of_excluded_entities_valid(worker: Worker, arguments: tuple[str, ...]) -> None:
+    accept_order(worker, 1)
+    worker.run("replay", "erp", "--since", "1h", *arguments, *REASON, "--yes")
+
+    assert list_ids(worker) == {"1": ("SO-1", "valid")}
+
+
+def test_old_id_from_before_all_retained_deliveries_is_kept(worker: Worker) -> None:
+    accept_order(worker, 1)
+    worker.apply_retention(archive=False)
+    accept_order(worker, 2)
+    backup = read_time(worker)
+    accept_order(worker, 3)
+    convert_to_format_8(worker)
+    worker.replay("--since", backup)
+
+    assert list(list_ids(worker, "--stale")) == ["3"]
 
 
 def test_replay_of_one_entity_leaves_other_ids_valid(worker: Worker) -> None:

@@ -244,3 +244,24 @@ def test_tokens_are_encrypted_and_only_workers_can_read_them(service: Service, c
     assert [role for role in DATABASE_ROLES if connection.execute(query, [f"outbox_{role}"]).fetchone()[0]] == [
         "worker"
     ]
+
+
+def test_a_late_save_does_not_displace_newer_tokens(service: Service, tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(oauth, "_SAVE_SECONDS", 0.3)
+    service.api.rotates, file, is_cut_off = True, write_token_file(tmp_path), threading.Event()
+    late, other = service.start(refresh_token=file), service.start(refresh_token=file)
+
+    def connect() -> Any:
+        if is_cut_off.is_set():
+            raise psycopg.OperationalError
+        return service.connect()
+
+    late.use_store(TokenStore(connect))
+    service.run_during_next_request(is_cut_off.set)
+    get(late)
+    service.run_during_next_request(lambda: (is_cut_off.clear(), late._saver.join()))
+    token = get(other)
+    other._saver.join()
+
+    assert get(service.start(refresh_token=file)) == token
+    assert renew(service.start(refresh_token=file)) != token

@@ -79,14 +79,14 @@ def test_destination_token_is_requested_once_and_not_in_a_dry_run(
     assert check_destinations(settings)[1].level is Severity.PROBLEM
 
 
-def test_tokens_work_unshared_without_cryptography(
+def test_no_token_is_used_up_without_cryptography(
     endpoint: ApiServer, database_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(oauth_store, "find_spec", lambda _: None)
 
     _, token = check_provider(build_settings(database_url, provider_url=build_smtp_url(endpoint, 1)))
 
-    assert (token.level, len(endpoint.api.given)) == (Severity.WARNING, 1)
+    assert (token.level, len(endpoint.api.given)) == (Severity.WARNING, 0)
     assert "cryptography" in token.found
 
 
