@@ -18,7 +18,7 @@ from outbox_mail.outbox.status import Status
 
 _EXAMPLES: Final = 5
 _REGISTRATION_SECONDS: Final = 5
-"""How long a route's registration may have taken to commit. Relays did not use the route in that time."""
+"""The time allowed for a route's registration to commit. Relays cannot see the route until then."""
 
 # Workers of earlier releases do not report their destinations, so assume that they have all of them.
 _PROCESSES: Final = f"""
@@ -76,7 +76,7 @@ class PossibleRename(NamedTuple):
         new = self.candidates[0] if len(self.candidates) == 1 else "NEW"
         return (
             f"If it was renamed, run outbox-mail events rename {self.old} {new} --reason renamed. "
-            f"If it is gone for good, run outbox-mail events ids clear {self.old} --reason removed"
+            f"If it was removed permanently, run outbox-mail events ids clear {self.old} --reason removed"
         )
 
 

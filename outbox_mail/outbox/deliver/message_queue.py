@@ -28,7 +28,7 @@ _LONGEST_RETRY_SECONDS: Final = 0.5
 _LIMITED_SECONDS: Final = 2 * _LONGEST_RETRY_SECONDS
 """The period after a denied slot in which a line counts as limited, and so takes no room in the queue."""
 _CATCH_UP_SECONDS: Final = 0.01
-"""The lateness that a line makes up for, so that high rates do not depend on punctual wake-ups."""
+"""The longest wake-up delay that a line compensates for, so that late timers do not lower a high rate."""
 _ARRIVALS: Final = count()
 
 

@@ -174,7 +174,7 @@ class RateLimiter:
             if not (result and result.taken):
                 self._add_threads(provider, -1)
         if not result.taken:
-            # Asking again halfway through the lead leaves the slot to a thread that can claim as it records a send.
+            # Idle threads retry late, so that a busy thread gets the slot and batches its claim with its last send.
             raise _make_busy_error(provider, result, lead_seconds / 2)
         return Slot(provider, limits, token)
 
