@@ -281,7 +281,8 @@ def assert_emails_finish(old: OldOutbox, shell: Shell, new: Deployment) -> None:
 
     emails = [message_from_bytes(each.data, policy=policy.default) for each in new.sink.accepted]
     names = [email["Subject"].removeprefix("Hello ") for email in emails]
-    assert (Counter(names[:-2]), names[-2:]) == (Counter(running), ["paused", "ordered"])
+    assert Counter(names[:-2]) == Counter(running)
+    assert names[-2:] == ["paused", "ordered"]
     assert [part.get_content() for part in emails[-2].iter_attachments()] == ["Mug,2"]
 
 

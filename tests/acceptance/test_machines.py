@@ -112,7 +112,9 @@ def test_no_email_is_lost_when_a_worker_is_partitioned(deployment: Deployment, n
         deployment.wait_until(deployment.all_sent(EMAIL_COUNT), START_SECONDS)
 
     ledger = deployment.build_delivery_report()
-    assert (ledger.lost, ledger.sent_but_not_accepted, ledger.accepted_but_not_sent) == (0, 0, 0)
+    assert ledger.lost == 0
+    assert ledger.sent_but_not_accepted == 0
+    assert ledger.accepted_but_not_sent == 0
     assert ledger.copies <= THREADS
 
 

@@ -87,7 +87,9 @@ def test_outage_of_the_only_provider_delays_email_without_failing_it(deployment:
     deployment.wait_until(deployment.all_sent(ROWS), DRAIN_SECONDS)
 
     ledger = deployment.build_delivery_report()
-    assert (ledger.lost, ledger.copies, ledger.sent_but_not_accepted) == (0, 0, 0)
+    assert ledger.lost == 0
+    assert ledger.copies == 0
+    assert ledger.sent_but_not_accepted == 0
     assert count_messages(deployment, "attempt_count > 0") == 0
     # Delivery ramps up from 20 emails in the first second, by a factor of 1.4 per second.
     early = [mail for mail in sink.accepted if mail.accepted_at < recovered_at + 3]

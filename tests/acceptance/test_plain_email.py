@@ -67,9 +67,12 @@ def test_content_arrives_unchanged(
 
     both, generated, empty = outbox_delivers()
 
-    assert (both.header("Subject"), both.text.strip(), both.html.strip()) == (JINJA, JINJA, html)
+    assert both.header("Subject") == JINJA
+    assert both.text.strip() == JINJA
+    assert both.html.strip() == html
     assert b64encode(b"%PDF-1") in both.data
-    assert (generated.text.strip(), empty.header("Subject")) == ("Hello", "Subject only")
+    assert generated.text.strip() == "Hello"
+    assert empty.header("Subject") == "Subject only"
 
 
 def test_async_bulk_and_idempotent_calls(connection: Connection, database_url: str) -> None:
@@ -126,7 +129,8 @@ def test_commands_show_content_unless_it_is_sensitive(
     assert stored == {"subject": "Code", "html": "(hidden)", "$secrets": {"html": None}}
     assert run("show", str(public), "--parameters", "--json").json["parameters"]["text"] == "Welcome"
     content = run("read", str(public), "--json").json
-    assert (content["text"], content["exact"]) == ("Welcome", True)
+    assert content["text"] == "Welcome"
+    assert content["exact"] is True
 
 
 @pytest.mark.parametrize("evidence", ["old email", "snapshot"])

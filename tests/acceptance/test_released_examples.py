@@ -60,7 +60,8 @@ def test_demo_delivers_every_email_and_event(checkout: Path, tmp_path: Path) -> 
     output = run_module(checkout, "examples.demo", *options, PYTHONPATH=str(checkout))
 
     outcome = json.loads(output.splitlines()[-1])
-    assert (outcome["ok"], outcome["orders"]) == (True, 20)
+    assert outcome["ok"] is True
+    assert outcome["orders"] == 20
 
 
 def test_api_destinations_call_their_apis(deployment: Deployment, format_8_release: Path, tmp_path: Path) -> None:

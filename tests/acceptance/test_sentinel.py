@@ -146,7 +146,8 @@ def test_delivery_continues_after_master_failover(
     print(f"limits shared after {time.monotonic() - failed_at:.1f} s")
     assert all("broker_master_changed" in deployment.log(each) for each in processes)
     report = deployment.build_delivery_report()
-    assert (report.lost, report.copies) == (0, 0)
+    assert report.lost == 0
+    assert report.copies == 0
     if failure == signal.SIGKILL:
         url = deployment.environment["OUTBOX_MAIL_BROKER_URL"]
         assert probe_broker(url, 2, master_name=MASTER, sentinel_password=SENTINEL_PASSWORD) == "noeviction"

@@ -58,7 +58,8 @@ def test_order_and_confirmation_commit_together(
     assert message["status"] == "PENDING"
     assert message["to"] == ["Ayşe Yılmaz <ayse@posta.example>"]
     assert message["locale"] == "tr"
-    assert (message["entity_type"], message["entity_id"]) == ("order", str(placed.order.id))
+    assert message["entity_type"] == "order"
+    assert message["entity_id"] == str(placed.order.id)
     assert message["parameters"]["order"]["total"] == "₺83,00"
 
 

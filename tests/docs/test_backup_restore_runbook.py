@@ -128,7 +128,8 @@ def test_runbook_sends_nothing_erased_or_suppressed(deployment: Deployment, post
         shop.start_services()
         shop.wait_for_backlog()
         deployment.end()
-        assert (len(receiver.requests["crm"]), len(deployment.sink.accepted)) == (5, 2)
+        assert len(receiver.requests["crm"]) == 5
+        assert len(deployment.sink.accepted) == 2
         [(now,)] = deployment.query("SELECT now()")
         shop.values["TIME"] = now.isoformat()
         assert shop.run("person", ADA, "--erase", "--yes").code == 0

@@ -167,7 +167,8 @@ def test_sqs_recipe_keeps_order_and_deduplicates(
 @pytest.mark.usefixtures("aws_environment")
 def test_sqs_recipe_waits_during_an_outage(build) -> None:
     error = catch_failure(build(load_function("Use an SDK"), url=None, allow=None), at_most_once=True)
-    assert (error.error_class, error.code) == (ErrorClass.UNAVAILABLE, "retry_later")
+    assert error.error_class == ErrorClass.UNAVAILABLE
+    assert error.code == "retry_later"
 
 
 @pytest.mark.usefixtures("aws_environment")
@@ -209,5 +210,7 @@ def test_locked_order_is_postponed() -> None:
 
     locked = run_api_function(send, **event, responses=[httpx.Response(423)])
 
-    assert (locked.outcome, locked.error.code, locked.error.retry_after_seconds) == ("wait", "event_postponed", 60)
+    assert locked.outcome == "wait"
+    assert locked.error.code == "event_postponed"
+    assert locked.error.retry_after_seconds == 60
     assert run_api_function(send, **event, responses=[httpx.Response(204)]).outcome == "sent"

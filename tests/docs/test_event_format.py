@@ -92,7 +92,8 @@ def test_example_receiver_verifies_and_deduplicates(receiver: int, tmp_path: Pat
 
     with pytest.raises(ProviderError) as caught:
         send(OTHER)
-    assert (caught.value.code, caught.value.error_class) == ("http_401", ErrorClass.OPERATOR)
+    assert caught.value.code == "http_401"
+    assert caught.value.error_class == ErrorClass.OPERATOR
     send(OLD)
     send(OTHER, NEW)
     with time_machine.travel(0), pytest.raises(ProviderError, match="401"):

@@ -64,7 +64,8 @@ def test_each_url_sends_an_email(root: Path, secrets: Path) -> None:
             provider = provider_from_url(local + (f"&token_url={endpoint.url}" if "oauth=" in url else ""))
             provider.send(build_composed_email(), Deadline.after(10))
             provider.close()
-            assert (len(sink.accepted), sink.violations) == (1, [])
+            assert len(sink.accepted) == 1
+            assert sink.violations == []
 
 
 def test_each_command_exists(root: Path) -> None:

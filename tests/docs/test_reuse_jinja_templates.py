@@ -70,4 +70,5 @@ def test_fixtures_console_and_sent_email(
     finally:
         database.close()
     sent = reconstruct_content(connection, id_, settings)
-    assert (sent.subject, sent.exact) == (SUBJECT, False)
+    assert sent.subject == SUBJECT
+    assert sent.exact is False

@@ -55,7 +55,8 @@ def test_token_example_is_valid(page: str, tmp_path: Path) -> None:
     caller = read_tokens_file(tmp_path / "tokens.toml", {}, ["file:///srv/mail-files"]).find_by_token("x")
 
     assert caller is not None
-    assert (caller.templates, caller.rate_per_second) == (("ORDER_*",), 20)
+    assert caller.templates == ("ORDER_*",)
+    assert caller.rate_per_second == 20
 
 
 def test_event_and_error_examples_match_the_api(page: str) -> None:

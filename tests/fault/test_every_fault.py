@@ -102,8 +102,10 @@ def test_competing_processes_send_a_backlog_without_duplicates(root: Path, tmp_p
         cluster.emails.enqueue_batch(["bulk"] * BACKLOG)
         emails, events = reconcile(cluster)
 
-        assert (emails.find_violations(), events.find_violations()) == ({}, {})
-        assert (emails.copies, cluster.count_attempts()) == (0, 0)
+        assert emails.find_violations() == {}
+        assert events.find_violations() == {}
+        assert emails.copies == 0
+        assert cluster.count_attempts() == 0
 
 
 @pytest.mark.parametrize("fault", ALONE, ids=lambda fault: fault.name)

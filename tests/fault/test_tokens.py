@@ -43,7 +43,8 @@ def test_email_waits_for_rotated_secret_without_logging_it(deployment: Deploymen
         deployment.end()
 
     assert deployment.query("SELECT DISTINCT attempt_count FROM email_messages") == [(0,)]
-    assert (deployment.build_delivery_report().copies, deployment.sink.violations) == (0, [])
+    assert deployment.build_delivery_report().copies == 0
+    assert deployment.sink.violations == []
     shown = "".join(deployment.log(child) for child in deployment.children)
     shown += str(deployment.query("SELECT * FROM outbox_holds")) + str(deployment.query("SELECT * FROM email_attempts"))
     assert "oauth_refused" in shown

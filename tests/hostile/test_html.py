@@ -108,7 +108,8 @@ thread.join()
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=250, check=False)
 
-    assert (done.returncode, done.stdout) == (0, "True\n"), done.stderr
+    assert done.returncode == 0, done.stderr
+    assert done.stdout == "True\n", done.stderr
 
 
 @pytest.mark.parametrize(

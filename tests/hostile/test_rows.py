@@ -95,7 +95,8 @@ def test_invalid_row_fails_permanently_and_names_the_field(row: dict[str, Any], 
 def test_invalid_rendered_content_fails_permanently(content: RenderedContent, code: str) -> None:
     with pytest.raises(ComposeError) as caught:
         compose_email(content)
-    assert (caught.value.code, caught.value.error_class) == (code, ErrorClass.PERMANENT)
+    assert caught.value.code == code
+    assert caught.value.error_class == ErrorClass.PERMANENT
 
 
 FIELDS: Final = Counter(

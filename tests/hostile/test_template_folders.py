@@ -72,4 +72,5 @@ def require_waiting(templates: Templates, name: str, *, because: str = "OUTBOX_M
     """Assert that rendering raises an error that keeps the email waiting for an operator's fix."""
     with pytest.raises(TemplateError, match=because) as caught:
         templates.render(name, {})
-    assert (caught.value.code, caught.value.error_class) == ("template_unreadable", ErrorClass.UNAVAILABLE)
+    assert caught.value.code == "template_unreadable"
+    assert caught.value.error_class == ErrorClass.UNAVAILABLE

@@ -187,7 +187,8 @@ def test_application_filter_is_also_applied(connection: psycopg.Connection[Any],
         database_url, MetaData(), include_name=combine_filters(include_name, without_geography)
     )
 
-    assert (kind, table.name) == ("remove_table", "email_preferences")
+    assert kind == "remove_table"
+    assert table.name == "email_preferences"
 
 
 def test_integration_requires_only_alembic() -> None:

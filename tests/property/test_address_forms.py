@@ -37,7 +37,8 @@ def test_standard_library_parses_formatted_mailbox(name: str, address: str) -> N
         return
     header = mailbox.format_header()
     ((phrase, found),) = getaddresses([header])
-    assert (str(make_header(decode_header(phrase))), found) == (mailbox.display_name, mailbox.envelope)
+    assert str(make_header(decode_header(phrase))) == mailbox.display_name
+    assert found == mailbox.envelope
     assert [parsed.addr_spec for parsed in default.header_factory("To", header).addresses] == [mailbox.envelope]
     for word in re.findall(r"=\?utf-8\?[qb]\?[^?]*\?=", header):
         assert len(word) <= 75

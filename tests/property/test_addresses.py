@@ -49,7 +49,9 @@ def test_fast_path_agrees_with_validator(local_part: str, domain: str) -> None:
         f"{local_part}@{domain}", check_deliverability=False, globally_deliverable=False, strict=True
     )
     assert valid.local_part.lower() == quick.local_part.lower()
-    assert (valid.domain, valid.ascii_domain, valid.display_name) == (quick.domain, quick.domain, None)
+    assert valid.domain == quick.domain
+    assert valid.ascii_domain == quick.domain
+    assert valid.display_name is None
     assert not valid.smtputf8
 
 

@@ -241,8 +241,10 @@ class LifecycleMachine(RuleBasedStateMachine):
         assert {row["id"] for row in rows} == set(self.model)
         for row in rows:
             known = self.model[row["id"]]
-            assert (row["status"], row["claims"]) == (known.status, known.claims)
-            assert (row["attempt_count"], row["reap_count"]) == (known.attempts, known.reaps)
+            assert row["status"] == known.status
+            assert row["claims"] == known.claims
+            assert row["attempt_count"] == known.attempts
+            assert row["reap_count"] == known.reaps
             for status, stamp in STATUS_TIMESTAMPS.items():
                 assert (row[stamp] is not None) is (row["status"] == status)
         self.check_transitions_are_legal({row["id"]: Status(row["status"]) for row in rows})

@@ -59,7 +59,8 @@ def one_order_that_always_requests_a_pause_waits_alone(simulator):
     run = play(simulator, [order, *repeat(100, 1, kind=PLACED)], stop_at=200)
 
     assert measure_longest_delay(run, range(40, 101)) < 2
-    assert (run.rows[0].status, run.rows[0].attempt_count) == ("PENDING", 0)
+    assert run.rows[0].status == "PENDING"
+    assert run.rows[0].attempt_count == 0
     assert count_calls(run, 0) < 10
 
 
@@ -157,7 +158,8 @@ def one_forbidden_order_becomes_a_dead_letter(simulator):
     messages = [Message(1, PLACED, rejection=Reply("HTTP", 403)), *repeat(22, 160, kind=PLACED)]
     run = play(simulator, [*messages, Message(10, PLACED)], event_protocol="function", stop_at=3600)
 
-    assert (run.rows[0].status, run.rows[0].attempt_count) == ("FAILED", 5)
+    assert run.rows[0].status == "FAILED"
+    assert run.rows[0].attempt_count == 5
 
 
 @case
@@ -173,7 +175,8 @@ def an_unknown_user_or_status_422_fails_at_once(simulator):
     messages = [*repeat(8, 0, rejection=unknown), *repeat(8, 0, kind=PLACED, rejection=Reply("HTTP", 422))]
     run = play(simulator, messages, stop_at=2)
 
-    assert (list_statuses(run, bad=True), len(run.calls)) == ({"FAILED"}, 16)
+    assert list_statuses(run, bad=True) == {"FAILED"}
+    assert len(run.calls) == 16
 
 
 @case
@@ -181,7 +184,8 @@ def an_at_most_once_email_lost_at_the_fallback_is_not_sent_again(simulator):
     faults = Fault(PRIMARY, 0, 100, LOCAL_ERROR), Fault(FALLBACK, 2, 1, Reply("LOST"))
     run = play(simulator, [Message(2, "ONCE"), Message(2), *repeat(3, 0)], *faults, has_fallback=True, stop_at=200)
 
-    assert (run.rows[0].status, run.rows[0].error_code) == ("FAILED", "outcome_unknown")
+    assert run.rows[0].status == "FAILED"
+    assert run.rows[0].error_code == "outcome_unknown"
 
 
 @case
@@ -251,7 +255,8 @@ def a_busy_server_may_reject_a_message_twice_by_chance(simulator):
     faults = Fault(PRIMARY, 1, 0.5, busy), Fault(PRIMARY, 2.9, 1.5, busy)
     run = play(simulator, [Message(1), Message(0), Message(2)], *faults, stop_at=100)
 
-    assert (count_calls(run, 0), run.rows[0].attempt_count) == (3, 0)
+    assert count_calls(run, 0) == 3
+    assert run.rows[0].attempt_count == 0
 
 
 @case
@@ -272,7 +277,8 @@ def lost_responses_cause_few_duplicates(simulator):
     assert len(run.calls) < 80 + 20
 
     run = play(simulator, [Message(0, rejection=Reply("LOST"))], stop_at=20_000)
-    assert (run.rows[0].error_code, len(run.calls)) == ("outcome_unknown", 5)
+    assert run.rows[0].error_code == "outcome_unknown"
+    assert len(run.calls) == 5
     assert run.rows[0].ended_at > 3600
 
 
@@ -330,11 +336,14 @@ def a_transient_error_follows_the_retry_schedule(simulator):
     messages = [Message(1, rejection=LOCAL_ERROR), Message(10), Message(100), Message(500)]
     run = play(simulator, messages, max_attempts=3, stop_at=2000)
 
-    assert (run.rows[0].status, run.rows[0].attempt_count, count_calls(run, 0)) == ("FAILED", 3, 3)
+    assert run.rows[0].status == "FAILED"
+    assert run.rows[0].attempt_count == 3
+    assert count_calls(run, 0) == 3
     assert 150 < run.rows[0].ended_at < 185
 
     run = play(simulator, messages, max_attempts=2, stop_at=2000)
-    assert (run.rows[0].status, count_calls(run, 0)) == ("FAILED", 2)
+    assert run.rows[0].status == "FAILED"
+    assert count_calls(run, 0) == 2
 
 
 @case
@@ -407,7 +416,8 @@ def email_returns_from_the_fallback_to_the_primary(simulator):
     run = play(simulator, repeat(10, 3), Fault(PRIMARY, 0, 5, Reply("CONNECT")), has_fallback=True, stop_at=40)
 
     providers = [call.provider for call in run.calls if call.received]
-    assert (providers[0], providers[-1]) == (FALLBACK, PRIMARY)
+    assert providers[0] == FALLBACK
+    assert providers[-1] == PRIMARY
 
 
 @case

@@ -46,7 +46,8 @@ class ComposeProject:
         with (self.folder / ".env").open("a") as file:
             file.writelines(f"{name}={value}\n" for name, value in variables.items())
         result = self.run_config()
-        assert (result.returncode, result.stderr) == (0, "")
+        assert result.returncode == 0
+        assert result.stderr == ""
         services: dict[str, Any] = json.loads(result.stdout.replace("$$", "$"))["services"]
         for service in services.values():
             environment = service.get("environment", {})

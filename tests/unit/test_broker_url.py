@@ -45,7 +45,8 @@ def test_invalid_option_is_ignored_and_named_without_its_value(option: str) -> N
     (warning,) = broker.warnings
     assert option.partition("=")[0] in warning.partition(". ")[0]
     assert "hunter2" not in warning
-    assert (broker.address, broker.connection_options) == ("redis://127.0.0.1/0", {})
+    assert broker.address == "redis://127.0.0.1/0"
+    assert broker.connection_options == {}
 
 
 @pytest.mark.parametrize("option", ["ssl=true", "ssl_cert_reqs=require", "ssl_ca_cert=/ca.pem", "ssl_check_hostname=x"])
@@ -57,7 +58,8 @@ def test_ignored_tls_option_still_enables_verified_tls(option: str) -> None:
 @pytest.mark.parametrize("url", ["redis://127.0.0.1/0?ssl=False", "redis+socket:///s?ssl_cert_reqs=none"])
 def test_ignored_option_does_not_enable_unwanted_tls(url: str) -> None:
     broker = parse_broker_url(url)
-    assert (broker.tls_options, len(broker.warnings)) == ({}, 1)
+    assert broker.tls_options == {}
+    assert len(broker.warnings) == 1
 
 
 @pytest.mark.parametrize("password", ["1?hunter=x", "1?hunter"])

@@ -28,7 +28,8 @@ def test_time_and_forwarded_id_are_read(provider: str) -> None:
         for value, expected in ((str(id_), id_), ("order-42", None)):
             notification = build_notification(provider, kind, "p1", "a@example.com", **{ID_FIELD: value})
             [found] = BUILT_IN_PARSERS[provider](notification)
-            assert (found.message_id, found.occurred_at) == (expected, OCCURRED_AT)
+            assert found.message_id == expected
+            assert found.occurred_at == OCCURRED_AT
 
 
 @pytest.mark.parametrize("provider", BUILT_IN_PARSERS)
@@ -36,7 +37,9 @@ def test_time_and_forwarded_id_are_read(provider: str) -> None:
 def test_status_code_overrides_a_reported_hard_bounce(provider: str, code: str, kind: FeedbackKind) -> None:
     reply = f"host 5.7.1.20 said: 550 {code} no"
     [found] = BUILT_IN_PARSERS[provider](build_notification(provider, HARD, "p1", "a@example.com", reply))
-    assert (found.kind, found.code, found.text) == (kind, code, reply)
+    assert found.kind == kind
+    assert found.code == code
+    assert found.text == reply
 
 
 @pytest.mark.parametrize("provider", BUILT_IN_PARSERS)

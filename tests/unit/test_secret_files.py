@@ -38,7 +38,8 @@ def write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Write:
 )
 def test_secret_is_read_from_its_file(write: Write, content: bytes) -> None:
     write("OUTBOX_MAIL_DATABASE_URL", content)
-    assert (load_settings().database_url.get_secret_value(), read_database_url()) == (URL, URL)
+    assert load_settings().database_url.get_secret_value() == URL
+    assert read_database_url() == URL
 
 
 def test_every_secret_setting_supports_a_file(write: Write) -> None:
@@ -62,7 +63,8 @@ def test_every_secret_setting_supports_a_file(write: Write) -> None:
 def test_duplicate_or_missing_secret_fails_startup(write: Write, monkeypatch: pytest.MonkeyPatch) -> None:
     path = write("OUTBOX_MAIL_DATABASE_URL", URL.encode())
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", URL)
-    assert (load_settings().database_url.get_secret_value(), read_database_url()) == (URL, URL)
+    assert load_settings().database_url.get_secret_value() == URL
+    assert read_database_url() == URL
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", f"{URL}2")
     for read in (load_settings, read_database_url):
         with pytest.raises(

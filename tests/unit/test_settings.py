@@ -70,7 +70,8 @@ def test_invalid_database_url_error_hides_password(url: str, monkeypatch: pytest
 def test_all_libpq_url_forms_are_accepted(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", url)
     plain = f"postgresql://{url.partition('://')[2]}"
-    assert (load_settings().database_url.get_secret_value(), read_database_url()) == (plain, plain)
+    assert load_settings().database_url.get_secret_value() == plain
+    assert read_database_url() == plain
 
 
 @pytest.mark.parametrize(

@@ -48,7 +48,9 @@ def test_confirmation_goes_to_the_host_of_the_configured_topic(topic: str, host:
     client = RecordingClient()
     request_confirmation(client, topic, SubscribeURL="https://elsewhere.invalid/", Token="a&Action=Publish")
     [url] = map(urlsplit, client.urls)
-    assert (url.scheme, url.netloc, url.path) == ("https", host, "/")
+    assert url.scheme == "https"
+    assert url.netloc == host
+    assert url.path == "/"
     assert parse_qs(url.query) == {
         "Action": ["ConfirmSubscription"],
         "TopicArn": [topic],
@@ -61,7 +63,9 @@ def test_unknown_topic_or_invalid_token_causes_no_request(fields: dict[str, str]
     client = RecordingClient()
     with pytest.raises(ApiProblem) as caught:
         request_confirmation(client, **fields)
-    assert (caught.value.status, [caught.value.field], client.urls) == (422, list(fields), [])
+    assert caught.value.status == 422
+    assert [caught.value.field] == list(fields)
+    assert client.urls == []
 
 
 @pytest.mark.parametrize("status", [0, 302, 403])

@@ -64,7 +64,8 @@ def test_allowed_recipients_are_kept_and_others_redirected_once() -> None:
 
     assert composed.recipients == ("dev@example.com", "tester@example.com", "qa@example.org")
     shown = parse_headers(composed)
-    assert (shown["To"], shown["Cc"]) == ("dev@example.com", "tester@example.com, qa@example.org")
+    assert shown["To"] == "dev@example.com"
+    assert shown["Cc"] == "tester@example.com, qa@example.org"
     assert shown["X-Outbox-To"] is None
     assert rules.rule == "all but example.com, example.net redirected to qa@example.org"
     untouched = mail(rules, to=["dev@example.com"])

@@ -38,7 +38,8 @@ def test_kinds_are_read_and_soft_bounces_are_skipped() -> None:
     parsed = parse("Email Address,Suppression Reason\n" + "\n".join(f"a@example.com,{name}" for name in names))
 
     assert [kind for _, kind in parsed.entries] == ["hard_bounce", "complaint", "complaint"]
-    assert (parsed.soft_bounces, parsed.unknown) == (1, 1)
+    assert parsed.soft_bounces == 1
+    assert parsed.unknown == 1
 
 
 def test_invalid_rows_are_reported_by_line() -> None:

@@ -167,7 +167,8 @@ def test_each_row_has_the_expected_result(name: str) -> None:
     assert [address for address, _ in parsed.entries] == [f"{kind}@x.com" for _, kind in parsed.entries]
     skipped = Counter(soft=parsed.soft_bounces, active=parsed.active, unknown=parsed.unknown)
     assert Counter(kind.value for _, kind in parsed.entries) + skipped == expected
-    assert (parsed.skipped_values.total(), parsed.invalid) == (skipped.total(), [])
+    assert parsed.skipped_values.total() == skipped.total()
+    assert parsed.invalid == []
 
 
 @pytest.mark.parametrize(

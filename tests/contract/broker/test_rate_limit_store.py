@@ -116,7 +116,9 @@ def test_provider_pause_is_shared_and_capped(backend: Backend, client: redis.Red
 
     taken, wait_seconds, limit = acquire(create_store(backend), RATE)
 
-    assert (taken, round(wait_seconds, -3), limit) == (False, 2000, None)
+    assert taken is False
+    assert round(wait_seconds, -3) == 2000
+    assert limit is None
     assert create_store(backend).acquire("postmark", [ONE_AT_A_TIME], "token", timeout_seconds=0).taken
 
 

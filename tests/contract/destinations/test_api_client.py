@@ -359,7 +359,8 @@ def test_slash_is_added_if_the_server_requires_it(method, status, is_repeated, b
     seen = observe_function(Case(request(method, "?a=1", content=b"x"), redirect(status, "/api/")), build, server)
     assert seen["result"] == (b"ok" if is_repeated else "HTTPStatusError")
     assert seen["targets"] == ["/api?a=1", "/api/?a=1"][: 1 + is_repeated]
-    assert (set(seen["methods"]), set(seen["bodies"])) == ({method.encode()}, {b"x"})
+    assert set(seen["methods"]) == {method.encode()}
+    assert set(seen["bodies"]) == {b"x"}
 
 
 def test_query_survives_a_new_login(build, server) -> None:
@@ -387,7 +388,8 @@ def test_webhook_url_is_sent_as_written(params, build, server) -> None:
     result = deliver(build(None, login, call=None, secrets=[], url=f"{server.url}/ORDERS;v=2?client=100"))
     [(received, _)] = server.requests
     assert received.target.decode() == "/ORDERS;v=2?client=100" + ("&session=1" if params else "")
-    assert (dict(received.headers)[b"accept-encoding"], result.response_text) == (b"identity", "accepted")
+    assert dict(received.headers)[b"accept-encoding"] == b"identity"
+    assert result.response_text == "accepted"
 
 
 @pytest.mark.parametrize(

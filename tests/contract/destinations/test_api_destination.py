@@ -34,17 +34,24 @@ def create(event, client):
 def test_function_makes_several_requests_and_returns_the_remote_id(build, server) -> None:
     def send(event, client):
         assert isinstance(client, httpx.Client)
-        assert (event.may_be_duplicate, event.remote_id) == (True, "SO-0")
+        assert event.may_be_duplicate is True
+        assert event.remote_id == "SO-0"
         assert 0 < event.remaining_seconds <= 60
         client.get("orders", params={"ref": "a b"})
         return client.patch("/orders/1", json=event.data, headers={"If-Match": "7"}).json()["id"]
 
     result = deliver(build(send, headers={"User-Agent": "shop"}), may_be_duplicate=True, remote_id="SO-0")
 
-    assert (result.remote_id, result.response_status, result.response_text) == ("SO-1", 200, '{"id": "SO-1"}')
+    assert result.remote_id == "SO-1"
+    assert result.response_status == 200
+    assert result.response_text == '{"id": "SO-1"}'
     lookup, change = server.seen
-    assert (lookup.method, lookup.path, lookup.headers["user-agent"]) == ("GET", "/api/orders?ref=a%20b", "shop")
-    assert (change.method, change.path, change.headers["if-match"]) == ("PATCH", "/api/orders/1", "7")
+    assert lookup.method == "GET"
+    assert lookup.path == "/api/orders?ref=a%20b"
+    assert lookup.headers["user-agent"] == "shop"
+    assert change.method == "PATCH"
+    assert change.path == "/api/orders/1"
+    assert change.headers["if-match"] == "7"
     assert change.json() == {"order": 42}
 
 
@@ -66,7 +73,9 @@ def test_unchecked_error_status_is_never_a_success(status, error_class, reach, b
 
     server.next(Reply(status, b"no stock"))
     error = catch_failure(build(send))
-    assert (error.code, error.error_class, error.reach) == (f"http_{status}", error_class, reach)
+    assert error.code == f"http_{status}"
+    assert error.error_class == error_class
+    assert error.reach == reach
     assert str(error) == f"erp returned {status}: no stock"
     assert error.__notes__ == ["Request: POST /api/orders"]
 
@@ -102,7 +111,9 @@ def test_exceptions_are_classified(raised, code, error_class, pause_seconds, key
         raise raised
 
     error = catch_failure(build(send, **keys))
-    assert (error.code, error.error_class, error.pause_seconds) == (code, error_class, pause_seconds)
+    assert error.code == code
+    assert error.error_class == error_class
+    assert error.pause_seconds == pause_seconds
     # Erasure covers notes, which only the history stores, but not the holds that may quote the message.
     assert ("why" in str(error)) == (code == "event_refused")
     assert "why" in describe_error(error)
@@ -121,7 +132,9 @@ def test_postponing_affects_only_the_event(seconds, expected, build) -> None:
         raise PostponeEvent(seconds)
 
     error = catch_failure(build(send))
-    assert (error.reach, error.retry_after_seconds, error.pause_seconds) == (FailureScope.ONE, expected, None)
+    assert error.reach == FailureScope.ONE
+    assert error.retry_after_seconds == expected
+    assert error.pause_seconds is None
 
 
 def test_login_cannot_postpone_an_event(build) -> None:
@@ -129,7 +142,8 @@ def test_login_cannot_postpone_an_event(build) -> None:
         raise PostponeEvent(20)
 
     error = catch_failure(build(create, login))
-    assert (error.code, error.reach) == ("login_failed", FailureScope.ALL)
+    assert error.code == "login_failed"
+    assert error.reach == FailureScope.ALL
 
 
 def test_return_values(build) -> None:
@@ -137,7 +151,8 @@ def test_return_values(build) -> None:
         assert deliver(build(lambda *_, value=value: value)).remote_id == stored
     for value in [False, True, "", "x" * 256, "a\0b", {"id": 1}, 1.5, 10**5000, httpx.Response(200)]:
         error = catch_failure(build(lambda *_, value=value: value))
-        assert (error.code, error.error_class) == ("invalid_remote_id", ErrorClass.PERMANENT)
+        assert error.code == "invalid_remote_id"
+        assert error.error_class == ErrorClass.PERMANENT
 
 
 async def asynchronous(event, client):
@@ -231,7 +246,9 @@ def test_requests_stay_on_the_configured_origin_and_allowed_addresses(build, ser
 
 def test_invalid_header_affects_only_its_event(build, server) -> None:
     error = catch_failure(build(lambda _, client: client.get("orders", headers={"X-Note": "two\r\nlines"})))
-    assert (error.code, error.reach, server.seen) == ("http_request_invalid", FailureScope.ONE, [])
+    assert error.code == "http_request_invalid"
+    assert error.reach == FailureScope.ONE
+    assert server.seen == []
 
 
 def test_endless_response_is_an_error(build, server) -> None:
@@ -271,7 +288,9 @@ def test_overrun_sends_nothing_more_and_never_overlaps(fails, build, server) -> 
         release.set()
     result = late.result()
     if fails:
-        assert (result.code, result.error_class, result.reach) == ("timeout", ErrorClass.TRANSIENT, FailureScope.ONE)
+        assert result.code == "timeout"
+        assert result.error_class == ErrorClass.TRANSIENT
+        assert result.reach == FailureScope.ONE
         assert len(server.seen) == 1
     else:
         assert result.remote_id == "SO-1"

@@ -46,7 +46,8 @@ def test_destination_still_pauses_after_an_unknown_outcome() -> None:
         raise RetryLater(30)
 
     result = run_api_function(send, **ORDER, responses=[httpx.Response(200)], at_most_once=True)
-    assert (result.outcome, result.error.pause_seconds) == ("failed", 30)
+    assert result.outcome == "failed"
+    assert result.error.pause_seconds == 30
 
 
 @each_signal
@@ -79,4 +80,5 @@ def test_login_does_not_repeat_a_write_that_was_redirected(at_most_once: bool, o
     result = run_api_function(send, **ORDER, login=logins.append, responses=responses, at_most_once=at_most_once)
 
     assert [request.method for request in result.requests] == ["POST", "GET"]
-    assert (result.outcome, len(logins)) == (outcome, 2)
+    assert result.outcome == outcome
+    assert len(logins) == 2

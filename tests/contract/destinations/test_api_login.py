@@ -70,7 +70,8 @@ def test_threads_share_one_login_and_one_renewal(build, sessions) -> None:
         with ThreadPoolExecutor(6) as pool:
             results = list(pool.map(lambda number: deliver(destination, entity=("order", number)), numbers))
         assert [result.remote_id for result in results] == numbers
-        assert (sessions.logins, len(calls)) == (expected_logins, 6 * expected_logins)
+        assert sessions.logins == expected_logins
+        assert len(calls) == 6 * expected_logins
         assert not any("number" in result.response_text for result in results)
         sessions.current = "expired"
 
@@ -80,12 +81,15 @@ def test_request_is_repeated_only_once(build, server, sessions) -> None:
     deliver(destination)
     server.api.respond = lambda request: sessions(request) if request.path == "/api/login" else Reply(401)
     error = catch_failure(destination, at_most_once=True)
-    assert (error.code, error.error_class, sessions.logins) == ("http_401", ErrorClass.OPERATOR, 2)
+    assert error.code == "http_401"
+    assert error.error_class == ErrorClass.OPERATOR
+    assert sessions.logins == 2
 
 
 def test_accepted_403_does_not_log_in_again(build, sessions) -> None:
     destination = build(lambda _, client: client.get("other", extensions={"accept_statuses": [403]}).status_code, login)
-    assert (deliver(destination).remote_id, sessions.logins) == ("403", 1)
+    assert deliver(destination).remote_id == "403"
+    assert sessions.logins == 1
 
 
 @pytest.mark.parametrize(
@@ -102,7 +106,9 @@ def test_failed_login_is_not_the_fault_of_the_event(response, error_class, build
     destination = build(create, login)
     server.next(response)
     error = catch_failure(destination, at_most_once=True)
-    assert (error.code, error.error_class, error.reach) == ("login_failed", error_class, FailureScope.ALL)
+    assert error.code == "login_failed"
+    assert error.error_class == error_class
+    assert error.reach == FailureScope.ALL
     assert "sesame" not in describe_error(error)
     assert deliver(destination).remote_id == "42"
 
@@ -119,7 +125,8 @@ def test_function_can_report_an_expired_session(writes, build, sessions) -> None
             raise SessionExpiredError
 
     deliver(build(send, login))
-    assert (flags, sessions.logins) == ([False, writes > 0], 2)
+    assert flags == [False, writes > 0]
+    assert sessions.logins == 2
 
     flags.clear()
     if writes:
@@ -136,7 +143,9 @@ def test_session_that_stays_expired_needs_an_operator(build, sessions) -> None:
         raise SessionExpiredError
 
     error = catch_failure(build(send, login))
-    assert (error.code, error.error_class, sessions.logins) == ("session_expired", ErrorClass.OPERATOR, 2)
+    assert error.code == "session_expired"
+    assert error.error_class == ErrorClass.OPERATOR
+    assert sessions.logins == 2
 
 
 def test_changes_to_the_client_do_not_reach_other_events(build, server, sessions) -> None:

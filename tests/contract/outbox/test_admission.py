@@ -212,7 +212,8 @@ def test_backlog_publishes_only_what_can_be_sent(relay: Poller, outbox: Outbox) 
 
     batch = relay.take()
 
-    assert ([row.id for row in batch.rows], batch.expired) == ([str(ready)], 1)
+    assert [row.id for row in batch.rows] == [str(ready)]
+    assert batch.expired == 1
     assert relay.read_holds([ready, later, held]) == [None, None, other_hold]
     assert fetch_row(relay.connection, outbox, later)["published_at"] is None
     assert len(transitions.fail_expired_messages(relay.connection, outbox, limit=10, as_relay=True)) == 1

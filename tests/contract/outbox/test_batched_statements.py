@@ -32,7 +32,8 @@ def test_batched_acceptances_match_single_statements(connection: Connection, out
         assert (id_ in accepted) is recorded
         assert after["status"] == Status.SENT
         if recorded:
-            assert (after["provider_message_id"], after["error_code"]) == (f"queued {id_}", "c")
+            assert after["provider_message_id"] == f"queued {id_}"
+            assert after["error_code"] == "c"
             assert after["outcomes"] == outcomes
 
 
@@ -61,7 +62,8 @@ def test_batches_skip_locked_rows(connection: Connection, outbox: Outbox, databa
         )
         claimed = t.claim_messages(connection, outbox, pending, provider=None)
 
-    assert (accepted, set(claimed)) == ({sending[1]}, {pending[1]})
+    assert accepted == {sending[1]}
+    assert set(claimed) == {pending[1]}
 
 
 def test_batches_ignore_duplicate_and_missing_ids(connection: Connection, outbox: Outbox) -> None:

@@ -55,7 +55,8 @@ def test_overview_and_console_are_scoped_to_one_channel(
     assert found.failed_by_code == {"smtp_550": 1}
     assert [hold.value for hold in found.holds] == ["x"]
     state = OverviewReader(load_settings(database_url=database_url, provider_url="console:"), outbox)()
-    assert (state.overview.failed_by_code, len(state.dead_letters)) == (found.failed_by_code, 1)
+    assert state.overview.failed_by_code == found.failed_by_code
+    assert len(state.dead_letters) == 1
 
 
 def test_messages_are_found_shown_and_acted_on(connection: Connection, outbox: Outbox) -> None:

@@ -197,7 +197,9 @@ def test_message_that_crashes_workers_fails(connection: Connection, outbox: Outb
         t.reap_expired_leases(connection, outbox, lease_seconds=60, max_reaps=3, limit=10)
 
     after = fetch_row(connection, outbox, id_)
-    assert (after["status"], after["error_code"], after["attempt_count"]) == (Status.FAILED, "poison", 0)
+    assert after["status"] == Status.FAILED
+    assert after["error_code"] == "poison"
+    assert after["attempt_count"] == 0
 
 
 def test_requeue_keeps_accepted_recipients_and_clears_past_expiry(connection: Connection, outbox: Outbox) -> None:
@@ -215,7 +217,9 @@ def test_requeue_keeps_accepted_recipients_and_clears_past_expiry(connection: Co
 
     after = fetch_row(connection, outbox, id_)
     assert after["outcomes"] == {"a@example.com": {"state": "accepted"}}
-    assert (after["attempt_count"], after["expires_at"].year, after["published_at"]) == (0, 9999, None)
+    assert after["attempt_count"] == 0
+    assert after["expires_at"].year == 9999
+    assert after["published_at"] is None
 
 
 @pytest.mark.parametrize(

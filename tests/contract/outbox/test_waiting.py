@@ -129,7 +129,8 @@ def test_killed_workers_rows_are_unpublished_when_successor_starts(connection: C
     assert free() == 0
     record_heartbeat(connection, "worker", "sending", started=True)
     record_heartbeat(connection, "worker", "sending")
-    assert (free(), free()) == (1, 0)
+    assert free() == 1
+    assert free() == 0
 
 
 @pytest.mark.parametrize(("silent_seconds", "is_freed"), [(5, False), (30, True)])

@@ -55,7 +55,8 @@ def test_ses_without_credentials_is_an_operator_error(profile, code, no_aws_cred
 
     error = line.send_expecting_error(build_email())
 
-    assert (error.error_class, error.code) == (ErrorClass.OPERATOR, code)
+    assert error.error_class == ErrorClass.OPERATOR
+    assert error.code == code
     assert line.server.seen == []
 
 

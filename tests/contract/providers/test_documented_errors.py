@@ -270,7 +270,8 @@ def test_documented_error_is_classified(name, reply, error_class, code, connect)
 
     error = line.send_expecting_error(build_email())
 
-    assert (error.error_class, error.code) == (error_class, code)
+    assert error.error_class == error_class
+    assert error.code == code
     assert str(error).isprintable()
     assert len(str(error)) < 500
 
@@ -282,4 +283,5 @@ def test_webhook_endpoint_rejects_an_email_explicitly_with_413_or_422(status, is
 
     error = line.send_expecting_error(build_email())
 
-    assert (error.error_class, error.reach is FailureScope.ONE) == (ErrorClass.PERMANENT, is_explicit)
+    assert error.error_class == ErrorClass.PERMANENT
+    assert (error.reach is FailureScope.ONE) == is_explicit

@@ -29,5 +29,6 @@ def test_echoed_subject_does_not_stop_the_provider(connect, name, status, body, 
     with pytest.raises(ProviderError) as caught:
         connect(name).provider.result(mail, response)
 
-    assert (caught.value.error_class, caught.value.pause_seconds) == (error_class, None)
+    assert caught.value.error_class == error_class
+    assert caught.value.pause_seconds is None
     assert subject in str(caught.value)

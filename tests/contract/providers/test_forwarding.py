@@ -51,7 +51,8 @@ def test_id_and_tags_are_forwarded_only_on_request(name, connect):
     assert b"tracking" not in plain.server.seen[0].body.lower()
     for expected in FORWARDED[name]:
         assert expected in forwarding.server.seen[0].body.decode()
-    assert (len(forwarding.api.taken), forwarding.api.violations) == (1, [])
+    assert len(forwarding.api.taken) == 1
+    assert forwarding.api.violations == []
 
 
 def test_tags_are_cut_to_the_limits(connect):
@@ -71,7 +72,8 @@ def test_tracking_is_turned_on_or_off(name, tracking, connect):
     line.send(replace(build_email(), tracking=tracking))
 
     assert pattern.replace("%s", values[tracking]) in line.server.seen[0].body.decode()
-    assert (len(line.api.taken), line.api.violations) == (1, [])
+    assert len(line.api.taken) == 1
+    assert line.api.violations == []
 
 
 @pytest.mark.parametrize("name", ["resend", "brevo"])
@@ -82,7 +84,8 @@ def test_tracking_that_cannot_be_applied_is_ignored_only_on_request(name, connec
     assert strict.send_expecting_error(mail).code == "not_supported"
     lenient.send(mail)
 
-    assert (len(strict.server.seen), len(lenient.api.taken)) == (0, 1)
+    assert len(strict.server.seen) == 0
+    assert len(lenient.api.taken) == 1
 
 
 @pytest.mark.parametrize("turned_on", [True, False])

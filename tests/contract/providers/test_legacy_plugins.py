@@ -111,11 +111,14 @@ def test_legacy_error_class_is_honoured(
 ) -> None:
     legacy_provider.next = error
     caught = send(dispatch).error
-    assert (caught.code, caught.error_class, caught.provider) == (error.code, error_class, "pigeon")
+    assert caught.code == error.code
+    assert caught.error_class == error_class
+    assert caught.provider == "pigeon"
 
 
 def test_operator_error_holds_legacy_provider(legacy_provider: LegacyProvider, dispatch: Dispatcher) -> None:
     legacy_provider.next = ProviderError("pigeon_unpaid", "no corn", error_class=ErrorClass.OPERATOR)
     first, second = send(dispatch), send(dispatch)
-    assert (first.decision.action, second.decision.action) == (FailureAction.PARK, FailureAction.PARK)
+    assert first.decision.action == FailureAction.PARK
+    assert second.decision.action == FailureAction.PARK
     assert first.hold_id == second.hold_id is not None

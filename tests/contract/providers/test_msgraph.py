@@ -74,7 +74,8 @@ def test_token_is_reused_and_replaced_when_rejected(server, provider):
     tokens.alive.clear()
     send(provider, build_email())
 
-    assert (len(tokens.given), len(server.api.taken)) == (2, 3)
+    assert len(tokens.given) == 2
+    assert len(server.api.taken) == 3
 
 
 def test_documented_url_sends_an_email(server, tmp_path):
@@ -99,7 +100,8 @@ def test_wrong_secret_is_an_operator_error(server, provider):
     with pytest.raises(ProviderError) as caught:
         send(provider, build_email())
 
-    assert (caught.value.error_class, caught.value.code) == (ErrorClass.OPERATOR, "oauth_refused")
+    assert caught.value.error_class == ErrorClass.OPERATOR
+    assert caught.value.code == "oauth_refused"
     assert TokenApi.key not in str(caught.value)
     assert server.seen == []
 

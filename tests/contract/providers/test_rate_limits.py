@@ -16,7 +16,8 @@ def test_provider_honours_retry_after_and_hides_its_key(provider_name, connect):
 
     error = line.send_expecting_error(build_email())
 
-    assert (error.error_class, error.retry_after_seconds) == (ErrorClass.UNAVAILABLE, 37)
+    assert error.error_class == ErrorClass.UNAVAILABLE
+    assert error.retry_after_seconds == 37
     assert line.api.key not in f"{error} {line.provider!r}"
     assert str(error).isprintable()
 
@@ -73,7 +74,8 @@ def test_limit_reported_with_another_status_delays_only_the_email(name, reply, s
     error = line.send_expecting_error(build_email())
 
     assert error.error_class is ErrorClass.UNAVAILABLE
-    assert (error.retry_after_seconds, error.pause_seconds) == (seconds, None)
+    assert error.retry_after_seconds == seconds
+    assert error.pause_seconds is None
 
 
 def test_acceptance_can_request_a_pause(connect):

@@ -22,7 +22,8 @@ def test_request_is_deterministic(provider_name, connect):
     line.send(mail)
 
     first, second = line.server.seen
-    assert (first.path, first.body) == (second.path, second.body)
+    assert first.path == second.path
+    assert first.body == second.body
 
 
 def test_idempotency_token_depends_on_row_and_content():
@@ -99,7 +100,8 @@ def test_unsupported_content_is_rejected(name, row, named, connect):
 
     error = line.send_expecting_error(build_email(**row))
 
-    assert (error.error_class, error.code) == (ErrorClass.PERMANENT, "not_supported")
+    assert error.error_class == ErrorClass.PERMANENT
+    assert error.code == "not_supported"
     assert named in str(error)
     assert line.server.seen == []
 

@@ -91,7 +91,8 @@ def test_batch_is_atomic(api: ApiClient, api_connection: Connection) -> None:
 
     for bad, field in ({"to": "nobody"}, "to"), ({"too": 1}, "too"), ({"parameters": {}}, "parameters.name"):
         refused = api("POST", "/messages", [good, good | bad])
-        assert (refused.status, refused.json["field"]) == (422, f"messages[1].{field}")
+        assert refused.status == 422
+        assert refused.json["field"] == f"messages[1].{field}"
     found = api_connection.execute(
         "SELECT count(*) FROM email_messages WHERE ordering_key = %s", [good["ordering_key"]]
     )
@@ -141,7 +142,8 @@ def test_batch_is_atomic(api: ApiClient, api_connection: Connection) -> None:
 def test_validation_error_names_field(api: ApiClient, fields: dict[str, Any], field: str) -> None:
     refused = api.post_email(**fields)
 
-    assert (refused.status, refused.json["field"]) == (422, field)
+    assert refused.status == 422
+    assert refused.json["field"] == field
     assert refused.json["detail"].startswith(f"{field}: ")
 
 
@@ -222,7 +224,8 @@ def test_repeated_request_returns_original_id(api: ApiClient, api_connection: Co
     assert again.json == first.json == api.post_email(idempotency_key=key).json
 
     other = api("POST", "/messages", body | {"to": "b@example.com"}, Idempotency_Key=key)
-    assert (other.status, other.json["field"]) == (422, "idempotency_key")
+    assert other.status == 422
+    assert other.json["field"] == "idempotency_key"
     assert other.json["earlier_id"] == first.json["id"]
     # Idempotency keys are scoped to the token.
     assert api.post_email("of billing", idempotency_key=key).json["id"] != first.json["id"]
@@ -233,7 +236,8 @@ def test_conflicting_idempotency_keys_are_rejected(api: ApiClient) -> None:
 
     for own in ("a", ["a"]):
         refused = api("POST", "/messages", body | {"idempotency_key": own}, Idempotency_Key="b")
-        assert (refused.status, refused.json["field"]) == (422, "idempotency_key")
+        assert refused.status == 422
+        assert refused.json["field"] == "idempotency_key"
     assert "for each" in api("POST", "/messages", [body], Idempotency_Key="b").json["detail"]
 
 
@@ -250,7 +254,8 @@ def test_null_equals_omitted_field(api: ApiClient, path: str, model: type[BaseMo
 
     again = api("POST", path, dict.fromkeys(model.model_fields) | asked, Idempotency_Key=key)
 
-    assert (again.status, again.json) == (202, first.json)
+    assert again.status == 202
+    assert again.json == first.json
 
 
 def test_constraint_violation_is_not_retryable(api: ApiClient, api_connection: Connection) -> None:
@@ -276,14 +281,16 @@ def test_token_permissions_are_enforced(api: ApiClient) -> None:
             "attachments[0].storage_ref",
         ),
     ):
-        assert (answer.status, answer.json["field"]) == (403, field)
+        assert answer.status == 403
+        assert answer.json["field"] == field
 
 
 @pytest.mark.parametrize("authorization", ["", "Bearer", "Bearer of shop?", "Basic b2Ygc2hvcA==", "Bearer \xfc"])
 def test_token_is_required(api: ApiClient, authorization: str) -> None:
     for method, path in (("POST", "/messages"), ("POST", "/events"), ("GET", f"/messages/{uuid4()}")):
         answer = api(method, path, token=None, Authorization=authorization)
-        assert (answer.status, answer.headers["WWW-Authenticate"]) == (401, "Bearer")
+        assert answer.status == 401
+        assert answer.headers["WWW-Authenticate"] == "Bearer"
 
 
 def test_caller_can_read_own_message_status(api: ApiClient, api_connection: Connection) -> None:
@@ -347,7 +354,8 @@ def test_attachments_are_stored(api: ApiClient, api_connection: Connection, fold
 
     new, old = fetch_row(api_connection, answer, "attachments")[0]
     assert Path(new["storage_ref"].removeprefix("file://")).read_bytes() == b"new"
-    assert (new["owned"], "owned" in old) == (True, False)
+    assert new["owned"] is True
+    assert "owned" not in old
 
 
 def test_rate_limit_returns_retry_after(api: ApiClient) -> None:
@@ -363,7 +371,8 @@ def test_public_endpoints_need_no_token(api: ApiClient) -> None:
     page = api("GET", "/", token=None)
     assert "<code>POST /messages</code>" in page.text
     assert "//" not in page.text.replace("<!doctype", "")
-    assert (api("GET", "/nothing").status, api("GET", "/messages").status) == (404, 405)
+    assert api("GET", "/nothing").status == 404
+    assert api("GET", "/messages").status == 405
 
 
 def test_log_omits_request_data(api: ApiClient) -> None:
@@ -385,7 +394,8 @@ def test_database_outage_returns_retry_after(folder: Path, tmp_path: Path) -> No
     with run_api(url, folder, **settings) as api:
         event = api("POST", "/events", {"type": "a", "data": {}, "entity": ["order", 1]})
         for answer in (event, api("GET", "/health")):
-            assert (answer.status, answer.headers["Retry-After"]) == (503, "5")
+            assert answer.status == 503
+            assert answer.headers["Retry-After"] == "5"
             assert "s3cret" not in answer.text
 
 

@@ -25,7 +25,9 @@ def test_event_status_shows_each_destination_without_content(api: ApiClient, api
     answer = api("GET", f"/events/{id_}")
 
     [delivery] = answer.json["deliveries"]
-    assert (delivery["destination"], delivery["status"], delivery["error_code"]) == ("erp", "FAILED", "http_422")
+    assert delivery["destination"] == "erp"
+    assert delivery["status"] == "FAILED"
+    assert delivery["error_code"] == "http_422"
     assert delivery["state"] == "failed"
     assert "private" not in answer.text
 

@@ -33,4 +33,5 @@ def test_generated_token_entry_is_valid(tmp_path: Path) -> None:
 def test_invalid_token_arguments_are_reported(arguments: list[str], words: str) -> None:
     refused = CommandRunner()("api-token", *arguments)
 
-    assert (refused.code, refused.err.strip()) == (2, f"outbox-mail: {words}")
+    assert refused.code == 2
+    assert refused.err.strip() == f"outbox-mail: {words}"

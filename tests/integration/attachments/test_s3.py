@@ -118,7 +118,8 @@ def test_missing_file_is_not_cached(bucket: str) -> None:
 def test_missing_file_is_permanent_error(bucket: str) -> None:
     ref = AttachmentRef("invoice.pdf", "application/pdf", f"s3://{bucket}/no/invoice.pdf")
     error = capture_load_error(AttachmentStores([f"s3://{bucket}"]), ref)
-    assert (error.code, error.error_class) == ("attachment_missing", ErrorClass.PERMANENT)
+    assert error.code == "attachment_missing"
+    assert error.error_class == ErrorClass.PERMANENT
     for words in ("'invoice.pdf'", ref.storage_ref, "requeue"):
         assert words in str(error)
 
@@ -132,7 +133,8 @@ def test_oversized_file_is_rejected_before_reading(bucket: str) -> None:
     error = capture_load_error(
         AttachmentStores([f"s3://{bucket}"], max_file_bytes=10), put_object(bucket, "large.bin", bytes(11))
     )
-    assert (error.code, error.error_class) == ("attachment_too_large", ErrorClass.PERMANENT)
+    assert error.code == "attachment_too_large"
+    assert error.error_class == ErrorClass.PERMANENT
     assert "11 bytes" in str(error)
 
 
@@ -151,14 +153,16 @@ def test_access_denied_is_not_blamed_on_email(bucket: str, server: str) -> None:
         error = capture_load_error(AttachmentStores([f"s3://{bucket}"]), ref)
     finally:
         require_auth_after("inf")
-    assert (error.code, error.error_class) == ("attachment_store_unavailable", ErrorClass.UNAVAILABLE)
+    assert error.code == "attachment_store_unavailable"
+    assert error.error_class == ErrorClass.UNAVAILABLE
 
 
 def test_outage_is_not_blamed_on_email(bucket: str, monkeypatch: pytest.MonkeyPatch) -> None:
     ref = put_object(bucket, "a.bin", b"x")
     _configure(monkeypatch, "http://127.0.0.1:9")
     error = capture_load_error(AttachmentStores([f"s3://{bucket}"]), ref)
-    assert (error.code, error.error_class) == ("attachment_store_unavailable", ErrorClass.UNAVAILABLE)
+    assert error.code == "attachment_store_unavailable"
+    assert error.error_class == ErrorClass.UNAVAILABLE
 
 
 def test_reading_a_large_file_takes_twice_its_size_at_most(bucket: str) -> None:

@@ -139,7 +139,8 @@ def test_invalid_source_path_is_reported(tmp_path: Path) -> None:
 def test_unwritable_store_and_missing_driver_are_reported(tmp_path: Path) -> None:
     with pytest.raises(AttachmentError) as caught:
         Attachment.from_bytes(b"x", filename="a", store=f"file://{tmp_path}/not-mounted")
-    assert (caught.value.code, caught.value.error_class) == ("attachment_store_unavailable", ErrorClass.UNAVAILABLE)
+    assert caught.value.code == "attachment_store_unavailable"
+    assert caught.value.error_class == ErrorClass.UNAVAILABLE
     assert "folder does not exist. Create it" in str(caught.value)
     assert not (tmp_path / "not-mounted").exists()
     for unknown in ("nosuchstore://x", "zip://x", "simplecache://x"):
@@ -209,7 +210,8 @@ def test_reads_are_confined_to_allowed_stores(folder: Path) -> None:
         "",
     ):
         error = capture_load_error(stores, storage_ref)
-        assert (error.code, error.error_class) == ("attachment_forbidden", ErrorClass.PERMANENT), storage_ref
+        assert error.code == "attachment_forbidden", storage_ref
+        assert error.error_class == ErrorClass.PERMANENT, storage_ref
         with pytest.raises(AttachmentError):
             stores.remove(storage_ref)
     assert (outside / "secret.txt").read_bytes() == b"secret"
@@ -226,7 +228,8 @@ def test_symlink_cannot_escape_store(folder: Path) -> None:
     assert stores.load([make_ref(f"file://{folder}/inner-link")])[0].data == b"content"
     for name in ("file-link", "folder-link/secret.txt", "loop", "loop/a"):
         error = capture_load_error(stores, f"file://{folder}/{name}")
-        assert (error.code, error.error_class) == ("attachment_forbidden", ErrorClass.PERMANENT), name
+        assert error.code == "attachment_forbidden", name
+        assert error.error_class == ErrorClass.PERMANENT, name
         assert "symbolic link" in str(error)
     with pytest.raises(AttachmentError):
         stores.remove(f"file://{folder}/folder-link/secret.txt")
@@ -284,7 +287,8 @@ def test_special_file_is_rejected_without_blocking(folder: Path) -> None:
         stores = AttachmentStores([f"file://{folder}"], owned=[f"file://{folder}"])
         for name in ("pipe", "sub", "s"):
             error = capture_load_error(stores, f"file://{folder}/{name}")
-            assert (error.code, error.error_class) == ("attachment_invalid", ErrorClass.PERMANENT), name
+            assert error.code == "attachment_invalid", name
+            assert error.error_class == ErrorClass.PERMANENT, name
     with pytest.raises(AttachmentError, match="folder"):
         stores.remove(f"file://{folder}/sub")
 
@@ -292,7 +296,8 @@ def test_special_file_is_rejected_without_blocking(folder: Path) -> None:
 def test_missing_file_is_permanent_error(store: str, folder: Path) -> None:
     Attachment.from_bytes(b"x", filename="another.pdf", store=store)
     error = capture_load_error(AttachmentStores([store]), f"{store}/2026/invoice-7.pdf")
-    assert (error.code, error.error_class) == ("attachment_missing", ErrorClass.PERMANENT)
+    assert error.code == "attachment_missing"
+    assert error.error_class == ErrorClass.PERMANENT
     assert "invoice-7.pdf" in str(error)
     assert (
         capture_load_error(AttachmentStores([f"file://{folder}"]), f"file://{folder}/a.txt/b").code
@@ -310,7 +315,8 @@ def test_missing_or_empty_store_is_not_blamed_on_email(tmp_path: Path, there: bo
         stores.remove(f"{store}/2026/a.txt")
     for name in ("a.txt", "2026/a.txt"):
         error = capture_load_error(stores, f"{store}/{name}")
-        assert (error.code, error.error_class) == ("attachment_store_unavailable", ErrorClass.UNAVAILABLE)
+        assert error.code == "attachment_store_unavailable"
+        assert error.error_class == ErrorClass.UNAVAILABLE
         assert f"the store's folder {'is empty' if there else 'does not exist'}" in str(error)
     if there:  # the application may have deleted its files
         (tmp_path / "volume/any").touch()
@@ -331,7 +337,8 @@ def test_size_error_is_permanent_and_names_limit(store: str) -> None:
     stores = AttachmentStores([store], max_file_bytes=100, max_mail_bytes=120)
     assert len(stores.load([make_ref(names[0]), make_ref(names[1])])) == 2
     one = capture_load_error(stores, names[2])
-    assert (one.code, one.error_class) == ("attachment_too_large", ErrorClass.PERMANENT)
+    assert one.code == "attachment_too_large"
+    assert one.error_class == ErrorClass.PERMANENT
     assert "101 bytes" in str(one)
     assert "max_attachment_bytes" in str(one)
     small = AttachmentStores([store], max_file_bytes=100, max_mail_bytes=119)
@@ -441,18 +448,21 @@ def test_async_store_times_out(fake_stores: AttachmentStores) -> None:
     started = time.monotonic()
     error = capture_load_error(fake_stores, "slowstore://bucket/late", timeout_seconds=0.3)
     assert time.monotonic() - started < 25
-    assert (error.code, error.error_class) == ("attachment_store_unavailable", ErrorClass.UNAVAILABLE)
+    assert error.code == "attachment_store_unavailable"
+    assert error.error_class == ErrorClass.UNAVAILABLE
 
 
 def test_no_read_starts_after_deadline(fake_stores: AttachmentStores) -> None:
     error = capture_load_error(fake_stores, "oddstore://bucket/a", timeout_seconds=0)
-    assert (error.code, error.error_class) == ("attachment_store_unavailable", ErrorClass.UNAVAILABLE)
+    assert error.code == "attachment_store_unavailable"
+    assert error.error_class == ErrorClass.UNAVAILABLE
 
 
 @pytest.mark.parametrize("name", ["denied", "broken", "short", "grown"])
 def test_store_error_hides_secrets_and_is_not_blamed_on_email(fake_stores: AttachmentStores, name: str) -> None:
     error = capture_load_error(fake_stores, f"oddstore://bucket/{name}")
-    assert (error.code, error.error_class) == ("attachment_store_unavailable", ErrorClass.UNAVAILABLE)
+    assert error.code == "attachment_store_unavailable"
+    assert error.error_class == ErrorClass.UNAVAILABLE
     assert "hunter2" not in str(error)
     assert error.__suppress_context__
 

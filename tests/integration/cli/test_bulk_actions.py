@@ -52,7 +52,8 @@ def test_dry_run_reports_without_changes(run: CommandRunner, connection: Connect
     told = run(*wanted, "--json").json
     shown = run(*wanted, "--limit", "2").out
 
-    assert (told["found"], told["matching"]) == (5, 5)
+    assert told["found"] == 5
+    assert told["matching"] == 5
     assert [(one["error_code"], one["messages"]) for one in told["groups"]] == [
         ("parameter_missing", 3),
         ("smtp_550", 2),
@@ -105,9 +106,12 @@ def test_interactive_bulk_action_shows_progress_and_can_be_interrupted(
     assert "/100" in written
     assert f"{done} messages requeued." in written
     assert f"stopped early, with {100 - done} messages left unchanged" in written
-    assert (code, 2 <= done < 100) == (1, True)
+    assert code == 1
+    assert 2 <= done < 100
     [entry] = run("history", "--json").json["entries"]
-    assert (entry["messages"], len(entry["message_ids"]), entry["about"]) == (done, done, {"template": "ORDER"})
+    assert entry["messages"] == done
+    assert len(entry["message_ids"]) == done
+    assert entry["about"] == {"template": "ORDER"}
 
 
 def read_terminal(leader: int, until_: str = "\0") -> str:
@@ -216,7 +220,9 @@ def test_a_hold_is_changed_in_place(run: CommandRunner) -> None:
 
     changed = run("pause", "all", "--change", "--reason", "r2", "--json").json
 
-    assert (changed["id"], changed["reason"], changed["until"]) == (first["id"], "r2", first["until"])
+    assert changed["id"] == first["id"]
+    assert changed["reason"] == "r2"
+    assert changed["until"] == first["until"]
     assert run("pause", "tag", "x", "--change", "--reason", "r2").code == 1
 
     planned = run("pause", "tag", "x", "--from", "1d", "--until", "2h", "--reason", "r", "--json").json
@@ -248,7 +254,8 @@ def test_day_long_maintenance_reports_its_duration(run: CommandRunner) -> None:
     assert f"Each window lasts 23 h, until {day + timedelta(days=1):%a} 22:00." in slip.out
     run("resume", "all")
     short = run("pause", "all", "--repeat", "Sun 22:00-23:00 UTC", "--reason", "r")
-    assert (short.code, "lasts" in short.out) == (0, False)
+    assert short.code == 0
+    assert "lasts" not in short.out
 
 
 def test_scheduled_holds_are_listed_and_cancelled_individually(run: CommandRunner) -> None:
@@ -266,7 +273,8 @@ def test_scheduled_holds_are_listed_and_cancelled_individually(run: CommandRunne
     assert "cancelled: 2199-12-24 22:00:00 UTC, 2199-12-26 22:00:00 UTC." in others.out
     latest, before = run("history", "--action", "resume", "--json").json["entries"]
     assert before["about"]["cancelled"] == ["2199-12-25T22:00:00+00:00"]
-    assert (len(latest["about"]["cancelled"]), latest["messages"]) == (2, None)
+    assert len(latest["about"]["cancelled"]) == 2
+    assert latest["messages"] is None
     assert "cancelled before its start: 2199-12-25 22:00:00" in " ".join(run("history", COLUMNS="300").out.split())
 
 

@@ -64,7 +64,8 @@ def test_pausing_all_names_its_channel_and_the_command_for_the_other(
         f"all {noun} delivery is resumed; 0 {rows[noun]} released.\nAll {other} delivery is still"
     )
     again = run(*group, "resume", "all")
-    assert (again.code, f"All {other} delivery is still paused" in again.err) == (1, True)
+    assert again.code == 1
+    assert f"All {other} delivery is still paused" in again.err
     assert run(*parse_command(resumed)).out == f"all {other} delivery is resumed; 0 {rows[other]} released.\n"
     assert assess(connection).ok
 
@@ -85,7 +86,8 @@ def test_every_event_pause_is_reported_with_the_command_that_ends_it(
 
     (part,) = assess(connection).parts
 
-    assert (part.level, part.found.startswith(f"{target} is paused")) == (Severity.WARNING, True)
+    assert part.level == Severity.WARNING
+    assert part.found.startswith(f"{target} is paused")
     assert run(*parse_command(part.advice)).code == 0
     assert assess(connection).ok
 

@@ -113,7 +113,8 @@ def test_show_lists_the_latest_attempts(run: CommandRunner, failed_id: UUID, con
 
     listed = run("show", str(failed_id)).out.rpartition("failed attempt")[2]
 
-    assert ("code_102" in listed, "code_103" in listed) == (False, True)
+    assert "code_102" not in listed
+    assert "code_103" in listed
     assert "earlier attempts omitted; use --json" in listed
 
 
@@ -259,9 +260,12 @@ def test_concurrent_erasures_both_succeed(
         other.commit()
         done = second.result(30)
 
-    assert (done.code, done.out, done.err) == (0, "0 messages erased.\n", "")
+    assert done.code == 0
+    assert done.out == "0 messages erased.\n"
+    assert done.err == ""
     typed = run("erase", str(sent))
-    assert (typed.code, typed.err) == (1, f"outbox-mail: {sent}: there is no such message\n")
+    assert typed.code == 1
+    assert typed.err == f"outbox-mail: {sent}: there is no such message\n"
 
 
 def test_erase_requires_ids_or_filter(run: CommandRunner, connection: Connection, failed_id: UUID) -> None:
@@ -284,7 +288,9 @@ def test_action_requires_ids_or_filter(run: CommandRunner, connection: Connectio
 
 def test_pause_and_resume(run: CommandRunner) -> None:
     made = run("pause", "template", "ORDER", "--reason", "maintenance: new server", "--until", "2h", "--json").json
-    assert (made["scope"], made["value"], made["held_by"]) == ("template", "ORDER", "ayse")
+    assert made["scope"] == "template"
+    assert made["value"] == "ORDER"
+    assert made["held_by"] == "ayse"
     assert "maintenance" in run("status").out
     assert run("pause", "template", "ORDER", "--reason", "r").code == 1
     assert run("resume", "template", "ORDER", "--json").json == {"scope": "template", "value": "ORDER", "freed": 0}
@@ -321,7 +327,8 @@ def test_health_sets_exit_code(run: CommandRunner, connection: Connection) -> No
     record_heartbeat(connection, "relay", "idle", started=True)
     assert run("health", "relay").code == 0
     told = run("health", "relay", "worker", "--json")
-    assert (told.code, told.json["ok"]) == (1, False)
+    assert told.code == 1
+    assert told.json["ok"] is False
     assert run("health", "relay", "--stale-seconds", "0.1").code in {0, 1}
 
 

@@ -61,7 +61,8 @@ def test_development_key_yields_to_the_users_own(monkeypatch: pytest.MonkeyPatch
         (saved | {f"{SETTING}_FILE": "mine"}, {}, {f"{SETTING}_FILE": "mine"}),
     ]:
         monkeypatch.setattr(os, "environ", dict(before))
-        assert (provide_development_key(), os.environ) == (provided, after)
+        assert provide_development_key() == provided
+        assert os.environ == after
 
     monkeypatch.setattr(os, "environ", {})
     monkeypatch.setitem(sys.modules, "cryptography", None)
@@ -95,7 +96,8 @@ def test_missing_extension_is_explained_and_the_remedy_works() -> None:
         text=True,
         check=False,
     )
-    assert (system.returncode, system.stdout.count("CREATE EXTENSION")) == (0, 2), system.stderr
+    assert system.returncode == 0, system.stderr
+    assert system.stdout.count("CREATE EXTENSION") == 2, system.stderr
     assert "lacks the extension" not in system.stderr
 
 

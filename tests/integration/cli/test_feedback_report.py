@@ -33,7 +33,8 @@ def test_unverified_reports_store_nothing(run, connection):
     reply = f"From: ada@example.com\nTo: bounces+{id_.hex}@shop.example\nAuto-Submitted: auto-replied\n\nI am away."
     for email in (build_dsn(uuid4()), build_dsn(id_, "stranger@example.com"), reply):
         result = run("feedback", "report", stdin=email, OUTBOX_MAIL_SUPPRESSION="true")
-        assert (result.code, result.out.partition(":")[0]) == (0, "Ignored")
+        assert result.code == 0
+        assert result.out.partition(":")[0] == "Ignored"
     assert connection.execute(STORED).fetchall() == []
 
 

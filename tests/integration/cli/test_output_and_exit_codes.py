@@ -114,7 +114,8 @@ def test_terminal_receives_only_own_colour_codes(run: CommandRunner, hostile_id:
 def test_invalid_arguments_exit_with_2(run: CommandRunner, arguments: list[str]) -> None:
     done = run(*arguments)
 
-    assert (done.code, done.out) == (2, "")
+    assert done.code == 2
+    assert done.out == ""
     assert done.err
     assert "\x1b" not in done.err
 
@@ -143,7 +144,8 @@ def test_undecodable_arguments_are_rejected(run: CommandRunner) -> None:
 def test_database_error_is_one_line_without_password(run: CommandRunner, url: str | None, code: int, said: str) -> None:
     for command in (["status"], ["migrate"], ["list", "--json"]):
         done = run(*command, OUTBOX_MAIL_DATABASE_URL=url)
-        assert (done.code, done.out) == (code, "")
+        assert done.code == code
+        assert done.out == ""
         assert done.err.count("\n") == 1
         assert said in done.err
         assert "hunter2" not in done.err
@@ -281,7 +283,8 @@ def test_a_misspelt_setting_stops_every_command_and_program(run: CommandRunner, 
 def test_unknown_setting_warns_once(run: CommandRunner) -> None:
     for command in (["status", "--json"], ["relay", "--help"], ["worker", "--help"], ["beat", "--help"]):
         done = run(*command, OUTBOX_MAIL_COLOUR="hunter2")
-        assert (done.code, done.err.count("OUTBOX_MAIL_COLOUR")) == (0, command[0] != "relay")
+        assert done.code == 0
+        assert done.err.count("OUTBOX_MAIL_COLOUR") == (command[0] != "relay")
         assert "hunter2" not in done.err
 
 

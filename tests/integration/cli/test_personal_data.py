@@ -55,13 +55,15 @@ def test_export_is_complete_and_omits_other_people(run: CommandRunner, connectio
     # This locale cannot encode ç.
     done = run("person", ADA, "--export", str(tmp_path / "ada"), LC_ALL="C", PYTHONUTF8="0", **environment)
 
-    assert (shown.code, done.code) == (0, 0), done.err
+    assert shown.code == 0, done.err
+    assert done.code == 0, done.err
     assert "Subject:   Your order 42" in shown.out
     assert "Dear Ada, your çay is on its way." in shown.out
     assert (tmp_path / "ada/person.txt").read_text(encoding="utf-8").splitlines()[1:] == shown.out.splitlines()[1:]
     exported = (tmp_path / "ada/person.json").read_text()
     (message,) = json.loads(exported)["messages"]
-    assert (message["to"], message["other_recipients"]) == (["Ada <Ada@example.com>"], 2)
+    assert message["to"] == ["Ada <Ada@example.com>"]
+    assert message["other_recipients"] == 2
     assert "bob" not in exported + shown.out
     (file,) = (tmp_path / "ada/attachments").rglob("*.txt")
     assert file.read_bytes() == b"12.50"
@@ -139,10 +141,13 @@ def test_erasure_reports_unowned_files(run: CommandRunner, connection: Connectio
     receipt = run("person", ADA, "--erase", "--yes", "--json")
     none = run("erase", str(ready), OUTBOX_MAIL_OWNED_STORES=f"file:///other,{store}/ada/")
 
-    assert (one.code, receipt.code, none.code) == (0, 0, 0)
+    assert one.code == 0
+    assert receipt.code == 0
+    assert none.code == 0
     assert "files left: 1." in one.err
     assert "OUTBOX_MAIL_OWNED_STORES" in one.err
-    assert (receipt.json["files_left"], "files left: 2." in receipt.err) == (2, True)
+    assert receipt.json["files_left"] == 2
+    assert "files left: 2." in receipt.err
     assert none.err == ""
 
 
@@ -151,7 +156,8 @@ def test_a_misspelt_address_gets_no_receipt(run: CommandRunner, connection: Conn
 
     done = run("person", ADA.replace("ada", "adda"), "--erase", "--yes")
 
-    assert (done.code, done.out) == (1, "")
+    assert done.code == 1
+    assert done.out == ""
     assert "no data is stored" in done.err
 
 
@@ -168,7 +174,8 @@ def test_erasure_includes_events(run: CommandRunner, connection: Connection) -> 
     connection.execute("UPDATE outbox_events SET routed_at = now()")
     done = run("person", ADA, "--entity", "customer:7", "--erase", "--yes", "--json")
 
-    assert (done.code, done.json["events"]) == (0, 1)
+    assert done.code == 0
+    assert done.json["events"] == 1
     assert "Elm" not in run("person", ADA, "--entity", "customer:7").out
 
 
@@ -180,7 +187,9 @@ def test_event_erasure_works_without_destinations(run: CommandRunner, connection
 
     for customer in ("7", "8"):
         done = run("person", ADA, "--entity", f"customer:{customer}", "--erase", "--yes", "--json")
-        assert (done.code, done.json["events"], done.json["events_left"]) == (0, 1, 0)
+        assert done.code == 0
+        assert done.json["events"] == 1
+        assert done.json["events_left"] == 0
     assert connection.execute("SELECT data, routed_at IS NULL FROM outbox_events").fetchall() == [(None, False)] * 2
 
 
@@ -208,7 +217,8 @@ def test_erasure_is_reapplied_after_restore(
 
     assert unlisted.out == "0 messages erased again.\n"
     assert "after the backup was taken will not be reapplied" in unlisted.err
-    assert (done.code, len(done.json["done"])) == (0, 3), done.err
+    assert done.code == 0, done.err
+    assert len(done.json["done"]) == 3, done.err
     assert connection.execute("SELECT id FROM email_messages").fetchall() == [(others,)]
     assert connection.execute("SELECT data FROM outbox_events").fetchall() == [(None,)]
     assert ADA not in file.read_text()
@@ -252,7 +262,8 @@ def test_console_role_can_search_every_table_that_has_rows(
         ids = personal_data.find_messages_for_person(console, ADA, None)
         receipt = personal_data.erase_personal_data(console, ADA, ids, by="ayse", reason="ticket 7")
 
-    assert (receipt.messages, receipt.is_complete) == (1, True)
+    assert receipt.messages == 1
+    assert receipt.is_complete is True
 
 
 def test_doubtful_text_is_reported_instead_of_no_data(run: CommandRunner, connection: Connection) -> None:

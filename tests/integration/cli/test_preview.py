@@ -138,20 +138,24 @@ def test_preview_reports_empty_body(command: Preview, templates: Path) -> None:
 
     ran = command("preview", "HELLO", "--parameters", "-", stdin=NAME)
 
-    assert (ran.code, "empty_content" in ran.out) == (0, True)
+    assert ran.code == 0
+    assert "empty_content" in ran.out
 
 
 def test_preview_as_json_has_all_parts(command: Preview) -> None:
     told = command("preview", "HELLO", "--parameters", "-", "--json", stdin=NAME).json
 
-    assert (told["subject"], told["text"], told["html"]) == ("Hello A<b", "A<b, 1.5", "<p>A&lt;b, 1.5</p>")
+    assert told["subject"] == "Hello A<b"
+    assert told["text"] == "A<b, 1.5"
+    assert told["html"] == "<p>A&lt;b, 1.5</p>"
 
 
 def test_preview_prints_the_whole_mail(command: Preview) -> None:
     shown = command("preview", "HELLO", "--parameters", "-", "--eml", stdin=NAME)
 
     mail = email.message_from_string(shown.out, policy=email.policy.default)
-    assert (mail["Subject"], mail["To"]) == ("Hello A<b", "preview@example.com")
+    assert mail["Subject"] == "Hello A<b"
+    assert mail["To"] == "preview@example.com"
     assert [part.get_content_type() for part in mail.iter_parts()] == ["text/plain", "text/html"]
 
 
@@ -265,7 +269,9 @@ def test_send_test_enqueues_a_message_for_the_workers(command: Preview, sink: Si
     )
 
     shown = command("show", done.json["id"], "--json", OUTBOX_MAIL_DATABASE_URL=database_url).json
-    assert (shown["status"], shown["template"], shown["tags"]) == ("PENDING", "HELLO", ["test"])
+    assert shown["status"] == "PENDING"
+    assert shown["template"] == "HELLO"
+    assert shown["tags"] == ["test"]
     assert json.loads(json.dumps(shown["headers"])) == {"X-Outbox-Mail-Test": "yes"}
     assert sink.accepted == []
     broken = command("send-test", "HELLO", "--to", "me@example.com", "--enqueue", OUTBOX_MAIL_DATABASE_URL=database_url)
@@ -280,7 +286,8 @@ def test_preview_uses_template_sample(command: Preview, secret_template: None) -
     assert subject() == "111 for Default"
     assert subject("--sample", "other") == "222 for Other"
     refused = command("preview", "SECRET", "--sample", "none")
-    assert (refused.code, refused.out) == (2, "")
+    assert refused.code == 2
+    assert refused.out == ""
     assert "default, other" in refused.err
     assert command("preview", "HELLO", "--sample", "none").code == 2
     assert command("preview", "HELLO", "--sample", "x", "--parameters", "-", stdin=NAME).code == 2
@@ -302,7 +309,9 @@ def test_send_test_applies_staging_rules(command: Preview, sink: Sink, setting: 
         **{f"OUTBOX_MAIL_{name}": value},
     )
 
-    assert (told.code, told.json["accepted"], told.json["code"]) == (1, False, code)
+    assert told.code == 1
+    assert told.json["accepted"] is False
+    assert told.json["code"] == code
     assert sink.accepted == []
 
 
@@ -347,7 +356,9 @@ def test_stored_message_preview_hides_sensitive_parameters(
     mail = email.message_from_string(
         command("preview", id_, "--eml", OUTBOX_MAIL_DATABASE_URL=database_url).out, policy=email.policy.default
     )
-    assert (mail["To"], mail["Cc"], mail["From"]) == ("Ay <ay@shop.com>", "b@shop.com", "Shop <hi@shop.com>")
+    assert mail["To"] == "Ay <ay@shop.com>"
+    assert mail["Cc"] == "b@shop.com"
+    assert mail["From"] == "Shop <hi@shop.com>"
     assert "X-Outbox-Mail-Test" not in mail
     assert list(mail.iter_attachments()) == []
 
@@ -360,7 +371,9 @@ def test_unreadable_manifest_blocks_preview(
 
     shown = command("preview", id_, OUTBOX_MAIL_DATABASE_URL=database_url)
 
-    assert (shown.code, shown.out, shown.err.count("\n")) == (1, "", 1)
+    assert shown.code == 1
+    assert shown.out == ""
+    assert shown.err.count("\n") == 1
 
 
 def test_preview_rejects_unknown_id_or_extra_parameters(command: Preview, database_url: str) -> None:
@@ -381,7 +394,9 @@ def test_preview_lists_and_displays_inline_images(command: Preview, templates: P
     [image] = command("preview", "PLAIN", "--json").json["images"]
     opened = Path(command("preview", "PLAIN", "--open", BROWSER=f"{browser} %s").out.strip())
 
-    assert (image["filename"], image["content_type"], image["bytes"]) == ("logo.png", "image/png", 20)
+    assert image["filename"] == "logo.png"
+    assert image["content_type"] == "image/png"
+    assert image["bytes"] == 20
     assert command("preview", "PLAIN", "--html").out == f"<img src='cid:{image['content_id']}' alt='Logo'>\n"
     assert opened.read_text() == "<img src='data:image/png;base64,bm90IHJlYWxseSBhIHBpY3R1cmU=' alt='Logo'>"
     opened.unlink()

@@ -67,7 +67,8 @@ def test_show_prints_sent_time_and_read_hint(command: Callable[..., CommandResul
 def test_read_shows_the_mail_as_it_was_sent(command: Callable[..., CommandResult], sent_id: UUID) -> None:
     shown = command("read", str(sent_id))
 
-    assert (shown.code, shown.err) == (0, "")
+    assert shown.code == 0
+    assert shown.err == ""
     assert "Ada <ada@example.com>" in shown.out
     assert "Order 42" in shown.out
     assert shown.out.endswith("Thank you, Ada\n")

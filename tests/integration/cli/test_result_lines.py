@@ -101,7 +101,9 @@ def test_strengthened_suppression_is_not_counted_as_added(run: CommandRunner) ->
     imported = run("suppressions", "import", "-", "--kind", "manual", "--json", stdin="eve@example.com\n").json
 
     assert added.out == "Added: 1, already suppressed: 1, of which strengthened: 1\n"
-    assert (imported["added"], imported["already_suppressed"], imported["of_which_strengthened"]) == (0, 1, 1)
+    assert imported["added"] == 0
+    assert imported["already_suppressed"] == 1
+    assert imported["of_which_strengthened"] == 1
 
 
 def test_retry_does_not_advise_requeuing_an_archived_email(connection: Connection, run: CommandRunner) -> None:

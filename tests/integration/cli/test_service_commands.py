@@ -70,7 +70,8 @@ def test_options_and_exit_code_are_forwarded(run: CommandRunner, redis_url: str)
     once = run("relay", "--once", OUTBOX_MAIL_BROKER_URL=redis_url)
     wrong = run("relay", "--twice")
 
-    assert (once.code, once.out) == (0, "relay: 0 published\n")
+    assert once.code == 0
+    assert once.out == "relay: 0 published\n"
     assert wrong.code == 2
     assert "--twice" in wrong.err
 
@@ -104,7 +105,8 @@ def test_closed_standard_streams_are_reopened(tmp_path: Path, run: CommandRunner
     )
 
     standard_input, standard_output, standard_error = done.stdout.splitlines()
-    assert (standard_input, standard_error) == (os.devnull, os.devnull)
+    assert standard_input == os.devnull
+    assert standard_error == os.devnull
     assert standard_output.startswith("pipe:")
 
 

@@ -35,7 +35,8 @@ def generate_id(age: timedelta) -> UUID:
 def show(run: CommandRunner, id_: UUID) -> str:
     """Return the output of ``show``, with single spaces between the columns."""
     result = run("show", str(id_))
-    assert (result.code, result.err) == (0, "")
+    assert result.code == 0
+    assert result.err == ""
     return re.sub(" +", " ", result.out)
 
 
@@ -82,7 +83,9 @@ def test_bounced_email(connection: Connection, run: CommandRunner) -> None:
     assert "claimed by a worker" in shown
     assert not re.search("failure_history|not recorded|due_at|reap_count", shown)
     found = run("show", str(id_), "--json").json
-    assert (found["status"], found["state"], found["failure_history"]) == ("SENT", "bounced", {"ses": [7, 1.5, 1.5]})
+    assert found["status"] == "SENT"
+    assert found["state"] == "bounced"
+    assert found["failure_history"] == {"ses": [7, 1.5, 1.5]}
 
 
 def test_pause_is_shown_before_the_relay_links_it(connection: Connection, run: CommandRunner) -> None:

@@ -77,7 +77,9 @@ def test_invalid_input_adds_nothing(run: CommandRunner, connection: psycopg.Conn
     added = run("suppressions", "add", "ayse@example.com", "ali")
     imported = run("suppressions", "import", "-", stdin=text)
 
-    assert (added.code, imported.code, fetch_kinds(connection)) == (2, 2, {})
+    assert added.code == 2
+    assert imported.code == 2
+    assert fetch_kinds(connection) == {}
     assert "line 3" in imported.err
     assert run("suppressions", "import", "-", "--skip-invalid", "--json", stdin=text).json["invalid"] == 1
     assert fetch_kinds(connection) == {"ayse@example.com": "manual"}
@@ -146,7 +148,8 @@ def test_a_file_of_unknown_types_fails_with_bounded_output(
 
     result = run("suppressions", "import", "-", "--kind", "manual", stdin=text)
 
-    assert (result.code, fetch_kinds(connection)) == (2, {})
+    assert result.code == 2
+    assert fetch_kinds(connection) == {}
     assert "Type = Tier 0" in result.err
     assert "skipped 1,480 rows with other values" in result.err
     assert len(result.err) < 3000
@@ -158,7 +161,8 @@ def test_adding_warns_if_nothing_enforces_the_list(
 ) -> None:
     def warns(**environment: str) -> bool:
         result = run("suppressions", command, "-", "--json", stdin="ayse@example.com", **environment)
-        assert (result.code, "added" in result.json) == (0, True)
+        assert result.code == 0
+        assert "added" in result.json
         return "OUTBOX_MAIL_SUPPRESSION" in result.err
 
     def report_worker(*, suppression: bool) -> None:

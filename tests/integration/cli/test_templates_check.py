@@ -49,7 +49,8 @@ def parse_findings(ran: CommandResult) -> list[tuple[Any, ...]]:
 def test_valid_template_passes(write: Any, check: Check) -> None:
     write("GOOD", GOOD)
 
-    assert (check().code, check().out) == (0, "GOOD: good\n1 template, 0 errors, 0 warnings\n")
+    assert check().code == 0
+    assert check().out == "GOOD: good\n1 template, 0 errors, 0 warnings\n"
     assert check("--json").json == {"templates": ["GOOD"], "findings": []}
 
 
@@ -238,9 +239,12 @@ def test_check_selects_templates_by_name(write: Any, check: Check, tmp_path: Pat
     assert check("GOOD").code == 0
     assert check().code == 1
     itself = CommandRunner(OUTBOX_MAIL_TEMPLATES=str(tmp_path / "GOOD"))("templates", "check")
-    assert (itself.code, "Use its parent folder" in itself.err) == (2, True)
+    assert itself.code == 2
+    assert "Use its parent folder" in itself.err
     refused = check("GOOD", "../GOOD")
-    assert (refused.code, refused.out, refused.err.count("\n")) == (1, "", 1)
+    assert refused.code == 1
+    assert refused.out == ""
+    assert refused.err.count("\n") == 1
     assert "BAD, GOOD" in refused.err
 
 

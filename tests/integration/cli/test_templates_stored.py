@@ -14,17 +14,22 @@ from outbox_mail.testing.command import CommandRunner
 @pytest.mark.timeout(300)
 def test_push_list_history_and_activate(run: CommandRunner, hello: Path) -> None:
     done = run("templates", "push", str(hello), "--reason", "first", "--json")
-    assert (done.code, done.json) == (0, [{"name": "HELLO", "version": 1, "changed": True}])
+    assert done.code == 0
+    assert done.json == [{"name": "HELLO", "version": 1, "changed": True}]
     (hello / "HELLO/subject.txt").write_text("Good day {{ name }}")
     assert "HELLO: version 2 is active" in run("templates", "push", str(hello), "--by", "can", "--reason", "b").out
     assert "already active" in run("templates", "push", str(hello), "--reason", "again").out
     listed = run("templates", "list", "--json").json
     assert [(one["name"], one["version"], one["created_by"]) for one in listed] == [("HELLO", 2, "can")]
     done = run("templates", "activate", "HELLO", "1", "--reason", "back")
-    assert (done.code, done.out) == (0, "HELLO: version 1 is active\n")
+    assert done.code == 0
+    assert done.out == "HELLO: version 1 is active\n"
     newest, oldest = run("templates", "history", "HELLO", "--json").json
-    assert (newest["active"], oldest["active"]) == (False, True)
-    assert (oldest["created_by"], oldest["reason"], oldest["activation_reason"]) == ("ayse", "first", "back")
+    assert newest["active"] is False
+    assert oldest["active"] is True
+    assert oldest["created_by"] == "ayse"
+    assert oldest["reason"] == "first"
+    assert oldest["activation_reason"] == "back"
     shown = run("templates", "history", "HELLO").out
     assert "first" in shown
     assert "back" in shown
@@ -36,7 +41,8 @@ def test_the_stored_template_is_checked_and_previewed(run: CommandRunner, hello:
     assert checked.json["templates"] == ["HELLO"]
     parameters = '{"name": "Ayşe"}'
     shown = run("preview", "HELLO", "--parameters", "-", "--text", stdin=parameters, OUTBOX_MAIL_TEMPLATES="database:")
-    assert (shown.code, "Hello Ayşe" in shown.out) == (0, True), shown
+    assert shown.code == 0, shown
+    assert "Hello Ayşe" in shown.out, shown
 
     (hello / "HELLO/subject.txt").write_text("Good day {{ name }}")
     run("templates", "push", str(hello), "--reason", "second")
@@ -73,4 +79,5 @@ def test_show_hides_sensitive_parameters_of_stored_template(run: CommandRunner, 
     with psycopg.connect(database_url, autocommit=True) as connection:
         id_ = enqueue(connection, to="a@example.com", template="HELLO", parameters={"name": "Geheim"})
     shown = run("show", str(id_), "--parameters", OUTBOX_MAIL_TEMPLATES="/no/such/folder,database:")
-    assert (shown.code, "Geheim" in shown.out) == (0, False), shown
+    assert shown.code == 0, shown
+    assert "Geheim" not in shown.out, shown

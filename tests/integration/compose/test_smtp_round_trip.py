@@ -102,7 +102,8 @@ def test_utf8_address_requires_smtputf8(provider: Provider, sink: Sink) -> None:
     sink.behaviour.extensions = tuple(each for each in sink.behaviour.extensions if each != "SMTPUTF8")
     with pytest.raises(ProviderError) as caught:
         provider.send(mail, Deadline.after(10))
-    assert (caught.value.code, caught.value.error_class) == ("smtputf8_not_supported", ErrorClass.PERMANENT)
+    assert caught.value.code == "smtputf8_not_supported"
+    assert caught.value.error_class == ErrorClass.PERMANENT
 
 
 def test_missing_smtputf8_rejects_only_utf8_recipient(provider: Provider, sink: Sink) -> None:
@@ -119,7 +120,8 @@ def test_missing_smtputf8_rejects_only_utf8_recipient(provider: Provider, sink: 
     assert sink.accepted[1].data == sink.accepted[0].data
     for address in ("用户@xn--fsqu00a.test", "客户@x.test"):
         outcome = without.outcomes[address]
-        assert (outcome.state, outcome.code) == (RecipientState.REFUSED, "smtputf8_not_supported")
+        assert outcome.state == RecipientState.REFUSED
+        assert outcome.code == "smtputf8_not_supported"
         assert "SMTPUTF8. Use another address" in outcome.text
 
 

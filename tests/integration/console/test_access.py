@@ -130,7 +130,8 @@ def test_passwordless_console_rejects_proxied_requests(browse: Browse, headers: 
 
     refused = console.get("/", headers=headers)
 
-    assert (refused.status_code, "OUTBOX_MAIL_CONSOLE_USERS" in refused.text) == (403, True)
+    assert refused.status_code == 403
+    assert "OUTBOX_MAIL_CONSOLE_USERS" in refused.text
     assert console.get("/", headers={"Origin": "http://127.0.0.1:8900"}).status_code == 200
 
 
@@ -185,7 +186,8 @@ def test_invalid_users_file_fails_startup(tmp_path: Path, text: str, problem: st
 
 def test_short_password_is_rejected() -> None:
     ran = CommandRunner()("console-user", "vera", stdin="short\n")
-    assert (ran.code, ran.out) == (2, "")
+    assert ran.code == 2
+    assert ran.out == ""
     assert "password" in ran.err
 
 

@@ -54,7 +54,9 @@ def test_failure_group_is_requeued_and_audited(connection: Connection, browse: B
     statuses = dict(connection.execute("SELECT id::text, status FROM email_messages").fetchall())
     assert statuses == {**dict.fromkeys(ids, "PENDING"), other: "FAILED", later: "FAILED"}
     (entry,) = list_audit_entries(connection).entries
-    assert (entry.done_by, entry.reason, entry.messages) == ("ayse", "the carrier is there", 3)
+    assert entry.done_by == "ayse"
+    assert entry.reason == "the carrier is there"
+    assert entry.messages == 3
 
 
 def test_running_job_is_linked_from_other_pages(connection: Connection, browse: Browse) -> None:
@@ -286,7 +288,8 @@ def test_changing_pause_end_keeps_messages_held(connection: Connection, browse: 
 
     assert "is paused until 2999-01-01 19:00:00 UTC: new prices at ten" in said
     (hold,) = list_holds(connection)
-    assert (hold.reason, hold.active) == ("new prices at ten", True)
+    assert hold.reason == "new prices at ten"
+    assert hold.active is True
 
 
 def test_invalid_form_is_redisplayed_with_error_and_input(connection: Connection, browse: Browse) -> None:

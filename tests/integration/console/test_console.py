@@ -167,7 +167,8 @@ def test_configured_password_is_required(start: Start) -> None:
         encode_basic_auth("ops:şifre:12"),
     ):
         answer = console.get("/status.json", Authorization=wrong.encode().decode("latin-1"))
-        assert (answer.status, answer.text) == (401, "Authentication required.\n")
+        assert answer.status == 401
+        assert answer.text == "Authentication required.\n"
     assert (
         console.get("/status.json", Authorization=encode_basic_auth("ops:şifre:1"), Host="mail.example.com").status
         == 200
@@ -185,7 +186,8 @@ def test_password_guessing_is_throttled(start: Start) -> None:
     answer = console.get("/style.css", Authorization=encode_basic_auth("ops:right"))
 
     assert wrong == [401] * MAX_FAILURES
-    assert (answer.status, answer.headers["Retry-After"]) == (429, "60")
+    assert answer.status == 429
+    assert answer.headers["Retry-After"] == "60"
 
 
 def test_remote_access_requires_password(database_url: str) -> None:

@@ -47,7 +47,9 @@ def test_dismissed_email_is_counted_apart_from_failures(browse: Browse, connecti
     page = browse().get("/").text
 
     counts = find_counts(page)
-    assert (counts["Failed"], counts["Cancelled"], counts["Discarded"]) == ("1", "2", "3")
+    assert counts["Failed"] == "1"
+    assert counts["Cancelled"] == "2"
+    assert counts["Discarded"] == "3"
     assert "cancelled" not in page.split("Recent email failures")[1]
 
 

@@ -117,7 +117,8 @@ def test_template_filter_covers_the_same_emails_as_a_pause(
         with open_dict_cursor(connection) as cursor:
             return {row["id"] for row in find_rows(cursor, MessageFilter(kind=template), {}, 10).rows}
 
-    assert (find(PRERENDERED), find(PRERENDERED_READABLE)) == ({secret, readable}, {readable})
+    assert find(PRERENDERED) == {secret, readable}
+    assert find(PRERENDERED_READABLE) == {readable}
     monkeypatch.setattr("outbox_mail.operations.messages.search._SCAN_LIMIT", 1)  # Use the search index.
     assert find(PRERENDERED) == {secret, readable}
     selected = find_eligible_messages(connection, CANCEL, MessageFilter(kind=PRERENDERED), limit=10)

@@ -47,7 +47,8 @@ def test_failures_are_found_without_reading_the_cancelled_emails(
         expired = list_messages(connection, MessageFilter(status=Status.FAILED, error_code="expired"))
         assert count_rows_read(connection) - before < 1000
 
-    assert ([row["id"] for row in page.messages], page.next) == (failed[::-1], None)
+    assert [row["id"] for row in page.messages] == failed[::-1]
+    assert page.next is None
     assert [row["id"] for row in expired.messages] == [failed[2]]
 
 

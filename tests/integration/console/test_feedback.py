@@ -48,7 +48,8 @@ def test_show_lists_the_state_of_each_recipient(connection: Connection, command:
         ("cem@example.com", "no_feedback"),
         ("dan@example.com", "suppressed"),
     ]
-    assert (shown["status"], shown["arrived"]) == ("SENT", True)
+    assert shown["status"] == "SENT"
+    assert shown["arrived"] is True
     assert re.search(r"bob@example.com +hard bounce +5.1.1", text)
     assert "[red]" in text
     assert "\u202e" not in text
@@ -204,7 +205,8 @@ def test_doctor_reports_silent_webhooks_and_many_bounces(connection: Connection,
     assert check_feedback(connection, settings).level is Severity.OK
     report_feedback(connection, None, "last@example.com", "hard_bounce", provider_message_id="last")
     [bounces] = check_feedback(connection, settings)
-    assert (bounces.level, "hard bounces 11" in bounces.found) == (Severity.WARNING, True)
+    assert bounces.level == Severity.WARNING
+    assert "hard bounces 11" in bounces.found
 
 
 def test_bulk_action_never_ignores_the_feedback_filter(connection: Connection, browse) -> None:

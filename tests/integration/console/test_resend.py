@@ -62,7 +62,8 @@ def test_bulk_requeue_leaves_out_an_email_that_was_resent_to_a_corrected_address
     resent = run("resend", str(original), "--to", "ada@example.com", "--reason", "ticket 7")
     requeued = run("requeue", "--error-code", code, "--reason", "fixed", "--yes")
 
-    assert (resent.code, "The original was discarded" in resent.out) == (0, True)
+    assert resent.code == 0
+    assert "The original was discarded" in resent.out
     assert requeued.out == "1 message requeued.\n"
     assert [row[0] for row in list_pending(connection) if row[1] != ["ada@example.com"]] == [other]
 
@@ -89,7 +90,8 @@ def test_console_refuses_a_resend_to_a_suppressed_address(
 
     assert "ada@exmaple.com (hard bounce)" in console.get(f"/messages/{sent}").text
     for page in (resend(console, sent), resend(console, failed, to="Ada <ADA@example.org>")):
-        assert (page.status_code, "on the suppression list" in page.text) == (409, True)
+        assert page.status_code == 409
+        assert "on the suppression list" in page.text
     assert list_pending(connection) == []
     assert "Requeue: 1 message" in console.get("/act?status=FAILED").text
     assert resend(console, sent, to="ada@example.com").status_code == 200
@@ -117,6 +119,9 @@ def test_command_follows_the_workers_suppression_setting(connection: Connection,
 
     refused, partial = (run("resend", str(id_), "--reason", "ticket 7") for id_ in (alone, with_copy))
 
-    assert (refused.code, refused.out, "ada@exmaple.com (hard bounce)" in refused.err) == (1, "", True)
-    assert (partial.code, "ada@exmaple.com (hard bounce)" in partial.err) == (0, True)
+    assert refused.code == 1
+    assert refused.out == ""
+    assert "ada@exmaple.com (hard bounce)" in refused.err
+    assert partial.code == 0
+    assert "ada@exmaple.com (hard bounce)" in partial.err
     assert len(list_pending(connection)) == 2

@@ -220,7 +220,8 @@ def test_an_action_changes_only_the_ticked_eligible_rows(
     assert list_ids(response.text) == [other]
     assert read_statuses(connection) == before | {ticked: result}
     entry = list_audit_entries(connection).entries[0]
-    assert (entry.action, entry.messages) == (action, 1)
+    assert entry.action == action
+    assert entry.messages == 1
 
 
 def test_a_rejected_selection_changes_nothing_and_keeps_its_ticks(connection: Connection, console: Browser) -> None:
@@ -231,7 +232,8 @@ def test_a_rejected_selection_changes_nothing_and_keeps_its_ticks(connection: Co
     assert console.submit("/messages", "/selection", action="cancel", reason="wrong status", **box).status_code == 409
     response = console.submit("/messages", "/selection", action="requeue", reason=" ", **box)
 
-    assert (response.status_code, response.text.count(" checked>")) == (400, 1)
+    assert response.status_code == 400
+    assert response.text.count(" checked>") == 1
     assert read_statuses(connection) == before
 
 

@@ -224,7 +224,8 @@ def test_a_window_from_the_destinations_file_has_no_cancel_button(connection: Co
 def test_a_name_with_the_default_scope_is_an_error(connection: Connection, console: Browser, path: str) -> None:
     response = console.submit("/holds", path, scope="all", value="ORDER_SHIPPED", reason="wrong prices")
 
-    assert (response.status_code, list_holds(connection)) == (400, [])
+    assert response.status_code == 400
+    assert list_holds(connection) == []
 
 
 def test_changing_a_plan_leaves_the_pause_on_its_target(connection: Connection, console: Browser) -> None:

@@ -82,7 +82,9 @@ def test_redirected_copy_is_linked_audited_and_created_once(connection: Connecti
     assert f'messages/{id_}">View the original' in pages[0].text
     assert f'messages/{copy}">View the copy' in console.get(f"/messages/{id_}").text
     [entry] = list_audit_entries(connection).entries
-    assert (entry.action, entry.done_by, entry.reason) == ("resend", "ayse", "ticket 7")
+    assert entry.action == "resend"
+    assert entry.done_by == "ayse"
+    assert entry.reason == "ticket 7"
     assert "@" not in repr(entry)
 
 
@@ -98,7 +100,8 @@ def test_concurrent_resends_create_one_copy(
         with connection.transaction():
             first, waiting = run(connection), pool.submit(run, second)
             until_blocked()
-        assert (waiting.result().id, waiting.result().created) == (first.id, False)
+        assert waiting.result().id == first.id
+        assert waiting.result().created is False
     assert len(list_audit_entries(connection).entries) == 1
 
 
@@ -296,4 +299,5 @@ def test_commands_retry_resend_and_download(deployment: Deployment, connection: 
 
     (hello / "HELLO/template.toml").write_text('sensitive = ["name"]')
     refused = run("resend", id_, "--to", "eve@example.org", "--reason", "ticket 8")
-    assert (refused.code, "sensitive parameters" in refused.err) == (1, True)
+    assert refused.code == 1
+    assert "sensitive parameters" in refused.err

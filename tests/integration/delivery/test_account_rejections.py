@@ -87,7 +87,8 @@ def test_identically_rejected_emails_wait_for_account_recovery(harness, account)
     for _ in range(2):
         release_held_messages(harness)
         harness.deliver(*ids)
-    assert (fetch_holds(harness), set(fetch_statuses(harness, ids))) == ([], {"SENT"})
+    assert fetch_holds(harness) == []
+    assert set(fetch_statuses(harness, ids)) == {"SENT"}
     assert len(harness.provider.sent) == 6
 
 
@@ -95,10 +96,12 @@ def test_rejected_recipient_does_not_open_circuit(harness, account):
     account.odd_recipients = {"odd@example.com"}
     ids = [harness.enqueue(to="odd@example.com") for _ in range(6)]
     harness.deliver(*ids)
-    assert (fetch_holds(harness), set(fetch_statuses(harness, ids))) == ([], {"PENDING"})
+    assert fetch_holds(harness) == []
+    assert set(fetch_statuses(harness, ids)) == {"PENDING"}
 
     settle_beside_healthy_traffic(harness, ids)
-    assert (fetch_holds(harness), set(fetch_statuses(harness, ids))) == ([], {"FAILED"})
+    assert fetch_holds(harness) == []
+    assert set(fetch_statuses(harness, ids)) == {"FAILED"}
 
 
 def test_rejected_template_does_not_open_circuit_while_others_succeed(harness, account):
@@ -110,7 +113,8 @@ def test_rejected_template_does_not_open_circuit_while_others_succeed(harness, a
     harness.deliver(*ids)
     settle_beside_healthy_traffic(harness, ids)
 
-    assert (fetch_holds(harness), set(fetch_statuses(harness, ids))) == ([], {"FAILED"})
+    assert fetch_holds(harness) == []
+    assert set(fetch_statuses(harness, ids)) == {"FAILED"}
 
 
 def test_a_campaign_waits_when_the_account_is_closed(harness, account):
@@ -123,10 +127,8 @@ def test_a_campaign_waits_when_the_account_is_closed(harness, account):
 
     id_ = harness.enqueue()
     harness.deliver(id_)
-    assert (fetch_holds(harness), set(fetch_statuses(harness, [*campaign, id_]))) == (
-        [("operator", "smtp_554")],
-        {"PENDING"},
-    )
+    assert fetch_holds(harness) == [("operator", "smtp_554")]
+    assert set(fetch_statuses(harness, [*campaign, id_])) == {"PENDING"}
 
 
 def test_recently_accepted_template_is_not_blamed(harness, account):
@@ -137,7 +139,8 @@ def test_recently_accepted_template_is_not_blamed(harness, account):
     ids = [harness.enqueue(to=f"reader{n}@example.com", template="ORDER") for n in range(6)]
     harness.deliver(*ids)
 
-    assert (fetch_holds(harness), set(fetch_statuses(harness, ids))) == ([("operator", "smtp_554")], {"PENDING"})
+    assert fetch_holds(harness) == [("operator", "smtp_554")]
+    assert set(fetch_statuses(harness, ids)) == {"PENDING"}
 
 
 def test_newly_rejected_template_does_not_delay_others(harness, account):
@@ -151,7 +154,8 @@ def test_newly_rejected_template_does_not_delay_others(harness, account):
     assert fetch_holds(harness)
 
     settle_beside_healthy_traffic(harness, ids)
-    assert (fetch_holds(harness), set(fetch_statuses(harness, ids))) == ([], {"FAILED"})
+    assert fetch_holds(harness) == []
+    assert set(fetch_statuses(harness, ids)) == {"FAILED"}
 
 
 def test_unknown_recipients_are_never_blamed_on_provider(harness):
@@ -163,7 +167,8 @@ def test_unknown_recipients_are_never_blamed_on_provider(harness):
         ids.append(harness.enqueue(to=f"gone{n}@example.com"))
     harness.deliver(*ids)
 
-    assert (fetch_holds(harness), set(fetch_statuses(harness, ids))) == ([], {"FAILED"})
+    assert fetch_holds(harness) == []
+    assert set(fetch_statuses(harness, ids)) == {"FAILED"}
 
 
 def test_relay_denial_waits_for_the_operator_up_to_the_age_limit(harness):
@@ -171,12 +176,14 @@ def test_relay_denial_waits_for_the_operator_up_to_the_age_limit(harness):
     harness.provider.answer("far@example.com", denied)
     id_ = harness.enqueue(to="far@example.com")
     harness.deliver(id_)
-    assert (fetch_holds(harness), fetch_statuses(harness, [id_])) == ([("operator", "recipients_refused")], ["PENDING"])
+    assert fetch_holds(harness) == [("operator", "recipients_refused")]
+    assert fetch_statuses(harness, [id_]) == ["PENDING"]
 
     other = harness.enqueue()
     harness.deliver(other)
     settle_beside_healthy_traffic(harness, [id_])
-    assert (fetch_holds(harness), fetch_statuses(harness, [other, id_])) == ([], ["SENT", "PENDING"])
+    assert fetch_holds(harness) == []
+    assert fetch_statuses(harness, [other, id_]) == ["SENT", "PENDING"]
     [warning] = check_operator_errors(harness.connection, load_settings(database_url="postgresql://127.0.0.1/unused"))
     assert str(id_) in warning.advice
 
@@ -198,7 +205,8 @@ def test_earlier_deferral_does_not_count_against_email(harness, account):
     harness.make_all_due()
     harness.deliver(*ids)
 
-    assert (fetch_holds(harness), set(fetch_statuses(harness, ids))) == ([("operator", "smtp_554")], {"PENDING"})
+    assert fetch_holds(harness) == [("operator", "smtp_554")]
+    assert set(fetch_statuses(harness, ids)) == {"PENDING"}
 
 
 def test_closed_account_is_detected_with_mixed_recipient_counts(harness):
@@ -211,10 +219,8 @@ def test_closed_account_is_detected_with_mixed_recipient_counts(harness):
     ids = [harness.enqueue(to=[f"a{n}@example.com", f"b{n}@example.com"][: 1 + n % 2]) for n in range(6)]
     harness.deliver(*ids)
 
-    assert (fetch_holds(harness), set(fetch_statuses(harness, ids))) == (
-        [("operator", "recipients_refused")],
-        {"PENDING"},
-    )
+    assert fetch_holds(harness) == [("operator", "recipients_refused")]
+    assert set(fetch_statuses(harness, ids)) == {"PENDING"}
 
 
 def test_account_closure_during_open_circuit_fails_no_email(harness, account):
@@ -229,7 +235,8 @@ def test_account_closure_during_open_circuit_fails_no_email(harness, account):
     for _ in range(5):
         release_held_messages(harness)
         harness.deliver(*ids)
-    assert (fetch_holds(harness), set(fetch_statuses(harness, ids))) == ([("operator", "smtp_554")], {"PENDING"})
+    assert fetch_holds(harness) == [("operator", "smtp_554")]
+    assert set(fetch_statuses(harness, ids)) == {"PENDING"}
 
 
 def test_closed_account_fails_over(harness, account):
@@ -256,7 +263,8 @@ def test_rejected_backlog_does_not_starve_probes(harness, account):
 
     id_ = harness.enqueue()
     harness.deliver(id_)
-    assert (fetch_holds(harness), fetch_statuses(harness, [id_])) == ([], ["SENT"])
+    assert fetch_holds(harness) == []
+    assert fetch_statuses(harness, [id_]) == ["SENT"]
 
 
 def test_partly_unknown_outcome_records_provider(harness):
@@ -283,10 +291,8 @@ def test_relay_denial_is_detected_right_after_success(harness, template):
         ids.append(harness.enqueue(to=f"far{n}@example.com", template=template))
     harness.deliver(*ids)
 
-    assert (fetch_holds(harness), set(fetch_statuses(harness, ids))) == (
-        [("operator", "recipients_refused")],
-        {"PENDING"},
-    )
+    assert fetch_holds(harness) == [("operator", "recipients_refused")]
+    assert set(fetch_statuses(harness, ids)) == {"PENDING"}
 
 
 def test_recipient_outcomes_survive_disconnect(harness):
@@ -305,13 +311,16 @@ def test_recipient_outcomes_survive_disconnect(harness):
     id_ = harness.enqueue(to=["a@example.com", "b@example.com", "c@example.com"])
     harness.deliver(id_)
     row = harness.fetch_row(id_)
-    assert (row["status"], row["attempt_count"], row["error_code"]) == ("PENDING", 0, "smtp_421")
+    assert row["status"] == "PENDING"
+    assert row["attempt_count"] == 0
+    assert row["error_code"] == "smtp_421"
 
     harness.make_all_due()
     harness.deliver(id_)
     assert list(seen[1]) == ["c@example.com"]
     row = harness.fetch_row(id_)
-    assert (row["status"], row["error_code"]) == ("SENT", "some_recipients_refused")
+    assert row["status"] == "SENT"
+    assert row["error_code"] == "some_recipients_refused"
     assert {address: outcome["state"] for address, outcome in row["outcomes"].items()} == {
         "a@example.com": "accepted",
         "b@example.com": "refused",
@@ -327,11 +336,9 @@ def test_partial_rejection_before_disconnect_is_not_total_rejection(harness):
     harness.deliver(id_)
 
     row = harness.fetch_row(id_)
-    assert (row["status"], row["error_code"], row["outcomes"]["a@example.com"]["state"]) == (
-        "PENDING",
-        "smtp_421",
-        "deferred",
-    )
+    assert row["status"] == "PENDING"
+    assert row["error_code"] == "smtp_421"
+    assert row["outcomes"]["a@example.com"]["state"] == "deferred"
     assert fetch_holds(harness) == [("unavailable", "smtp_421")]
 
 

@@ -46,7 +46,8 @@ def test_lost_response_is_not_retried(harness: DeliveryHarness, id_: UUID) -> No
     harness.deliver(id_)
 
     row = harness.fetch_row(id_)
-    assert (row["status"], row["error_code"]) == ("FAILED", "outcome_unknown")
+    assert row["status"] == "FAILED"
+    assert row["error_code"] == "outcome_unknown"
 
 
 def test_email_of_killed_worker_is_not_retried(harness: DeliveryHarness, id_: UUID) -> None:
@@ -59,7 +60,8 @@ def test_email_of_killed_worker_is_not_retried(harness: DeliveryHarness, id_: UU
     expire_leases(harness)
 
     row = harness.fetch_row(id_)
-    assert (row["status"], row["error_code"]) == ("FAILED", "outcome_unknown")
+    assert row["status"] == "FAILED"
+    assert row["error_code"] == "outcome_unknown"
 
 
 def test_email_is_not_sent_if_it_was_reaped_while_rendering(
@@ -75,4 +77,5 @@ def test_email_is_not_sent_if_it_was_reaped_while_rendering(
     sent_before = len(harness.provider.sent)
     harness.deliver(id_)
 
-    assert (harness.fetch_row(id_)["status"], len(harness.provider.sent)) == ("PENDING", sent_before)
+    assert harness.fetch_row(id_)["status"] == "PENDING"
+    assert len(harness.provider.sent) == sent_before

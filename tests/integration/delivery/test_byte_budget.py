@@ -73,7 +73,9 @@ def test_email_above_the_budget_is_sent_alone_in_its_turn(harness: DeliveryHarne
     with keep_sending(harness, first) as resumed:
         harness.deliver(huge, later)
         for row in map(harness.fetch_row, (huge, later)):
-            assert (row["status"], row["error_code"], row["attempt_count"]) == ("PENDING", "limit_reached", 0)
+            assert row["status"] == "PENDING"
+            assert row["error_code"] == "limit_reached"
+            assert row["attempt_count"] == 0
     assert resumed == [huge]
     with keep_sending(harness, huge) as resumed:
         harness.make_all_due()
@@ -111,7 +113,8 @@ def test_claim_leaves_large_content_in_the_database_until_it_is_needed(harness: 
     transitions.mark_messages_sent(harness.connection, MAIL, [ProviderAcceptance(large, "other", None)])
     with pytest.raises(DeliveryError) as raised:
         channel.prepare(channel.read(rows[large]))
-    assert (raised.value.code, raised.value.error_class) == ("content_unreadable", ErrorClass.UNAVAILABLE)
+    assert raised.value.code == "content_unreadable"
+    assert raised.value.error_class == ErrorClass.UNAVAILABLE
 
 
 def test_bodies_and_many_small_files_count(harness: DeliveryHarness) -> None:

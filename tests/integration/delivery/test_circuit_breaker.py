@@ -102,10 +102,8 @@ def test_unverified_sender_does_not_block_other_senders(harness: DeliveryHarness
     harness.deliver(other)
     release_held_messages(harness)
 
-    assert (pause_resume.list_holds(harness.connection), fetch_states(harness, unknown, other)) == (
-        [],
-        [("PENDING", 0, False), ("SENT", 0, False)],
-    )
+    assert pause_resume.list_holds(harness.connection) == []
+    assert fetch_states(harness, unknown, other) == [("PENDING", 0, False), ("SENT", 0, False)]
 
 
 def test_successful_probe_releases_held_emails(harness: DeliveryHarness) -> None:
@@ -175,7 +173,8 @@ def test_single_failing_message_does_not_open_circuit(harness: DeliveryHarness) 
         harness.make_all_due()
         harness.deliver(id_)
 
-    assert (fetch_holds(harness), harness.fetch_row(id_)["status"]) == ([], "FAILED")
+    assert fetch_holds(harness) == []
+    assert harness.fetch_row(id_)["status"] == "FAILED"
 
 
 def defer_until_circuit_opens(harness: DeliveryHarness, *addresses: str) -> None:
@@ -208,7 +207,8 @@ def test_deferrals_at_several_domains_delay_others_only_until_the_next_early_pro
     harness.connection.execute("UPDATE outbox_holds SET early_probe_at = now()")
     harness.run_relay_round()
 
-    assert (harness.fetch_row(id_)["status"], fetch_holds(harness)) == ("SENT", [("memory", "transient", False)])
+    assert harness.fetch_row(id_)["status"] == "SENT"
+    assert fetch_holds(harness) == [("memory", "transient", False)]
 
 
 def test_stale_failures_do_not_reopen_circuit(harness: DeliveryHarness) -> None:
@@ -240,7 +240,8 @@ def test_timeout_does_not_open_circuit_while_other_process_succeeds(harness: Del
     id_ = harness.enqueue()
     here.deliver(id_)
 
-    assert (fetch_holds(harness), fetch_states(harness, id_)) == ([], [("PENDING", 0, False)])
+    assert fetch_holds(harness) == []
+    assert fetch_states(harness, id_) == [("PENDING", 0, False)]
 
 
 def test_unsent_email_does_not_count_as_provider_success(harness: DeliveryHarness) -> None:
@@ -323,13 +324,15 @@ def test_primary_is_probed_during_failover(harness: DeliveryHarness, fallback: M
     assert [(seconds,) for (seconds,) in harness.connection.execute("SELECT probe_seconds FROM outbox_holds")] == [
         (20,)
     ]
-    assert (len(harness.provider.sent), len(fallback.sent)) == (0, 2)
+    assert len(harness.provider.sent) == 0
+    assert len(fallback.sent) == 2
 
     make_probe_due(harness)
     harness.deliver(harness.enqueue())
     harness.deliver(harness.enqueue())
 
-    assert (len(harness.provider.sent), len(fallback.sent)) == (2, 2)
+    assert len(harness.provider.sent) == 2
+    assert len(fallback.sent) == 2
     assert fetch_holds(harness) == [("first", "transient", False)]
 
 
@@ -343,7 +346,8 @@ def test_paused_provider_is_not_probed(harness: DeliveryHarness, fallback: Memor
         harness.connection.execute("UPDATE outbox_holds SET id = DEFAULT WHERE kind = %s", [kind])
         harness.deliver(harness.enqueue())
 
-    assert (len(harness.provider.sent), len(fallback.sent)) == (0, 3)
+    assert len(harness.provider.sent) == 0
+    assert len(fallback.sent) == 3
 
 
 def test_held_messages_use_first_provider_to_recover(harness: DeliveryHarness, fallback: MemoryProvider) -> None:
@@ -362,7 +366,8 @@ def test_held_messages_use_first_provider_to_recover(harness: DeliveryHarness, f
     assert len(fallback.sent) == 1
     assert release_held_messages(harness) == 3
     harness.deliver(*ids)
-    assert (fetch_states(harness, *ids), len(fallback.sent)) == ([("SENT", 0, False)] * 4, 4)
+    assert fetch_states(harness, *ids) == [("SENT", 0, False)] * 4
+    assert len(fallback.sent) == 4
 
 
 def test_unknown_outcome_retries_same_provider_within_idempotency_window(
@@ -377,12 +382,14 @@ def test_unknown_outcome_retries_same_provider_within_idempotency_window(
     for _ in range(2):
         harness.make_all_due()
         harness.deliver(id_)
-    assert (fetch_states(harness, id_), fallback.sent) == ([("PENDING", 1, False)], [])
+    assert fetch_states(harness, id_) == [("PENDING", 1, False)]
+    assert fallback.sent == []
 
     harness.connection.execute("UPDATE email_messages SET bound_until = now()")
     harness.make_all_due()
     harness.deliver(id_)
-    assert (harness.fetch_row(id_)["status"], len(fallback.sent)) == ("SENT", 1)
+    assert harness.fetch_row(id_)["status"] == "SENT"
+    assert len(fallback.sent) == 1
 
 
 @pytest.mark.parametrize("why", ["its template prefers that", "the provider knows no tokens"])
@@ -399,7 +406,8 @@ def test_conditions_for_failover_after_unknown_outcome(
     harness.make_all_due()
     harness.deliver(id_)
 
-    assert (harness.fetch_row(id_)["status"], len(fallback.sent)) == ("SENT", 1)
+    assert harness.fetch_row(id_)["status"] == "SENT"
+    assert len(fallback.sent) == 1
 
 
 def test_email_held_for_removed_provider_is_rerouted(harness: DeliveryHarness) -> None:
@@ -444,7 +452,8 @@ def test_unknown_outcome_does_not_fail_over_on_retry_after(harness: DeliveryHarn
 
     harness.deliver(id_)
 
-    assert (fallback.sent, fetch_states(harness, id_)) == ([], [("PENDING", 1, False)])
+    assert fallback.sent == []
+    assert fetch_states(harness, id_) == [("PENDING", 1, False)]
 
 
 def test_hold_omits_recipient_addresses(harness: DeliveryHarness) -> None:

@@ -26,7 +26,8 @@ def assert_all_sent_on_first_claim(harness, behaviour, count):
     assert harness.connection.execute("SELECT DISTINCT status FROM email_messages").fetchall() == [("SENT",)]
     assert harness.connection.execute("SELECT * FROM email_attempts").fetchall() == []
     assert harness.connection.execute("SELECT * FROM outbox_holds").fetchall() == []
-    assert (sink.copies, sink.violations) == (dict.fromkeys(addresses, 1), [])
+    assert sink.copies == dict.fromkeys(addresses, 1)
+    assert sink.violations == []
     return sink
 
 
@@ -83,10 +84,8 @@ def test_a_worker_that_gets_no_connection_loses_no_attempt(harness):
                 assert harness.fetch_row(healthy)["status"] == "SENT"
                 refused = harness.enqueue(to=f"second{number}@example.com")
                 excluded.deliver(refused)
-                assert (harness.fetch_row(refused)["status"], harness.fetch_row(refused)["attempt_count"]) == (
-                    "PENDING",
-                    0,
-                )
+                assert harness.fetch_row(refused)["status"] == "PENDING"
+                assert harness.fetch_row(refused)["attempt_count"] == 0
             harness.make_all_due()
             connected.run_relay_round()
 

@@ -47,7 +47,9 @@ def test_empty_email_fails(harness: DeliveryHarness, sink: Sink, html: str) -> N
     harness.deliver(id_)
 
     row = harness.fetch_row(id_)
-    assert (row["status"], row["error_code"], sink.accepted) == ("FAILED", "empty_content", [])
+    assert row["status"] == "FAILED"
+    assert row["error_code"] == "empty_content"
+    assert sink.accepted == []
 
 
 def test_empty_html_sends_text_only(harness: DeliveryHarness, sink: Sink) -> None:
@@ -55,10 +57,8 @@ def test_empty_html_sends_text_only(harness: DeliveryHarness, sink: Sink) -> Non
 
     harness.deliver(harness.enqueue())
 
-    assert (parse_received_email(sink).get_content_type(), parse_received_email(sink).get_content().strip()) == (
-        "text/plain",
-        "Hello",
-    )
+    assert parse_received_email(sink).get_content_type() == "text/plain"
+    assert parse_received_email(sink).get_content().strip() == "Hello"
 
 
 def test_images_and_outlook_markup_arrive_and_text_omits_preheader(harness: DeliveryHarness, sink: Sink) -> None:

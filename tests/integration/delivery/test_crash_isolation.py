@@ -108,7 +108,9 @@ def test_a_waiting_suspect_has_no_lease_and_returns_to_the_relay_at_shutdown(
     pool.senders.wait_for_deliveries()
 
     row = harness.fetch_row(suspect)
-    assert (row["status"], row["claims"], row["published_at"]) == ("PENDING", 1, None)
+    assert row["status"] == "PENDING"
+    assert row["claims"] == 1
+    assert row["published_at"] is None
 
 
 @pytest.mark.parametrize("pool", [0.3], indirect=True)

@@ -43,11 +43,15 @@ def test_a_message_is_rendered_sent_and_recorded(harness: DeliveryHarness) -> No
     harness.deliver(id_)
 
     (mail,) = harness.provider.sent
-    assert (mail.id, mail.message_id) == (id_, f"<{id_.hex}@mail.example.com>")
+    assert mail.id == id_
+    assert mail.message_id == f"<{id_.hex}@mail.example.com>"
     assert set(mail.recipients) == {"ayse@example.com", "cc@example.com", "bcc@example.com"}
     assert b"bcc@example.com" not in mail.data
     row = harness.fetch_row(id_)
-    assert (row["status"], row["provider"], row["attempt_count"], row["outcomes"]) == ("SENT", "memory", 0, None)
+    assert row["status"] == "SENT"
+    assert row["provider"] == "memory"
+    assert row["attempt_count"] == 0
+    assert row["outcomes"] is None
     assert harness.list_signal_names() == ["Claimed", "Accepted"]
 
 
@@ -118,7 +122,8 @@ def test_expired_message_fails(harness: DeliveryHarness) -> None:
 
     harness.deliver(id_)
 
-    assert (harness.fetch_row(id_)["status"], harness.fetch_row(id_)["error_code"]) == ("FAILED", "expired")
+    assert harness.fetch_row(id_)["status"] == "FAILED"
+    assert harness.fetch_row(id_)["error_code"] == "expired"
     assert harness.provider.sent == []
     assert harness.list_signal_names() == ["Withdrawn", "Failed"]
 
@@ -185,7 +190,9 @@ def test_render_error_is_permanent(harness: DeliveryHarness, message: dict[str, 
     harness.deliver(id_)
 
     row = harness.fetch_row(id_)
-    assert (row["status"], row["error_code"], row["attempt_count"]) == ("FAILED", code, 1)
+    assert row["status"] == "FAILED"
+    assert row["error_code"] == code
+    assert row["attempt_count"] == 1
     assert message["template"] in row["error_message"]
 
 
@@ -213,7 +220,8 @@ def test_transient_error_backs_off_until_max_attempts(harness: DeliveryHarness) 
         harness.deliver(id_)
         row = harness.fetch_row(id_)
         [(failed_at,)] = harness.connection.execute("SELECT max(failed_at) FROM email_attempts")
-        assert (row["attempt_count"], row["error_code"]) == (attempt, "smtp_421")
+        assert row["attempt_count"] == attempt
+        assert row["error_code"] == "smtp_421"
         if attempt < 3:
             assert row["status"] == "PENDING"
             assert row["published_at"] is None
@@ -251,7 +259,8 @@ def test_countdown_retry_is_marked_published(harness: DeliveryHarness, *, takes:
     harness.deliver(id_)
 
     [(sent, priority, delay_seconds)] = broker.sent
-    assert (sent, priority) == (id_, 1)
+    assert sent == id_
+    assert priority == 1
     assert delay_seconds >= 300
     assert (harness.fetch_row(id_)["published_at"] is not None) is takes
 
@@ -263,7 +272,9 @@ def test_configuration_error_costs_no_attempt(harness: DeliveryHarness) -> None:
     harness.deliver(id_ := harness.enqueue())
 
     row = harness.fetch_row(id_)
-    assert (row["status"], row["attempt_count"], row["error_code"]) == ("PENDING", 0, "smtp_535")
+    assert row["status"] == "PENDING"
+    assert row["attempt_count"] == 0
+    assert row["error_code"] == "smtp_535"
     assert row["due_at"] > datetime.now(UTC) + timedelta(seconds=50)
     assert harness.list_signal_names()[2:] == ["Claimed", "Released"]
 
@@ -282,7 +293,8 @@ def test_an_unknown_outcome_is_retried_unless_the_template_forbids_it(harness: D
 
     assert harness.fetch_row(usual)["status"] == "PENDING"
     row = harness.fetch_row(once)
-    assert (row["status"], row["error_code"]) == ("FAILED", "outcome_unknown")
+    assert row["status"] == "FAILED"
+    assert row["error_code"] == "outcome_unknown"
 
 
 def test_template_overrides_max_attempts(harness: DeliveryHarness) -> None:
@@ -293,7 +305,8 @@ def test_template_overrides_max_attempts(harness: DeliveryHarness) -> None:
         harness.provider.fail_next(make_transient_error())
         harness.make_all_due()
         harness.deliver(id_)
-    assert (harness.fetch_row(id_)["status"], harness.fetch_row(id_)["attempt_count"]) == ("FAILED", 1)
+    assert harness.fetch_row(id_)["status"] == "FAILED"
+    assert harness.fetch_row(id_)["attempt_count"] == 1
 
 
 def test_unexpected_exception_is_retried_without_leaking_data(
@@ -308,7 +321,8 @@ def test_unexpected_exception_is_retried_without_leaking_data(
     harness.deliver(id_)
 
     row = harness.fetch_row(id_)
-    assert (row["status"], row["error_code"]) == ("PENDING", "internal_error")
+    assert row["status"] == "PENDING"
+    assert row["error_code"] == "internal_error"
     assert "hunter2" not in row["error_message"]
     assert caplog.records[-1].message == "delivery_internal_error"
     assert "hunter2" not in caplog.text
@@ -396,7 +410,9 @@ def test_email_is_not_sent_after_lease_expires(harness: DeliveryHarness) -> None
 
     row = harness.fetch_row(id_)
     assert harness.provider.sent == []
-    assert (row["status"], row["error_code"], row["attempt_count"]) == ("PENDING", "late", 0)
+    assert row["status"] == "PENDING"
+    assert row["error_code"] == "late"
+    assert row["attempt_count"] == 0
     assert "lease" in row["error_message"]
 
 
@@ -465,11 +481,9 @@ def test_store_outage_backs_off(harness: DeliveryHarness) -> None:
         harness.make_all_due()
         harness.deliver(id_)
         row = harness.fetch_row(id_)
-        assert (row["status"], row["attempt_count"], row["error_code"]) == (
-            "PENDING",
-            0,
-            "attachment_store_unavailable",
-        )
+        assert row["status"] == "PENDING"
+        assert row["attempt_count"] == 0
+        assert row["error_code"] == "attachment_store_unavailable"
         waits.append((row["due_at"] - datetime.now(UTC)).total_seconds())
 
     first, second = harness.delivery.retry_policy.schedule_seconds

@@ -84,7 +84,8 @@ def test_at_most_once_email_waits_for_aws_credentials(harness, api, sts, tmp_pat
         assert {(row["status"], row["attempt_count"]) for row in map(harness.fetch_row, ids)} == {("PENDING", 0)}
         holds = harness.connection.execute("SELECT error_class, error_code FROM outbox_holds").fetchall()
         assert holds == [("operator", "ses_credentials_failed")]
-        assert (api.seen, bool(sts.seen)) == ([], has_token)
+        assert api.seen == []
+        assert bool(sts.seen) == has_token
 
         (tmp_path / "token").write_text("identity")
         sts.always = Reply(200, GRANTED.format(api.api).encode())
@@ -114,7 +115,8 @@ def test_a_provider_classifies_an_early_exception(urls, monkeypatch, name, targe
     with pytest.raises(ProviderError) as caught:
         send(urls[name])
 
-    assert (caught.value.code, caught.value.error_class) == ("internal_error", error_class)
+    assert caught.value.code == "internal_error"
+    assert caught.value.error_class == error_class
     assert "confidential" not in str(caught.value)
 
 
@@ -134,7 +136,8 @@ def test_a_provider_that_can_carry_no_recipient_raises_a_capability_error(urls, 
     with pytest.raises(ProviderError) as caught:
         send(urls[name], "çiçek@example.com")
 
-    assert (caught.value.code, caught.value.error_class) == ("smtputf8_not_supported", ErrorClass.PERMANENT)
+    assert caught.value.code == "smtputf8_not_supported"
+    assert caught.value.error_class == ErrorClass.PERMANENT
 
 
 @pytest.mark.parametrize(
@@ -156,4 +159,5 @@ def test_a_destination_classifies_an_early_exception(api, monkeypatch, scheme, t
     with closing(destination), pytest.raises(ProviderError) as caught:
         destination.send(build_sample_event(), Deadline.after(20))
 
-    assert (caught.value.code, caught.value.error_class) == ("internal_error", error_class)
+    assert caught.value.code == "internal_error"
+    assert caught.value.error_class == error_class

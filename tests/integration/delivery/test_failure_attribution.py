@@ -235,4 +235,5 @@ def test_emails_wait_for_the_primary_if_the_fallback_lacks_utf8_addresses(servic
 
         service.wait_for(ids, "status = 'SENT' AND attempt_count = 0")
         copies = service.deployment.sink.copies + fallback.copies
-        assert (copies["ayşe@example.com"], max(copies.values())) == (1, 1)
+        assert copies["ayşe@example.com"] == 1
+        assert max(copies.values()) == 1

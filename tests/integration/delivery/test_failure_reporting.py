@@ -169,7 +169,9 @@ def test_a_postponed_message_waits_alone_for_the_requested_time(harness, seconds
         before = read_clock(harness)
         harness.deliver(id_)
         row = harness.fetch_row(id_)
-        assert (row["status"], row["attempt_count"], row["hold_id"]) == ("PENDING", 0, None)
+        assert row["status"] == "PENDING"
+        assert row["attempt_count"] == 0
+        assert row["hold_id"] is None
         assert before <= row["due_at"] - timedelta(seconds=seconds) <= read_clock(harness)
 
     harness.deliver(other)

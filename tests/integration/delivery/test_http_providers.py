@@ -64,7 +64,9 @@ def test_accepted_email_stores_provider_id(harness: DeliveryHarness, postmark_ap
     harness.deliver(id_)
 
     row = harness.fetch_row(id_)
-    assert (row["status"], row["provider"], row["attempt_count"]) == ("SENT", "postmark", 0)
+    assert row["status"] == "SENT"
+    assert row["provider"] == "postmark"
+    assert row["attempt_count"] == 0
     assert row["provider_message_id"].startswith("b7bc2f4a-")
     [mail] = postmark_api.api.taken
     assert mail.recipients == {"a@example.com", "c@example.com", "hidden@example.com"}
@@ -76,7 +78,9 @@ def test_invalid_key_holds_provider_until_fixed(harness: DeliveryHarness, postma
     postmark_api.next(postmark.build_error_response(10, "Bad or missing API token", 401))
     harness.deliver(id_)
     row = harness.fetch_row(id_)
-    assert (row["status"], row["attempt_count"], row["error_code"]) == ("PENDING", 0, "postmark_10")
+    assert row["status"] == "PENDING"
+    assert row["attempt_count"] == 0
+    assert row["error_code"] == "postmark_10"
     held = harness.connection.execute("SELECT value, error_class FROM outbox_holds WHERE kind = 'breaker'").fetchall()
     assert held == [("postmark", "operator")]
 
@@ -108,7 +112,9 @@ def test_retry_after_is_respected(harness: DeliveryHarness, postmark_api: ApiSer
     harness.deliver(id_)
 
     row = harness.fetch_row(id_)
-    assert (row["status"], row["attempt_count"], row["error_code"]) == ("PENDING", 0, "postmark_429")
+    assert row["status"] == "PENDING"
+    assert row["attempt_count"] == 0
+    assert row["error_code"] == "postmark_429"
     harness.make_all_due()
     harness.deliver(id_)
     assert len(postmark_api.seen) == 1
@@ -124,7 +130,8 @@ def test_permanent_rejection_fails_immediately(harness: DeliveryHarness, postmar
     harness.deliver(id_)
 
     row = harness.fetch_row(id_)
-    assert (row["status"], row["error_code"]) == ("FAILED", "postmark_300")
+    assert row["status"] == "FAILED"
+    assert row["error_code"] == "postmark_300"
     assert "422: Invalid 'To' address: 'x'." in row["error_message"]
 
 
@@ -133,14 +140,17 @@ def test_lost_response_is_retried_with_same_idempotency_token(harness: DeliveryH
     resend_api.next(Fault.CUT)
     harness.deliver(id_)
     row = harness.fetch_row(id_)
-    assert (row["status"], row["error_code"]) == ("PENDING", "outcome_unknown")
+    assert row["status"] == "PENDING"
+    assert row["error_code"] == "outcome_unknown"
 
     harness.make_all_due()
     harness.deliver(id_)
     row = harness.fetch_row(id_)
-    assert (row["status"], row["provider"]) == ("SENT", "resend")
+    assert row["status"] == "SENT"
+    assert row["provider"] == "resend"
     first, second = resend_api.seen
-    assert (first.headers["idempotency-key"], first.body) == (second.headers["idempotency-key"], second.body)
+    assert first.headers["idempotency-key"] == second.headers["idempotency-key"]
+    assert first.body == second.body
     assert len(resend_api.api.taken) == 1
 
 
@@ -151,8 +161,10 @@ def test_email_that_brevo_has_already_processed_is_not_retried(harness: Delivery
         deliver_until_finished(harness, id_)
 
     row = harness.fetch_row(id_)
-    assert (row["status"], row["error_code"]) == ("FAILED", "outcome_unknown")
-    assert (len(server.seen), len(server.api.taken)) == (2, 1)
+    assert row["status"] == "FAILED"
+    assert row["error_code"] == "outcome_unknown"
+    assert len(server.seen) == 2
+    assert len(server.api.taken) == 1
 
 
 def test_at_most_once_email_is_not_retried_after_lost_response(
@@ -164,4 +176,5 @@ def test_at_most_once_email_is_not_retried_after_lost_response(
     harness.deliver(id_)
 
     row = harness.fetch_row(id_)
-    assert (row["status"], row["error_code"]) == ("FAILED", "outcome_unknown")
+    assert row["status"] == "FAILED"
+    assert row["error_code"] == "outcome_unknown"

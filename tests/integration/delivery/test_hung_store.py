@@ -73,7 +73,8 @@ def test_emails_do_not_queue_behind_a_hung_store(
     error = threads.submit(read, stores, STORE).exception(30)
 
     assert isinstance(error, AttachmentError)
-    assert (error.code, error.error_class) == ("attachment_store_unavailable", ErrorClass.UNAVAILABLE)
+    assert error.code == "attachment_store_unavailable"
+    assert error.error_class == ErrorClass.UNAVAILABLE
     assert error.retry_after_seconds
     assert read(stores, f"file://{tmp_path}") == b"healthy"
     HungStore.recovered.set()

@@ -103,7 +103,9 @@ def test_a_partly_delivered_email_ends_sent(
     end(harness)
 
     row = harness.fetch_row(id_)
-    assert (row["status"], row["error_code"], row["sent_at"]) == ("SENT", "some_recipients_refused", accepted_at)
+    assert row["status"] == "SENT"
+    assert row["error_code"] == "some_recipients_refused"
+    assert row["sent_at"] == accepted_at
     assert cause in row["error_message"]
     assert {address: each["state"] for address, each in row["outcomes"].items()} == {TO: "accepted", BCC: "refused"}
     endings = [each for each in harness.signals if isinstance(each, Accepted | Failed) and each.message_id == id_]

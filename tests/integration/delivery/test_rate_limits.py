@@ -65,7 +65,8 @@ def test_email_that_is_not_due_returns_to_the_relay_instead_of_being_parked(
 
     deliver(early)
 
-    assert (harness.fetch_row(early)["published_at"], harness.fetch_row(early)["hold_id"]) == (None, None)
+    assert harness.fetch_row(early)["published_at"] is None
+    assert harness.fetch_row(early)["hold_id"] is None
 
 
 def test_limit_does_not_affect_other_providers(harness: DeliveryHarness, deliver: Deliver) -> None:
@@ -220,7 +221,10 @@ def test_message_is_sent_after_waiting_for_limit(harness: DeliveryHarness, prior
     harness.deliver(second)
 
     row = harness.fetch_row(second)
-    assert (row["status"], row["attempt_count"], row["error_code"], row["claims"]) == ("SENT", 0, None, 2)
+    assert row["status"] == "SENT"
+    assert row["attempt_count"] == 0
+    assert row["error_code"] is None
+    assert row["claims"] == 2
 
 
 def test_repeated_short_throttling_costs_no_attempt(harness: DeliveryHarness) -> None:
@@ -232,4 +236,5 @@ def test_repeated_short_throttling_costs_no_attempt(harness: DeliveryHarness) ->
         age_failures(harness.connection, MAIL, began_seconds_ago)
         harness.deliver(id_)
 
-        assert (harness.fetch_row(id_)["status"], harness.fetch_row(id_)["attempt_count"]) == ("PENDING", 0)
+        assert harness.fetch_row(id_)["status"] == "PENDING"
+        assert harness.fetch_row(id_)["attempt_count"] == 0

@@ -22,7 +22,8 @@ def test_a_refused_recipient_is_recorded_and_the_rest_is_sent(harness: DeliveryH
     harness.deliver(id_)
 
     row = harness.fetch_row(id_)
-    assert (row["status"], row["error_code"]) == ("SENT", "some_recipients_refused")
+    assert row["status"] == "SENT"
+    assert row["error_code"] == "some_recipients_refused"
     assert row["outcomes"]["a@example.com"]["state"] == "accepted"
     assert row["outcomes"]["b@example.com"] == {"state": "refused", "code": "550", "text": "5.1.1 no such user"}
     assert "no such user" in row["error_message"]
@@ -40,7 +41,8 @@ def test_unattributed_recipient_rejection_is_recorded(
     harness.deliver(id_)
 
     row = harness.fetch_row(id_)
-    assert (row["status"], row["error_code"]) == ("SENT", "some_recipients_refused")
+    assert row["status"] == "SENT"
+    assert row["error_code"] == "some_recipients_refused"
     assert row["error_message"] == "1 of 2 was rejected"
 
 
@@ -59,7 +61,8 @@ def test_only_deferred_recipients_are_retried(harness: DeliveryHarness) -> None:
     row = harness.fetch_row(id_)
     states = {address: outcome["state"] for address, outcome in row["outcomes"].items()}
     assert states == {"a@example.com": "accepted", "b@example.com": "refused", "c@example.com": "accepted"}
-    assert (row["status"], row["error_code"]) == ("SENT", "some_recipients_refused")
+    assert row["status"] == "SENT"
+    assert row["error_code"] == "some_recipients_refused"
     assert harness.provider.sent[1].data == harness.provider.sent[0].data
 
 
@@ -71,7 +74,8 @@ def test_deferred_recipient_is_dropped_at_max_attempts(harness: DeliveryHarness)
         harness.make_all_due()
 
     row = harness.fetch_row(id_)
-    assert (row["status"], row["error_code"]) == ("SENT", "some_recipients_refused")
+    assert row["status"] == "SENT"
+    assert row["error_code"] == "some_recipients_refused"
     assert row["outcomes"]["c@example.com"]["state"] == "refused"
     assert sum("a@example.com" in mail.recipients for mail in harness.provider.sent) == 1
 
@@ -83,7 +87,8 @@ def test_message_fails_when_all_recipients_are_refused(harness: DeliveryHarness)
     harness.deliver(id_)
 
     row = harness.fetch_row(id_)
-    assert (row["status"], row["error_code"]) == ("FAILED", "recipients_refused")
+    assert row["status"] == "FAILED"
+    assert row["error_code"] == "recipients_refused"
     assert "550 5.1.1 no such user" in row["error_message"]
 
 
@@ -108,7 +113,9 @@ def test_unsupported_feature_fails_immediately(harness: DeliveryHarness) -> None
     harness.deliver(id_)
 
     row = harness.fetch_row(id_)
-    assert (row["status"], row["error_code"], harness.provider.sent) == ("FAILED", "too_many_recipients", [])
+    assert row["status"] == "FAILED"
+    assert row["error_code"] == "too_many_recipients"
+    assert harness.provider.sent == []
     assert row["error_message"] == (
         "to, cc, bcc: the email has 2 recipients, but memory allows at most 1. Use several messages or another provider"
     )
@@ -121,7 +128,8 @@ def test_recipient_error_fails_email_without_other_traffic(harness: DeliveryHarn
         harness.deliver(id_)
         harness.make_all_due()
 
-    assert (harness.fetch_row(id_)["status"], harness.fetch_row(id_)["attempt_count"]) == ("FAILED", 3)
+    assert harness.fetch_row(id_)["status"] == "FAILED"
+    assert harness.fetch_row(id_)["attempt_count"] == 3
 
 
 def test_ambiguous_error_keeps_email_pending_without_other_traffic(harness: DeliveryHarness) -> None:

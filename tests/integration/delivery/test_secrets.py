@@ -129,7 +129,9 @@ def test_email_waits_if_worker_lacks_key(harness: DeliveryHarness, keys: Any) ->
     harness.deliver(id_)
 
     row = harness.fetch_row(id_)
-    assert (row["status"], row["error_code"], row["attempt_count"]) == ("PENDING", "parameter_key_missing", 0)
+    assert row["status"] == "PENDING"
+    assert row["error_code"] == "parameter_key_missing"
+    assert row["attempt_count"] == 0
     assert "encryption key a." in row["error_message"]
 
 
@@ -148,10 +150,8 @@ def test_ciphertext_from_another_row_is_rejected(harness: DeliveryHarness, keys:
     harness.deliver(other, never)
 
     for id_ in (other, never):
-        assert (harness.fetch_row(id_)["status"], harness.fetch_row(id_)["error_code"]) == (
-            "FAILED",
-            "parameter_invalid",
-        )
+        assert harness.fetch_row(id_)["status"] == "FAILED"
+        assert harness.fetch_row(id_)["error_code"] == "parameter_invalid"
 
 
 def test_producer_without_key_fails_immediately(harness: DeliveryHarness, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -205,7 +205,8 @@ def test_failed_login_code_can_be_requeued_until_expiry(harness: DeliveryHarness
     assert harness.fetch_row(old)["parameters"] == {"code": "(hidden)", SECRETS: {"code": None}}
     requeue(harness.connection, MAIL, old, reason="a mistake")
     harness.deliver(old)
-    assert (harness.fetch_row(old)["status"], harness.fetch_row(old)["error_code"]) == ("FAILED", "parameter_gone")
+    assert harness.fetch_row(old)["status"] == "FAILED"
+    assert harness.fetch_row(old)["error_code"] == "parameter_gone"
     assert harness.fetch_row(soon)["parameters"].keys() == {SECRETS}
 
 

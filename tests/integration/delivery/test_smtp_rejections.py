@@ -140,6 +140,7 @@ def test_accepted_recipients_get_one_copy_and_refused_ones_are_recorded(
         harness.run_relay_round()
         harness.advance_time()
     row = harness.fetch_row(id_)
-    assert (row["status"], row["error_code"]) == ("SENT", "some_recipients_refused" if missing else None)
+    assert row["status"] == "SENT"
+    assert row["error_code"] == ("some_recipients_refused" if missing else None)
     assert {reader for reader, told in (row["outcomes"] or {}).items() if told["state"] == "refused"} == missing
     assert server.copies == Counter(readers - missing) + Counter({"other@example.com": 10})

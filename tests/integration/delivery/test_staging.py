@@ -29,7 +29,9 @@ def test_a_redirected_message_keeps_its_recipients_and_names_the_rule(harness: D
     assert [mail.recipients for mail in harness.provider.sent] == [("qa@example.org",)] * 2
     for id_, to in ((first, "ayse@gmail.com"), (second, "ali@gmail.com")):
         row = harness.fetch_row(id_)
-        assert (row["status"], row["to"], row["staging"]) == ("SENT", [to], "redirected to qa@example.org")
+        assert row["status"] == "SENT"
+        assert row["to"] == [to]
+        assert row["staging"] == "redirected to qa@example.org"
 
 
 def test_disallowed_recipient_fails_message(harness: DeliveryHarness) -> None:
@@ -39,15 +41,11 @@ def test_disallowed_recipient_fails_message(harness: DeliveryHarness) -> None:
     harness.deliver(refused, partly)
 
     assert [mail.recipients for mail in harness.provider.sent] == [("a@example.com",)]
-    assert (harness.fetch_row(refused)["status"], harness.fetch_row(refused)["error_code"]) == (
-        "FAILED",
-        "recipients_refused",
-    )
+    assert harness.fetch_row(refused)["status"] == "FAILED"
+    assert harness.fetch_row(refused)["error_code"] == "recipients_refused"
     assert "recipient_not_allowed this deployment is not production" in harness.fetch_row(refused)["error_message"]
-    assert (harness.fetch_row(partly)["status"], harness.fetch_row(partly)["error_code"]) == (
-        "SENT",
-        "some_recipients_refused",
-    )
+    assert harness.fetch_row(partly)["status"] == "SENT"
+    assert harness.fetch_row(partly)["error_code"] == "some_recipients_refused"
 
 
 def test_last_claim_determines_recorded_rule(harness: DeliveryHarness) -> None:
@@ -55,9 +53,11 @@ def test_last_claim_determines_recorded_rule(harness: DeliveryHarness) -> None:
     harness.provider.fail_next(ProviderError("smtp_550", "never asked"))
     dry, again = harness.enqueue(), harness.enqueue()
     harness.deliver(dry)
-    assert (harness.fetch_row(dry)["status"], harness.fetch_row(dry)["staging"]) == ("SENT", "dry run, sent to nobody")
+    assert harness.fetch_row(dry)["status"] == "SENT"
+    assert harness.fetch_row(dry)["staging"] == "dry run, sent to nobody"
     assert harness.provider.sent == []
 
     use_staging(harness, None)
     harness.deliver(again)
-    assert (harness.fetch_row(again)["status"], harness.fetch_row(again)["staging"]) == ("FAILED", None)
+    assert harness.fetch_row(again)["status"] == "FAILED"
+    assert harness.fetch_row(again)["staging"] is None

@@ -101,7 +101,8 @@ def test_other_recipients_get_the_email(connection: Connection, start_worker: Wo
 
     assert list_envelopes(sink) == [("ayse@example.com", "oya@xn--rnek-4qa.example")]
     status, code, outcomes = fetch_state(connection, id_)
-    assert (status, code) == ("SENT", "some_recipients_refused")
+    assert status == "SENT"
+    assert code == "some_recipients_refused"
     assert list(outcomes.values()).count("suppressed") == 4
 
 

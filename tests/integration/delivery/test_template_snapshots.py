@@ -78,7 +78,9 @@ def test_email_is_reconstructed_after_template_deletion(harness: DeliveryHarness
     (harness.folder / "_layouts/mail.html").write_text("another")
 
     shown = reconstruct_content(harness.connection, plain, settings)
-    assert (shown.exact, shown.doubt, shown.attachments) == (True, "", ("invoice.txt",))
+    assert shown.exact is True
+    assert shown.doubt == ""
+    assert shown.attachments == ("invoice.txt",)
     assert shown.subject == "Order 7.5"
     assert "data:image/png;base64," in str(shown.html)
     assert "Dükkân" in str(reconstruct_content(harness.connection, turkish, settings).html)
@@ -87,7 +89,8 @@ def test_email_is_reconstructed_after_template_deletion(harness: DeliveryHarness
 
     (harness.folder.parent / "files/a.txt").rename(harness.folder.parent / "files/b.txt")
     shown = reconstruct_content(harness.connection, plain, settings)
-    assert (shown.exact, shown.doubt) == (False, "The attachment invoice.txt is missing.")
+    assert shown.exact is False
+    assert shown.doubt == "The attachment invoice.txt is missing."
 
 
 def test_versions_share_unchanged_files(harness: DeliveryHarness, settings: Settings) -> None:
@@ -108,12 +111,14 @@ def test_newly_sensitive_parameter_is_hidden_in_old_emails(harness: DeliveryHarn
 
     shown = reconstruct_content(harness.connection, id_, settings)
     assert "s3cret" not in str(shown.html)
-    assert (shown.exact, shown.doubt) == (False, "Sensitive parameters are hidden.")
+    assert shown.exact is False
+    assert shown.doubt == "Sensitive parameters are hidden."
 
     manifest = harness.folder / "ORDER/template.toml"
     manifest.write_text(manifest.read_text().replace('["code"]', '["total"]'))
     shown = reconstruct_content(harness.connection, id_, settings)
-    assert (shown.subject, "s3cret" in str(shown.html)) == ("Order 0", False)
+    assert shown.subject == "Order 0"
+    assert "s3cret" not in str(shown.html)
 
 
 @pytest.mark.parametrize(

@@ -320,7 +320,9 @@ def test_shutdown_releases_next_message_of_ordering_key(harness: DeliveryHarness
     senders.wait_for_deliveries()
 
     row = harness.fetch_row(following)
-    assert (row["status"], row["published_at"], row["hold_id"]) == ("PENDING", None, None)
+    assert row["status"] == "PENDING"
+    assert row["published_at"] is None
+    assert row["hold_id"] is None
 
 
 @pytest.mark.parametrize(
@@ -341,20 +343,23 @@ def test_thread_continues_after_error(
 
     assert len(harness.provider.sent) == 1
     # Another channel's success does not hide the failure, but the failure expires.
-    assert (senders.is_failing(3600), senders.is_failing(0)) == (True, False)
+    assert senders.is_failing(3600) is True
+    assert senders.is_failing(0) is False
     assert senders.is_failing(3600, include_outages=False) == (code == "internal_error")
 
 
 def test_pool_reports_activity_until_thread_hangs(harness: DeliveryHarness, start: Start) -> None:
     gate = BlockingProvider(harness.provider)
     quick, slow = start(2), start(1, hangs_after_seconds=0)
-    assert (quick.describe_activity(), slow.describe_activity()) == ("idle", "idle")
+    assert quick.describe_activity() == "idle"
+    assert slow.describe_activity() == "idle"
 
     quick.submit(harness.delivery, Priority.NORMAL, [harness.enqueue(), harness.enqueue()])
     slow.submit(harness.delivery, Priority.NORMAL, [harness.enqueue()])
     wait_until(lambda: len(gate.asked) == 3)
 
-    assert (quick.describe_activity(), slow.describe_activity()) == ("delivering 2 at once", None)
+    assert quick.describe_activity() == "delivering 2 at once"
+    assert slow.describe_activity() is None
     gate.places.release(3)
 
 

@@ -112,14 +112,18 @@ def test_attachments_images_and_forwarded_emails_are_preserved(send: Callable[..
     mail = send(message)
 
     _, csv, pdf, complaint, picture = parse_email(mail).iter_parts()
-    assert (csv.get_filename(), csv.get_content()) == ("rapor ş.csv", "a;ş\r\n")
-    assert (pdf.get_filename(), pdf.get_content()) == ("scan.pdf", PICTURE)
+    assert csv.get_filename() == "rapor ş.csv"
+    assert csv.get_content() == "a;ş\r\n"
+    assert pdf.get_filename() == "scan.pdf"
+    assert pdf.get_content() == PICTURE
     assert complaint.get_content_type() == "message/rfc822"
     assert complaint.get_content()["Subject"] == "Şikayet"
-    assert (picture["Content-ID"], picture.get_content_disposition()) == ("<logo>", "inline")
+    assert picture["Content-ID"] == "<logo>"
+    assert picture.get_content_disposition() == "inline"
     # Providers with an API get the same parts.
     parts = split_email(mail)
-    assert (str(parts.text).rstrip(), str(parts.html).rstrip()) == ("See below", '<img src="cid:logo">')
+    assert str(parts.text).rstrip() == "See below"
+    assert str(parts.html).rstrip() == '<img src="cid:logo">'
     assert [file.filename for file in parts.files] == ["rapor ş.csv", "scan.pdf", "complaint.eml", "logo.png"]
     assert parts.files[3].content_id == "logo"
 
@@ -187,4 +191,5 @@ def test_image_with_only_a_content_id_stays_inline_for_json_apis(send: Callable[
 
     [file] = split_email(send(build_message(attachments=[(image,)]))).files
 
-    assert (file.content_id, file.filename) == ("logo", "attachment.png")
+    assert file.content_id == "logo"
+    assert file.filename == "attachment.png"

@@ -73,7 +73,9 @@ class Backends:
     def expect_failure(self, message: EmailMessage, code: str, cause: str) -> None:
         assert EmailBackend().send_messages([message]) == 1
         status, error_code, reason = self.deliver_pending()
-        assert (status, error_code, self.received) == ("FAILED", code, [])
+        assert status == "FAILED"
+        assert error_code == code
+        assert self.received == []
         assert cause in reason
 
 
@@ -155,7 +157,8 @@ def test_malformed_headers_are_repaired(backends: Backends) -> None:
 def test_message_id_from_a_subclass_and_null_sender_are_used(backends: Backends) -> None:
     received = backends.send(build_message(samples.RewrittenMessage, from_email="<>"))
 
-    assert (received.mail_from, parse_email(received).get_all("Message-ID")) == ("<>", ["<own@x.test>"])
+    assert received.mail_from == "<>"
+    assert parse_email(received).get_all("Message-ID") == ["<own@x.test>"]
 
 
 def test_undeliverable_emails_are_recorded_as_failed(backends: Backends) -> None:
@@ -261,7 +264,8 @@ def test_staging_keeps_email_and_bounces_from_customers(backends: Backends) -> N
 
     received = backends.send(build_message(from_email="a@customer.example", extra_headers=headers))
 
-    assert (received.mail_from, received.rcpt_tos) == ("ops@example.com", ["qa@staff.example"])
+    assert received.mail_from == "ops@example.com"
+    assert received.rcpt_tos == ["qa@staff.example"]
     assert b"customer.example" not in received.content
     assert (
         backends.send(build_message(from_email="b@staff.example", extra_headers=headers)).mail_from == "b@staff.example"

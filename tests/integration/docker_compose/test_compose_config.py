@@ -184,7 +184,8 @@ def test_env_file_without_service_passwords_works(project: ComposeProject, encod
         settings = load_service_settings(services[name])
         assert settings.database_url.get_secret_value() == "postgresql://outbox:pg@postgres:5432/outbox"
         assert settings.broker_url.get_secret_value() == "redis://:rd@redis:6379/0"
-        assert (settings.default_sender, settings.subject_prefix) == ("Ayşe <a@x.test>", "[$US #1]")
+        assert settings.default_sender == "Ayşe <a@x.test>"
+        assert settings.subject_prefix == "[$US #1]"
 
 
 def test_default_environments_are_valid(project: ComposeProject) -> None:

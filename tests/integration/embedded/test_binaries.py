@@ -39,7 +39,8 @@ def test_wheels_are_used_by_default() -> None:
 def test_an_override_wins_over_the_wheels(tmp_path: Path) -> None:
     _write_fake_postgres(tmp_path, "15.3 (Debian 15.3-0+deb12u1)")
     found = binaries.find_postgres({binaries.POSTGRES_OVERRIDE: str(tmp_path)})
-    assert (found.postgres, found.major) == (tmp_path / "postgres", 15)
+    assert found.postgres == tmp_path / "postgres"
+    assert found.major == 15
     server = _write_fake_program(tmp_path / "my-redis", "echo 'Redis server v=7.2'")
     assert binaries.find_redis({binaries.REDIS_OVERRIDE: str(server)}) == server
 
@@ -70,7 +71,8 @@ def test_newest_working_debian_version_is_fallback(tmp_path: Path) -> None:
     _write_fake_program(tmp_path / "postgresql" / "17" / "bin" / "postgres", "exit 127")
     (tmp_path / "postgresql" / "common" / "bin").mkdir(parents=True)
     found = binaries.find_postgres({}, system=tmp_path)
-    assert (found.major, found.initdb) == (15, tmp_path / "postgresql" / "15" / "bin" / "initdb")
+    assert found.major == 15
+    assert found.initdb == tmp_path / "postgresql" / "15" / "bin" / "initdb"
 
 
 @pytest.mark.usefixtures("without_wheels")

@@ -136,7 +136,8 @@ def test_graceful_shutdown_succeeds_and_leaves_no_process(
     owner.urls()
     owner.process.send_signal(number)
     out, err = owner.process.communicate(timeout=_DEADLINE_SECONDS)
-    assert (owner.process.returncode, out) == (0, "")
+    assert owner.process.returncode == 0
+    assert out == ""
     assert err == f"Starting PostgreSQL and Redis in {folder}\nBoth servers are running. Press Ctrl-C to stop.\n"
     assert _all_gone(owner.everything)
     log = (folder / "postgres" / "server.log").read_text()

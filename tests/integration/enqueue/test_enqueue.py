@@ -50,7 +50,9 @@ def test_row_is_visible_only_after_commit(handle: Handle, database_url: str, con
     (row,) = fetch_messages(connection)
     assert row["id"] == id_
     assert id_.version == 7
-    assert (row["status"], row["claims"], row["published_at"]) == ("PENDING", 0, None)
+    assert row["status"] == "PENDING"
+    assert row["claims"] == 0
+    assert row["published_at"] is None
     assert row["parameters"] == {"n": 1}
 
 
@@ -120,18 +122,28 @@ def test_every_option_reaches_its_column(handle: Handle, database_url: str, conn
     (row,) = fetch_messages(connection)
     assert len(row["to"]) == 2
     assert "can@example.com" in row["to"][1]
-    assert (row["cc"], row["bcc"]) == (["cc@example.com"], ["bcc@example.com"])
+    assert row["cc"] == ["cc@example.com"]
+    assert row["bcc"] == ["bcc@example.com"]
     assert row["parameters"] == {
         "name": 'Ayşe 😀 \\ " %s :x',
         "lines": [{"n": 1.5}, None, True],
         "tuple": [1, 2],
     }
     assert row["attachments"][0]["storage_ref"] == "file:///x/rapor.csv"
-    assert (row["priority"], row["send_at"], row["due_at"], row["expires_at"]) == (1, soon, soon, later)
-    assert (row["locale"], row["sender"], row["reply_to"]) == ("tr-TR", "Shop <shop@example.com>", ["help@example.com"])
-    assert (row["headers"], row["tags"]) == ({"X-Order": "42"}, ["orders", "ankara"])
-    assert (row["entity_type"], row["entity_id"]) == ("order", str(entity_id))
-    assert (row["ordering_key"], row["idempotency_key"], row["schema_version"]) == ("order-42", "k", 3)
+    assert row["priority"] == 1
+    assert row["send_at"] == soon
+    assert row["due_at"] == soon
+    assert row["expires_at"] == later
+    assert row["locale"] == "tr-TR"
+    assert row["sender"] == "Shop <shop@example.com>"
+    assert row["reply_to"] == ["help@example.com"]
+    assert row["headers"] == {"X-Order": "42"}
+    assert row["tags"] == ["orders", "ankara"]
+    assert row["entity_type"] == "order"
+    assert row["entity_id"] == str(entity_id)
+    assert row["ordering_key"] == "order-42"
+    assert row["idempotency_key"] == "k"
+    assert row["schema_version"] == 3
     assert row["ordering_seq"] is not None
 
 

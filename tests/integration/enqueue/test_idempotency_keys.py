@@ -36,7 +36,8 @@ def test_different_recipient_conflicts_and_keeps_transaction_usable(
         mine.commit()
 
     assert isinstance(caught.value, InvalidRequestError)
-    assert (caught.value.field, caught.value.earlier_id) == ("idempotency_key", first)
+    assert caught.value.field == "idempotency_key"
+    assert caught.value.earlier_id == first
     assert str(caught.value) == (
         f"idempotency_key: already used by message {first} with a different recipient: T to ***@example.com. "
         "This request is T to ***@example.org. "

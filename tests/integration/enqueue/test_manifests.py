@@ -65,11 +65,15 @@ def test_manifest_supplies_defaults(connection: Connection, folder: Path) -> Non
     enqueue(connection, to="a@x.com", template="FREE", parameters={"any": [1]}, manifests=manifests)
 
     first, given, later, free = fetch_rows(connection)
-    assert (first["priority"], first["schema_version"]) == (Priority.HIGH, 2)
+    assert first["priority"] == Priority.HIGH
+    assert first["schema_version"] == 2
     assert timedelta(seconds=590) < first["expires_at"] - first["created_at"] < timedelta(seconds=610)
-    assert (given["priority"], given["expires_at"]) == (Priority.BULK, mine)
+    assert given["priority"] == Priority.BULK
+    assert given["expires_at"] == mine
     assert later["expires_at"] == mine + timedelta(seconds=600)
-    assert (free["priority"], free["expires_at"], free["schema_version"]) == (Priority.NORMAL, None, 1)
+    assert free["priority"] == Priority.NORMAL
+    assert free["expires_at"] is None
+    assert free["schema_version"] == 1
 
 
 @pytest.mark.parametrize(
@@ -226,7 +230,8 @@ lines = { type = "list", items = { type = "object", fields = { count = "integer"
     enqueue(connection, to="a@x.com", template="PAID", parameters=parameters, manifests=manifests)
 
     (row,) = fetch_rows(connection)
-    assert (row["parameters"]["weight"], row["parameters"]["lines"]) == (1.25, [{"count": 3}])
+    assert row["parameters"]["weight"] == 1.25
+    assert row["parameters"]["lines"] == [{"count": 3}]
     text = Templates([folder]).render("PAID", row["parameters"], locale="en").text
     assert text is not None
     assert re.sub(r"\s", " ", text) == (

@@ -82,16 +82,20 @@ def test_preview_of_a_stored_event_uses_the_stored_remote_id(preview, connection
 
     result = preview("erp", event_id, "--json", OUTBOX_MAIL_DATABASE_URL=database_url)
 
-    assert (result.code, result.json["outcome"], result.json["error_code"]) == (1, "retry", "function_error")
+    assert result.code == 1
+    assert result.json["outcome"] == "retry"
+    assert result.json["error_code"] == "function_error"
     assert [request["body"] for request in result.json["requests"]] == ['{"total":9,"parent":"SO-3","pin":"***"}']
 
     connection.execute("UPDATE outbox_event_remote_ids SET stale = true")
     stale = preview("erp", event_id, OUTBOX_MAIL_DATABASE_URL=database_url)
-    assert ("SO-3" in stale.out, "remote id is stale" in stale.err) == (False, True)
+    assert "SO-3" not in stale.out
+    assert "remote id is stale" in stale.err
 
     connection.execute("UPDATE outbox_events SET data = NULL")
     erased = preview("erp", event_id, OUTBOX_MAIL_DATABASE_URL=database_url)
-    assert (erased.code, "erased" in erased.err) == (1, True)
+    assert erased.code == 1
+    assert "erased" in erased.err
 
 
 @pytest.mark.parametrize(
@@ -106,7 +110,9 @@ def test_preview_of_a_stored_event_uses_the_stored_remote_id(preview, connection
 )
 def test_preview_rejects_invalid_arguments(arguments, code, message, preview) -> None:
     result = preview(*arguments)
-    assert (result.code, message in result.err, "debugging" in result.err) == (code, True, False)
+    assert result.code == code
+    assert message in result.err
+    assert "debugging" not in result.err
 
 
 def create(event, client):
@@ -129,7 +135,8 @@ def create(event, client):
 )
 def test_scripted_responses_determine_the_outcome(response, at_most_once, outcome, outbox_run_api_function) -> None:
     result = outbox_run_api_function(create, **ORDER, responses=[response], at_most_once=at_most_once)
-    assert (result.outcome, result.remote_id) == (outcome, "7" if outcome == "sent" else None)
+    assert result.outcome == outcome
+    assert result.remote_id == ("7" if outcome == "sent" else None)
     assert [str(request.url) for request in result.requests] == ["https://api.example/orders"]
 
 

@@ -53,7 +53,8 @@ def test_failures_affect_only_their_own_event(deployment, connection, server, tm
     assert found["placed"][0] == found["throttled"][0] == "SENT"
     assert found["throttled"][1] == found["placed"][1]
     assert "retry_later" in found["throttled"][3]
-    assert (found["missing"][0], found["missing"][2]) == ("FAILED", "http_404")
+    assert found["missing"][0] == "FAILED"
+    assert found["missing"][2] == "http_404"
     assert "ran past its deadline" in found["slow"][3]
     assert "no tax code for Atlantis" in found["broken"][3]
     assert not deployment.query("SELECT FROM outbox_event_deliveries WHERE type = 'order.other' AND attempt_count > 0")

@@ -73,7 +73,8 @@ def test_dry_run_does_not_call_the_function(attempt, connection, server) -> None
 
 def test_function_is_not_called_during_maintenance(attempt, connection, server) -> None:
     pause(connection, "provider", "erp", by="ayse", reason="new disks", until=timedelta(hours=1), outbox=EVENTS)
-    assert (attempt()[0], server.connections) == ("PENDING", 0)
+    assert attempt()[0] == "PENDING"
+    assert server.connections == 0
 
     resume(connection, "provider", "erp", by="ayse", outbox=EVENTS)
     assert attempt() == ("SENT", None, "SO-1")
@@ -84,7 +85,8 @@ def test_at_most_once_request_does_not_start_just_before_maintenance(attempt, co
     window = {"starts": timedelta(seconds=9), "until": timedelta(hours=1)}
     pause(connection, "provider", "erp", by="ayse", reason="new disks", outbox=EVENTS, **window)
 
-    assert (attempt()[0], server.connections) == ("PENDING", 0)
+    assert attempt()[0] == "PENDING"
+    assert server.connections == 0
 
 
 def test_at_most_once_request_is_not_aborted_by_maintenance(attempt, connection, path, monkeypatch) -> None:
@@ -113,7 +115,8 @@ def test_client_certificate_is_presented(build, tmp_path) -> None:
     with ApiServer(Api(), tls=context) as secure:
         assert deliver(build(send, url=secure.url, ca_file=ca_file, client_cert=cert)).remote_id == "SO-1"
         error = catch_failure(build(send, url=secure.url, ca_file=ca_file), at_most_once=True)
-    assert (error.error_class, len(secure.received)) == (ErrorClass.OPERATOR, 1)
+    assert error.error_class == ErrorClass.OPERATOR
+    assert len(secure.received) == 1
 
 
 @pytest.mark.parametrize(("busy_seconds", "activity"), [(600, "delivering 1 at once"), (721, None)])

@@ -44,9 +44,12 @@ def test_check_lists_patterns_and_next_maintenance(connection, database_url, che
 
     assert found.code == 0
     erp, crm = found.json["destinations"]
-    assert (erp["types"], erp["unused"]) == (["order.cancelled", "order.placed"], ["stok.moved"])
-    assert (erp["maintenance"]["starts_at"], erp["error"]) == ("2199-12-24T15:00:00+00:00", None)
-    assert (crm["types"], crm["maintenance"]) == (["order.placed"], None)
+    assert erp["types"] == ["order.cancelled", "order.placed"]
+    assert erp["unused"] == ["stok.moved"]
+    assert erp["maintenance"]["starts_at"] == "2199-12-24T15:00:00+00:00"
+    assert erp["error"] is None
+    assert crm["types"] == ["order.placed"]
+    assert crm["maintenance"] is None
     assert found.json["unwanted"] == ["stock.moved"]
     told = check(OUTBOX_MAIL_DATABASE_URL=database_url, ERP_SECRET=SECRET).out
     assert "erp: no recent event matches stok.moved" in told
@@ -64,7 +67,9 @@ def test_earlier_manual_maintenance_is_shown_first(connection, database_url, che
 
 def test_check_works_without_database(check) -> None:
     done = check("--json", ERP_SECRET=SECRET)
-    assert (done.code, done.json["unwanted"], done.json["destinations"][0]["unused"]) == (0, [], [])
+    assert done.code == 0
+    assert done.json["unwanted"] == []
+    assert done.json["destinations"][0]["unused"] == []
 
 
 def test_invalid_configuration_fails_check(check) -> None:

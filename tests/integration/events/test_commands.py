@@ -154,14 +154,17 @@ def test_requeuing_many_tries_the_oldest_first(connection: Connection, run: Call
 
     found = run("requeue", "--destination", "erp", *REASON, "--yes", "--first")
 
-    assert (found.code, "failed again (http_422), so the others were not requeued" in found.err) == (1, True)
+    assert found.code == 1
+    assert "failed again (http_422), so the others were not requeued" in found.err
     waiting = connection.execute(f"SELECT id FROM {EVENTS.table} WHERE status = 'PENDING'").fetchall()
     assert waiting == [(dead[0],)]
 
 
 def test_list_shows_destination_and_sequence(run: Callable[..., Any], blocked_entity: tuple[UUID, UUID]) -> None:
     (found,) = run("list", "--destination", "erp", "--type", "order.placed", "--json").json["messages"]
-    assert (found["event_id"], found["destination"], found["status"]) == (str(blocked_entity[0]), "erp", "FAILED")
+    assert found["event_id"] == str(blocked_entity[0])
+    assert found["destination"] == "erp"
+    assert found["status"] == "FAILED"
     shown = run("list", "--status", "failed").out
     assert "erp" in shown
     assert "order:42 #1" in shown
@@ -223,7 +226,8 @@ def test_new_destination_can_be_backfilled(connection: Connection, run: Callable
 
     assert is_claimable(connection, old[0])
     refused = run("replay", "epr", *REASON)
-    assert (refused.code, "Available: erp, crm" in refused.err) == (2, True)
+    assert refused.code == 2
+    assert "Available: erp, crm" in refused.err
 
 
 def test_forgotten_entity_keeps_only_sequence_numbers(connection: Connection, run: Callable[..., Any]) -> None:
@@ -235,7 +239,8 @@ def test_forgotten_entity_keeps_only_sequence_numbers(connection: Connection, ru
 
     found = run("forget", "order:42", "--yes", "--json")
 
-    assert (found.code, found.json["forgotten"][0]["events"]) == (1, 2)
+    assert found.code == 1
+    assert found.json["forgotten"][0]["events"] == 2
     assert "did not erase 1 event still waiting for erp" in found.err
     assert found.json["forgotten"][0]["told"] == ["erp"]
     # Erased events cannot be replayed and do not block later ones.

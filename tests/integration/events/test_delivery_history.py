@@ -100,7 +100,8 @@ def test_unknown_outcome_fails_only_at_most_once_deliveries(worker: Worker) -> N
     assert not worker.deliver(order, lost).at_most_once
     assert worker.deliver(invoice, lost).at_most_once
     assert worker.fetch(order)["status"] == "PENDING"
-    assert (worker.fetch(invoice)["status"], worker.fetch(invoice)["error_code"]) == ("FAILED", "outcome_unknown")
+    assert worker.fetch(invoice)["status"] == "FAILED"
+    assert worker.fetch(invoice)["error_code"] == "outcome_unknown"
 
 
 @pytest.mark.parametrize(
@@ -123,7 +124,9 @@ def test_reaper_respects_the_destination(worker: Worker, type_: str, seconds: fl
     worker.deliver(event, stall)
 
     delivery = worker.fetch(event)
-    assert (seen, delivery["status"], delivery["remote_id"]) == ([status], "SENT", "late")
+    assert seen == [status]
+    assert delivery["status"] == "SENT"
+    assert delivery["remote_id"] == "late"
     assert [entry["outcome"] for entry in delivery["history"]] == ["unknown"] * (status != "SENDING") + ["accepted"]
     assert (worker.remaining_seconds > 120) is (type_ == "report.made")
 
@@ -268,7 +271,8 @@ def test_slow_call_outlives_the_default_lease(pipeline: EventPipeline) -> None:
     [(claims, reaps, [call])] = pipeline.deployment.query(
         f"SELECT claims, reap_count, history FROM {EVENTS.table} WHERE id <> %s", [control]
     )
-    assert (claims, reaps) == (1, 0)
+    assert claims == 1
+    assert reaps == 0
     assert call["duration_seconds"] >= 3
 
 

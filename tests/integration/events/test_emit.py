@@ -46,11 +46,17 @@ def test_event_is_visible_only_after_commit(handle: Handle, database_url: str, c
     (row,) = fetch_events(connection)
     assert row["id"] == id_
     assert id_.version == 7
-    assert (row["type"], row["version"], row["priority"]) == ("order.cancelled", 1, Priority.NORMAL)
-    assert (row["entity_type"], row["entity_id"], row["seq"]) == ("order", "42", 1)
+    assert row["type"] == "order.cancelled"
+    assert row["version"] == 1
+    assert row["priority"] == Priority.NORMAL
+    assert row["entity_type"] == "order"
+    assert row["entity_id"] == "42"
+    assert row["seq"] == 1
     assert row["text"] == '{"order":42,"reason":"unpaid"}'
     assert row["occurred_at"] == row["created_at"]
-    assert (row["idempotency_key"], row["trace_context"], row["routed_at"]) == (None, None, None)
+    assert row["idempotency_key"] is None
+    assert row["trace_context"] is None
+    assert row["routed_at"] is None
 
 
 @every_handle
@@ -213,8 +219,12 @@ def test_every_argument_reaches_its_column(database_url: str, connection: Connec
             emit(mine, "a.b_c-D", data, entity=("order", entity_id), **details)
 
     (row,) = fetch_events(connection)
-    assert (row["type"], row["version"], row["priority"], row["occurred_at"]) == ("a.b_c-D", 3, 1, occurred_at)
-    assert (row["entity_id"], row["idempotency_key"]) == (str(entity_id), "k" if many else None)
+    assert row["type"] == "a.b_c-D"
+    assert row["version"] == 3
+    assert row["priority"] == 1
+    assert row["occurred_at"] == occurred_at
+    assert row["entity_id"] == str(entity_id)
+    assert row["idempotency_key"] == ("k" if many else None)
     # The JSON text must be preserved exactly, because receivers verify a signature over it.
     assert row["text"] == json.dumps(data, ensure_ascii=False, separators=(",", ":"))
 

@@ -96,7 +96,8 @@ def test_invalid_event_writes_nothing(wrong: dict[str, Any], field: str, connect
     with pytest.raises(InvalidRequestError) as many:
         emit_many(connection, [good, event])
 
-    assert (one.value.field, many.value.field) == (field, f"events[1].{field}")
+    assert one.value.field == field
+    assert many.value.field == f"events[1].{field}"
     assert len(str(one.value)) < 1000
     assert connection.execute("SELECT FROM outbox_events").rowcount == 0
     assert connection.execute("SELECT FROM outbox_event_entities").rowcount == 0

@@ -72,4 +72,6 @@ def test_status_counts_a_failure_that_blocks_nothing(connection, run) -> None:
 
     [status] = run("status", "--json").json["destinations"]
 
-    assert (status["destination"], status["failed"], status["blocked_entities"]) == ("erp", 1, 0)
+    assert status["destination"] == "erp"
+    assert status["failed"] == 1
+    assert status["blocked_entities"] == 0

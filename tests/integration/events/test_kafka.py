@@ -117,7 +117,8 @@ def test_at_most_once_event_waits_for_an_unreachable_cluster(cluster: MockCluste
 
     error = _capture_failure(destination, at_most_once=True)
 
-    assert (error.error_class, error.code) == (ErrorClass.UNAVAILABLE, "broker_connect_failed")
+    assert error.error_class == ErrorClass.UNAVAILABLE
+    assert error.code == "broker_connect_failed"
 
 
 @pytest.mark.parametrize("leader", [2, -1], ids=["leader is down", "no leader"])
@@ -147,7 +148,8 @@ def test_unavailable_partition_frees_its_thread_before_the_deadline(leader: int)
         with pytest.raises(ProviderError) as caught:
             destination.send(replace(build_sample_event(), at_most_once=True), deadline)
 
-        assert (caught.value.error_class, caught.value.code) == (ErrorClass.UNAVAILABLE, "kafka_not_sent")
+        assert caught.value.error_class == ErrorClass.UNAVAILABLE
+        assert caught.value.code == "kafka_not_sent"
         assert deadline.remaining_seconds()
 
 
@@ -189,7 +191,8 @@ def test_missing_topic_is_operator_error(cluster: MockCluster, destination: Dest
 
     error = _capture_failure(destination)
 
-    assert (error.error_class, error.code) == (ErrorClass.OPERATOR, "kafka_unknown_topic_or_part")
+    assert error.error_class == ErrorClass.OPERATOR
+    assert error.code == "kafka_unknown_topic_or_part"
 
 
 def test_producer_is_replaced_after_a_fatal_error(cluster: MockCluster, destination: Destination) -> None:
@@ -235,7 +238,8 @@ def test_documented_configuration_uses_tls_and_sasl(cluster: MockCluster, tmp_pa
             for mistake in ({"password": "wr0ng"}, {"ca_file": "other.pem"}, {"host": "127.0.0.1"}):
                 with configure(**mistake) as destination:
                     error = _capture_failure(destination)
-                assert (error.error_class, error.code) == (ErrorClass.OPERATOR, "broker_connect_failed"), str(error)
+                assert error.error_class == ErrorClass.OPERATOR, str(error)
+                assert error.code == "broker_connect_failed", str(error)
                 assert "wr0ng" not in str(error)
         finally:
             gateway.shutdown()

@@ -39,7 +39,8 @@ def test_upcoming_windows_get_one_hold_each(connection) -> None:
     for before, after in pairwise(first):
         assert after[1] - before[1] == timedelta(days=1)
     value, starts_at, until, reason = first[0]
-    assert (value, reason) == ("erp", "daily 02:00-04:00 Europe/Istanbul")
+    assert value == "erp"
+    assert reason == "daily 02:00-04:00 Europe/Istanbul"
     assert starts_at.astimezone(UTC).hour == 23
     assert until - starts_at == timedelta(hours=2)
 

@@ -59,7 +59,9 @@ def list_ids(worker: Worker, *arguments: str) -> dict[str, tuple[str, str]]:
 def assert_waits(worker: Worker, event: UUID, code: str) -> None:
     assert worker.deliver(event) is None
     delivery = worker.fetch(event)
-    assert (delivery["status"], delivery["error_code"], delivery["attempt_count"]) == ("PENDING", code, 0)
+    assert delivery["status"] == "PENDING"
+    assert delivery["error_code"] == code
+    assert delivery["attempt_count"] == 0
 
 
 def is_due(worker: Worker, event: UUID) -> bool:
@@ -90,7 +92,8 @@ def test_replay_renews_an_id(worker: Worker, arguments: tuple[str, ...], old_for
     worker.replay(*arguments)
 
     received = worker.deliver(placed, "SO-9")
-    assert (received.remote_id, received.may_be_duplicate) == (None, True)
+    assert received.remote_id is None
+    assert received.may_be_duplicate is True
     assert worker.deliver(cancelled).remote_id == "SO-9"
     assert list_ids(worker) == {"1": ("SO-9", "valid")}
 
@@ -128,7 +131,8 @@ def test_id_of_an_event_emitted_before_the_backup_and_sent_after_it_is_stale(wor
     assert list_ids(worker, "--stale") == {}
 
     result = worker.run("replay", "erp", "--since", backup, *REASON, "--yes", "--json").json
-    assert (result["replayed"], result["stale_ids"]) == (0, 1)
+    assert result["replayed"] == 0
+    assert result["stale_ids"] == 1
     assert_waits(worker, cancelled := worker.emit("order.cancelled"), STALE)
     assert worker.deliver(worker.emit(entity=OTHER_ORDER))
 
@@ -136,7 +140,8 @@ def test_id_of_an_event_emitted_before_the_backup_and_sent_after_it_is_stale(wor
     assert is_due(worker, cancelled)
     worker.deliver(placed, "SO-9")
     received = worker.deliver(cancelled)
-    assert (received.remote_id, received.may_be_duplicate) == ("SO-9", False)
+    assert received.remote_id == "SO-9"
+    assert received.may_be_duplicate is False
 
 
 def test_events_wait_if_the_creating_event_is_skipped(worker: Worker) -> None:

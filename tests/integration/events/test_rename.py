@@ -125,7 +125,9 @@ def test_the_next_event_gets_the_remote_id(worker: Worker) -> None:
     restarted.database.close()
 
     assert received
-    assert (received.destination, received.remote_id, received.may_be_duplicate) == ("sap", "SO-1", False)
+    assert received.destination == "sap"
+    assert received.remote_id == "SO-1"
+    assert received.may_be_duplicate is False
 
 
 def test_renaming_before_the_new_name_is_deployed_prevents_a_backfill(
@@ -197,7 +199,8 @@ def test_one_delivery_of_each_event_is_kept(
 def test_a_rename_is_refused_until_nothing_can_be_sent(connection: Connection, run: CommandRunner) -> None:
     def assert_refused(text: str) -> None:
         result = run(*RENAME)
-        assert (result.code, text in result.err) == (1, True), result
+        assert result.code == 1, result
+        assert text in result.err, result
 
     set_workers(connection, ERP)
     emit_and_route(connection)

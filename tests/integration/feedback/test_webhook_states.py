@@ -143,7 +143,8 @@ def test_feedback_finds_email_sent_over_smtp(
     assert _receive(connection, provider, bounce) == (1, 0, 1, 1)
     _mark_sent(connection, id_, result.provider_message_id)
 
-    assert (_fetch_states(connection, id_), _fetch_states(connection, other)) == (["hard_bounce"], [])
+    assert _fetch_states(connection, id_) == ["hard_bounce"]
+    assert _fetch_states(connection, other) == []
 
 
 @pytest.mark.parametrize("provider", ["brevo", "mailgun", "resend", "sendgrid", "ses"])

@@ -59,9 +59,13 @@ def post(client: HttpClient, server: ApiServer, body: bytes = b"x", seconds: flo
 
 def test_request_and_response_round_trip(client: HttpClient, server: ApiServer) -> None:
     answer = post(client, server, b"hello")
-    assert (answer.status, answer.object, answer.whole) == (200, {"length": 5}, True)
+    assert answer.status == 200
+    assert answer.object == {"length": 5}
+    assert answer.whole is True
     [received] = server.received
-    assert (received.path, received.body, received.headers["authorization"]) == ("/path", b"hello", SECRET)
+    assert received.path == "/path"
+    assert received.body == b"hello"
+    assert received.headers["authorization"] == SECRET
     assert received.headers["user-agent"].startswith("outbox-mail")
     assert received.headers["accept-encoding"] == "identity"
 
@@ -114,7 +118,8 @@ def test_broken_pooled_connection_is_retried_once(client: HttpClient, server: Ap
     server.next(Fault.LOST_BEFORE, Fault.LOST_BEFORE)
     with pytest.raises(ProviderError) as caught:
         post(client, server, bytes(20_000_000))
-    assert (caught.value.code, caught.value.error_class) == ("http_connection_lost", ErrorClass.TRANSIENT)
+    assert caught.value.code == "http_connection_lost"
+    assert caught.value.error_class == ErrorClass.TRANSIENT
 
 
 @pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
@@ -124,14 +129,16 @@ def test_deadline_applies_to_every_server_fault(fault: Fault, client: HttpClient
     deadline = Deadline.after(1)
     with pytest.raises(ProviderError) as caught:
         client.post(f"{server.url}/", {}, b"x", deadline)
-    assert (caught.value.code, caught.value.error_class) == ("outcome_unknown", ErrorClass.UNKNOWN)
+    assert caught.value.code == "outcome_unknown"
+    assert caught.value.error_class == ErrorClass.UNKNOWN
     assert deadline.remaining_seconds() == 0
 
 
 def test_deadline_applies_to_stalled_upload(client: HttpClient) -> None:
     with socket.create_server(("127.0.0.1", 0)) as deaf, pytest.raises(ProviderError) as caught:
         client.post(f"http://127.0.0.1:{deaf.getsockname()[1]}/", {}, bytes(30_000_000), Deadline.after(1))
-    assert (caught.value.code, caught.value.error_class) == ("timeout", ErrorClass.TRANSIENT)
+    assert caught.value.code == "timeout"
+    assert caught.value.error_class == ErrorClass.TRANSIENT
 
 
 def test_deadline_applies_to_tls_handshake() -> None:
@@ -139,7 +146,8 @@ def test_deadline_applies_to_tls_handshake() -> None:
         url = f"https://127.0.0.1:{deaf.getsockname()[1]}"
         with pytest.raises(ProviderError) as caught:
             HttpClient(HttpOptions(url)).post(f"{url}/", {}, b"x", Deadline.after(1))
-    assert (caught.value.code, caught.value.error_class) == ("timeout", ErrorClass.UNAVAILABLE)
+    assert caught.value.code == "timeout"
+    assert caught.value.error_class == ErrorClass.UNAVAILABLE
 
 
 def test_refused_connection_is_not_blamed_on_email(client: HttpClient) -> None:
@@ -148,7 +156,8 @@ def test_refused_connection_is_not_blamed_on_email(client: HttpClient) -> None:
         deaf.bind(("127.0.0.1", 0))
         with pytest.raises(ProviderError, match="could not connect") as caught:
             client.post(f"http://127.0.0.1:{deaf.getsockname()[1]}/", {}, b"x", Deadline.after(10))
-    assert (caught.value.code, caught.value.error_class) == ("http_connect_failed", ErrorClass.UNAVAILABLE)
+    assert caught.value.code == "http_connect_failed"
+    assert caught.value.error_class == ErrorClass.UNAVAILABLE
 
 
 def test_unresponsive_address_does_not_delay_next_address(
@@ -181,21 +190,26 @@ def test_unknown_host_is_operator_error(client: HttpClient, monkeypatch: pytest.
     monkeypatch.setattr(socket, "getaddrinfo", unknown)
     with pytest.raises(ProviderError) as caught:
         client.post("http://no.such.host.test/", {}, b"x", Deadline.after(10))
-    assert (caught.value.code, caught.value.error_class) == ("http_host_unknown", ErrorClass.OPERATOR)
+    assert caught.value.code == "http_host_unknown"
+    assert caught.value.error_class == ErrorClass.OPERATOR
 
 
 @pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
 def test_endless_response_is_truncated(client: HttpClient, server: ApiServer) -> None:
     server.next(Fault.ENDLESS)
     answer = post(client, server)
-    assert (answer.status, answer.whole, len(answer.body)) == (200, False, MAX_RESPONSE_BYTES)
+    assert answer.status == 200
+    assert answer.whole is False
+    assert len(answer.body) == MAX_RESPONSE_BYTES
     assert post(client, server).whole
 
 
 def test_status_survives_truncated_body(client: HttpClient, server: ApiServer) -> None:
     server.next(Fault.CUT)
     answer = post(client, server)
-    assert (answer.status, answer.whole, answer.object) == (200, False, {})
+    assert answer.status == 200
+    assert answer.whole is False
+    assert answer.object == {}
 
 
 def test_no_redirect_is_followed(client: HttpClient, server: ApiServer) -> None:
@@ -308,19 +322,22 @@ class TestTls:
     def test_untrusted_certificate_is_operator_error(self, url: str) -> None:
         with pytest.raises(ProviderError) as caught:
             HttpClient(HttpOptions(url)).post(f"{url}/", {}, b"x", Deadline.after(10))
-        assert (caught.value.code, caught.value.error_class) == ("http_tls_certificate", ErrorClass.OPERATOR)
+        assert caught.value.code == "http_tls_certificate"
+        assert caught.value.error_class == ErrorClass.OPERATOR
 
     def test_hostname_mismatch_is_operator_error(self, url: str, tmp_path: Path) -> None:
         url = url.replace("localhost", "127.0.0.1")
         with pytest.raises(ProviderError) as caught:
             HttpClient(HttpOptions(url, ca_file=str(tmp_path / "ca.pem"))).post(f"{url}/", {}, b"x", Deadline.after(10))
-        assert (caught.value.code, caught.value.error_class) == ("http_tls_certificate", ErrorClass.OPERATOR)
+        assert caught.value.code == "http_tls_certificate"
+        assert caught.value.error_class == ErrorClass.OPERATOR
 
     def test_server_without_tls_is_operator_error(self, server: ApiServer) -> None:
         url = server.url.replace("http:", "https:")
         with pytest.raises(ProviderError) as caught:
             HttpClient(HttpOptions(url)).post(f"{url}/", {}, b"x", Deadline.after(10))
-        assert (caught.value.code, caught.value.error_class) == ("http_tls_failed", ErrorClass.OPERATOR)
+        assert caught.value.code == "http_tls_failed"
+        assert caught.value.error_class == ErrorClass.OPERATOR
 
 
 def _serve_tls(listener: socket.socket, context: ssl.SSLContext, stop: threading.Event) -> None:

@@ -57,18 +57,19 @@ def test_reference_libraries_parse_request(destination: HttpDestination, server:
     result = destination.send(EVENT, Deadline.after(10))
     assert [outcome.state for outcome in result.outcomes.values()] == [RecipientState.ACCEPTED]
     [received] = server.received
-    assert (received.path, received.headers["x-shop"]) == ("/hooks?tenant=7", "1")
+    assert received.path == "/hooks?tenant=7"
+    assert received.headers["x-shop"] == "1"
     assert received.headers["authorization"] == ENVIRONMENT["TOKEN"]
     assert received.headers["content-type"] == "application/cloudevents+json; charset=utf-8"
     assert Webhook(OLD).verify(received.body, dict(received.headers))["data"] == json.loads(EVENT.data)
 
     event = from_http_event(HTTPMessage(dict(received.headers), received.body))
-    assert (event.get_id(), event.get_source(), event.get_type()) == (str(EVENT.id), "/shop", "order.cancelled")
-    assert (event.get_subject(), event.get_time(), event.get_data()) == (
-        "order/42",
-        EVENT.occurred_at,
-        json.loads(EVENT.data),
-    )
+    assert event.get_id() == str(EVENT.id)
+    assert event.get_source() == "/shop"
+    assert event.get_type() == "order.cancelled"
+    assert event.get_subject() == "order/42"
+    assert event.get_time() == EVENT.occurred_at
+    assert event.get_data() == json.loads(EVENT.data)
     assert event.get_extension("subjectsequence") == "3"
 
 
@@ -129,7 +130,9 @@ def test_status_determines_error_class(
 ) -> None:
     server.next(Reply(status, {"error": "no such order"}))
     error = capture_send_error(destination)
-    assert (error.code, error.error_class, error.reach) == (f"http_{status}", error_class, reach)
+    assert error.code == f"http_{status}"
+    assert error.error_class == error_class
+    assert error.reach == reach
     assert str(error) == f'erp returned {status}: {{"error": "no such order"}}'
 
 
@@ -156,7 +159,8 @@ def test_configured_status_is_accepted(server: ApiServer) -> None:
     destination = make_destination(server.url, accept_statuses=[409])
     server.next(Reply(409, b"already have it"), Reply(422))
     result = destination.send(EVENT, Deadline.after(10))
-    assert (result.response_status, result.response_text) == (409, "already have it")
+    assert result.response_status == 409
+    assert result.response_text == "already have it"
     assert capture_send_error(destination).code == "http_422"
     assert destination.send(EVENT, Deadline.after(10)).response_status == 204
 
@@ -164,7 +168,8 @@ def test_configured_status_is_accepted(server: ApiServer) -> None:
 def test_accepted_response_is_reported_without_secrets(destination: HttpDestination, server: ApiServer) -> None:
     server.next(Reply(200, {"error": "unknown order", "echo": ENVIRONMENT["TOKEN"]}))
     result = destination.send(EVENT, Deadline.after(10))
-    assert (result.response_status, result.response_text) == (200, '{"error": "unknown order", "echo": "Bearer ***"}')
+    assert result.response_status == 200
+    assert result.response_text == '{"error": "unknown order", "echo": "Bearer ***"}'
 
 
 @pytest.mark.parametrize(
@@ -182,7 +187,9 @@ def test_gateway_failure_is_unknown_outcome_for_at_most_once(
 def test_no_redirect_is_followed(destination: HttpDestination, server: ApiServer) -> None:
     server.next(Reply(308, headers={"Location": f"{server.url}/elsewhere"}))
     error = capture_send_error(destination)
-    assert (error.code, error.error_class, len(server.seen)) == ("http_308", ErrorClass.OPERATOR, 1)
+    assert error.code == "http_308"
+    assert error.error_class == ErrorClass.OPERATOR
+    assert len(server.seen) == 1
 
 
 @pytest.mark.parametrize(
@@ -205,7 +212,8 @@ def test_refused_connection_is_not_blamed_on_event() -> None:
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
         error = capture_send_error(make_destination(f"http://127.0.0.1:{deaf.getsockname()[1]}/"))
-    assert (error.code, error.error_class) == ("http_connect_failed", ErrorClass.UNAVAILABLE)
+    assert error.code == "http_connect_failed"
+    assert error.error_class == ErrorClass.UNAVAILABLE
 
 
 def test_disconnect_before_request_is_sent(server: ApiServer) -> None:
@@ -239,11 +247,9 @@ def test_a_certificate_is_checked(tmp_path: Path) -> None:
         make_destination(url, ca_file=str(tmp_path / "ca.pem")).send(EVENT, Deadline.after(10))
     with serve_response(b"", context) as port:
         error = capture_send_error(make_destination(f"https://127.0.0.1:{port}/"))
-    assert (error.code, error.error_class, error.reach) == (
-        "http_tls_certificate",
-        ErrorClass.OPERATOR,
-        FailureScope.ALL,
-    )
+    assert error.code == "http_tls_certificate"
+    assert error.error_class == ErrorClass.OPERATOR
+    assert error.reach == FailureScope.ALL
 
 
 @pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
@@ -289,11 +295,9 @@ class TestAddresses:
     @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "[::ffff:127.0.0.1]", "2130706433"])
     def test_internal_address_is_rejected_before_connecting(self, host: str, server: ApiServer) -> None:
         error = capture_send_error(make_destination(f"https://{host}:{server.url.rpartition(':')[2]}/", allow=[]))
-        assert (error.code, error.error_class, error.reach) == (
-            "http_address_refused",
-            ErrorClass.OPERATOR,
-            FailureScope.ALL,
-        )
+        assert error.code == "http_address_refused"
+        assert error.error_class == ErrorClass.OPERATOR
+        assert error.reach == FailureScope.ALL
         assert server.connections == 0
 
     @pytest.mark.parametrize("allow", ["127.0.0.0/8", "127.0.0.1", "localhost"])

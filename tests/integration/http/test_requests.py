@@ -63,7 +63,9 @@ def test_unrequested_gzip_is_decoded_within_the_limit(
 ) -> None:
     server.next(Reply(200, content, {"Content-Encoding": "gzip"}))
     response = client.request("GET", server.url, {}, b"", Deadline.after(30), max_response_bytes=5000)
-    assert (response.body, response.whole, response.headers.get("content-encoding")) == (body, whole, None)
+    assert response.body == body
+    assert response.whole == whole
+    assert response.headers.get("content-encoding") is None
 
 
 def test_disconnect_is_not_described_as_invalid_http(server: ApiServer) -> None:
@@ -76,7 +78,8 @@ def test_disconnect_is_not_described_as_invalid_http(server: ApiServer) -> None:
 def test_invalid_header_affects_only_its_message(client: HttpClient, server: ApiServer) -> None:
     with pytest.raises(ProviderError) as caught:
         client.request("PUT", server.url, {"X-Customer": "Ayse\nYilmaz"}, b"{}", Deadline.after(30))
-    assert (caught.value.error_class, caught.value.reach) == (ErrorClass.TRANSIENT, FailureScope.ONE)
+    assert caught.value.error_class == ErrorClass.TRANSIENT
+    assert caught.value.reach == FailureScope.ONE
     assert "Ayse" not in str(caught.value)
     assert client.request("PUT", server.url, {}, b"{}", Deadline.after(30)).accepted
     assert len(server.seen) == 1
@@ -88,7 +91,9 @@ def test_invalid_header_affects_only_its_message(client: HttpClient, server: Api
 def test_proxy_refuses_tunnel(status: int, error_class: ErrorClass, server: ApiServer) -> None:
     server.next(Reply(status))
     error = capture_send_error(make_destination("https://erp.example/", proxy=server.url))
-    assert (error.code, error.error_class, error.reach) == ("http_proxy_refused", error_class, FailureScope.ALL)
+    assert error.code == "http_proxy_refused"
+    assert error.error_class == error_class
+    assert error.reach == FailureScope.ALL
     assert str(status) in str(error)
     assert [request.method for request in server.seen] == ["CONNECT"]
 

@@ -104,7 +104,9 @@ def test_valid_token_needs_no_query_and_a_request_holds_no_connection(service: S
     service.run_during_next_request(lambda: open_connections.append(service.open))
     token = get(client)
     opened = service.opened
-    assert (get(client), service.opened, open_connections) == (token, opened, [0])
+    assert get(client) == token
+    assert service.opened == opened
+    assert open_connections == [0]
 
 
 def test_expired_token_is_not_adopted(service: Service) -> None:
@@ -120,7 +122,8 @@ def test_refused_renewal_keeps_the_token_and_the_rotated_refresh_token(service: 
     client = service.start(refresh_token=FIRST_REFRESH_TOKEN)
     token = get(client)
     client._token.renew_at = 0
-    assert (get(client), len(service.api.forms)) == (token, 2)
+    assert get(client) == token
+    assert len(service.api.forms) == 2
     service.api.alive.clear()
     assert renew(client) in service.api.alive
 
@@ -177,7 +180,8 @@ def test_rotated_token_is_saved_when_the_database_returns(
     for each in (client, other):
         with pytest.raises(ProviderError) as caught:
             each.replace_rejected_token(token, Deadline.after(0.2))
-        assert (caught.value.code, len(service.api.forms)) == ("oauth_unavailable", 1)
+        assert caught.value.code == "oauth_unavailable"
+        assert len(service.api.forms) == 1
 
     service.is_database_down = False
     wait_until(lambda: connection.execute("SELECT FROM outbox_oauth_tokens WHERE ciphertext IS NOT NULL").rowcount)

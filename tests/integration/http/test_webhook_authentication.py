@@ -102,14 +102,17 @@ def test_threads_share_one_token_and_renew_it_once(
             assert {result.response_text for result in pool.map(send, [destination] * 8)} == {'{"token": "***"}'}
         assert len(tokens.given) == expected_tokens
         tokens.alive.clear()
-    assert (endpoint.received[0].path, tokens.forms[0]["audience"]) == ("/o/token/?policy=1", "erp")
+    assert endpoint.received[0].path == "/o/token/?policy=1"
+    assert tokens.forms[0]["audience"] == "erp"
     Webhook(OLD).verify(receiver.received[-1].body, dict(receiver.received[-1].headers))
 
 
 def test_persistent_401_is_retried_once(connect: Connect, oauth: dict[str, Any], receiver: ApiServer) -> None:
     receiver.always = Reply(401)
     error = capture_send_error(connect(receiver.url, oauth=oauth))
-    assert (error.code, error.error_class, len(receiver.seen)) == ("http_401", ErrorClass.OPERATOR, 2)
+    assert error.code == "http_401"
+    assert error.error_class == ErrorClass.OPERATOR
+    assert len(receiver.seen) == 2
 
 
 def test_token_failures_are_not_blamed_on_the_event(
@@ -135,7 +138,8 @@ def test_token_url_has_its_own_address_check(
     assert endpoint.connections == 0
     oauth["token_url"] = endpoint.url.replace("127.0.0.1", "localhost")
     assert capture_send_error(connect(receiver.url, oauth=oauth, allow=["localhost"])).code == "http_address_refused"
-    assert (len(endpoint.received), receiver.connections) == (1, 0)
+    assert len(endpoint.received) == 1
+    assert receiver.connections == 0
 
 
 @pytest.mark.parametrize("key", ["refresh_token_file", "refresh_token"])
@@ -149,7 +153,8 @@ def test_workers_take_turns_with_a_rotating_refresh_token(
     oauth[key] = str(path) if key == "refresh_token_file" else "env:MOUNTED"
     with ThreadPoolExecutor(3) as pool:
         list(pool.map(send, [connect(receiver.url, oauth=oauth) for _ in range(3)]))
-    assert (len(tokens.forms), path.read_text()) == (3, tokens.refresh_token)
+    assert len(tokens.forms) == 3
+    assert path.read_text() == tokens.refresh_token
 
 
 def test_rotated_token_without_a_file_is_kept_in_memory(
@@ -237,7 +242,8 @@ def test_client_certificate(version: ssl.TLSVersion, connect: Connect, tmp_path:
         send(connect(server.url, ca_file=ca_file, client_cert=both))
         for keys in ({}, {"client_cert": untrusted}):
             error = capture_send_error(connect(server.url, ca_file=ca_file, **keys))
-            assert (error.error_class, error.reach) == (ErrorClass.OPERATOR, FailureScope.ALL)
+            assert error.error_class == ErrorClass.OPERATOR
+            assert error.reach == FailureScope.ALL
             assert "client_cert" in str(error)
     assert len(server.received) == 2
 

@@ -93,7 +93,9 @@ def test_response_is_parsed_however_it_is_split(data: bytes, body: bytes, comple
     receive = chain((data[at : at + piece_bytes] for at in range(0, len(data), piece_bytes)), [b""]).__next__
     response = read_response_head(receive)
     response.read_body(receive, 100)
-    assert (response.status, response.body, response.is_complete) == (200, body, complete)
+    assert response.status == 200
+    assert response.body == body
+    assert response.is_complete == complete
     assert "trailer" not in dict(response.header_pairs)
 
 
@@ -114,7 +116,9 @@ def test_unusual_transfer_encoding_does_not_wait_for_a_disconnect(framing: bytes
     receive = iter([OK + framing]).__next__  # A second read raises StopIteration.
     response = read_response_head(receive)
     response.read_body(receive, 100)
-    assert (response.body, response.is_complete, response.keep_alive) == (b"ok", True, False)
+    assert response.body == b"ok"
+    assert response.is_complete is True
+    assert response.keep_alive is False
 
 
 @pytest.mark.parametrize(
@@ -261,14 +265,16 @@ class TestTlsWithProxy:
                 client.post("http://api.test/", {}, b"x", Deadline.after(30))
             monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
             assert client.post("http://api.test/", {}, b"x", Deadline.after(30)).body == b"ok"
-        assert (caught.value.code, caught.value.error_class) == ("http_tls_certificate", ErrorClass.OPERATOR)
+        assert caught.value.code == "http_tls_certificate"
+        assert caught.value.error_class == ErrorClass.OPERATOR
 
     def test_lost_tunnel_is_a_connection_failure(self) -> None:
         with serve(lambda connection: connection.recv(65536)) as host:
             client = HttpClient(HttpOptions("https://api.test", proxy=f"http://{host}"))
             with pytest.raises(ProviderError) as caught:
                 client.post("https://api.test/", {}, b"x", Deadline.after(30))
-        assert (caught.value.error_class, caught.value.is_connection_failure) == (ErrorClass.UNAVAILABLE, True)
+        assert caught.value.error_class == ErrorClass.UNAVAILABLE
+        assert caught.value.is_connection_failure is True
 
 
 def test_response_may_take_longer_than_one_kernel_timeout(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -121,10 +121,12 @@ def test_a_lost_transaction_fails_the_attempt_on_every_handle(
         capture_failure(make_destination(build(["SET CONSTRAINTS ALL DEFERRED", INSERT, INSERT]), database), event)
         == RAISED
     )
-    assert (refunds(), duplicate_counts()) == ([], [])
+    assert refunds() == []
+    assert duplicate_counts() == []
 
     send_event(make_destination(build(WITH_SAVEPOINT), database), event)
-    assert (refunds(), duplicate_counts()) == ([7], [0])
+    assert refunds() == [7]
+    assert duplicate_counts() == [0]
 
 
 @pytest.mark.parametrize(
@@ -161,11 +163,13 @@ def test_a_lost_transaction_fails_the_attempt_on_the_built_in_connection(
     for steps in ([INSERT, INSERT], [INSERT, "ROLLBACK"], ["ROLLBACK", INSERT], [INSERT, "close"]):
         assert capture_failure(make_destination(build(steps)), event) == NOT_COMMITTED, steps
     assert capture_failure(make_destination(build(["SET CONSTRAINTS ALL DEFERRED", INSERT, INSERT])), event) == RAISED
-    assert (refunds(), duplicate_counts()) == ([], [])
+    assert refunds() == []
+    assert duplicate_counts() == []
 
     healthy = make_destination(build(WITH_SAVEPOINT))
     assert [bool(send_event(healthy, event).remark) for _ in range(2)] == [False, True]
-    assert (refunds(), duplicate_counts()) == ([7], [1])
+    assert refunds() == [7]
+    assert duplicate_counts() == [1]
 
 
 def test_an_exception_that_the_transaction_swallows_fails_the_attempt(make_destination: Make, make_event: Any) -> None:
@@ -346,8 +350,11 @@ def test_an_overrun_is_blamed_on_its_event_and_never_overlaps_a_retry(
 
     error = first.exception()
     assert isinstance(error, ProviderError)
-    assert (error.code, error.error_class, error.reach) == (code, ErrorClass.TRANSIENT, FailureScope.ONE)
-    assert (len(calls), duplicate_counts()) == (1, [])
+    assert error.code == code
+    assert error.error_class == ErrorClass.TRANSIENT
+    assert error.reach == FailureScope.ONE
+    assert len(calls) == 1
+    assert duplicate_counts() == []
 
 
 @pytest.mark.parametrize("handle", [*HANDLES, *ASYNC_HANDLES], ids=lambda handle: handle.__name__)
@@ -375,8 +382,10 @@ def test_a_receiver_does_not_acknowledge_a_lost_transaction(
     for steps in ABORTING:
         with pytest.raises(TransactionAbortedError):
             receive(steps)
-    assert (refunds(), duplicate_counts()) == ([], [])
+    assert refunds() == []
+    assert duplicate_counts() == []
 
     assert receive(WITH_SAVEPOINT)
     assert receive([]) is None
-    assert (refunds(), duplicate_counts()) == ([7], [1])
+    assert refunds() == [7]
+    assert duplicate_counts() == [1]

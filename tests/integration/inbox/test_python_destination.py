@@ -86,7 +86,8 @@ def test_duplicate_event_is_processed_once(
 
     results = [send_event(finance, event) for _ in range(3)]
 
-    assert (refunds(), duplicate_counts()) == ([7], [2])
+    assert refunds() == [7]
+    assert duplicate_counts() == [2]
     assert [result.remark and result.remark_code for result in results] == [None, "seen_before", "seen_before"]
 
 
@@ -103,7 +104,8 @@ def test_failed_event_is_processed_on_retry(
     finance, event = destination(refund_then_fail), make_event(7)
 
     assert capture_failure(finance, event) == ("consumer_error", ErrorClass.TRANSIENT)
-    assert (refunds(), duplicate_counts()) == ([], [])
+    assert refunds() == []
+    assert duplicate_counts() == []
     broken.clear()
     send_event(finance, event)
     assert refunds() == [7]
@@ -136,7 +138,8 @@ def test_explicit_commit_fails_and_rolls_back(
         connection.commit()
 
     assert capture_failure(destination(commit), make_event(7)) == ("consumer_error", ErrorClass.TRANSIENT)
-    assert (refunds(), duplicate_counts()) == ([], [])
+    assert refunds() == []
+    assert duplicate_counts() == []
 
 
 def test_database_outage_is_not_blamed_on_event(
@@ -213,7 +216,8 @@ def test_a_transaction_ends_at_the_deadline(
 
     assert capture_failure(destination(slow), make_event(7), seconds=1) == ("timeout", ErrorClass.TRANSIENT)
     assert len(done) <= 4
-    assert (refunds(), duplicate_counts()) == ([], [])
+    assert refunds() == []
+    assert duplicate_counts() == []
 
 
 def test_missing_inbox_table_is_operator_error(
@@ -362,4 +366,5 @@ def test_crash_after_commit_does_not_repeat_work(
     ]
 
     assert ends == [-signal.SIGKILL, 0]
-    assert (refunds(), duplicate_counts()) == ([7], [1])
+    assert refunds() == [7]
+    assert duplicate_counts() == [1]

@@ -61,7 +61,8 @@ def test_receiver_verifies_signature_and_deduplicates_after_crash(
         receiver.post(body + b" ", sign([SECRET], "1", now, body)),
         receiver.post(body, sign([SECRET], "1", now - 3600, body)),
     ]
-    assert (answers, duplicate_counts()) == ([401] * 4, seen)
+    assert answers == [401] * 4
+    assert duplicate_counts() == seen
 
 
 def test_documented_inbox_cleanup_snippets_work(

@@ -78,6 +78,7 @@ def test_unknown_recipients_do_not_affect_valid_ones(
     run_until_all_is_done(shop)
 
     [(status, error_code, outcomes)] = shop.query("SELECT status, error_code, outcomes FROM email_messages")
-    assert (status, error_code) == ("SENT", "some_recipients_refused")
+    assert status == "SENT"
+    assert error_code == "some_recipients_refused"
     assert {address for address, outcome in outcomes.items() if outcome["state"] == "refused"} == set(unknown)
     assert mail_server.copies() == dict.fromkeys([(address, f"<{id_.hex}@shop.example>") for address in known], 1)

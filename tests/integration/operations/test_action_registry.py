@@ -54,5 +54,7 @@ def test_result_accounts_for_every_selected_message(connection: Connection) -> N
         connection, REQUEUE, ids, by="ayse", reason="r", outbox=MAIL, on_progress=lambda count, _: count < 2
     )
 
-    assert (result.done, result.ineligible, result.remaining) == ([ids[0]], [ids[1]], [ids[2]])
+    assert result.done == [ids[0]]
+    assert result.ineligible == [ids[1]]
+    assert result.remaining == [ids[2]]
     assert result.describe() == "1 of 3 messages requeued. Only FAILED messages can be requeued."

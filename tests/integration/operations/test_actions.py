@@ -35,7 +35,9 @@ def test_requeue_records_actor(connection: Connection, make_message: Make) -> No
     apply_action(connection, REQUEUE, id_, by="ayse", reason="mailbox is back")
 
     row = fetch_message(connection, id_)
-    assert (row["status"], row["attempt_count"], row["published_at"]) == ("PENDING", 0, None)
+    assert row["status"] == "PENDING"
+    assert row["attempt_count"] == 0
+    assert row["published_at"] is None
     assert row["error_message"] == "requeued by ayse: mailbox is back"
 
 
@@ -45,7 +47,8 @@ def test_cancel_records_actor_and_reason(connection: Connection, make_message: M
     apply_action(connection, CANCEL, id_, by="ayse", reason="order withdrawn")
 
     row = fetch_message(connection, id_)
-    assert (row["status"], row["error_code"]) == ("FAILED", "cancelled")
+    assert row["status"] == "FAILED"
+    assert row["error_code"] == "cancelled"
     assert row["error_message"] == "cancelled by ayse: order withdrawn"
 
 
@@ -55,7 +58,8 @@ def test_discarded_message_keeps_error_and_can_be_requeued(connection: Connectio
     apply_action(connection, DISCARD, id_, by="ayse", reason="a test address")
 
     row = fetch_message(connection, id_)
-    assert (row["status"], row["error_code"]) == ("FAILED", "discarded")
+    assert row["status"] == "FAILED"
+    assert row["error_code"] == "discarded"
     assert row["error_message"] == "discarded by ayse: a test address (was smtp_550: no such user)"
     with pytest.raises(RefusedError, match="FAILED discarded"):
         apply_action(connection, DISCARD, id_, by="ayse", reason="again")

@@ -42,7 +42,10 @@ def test_audit_entry_outlives_message(connection: Connection, make_message: Make
 
     [entry] = list_audit_entries(connection, message=cancelled).entries
 
-    assert (entry.action, entry.done_by, entry.reason, entry.messages) == ("cancel", "ayse", "order withdrawn", 1)
+    assert entry.action == "cancel"
+    assert entry.done_by == "ayse"
+    assert entry.reason == "order withdrawn"
+    assert entry.messages == 1
 
 
 def test_rejected_action_is_not_logged(connection: Connection, make_message: Make) -> None:
@@ -63,7 +66,9 @@ def test_bulk_action_logs_one_entry_with_filter(connection: Connection, make_mes
     apply_bulk_action(connection, REQUEUE, found, **WHO, criteria=wanted)
 
     entry = list_audit_entries(connection).entries[0]
-    assert (entry.messages, entry.message_ids, entry.unfinished) == (2, [failed[0], failed[2]], False)
+    assert entry.messages == 2
+    assert entry.message_ids == [failed[0], failed[2]]
+    assert entry.unfinished is False
     assert entry.about["template"] == "T"
     assert entry.about["created_since"].startswith("20")
     assert "ayse@example.com" not in str(entry.about)
@@ -96,7 +101,8 @@ def test_crashed_action_leaves_audit_entry(connection: Connection, database_url:
         apply_bulk_action(dying, REQUEUE, failed, **WHO, on_progress=lambda *_: dying.close())
 
     [entry] = list_audit_entries(connection).entries
-    assert (entry.unfinished, entry.message_ids) == (True, failed)
+    assert entry.unfinished is True
+    assert entry.message_ids == failed
 
 
 def test_bulk_action_respects_rate_and_reports_progress(connection: Connection, make_message: Make) -> None:
@@ -156,7 +162,10 @@ def test_erasure_entry_omits_erased_person(connection: Connection, make_message:
     )
 
     [entry] = list_audit_entries(connection).entries
-    assert (entry.action, entry.done_by, entry.reason, entry.message_ids) == ("erase", "ayse", "request 12", [sent])
+    assert entry.action == "erase"
+    assert entry.done_by == "ayse"
+    assert entry.reason == "request 12"
+    assert entry.message_ids == [sent]
     assert entry.about == {"recipient": "(not kept)"}
 
 

@@ -67,7 +67,8 @@ def test_command_fails_if_a_message_may_still_be_sent(connection: Connection, da
 
     result = run("cancel", "--template", "T", "--reason", "r", "--yes")
 
-    assert (result.code, result.out) == (1, "1 message cancelled.\n")
+    assert result.code == 1
+    assert result.out == "1 message cancelled.\n"
     assert "1 message could not be cancelled" in result.err
 
 
@@ -77,7 +78,9 @@ def test_json_output_lists_the_events_that_may_still_be_sent(connection: Connect
 
     result = run("events", "cancel", "--type", "T", "--reason", "r", "--yes", "--json")
 
-    assert (result.code, result.json["found"], result.json["done"]) == (1, 2, [str(waiting)])
+    assert result.code == 1
+    assert result.json["found"] == 2
+    assert result.json["done"] == [str(waiting)]
     assert [refused["id"] for refused in result.json["refused"]] == [str(in_flight)]
 
 

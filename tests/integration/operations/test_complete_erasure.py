@@ -202,7 +202,8 @@ def test_dump_has_no_trace_after_erasure(
     if interface == "cli":
         done = run("person", ADA, "--erase", "--yes", "--json", "--reason", f"Request from {ADA}")
         assert done.code == 0, done.out + done.err
-        assert (done.json["messages"], done.json["events"]) == (preview["messages"], preview["events"])
+        assert done.json["messages"] == preview["messages"]
+        assert done.json["events"] == preview["events"]
     else:
         console = browse()
         found = console.submit("/person", "/person", to=ADA)
@@ -246,7 +247,8 @@ def test_other_peoples_records_lose_only_the_address(
     assert events == [(event, {"total": 5, "referrer": replacement})]
     for counts in (preview, done.json):
         assert [counts[key] for key in ("messages", "events", "messages_redacted", "events_redacted")] == [1, 0, 1, 1]
-    assert (done.code, done.json["remaining"]) == (1, {"email_messages": 1})
+    assert done.code == 1
+    assert done.json["remaining"] == {"email_messages": 1}
     assert {"number", "erased_at", "left", "events_left", "files_left"} < set(done.json)
     assert "person ADDRESS" not in run("erase", "--again", "--yes", **log).err
 
@@ -272,8 +274,11 @@ def test_what_cannot_be_erased_is_reported(connection: Connection, database_url:
     preview = run("person", ADA, "--erase", "--dry-run", "--json").json
     done = run("person", ADA, "--erase", "--yes", "--json")
 
-    assert (preview["events"], preview["events_left"]) == (0, 1)
-    assert (done.code, done.json["events_left"], done.json["remaining"]["outbox_journal"]) == (1, 1, 1)
+    assert preview["events"] == 0
+    assert preview["events_left"] == 1
+    assert done.code == 1
+    assert done.json["events_left"] == 1
+    assert done.json["remaining"]["outbox_journal"] == 1
     assert connection.execute("SELECT entity_id, data IS NULL FROM outbox_events").fetchall() == [(ADA, False)]
 
     connection.execute("UPDATE outbox_event_deliveries SET status = 'SENT', sent_at = now()")

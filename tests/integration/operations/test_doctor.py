@@ -160,7 +160,8 @@ def test_forgotten_hold_is_a_problem(settings: Settings, heartbeats: None, conne
     assert run_doctor(settings)["holds"].level is Severity.WARNING
     insert_email(connection, template="T", hold_id=SQL("(SELECT id FROM outbox_holds)"))
     check = run_doctor(settings)["holds"]
-    assert (check.level, check.brief) == (Severity.PROBLEM, "template T is paused, 1 email waiting")
+    assert check.level == Severity.PROBLEM
+    assert check.brief == "template T is paused, 1 email waiting"
     connection.execute("UPDATE outbox_holds SET reason = 'maintenance: new design'")
     assert run_doctor(settings)["holds"].level is Severity.WARNING
 
@@ -210,10 +211,8 @@ def test_recent_failures_are_grouped_by_code(
 
     make_message("FAILED", code="template_error")
     check = run_doctor(settings)["FAILED"]
-    assert (check.level, check.found) == (
-        Severity.PROBLEM,
-        "11 in the last hour: recipients_refused (10), template_error (1)",
-    )
+    assert check.level == Severity.PROBLEM
+    assert check.found == "11 in the last hour: recipients_refused (10), template_error (1)"
     assert "outbox-mail requeue --error-code recipients_refused" in check.advice
     assert "enqueue these emails again" not in check.advice
     connection.execute("UPDATE email_messages SET error_code = 'parameter_missing' WHERE error_code <> 'cancelled'")
@@ -354,7 +353,8 @@ def test_provider_configured_only_on_workers_passes(connection: Connection, data
     record_heartbeat(connection, "worker", "idle", {"providers": ["smtp"]})
     for destinations in ("", "destinations.toml"):
         [check] = configuration.check_provider(load_settings(database_url=database_url, destinations=destinations))
-        assert (check.level, check.found) == (Severity.OK, "not configured here; workers use smtp")
+        assert check.level == Severity.OK
+        assert check.found == "not configured here; workers use smtp"
     told = run_doctor(load_settings(database_url=database_url))
     assert told["dkim"].found == told["secrets"].found == configuration.NO_LOCAL_KEYS_NOTICE
 
@@ -451,4 +451,5 @@ def test_a_producer_that_does_not_encrypt_is_found(
     enqueue(connection, to="ayse@example.com", template="ORDER", parameters={"number": "42"})
 
     check = run_doctor(settings, parameter_keys=keys)["secrets"]
-    assert (check.level, "ORDER" in check.found) == (Severity.WARNING, True)
+    assert check.level == Severity.WARNING
+    assert "ORDER" in check.found

@@ -81,7 +81,9 @@ def test_queue_key_of_wrong_type_is_a_problem(settings: Settings, redis_url: str
 
     check = configuration.check_broker(settings)
 
-    assert (check.level, "mail.normal" in check.found, "DEL" in check.advice) == (Severity.PROBLEM, True, True)
+    assert check.level == Severity.PROBLEM
+    assert "mail.normal" in check.found
+    assert "DEL" in check.advice
 
 
 def test_snapshot_failure_is_a_problem(settings: Settings, tmp_path: Path) -> None:
@@ -150,7 +152,9 @@ def test_service_without_brpop_is_a_problem(settings: Settings, tmp_path: Path) 
     with RedisServer(tmp_path / "redis", settings={"rename-command BRPOP": "OTHER"}) as server:
         check = configuration.check_broker(settings.model_copy(update={"broker_url": SecretStr(server.url)}))
 
-    assert (check.level, "BRPOP" in check.found, "sharded" in check.advice) == (Severity.PROBLEM, True, True)
+    assert check.level == Severity.PROBLEM
+    assert "BRPOP" in check.found
+    assert "sharded" in check.advice
 
 
 def test_old_redis_client_is_a_plain_warning(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -158,7 +162,8 @@ def test_old_redis_client_is_a_plain_warning(settings: Settings, monkeypatch: py
 
     check = configuration.check_broker(settings)
 
-    assert (check.level, "outbox-mail[service]" in check.advice) == (Severity.WARNING, True)
+    assert check.level == Severity.WARNING
+    assert "outbox-mail[service]" in check.advice
 
 
 @contextmanager

@@ -61,7 +61,9 @@ def test_worker_role_counts_each_connection_once(database_url: str, connection: 
         check = run_check(build_role_url("worker", database_url=database_url))
 
     used, _limit, reserved, peak, needed, others = map(int, re.findall(r"\d+", check.found))
-    assert (needed, peak, others) == (13, used + 3, used - 10)
+    assert needed == 13
+    assert peak == used + 3
+    assert others == used - 10
     assert others >= 12
     assert reserved >= 3
 

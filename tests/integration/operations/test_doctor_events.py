@@ -43,7 +43,8 @@ def test_healthy_events_pass_all_checks(connection: Connection, settings: Settin
     assert collect_checks(connection, settings) == []
     (file,) = [events.check_destinations(settings)]
     assert isinstance(file, CheckResult)
-    assert (file.level, file.found) == (Severity.OK, "erp, crm")
+    assert file.level == Severity.OK
+    assert file.found == "erp, crm"
 
 
 def test_events_only_service_skips_email_checks(settings: Settings, redis_url: str) -> None:
@@ -62,7 +63,8 @@ def test_removed_destination_with_backlog_is_reported(connection: Connection, se
     *routes, check = collect_checks(connection, settings)
 
     assert [each.name for each in routes] == ["route epr", "route erp"]
-    assert (check.name, check.level) == ("destination erp", Severity.PROBLEM)
+    assert check.name == "destination erp"
+    assert check.level == Severity.PROBLEM
     assert check.found == "not in the destinations file of any running worker. Events waiting: 1"
 
 
@@ -71,7 +73,8 @@ def test_unrouted_events_are_reported(connection: Connection, settings: Settings
     without = settings.model_copy(update={"destinations": ""})
 
     (check,) = collect_checks(connection, without)
-    assert (check.level, "No destinations file" in check.found) == (Severity.PROBLEM, True)
+    assert check.level == Severity.PROBLEM
+    assert "No destinations file" in check.found
     assert collect_checks(connection, settings) == []
     connection.execute("UPDATE outbox_events SET created_at = now() - interval '5 min'")
     (check,) = collect_checks(connection, settings)
@@ -80,7 +83,8 @@ def test_unrouted_events_are_reported(connection: Connection, settings: Settings
 
     gone = events.check_destinations(settings.model_copy(update={"destinations": "/nowhere.toml"}))
     assert isinstance(gone, CheckResult)
-    assert (gone.level, "/nowhere.toml" in gone.found) == (Severity.PROBLEM, True)
+    assert gone.level == Severity.PROBLEM
+    assert "/nowhere.toml" in gone.found
 
 
 def test_blocked_entities_and_held_destinations_are_found(connection: Connection, settings: Settings) -> None:

@@ -53,7 +53,8 @@ def test_expired_microsoft_secret_is_reported_despite_a_stored_token(
     endpoint.api.key = "the secret has expired"
     _, token = check_provider(settings)
 
-    assert (token.name, token.level) == ("access token", Severity.PROBLEM)
+    assert token.name == "access token"
+    assert token.level == Severity.PROBLEM
     assert "invalid_client" in token.found
 
 
@@ -73,7 +74,8 @@ def test_destination_token_is_requested_once_and_not_in_a_dry_run(
 
     settings = build_settings(database_url, destinations=str(file))
     found = [check_destinations(settings)[1].found for _ in range(2)]
-    assert (found, len(endpoint.seen)) == (["obtained for erp", "the stored token for erp has not expired"], 1)
+    assert found == ["obtained for erp", "the stored token for erp has not expired"]
+    assert len(endpoint.seen) == 1
 
     secret.write_text("mistyped")
     assert check_destinations(settings)[1].level is Severity.PROBLEM
@@ -86,7 +88,8 @@ def test_no_token_is_used_up_without_cryptography(
 
     _, token = check_provider(build_settings(database_url, provider_url=build_smtp_url(endpoint, 1)))
 
-    assert (token.level, len(endpoint.api.given)) == (Severity.WARNING, 0)
+    assert token.level == Severity.WARNING
+    assert len(endpoint.api.given) == 0
     assert "cryptography" in token.found
 
 
@@ -107,4 +110,5 @@ def test_send_test_uses_the_stored_token(endpoint: ApiServer, database_url: str,
 
     assert "accepted the email" in worker.out
     assert "outbox_worker" in producer.out
-    assert (len(sink.accepted), len(api.forms)) == (1, 1)
+    assert len(sink.accepted) == 1
+    assert len(api.forms) == 1

@@ -102,7 +102,8 @@ def test_python_preview_predicts_the_receipt(connection: Connection, is_kept: bo
     assert (email in read_statuses(connection)) == is_kept
     for report in (preview, receipt):
         counts = (report.events_left, report.events, report.events_unrouted)
-        assert (report.refused, counts) == (is_kept, (1, 0, 0) if is_kept else (0, 1, 1))
+        assert report.refused == is_kept
+        assert counts == ((1, 0, 0) if is_kept else (0, 1, 1))
 
 
 @with_caller_destinations
@@ -134,7 +135,8 @@ def test_preview_counts_the_pending_email_of_another_person(connection: Connecti
     plan = plan_erasure(connection, ADA)
     receipt = apply_erasure(connection, plan)
 
-    assert (plan.preview.others_left, plan.preview.messages_redacted) == (1, 1)
+    assert plan.preview.others_left == 1
+    assert plan.preview.messages_redacted == 1
     assert receipt.remaining["email_messages"] == 1
 
 
@@ -147,14 +149,17 @@ def test_dry_run_predicts_the_person_command(connection: Connection, is_kept: bo
     assert_event(connection, is_kept=is_kept)
     assert done.code == is_kept
     for text in (preview.out, done.out + done.err):
-        assert (REMEDY in text, WARNING in text) == (is_kept, not is_kept)
+        assert (REMEDY in text) == is_kept
+        assert (WARNING in text) == (not is_kept)
 
 
 def test_forget_command(connection: Connection, is_kept: bool, run: CommandRunner) -> None:
     done = run("events", "forget", "customer:7", "--yes")
 
     assert_event(connection, is_kept=is_kept)
-    assert (done.code, REMEDY in done.err, WARNING in done.err) == (is_kept, is_kept, not is_kept)
+    assert done.code == is_kept
+    assert (REMEDY in done.err) == is_kept
+    assert (WARNING in done.err) == (not is_kept)
 
 
 def test_console_preview_predicts_the_receipt(
@@ -169,7 +174,8 @@ def test_console_preview_predicts_the_receipt(
 
     assert_event(connection, is_kept=is_kept)
     for page in (preview, receipt):
-        assert (REMEDY in page.text, WARNING in page.text) == (is_kept, not is_kept)
+        assert (REMEDY in page.text) == is_kept
+        assert (WARNING in page.text) == (not is_kept)
 
 
 def test_plan_follows_the_workers(connection: Connection) -> None:
@@ -180,7 +186,8 @@ def test_plan_follows_the_workers(connection: Connection) -> None:
     set_workers(connection)
 
     assert blocked.fingerprint != allowed.fingerprint
-    assert (allowed.preview.refused, apply_erasure(connection, allowed).refused) == (False, True)
+    assert allowed.preview.refused is False
+    assert apply_erasure(connection, allowed).refused is True
     assert_event(connection, is_kept=True)
 
 
@@ -189,4 +196,6 @@ def test_person_without_events_is_erased_without_a_worker(connection: Connection
 
     receipt = erase_personal_data(connection, ADA, [insert_email(connection, "SENT")], entity=CUSTOMER)
 
-    assert (receipt.is_complete, receipt.messages, read_events(connection)) == (True, 1, [({}, True)])
+    assert receipt.is_complete is True
+    assert receipt.messages == 1
+    assert read_events(connection) == [({}, True)]

@@ -66,7 +66,8 @@ def test_refused_erasure_changes_nothing(
 
     assert dump(connection) == before
     assert not (tmp_path / "log").exists()
-    assert (done.code, done.out) == (1, "Nothing was erased yet.\n")
+    assert done.code == 1
+    assert done.out == "Nothing was erased yet.\n"
     assert str(newsletter) in done.err
     for text in (preview.out, done.err):
         assert "blocked by 1 message" in text
@@ -118,14 +119,16 @@ def test_event_without_a_delivery_yet_is_kept(connection: Connection, backfill: 
 
     receipt = apply_erasure(connection, plan_erasure(connection, ADA, CUSTOMER))
 
-    assert (receipt.refused, receipt.events_left) == (True, 1)
+    assert receipt.refused is True
+    assert receipt.events_left == 1
     assert dump(connection) == before
     assert erase_entity_events(connection, CUSTOMER).waiting == [("", 1)]
     route_events(connection, destinations)
     create_backfill_deliveries(connection)
     assert connection.execute("UPDATE outbox_event_deliveries SET status = 'SENT', sent_at = now()").rowcount == 1
     receipt = apply_erasure(connection, plan_erasure(connection, ADA, CUSTOMER))
-    assert (receipt.is_complete, receipt.events) == (True, 1)
+    assert receipt.is_complete is True
+    assert receipt.events == 1
 
 
 def test_preview_and_receipt_name_resent_emails_and_the_suppression(
@@ -156,7 +159,9 @@ def test_exit_code_comes_from_the_final_check(connection: Connection, run: Comma
     for _ in range(2):
         done = run("person", ADA, "--erase", "--yes", "--json")
 
-        assert (done.code, done.json["refused"], done.json["remaining"]) == (1, False, {"email_messages": 1})
+        assert done.code == 1
+        assert done.json["refused"] is False
+        assert done.json["remaining"] == {"email_messages": 1}
         assert done.json["occurrences"] == [f"email_messages.provider {id_}"]
 
 
@@ -172,7 +177,8 @@ def test_console_applies_only_the_plan_that_it_showed(
     insert_email(connection, "SENT")
 
     page = console.submit("/person", path, reason="asked", plan=re.findall(r'"plan" value="(\w+)"', page.text)[0])
-    assert (page.status_code, sent in read_statuses(connection)) == (400, True)
+    assert page.status_code == 400
+    assert sent in read_statuses(connection)
     page = console.submit("/person", path, reason="asked", plan=re.findall(r'"plan" value="(\w+)"', page.text)[0])
 
     assert "Erased: 2 messages" in page.text

@@ -134,7 +134,8 @@ def test_emails_that_retention_removed_are_neither_listed_nor_counted(connection
     kept, removed = (insert_reported(connection, (ADA, "hard_bounce")) for _ in range(2))
     connection.execute("DELETE FROM email_messages WHERE id = %s", [removed])
 
-    assert (list_ids(connection, feedback=BOUNCED), count(connection)) == ([kept], ["1", "0"])
+    assert list_ids(connection, feedback=BOUNCED) == [kept]
+    assert count(connection) == ["1", "0"]
 
 
 def test_bounded_search_continues_and_the_count_says_that_it_stopped(connection: Connection, monkeypatch) -> None:
@@ -199,7 +200,9 @@ def test_commands_mark_filter_and_count_a_bounce(connection: Connection, databas
 
     assert "bounced" in lines[str(bounced)]
     assert "bounced" not in lines[str(sent)]
-    assert (row["id"], row["status"], row["state"]) == (str(bounced), "SENT", "bounced")
+    assert row["id"] == str(bounced)
+    assert row["status"] == "SENT"
+    assert row["state"] == "bounced"
     assert command("list", "--feedback", "bounced", "--status", "failed").code == 2
     assert "Bounced in 24 hours: 1." in command("status").out
     assert json.loads(command("status", "--json").out)["recent_feedback"] == {

@@ -35,7 +35,8 @@ def settings(database_url: str, connection: Connection) -> Settings:
 
 def test_stopped_service_is_unhealthy(connection: Connection, database_url: str) -> None:
     found = assess_health(connection, load_settings(database_url=database_url))
-    assert (found.ok, found.sentence) == (False, "No relay, worker or beat is running.")
+    assert found.ok is False
+    assert found.sentence == "No relay, worker or beat is running."
 
 
 def test_unresponsive_broker_is_reported(connection: Connection, settings: Settings) -> None:
@@ -48,7 +49,9 @@ def test_single_bad_address_is_healthy(connection: Connection, settings: Setting
     make_message("SENT")
     make_message("FAILED")
     found = assess_health(connection, settings)
-    assert (found.ok, found.level, found.parts) == (True, Severity.OK, [])
+    assert found.ok is True
+    assert found.level == Severity.OK
+    assert found.parts == []
     assert found.sentence == "The outbox is healthy; 1 email failed in the last hour."
 
 
@@ -90,7 +93,8 @@ def test_provider_outage_is_reported_with_backlog(
         make_message()
     connection.execute("UPDATE email_messages SET hold_id = (SELECT id FROM outbox_holds)")
     found = assess_health(connection, settings)
-    assert (found.ok, found.level) == (False, Severity.PROBLEM)
+    assert found.ok is False
+    assert found.level == Severity.PROBLEM
     assert found.sentence == "Provider smtp is down (smtp_connect_failed), 2 emails waiting."
     # The provider's response may contain personal data.
     assert [part.found for part in found.parts] == [found.sentence]
@@ -146,7 +150,8 @@ def test_long_wait_behind_scheduled_email_is_reported(
 
     found = assess_health(connection, settings)
 
-    assert (found.ok, found.level) == (False, Severity.WARNING)
+    assert found.ok is False
+    assert found.level == Severity.WARNING
     assert found.sentence == "An email has waited for 3.0 h behind an earlier one with the same ordering key."
     assert f"outbox-mail show {reminder}" in found.parts[0].advice
     # A backlog that drains in order after a pause needs no action.

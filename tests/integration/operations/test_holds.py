@@ -72,7 +72,9 @@ def test_duplicate_pause_is_rejected_until_first_ends(connection: Connection) ->
 
     again = pause(connection, HoldScope.TAG, "vip", by="fatma", reason="r2")
 
-    assert (again.held_by, again.reason, again.until) == ("fatma", "r2", None)
+    assert again.held_by == "fatma"
+    assert again.reason == "r2"
+    assert again.until is None
 
 
 def test_changing_hold_keeps_messages_held(connection: Connection, make_message: Make) -> None:
@@ -86,7 +88,9 @@ def test_changing_hold_keeps_messages_held(connection: Connection, make_message:
     assert longer.until is not None
     assert hold.until is not None
     assert longer.until - hold.until > timedelta(hours=1)
-    assert (longer.reason, renamed.reason, renamed.until) == ("r", "the price is wrong", longer.until)
+    assert longer.reason == "r"
+    assert renamed.reason == "the price is wrong"
+    assert renamed.until == longer.until
     assert connection.execute("SELECT hold_id FROM email_messages WHERE id = %s", [id_]).fetchone() == (hold.id,)
     with pytest.raises(UsageError, match="future") as caught:
         change_hold(connection, HoldScope.ALL, by="fatma", until=datetime.now(UTC) - timedelta(hours=1))
@@ -106,7 +110,8 @@ def test_scheduled_hold_starts_and_ends_automatically(connection: Connection, ma
     hold = pause(connection, HoldScope.ALL, by="ayse", reason="r", starts=timedelta(hours=1), until=timedelta(hours=2))
     assert hold.starts_at is not None
     assert hold.until is not None
-    assert (hold.active, hold.until - hold.starts_at) == (False, timedelta(hours=2))
+    assert hold.active is False
+    assert hold.until - hold.starts_at == timedelta(hours=2)
     assert transitions.claim(connection, MAIL, make_message(), provider="smtp") is not None
 
     connection.execute("UPDATE outbox_holds SET starts_at = now()")
@@ -242,12 +247,10 @@ def test_open_circuit_is_listed_and_can_be_resumed(connection: Connection, make_
     trip_circuit_breaker(connection)
     assert transitions.resolve_failed_claim(connection, MAIL, id_, provider="smtp") == "held"
     [hold] = list_holds(connection)
-    assert (hold.kind, hold.error_class, hold.error_code, hold.reason) == (
-        "breaker",
-        "operator",
-        "smtp_535",
-        "bad credentials",
-    )
+    assert hold.kind == "breaker"
+    assert hold.error_class == "operator"
+    assert hold.error_code == "smtp_535"
+    assert hold.reason == "bad credentials"
 
     assert resume(connection, HoldScope.PROVIDER, "smtp") == 1
 

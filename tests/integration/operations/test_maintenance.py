@@ -53,8 +53,11 @@ def test_backlog_and_drain_are_audited(connection: Connection, make_message: Mak
     process_expired_holds(connection, MAIL)
 
     (entry,) = list_audit_entries(connection, action=END).entries
-    assert (entry.done_by, entry.reason, entry.messages) == ("outbox-mail", "the provider moves", 2)
-    assert (entry.about["scope"], entry.about["value"]) == ("provider", "smtp")
+    assert entry.done_by == "outbox-mail"
+    assert entry.reason == "the provider moves"
+    assert entry.messages == 2
+    assert entry.about["scope"] == "provider"
+    assert entry.about["value"] == "smtp"
     assert entry.about["drained_seconds"] == pytest.approx(300, abs=10)
     assert connection.execute("SELECT count(*) FROM outbox_holds").fetchone() == (0,)
     assert len(transitions.claim_messages(connection, MAIL, waiting, provider="smtp")) == 2
@@ -82,19 +85,23 @@ def test_recurring_maintenance_repeats_until_cancelled(connection: Connection) -
     begins = (datetime.now(UTC) + timedelta(hours=2)).replace(minute=0)
     window = f"{begins:%a %H:%M}-{begins + timedelta(hours=2):%H:%M} UTC"
     first = pause(connection, "provider", "smtp", repeat=window, **PLAN)
-    assert (first.repeats, first.active, first.kind) == (window, False, "maintenance")
+    assert first.repeats == window
+    assert first.active is False
+    assert first.kind == "maintenance"
     process_expired_holds(connection, MAIL)
     assert len(list_holds(connection)) == 1
 
     advance_time(connection, hours=2)
     process_expired_holds(connection, MAIL)
     (now,) = list_holds(connection)
-    assert (now.active, now.repeats) == (True, window)
+    assert now.active is True
+    assert now.repeats == window
     # End the current window first, then cancel the future ones.
     resume(connection, "provider", "smtp")
     process_expired_holds(connection, MAIL)
     (later,) = list_holds(connection)
-    assert (later.active, later.repeats) == (False, window)
+    assert later.active is False
+    assert later.repeats == window
     assert later.starts_at is not None
     assert later.starts_at.weekday() == begins.weekday()
     resume(connection, "provider", "smtp")
@@ -105,7 +112,8 @@ def test_recurring_maintenance_repeats_until_cancelled(connection: Connection) -
 def test_whole_days_are_held_without_a_gap_at_midnight(connection: Connection) -> None:
     today = datetime.now(UTC).replace(hour=0, minute=0, second=0, microsecond=0)
     hold = pause(connection, "all", repeat=f"{today:%a}-{today + timedelta(days=2):%a} 00:00-24:00 UTC", **PLAN)
-    assert (hold.active, hold.until) == (True, today + timedelta(days=3))
+    assert hold.active is True
+    assert hold.until == today + timedelta(days=3)
 
 
 def test_email_target_has_one_schedule_at_a_time(connection: Connection) -> None:
@@ -159,4 +167,6 @@ def test_destination_window_is_audited(connection: Connection) -> None:
     process_expired_holds(connection, EVENTS)
     process_expired_holds(connection, EVENTS)
     (entry,) = list_audit_entries(connection, action=END).entries
-    assert (entry.channel, entry.about["scope"], entry.messages) == ("events", "destination", 0)
+    assert entry.channel == "events"
+    assert entry.about["scope"] == "destination"
+    assert entry.messages == 0

@@ -59,7 +59,8 @@ def test_state_follows_from_the_row(connection: Connection) -> None:
 def test_state_names_the_kind_of_hold_until_it_ends(connection: Connection, kind: str, state: str) -> None:
     held = insert_email(connection, hold_id=insert_hold(connection, kind, "provider", "smtp"))
     free = insert_email(connection)
-    assert (read_state(connection, held), read_state(connection, free)) == (state, "waiting")
+    assert read_state(connection, held) == state
+    assert read_state(connection, free) == "waiting"
 
     connection.execute(f"DELETE FROM {MAIL.holds}")
     assert read_state(connection, held) == "waiting"
@@ -77,7 +78,8 @@ def test_pause_shows_before_the_relay_has_seen_the_message(connection: Connectio
     insert_hold(connection, "pause", "template", "NOTE")
     insert_hold(connection, "pause", "provider", "erp", EVENTS)
 
-    assert (read_state(connection, email), read_state(connection, other)) == ("paused", "waiting")
+    assert read_state(connection, email) == "paused"
+    assert read_state(connection, other) == "waiting"
     assert read_state(connection, delivery, EVENTS) == "paused"
 
 

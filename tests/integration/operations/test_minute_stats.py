@@ -43,7 +43,8 @@ def test_worker_records_sent_emails(deployment: Deployment, connection: Connecti
     # The interval is a century, because a day could end between two flushes.
     rows = read_throughput(connection, since=an_hour_ago(), step_seconds=36_500 * 86_400)
     assert [(row.channel, row.provider) for row in rows] == [("mail", "smtp")]
-    assert (rows[0].sent, rows[0].failed) == (2, 1)
+    assert rows[0].sent == 2
+    assert rows[0].failed == 1
     assert rows[0].waited_seconds is not None
     assert 0 < (rows[0].send_seconds or 0) < 60
 
@@ -68,9 +69,14 @@ def test_averages_are_weighted_by_email_count(connection: Connection) -> None:
 
     nobody, smtp = read_throughput(connection, since=an_hour_ago() - timedelta(hours=1), step_seconds=3600)
 
-    assert (nobody.provider, nobody.failed, nobody.waited_seconds) == ("", 1, None)
-    assert (smtp.sent, smtp.failed, smtp.retried) == (4, 0, 1)
-    assert (smtp.waited_seconds, smtp.send_seconds) == (pytest.approx(3.0), pytest.approx(0.2))
+    assert nobody.provider == ""
+    assert nobody.failed == 1
+    assert nobody.waited_seconds is None
+    assert smtp.sent == 4
+    assert smtp.failed == 0
+    assert smtp.retried == 1
+    assert smtp.waited_seconds == pytest.approx(3.0)
+    assert smtp.send_seconds == pytest.approx(0.2)
 
 
 def test_failed_flush_keeps_statistics(connection: Connection, database_url: str) -> None:
@@ -115,9 +121,13 @@ def test_summary_names_slow_provider(connection: Connection, database_url: str) 
             (now() - interval '5 min', 'mail', 'ses', 20, 0, 0, 1, 2)"""
     )
     ses, smtp = read_recent_stats(connection)
-    assert (smtp.sent, smtp.failed, smtp.retried) == (20, 1, 2)
-    assert (smtp.waited_seconds, smtp.usually_waited_seconds) == (20.0, 0.1)
-    assert (ses.send_seconds, ses.usually_send_seconds) == (0.1, None)
+    assert smtp.sent == 20
+    assert smtp.failed == 1
+    assert smtp.retried == 2
+    assert smtp.waited_seconds == 20.0
+    assert smtp.usually_waited_seconds == 0.1
+    assert ses.send_seconds == 0.1
+    assert ses.usually_send_seconds is None
     assert "Provider smtp takes 5.0 s per email, usually 0.2 s" in fetch_summary(connection, database_url)
 
 

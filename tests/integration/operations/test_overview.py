@@ -78,9 +78,12 @@ def test_large_numbers_are_estimated_from_the_index(
 
     counts = read_overview(connection).counts
 
-    assert (counts.sent.rows, counts.sent.estimated) == (30, True)
-    assert (counts.due.rows, counts.due.estimated) == (15, True)
-    assert (counts.failed.rows, counts.failed.estimated) == (1, False)
+    assert counts.sent.rows == 30
+    assert counts.sent.estimated is True
+    assert counts.due.rows == 15
+    assert counts.due.estimated is True
+    assert counts.failed.rows == 1
+    assert counts.failed.estimated is False
 
 
 def test_estimate_is_never_below_partial_count(
@@ -92,7 +95,8 @@ def test_estimate_is_never_below_partial_count(
 
     counts = read_overview(connection).counts
 
-    assert (counts.sent.rows, counts.sent.estimated) == (11, True)
+    assert counts.sent.rows == 11
+    assert counts.sent.estimated is True
 
 
 def test_failures_are_grouped_by_code_the_most_frequent_first(connection: Connection, make_message: Make) -> None:

@@ -130,7 +130,8 @@ def test_requeue_keeps_send_at(connection: Connection, make_message: Make) -> No
 
     assert list(transitions.claim_messages(connection, MAIL, [scheduled, due], provider="smtp")) == [due]
     row = fetch_message(connection, scheduled)
-    assert (row["status"], row["due_at"]) == ("PENDING", row["send_at"])
+    assert row["status"] == "PENDING"
+    assert row["due_at"] == row["send_at"]
 
 
 def test_a_trial_does_not_wait_for_a_scheduled_message(connection: Connection, make_message: Make) -> None:
@@ -157,7 +158,8 @@ def test_bulk_cancel_and_requeue_respect_an_ordering_key_while_workers_run(
         found = find_eligible_messages(connection, action, wanted, limit=9)
         done = apply_bulk_action(connection, action, found, criteria=wanted, on_progress=claim, **AUDIT)
 
-        assert (set(done), claimed) == (set(ids), [])
+        assert set(done) == set(ids)
+        assert claimed == []
 
 
 @pytest.mark.parametrize("option", ["--tag", "--to", "--provider", "--error-code", "--entity", "--since"])

@@ -131,7 +131,8 @@ def test_blocked_email_names_head_of_ordering_key(connection: Connection, make_m
 
     step = build_timeline(connection, code).events[-1]
 
-    assert (step.what, step.message) == ("waiting", reminder)
+    assert step.what == "waiting"
+    assert step.message == reminder
     assert step.details == (
         f"blocked by {reminder}, which has the same ordering key and is PENDING, due at 2099-01-24 09:00:00 UTC"
     )

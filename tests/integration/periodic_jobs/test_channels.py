@@ -33,7 +33,8 @@ def test_reaper_recovers_events(jobs: PeriodicJobs, connection: Connection) -> N
 
     statuses = [fetch_row(connection, EVENTS, id_)["status"] for id_ in (stuck, at_most_once, within_its_lease)]
     assert statuses == ["PENDING", "FAILED", "SENDING"]
-    assert (counts["events_released"], counts["events_failed"]) == (1, 1)
+    assert counts["events_released"] == 1
+    assert counts["events_failed"] == 1
 
 
 def test_retention_removes_events(jobs: PeriodicJobs, connection: Connection) -> None:

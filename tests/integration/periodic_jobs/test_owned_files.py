@@ -248,7 +248,8 @@ def test_external_file_is_deleted_only_in_owned_store(
     assert (said.error_code, said.store) == ("attachment_not_owned", harness.store)  # type: ignore[attr-defined]
     settings = load_settings(database_url=harness.database_url, attachment_stores=(harness.store,))
     [found] = check_leftover_files(harness.connection, settings)
-    assert (found.level, f"file://{report}" in found.found) == (Severity.WARNING, True)
+    assert found.level == Severity.WARNING
+    assert f"file://{report}" in found.found
     assert "OUTBOX_MAIL_OWNED_STORES" in found.advice
 
     harness.stores = AttachmentStores([harness.store], owned=[f"{harness.store}/reports"])

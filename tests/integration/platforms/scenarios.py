@@ -128,7 +128,8 @@ def test_win32_drive_letters(monkeypatch: pytest.MonkeyPatch) -> None:
 
     assert list(stores.list_managed_files(store, -10)) == [ref]
     assert stores.can_remove(ref)
-    assert (stores.remove(ref), stores.remove(ref)) == (True, False)
+    assert stores.remove(ref) is True
+    assert stores.remove(ref) is False
     monkeypatch.setenv("OUTBOX_MAIL_PROVIDER_URL", "folder:///C:/sent")
     run_command("send-test HELLO --to ada@example.com")
     assert len(list(Path("C:/sent/new").iterdir())) == 1

@@ -62,7 +62,8 @@ def test_email_is_delivered_through_small_pool(pooled: Deployment, pooler: Poole
     # The test's own sessions take a moment to end, whereas the pooler keeps its sessions open.
     pooled.wait_until(lambda: count_sessions(pooled) <= 3, 10)
     ledger = pooled.build_delivery_report()
-    assert (ledger.copies, ledger.accepted_but_not_sent) == (0, 0)
+    assert ledger.copies == 0
+    assert ledger.accepted_but_not_sent == 0
     assert [process.poll() for process in running] == [None] * 5
 
 
@@ -79,7 +80,8 @@ def test_undeclared_pooler_loses_no_email(deployment: Deployment, pooler: Pooler
     deployment.wait_until(deployment.all_sent(100))
 
     ledger = deployment.build_delivery_report()
-    assert (ledger.copies, ledger.accepted_but_not_sent) == (0, 0)
+    assert ledger.copies == 0
+    assert ledger.accepted_but_not_sent == 0
     assert not [child for child in running if "database_unavailable" in deployment.log(child)]
     names = ("DATABASE_URL", "BROKER_URL", "TEMPLATES", "PROVIDER_URL")
     command = CommandRunner(**{f"OUTBOX_MAIL_{name}": deployment.environment[f"OUTBOX_MAIL_{name}"] for name in names})
@@ -103,7 +105,8 @@ def test_pooler_crash_only_delays_delivery(pooled: Deployment, pooler: Pooler) -
 
     assert taken < 300
     ledger = pooled.build_delivery_report()
-    assert (ledger.copies, ledger.accepted_but_not_sent) == (0, 0)
+    assert ledger.copies == 0
+    assert ledger.accepted_but_not_sent == 0
     assert pooled.query("SELECT sum(attempt_count)::int FROM email_messages") == [(0,)]
     assert [process.poll() for process in running] == [None] * 3
 

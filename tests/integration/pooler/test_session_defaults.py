@@ -103,7 +103,8 @@ def test_delivery_and_commands_work(service: Deployment) -> None:
 
     service.wait_until(lambda: len(service.query("SELECT FROM outbox_processes")) == len(running))
     ledger = service.build_delivery_report()
-    assert (ledger.copies, ledger.accepted_but_not_sent) == (0, 0)
+    assert ledger.copies == 0
+    assert ledger.accepted_but_not_sent == 0
     assert [process.poll() for process in running] == [None] * 3
     assert not [child for child in running if "database_unavailable" in service.log(child)]
     command = CommandRunner(**{f"OUTBOX_MAIL_{name}": service.environment[f"OUTBOX_MAIL_{name}"] for name in _NAMES})

@@ -44,8 +44,11 @@ def test_outbox_distinguishes_committed_uncommitted_and_rolled_back(
         enqueue_hello(mine, "Eve")
 
         bob, eve = outbox.mails
-        assert (bob.subject, bob.text, bob.committed) == ("Hello Bob", "Hello Bob", True)
-        assert (eve.to, eve.committed) == (["Eve <eve@example.com>"], False)
+        assert bob.subject == "Hello Bob"
+        assert bob.text == "Hello Bob"
+        assert bob.committed is True
+        assert eve.to == ["Eve <eve@example.com>"]
+        assert eve.committed is False
         assert outbox.mail(to="bob@example.com", entity=("order", 42), idempotency_key="order-42") == bob
         assert outbox.event("order.placed", data={"order": 42}).committed
         mine.rollback()
@@ -120,7 +123,8 @@ def test_leftover_idempotency_key_is_reported(
 ) -> None:
     enqueue_hello(connection, "Ada", idempotency_key="order-1")
 
-    assert (outbox.mails, outbox_delivers()) == ([], [])
+    assert outbox.mails == []
+    assert outbox_delivers() == []
     with pytest.raises(AssertionError, match="an earlier row has the idempotency key order-1"):
         outbox.mail("HELLO")
 
@@ -136,7 +140,8 @@ def test_a_mail_that_django_composed_can_be_read(connection: psycopg.Connection[
     content = 'Content-Type: text/plain; charset="utf-8"\nContent-Transfer-Encoding: base64\n\nR8O8bmF5ZMSxbg==\n'
     enqueue(connection, to="ada@example.com", template=PRERENDERED, parameters={"subject": "Hi", "content": content})
 
-    assert (outbox.mail().subject, outbox.mail().text) == ("Hi", "Günaydın")
+    assert outbox.mail().subject == "Hi"
+    assert outbox.mail().text == "Günaydın"
 
 
 def test_inline_delivery_needs_no_service(connection: psycopg.Connection[Any], outbox_delivers: InlineDelivery) -> None:
@@ -145,7 +150,8 @@ def test_inline_delivery_needs_no_service(connection: psycopg.Connection[Any], o
 
     ada, bob = outbox_delivers()
 
-    assert (ada.header("From"), ada.header("To")) == ("shop@example.com", "Ada <ada@example.com>")
+    assert ada.header("From") == "shop@example.com"
+    assert ada.header("To") == "Ada <ada@example.com>"
     assert "Hello Bob" in bob.text
     assert connection.execute("SELECT DISTINCT status FROM email_messages").fetchall() == [("SENT",)]
     enqueue_hello(connection, "Eve")

@@ -51,7 +51,9 @@ def test_commits_rollbacks_and_savepoints(engine: sa.Engine, outbox: RecordedOut
         session.commit()
         enqueue(session, **EMAIL)
 
-    assert (outbox.mail().id, outbox.mail().subject, outbox.mail().committed) == (kept, "Hello Ada", True)
+    assert outbox.mail().id == kept
+    assert outbox.mail().subject == "Hello Ada"
+    assert outbox.mail().committed is True
     assert outbox.event("order.placed", data={"order": 1}).row["seq"] == 1
 
 

@@ -70,7 +70,8 @@ def test_once_publishes_due_rows_and_exits(command: RelayCommand, broker: Any, r
 
     code, out, _ = command.run("--once")
 
-    assert (code, out) == (0, "relay: 3 published\n")
+    assert code == 0
+    assert out == "relay: 3 published\n"
     assert broker.ids() == expected
     assert rows.value("SELECT count(*) FROM outbox_processes") == 0
 

@@ -48,7 +48,8 @@ def test_publishing_uses_asynchronous_commit(rows: Any, connection: psycopg.Conn
 def test_published_row_is_not_published_again(relays: Any, broker: Any, rows: Any) -> None:
     rows.add()
 
-    assert (relays.once(), relays.once()) == (1, 0)
+    assert relays.once() == 1
+    assert relays.once() == 0
     assert len(broker.ids()) == 1
 
 

@@ -63,7 +63,8 @@ def test_support_can_find_messages_but_not_read_parameters(login: Login, failed_
         with pytest.raises(RefusedError, match="not allowed to read"):
             queries.fetch_message(support, failed_id, parameters=True)
 
-    assert (found["to"], found["parameters"]) == (["ada@example.com"], queries.HIDDEN)
+    assert found["to"] == ["ada@example.com"]
+    assert found["parameters"] == queries.HIDDEN
 
 
 def test_author_can_push_and_activate_templates(login: Login, hello: Path) -> None:

@@ -113,7 +113,8 @@ def test_starttls_and_login(
         assert caught.value.error_class is ErrorClass.OPERATOR
     with pytest.raises(ProviderError) as caught:
         connect(f"smtp://127.0.0.1:{port}?tls=none").send(build_composed_email(), Deadline.after(10))
-    assert (caught.value.code, caught.value.error_class) == ("smtp_530", ErrorClass.OPERATOR)
+    assert caught.value.code == "smtp_530"
+    assert caught.value.error_class == ErrorClass.OPERATOR
 
 
 def test_email_above_the_servers_limit_is_not_sent(serve: Serve, handler: Handler, connect: Connect) -> None:

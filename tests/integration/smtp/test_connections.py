@@ -125,7 +125,8 @@ def test_processes_share_connection_limit_fairly(limited_url: str, sink: Sink, c
     sink.behaviour.connections = 1
     # To the server, separate providers look like separate processes.
     send_concurrently([connect(f"{limited_url}&keep_seconds=0.1"), connect(f"{limited_url}&keep_seconds=0.1")], 80)
-    assert (len(sink.copies), set(sink.copies.values())) == (160, {1})
+    assert len(sink.copies) == 160
+    assert set(sink.copies.values()) == {1}
     domains = [mail.recipients[0].rpartition("@")[2] for mail in sink.accepted]
     turns = 1 + sum(before != after for before, after in itertools.pairwise(domains))
     assert turns > 2
@@ -192,4 +193,5 @@ def test_email_is_accepted_even_when_no_thread_can_be_started(
     monkeypatch.setattr(threading.Thread, "start", refuse)
     for _ in range(2):
         provider.send(build_composed_email(), Deadline.after(20))
-    assert (len(sink.accepted), sink.connections) == (2, 1)
+    assert len(sink.accepted) == 2
+    assert sink.connections == 1

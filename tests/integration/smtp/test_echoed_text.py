@@ -43,8 +43,12 @@ def test_rejected_recipient_does_not_pause_the_provider(provider, sink, address,
 
     outcome = result.outcomes[address]
     state = RecipientState.REFUSED if reply.startswith("5") else RecipientState.DEFERRED
-    assert (outcome.state, outcome.reach, outcome.text) == (state, reach, reply[4:])
-    assert (result.cut_short, result.pause_seconds, result.retry_after_seconds) == (None, None, None)
+    assert outcome.state == state
+    assert outcome.reach == reach
+    assert outcome.text == reply[4:]
+    assert result.cut_short is None
+    assert result.pause_seconds is None
+    assert result.retry_after_seconds is None
 
 
 @pytest.mark.parametrize(
@@ -66,11 +70,9 @@ def test_echoed_content_leaves_a_rejection_unrecognised(provider, sink, header, 
 
     error = reject(provider, sink, SmtpStep.END, f"554 Filtered: {echo}", mail)
 
-    assert (error.error_class, error.reach, error.pause_seconds) == (
-        ErrorClass.PERMANENT,
-        FailureScope.PERHAPS_ALL,
-        None,
-    )
+    assert error.error_class == ErrorClass.PERMANENT
+    assert error.reach == FailureScope.PERHAPS_ALL
+    assert error.pause_seconds is None
 
 
 @pytest.mark.parametrize(
@@ -88,4 +90,5 @@ def test_echoed_content_leaves_a_rejection_unrecognised(provider, sink, header, 
 def test_server_wording_decides_error_class_and_scope(provider, sink, step, reply, error_class, reach):
     error = reject(provider, sink, step, reply, build_composed_email(sender="sender@example.com"))
 
-    assert (error.error_class, error.reach) == (error_class, reach)
+    assert error.error_class == error_class
+    assert error.reach == reach

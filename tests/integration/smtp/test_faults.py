@@ -51,7 +51,8 @@ def test_unreachable_server_is_a_transient_error(connect: Connect) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         error = send_expecting_error(connect(f"smtp://127.0.0.1:{taken.getsockname()[1]}"))
-    assert (error.code, error.error_class) == ("smtp_connect_failed", ErrorClass.UNAVAILABLE)
+    assert error.code == "smtp_connect_failed"
+    assert error.error_class == ErrorClass.UNAVAILABLE
 
 
 def test_unknown_host_is_an_operator_error(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -60,7 +61,8 @@ def test_unknown_host_is_an_operator_error(connect: Connect, monkeypatch: pytest
 
     monkeypatch.setattr(socket, "getaddrinfo", unknown)
     error = send_expecting_error(connect("smtp://mail.invalid"))
-    assert (error.code, error.error_class) == ("smtp_host_unknown", ErrorClass.OPERATOR)
+    assert error.code == "smtp_host_unknown"
+    assert error.error_class == ErrorClass.OPERATOR
 
 
 def test_resolver_that_hangs_does_not_outlast_the_deadline(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -68,7 +70,8 @@ def test_resolver_that_hangs_does_not_outlast_the_deadline(connect: Connect, mon
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_args, **_named: [answer.wait(10)][:0])
     error = send_expecting_error(connect("smtp://mail.example"), seconds=0.2)
     answer.set()
-    assert (error.code, error.error_class) == ("smtp_connect_failed", ErrorClass.UNAVAILABLE)
+    assert error.code == "smtp_connect_failed"
+    assert error.error_class == ErrorClass.UNAVAILABLE
 
 
 def test_unresponsive_ip_address_leaves_time_for_the_next(
@@ -92,7 +95,8 @@ def test_unresponsive_ip_address_leaves_time_for_the_next(
 def test_421_is_not_a_message_error_and_forces_reconnect(step: SmtpStep, smtp_provider: Provider, sink: Sink) -> None:
     sink.behaviour.faults.append(Fault(step, FaultAction.REPLY_AND_CLOSE, b"421 4.3.2 shutting down\r\n"))
     error = send_expecting_error(smtp_provider)
-    assert (error.code, error.error_class) == ("smtp_421", ErrorClass.UNAVAILABLE)
+    assert error.code == "smtp_421"
+    assert error.error_class == ErrorClass.UNAVAILABLE
     smtp_provider.send(build_composed_email(), Deadline.after(5))
     assert sink.connections == 2
 
@@ -101,14 +105,16 @@ def test_421_is_not_a_message_error_and_forces_reconnect(step: SmtpStep, smtp_pr
 def test_disconnect_before_body_is_not_a_message_error(step: SmtpStep, smtp_provider: Provider, sink: Sink) -> None:
     sink.behaviour.faults.append(Fault(step, FaultAction.CLOSE))
     error = send_expecting_error(smtp_provider)
-    assert (error.code, error.error_class) == ("smtp_connection_lost", ErrorClass.UNAVAILABLE)
+    assert error.code == "smtp_connection_lost"
+    assert error.error_class == ErrorClass.UNAVAILABLE
     assert sink.accepted == []
 
 
 @pytest.mark.parametrize("step", BEFORE_THE_BODY)
 def test_timeout_before_body_is_not_a_message_error(step: SmtpStep, smtp_provider: Provider, sink: Sink) -> None:
     error = send_to_stalled_server(Fault(step, FaultAction.SILENCE), sink, smtp_provider)
-    assert (error.code, error.error_class) == ("timeout", ErrorClass.UNAVAILABLE)
+    assert error.code == "timeout"
+    assert error.error_class == ErrorClass.UNAVAILABLE
     assert ("smtps://" in str(error)) is (step is SmtpStep.CONNECT)
 
 
@@ -118,7 +124,8 @@ def test_disconnect_or_timeout_after_body_is_an_unknown_outcome(
     step: SmtpStep, way: FaultAction, smtp_provider: Provider, sink: Sink
 ) -> None:
     error = send_to_stalled_server(Fault(step, way), sink, smtp_provider)
-    assert (error.code, error.error_class) == ("outcome_unknown", ErrorClass.UNKNOWN)
+    assert error.code == "outcome_unknown"
+    assert error.error_class == ErrorClass.UNKNOWN
     assert len(sink.accepted) == (1 if step is SmtpStep.ACCEPTED else 0)
 
 
@@ -136,18 +143,21 @@ def test_unknown_outcome_on_reused_connection_is_not_retried(
 def test_large_body_cut_off_in_the_middle_is_transient(provider: Provider, sink: Sink) -> None:
     sink.behaviour.faults.append(Fault(SmtpStep.BODY, FaultAction.CLOSE))
     error = send_expecting_error(provider, body=LARGE)
-    assert (error.code, error.error_class) == ("smtp_connection_lost", ErrorClass.TRANSIENT)
+    assert error.code == "smtp_connection_lost"
+    assert error.error_class == ErrorClass.TRANSIENT
 
 
 def test_large_body_that_the_server_stops_reading_is_transient(provider: Provider, sink: Sink) -> None:
     error = send_to_stalled_server(Fault(SmtpStep.BODY, FaultAction.DELAY, seconds=20), sink, provider, LARGE)
-    assert (error.code, error.error_class) == ("timeout", ErrorClass.TRANSIENT)
+    assert error.code == "timeout"
+    assert error.error_class == ErrorClass.TRANSIENT
 
 
 def test_rejection_during_body_is_reported(provider: Provider, sink: Sink) -> None:
     sink.behaviour.faults.append(Fault(SmtpStep.BODY, FaultAction.REPLY_AND_CLOSE, b"552 5.3.4 too large\r\n"))
     error = send_expecting_error(provider, body=LARGE)
-    assert (error.code, error.error_class) == ("smtp_552", ErrorClass.PERMANENT)
+    assert error.code == "smtp_552"
+    assert error.error_class == ErrorClass.PERMANENT
 
 
 @pytest.mark.parametrize("step", [SmtpStep.MAIL, SmtpStep.RCPT, SmtpStep.DATA, SmtpStep.RSET])
@@ -179,7 +189,8 @@ def test_initial_421_on_reused_connection_triggers_reconnect(words: bytes, smtp_
     smtp_provider.send(build_composed_email(), Deadline.after(5))
     sink.behaviour.faults.append(Fault(SmtpStep.MAIL, FaultAction.REPLY_AND_CLOSE, b"421 " + words + b"\r\n"))
     smtp_provider.send(build_composed_email(), Deadline.after(5))
-    assert (len(sink.accepted), sink.connections) == (2, 2)
+    assert len(sink.accepted) == 2
+    assert sink.connections == 2
 
 
 def test_unsolicited_reply_is_not_attributed_to_next_email(smtp_provider: SmtpProvider, sink: Sink) -> None:
@@ -200,7 +211,8 @@ def test_idle_connection_is_checked_and_replaced_if_unhealthy(way: FaultAction, 
     assert sink.connections == 1
     sink.behaviour.faults.append(Fault(SmtpStep.NOOP, way, b"421 4.4.2 idle for too long\r\n"))
     provider.send(build_composed_email(), Deadline.after(4))
-    assert (len(sink.accepted), sink.connections) == (3, 2)
+    assert len(sink.accepted) == 3
+    assert sink.connections == 2
 
 
 @pytest.mark.parametrize("way", [FaultAction.CLOSE, FaultAction.SILENCE, FaultAction.REPLY_AND_CLOSE])
@@ -219,7 +231,8 @@ def test_connection_closed_right_after_the_final_reply_is_success(smtp_provider:
     sink.behaviour.faults.append(Fault(SmtpStep.REPLIED, FaultAction.CLOSE))
     for _ in range(2):
         smtp_provider.send(build_composed_email(), Deadline.after(5))
-    assert (len(sink.accepted), sink.connections) == (2, 2)
+    assert len(sink.accepted) == 2
+    assert sink.connections == 2
 
 
 @pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
@@ -334,7 +347,8 @@ def test_message_rejection_is_classified_and_keeps_the_connection(
 ) -> None:
     sink.behaviour.faults.append(Fault(step, FaultAction.REPLY, reply))
     error = send_expecting_error(smtp_provider)
-    assert (error.code, error.error_class) == (f"smtp_{reply[:3].decode()}", error_class)
+    assert error.code == f"smtp_{reply[:3].decode()}"
+    assert error.error_class == error_class
     assert reply[4:].decode().strip() in str(error)
     smtp_provider.send(build_composed_email(), Deadline.after(5))
     assert len(sink.accepted) == 1
@@ -352,8 +366,10 @@ def test_auth_required_for_some_recipients_is_an_operator_error(smtp_provider: P
     sink.behaviour.replies["b@example.com"] = b"530 5.7.0 log in first\r\n"
     result = smtp_provider.send(build_composed_email("a@example.com", "b@example.com"), Deadline.after(5))
     assert list(result.outcomes) == ["a@example.com"]
-    assert (result.cut_short.code, result.cut_short.error_class) == ("smtp_530", ErrorClass.OPERATOR)
+    assert result.cut_short.code == "smtp_530"
+    assert result.cut_short.error_class == ErrorClass.OPERATOR
     with pytest.raises(ProviderError) as caught:
         smtp_provider.send(build_composed_email("b@example.com"), Deadline.after(5))
-    assert (caught.value.code, caught.value.error_class) == ("smtp_530", ErrorClass.OPERATOR)
+    assert caught.value.code == "smtp_530"
+    assert caught.value.error_class == ErrorClass.OPERATOR
     assert sink.copies == {"a@example.com": 1}

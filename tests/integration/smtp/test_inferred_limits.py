@@ -35,7 +35,8 @@ def test_throttling_is_verified_on_one_new_connection_at_most(smtp_provider, sin
     for _ in range(5):
         send(smtp_provider)
 
-    assert (fault.struck, sink.connections) == (5 + extra_calls, 1 + extra_calls)
+    assert fault.struck == 5 + extra_calls
+    assert sink.connections == 1 + extra_calls
 
 
 def test_session_limit_between_recipients_causes_no_duplicate(smtp_provider, sink):
@@ -56,7 +57,8 @@ def test_server_may_disconnect_at_its_session_limit(smtp_provider, sink, step, r
     for _ in range(3):
         send(smtp_provider)
 
-    assert (len(sink.accepted), sink.connections) == (3, 3)
+    assert len(sink.accepted) == 3
+    assert sink.connections == 3
 
 
 def test_outage_on_a_cold_start_is_reported_after_one_connection_per_send(provider, sink):
@@ -89,7 +91,9 @@ def test_failed_login_is_reported_although_another_connection_works(connect, sin
         error = send(provider)
         sink.drop_connections()
 
-    assert (error.code, error.error_class, sink.connections) == ("smtp_535", ErrorClass.OPERATOR, 2)
+    assert error.code == "smtp_535"
+    assert error.error_class == ErrorClass.OPERATOR
+    assert sink.connections == 2
 
 
 def test_single_refused_greeting_does_not_limit_the_pool_permanently(provider, sink):

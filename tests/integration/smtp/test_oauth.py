@@ -78,7 +78,9 @@ def test_authenticates_with_access_token(
     provider = connect(url)
     for _ in range(3):
         send(provider)
-    assert (len(sink.accepted), sink.connections, len(api.given)) == (3, 3, 1)
+    assert len(sink.accepted) == 3
+    assert sink.connections == 3
+    assert len(api.given) == 1
     assert api.forms[0] == {
         "grant_type": "client_credentials",
         "client_id": api.client_id,
@@ -130,7 +132,9 @@ def test_new_refresh_token_replaces_the_old_one_in_its_file(
         send(provider)
     used = [form["refresh_token"] for form in api.forms]
     assert used == ["refresh-token-of-tests", *(f"refresh-token-{number}" for number in range(1, 6))]
-    assert (len(sink.accepted), link.is_symlink(), file.stat().st_mode & 0o777) == (6, True, 0o640)
+    assert len(sink.accepted) == 6
+    assert link.is_symlink()
+    assert file.stat().st_mode & 0o777 == 0o640
     assert [path.name for path in folder.iterdir()] == ["refresh-token"]
     # The user signs in again while the process keeps running.
     api.alive.clear()
@@ -167,7 +171,8 @@ def test_service_account_signs_for_the_mailbox(
     file.write_text(json.dumps({**account, "private_key_id": "1"}))
     url = f"127.0.0.1:{sink.port}?tls=none&oauth=google&token_url={endpoint.url}&service_account_key_file={file}"
     send(connect(f"smtp://shop%40example.com@{url}"))
-    assert (api.forms[0]["grant_type"], len(sink.accepted)) == (JWT_BEARER, 1)
+    assert api.forms[0]["grant_type"] == JWT_BEARER
+    assert len(sink.accepted) == 1
     error = send_expecting_error(connect(f"smtp://nobody%40example.com@{url}"))
     assert error.error_class is ErrorClass.OPERATOR
     assert "Invalid email or User ID" in str(error)
@@ -203,10 +208,13 @@ def test_token_is_renewed_early_and_kept_if_renewal_fails(
     until = Deadline(later + 10)
     provider.send(build_composed_email(), until)
     provider.send(build_composed_email(), until)
-    assert (len(sink.accepted), len(endpoint.seen), len(api.given)) == (3, 2, 1)
+    assert len(sink.accepted) == 3
+    assert len(endpoint.seen) == 2
+    assert len(api.given) == 1
     later += 60
     provider.send(build_composed_email(), Deadline(later + 10))
-    assert (len(sink.accepted), len(api.given)) == (4, 2)
+    assert len(sink.accepted) == 4
+    assert len(api.given) == 2
 
 
 def test_threads_share_one_token_request(
@@ -218,7 +226,8 @@ def test_threads_share_one_token_request(
         thread.start()
     for thread in threads:
         thread.join(20)
-    assert (len(sink.accepted), len(api.given)) == (16, 1)
+    assert len(sink.accepted) == 16
+    assert len(api.given) == 1
 
 
 def test_hung_token_endpoint_is_called_once_and_respects_deadline(
@@ -244,10 +253,13 @@ def test_revoked_token_is_replaced_and_rejected_token_is_an_operator_error(
     send(provider)
     api.alive.clear()
     send(provider)
-    assert (len(sink.accepted), len(api.given)) == (2, 2)
+    assert len(sink.accepted) == 2
+    assert len(api.given) == 2
     sink.behaviour.knows_token = lambda _mailbox, _token: False
     error = send_expecting_error(provider)
-    assert (error.code, error.error_class, len(api.given)) == ("smtp_535", ErrorClass.OPERATOR, 3)
+    assert error.code == "smtp_535"
+    assert error.error_class == ErrorClass.OPERATOR
+    assert len(api.given) == 3
 
 
 @pytest.mark.parametrize(
@@ -303,7 +315,8 @@ def test_unusual_token_lifetime_is_tolerated(
     provider = connect(url)
     send(provider)
     send(provider)
-    assert (len(sink.accepted), len(api.given)) == (2, 1)
+    assert len(sink.accepted) == 2
+    assert len(api.given) == 1
 
 
 def test_no_secret_is_shown(api: TokenApi, endpoint: ApiServer, sink: Sink, url: str, connect: Connect) -> None:
@@ -360,11 +373,13 @@ def test_forked_child_gets_a_token_of_its_own(api: TokenApi, sink: Sink, url: st
                 os._exit(1)
             os._exit(0)
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
-    assert (len(sink.accepted), len(api.given)) == (2, 2)
+    assert len(sink.accepted) == 2
+    assert len(api.given) == 2
 
 
 def test_server_without_oauth_is_an_operator_error(sink: Sink, url: str, connect: Connect) -> None:
     sink.behaviour.mechanisms = ("PLAIN", "LOGIN")
     error = send_expecting_error(connect(url))
-    assert (error.code, error.error_class) == ("smtp_auth_unavailable", ErrorClass.OPERATOR)
+    assert error.code == "smtp_auth_unavailable"
+    assert error.error_class == ErrorClass.OPERATOR
     assert "XOAUTH2 or OAUTHBEARER" in str(error)

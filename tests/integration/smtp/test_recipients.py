@@ -38,7 +38,8 @@ def test_recipient_that_causes_disconnect_is_deferred_alone(place, answer, smtp_
     assert [address for address, state in states(result).items() if state is not RecipientState.ACCEPTED] == [odd]
     assert result.outcomes[odd].state is RecipientState.DEFERRED
     if answer:
-        assert (result.outcomes[odd].code, result.outcomes[odd].text) == ("421", "4.7.0 not you")
+        assert result.outcomes[odd].code == "421"
+        assert result.outcomes[odd].text == "4.7.0 not you"
     assert sink.copies == Counter(recipients) - Counter([odd])
     assert len({mail.data for mail in sink.accepted}) == 1
 
@@ -55,18 +56,18 @@ def test_several_disconnecting_recipients_do_not_affect_others(smtp_provider, si
 def test_sole_recipient_is_retried_once_then_deferred(smtp_provider, sink):
     sink.behaviour.replies["a@example.com"] = BUSY
     result = send(smtp_provider, ["a@example.com"])
-    assert (result.outcomes["a@example.com"].state, result.outcomes["a@example.com"].code) == (
-        RecipientState.DEFERRED,
-        "421",
-    )
-    assert (sink.connections, sink.accepted) == (2, [])
+    assert result.outcomes["a@example.com"].state == RecipientState.DEFERRED
+    assert result.outcomes["a@example.com"].code == "421"
+    assert sink.connections == 2
+    assert sink.accepted == []
 
 
 def test_disconnect_at_sole_recipient_is_not_a_message_error(smtp_provider, sink):
     sink.behaviour.replies["a@example.com"] = b""
     with pytest.raises(ProviderError) as caught:
         send(smtp_provider, ["a@example.com"])
-    assert (caught.value.code, caught.value.error_class) == ("smtp_connection_lost", ErrorClass.UNAVAILABLE)
+    assert caught.value.code == "smtp_connection_lost"
+    assert caught.value.error_class == ErrorClass.UNAVAILABLE
     assert sink.connections == 2
 
 
@@ -82,7 +83,8 @@ def test_disconnect_at_every_recipient_is_a_server_failure(smtp_provider, sink):
     sink.behaviour.faults.append(Fault(SmtpStep.RCPT, FaultAction.REPLY_AND_CLOSE, BUSY, times=None))
     with pytest.raises(ProviderError) as caught:
         send(smtp_provider, addresses(100))
-    assert (caught.value.code, caught.value.error_class) == ("smtp_421", ErrorClass.UNAVAILABLE)
+    assert caught.value.code == "smtp_421"
+    assert caught.value.error_class == ErrorClass.UNAVAILABLE
     assert sink.connections < 10
 
 
@@ -159,7 +161,8 @@ def test_recipient_outcomes_survive_permanent_disconnect(smtp_provider, sink):
     ]
     result = send(smtp_provider, recipients)
     assert states(result) == {"refused@example.com": RecipientState.REFUSED}
-    assert (result.cut_short.code, result.cut_short.error_class) == ("smtp_421", ErrorClass.UNAVAILABLE)
+    assert result.cut_short.code == "smtp_421"
+    assert result.cut_short.error_class == ErrorClass.UNAVAILABLE
     assert sink.accepted == []
 
 
@@ -170,14 +173,17 @@ def test_accepted_recipients_survive_later_server_failure(smtp_provider, sink):
     )
     result = send(smtp_provider, addresses(5))
     assert list(states(result).items()) == [(address, RecipientState.ACCEPTED) for address in addresses(2)]
-    assert (result.cut_short.code, result.cut_short.error_class) == ("smtp_452", ErrorClass.UNAVAILABLE)
+    assert result.cut_short.code == "smtp_452"
+    assert result.cut_short.error_class == ErrorClass.UNAVAILABLE
 
 
 def test_refused_second_transaction_uses_new_connection(smtp_provider, sink):
     sink.behaviour.recipients_per_mail = 2
     sink.behaviour.faults.append(Fault(SmtpStep.MAIL, FaultAction.REPLY, b"503 5.5.1 one mail each\r\n", skip=1))
     result = send(smtp_provider, addresses(4))
-    assert (result.cut_short, sink.copies, sink.connections) == (None, Counter(addresses(4)), 2)
+    assert result.cut_short is None
+    assert sink.copies == Counter(addresses(4))
+    assert sink.connections == 2
 
 
 @pytest.mark.parametrize("reply", [b"451 4.3.0 not now\r\n", b"554 5.7.1 no\r\n"])
@@ -203,7 +209,8 @@ def test_unknown_outcome_affects_only_the_current_transaction(step, smtp_provide
     sink.behaviour.faults.append(Fault(step, FaultAction.CLOSE, skip=1))
     result = send(smtp_provider, recipients)
     assert states(result) == dict.fromkeys(recipients[:2] + recipients[4:], RecipientState.ACCEPTED)
-    assert (result.cut_short.code, result.cut_short.error_class) == ("outcome_unknown", ErrorClass.UNKNOWN)
+    assert result.cut_short.code == "outcome_unknown"
+    assert result.cut_short.error_class == ErrorClass.UNKNOWN
     rest = [address for address in recipients if address not in result.outcomes]
     send(smtp_provider, rest)
     assert set(sink.copies) == set(recipients)
@@ -215,7 +222,8 @@ def test_disconnect_at_data_is_a_server_failure(reply, code, smtp_provider, sink
     sink.behaviour.faults.append(Fault(SmtpStep.DATA, FaultAction.REPLY_AND_CLOSE, reply, times=None))
     with pytest.raises(ProviderError) as caught:
         send(smtp_provider, addresses(5))
-    assert (caught.value.code, caught.value.error_class) == (code, ErrorClass.UNAVAILABLE)
+    assert caught.value.code == code
+    assert caught.value.error_class == ErrorClass.UNAVAILABLE
     assert sink.connections == 1
 
 
@@ -226,7 +234,8 @@ def test_outcomes_before_deadline_are_kept(smtp_provider, sink, monkeypatch):
     sink.behaviour.recipients_per_mail = 1
     sink.behaviour.latency_seconds = 0.02
     result = send(smtp_provider, recipients, 30)
-    assert (result.cut_short.code, result.cut_short.error_class) == ("timeout", ErrorClass.UNAVAILABLE)
+    assert result.cut_short.code == "timeout"
+    assert result.cut_short.error_class == ErrorClass.UNAVAILABLE
     assert 0 < len(result.outcomes) < 200
     assert sink.copies == Counter(list(result.outcomes))
 
@@ -238,7 +247,9 @@ def test_account_limit_at_one_recipient_delivers_others_without_pausing(smtp_pro
         ["r0@example.com", "r1@example.com", "r3@example.com"], RecipientState.ACCEPTED
     )
     assert result.cut_short.error_class is ErrorClass.UNAVAILABLE
-    assert (result.cut_short.code, result.cut_short.pause_seconds, result.pause_seconds) == ("smtp_450", None, None)
+    assert result.cut_short.code == "smtp_450"
+    assert result.cut_short.pause_seconds is None
+    assert result.pause_seconds is None
 
 
 def test_many_unknown_recipients_do_not_trigger_tarpitting(smtp_provider, sink):

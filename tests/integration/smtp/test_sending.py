@@ -127,7 +127,8 @@ def test_oversized_email_is_rejected_before_sending(behaviour: SinkBehaviour, si
     behaviour.extensions = ("PIPELINING", "SIZE 1000")
     with pytest.raises(ProviderError, match="at most 1000") as caught:
         provider.send(build_composed_email(body=b"x" * 70 + b"\r\n" + b"y" * 1000 + b"\r\n"), make_deadline())
-    assert (caught.value.code, caught.value.error_class) == ("message_too_large", ErrorClass.PERMANENT)
+    assert caught.value.code == "message_too_large"
+    assert caught.value.error_class == ErrorClass.PERMANENT
     provider.send(build_composed_email(), make_deadline())
     assert len(sink.accepted) == 1
 
@@ -150,7 +151,8 @@ def test_eight_bit_body_requires_8bitmime(
     behaviour.extensions = ("PIPELINING",)
     with pytest.raises(ProviderError, match="8BITMIME") as caught:
         connect(sink.url).send(mail, make_deadline())
-    assert (caught.value.code, caught.value.error_class) == ("8bitmime_not_supported", ErrorClass.PERMANENT)
+    assert caught.value.code == "8bitmime_not_supported"
+    assert caught.value.error_class == ErrorClass.PERMANENT
 
 
 def test_utf8_address_requires_smtputf8(
@@ -162,7 +164,8 @@ def test_utf8_address_requires_smtputf8(
     behaviour.extensions = ("PIPELINING", "8BITMIME")
     with pytest.raises(ProviderError, match="SMTPUTF8") as caught:
         connect(sink.url).send(mail, make_deadline())
-    assert (caught.value.code, caught.value.error_class) == ("smtputf8_not_supported", ErrorClass.PERMANENT)
+    assert caught.value.code == "smtputf8_not_supported"
+    assert caught.value.error_class == ErrorClass.PERMANENT
 
 
 def test_smtputf8_is_requested_only_when_needed(behaviour: SinkBehaviour, sink: Sink, provider: Provider) -> None:
@@ -210,7 +213,8 @@ def test_command_injection_refuses_only_that_address(address: str, sink: Sink, p
     if address:
         with pytest.raises(ProviderError, match="envelope sender") as caught:
             provider.send(build_composed_email(sender=address), make_deadline())
-        assert (caught.value.code, caught.value.error_class) == ("invalid_sender", ErrorClass.PERMANENT)
+        assert caught.value.code == "invalid_sender"
+        assert caught.value.error_class == ErrorClass.PERMANENT
 
 
 @pytest.mark.parametrize(
@@ -225,7 +229,8 @@ def test_unusual_but_legal_addresses_pass(address: str, sink: Sink, provider: Pr
 def test_bare_line_ending_is_rejected_to_prevent_smuggling(body: bytes, sink: Sink, provider: Provider) -> None:
     with pytest.raises(ProviderError, match="bare CR or LF") as caught:
         provider.send(build_composed_email(body=body), make_deadline())
-    assert (caught.value.code, caught.value.error_class) == ("bare_line_end", ErrorClass.PERMANENT)
+    assert caught.value.code == "bare_line_end"
+    assert caught.value.error_class == ErrorClass.PERMANENT
     assert sink.accepted == []
 
 

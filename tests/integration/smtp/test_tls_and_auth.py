@@ -50,7 +50,8 @@ def test_untrusted_certificate_is_an_operator_error(
 ) -> None:
     with Sink(SinkBehaviour(tls=server_tls, implicit_tls=implicit)) as sink:
         error = send_expecting_error(connect(sink.url))
-        assert (error.code, error.error_class) == ("smtp_tls_certificate", ErrorClass.OPERATOR)
+        assert error.code == "smtp_tls_certificate"
+        assert error.error_class == ErrorClass.OPERATOR
         connect(f"{sink.url}?verify=false").send(build_composed_email(), make_deadline())
         assert len(sink.accepted) == 1
 
@@ -71,7 +72,8 @@ def test_missing_ca_file_fails_startup(tmp_path: Path, connect: Connect) -> None
 
 def test_without_an_offer_of_starttls_nothing_is_sent(sink: Sink, connect: Connect) -> None:
     error = send_expecting_error(connect(f"smtp://127.0.0.1:{sink.port}"))
-    assert (error.code, error.error_class) == ("smtp_tls_unavailable", ErrorClass.OPERATOR)
+    assert error.code == "smtp_tls_unavailable"
+    assert error.error_class == ErrorClass.OPERATOR
     assert "?tls=none" in str(error)
     connect(f"smtp://127.0.0.1:{sink.port}?tls=optional").send(build_composed_email(), make_deadline())
     assert len(sink.accepted) == 1
@@ -93,12 +95,14 @@ def test_plaintext_injected_after_starttls_is_not_trusted(
         Fault(SmtpStep.STARTTLS, FaultAction.REPLY, b"220 go ahead\r\n250-injected\r\n250 AUTH PLAIN\r\n")
     )
     error = send_expecting_error(connect(f"{sink.url}?ca_file={ca_file}"))
-    assert (error.code, error.error_class) == ("smtp_protocol_error", ErrorClass.UNAVAILABLE)
+    assert error.code == "smtp_protocol_error"
+    assert error.error_class == ErrorClass.UNAVAILABLE
 
 
 def test_tls_to_plaintext_server_is_an_operator_error(sink: Sink, connect: Connect) -> None:
     error = send_expecting_error(connect(f"smtps://127.0.0.1:{sink.port}"))
-    assert (error.code, error.error_class) == ("smtp_tls_failed", ErrorClass.OPERATOR)
+    assert error.code == "smtp_tls_failed"
+    assert error.error_class == ErrorClass.OPERATOR
     sink.violations.clear()
 
 
@@ -109,7 +113,8 @@ def test_tls_handshake_that_never_ends_stops_at_the_deadline(
     provider = connect(f"smtps://127.0.0.1:{sink.port}")
     with pytest.raises(ProviderError) as caught:
         provider.send(build_composed_email(), Deadline.after(1))
-    assert (caught.value.code, caught.value.error_class) == ("timeout", ErrorClass.UNAVAILABLE)
+    assert caught.value.code == "timeout"
+    assert caught.value.error_class == ErrorClass.UNAVAILABLE
 
 
 @pytest.mark.parametrize("mechanisms", [("PLAIN", "LOGIN"), ("LOGIN",), ("CRAM-MD5", "PLAIN")])
@@ -134,7 +139,8 @@ def test_wrong_password_is_an_operator_error_and_is_hidden(mechanism: str, sink:
     encoded = base64.b64encode(PASSWORD.encode())
     provider = connect(f"smtp://shop:{ENCODED}@127.0.0.1:{sink.port}?tls=none&auth={mechanism}")
     error = send_expecting_error(provider)
-    assert (error.code, error.error_class) == ("smtp_535", ErrorClass.OPERATOR)
+    assert error.code == "smtp_535"
+    assert error.error_class == ErrorClass.OPERATOR
     echo = b"535 no: " + token + b" " + encoded + b" " + PASSWORD.encode() + b"\r\n"
     sink.behaviour.faults.append(Fault(SmtpStep.AUTH, FaultAction.REPLY_AND_CLOSE, echo))
     for shown in (str(send_expecting_error(provider)), repr(provider)):
@@ -165,12 +171,14 @@ def test_auth_failure_is_never_a_message_error(
 def test_missing_credentials_are_an_operator_error(sink: Sink, connect: Connect) -> None:
     sink.behaviour.credentials = ("shop", "secret")
     error = send_expecting_error(connect(sink.url))
-    assert (error.code, error.error_class) == ("smtp_530", ErrorClass.OPERATOR)
+    assert error.code == "smtp_530"
+    assert error.error_class == ErrorClass.OPERATOR
 
 
 def test_unsupported_auth_is_an_operator_error(sink: Sink, connect: Connect) -> None:
     error = send_expecting_error(connect(f"smtp://shop:secret@127.0.0.1:{sink.port}?tls=none"))
-    assert (error.code, error.error_class) == ("smtp_auth_unavailable", ErrorClass.OPERATOR)
+    assert error.code == "smtp_auth_unavailable"
+    assert error.error_class == ErrorClass.OPERATOR
 
 
 def test_plaintext_password_requires_opt_in_or_loopback(
@@ -181,6 +189,7 @@ def test_plaintext_password_requires_opt_in_or_loopback(
     connect(f"smtp://shop:secret@127.0.0.1:{sink.port}?tls=none").send(build_composed_email(), make_deadline())
     monkeypatch.setattr("outbox_mail.mail.providers.smtp.handshake.is_loopback", lambda _host: False)
     error = send_expecting_error(connect(f"smtp://shop:secret@127.0.0.1:{sink.port}?tls=optional"))
-    assert (error.code, error.error_class) == ("smtp_tls_unavailable", ErrorClass.OPERATOR)
+    assert error.code == "smtp_tls_unavailable"
+    assert error.error_class == ErrorClass.OPERATOR
     connect(f"smtp://shop:secret@127.0.0.1:{sink.port}?tls=none").send(build_composed_email(), make_deadline())
     assert len(sink.accepted) == 3

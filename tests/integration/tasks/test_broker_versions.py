@@ -43,7 +43,8 @@ def test_worker_consumes_again_after_redis_outages(
         server.command("CLIENT", "KILL", "TYPE", "normal")
         deliver_next_email()
 
-        assert (relay.poll(), worker.poll()) == (None, None)
+        assert relay.poll() is None
+        assert worker.poll() is None
         deployment.end()
     assert deployment.build_delivery_report().copies == 0
 

@@ -378,7 +378,8 @@ def test_worker_rejects_or_ignores_unexpected_task_options(deployment: Deploymen
     deployment.wait_until(lambda: deployment.count_by_status() == {"PENDING": 1, "SENT": 1})
 
     said = deployment.log(worker)
-    assert (said.count("task_refused"), "compressed tasks" in said) == (3, True)
+    assert said.count("task_refused") == 3
+    assert "compressed tasks" in said
 
 
 def test_worker_allows_inspection_but_no_remote_control(deployment: Deployment) -> None:

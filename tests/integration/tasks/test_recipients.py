@@ -62,7 +62,8 @@ def test_refused_and_deferred_recipients_cause_no_duplicates(deployment: Deploym
     assert str(mail["Cc"]) == "Later <later@example.com>"
     assert b"hidden" not in second.data
     found = show_message(deployment, id_)
-    assert (found["status"], found["error_code"]) == ("SENT", "some_recipients_refused")
+    assert found["status"] == "SENT"
+    assert found["error_code"] == "some_recipients_refused"
     assert {address: outcome["state"] for address, outcome in found["outcomes"].items()} == {
         "fine@example.com": "accepted",
         "gone@example.com": "refused",
@@ -102,7 +103,8 @@ def test_message_fails_when_all_recipients_are_refused(deployment: Deployment, c
 
     assert sent(deployment) == []
     found = show_message(deployment, id_)
-    assert (found["error_code"], len(found["attempts"])) == ("recipients_refused", 1)
+    assert found["error_code"] == "recipients_refused"
+    assert len(found["attempts"]) == 1
     assert set(found["outcomes"]) == {"gone@example.com", "away@example.com"}
 
 

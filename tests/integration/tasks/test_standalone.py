@@ -106,7 +106,9 @@ def test_database_outage_and_shutdown_cause_no_duplicates(
         assert alone.wait(60) == 0
 
     ledger = deployment.build_delivery_report()
-    assert (ledger.accepted_but_not_sent, ledger.sent_but_not_accepted, ledger.copies) == (0, 0, 0)
+    assert ledger.accepted_but_not_sent == 0
+    assert ledger.sent_but_not_accepted == 0
+    assert ledger.copies == 0
     assert ledger.lost > 0
 
 

@@ -86,7 +86,8 @@ def test_result_gives_every_outcome_with_failures_first(
 
     first, successor = (monitor.enqueue(name, ordering_key="order 1") for name in ("ada", "refused"))
     state, result = monitor.wait(monitor.publish(first, sent[0]))
-    assert (state, list(result)) == ("FAILURE", ["failed", "skipped", "sent"])
+    assert state == "FAILURE"
+    assert list(result) == ["failed", "skipped", "sent"]
     assert result == {
         "failed": {"recipients_refused": [successor]},
         "skipped": {"finished": [sent[0]]},

@@ -98,7 +98,8 @@ Push = Callable[[Mapping[str, str | bytes]], list[PushResult]]
 def test_pushed_template_renders_with_layout_locale_and_manifest(templates: Templates, push_files: Push) -> None:
     assert push_files(FILES) == [PushResult("PAID", 1, True), PushResult("_layouts", 1, True)]
     rendered = templates.render("PAID", {"n": "<1>"}, locale="tr-TR")
-    assert (rendered.subject, rendered.html) == ("Ödendi <1>", "<p>&lt;1&gt;</p>")
+    assert rendered.subject == "Ödendi <1>"
+    assert rendered.html == "<p>&lt;1&gt;</p>"
     assert templates.get_policy("PAID").max_attempts == 7
     assert templates.list_names() == ("PAID",)
     assert templates.list_locales("PAID") == ("tr",)
@@ -128,13 +129,13 @@ def test_old_version_is_reactivated_by_number_or_push(
     )
     assert templates.render("PAID", {"n": 1}).subject == "Paid 1"
     newest, oldest = list_template_versions(connection, "PAID")
-    assert (newest.version, newest.active, newest.activated_by) == (2, False, "ayse")
-    assert (oldest.version, oldest.active, oldest.activated_by, oldest.activation_reason) == (
-        1,
-        True,
-        "can",
-        "second is wrong",
-    )
+    assert newest.version == 2
+    assert newest.active is False
+    assert newest.activated_by == "ayse"
+    assert oldest.version == 1
+    assert oldest.active is True
+    assert oldest.activated_by == "can"
+    assert oldest.activation_reason == "second is wrong"
     assert activate_template_version(connection, "PAID", 1, by="can", reason="again") == PushResult("PAID", 1, False)
     assert PushResult("PAID", 2, True) in push_files({})
     assert [(one.name, one.version) for one in list_active_versions(connection)] == [("PAID", 2), ("_layouts", 1)]

@@ -46,7 +46,8 @@ def test_invalid_parameter_is_permanent_and_named(
     with pytest.raises(TemplateError) as caught:
         write(FILES).render("T", parameters, schema_version=2)
 
-    assert (caught.value.code, caught.value.error_class) == (code, ErrorClass.PERMANENT)
+    assert caught.value.code == code
+    assert caught.value.error_class == ErrorClass.PERMANENT
     assert "template 'T'" in str(caught.value)
     assert words in str(caught.value)
     assert "secret" not in str(caught.value)

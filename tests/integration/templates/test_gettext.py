@@ -98,7 +98,8 @@ def test_rendering(write: Write, source: str, html: str) -> None:
     subject = "{% trans %}For {{ name }}{% endtrans %}"
     templates = write({PATH: POLISH, "T/subject.txt": subject, "T/body.html": source, "_m.html": macro})
     content = templates.render("T", PARAMETERS, locale="pl_PL")
-    assert (content.subject, content.html) == ("For <i>", html)
+    assert content.subject == "For <i>"
+    assert content.html == html
 
 
 @pytest.mark.parametrize(
@@ -139,7 +140,8 @@ def test_catalog_in_a_separate_source(write: Write, folder: Path, tmp_path: Path
     file.parent.mkdir(parents=True)
     file.write_bytes(data)
     content = Templates([folder, tmp_path / "locale"]).render("T", {}, locale="pl-PL")
-    assert (content.subject, content.text) == ("Cześć", "5 plików")
+    assert content.subject == "Cześć"
+    assert content.text == "5 plików"
 
 
 @pytest.mark.parametrize(
@@ -157,7 +159,8 @@ def test_catalog_in_a_separate_source(write: Write, folder: Path, tmp_path: Path
 def test_invalid_catalog_affects_only_its_users(write: Write, folder: Path, name: str, data: bytes) -> None:
     templates = write({**HELLO, "U/subject.txt": "s", "U/body.txt": "b", "_translations/messages.pot": ""})
     (folder / "_translations" / name).write_bytes(data)
-    assert (templates.render("U", {}, locale="pl").subject, templates.render("T", {}).subject) == ("s", "Hi")
+    assert templates.render("U", {}, locale="pl").subject == "s"
+    assert templates.render("T", {}).subject == "Hi"
     found = [(each.template, each.code, each.file) for _, findings in check_templates(templates) for each in findings]
     assert found == [("T", "template_error", f"_translations/{name}")]
     with pytest.raises(UsageError, match=name):
@@ -200,7 +203,8 @@ def test_locale_parameter_takes_precedence(write: Write) -> None:
     manifest = '[parameters]\nlocale = "string"\n[samples.default]\nlocale = "own"'
     templates = write({**HELLO, PATH: POLISH, "T/body.txt": "{{ locale }}", "T/template.toml": manifest})
     content = templates.render("T", {"locale": "own"}, locale="pl")
-    assert (content.subject, content.text) == ("Cześć", "own")
+    assert content.subject == "Cześć"
+    assert content.text == "own"
     assert dict(check_templates(templates)) == {"T": []}
 
 

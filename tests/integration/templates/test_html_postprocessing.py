@@ -66,11 +66,14 @@ def test_blank_html_is_omitted_or_fails_the_email(write: Write, html: str) -> No
     alone = write({"T/subject.txt": "s", "T/body.html": html}).render("T", {"vip": False})
     beside = write({"T/body.txt": "Hello"}).render("T", {"vip": False})
 
-    assert (alone.text, alone.html) == (None, None)
+    assert alone.text is None
+    assert alone.html is None
     with pytest.raises(ComposeError, match=r"'ORDER_CONFIRMED'.*empty") as caught:
         compose(build_claimed_message(), alone, (), default_sender="a@x.com", message_id_domain="x.com")
-    assert (caught.value.code, caught.value.error_class) == ("empty_content", ErrorClass.PERMANENT)
-    assert (beside.text, beside.html) == ("Hello", None)
+    assert caught.value.code == "empty_content"
+    assert caught.value.error_class == ErrorClass.PERMANENT
+    assert beside.text == "Hello"
+    assert beside.html is None
     assert _types(beside) == ["text/plain"]
 
 
@@ -79,7 +82,8 @@ def test_hidden_text_does_not_count_as_content(write: Write) -> None:
 
     content = write({"T/subject.txt": "s", "T/body.html": html}).render("T", {})
 
-    assert (content.text, content.html) == (None, None)
+    assert content.text is None
+    assert content.html is None
 
 
 @pytest.mark.parametrize(
@@ -102,7 +106,8 @@ def test_hidden_text_does_not_count_as_content(write: Write) -> None:
 def test_html_with_text_or_image_is_not_empty(write: Write, html: str, text: str | None) -> None:
     content = write({"T/subject.txt": "s", "T/body.html": html}).render("T", {})
 
-    assert (content.text, content.html is None) == (text, False)
+    assert content.text == text
+    assert content.html is not None
     assert _types(content) == (["text/html"] if text is None else ["text/plain", "text/html"])
 
 
@@ -184,4 +189,5 @@ def test_postprocessing_error_is_permanent_and_names_the_file(write: Write, styl
     with pytest.raises(TemplateError, match=r"template 'T', T/body\.html: .*nested.*Fix the template") as caught:
         templates.render("T", {})
 
-    assert (caught.value.code, caught.value.error_class) == ("template_limit", ErrorClass.PERMANENT)
+    assert caught.value.code == "template_limit"
+    assert caught.value.error_class == ErrorClass.PERMANENT

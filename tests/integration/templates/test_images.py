@@ -43,7 +43,9 @@ def test_template_image_becomes_related_part(write: Write, folder: Path) -> None
     [image] = content.images
     assert content.html is not None
     assert content.html.count(f"cid:{image.content_id}") == 3
-    assert (image.filename, image.content_type, image.data) == ("logo.png", "image/png", PNG)
+    assert image.filename == "logo.png"
+    assert image.content_type == "image/png"
+    assert image.data == PNG
     assert made[0] == made[1]
     mail = email.message_from_bytes(made[0], policy=email.policy.default)
     related = next(part for part in mail.walk() if part.get_content_type() == "multipart/related")
@@ -190,7 +192,8 @@ def test_other_urls_are_unchanged(write: Write, html: str) -> None:
     html = f"<p>x</p>{html}"
     content = write({"T/subject.txt": "s", "T/body.html": html, "T/body.txt": "t"}).render("T", {})
 
-    assert (content.html, list(content.images)) == (html, [])
+    assert content.html == html
+    assert list(content.images) == []
 
 
 @pytest.mark.parametrize(
@@ -214,7 +217,8 @@ def test_unusable_image_is_a_permanent_error(write: Write, folder: Path, source:
     with pytest.raises(TemplateError) as caught:
         templates.render("T", {})
 
-    assert (caught.value.code, caught.value.error_class) == ("template_error", ErrorClass.PERMANENT)
+    assert caught.value.code == "template_error"
+    assert caught.value.error_class == ErrorClass.PERMANENT
     assert "template 'T', T/body.html" in str(caught.value)
     assert words in str(caught.value)
 

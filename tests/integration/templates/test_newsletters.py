@@ -66,7 +66,9 @@ def test_encoding_and_line_endings_do_not_affect_output(
     )
 
     expected = rendered(folder, _declaring("utf-8", page).encode())
-    assert (saved.subject, saved.text, saved.html) == ("Kış haberleri", expected.text, expected.html)
+    assert saved.subject == "Kış haberleri"
+    assert saved.text == expected.text
+    assert saved.html == expected.html
 
 
 def _declaring(charset: str, page: str) -> str:

@@ -134,7 +134,8 @@ def test_fix_made_while_idle_reaches_all_threads(tmp_path: Path, monkeypatch: py
         second = threads.submit(following.get)
         time.sleep(0.05)
         read_on.set()
-        assert (first.result(), second.result()) == ("fixed", "fixed")
+        assert first.result() == "fixed"
+        assert second.result() == "fixed"
 
 
 def test_file_is_not_reloaded_while_being_written(folder: Path) -> None:

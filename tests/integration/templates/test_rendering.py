@@ -53,8 +53,10 @@ def test_either_body_may_be_absent_but_not_both(write: Write) -> None:
             "NOSUBJECT/body.txt": "t",
         }
     )
-    assert (templates.render("T", {}).text, templates.render("T", {}).html) == ("t", None)
-    assert (templates.render("H", {}).text, templates.render("H", {}).html) == ("h", "h")
+    assert templates.render("T", {}).text == "t"
+    assert templates.render("T", {}).html is None
+    assert templates.render("H", {}).text == "h"
+    assert templates.render("H", {}).html == "h"
     assert "body.html" in str(render_expecting_error(templates, "NONE"))
     assert "subject.txt" in str(render_expecting_error(templates, "NOSUBJECT"))
 
@@ -150,7 +152,8 @@ def test_email_never_has_bodies_in_two_languages(write: Write) -> None:
         {"T/subject.txt": "s", "T/body.txt": "english", "T/body.html": "english", "T/tr/body.html": "türkçe"}
     )
     content = templates.render("T", {}, locale="tr")
-    assert (content.text, content.html) == ("türkçe", "türkçe")
+    assert content.text == "türkçe"
+    assert content.html == "türkçe"
 
 
 def test_layouts_have_locales_too(write: Write) -> None:
@@ -174,7 +177,9 @@ def test_first_folder_that_has_a_template_wins_as_a_whole(tmp_path: Path) -> Non
             (tmp_path / root / name / ("body.txt" if root == "own" else "body.html")).write_text(text)
     templates = Templates([tmp_path / "own", tmp_path / "base"])
     content = templates.render("A", {})
-    assert (content.subject, content.text, content.html) == ("own", "own", None)
+    assert content.subject == "own"
+    assert content.text == "own"
+    assert content.html is None
     assert templates.render("B", {}).html == "base"
     assert templates.list_names() == ("A", "B")
 
@@ -195,11 +200,14 @@ def test_manifest_gives_sender_reply_to_and_policy(write: Write) -> None:
         }
     )
     content = templates.render("ONCE", {})
-    assert (content.sender, content.reply_to) == ("Shop <shop@example.com>", ("help@example.com",))
+    assert content.sender == "Shop <shop@example.com>"
+    assert content.reply_to == ("help@example.com",)
     policy = templates.get_policy("ONCE")
-    assert (policy.at_most_once, policy.max_attempts) == (True, 2)
+    assert policy.at_most_once is True
+    assert policy.max_attempts == 2
     plain = templates.get_policy("PLAIN")
-    assert (plain.at_most_once, plain.max_attempts) == (False, None)
+    assert plain.at_most_once is False
+    assert plain.max_attempts is None
     assert templates.list_at_most_once_names() == ("ONCE",)
     assert templates.list_names() == ("ONCE", "PLAIN", "deep/er/TOO")
     assert templates.render("deep/er/TOO", {}).subject == "s"
@@ -227,14 +235,16 @@ def test_schema_version_is_available_and_newer_version_is_rejected(write: Write)
     assert templates.render("T", {"old_name": "old"}, schema_version=1).subject == "old"
     assert templates.render("T", {"name": "new"}, schema_version=2).subject == "new"
     error = render_expecting_error(templates, "T", {"name": "x"}, schema_version=3)
-    assert (error.code, error.error_class) == ("schema_version_unknown", ErrorClass.PERMANENT)
+    assert error.code == "schema_version_unknown"
+    assert error.error_class == ErrorClass.PERMANENT
 
 
 @pytest.mark.parametrize("name", ["NOPE", "../T", "/T", "T/../T", "_layouts", ".T", "T\0", "T\\x", "x" * 300, "T/tr"])
 def test_unknown_or_invalid_template_name_is_a_permanent_error(write: Write, name: str) -> None:
     templates = write({"T/subject.txt": "s", "T/body.txt": "t", "T/tr/subject.txt": "s", "T/tr/body.txt": "t"})
     error = render_expecting_error(templates, name)
-    assert (error.code, error.error_class) == ("template_not_found", ErrorClass.PERMANENT)
+    assert error.code == "template_not_found"
+    assert error.error_class == ErrorClass.PERMANENT
     with pytest.raises(TemplateError):
         templates.get_policy(name)
 
@@ -264,7 +274,8 @@ def test_missing_parameter_is_reported_with_file_and_line(
     write: Write, body: str, parameters: dict[str, Any], shown: str
 ) -> None:
     error = render_expecting_error(write({"T/subject.txt": "s", "T/body.html": body}), "T", parameters)
-    assert (error.code, error.error_class) == ("parameter_missing", ErrorClass.PERMANENT)
+    assert error.code == "parameter_missing"
+    assert error.error_class == ErrorClass.PERMANENT
     assert "template 'T', T/body.html" in str(error)
     assert shown in str(error)
 
@@ -379,7 +390,8 @@ def test_missing_folder_fails_startup_but_is_not_a_message_error(tmp_path: Path)
     templates = Templates([root])
     root.rmdir()
     error = render_expecting_error(templates, "T")
-    assert (error.code, error.error_class) == ("template_unreadable", ErrorClass.UNAVAILABLE)
+    assert error.code == "template_unreadable"
+    assert error.error_class == ErrorClass.UNAVAILABLE
 
 
 def test_message_waits_while_the_folders_have_no_template_at_all(tmp_path: Path) -> None:
@@ -387,7 +399,8 @@ def test_message_waits_while_the_folders_have_no_template_at_all(tmp_path: Path)
     (tmp_path / "b").mkdir()
     templates = Templates([tmp_path / "a", tmp_path / "b"])
     error = render_expecting_error(templates, "T")
-    assert (error.code, error.error_class) == ("template_unreadable", ErrorClass.UNAVAILABLE)
+    assert error.code == "template_unreadable"
+    assert error.error_class == ErrorClass.UNAVAILABLE
 
     (tmp_path / "b/OTHER").mkdir()
     (tmp_path / "b/OTHER/subject.txt").write_text("s")
@@ -399,7 +412,8 @@ def test_unreadable_file_is_not_a_message_error(write: Write, folder: Path) -> N
     templates = write({"T/subject.txt": "s", "T/body.txt": "t"})
     (folder / "T/body.txt").chmod(0)
     error = render_expecting_error(templates, "T")
-    assert (error.code, error.error_class) == ("template_unreadable", ErrorClass.UNAVAILABLE)
+    assert error.code == "template_unreadable"
+    assert error.error_class == ErrorClass.UNAVAILABLE
     (folder / "T/body.txt").chmod(0o644)
     assert templates.render("T", {}).text == "t"
 

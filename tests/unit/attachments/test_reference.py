@@ -152,7 +152,8 @@ def test_invalid_field_is_rejected_on_write_and_read(field: str, value: Any) -> 
     assert refused.value.field == field
     with pytest.raises(AttachmentError) as invalid:
         parse_attachment_refs([PLAIN, {**PLAIN, field: value}])
-    assert (invalid.value.code, invalid.value.error_class) == ("attachment_invalid", ErrorClass.PERMANENT)
+    assert invalid.value.code == "attachment_invalid"
+    assert invalid.value.error_class == ErrorClass.PERMANENT
     assert f"attachments[1].{field}:" in str(invalid.value)
 
 

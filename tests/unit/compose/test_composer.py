@@ -203,7 +203,8 @@ def test_utf8_address_does_not_force_smtputf8_on_other_recipients(
     assert set(composed.recipients) == {"用户@xn--fsqu00a.test", "a@x.test"}
     assert composed.data.isascii()
     group, *rest = parse_headers(composed)["to"].groups
-    assert (group.display_name, group.addresses) == ("Kullanıcı <用户@例子.test>", ())
+    assert group.display_name == "Kullanıcı <用户@例子.test>"
+    assert group.addresses == ()
     assert [str(one.addresses[0]) for one in rest] == others["to"]
 
 
@@ -303,7 +304,8 @@ def test_email_without_any_content_is_rejected() -> None:
 def test_invalid_default_sender_is_an_operator_error() -> None:
     with pytest.raises(ComposeError, match="default_sender: ") as caught:
         compose_email(default_sender="nobody")
-    assert (caught.value.code, caught.value.error_class) == ("invalid_default_sender", ErrorClass.OPERATOR)
+    assert caught.value.code == "invalid_default_sender"
+    assert caught.value.error_class == ErrorClass.OPERATOR
 
 
 def test_attachments_and_content_do_not_change_the_message_id() -> None:

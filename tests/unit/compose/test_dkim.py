@@ -184,7 +184,8 @@ def test_domain_of_the_sender_chooses_the_keys() -> None:
 def test_sender_without_key_is_rejected_when_signing_is_required() -> None:
     with pytest.raises(ComposeError) as caught:
         compose_email(signer=DkimKeyRing(KEYS, refuse_others=True), sender="a@other.test")
-    assert (caught.value.code, caught.value.error_class) == ("dkim_key_missing", ErrorClass.PERMANENT)
+    assert caught.value.code == "dkim_key_missing"
+    assert caught.value.error_class == ErrorClass.PERMANENT
     for words in ("sender", "other.test", "OUTBOX_MAIL_DKIM_KEYS", "requeue"):
         assert words in str(caught.value)
     assert verify_signatures(compose_email(signer=DkimKeyRing(KEYS, refuse_others=True)).data) == [True, True]

@@ -60,7 +60,10 @@ def test_key_is_read_from_a_file(content: bytes, algorithm: str, tmp_path: Path)
     file = tmp_path / "dkim.pem"
     file.write_bytes(content)
     [key] = load_dkim_keys(f" Example.COM : s1 : {file} ")
-    assert (key.domain, key.selector, key.algorithm, key.file) == ("example.com", "s1", algorithm, file)
+    assert key.domain == "example.com"
+    assert key.selector == "s1"
+    assert key.algorithm == algorithm
+    assert key.file == file
 
 
 @pytest.mark.parametrize(

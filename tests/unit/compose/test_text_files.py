@@ -155,4 +155,5 @@ def test_api_gets_an_invitation_once_with_its_method() -> None:
         message_id_domain="mail.x.test",
     )
     [file] = split_email(made).files
-    assert (file.filename, file.content_type) == ("invite.ics", "text/calendar; charset=utf-8; method=REQUEST")
+    assert file.filename == "invite.ics"
+    assert file.content_type == "text/calendar; charset=utf-8; method=REQUEST"

@@ -42,7 +42,11 @@ def test_expected_outcomes_pass() -> None:
     rows = {expectations[0].id: SENT, expectations[1].id: Row("SENT", 2, None, None), expectations[2].id: REFUSED}
     outcome = check_emails(expectations, rows, Counter([expectations[0].id, expectations[1].id]), copies_allowed=0)
     assert outcome.ok
-    assert (outcome.sent, outcome.failed, outcome.rolled_back, outcome.accepted, outcome.copies) == (2, 1, 1, 2, 0)
+    assert outcome.sent == 2
+    assert outcome.failed == 1
+    assert outcome.rolled_back == 1
+    assert outcome.accepted == 2
+    assert outcome.copies == 0
 
 
 @pytest.mark.parametrize(

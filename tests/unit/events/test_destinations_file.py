@@ -62,7 +62,9 @@ def test_file_defines_subscriptions_limits_and_maintenance(read, encoding) -> No
     found = read(ERP.replace("\n", "\r\n").encode(encoding), ERP_SECRET="s3cret\n")
     erp = found.configs["erp"]
     assert found.source == "/shop"
-    assert (erp.name, erp.events, erp.after_failure) == ("erp", ("order.*", "stock.moved"), "skip")
+    assert erp.name == "erp"
+    assert erp.events == ("order.*", "stock.moved")
+    assert erp.after_failure == "skip"
     assert erp.limit == SendLimit(rate_per_second=20, concurrency=4)
     assert [window.text for window in erp.maintenance] == ["Sun 02:00-04:00 Europe/Istanbul"]
     assert found.make()["erp"].configuration == ("sink://erp.example/hooks", ("s3cret",))

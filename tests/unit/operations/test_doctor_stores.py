@@ -34,5 +34,6 @@ def test_files_owned_by_another_user_are_reported() -> None:
             os.seteuid(me)
             day.chmod(0o755)
 
-        assert (found.level, store in found.found) == (Severity.WARNING, True)
+        assert found.level == Severity.WARNING
+        assert store in found.found
         assert "write access" in found.advice

@@ -57,7 +57,8 @@ def test_whole_line_is_parked_after_the_longest_wait() -> None:
     messages = add(queue, 3)
 
     assert [deny(queue, now) for now in range(6)] == [[]] * 6
-    assert (deny(queue, 6), queue.peek(60)) == (messages, None)
+    assert deny(queue, 6) == messages
+    assert queue.peek(60) is None
 
 
 def test_stalled_process_keeps_a_line_that_was_moving() -> None:
@@ -66,7 +67,8 @@ def test_stalled_process_keeps_a_line_that_was_moving() -> None:
     for _ in range(50):
         take(queue, 0)
 
-    assert (deny(queue, 0), deny(queue, 60)) == ([], [])
+    assert deny(queue, 0) == []
+    assert deny(queue, 60) == []
 
 
 def test_line_keeps_what_it_will_start_within_the_longest_wait() -> None:

@@ -170,8 +170,10 @@ def test_body_only_invitation_becomes_attachment() -> None:
     mail.add_alternative(CALENDAR.decode(), subtype="calendar", params={"method": "REQUEST"})
     parts = split_email(replace(build_composed_email("a@x.test"), data=bytes(mail)))
     [file] = parts.files
-    assert (file.filename, file.content_type) == ("invite.ics", "text/calendar; charset=utf-8; method=REQUEST")
-    assert (parts.invitation, parts.text) == (file, "Come!\n")
+    assert file.filename == "invite.ics"
+    assert file.content_type == "text/calendar; charset=utf-8; method=REQUEST"
+    assert parts.invitation == file
+    assert parts.text == "Come!\n"
 
 
 @pytest.mark.parametrize(

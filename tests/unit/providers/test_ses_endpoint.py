@@ -57,6 +57,7 @@ def test_endpoint_of_an_s3_store_is_an_operator_error(status, code, monkeypatch)
         with closing(provider_from_url("ses://key:secret@eu-west-1")) as ses, pytest.raises(ProviderError) as caught:
             ses.send(build_email(), Deadline.after(30))
 
-        assert (caught.value.error_class, caught.value.reach) == (ErrorClass.OPERATOR, FailureScope.ALL)
+        assert caught.value.error_class == ErrorClass.OPERATOR
+        assert caught.value.reach == FailureScope.ALL
         assert server.url in str(caught.value)
         assert "AWS_ENDPOINT_URL_S3" in str(caught.value)

@@ -78,13 +78,15 @@ def test_wording_can_report_an_outage_but_never_pauses_the_provider(fault, examp
     error = refused(example, SmtpStage.DATA)
 
     assert (error.error_class is ErrorClass.UNAVAILABLE) == (fault in PROVIDER_WIDE_CAUSES)
-    assert (error.pause_seconds, classify_error(error).is_connection_failure) == (None, False)
+    assert error.pause_seconds is None
+    assert classify_error(error).is_connection_failure is False
 
 
 def test_stated_quota_duration_delays_only_the_email():
     error = refused("550 5.4.5 Daily user sending limit exceeded. Try again in 8 hours", SmtpStage.DATA)
 
-    assert (error.pause_seconds, error.retry_after_seconds) == (None, 8 * 3600)
+    assert error.pause_seconds is None
+    assert error.retry_after_seconds == 8 * 3600
 
 
 def test_unrecognised_rejection_may_be_provider_wide():

@@ -28,8 +28,13 @@ def options(url: str) -> SmtpOptions:
 
 def test_smtp_url_is_read_with_safe_defaults() -> None:
     read = options("smtp://mail.example.com")
-    assert (read.host, read.port, read.tls, read.verify) == ("mail.example.com", 587, TlsMode.REQUIRED, True)
-    assert (read.username, read.password, read.pipelining) == (None, None, True)
+    assert read.host == "mail.example.com"
+    assert read.port == 587
+    assert read.tls == TlsMode.REQUIRED
+    assert read.verify is True
+    assert read.username is None
+    assert read.password is None
+    assert read.pipelining is True
     assert options("smtps://mail.example.com").port == 465
     assert options("smtps://mail.example.com").tls is TlsMode.IMPLICIT
 
@@ -286,7 +291,8 @@ def test_registry_imports_providers_lazily() -> None:
 def test_api_url_gives_endpoint_and_key(url: str, api: str, key: str) -> None:
     made = provider_from_url(url)
     assert isinstance(made, HttpProvider)
-    assert (made.options.api, made.options.key) == (api, key)
+    assert made.options.api == api
+    assert made.options.key == key
     assert not key or key not in repr(made.options)
 
 

@@ -24,12 +24,10 @@ def test_violations_set_the_exit_code_and_appear_in_the_json(
     assert __main__.main(["--seconds", "60", "--seed", "7", "--json"]) == code
 
     printed = json.loads(capsys.readouterr().out.splitlines()[-1])
-    assert (printed["ok"], printed["seed"], printed["lost"], printed["committed"]) == (
-        not violations,
-        7,
-        len(violations),
-        5,
-    )
+    assert printed["ok"] == (not violations)
+    assert printed["seed"] == 7
+    assert printed["lost"] == len(violations)
+    assert printed["committed"] == 5
     assert printed["breaches"] == violations
 
 

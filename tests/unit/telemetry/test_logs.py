@@ -52,7 +52,9 @@ def test_record_is_one_line_of_json_with_its_fields(root_logger: None) -> None:
     (line,) = lines(stream)
     assert line["event"] == "failed"
     assert line["message_id"] == str(id_)
-    assert (line["level"], line["error_code"], line["attempts"]) == ("error", "smtp_550", 3)
+    assert line["level"] == "error"
+    assert line["error_code"] == "smtp_550"
+    assert line["attempts"] == 3
     assert line["timestamp"].endswith("Z")
 
 
@@ -63,8 +65,11 @@ def test_record_has_channel_and_only_email_has_template_field(caplog: pytest.Log
         each.emit(signals.Failed(uuid4(), "K", "c", 1))
 
     mail, event = (vars(record) for record in caplog.records)
-    assert (mail["channel"], mail["template"]) == ("mail", "K")
-    assert (event["channel"], event["kind"], "template" in event) == ("events", "K", False)
+    assert mail["channel"] == "mail"
+    assert mail["template"] == "K"
+    assert event["channel"] == "events"
+    assert event["kind"] == "K"
+    assert "template" not in event
 
 
 def test_third_party_records_are_formatted_and_redacted(root_logger: None) -> None:

@@ -151,7 +151,8 @@ def test_other_manifest_keys_are_parsed() -> None:
         """
     )
 
-    assert (manifest.description, manifest.priority) == ("Sent when an order is paid", Priority.HIGH)
+    assert manifest.description == "Sent when an order is paid"
+    assert manifest.priority == Priority.HIGH
     assert manifest.expires_after_seconds == 3600
     assert manifest.sensitive == {"code"}
     assert manifest.samples == {
