@@ -24,6 +24,11 @@ _OBJECTS_PER_COLLECTION: Final = 20_000
 def run() -> None:
     """Run ``outbox-mail``. Exit with 0 on success, 1 on failure, or 2 for invalid arguments or settings."""
     _reduce_garbage_collection()
+    _run_command()
+
+
+def _run_command() -> None:
+    """Run the command in ``sys.argv``, and report any error as one line and an exit code."""
     stdout_error = stdio.describe_stdout_problem()
     stdio.reopen_closed_streams()
     stdio.escape_unencodable_output()
@@ -38,11 +43,12 @@ def run() -> None:
     # Fail before making changes whose result could not be printed. Services print no result.
     if stdout_error and not SERVICE_COMMANDS.intersection(sys.argv[1:2]):
         sys.exit(report_error(f"cannot write to standard output: {stdout_error}", FAILURE))
+    command_app = _build_single_command_app(sys.argv[1:], app)
     if not SERVICE_COMMANDS.intersection(sys.argv[1:2]):
-        _escape_output_of_commands(app)
+        command_app = _build_escaping_app(command_app)
     try:
         try:
-            _build_single_command_app(sys.argv[1:], app)()
+            command_app()
         finally:
             sys.stdout.flush()
     except BrokenPipeError:
@@ -60,12 +66,19 @@ def _reduce_garbage_collection() -> None:
     atexit.register(gc.freeze)
 
 
-def _escape_output_of_commands(app: Any) -> None:
-    """Escape the output of every command. Help pages are printed before a command runs, so they keep their colours."""
+def _build_escaping_app(app: Any) -> Any:
+    """Return a copy of the Typer app whose commands escape their output.
+
+    Help pages are printed before a command runs, so they keep their colours.
+    """
+    app = copy(app)
+    app.registered_commands = [copy(info) for info in app.registered_commands]
+    app.registered_groups = [copy(info) for info in app.registered_groups]
     for info in app.registered_commands:
         info.callback = escape_command_output(info.callback)
     for group in app.registered_groups:
-        _escape_output_of_commands(group.typer_instance)
+        group.typer_instance = _build_escaping_app(group.typer_instance)
+    return app
 
 
 def _build_single_command_app(arguments: Sequence[str], app: Any) -> Any:
