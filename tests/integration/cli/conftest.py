@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_mail.testing.command import CommandRunner
+from tests.support.commands import InProcessRunner
 
 
 @pytest.fixture
-def run(database_url: str) -> CommandRunner:
+def run(database_url: str) -> InProcessRunner:
     """Run the CLI as the user ayse, for example ``run("list", "--json")``."""
-    return CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
+    return InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
