@@ -51,7 +51,7 @@ _LONGEST = (
     "tests/contract/providers/test_conformance.py",
     "tests/hostile/",
     "tests/plan/",
-    "tests/integration/tasks/",
+    "tests/system/tasks/",
     "tests/integration/relay/",
     "tests/property/",
     "tests/integration/",

@@ -13,7 +13,7 @@ from outbox_mail.operations.doctor.runner import _connect, _run_database_checks
 from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.deployment import Deployment
-from tests.integration.pooler.conftest import Pgbouncer, pooler  # noqa: F401 - a fixture
+from tests.system.pooler.conftest import Pgbouncer, pooler  # noqa: F401 - a fixture
 from tests.logins import build_role_url
 
 

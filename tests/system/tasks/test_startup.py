@@ -25,7 +25,7 @@ Connection = psycopg.Connection[Any]
 Child = subprocess.Popen[bytes]
 REQUEST: Any = {"to": "a@example.com", "template": "HELLO", "parameters": {"name": "x"}}
 CELERY = ("celery", "-A", "tasks", "worker")
-OWN_APP = ("celery", "-A", "tests.integration.tasks.own_app", "worker")
+OWN_APP = ("celery", "-A", "tests.system.tasks.own_app", "worker")
 
 
 def downgrade(database_url: str, revision: str = "-1") -> None:
@@ -148,7 +148,7 @@ def test_task_that_a_worker_fails_to_receive_goes_to_another(deployment: Deploym
     enqueue_many(connection, [REQUEST] * 3)
     # No relay keeps running, so a dropped task would never be published again.
     assert deployment.start("relay", "--once").wait(60) == 0
-    broken = deployment.start(*OWN_APP, OWN_POOL="tests.integration.tasks.own_app:BrokenPool")
+    broken = deployment.start(*OWN_APP, OWN_POOL="tests.system.tasks.own_app:BrokenPool")
     wait_for_log(deployment, [broken], "task_receive_failed")
 
     deployment.start_worker()

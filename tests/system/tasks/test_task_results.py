@@ -77,7 +77,7 @@ def test_result_gives_every_outcome_with_failures_first(
     deployment: Deployment, monitor: TaskMonitor, pool: str
 ) -> None:
     if pool == "own app":
-        worker = deployment.start("celery", "-A", "tests.integration.tasks.own_app", "worker", "-E")
+        worker = deployment.start("celery", "-A", "tests.system.tasks.own_app", "worker", "-E")
     else:
         worker = deployment.start_worker("-E", f"--pool={pool}", "--concurrency=1")
     # Forty ids exceed Celery's default limit on the length of a result.
