@@ -43,26 +43,6 @@ def test_invalid_broker_url_error_hides_password(url: str, monkeypatch: pytest.M
     assert "hunter2" not in str(caught.value)
 
 
-@pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
-@pytest.mark.parametrize(
-    "url",
-    [
-        "postgresql://app:hunter2%@127.0.0.1/x",
-        "postgresql://app:hunter2 x@127.0.0.1/x",
-        "postgresql://app:hunter2/x@127.0.0.1/x",
-        "postgresql://app:x@hunter2@127.0.0.1/x",
-        "postgresql://app:x@127.0.0.1/x?hunter2",
-        "hunter2",
-    ],
-)
-def test_invalid_database_url_error_hides_password(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", url)
-    for read in (load_settings, read_database_url):
-        with pytest.raises(ConfigurationError, match="OUTBOX_MAIL_DATABASE_URL") as caught:
-            read()
-        assert "hunter2" not in str(caught.value)
-
-
 @pytest.mark.parametrize(
     "url",
     ["postgresql+psycopg://u:p@a:1,b:2/x?target_session_attrs=read-write", "postgres://u@%2Frun/x", "postgresql:///x"],

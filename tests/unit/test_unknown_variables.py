@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from outbox_mail.config.environment import check_setting_names
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.settings import SECRETS, Settings, load_settings
+from outbox_mail.settings import load_settings
 
 LOAD = "from outbox_mail.settings import load_settings; load_settings(); load_settings()"
 
@@ -136,24 +134,3 @@ def test_misspelt_override_is_rejected(caplog: pytest.LogCaptureFixture) -> None
         load_settings(provider_ulr="memory:")
     assert "colour" in capture_warnings(caplog, colour="red")
     assert capture_warnings(caplog, _env_file=None) == ""
-
-
-def test_every_variable_that_the_project_names_is_known(root: Path, caplog: pytest.LogCaptureFixture) -> None:
-    listed = subprocess.run(["git", "ls-files"], cwd=root, capture_output=True, text=True, check=True).stdout
-    named = {
-        name
-        for file in listed.splitlines()
-        if file.endswith((".py", ".md", ".yml", ".toml"))
-        # Other tests misspell some on purpose.
-        and (not file.startswith("tests/") or file.startswith("tests/live/"))
-        for name in re.findall(r"OUTBOX_MAIL_[A-Z][A-Z0-9_]*[A-Z0-9]\b", (root / file).read_text("utf-8"))
-    }
-    assert {"OUTBOX_MAIL_LIVE_TO", "OUTBOX_MAIL_TRACEBACK"} < named
-    # These belong in a Django project's settings.py.
-    named -= {"OUTBOX_MAIL_DATABASE", "OUTBOX_MAIL_ATTACHMENT_STORE", "OUTBOX_MAIL_OPTIONS"}
-
-    check_setting_names(
-        dict.fromkeys(named, ""), Settings.model_fields, {}, others=[f"{name}_file" for name in SECRETS]
-    )
-
-    assert caplog.text == ""

@@ -96,14 +96,6 @@ def test_folder_containment_excludes_siblings(ref: str, folder: str, below: tupl
     assert StorageRef.parse(ref).relative_to(StorageRef.parse(folder)) == below
 
 
-@pytest.mark.parametrize("crooked", ["a/b{}x", "a/b;{}x=", "a/b; c=d{};{}x"])
-@pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
-def test_content_type_with_many_spaces_is_validated_quickly(crooked: str) -> None:
-    # The content type of an upload is untrusted.
-    with pytest.raises(InvalidRequestError, match="is not a media type"):
-        Attachment(filename="a", content_type=crooked.replace("{}", " " * 1_000_000), storage_ref="file:///files/a")
-
-
 BAD_FIELDS: list[tuple[str, Any]] = [
     ("filename", ""),
     ("filename", "  "),

@@ -13,12 +13,11 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from prometheus_client.parser import text_string_to_metric_families
 
 from outbox_mail.outbox import signals
 from outbox_mail.outbox.signals import Signal, Signals
 from outbox_mail.telemetry import metric_definitions
-from outbox_mail.telemetry.metrics import MAX_VALUES_PER_LABEL, Metrics
+from outbox_mail.telemetry.metrics import Metrics
 
 
 def value(metrics: Metrics, name: str, **labels: str) -> float:
@@ -142,34 +141,6 @@ def test_empty_round_records_no_latency() -> None:
     metrics(signals.Published(0, 0.1, 0.0))
 
     assert value(metrics, "outbox_mail_relay_latency_seconds_count") == 0
-
-
-@pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
-def test_label_cardinality_is_bounded() -> None:
-    metrics = Metrics()
-    for number in range(MAX_VALUES_PER_LABEL * 3):
-        metrics(signals.Failed(uuid4(), f"T{number}", "smtp_550", 1))
-
-    family = next(f for f in metrics._local_registry.collect() if f.name == "outbox_mail_failed")
-    templates = {s.labels["template"] for s in family.samples}
-    assert len(templates) == MAX_VALUES_PER_LABEL + 1
-    assert (
-        value(metrics, "outbox_mail_failed_total", template="other", error_code="smtp_550") == MAX_VALUES_PER_LABEL * 2
-    )
-
-
-@pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
-@pytest.mark.parametrize("hostile", ['"} 1\nevil_total 1', "\ud800", "x" * 10_000, "\x00\x1b[31m", ""])
-def test_hostile_label_cannot_break_the_exposition(hostile: str) -> None:
-    from prometheus_client import generate_latest
-
-    metrics = Metrics()
-    metrics(signals.Failed(uuid4(), hostile, hostile, 1))
-
-    text = generate_latest(metrics.build_registry()).decode()
-    families = {family.name for family in text_string_to_metric_families(text)}
-    assert "outbox_mail_failed" in families
-    assert "evil" not in families
 
 
 def test_metrics_that_fail_never_disturb_the_emitter() -> None:

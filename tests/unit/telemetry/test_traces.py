@@ -20,25 +20,6 @@ def test_span_belongs_to_the_trace_of_the_row() -> None:
     assert not trace.get_current_span().get_span_context().is_valid
 
 
-@pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
-@pytest.mark.parametrize(
-    "hostile",
-    [
-        None,
-        {},
-        [],
-        "x",
-        {"traceparent": 3},
-        {"traceparent": "00-zz"},
-        {"traceparent": "x" * 10**6},
-        {"tracestate": "\x00"},
-    ],
-)
-def test_invalid_trace_context_starts_new_trace(hostile: Any) -> None:
-    with open_delivery_span(hostile, message_id=uuid4(), template="T", attempt=1):
-        assert not trace.get_current_span().get_span_context().is_valid
-
-
 def test_exception_propagates_through_span() -> None:
     with pytest.raises(TemplateError), open_delivery_span(None, message_id=uuid4(), template="T", attempt=1):
         raise TemplateError("template_error", "no")

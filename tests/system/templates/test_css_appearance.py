@@ -13,6 +13,7 @@ from tests.support.browser import CHROMIUM, launch_chromium
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed: run .ci/browser")
 
+NEWSLETTERS = Path(__file__).parents[2] / "integration/templates/newsletters"
 PHONE, DARK = "@media (max-width: 600px)", "@media (prefers-color-scheme: dark)"
 BODY = """<p class="a b" id="i">One</p><p class=a STYLE='color:teal;margin-left:3px;font-family:"A&#39;s"' lang=tr>Two
 </p><p style="color:olive!important;width:9px;width:unknown">Three style="x"</p><pre>\n\nFour</pre>"""
@@ -47,7 +48,7 @@ OVERRIDES = {
 EMAILS = {
     name: f"<!doctype html><html><head><style>{css}</style></head><body>{BODY}</body></html>"
     for name, css in (UNCONDITIONAL | IMPORTANT_OVERRIDES | OVERRIDES).items()
-} | {path.name: path.read_text("utf-8") for path in sorted(Path(__file__).with_name("newsletters").glob("*.html"))}
+} | {path.name: path.read_text("utf-8") for path in sorted(NEWSLETTERS.glob("*.html"))}
 # Declared properties and the geometry cover every difference, and are much faster to read than all properties.
 READ_STYLES = """() => {
     const declared = rule => [...rule.style ?? [], ...[...rule.cssRules ?? []].flatMap(declared)];
