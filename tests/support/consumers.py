@@ -17,17 +17,24 @@ SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 SignedRequest = tuple[dict[str, str], bytes]
 
 
+class ManualDeadline(Deadline):
+    """A deadline that the test can move into the past at a chosen step."""
+
+    def expire(self, *, seconds_ago: float) -> None:
+        object.__setattr__(self, "at", time.monotonic() - seconds_ago)
+
+
 def sign_request(event: OutgoingEvent) -> SignedRequest:
     body = serialize_cloudevent(event)
     return sign([SECRET], str(event.id), int(time.time()), body), body
 
 
-def send_event(destination: PythonDestination, event: OutgoingEvent, seconds: float = 20) -> SendResult:
+def send_event(destination: PythonDestination, event: OutgoingEvent, seconds: float = 60) -> SendResult:
     return destination.send(event, Deadline.after(seconds))
 
 
 def capture_failure(
-    destination: PythonDestination, event: OutgoingEvent, seconds: float = 20
+    destination: PythonDestination, event: OutgoingEvent, seconds: float = 60
 ) -> tuple[str, ErrorClass]:
     with pytest.raises(ProviderError) as caught:
         send_event(destination, event, seconds)

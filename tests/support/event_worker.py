@@ -26,8 +26,8 @@ from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_database, build_event_delivery
 from outbox_mail.settings import Settings
-from outbox_mail.testing.command import CommandRunner
 from tests.logins import build_role_url
+from tests.support.commands import InProcessRunner
 
 Connection = psycopg.Connection[Any]
 Response = str | None | Exception | Callable[[], str | None]
@@ -90,7 +90,7 @@ class Worker:
 
     def run(self, *arguments: str, role: str = "console") -> Any:
         url = build_role_url(role, self.database_url)
-        runner = CommandRunner(OUTBOX_MAIL_DATABASE_URL=url, OUTBOX_MAIL_DESTINATIONS=str(self.file), USER="ayse")
+        runner = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=url, OUTBOX_MAIL_DESTINATIONS=str(self.file), USER="ayse")
         return runner("events", *arguments)
 
     def replay(self, *arguments: str) -> None:

@@ -13,11 +13,11 @@ import psycopg
 import pytest
 
 from outbox_mail.events.destinations.patterns import matches_any_pattern
-from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.deployment import Deployment
 from tests.integration.events.receiver import Receiver
 from tests.logins import build_role_url
 from tests.polling import LeastPrivilegeDeployment
+from tests.support.commands import InProcessRunner
 
 _EMIT = """
     WITH entity AS (
@@ -76,7 +76,7 @@ class EventPipeline:
 
     def run(self, *arguments: str) -> Any:
         """Run a command as an operator who has the current destinations file."""
-        return CommandRunner(
+        return InProcessRunner(
             OUTBOX_MAIL_DATABASE_URL=build_role_url("console", self.deployment.database_url),
             OUTBOX_MAIL_DESTINATIONS=str(self.folder / "destinations.toml"),
             USER="ayse",

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import logging
-
 import httpx
 import pytest
 
 from outbox_mail import emit
 from outbox_mail.testing.api_functions import run_api_function
-from outbox_mail.testing.command import CommandRunner
 from tests.support.api_destinations import server
+from tests.support.commands import InProcessRunner
 
 __all__ = ["server"]
 
@@ -50,7 +48,9 @@ def preview(server, tmp_path, monkeypatch):
     (tmp_path / "shop_erp.py").write_text(MODULE)
     (tmp_path / "destinations.toml").write_text(FILE.format(url=server.url))
     monkeypatch.chdir(tmp_path)
-    run = CommandRunner(OUTBOX_MAIL_DESTINATIONS="destinations.toml", TENANT="tenant-secret", ERP_PASSWORD="pin-secret")
+    run = InProcessRunner(
+        OUTBOX_MAIL_DESTINATIONS="destinations.toml", TENANT="tenant-secret", ERP_PASSWORD="pin-secret"
+    )
     yield lambda *arguments, **settings: run("events", "preview", *arguments, **settings)
     assert server.connections == 0
 
@@ -156,11 +156,8 @@ def test_script_must_match_the_requests() -> None:
         run_api_function(create, **ORDER, responses=[httpx.Response(422), httpx.Response(200)])
 
 
-def test_preview_reports_an_exception_without_a_log_line(preview, monkeypatch) -> None:
-    with monkeypatch.context() as patch:
-        # Outside pytest, the command has no log handlers.
-        patch.setattr(logging.getLogger(), "handlers", [])
-        result = preview("erp", *SAMPLE)
+def test_preview_reports_an_exception_without_a_log_line(preview) -> None:
+    result = preview("erp", *SAMPLE)
     assert "the function raised KeyError" in result.out
     assert result.err == "debugging output\n"
 

@@ -7,8 +7,8 @@ import time
 from datetime import timedelta
 
 import pytest
-import redis
 import trustme
+from psycopg.rows import namedtuple_row
 
 from outbox_mail import emit
 from outbox_mail.errors import ErrorClass
@@ -21,27 +21,12 @@ from outbox_mail.outbox.deliver.provider import SendResult
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_database, build_event_delivery, build_thread_pool
 from outbox_mail.settings import Settings
-from outbox_mail.testing.apis.server import ApiServer, Reply
+from outbox_mail.testing.apis.server import ApiServer
+from tests.integration.events.api_destination_file import path
 from tests.support.api_destinations import Api, build, catch_failure, deliver, server
 from tests.support.api_functions import send
 
-__all__ = ["build", "server"]
-
-FILE = """
-[destinations.erp]
-events = ["*"]
-url = "{url}"
-allow = ["127.0.0.1"]
-call = "tests.support.api_functions:send"
-deadline_seconds = 600
-concurrency = 1
-"""
-
-
-@pytest.fixture
-def path(server, tmp_path):
-    (tmp_path / "destinations.toml").write_text(FILE.format(url=server.url))
-    return tmp_path / "destinations.toml"
+__all__ = ["build", "path", "server"]
 
 
 @pytest.fixture
@@ -60,24 +45,30 @@ def attempt(connection, database_url, path):
         finally:
             pipeline.dispatch.providers["erp"].close()
             database.close()
-        return connection.execute(f"SELECT status, error_code, provider_message_id FROM {EVENTS.table}").fetchone()
+        cursor = connection.cursor(row_factory=namedtuple_row)
+        return cursor.execute(f"SELECT status, error_code, provider_message_id FROM {EVENTS.table}").fetchone()
 
     return attempt_with
 
 
 def test_dry_run_does_not_call_the_function(attempt, connection, server) -> None:
-    assert attempt(dry_run=True)[:2] == ("SENT", "dry_run")
+    delivery = attempt(dry_run=True)
+    assert delivery.status == "SENT"
+    assert delivery.error_code == "dry_run"
     assert server.connections == 0
     assert not connection.execute("SELECT FROM outbox_event_remote_ids").rowcount
 
 
 def test_function_is_not_called_during_maintenance(attempt, connection, server) -> None:
     pause(connection, "provider", "erp", by="ayse", reason="new disks", until=timedelta(hours=1), outbox=EVENTS)
-    assert attempt()[0] == "PENDING"
+    assert attempt().status == "PENDING"
     assert server.connections == 0
 
     resume(connection, "provider", "erp", by="ayse", outbox=EVENTS)
-    assert attempt() == ("SENT", None, "SO-1")
+    delivery = attempt()
+    assert delivery.status == "SENT"
+    assert delivery.error_code is None
+    assert delivery.provider_message_id == "SO-1"
 
 
 def test_at_most_once_request_does_not_start_just_before_maintenance(attempt, connection, server, path) -> None:
@@ -85,7 +76,7 @@ def test_at_most_once_request_does_not_start_just_before_maintenance(attempt, co
     window = {"starts": timedelta(seconds=9), "until": timedelta(hours=1)}
     pause(connection, "provider", "erp", by="ayse", reason="new disks", outbox=EVENTS, **window)
 
-    assert attempt()[0] == "PENDING"
+    assert attempt().status == "PENDING"
     assert server.connections == 0
 
 
@@ -101,7 +92,7 @@ def test_at_most_once_request_is_not_aborted_by_maintenance(attempt, connection,
     window = {"starts": timedelta(seconds=300), "until": timedelta(hours=1)}
     pause(connection, "provider", "erp", by="ayse", reason="new disks", outbox=EVENTS, **window)
 
-    assert attempt()[0] == "SENT"
+    assert attempt().status == "SENT"
     assert deadlines[0].at > deadlines[0].held_at
 
 
@@ -128,23 +119,3 @@ def test_thread_is_hung_only_after_the_longest_deadline(busy_seconds, activity, 
     finally:
         del pool._schedule.started_at[-1]
         pool.shutdown()
-
-
-def test_long_deadline_does_not_lengthen_the_slot_lease(deployment, connection, redis_url, server, path) -> None:
-    """A live worker renews its slots, so a dead one does not keep them for the 600 s of this deadline."""
-    slot_seconds = []
-
-    def respond(_request) -> Reply:
-        with redis.Redis.from_url(redis_url) as client:
-            slot_seconds.extend(client.ttl(key) for key in client.keys("*event_limit*sends*"))
-        return Reply(200, {"id": "SO-1"})
-
-    server.api.respond = respond
-    deployment.environment["OUTBOX_MAIL_DESTINATIONS"] = str(path)
-    deployment.start_relay()
-    deployment.start_worker()
-    emit(connection, "order.placed", {}, entity=("order", 1))
-
-    deployment.wait_until(lambda: deployment.query(f"SELECT FROM {EVENTS.table} WHERE status = 'SENT'"))
-
-    assert 0 < max(slot_seconds) < 60

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from outbox_mail import emit
-from outbox_mail.testing.command import CommandRunner
+from tests.support.commands import InProcessRunner
 
 FILE = """
 [destinations.erp]
@@ -31,7 +31,7 @@ def check(tmp_path: Path):
     def run(*arguments: str, file: str = FILE, **settings: str):
         path = tmp_path / "destinations.toml"
         path.write_text(file)
-        return CommandRunner(OUTBOX_MAIL_DESTINATIONS=str(path))("events", "check", *arguments, **settings)
+        return InProcessRunner(OUTBOX_MAIL_DESTINATIONS=str(path))("events", "check", *arguments, **settings)
 
     return run
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
+from datetime import UTC, timedelta
 from pathlib import Path
 from typing import Any
 from uuid import UUID
@@ -25,21 +25,21 @@ from outbox_mail.outbox import transitions
 from outbox_mail.outbox.db.connections import open_session
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.records import AttemptFailure, ProviderAcceptance
-from outbox_mail.testing.command import CommandRunner
+from tests.support.commands import InProcessRunner
 
 Connection = psycopg.Connection[Any]
 REASON = ("--reason", "ticket 4711")
 
 
 @pytest.fixture
-def run(database_url: str, tmp_path: Path) -> CommandRunner:
+def run(database_url: str, tmp_path: Path) -> InProcessRunner:
     """Run an ``outbox-mail events`` subcommand as the user ayse."""
     file = tmp_path / "destinations.toml"
     file.write_text(
         '[destinations.erp]\nurl = "https://erp.example/"\nevents = ["order.*"]\n'
         '[destinations.crm]\nurl = "https://crm.example/"\nevents = ["*"]\n'
     )
-    command = CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url, OUTBOX_MAIL_DESTINATIONS=str(file), USER="ayse")
+    command = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, OUTBOX_MAIL_DESTINATIONS=str(file), USER="ayse")
     return lambda *arguments, **settings: command("events", *arguments, **settings)  # type: ignore[return-value]
 
 
@@ -215,7 +215,8 @@ def test_replay_respects_rate(connection: Connection, run: Callable[..., Any]) -
 
     due = connection.execute(f"SELECT event_id, due_at FROM {EVENTS.table} ORDER BY due_at").fetchall()
     assert [event for event, _ in due] == events
-    assert due[2][1] - due[0][1] == timedelta(seconds=200)
+    first_due_at, _, last_due_at = (due_at for _, due_at in due)
+    assert last_due_at.astimezone(UTC) - first_due_at.astimezone(UTC) == timedelta(seconds=200)
 
 
 def test_new_destination_can_be_backfilled(connection: Connection, run: Callable[..., Any]) -> None:
@@ -256,8 +257,9 @@ def test_forgotten_entity_keeps_only_sequence_numbers(connection: Connection, ru
     assert run("forget", "order:42", "--yes").code == 0
     kept = connection.execute("SELECT seq, type, data FROM outbox_events ORDER BY seq").fetchall()
     assert kept == [(number, "order.placed", None) for number in (1, 2, 3)]
-    left = connection.execute(f"SELECT * FROM {EVENTS.attempts}").fetchall()
-    assert [row[4:6] for row in left] == [("event_forgotten", "")]
+    [(error_code, error_message)] = connection.execute(f"SELECT error_code, error_message FROM {EVENTS.attempts}")
+    assert error_code == "event_forgotten"
+    assert error_message == ""
     said = connection.execute(f"SELECT string_agg(error_message, '') FROM {EVENTS.table}").fetchone()
     assert said == (None,)
     assert run("replay", "erp", *REASON, "--dry-run", "--json").json["found"] == {}
@@ -272,12 +274,13 @@ def test_forget_waits_for_relay_beyond_query_timeout(
     connection.execute("UPDATE outbox_events SET routed_at = now()")
     with (
         psycopg.connect(database_url) as relay,
-        open_session(database_url, part="test", connect_seconds=10, response_timeout_seconds=0.5) as own,
+        open_session(database_url, part="test", connect_seconds=60) as own,
         ThreadPoolExecutor(1) as pool,
     ):
+        own.response_timeout_seconds = 0.1
         relay.execute("SELECT pg_advisory_xact_lock(%s)", [AdvisoryLock.ROUTING])
         forgotten = pool.submit(erase_events_by_id, own, [event], by="ayse", reason="asked", erasure_log_path="")
-        until_blocked(0.8)
+        until_blocked(0.4)
         relay.commit()
 
         assert forgotten.result(30) == [event]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import threading
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -20,7 +19,6 @@ from outbox_mail.operations.privacy.personal_data import export_personal_data
 from outbox_mail.operations.privacy.reapply_erasures import erase_restored_data, find_restored_data
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import ProviderAcceptance
-from tests.integration.events.conftest import EventPipeline
 from tests.logins import build_role_url
 from tests.support.event_worker import ORDER, Worker, worker
 
@@ -218,6 +216,7 @@ def test_erasure_keeps_the_remote_id_for_an_undelivered_event(worker: Worker) ->
 
 def test_requested_pause_is_capped(worker: Worker) -> None:
     event = worker.emit()
+    [(started_at,)] = worker.connection.execute("SELECT now()")
     worker.deliver(
         event,
         ProviderError(
@@ -225,8 +224,8 @@ def test_requested_pause_is_capped(worker: Worker) -> None:
         ),
     )
 
-    [(seconds,)] = worker.connection.execute(f"SELECT extract(epoch FROM probe_at - now()) FROM {EVENTS.holds}")
-    assert 3000 < seconds <= 3600
+    [(probe_at, finished_at)] = worker.connection.execute(f"SELECT probe_at, now() FROM {EVENTS.holds}")
+    assert started_at.timestamp() <= probe_at.timestamp() - 3600 <= finished_at.timestamp()
 
 
 @pytest.mark.parametrize("line", ["deadline_seconds = 601", 'deadline_seconds = "60"', 'delivery = "exactly_once"'])
@@ -234,46 +233,6 @@ def test_invalid_values_are_rejected(tmp_path: Path, line: str) -> None:
     (tmp_path / "file.toml").write_text(f'[destinations.erp]\nurl = "https://erp.example/"\nevents = ["*"]\n{line}')
     with pytest.raises(ConfigurationError, match=f"destinations.erp: {line.split(maxsplit=1)[0]}"):
         read_destinations(tmp_path / "file.toml", {})
-
-
-def test_slow_call_outlives_the_default_lease(pipeline: EventPipeline) -> None:
-    called, released = threading.Event(), threading.Event()
-
-    def respond_when_released(_event: Any) -> int:
-        called.set()
-        return 200 if released.wait(120) else 500
-
-    pipeline.write_destinations(erp={"deadline_seconds": 120})
-    pipeline.deployment.start(
-        "relay.standalone",
-        OUTBOX_MAIL_LEASE_SECONDS="3",
-        OUTBOX_MAIL_SEND_DEADLINE_SECONDS="2",
-        OUTBOX_MAIL_REAP_INTERVAL_SECONDS="1",
-    )
-    pipeline.emit(first=2)
-    pipeline.deployment.wait_until(lambda: pipeline.all_accepted("erp"), 90)
-    pipeline.receiver.responders["erp"] = respond_when_released
-    pipeline.emit(first=1)
-
-    try:
-        assert called.wait(90)
-        # Once the reaper recovers this later claim, which has the default lease, it has passed over the slow call.
-        [(control,)] = pipeline.deployment.query(
-            f"""UPDATE {EVENTS.table} SET status = 'SENDING', sent_at = NULL, locked_at = now(), lease_seconds = NULL
-                WHERE status = 'SENT' RETURNING id"""
-        )
-        reaped = f"SELECT 1 FROM {EVENTS.table} WHERE id = %s AND reap_count > 0"
-        pipeline.deployment.wait_until(lambda: pipeline.deployment.query(reaped, [control]), 90)
-    finally:
-        released.set()
-
-    pipeline.deployment.wait_until(lambda: pipeline.all_accepted("erp"), 90)
-    [(claims, reaps, [call])] = pipeline.deployment.query(
-        f"SELECT claims, reap_count, history FROM {EVENTS.table} WHERE id <> %s", [control]
-    )
-    assert claims == 1
-    assert reaps == 0
-    assert call["duration_seconds"] >= 3
 
 
 @pytest.mark.parametrize("type_", ["invoice.issued", "order.placed"])
@@ -293,7 +252,10 @@ def test_acceptance_after_erasure_stores_no_response(worker: Worker, type_: str)
     worker.deliver(other, "SO-2")
 
     sql = f"SELECT status, history, provider_message_id FROM {EVENTS.table} WHERE event_id = %s"
-    assert worker.connection.execute(sql, [event]).fetchall() == [("SENT", None, None)]
+    [(status, history, provider_message_id)] = worker.connection.execute(sql, [event])
+    assert status == "SENT"
+    assert history is None
+    assert provider_message_id is None
     assert worker.connection.execute("SELECT remote_id FROM outbox_event_remote_ids").fetchall() == [("SO-2",)]
 
 

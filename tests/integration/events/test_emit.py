@@ -348,7 +348,9 @@ def test_twenty_thousand_keys_fit_into_one_call(connection: Connection) -> None:
     with connection.transaction():
         assert emit_many(connection, asked) == ids
 
-    assert connection.execute("SELECT max(last_seq), count(*) FROM outbox_event_entities").fetchone() == (1, 20_000)
+    [(highest_seq, entities)] = connection.execute("SELECT max(last_seq), count(*) FROM outbox_event_entities")
+    assert highest_seq == 1
+    assert entities == 20_000
 
 
 def test_notify_is_sent_only_to_idle_relay(database_url: str, connection: Connection) -> None:
@@ -356,7 +358,9 @@ def test_notify_is_sent_only_to_idle_relay(database_url: str, connection: Connec
     connection.execute("LISTEN outbox_mail_doorbell")
     with psycopg.connect(database_url, autocommit=True) as mine:
         emit(mine, "t", {}, entity=("order", 1))
-        assert list(connection.notifies(timeout=0.2)) == []
+        # Notifications arrive in commit order, so one from emit() would precede the marker.
+        mine.execute("NOTIFY outbox_mail_doorbell, 'marker'")
+        assert [each.payload for each in connection.notifies(timeout=60, stop_after=1)] == ["marker"]
         connection.execute("UPDATE outbox_relay_state SET asleep = true")
         emit(mine, "t", {}, entity=("order", 1))
         assert len(list(connection.notifies(timeout=60, stop_after=1))) == 1

@@ -107,8 +107,9 @@ def test_values_at_limits_are_accepted(connection: Connection) -> None:
     largest = {"a": "ş" * 32_764}
     emit(connection, "a" * 150, largest, entity=("a" * 60, "ş" * 150), idempotency_key="a" * 255, version=32767)
 
-    row = connection.execute("SELECT octet_length(data::text), entity_id FROM outbox_events").fetchone()
-    assert row == (65_536, "ş" * 150)
+    [(data_bytes, entity_id)] = connection.execute("SELECT octet_length(data::text), entity_id FROM outbox_events")
+    assert data_bytes == 65_536
+    assert entity_id == "ş" * 150
 
 
 @pytest.mark.parametrize("events", [[None], ["order.placed"], [{"type": "t", "data": {}}], [{"data": {}, "entity": 1}]])

@@ -9,8 +9,8 @@ import psycopg
 import pytest
 
 from outbox_mail import emit
-from outbox_mail.testing.command import CommandRunner
 from tests.logins import build_role_url
+from tests.support.commands import InProcessRunner
 
 Connection = psycopg.Connection[Any]
 Run = Callable[..., Any]
@@ -18,7 +18,7 @@ Run = Callable[..., Any]
 
 @pytest.fixture
 def run(database_url: str) -> Run:
-    runner = CommandRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url), USER="ayse")
+    runner = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url), USER="ayse")
     return lambda *arguments: runner("events", *arguments)
 
 

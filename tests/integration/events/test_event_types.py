@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from datetime import date
 from decimal import Decimal
 from pathlib import Path
@@ -144,17 +142,6 @@ def test_invalid_declaration_fails_immediately(
         event_type(name, **options)
     assert caught.value.field == field
     emit(connection, "order.placed", {}, entity=("order", 1))
-
-
-def test_missing_json_schema_extra_gives_install_hint() -> None:
-    code = (
-        "import sys; sys.modules['jsonschema_rs'] = None\n"
-        "import outbox_mail\n"
-        "try: outbox_mail.event_type('a', schema={})\n"
-        "except outbox_mail.OutboxMailError as error: print(error)"
-    )
-    said = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout
-    assert "outbox-mail[schema]" in said
 
 
 def test_types_whose_data_carry_addresses_are_found(connection: Connection) -> None:

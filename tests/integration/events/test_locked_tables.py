@@ -1,4 +1,4 @@
-"""A table lock, such as VACUUM FULL takes, stops only the channel that uses the table."""
+"""The lock monitor suspends only the channels that use a locked table."""
 
 from __future__ import annotations
 
@@ -9,99 +9,12 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox_mail import enqueue_many
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.deliver.lock_monitor import start_lock_monitors
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.events.conftest import EventPipeline
 
 Connection = psycopg.Connection[Any]
-REQUEST: Any = {"to": "a@example.com", "template": "HELLO", "parameters": {"name": "x"}}
-BACKLOG = 300
-"""Enough to occupy every delivery thread, their queue and Celery's prefetch slots."""
-MESSAGES = {"mail": "email_messages", "events": "outbox_event_deliveries"}
-
-
-@pytest.mark.parametrize(
-    ("has_broker", "locked", "table"),
-    [
-        (True, "events", "outbox_events"),
-        (True, "mail", "email_messages"),
-        (False, "events", "outbox_event_deliveries"),
-        (False, "mail", "outbox_holds"),
-    ],
-)
-def test_a_lock_during_a_backlog_does_not_stop_the_other_channel(
-    pipeline: EventPipeline, connection: Connection, has_broker: bool, locked: str, table: str
-) -> None:
-    deployment = pipeline.deployment
-    [healthy] = MESSAGES.keys() - {locked}
-    pipeline.write_destinations(erp={"concurrency": 48})
-    for name in ("WORKER_CONCURRENCY", "REPUBLISH_SECONDS"):
-        del deployment.environment[f"OUTBOX_MAIL_{name}"]
-
-    def produce(channel: str, count: int) -> None:
-        if channel == "mail":
-            enqueue_many(connection, [REQUEST] * count)
-        else:
-            pipeline.emit(entities=count)
-
-    def count_sent(channel: str) -> Any:
-        return deployment.query(f"SELECT count(*) FROM {MESSAGES[channel]} WHERE status = 'SENT'")[0][0]
-
-    # Both servers are slow until the lock is taken, so that the backlog cannot drain before it.
-    lock_taken = threading.Event()
-    deployment.sink.behaviour.latency_seconds = 1
-    pipeline.receiver.responders["erp"] = lambda _: 202 if lock_taken.wait(30) else 503
-    produce(locked, BACKLOG)
-    if has_broker:
-        deployment.start_relay()
-    worker = deployment.start_worker() if has_broker else deployment.start("relay.standalone")
-    with psycopg.connect(deployment.database_url) as locker:
-        deployment.wait_until(lambda: deployment.query(f"SELECT 1 FROM {MESSAGES[locked]} WHERE claims > 0 LIMIT 1"))
-        locker.execute(f"LOCK TABLE {table}".encode())
-        lock_taken.set()
-        deployment.sink.behaviour.latency_seconds = 0
-        produce(healthy, 100)
-
-        # Deployment.wait_until would read the locked table to report a failure.
-        try:
-            wait_until(lambda: count_sent(healthy) == 100, seconds=60)
-        except TimeoutError:
-            pytest.fail(f"{count_sent(healthy)} of 100 were sent:\n{deployment.log(worker)[-6000:]}")
-        wait_until(lambda: "channel_locked" in deployment.log(worker))
-
-    deployment.wait_until(lambda: count_sent(locked) == BACKLOG)
-    assert len(deployment.sink.accepted) + len(pipeline.receiver.requests["erp"]) == BACKLOG + 100
-
-
-def test_events_are_reaped_while_the_email_table_is_locked(pipeline: EventPipeline, connection: Connection) -> None:
-    pipeline.write_destinations(erp={})
-    pipeline.emit()
-    assert pipeline.deployment.start("relay", "--once").wait(60) == 0
-    connection.execute(
-        """UPDATE outbox_event_deliveries SET status = 'SENDING', claims = 1, published_at = NULL, hold_id = NULL,
-            locked_at = now() - interval '1 hour'"""
-    )
-    with connection.transaction():
-        connection.execute("LOCK TABLE email_messages")
-        pipeline.deployment.start("relay.standalone", OUTBOX_MAIL_DATABASE_TIMEOUT_SECONDS="2")
-
-        wait_until(lambda: pipeline.all_accepted("erp"))
-
-
-def test_a_process_starts_and_reports_while_the_routes_are_locked(
-    pipeline: EventPipeline, connection: Connection
-) -> None:
-    pipeline.write_destinations(erp={})
-    enqueue_many(connection, [REQUEST] * 3)
-    with connection.transaction():
-        connection.execute("LOCK TABLE outbox_event_routes, outbox_events")
-        pipeline.deployment.start("relay.standalone")
-
-        wait_until(pipeline.deployment.all_sent(3))
-        wait_until(lambda: pipeline.deployment.query("SELECT 1 FROM outbox_processes WHERE kind = 'worker'"))
 
 
 @pytest.mark.parametrize(

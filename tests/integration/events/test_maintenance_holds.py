@@ -31,18 +31,21 @@ def try_claim(connection, ids: list[UUID]) -> set[UUID]:
 
 
 def test_upcoming_windows_get_one_hold_each(connection) -> None:
-    schedule_maintenance_holds(connection, {"erp": ["daily 02:00-04:00 Europe/Istanbul"], "shop": []})
-    first = connection.execute(HOLDS).fetchall()
-    schedule_maintenance_holds(connection, {"erp": ["daily 02:00-04:00 Europe/Istanbul"], "shop": []})
+    # now() is constant in a transaction, so no window can end between the calls.
+    with connection.transaction():
+        schedule_maintenance_holds(connection, {"erp": ["daily 02:00-04:00 Europe/Istanbul"], "shop": []})
+        first = connection.execute(HOLDS).fetchall()
+        schedule_maintenance_holds(connection, {"erp": ["daily 02:00-04:00 Europe/Istanbul"], "shop": []})
     assert connection.execute(HOLDS).fetchall() == first
     assert len(first) == 3
-    for before, after in pairwise(first):
-        assert after[1] - before[1] == timedelta(days=1)
+    starts = [starts_at.astimezone(UTC) for _, starts_at, _, _ in first]
+    for before, after in pairwise(starts):
+        assert after - before == timedelta(days=1)
     value, starts_at, until, reason = first[0]
     assert value == "erp"
     assert reason == "daily 02:00-04:00 Europe/Istanbul"
     assert starts_at.astimezone(UTC).hour == 23
-    assert until - starts_at == timedelta(hours=2)
+    assert until.astimezone(UTC) - starts_at.astimezone(UTC) == timedelta(hours=2)
 
 
 def test_removing_window_keeps_manual_holds(connection) -> None:
@@ -51,8 +54,10 @@ def test_removing_window_keeps_manual_holds(connection) -> None:
             ('provider', 'erp', 'maintenance', 'new disks', 'ayse', now() + interval '1 h', now() + interval '2 h'),
             ('provider', 'erp', 'maintenance', 'old disks', 'ayse', now() - interval '2 h', now() - interval '1 h')"""
     )
-    schedule_maintenance_holds(connection, {"erp": ["daily 02:00-04:00 UTC"]})
-    schedule_maintenance_holds(connection, {"erp": ["Sun 02:00-04:00 UTC"]})
+    # now() is constant in a transaction, so no window can end between the calls.
+    with connection.transaction():
+        schedule_maintenance_holds(connection, {"erp": ["daily 02:00-04:00 UTC"]})
+        schedule_maintenance_holds(connection, {"erp": ["Sun 02:00-04:00 UTC"]})
     process_expired_holds(connection, EVENTS)
     assert {reason for *_, reason in connection.execute(HOLDS)} == {"new disks", "Sun 02:00-04:00 UTC"}
 
@@ -74,8 +79,11 @@ def test_claim_query_enforces_window(connection) -> None:
         connection, {"erp": [f"{now + timedelta(hours=1):%Y-%m-%d %H:%M} - {now + timedelta(days=1):%F %R} UTC"]}
     )
     first, second, other, third = insert_deliveries(connection, "erp", "erp", "shop", "erp")
+    remaining = "SELECT extract(epoch FROM starts_at - now())::float8 FROM outbox_event_holds"
+    [(seconds_before,)] = connection.execute(remaining)
     row = transitions.claim(connection, EVENTS, first, provider=None)
-    assert 3000 < row["held_in_seconds"] <= 3600
+    [(seconds_after,)] = connection.execute(remaining)
+    assert seconds_after <= row["held_in_seconds"] <= seconds_before <= 3600
     # Start the window now.
     connection.execute("UPDATE outbox_event_holds SET starts_at = now()")
     rows = transitions.claim_messages(connection, EVENTS, [second, other], provider=None)

@@ -188,7 +188,9 @@ def test_serializable_transaction_deduplicates_on_async_drivers(serializable_url
             assert len(ids) == 1
 
     asyncio.run(produce())
-    assert connection.execute("SELECT max(seq), count(*) FROM outbox_events").fetchone() == (len(ASYNC_HANDLES),) * 2
+    [(highest_seq, events)] = connection.execute("SELECT max(seq), count(*) FROM outbox_events")
+    assert highest_seq == len(ASYNC_HANDLES)
+    assert events == len(ASYNC_HANDLES)
 
 
 @each_writer

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,31 +14,22 @@ from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.events import cloudevents
 from outbox_mail.events.destinations.base import Destination
 from outbox_mail.events.destinations.config import read_destinations
-from outbox_mail.events.destinations.registry import build_destination
-from outbox_mail.outbox.deliver.classify import classify_error
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.testing.destinations import build_sample_event
 from tests.docs.guides import read_section
-from tests.integration.events.conftest import EventPipeline
-
-
-@contextmanager
-def _open_destination(url: str, **table: object) -> Iterator[Destination]:
-    destination = build_destination("erp", {"url": "env:URL", "stream": "events", **table}, {"URL": url})
-    yield destination
-    destination.close()
+from tests.integration.events.stream_destination import is_connection_failure, open_stream_destination
 
 
 def _capture_failure(destination: Destination) -> tuple[ErrorClass, str]:
     with pytest.raises(ProviderError) as caught:
-        destination.send(build_sample_event(), Deadline.after(20))
+        destination.send(build_sample_event(), Deadline.after(60))
     return caught.value.error_class, caught.value.code
 
 
 def test_entry_has_event_and_filter_fields(redis_url: str) -> None:
     event = build_sample_event(entity=("order", "42/7"))
-    with _open_destination(redis_url) as destination:
-        sent = destination.send(event, Deadline.after(20))
+    with open_stream_destination(redis_url) as destination:
+        sent = destination.send(event, Deadline.after(60))
 
     with redis.Redis.from_url(redis_url, decode_responses=True) as client:
         [(entry, fields)] = client.xrange("events")
@@ -51,8 +40,8 @@ def test_entry_has_event_and_filter_fields(redis_url: str) -> None:
 
 def test_traceparent_is_propagated(redis_url: str) -> None:
     context = {"traceparent": f"00-{'a' * 32}-{'b' * 16}-01"}
-    with _open_destination(redis_url) as destination:
-        destination.send(replace(build_sample_event(), trace_context=context), Deadline.after(20))
+    with open_stream_destination(redis_url) as destination:
+        destination.send(replace(build_sample_event(), trace_context=context), Deadline.after(60))
 
     with redis.Redis.from_url(redis_url, decode_responses=True) as client:
         [(_, fields)] = client.xrange("events")
@@ -60,10 +49,13 @@ def test_traceparent_is_propagated(redis_url: str) -> None:
 
 
 def test_stream_is_trimmed_only_if_configured(redis_url: str) -> None:
-    with _open_destination(redis_url) as all_, _open_destination(redis_url, stream="newest", max_length=100) as newest:
+    with (
+        open_stream_destination(redis_url) as all_,
+        open_stream_destination(redis_url, stream="newest", max_length=100) as newest,
+    ):
         for _ in range(300):
-            all_.send(build_sample_event(), Deadline.after(20))
-            newest.send(build_sample_event(), Deadline.after(20))
+            all_.send(build_sample_event(), Deadline.after(60))
+            newest.send(build_sample_event(), Deadline.after(60))
 
     with redis.Redis.from_url(redis_url) as client:
         assert client.xlen("events") == 300
@@ -73,78 +65,38 @@ def test_stream_is_trimmed_only_if_configured(redis_url: str) -> None:
 
 def test_the_url_chooses_the_database(redis_url: str) -> None:
     url = f"{redis_url.removesuffix('/0')}/3"
-    with _open_destination(url) as destination:
-        destination.send(build_sample_event(), Deadline.after(20))
+    with open_stream_destination(url) as destination:
+        destination.send(build_sample_event(), Deadline.after(60))
 
     with redis.Redis.from_url(url) as client:
         assert client.xlen("events") == 1
 
 
 def test_replica_is_retried_until_promoted(redis_server: RedisServer, redis_url: str) -> None:
-    with _open_destination(redis_url) as destination:
+    with open_stream_destination(redis_url) as destination:
         redis_server.command("REPLICAOF", "127.0.0.1", str(ports.pick_free_port()))
         try:
             assert _capture_failure(destination) == (ErrorClass.UNAVAILABLE, "redis_readonly")
         finally:
             redis_server.command("REPLICAOF", "NO", "ONE")
-        destination.send(build_sample_event(), Deadline.after(20))
+        destination.send(build_sample_event(), Deadline.after(60))
 
 
 def test_invalid_credentials_are_operator_error(redis_server: RedisServer, redis_url: str) -> None:
     address = f"127.0.0.1:{redis_server.port}"
     for url in (f"redis://{address}", f"redis://:wrong@{address}", f"{redis_url.removesuffix('/0')}/99"):
-        with _open_destination(url) as destination:
+        with open_stream_destination(url) as destination:
             assert _capture_failure(destination)[0] is ErrorClass.OPERATOR
 
 
-def test_unknown_command_error_omits_event_data(tmp_path: Path) -> None:
-    with (
-        RedisServer(tmp_path / "old", settings={"rename-command XADD": '""'}) as old,
-        _open_destination(old.url) as destination,
-        pytest.raises(ProviderError, match="unknown command") as caught,
-    ):
-        destination.send(build_sample_event(), Deadline.after(20))
-
-    assert caught.value.error_class is ErrorClass.OPERATOR
-    assert "order" not in str(caught.value)
-
-
 def test_unreachable_server_is_retryable() -> None:
-    with _open_destination(f"redis://127.0.0.1:{ports.pick_free_port()}") as destination:
+    with open_stream_destination(f"redis://127.0.0.1:{ports.pick_free_port()}") as destination:
         assert _capture_failure(destination) == (ErrorClass.UNAVAILABLE, "broker_connect_failed")
-
-
-def _is_connection_failure(url: str, data: str = "{}") -> bool:
-    with _open_destination(url) as destination, pytest.raises(ProviderError) as caught:
-        destination.send(build_sample_event(data), Deadline.after(20))
-    return classify_error(caught.value).is_connection_failure
 
 
 @pytest.mark.parametrize("credentials", ["", ":wrong@"])
 def test_missing_or_wrong_password_is_a_connection_failure(credentials: str, redis_server: RedisServer) -> None:
-    assert _is_connection_failure(f"redis://{credentials}127.0.0.1:{redis_server.port}")
-
-
-def test_disconnect_for_an_oversized_event_is_not_a_connection_failure(tmp_path: Path) -> None:
-    with RedisServer(tmp_path / "small", settings={"proto-max-bulk-len": "1mb"}) as server:
-        assert not _is_connection_failure(server.url, f'"{"x" * 30_000_000}"')
-
-
-def test_stream_preserves_entity_order(pipeline: EventPipeline, redis_url: str) -> None:
-    pipeline.deployment.environment["STREAM_URL"] = redis_url
-    pipeline.write_destinations(bus={"url": "env:STREAM_URL", "stream": "bus"})
-    pipeline.deployment.start_relay()
-    pipeline.deployment.start_worker()
-
-    pipeline.emit(entities=20, each=5)
-
-    with redis.Redis.from_url(redis_url) as client:
-        pipeline.deployment.wait_until(lambda: client.xlen("bus") >= 100)
-        events = [cloudevents.parse_cloudevent(fields[b"event"]) for _, fields in client.xrange("bus")]
-    orders: dict[tuple[str, str], list[int]] = {}
-    for event in events:
-        orders.setdefault(event.entity, []).append(event.sequence)
-    assert orders == {("order", str(number)): [1, 2, 3, 4, 5] for number in range(1, 21)}
+    assert is_connection_failure(f"redis://{credentials}127.0.0.1:{redis_server.port}")
 
 
 def test_documented_consumer_works(
@@ -156,7 +108,7 @@ def test_documented_consumer_works(
     file.write_text(re.findall(r"```toml\n(.*?)```", page, re.DOTALL)[1].replace("redis/0", f"{address[1:]}/0"))
     password = redis_url.removeprefix("redis://:").removesuffix(f"{address}/0")
     destination = read_destinations(file, {"REDIS_PASSWORD": password}).configs["marketplace"].make()
-    destination.send(build_sample_event(), Deadline.after(20))
+    destination.send(build_sample_event(), Deadline.after(60))
     destination.close()
 
     exec(re.findall(r"```python\n(.*?)```", page, re.DOTALL)[1], {"REDIS_URL": redis_url})

@@ -57,7 +57,15 @@ def list_ids(worker: Worker, *arguments: str) -> dict[str, tuple[str, str]]:
 
 
 def assert_waits(worker: Worker, event: UUID, code: str) -> None:
+    """Assert that the delivery is postponed, and extend its short delay so that only a command can make it due."""
+    started_at = read_time(worker)
     assert worker.deliver(event) is None
+    postponed = worker.connection.execute(
+        f"""UPDATE {EVENTS.table} SET due_at = due_at + interval '1 hour'
+            WHERE event_id = %s AND due_at >= %s::timestamptz + interval '4 seconds'""",
+        [event, started_at],
+    )
+    assert postponed.rowcount == 1
     delivery = worker.fetch(event)
     assert delivery["status"] == "PENDING"
     assert delivery["error_code"] == code

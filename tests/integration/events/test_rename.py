@@ -20,9 +20,8 @@ from outbox_mail.operations.events import rename_destination
 from outbox_mail.operations.holds.pause_resume import list_holds, pause
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.command import CommandRunner
-from tests.integration.events.conftest import EventPipeline
 from tests.logins import build_role_url
+from tests.support.commands import InProcessRunner
 from tests.support.event_routes import configure, emit_and_route, set_workers
 from tests.support.event_worker import Worker, accept_order, worker
 
@@ -38,8 +37,8 @@ CANCELLED = "status = 'FAILED', failed_at = now(), hold_id = NULL, error_code = 
 
 
 @pytest.fixture
-def run(database_url: str) -> CommandRunner:
-    return CommandRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url), USER="ayse")
+def run(database_url: str) -> InProcessRunner:
+    return InProcessRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url), USER="ayse")
 
 
 def update(connection: Connection, name: str, assignments: str, condition: str = "true") -> None:
@@ -71,7 +70,7 @@ def list_deliveries(connection: Connection, table: str = EVENTS.table) -> list[t
     return connection.execute(query).fetchall()
 
 
-def test_everything_that_is_stored_under_the_name_moves(connection: Connection, run: CommandRunner) -> None:
+def test_everything_that_is_stored_under_the_name_moves(connection: Connection, run: InProcessRunner) -> None:
     set_workers(connection, ERP | configure("erp2", "order.changed"))
     emit_and_route(connection)
     update(connection, "erp", SENT)
@@ -131,7 +130,7 @@ def test_the_next_event_gets_the_remote_id(worker: Worker) -> None:
 
 
 def test_renaming_before_the_new_name_is_deployed_prevents_a_backfill(
-    connection: Connection, run: CommandRunner
+    connection: Connection, run: InProcessRunner
 ) -> None:
     set_workers(connection, ERP)
     emit_and_route(connection)
@@ -148,7 +147,7 @@ def test_renaming_before_the_new_name_is_deployed_prevents_a_backfill(
 
 @pytest.mark.parametrize("retired", [False, True])
 def test_a_backfill_under_the_new_name_repeats_nothing(
-    connection: Connection, run: CommandRunner, retired: bool
+    connection: Connection, run: InProcessRunner, retired: bool
 ) -> None:
     set_workers(connection, ERP | configure("crm", "stock.*"))
     for _ in range(3):
@@ -183,7 +182,7 @@ def test_a_backfill_under_the_new_name_repeats_nothing(
     ],
 )
 def test_one_delivery_of_each_event_is_kept(
-    connection: Connection, run: CommandRunner, old: str, new: str, kept: tuple[str, int]
+    connection: Connection, run: InProcessRunner, old: str, new: str, kept: tuple[str, int]
 ) -> None:
     set_workers(connection, ERP)
     deploy_new_name(connection)
@@ -196,7 +195,7 @@ def test_one_delivery_of_each_event_is_kept(
     assert connection.execute(f"SELECT destination, status, claims FROM {EVENTS.table}").fetchall() == [("sap", *kept)]
 
 
-def test_a_rename_is_refused_until_nothing_can_be_sent(connection: Connection, run: CommandRunner) -> None:
+def test_a_rename_is_refused_until_nothing_can_be_sent(connection: Connection, run: InProcessRunner) -> None:
     def assert_refused(text: str) -> None:
         result = run(*RENAME)
         assert result.code == 1, result
@@ -218,7 +217,7 @@ def test_a_rename_is_refused_until_nothing_can_be_sent(connection: Connection, r
     assert run(*RENAME).code == 0
 
 
-def test_invalid_names_are_rejected(connection: Connection, run: CommandRunner, tmp_path: Path) -> None:
+def test_invalid_names_are_rejected(connection: Connection, run: InProcessRunner, tmp_path: Path) -> None:
     register_routes(connection, ERP)
     for names in (("erp", "erp"), ("erp", "SAP:1"), ("erp", "x" * 41), ("epr", "sap")):
         assert run("events", "rename", *names, *CONFIRMED).code == 2
@@ -228,7 +227,7 @@ def test_invalid_names_are_rejected(connection: Connection, run: CommandRunner, 
     assert [route.destination for route in list_routes(connection)] == ["erp"]
 
 
-def test_different_remote_ids_need_a_decision(connection: Connection, run: CommandRunner) -> None:
+def test_different_remote_ids_need_a_decision(connection: Connection, run: InProcessRunner) -> None:
     register_routes(connection, ERP)
     store_id(connection, "erp", "SO-1")
     store_id(connection, "sap", "SO-2")
@@ -242,7 +241,7 @@ def test_different_remote_ids_need_a_decision(connection: Connection, run: Comma
 
 @pytest.mark.parametrize("cause", ["a later event was sent", "the sent copy has expired"])
 def test_events_that_the_new_name_has_overtaken_need_a_decision(
-    connection: Connection, run: CommandRunner, cause: str
+    connection: Connection, run: InProcessRunner, cause: str
 ) -> None:
     set_workers(connection, ERP)
     emit_and_route(connection)
@@ -258,7 +257,7 @@ def test_events_that_the_new_name_has_overtaken_need_a_decision(
     assert run(*RENAME, "--merge").code == 0
 
 
-def test_a_copy_of_an_expired_delivery_needs_a_decision(connection: Connection, run: CommandRunner) -> None:
+def test_a_copy_of_an_expired_delivery_needs_a_decision(connection: Connection, run: InProcessRunner) -> None:
     set_workers(connection, ERP)
     connection.execute("UPDATE outbox_event_routes SET registered_at = now() - interval '30 days'")
     deploy_new_name(connection)
@@ -292,7 +291,7 @@ def test_changes_during_a_rename_are_noticed(
 
 
 def test_an_interrupted_rename_can_be_finished(
-    connection: Connection, run: CommandRunner, monkeypatch: pytest.MonkeyPatch
+    connection: Connection, run: InProcessRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     register_routes(connection, ERP)
     for _ in range(5):
@@ -312,7 +311,7 @@ def test_an_interrupted_rename_can_be_finished(
 
 
 def test_doctor_and_check_warn_about_a_rename_in_the_file(
-    connection: Connection, database_url: str, run: CommandRunner, tmp_path: Path
+    connection: Connection, database_url: str, run: InProcessRunner, tmp_path: Path
 ) -> None:
     def list_advice(**patterns: str) -> list[str]:
         table = '[destinations.{}]\nurl = "https://a.example/"\nsecrets = []\nevents = ["{}"]\n'
@@ -334,42 +333,3 @@ def test_doctor_and_check_warn_about_a_rename_in_the_file(
     assert len(check_renamed_destinations(connection, load_settings(database_url=database_url))) == 1
     run(*RENAME)
     assert list_advice(sap="*", crm="*") == []
-
-
-@pytest.mark.slow
-def test_a_rename_under_traffic_sends_each_event_once_and_in_order(pipeline: EventPipeline) -> None:
-    deployment, receiver = pipeline.deployment, pipeline.receiver
-    url = f"plain://127.0.0.1:{receiver.port}/erp"
-
-    def start(name: str) -> list[Any]:
-        pipeline.write_destinations(**{name: {"url": url, "backfill": True}}, crm={})
-        return [deployment.start_relay(), deployment.start_worker()]
-
-    def emit_and_wait_for_crm() -> None:
-        pipeline.emit(entities=10)
-        deployment.wait_until(lambda: pipeline.all_accepted("crm"))
-
-    old_processes = start("erp")
-    emit_and_wait_for_crm()
-    assert pipeline.run("pause", "destination", "sap", "--reason", "test").code == 0
-    start("sap")
-    emit_and_wait_for_crm()
-    for process in old_processes:
-        process.terminate()
-        process.wait()
-    emit_and_wait_for_crm()
-
-    pipeline.emit(entities=10)
-    deployment.wait_until(lambda: pipeline.run(*RENAME).code == 0)
-    emit_and_wait_for_crm()
-    assert pipeline.run("resume", "destination", "sap").code == 0
-    start("erp")
-    deployment.wait_until(lambda: deployment.query(f"SELECT 1 FROM {EVENTS.table} WHERE destination = 'erp'"))
-    emit_and_wait_for_crm()
-
-    deployment.wait_until(
-        lambda: not deployment.query(f"SELECT 1 FROM {EVENTS.table} WHERE destination = 'sap' AND sent_at IS NULL")
-    )
-    for name in ("erp", "crm"):
-        assert receiver.list_sequences(name) == {f"order/{n}": [1, 2, 3, 4, 5, 6] for n in range(1, 11)}
-        assert len(receiver.requests[name]) == 60

@@ -26,9 +26,9 @@ from outbox_mail.operations.privacy.erase_events import erase_entity_events
 from outbox_mail.outbox.holds.circuit_breaker import lock_circuit
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.waiting import wait_until
 from tests.logins import build_role_url
+from tests.support.commands import InProcessRunner
 from tests.support.event_routes import File, configure, emit_and_route, set_workers
 
 Connection = psycopg.Connection[Any]
@@ -39,8 +39,8 @@ ERP, CRM = configure("erp"), configure("crm")
 
 
 @pytest.fixture
-def run(database_url: str) -> CommandRunner:
-    return CommandRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url), USER="ayse")
+def run(database_url: str) -> InProcessRunner:
+    return InProcessRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url), USER="ayse")
 
 
 @pytest.fixture
@@ -97,7 +97,7 @@ def test_a_route_registered_during_a_round_misses_nothing(
 
 def test_maintenance_and_after_failure_follow_the_running_processes(connection: Connection) -> None:
     old = configure("erp", after_failure="skip")
-    new = configure("erp", maintenance=(parse_maintenance_window("Sun 02:00 to 04:00 UTC"),))
+    new = configure("erp", maintenance=(parse_maintenance_window("2199-01-01 02:00-04:00 UTC"),))
     for files, strict in (([old], False), ([old, new], True), ([old], False)):
         set_workers(connection, *files)
         emit_and_route(connection)
@@ -118,7 +118,7 @@ def test_dead_letters_are_released_once_every_process_skips(connection: Connecti
 
 
 def test_a_removed_destination_collects_events_until_it_is_retired(
-    connection: Connection, run: CommandRunner, crm_file: Path
+    connection: Connection, run: InProcessRunner, crm_file: Path
 ) -> None:
     set_workers(connection, ERP | CRM, ERP)
     emit_and_route(connection)
@@ -130,7 +130,7 @@ def test_a_removed_destination_collects_events_until_it_is_retired(
     assert list_held(connection, "breaker") == {"crm"}
     # A worker that is shutting down may still report a failure, for which the policy needs a complete circuit.
     circuit = lock_circuit(connection, EVENTS, "crm")
-    assert circuit.probe_at == pytest.approx(circuit.opened_at + circuit.probe_seconds, abs=1)
+    assert circuit.probe_at == pytest.approx(circuit.opened_at + circuit.probe_seconds, abs=0.001)
     assert "destination_missing" in run("events", "status", "--json").out
     assert "held" in run("events", "status").out
     assert run("events", "retire", "crm", *CONFIRMED, OUTBOX_MAIL_DESTINATIONS=str(crm_file)).code == 2
@@ -153,7 +153,7 @@ def test_retiring_keeps_a_route_that_came_into_use_after_the_preview(connection:
 
 
 def test_doctor_reports_differing_files_and_leftover_routes(
-    connection: Connection, database_url: str, run: CommandRunner, crm_file: Path
+    connection: Connection, database_url: str, run: InProcessRunner, crm_file: Path
 ) -> None:
     def list_warnings(*files: File, local: str = "") -> set[str]:
         set_workers(connection, *files)
@@ -328,7 +328,7 @@ def test_a_gap_without_backfill_is_logged(connection: Connection, caplog: pytest
 
 @pytest.mark.parametrize("action", ["requeue", "skip"])
 def test_events_cancelled_after_retirement_block_until_an_operator_decides(
-    connection: Connection, database_url: str, run: CommandRunner, action: str
+    connection: Connection, database_url: str, run: InProcessRunner, action: str
 ) -> None:
     blocking = "SELECT entity_id FROM outbox_event_deliveries WHERE status = 'FAILED' AND blocks"
     set_workers(connection, CRM)
@@ -346,7 +346,7 @@ def test_events_cancelled_after_retirement_block_until_an_operator_decides(
     assert connection.execute(blocking).fetchall() == []
 
 
-def test_a_replay_warns_if_it_would_reorder(connection: Connection, run: CommandRunner, crm_file: Path) -> None:
+def test_a_replay_warns_if_it_would_reorder(connection: Connection, run: InProcessRunner, crm_file: Path) -> None:
     def replay(*arguments: str) -> int:
         result = run("events", "replay", "crm", *arguments, *CONFIRMED, OUTBOX_MAIL_DESTINATIONS=str(crm_file))
         assert ("warning" in result.err) == bool(result.json["out_of_order"])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -22,12 +21,13 @@ from outbox_mail.embedded import ports
 from outbox_mail.errors import ConfigurationError, ErrorClass, FailureScope, ProviderError, TransactionAbortedError
 from outbox_mail.events import Inbox, consumer
 from outbox_mail.events.consumers import Consumer
+from outbox_mail.events.destinations import transactions
 from outbox_mail.events.destinations.event_loop import run_on_shared_loop
 from outbox_mail.events.destinations.python import PythonDestination
 from outbox_mail.events.event import Event
 from outbox_mail.outbox.write.drivers import Statement, make_statement_runner, run_statement_async
 from tests.handles import ASYNC_HANDLES, HANDLES, Handle, django_connection, driver_url, psycopg_connection
-from tests.support.consumers import SECRET, capture_failure, send_event, sign_request
+from tests.support.consumers import SECRET, ManualDeadline, capture_failure, send_event, sign_request
 from tests.support.proxy import Proxy
 
 NOT_COMMITTED = ("consumer_not_committed", ErrorClass.TRANSIENT)
@@ -330,22 +330,25 @@ def test_an_async_consumer_is_cancelled_at_the_deadline(make_destination: Make, 
 
 @pytest.mark.parametrize("code", ["timeout", "consumer_error"])
 def test_an_overrun_is_blamed_on_its_event_and_never_overlaps_a_retry(
-    make_destination: Make, make_event: Any, duplicate_counts: Any, code: str
+    make_destination: Make, make_event: Any, duplicate_counts: Any, monkeypatch: pytest.MonkeyPatch, code: str
 ) -> None:
+    # The rollback happens after the deadline, and must not time out on a slow server.
+    monkeypatch.setattr(transactions, "_GRACE_SECONDS", 60)
     started, finish, calls = threading.Event(), threading.Event(), []
 
     def slow(event: Event, connection: Any) -> None:
-        calls.append(time.monotonic())
+        calls.append(event.id)
         started.set()
-        finish.wait(20)
+        finish.wait(60)
         if code == "consumer_error":
             raise KeyError
 
-    destination, event = make_destination(slow), make_event(7)
+    destination, event, deadline = make_destination(slow), make_event(7), ManualDeadline.after(3600)
     with ThreadPoolExecutor(1) as threads:
-        first = threads.submit(send_event, destination, event, 1)
-        assert started.wait(20)
-        assert capture_failure(destination, event, seconds=1.6) == TIMEOUT
+        first = threads.submit(destination.send, event, deadline)
+        assert started.wait(60)
+        deadline.expire(seconds_ago=1)
+        assert capture_failure(destination, event, seconds=0.5) == TIMEOUT
         finish.set()
 
     error = first.exception()

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import subprocess
-import sys
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -18,9 +16,9 @@ from outbox_mail.errors import ConfigurationError, EventVersionError, InvalidReq
 from outbox_mail.events import Inbox
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.tables import inbox_metadata
-from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.waiting import wait_until
 from tests.handles import ASYNC_HANDLES, HANDLES, Handle, django_connection, driver_url
+from tests.support.commands import InProcessRunner
 from tests.support.consumers import SECRET, sign_request
 
 
@@ -174,16 +172,9 @@ def test_invalid_arguments_are_rejected(inbox: Inbox, make_event: Any, finance: 
     assert caught.value.field == "body"
 
 
-def test_inbox_imports_no_driver_or_service_dependency() -> None:
-    heavy = "celery kombu redis psycopg psycopg2 sqlalchemy pydantic msgspec httptools"
-    code = f"import sys, outbox_mail.events; print([name for name in '{heavy}'.split() if name in sys.modules])"
-
-    assert subprocess.check_output([sys.executable, "-c", code], text=True).strip() == "[]"
-
-
 def test_command_prints_inbox_ddl(inbox: Inbox, finance: psycopg.Connection[Any], make_event: Any) -> None:
     finance.execute("DROP TABLE outbox_inbox")
-    printed = CommandRunner()("events", "inbox").out
+    printed = InProcessRunner()("events", "inbox").out
 
     for _ in range(2):
         finance.execute(printed)

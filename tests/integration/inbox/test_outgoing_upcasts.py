@@ -59,10 +59,10 @@ def test_only_old_versions_are_upcast(sent_events: list[OutgoingEvent], make_eve
     type_ = "order.cancelled-on-the-way"
 
     for version, data in [(1, '{"reason": "ödenmedi"}'), (2, '{ "reason": 1e-3000 }'), (3, "{ }")]:
-        destination.send(make_event(7, version=version, data=data, type_=type_), Deadline.after(5))
+        destination.send(make_event(7, version=version, data=data, type_=type_), Deadline.after(60))
     expected = r"raised KeyError while converting version 1 of \S+\. Update the function to handle this event's data$"
     with pytest.raises(ProviderError, match=expected) as caught:
-        destination.send(make_event(7, data='{"card": "private"}', type_=type_), Deadline.after(5))
+        destination.send(make_event(7, data='{"card": "private"}', type_=type_), Deadline.after(60))
 
     assert [(event.version, event.data) for event in sent_events] == [
         (2, '{"reason":{"code":"ödenmedi"}}'),

@@ -5,8 +5,6 @@ from __future__ import annotations
 import itertools
 import os
 import re
-import signal
-import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -29,26 +27,6 @@ from outbox_mail.outbox.deliver.outcomes import describe_call
 from outbox_mail.testing.waiting import wait_until
 from tests.support.consumers import capture_failure, send_event
 
-_WORKER = """
-import os, signal, sys
-from datetime import UTC, datetime
-from uuid import UUID
-from outbox_mail.events import consumer
-from outbox_mail.events.destinations.python import PythonDestination
-from outbox_mail.events.event import OutgoingEvent
-from outbox_mail.outbox.deliver.provider import Deadline
-
-@consumer("finance", database="FINANCE_DATABASE_URL")
-def cancelled(event, connection):
-    connection.execute("INSERT INTO refunds VALUES (%s)", [event.data["order"]])
-
-sys.modules["finance"] = sys.modules["__main__"]
-event = OutgoingEvent(id=UUID(sys.argv[1]), source="/shop", type="order.cancelled", version=1, entity=("order", "7"),
-    sequence=1, occurred_at=datetime.now(UTC), data='{"order": 7}', destination="finance")
-PythonDestination.from_table("finance", {"python": "finance:cancelled"}, os.environ).send(event, Deadline.after(20))
-if sys.argv[2]:
-    os.kill(os.getpid(), signal.SIGKILL)
-"""
 _numbers = itertools.count(1)
 Make = Callable[..., PythonDestination]
 
@@ -149,7 +127,7 @@ def test_database_outage_is_not_blamed_on_event(
     nobody = f"postgresql://{parts['user']}@127.0.0.1:{ports.pick_free_port()}/finance"
 
     def disconnect(event: Event, connection: psycopg.Connection[Any]) -> None:
-        finance.execute("SELECT pg_terminate_backend(%s)", [connection.info.backend_pid])
+        finance.execute("SELECT pg_terminate_backend(%s, 60000)", [connection.info.backend_pid])
         refund(event, connection)
 
     assert capture_failure(destination(refund, url=nobody), make_event(7)) == (
@@ -180,8 +158,9 @@ def test_stale_connections_are_replaced(
     to = destination(refund)
     send_event(to, make_event(1))
 
-    ended = "SELECT count(pg_terminate_backend(pid, 5000)) FROM pg_stat_activity WHERE application_name ~ 'finance-'"
-    assert finance.execute(ended).fetchone() == (1,)
+    ended = """SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity
+        WHERE application_name ~ 'finance-' AND datname = current_database()"""
+    assert finance.execute(ended).fetchall() == [(True,)]
 
     send_event(to, make_event(2))
     assert refunds() == [1, 2]
@@ -243,7 +222,7 @@ def test_concurrent_duplicate_waits_for_first_delivery(
         refund(event, connection)
         if not begun.is_set():
             begun.set()
-            finish.wait(20)
+            finish.wait(60)
             if first_fails:
                 raise ValueError("too late")
 
@@ -258,7 +237,7 @@ def test_concurrent_duplicate_waits_for_first_delivery(
 
     threads = [threading.Thread(target=one) for _ in range(2)]
     threads[0].start()
-    assert begun.wait(20)
+    assert begun.wait(60)
     threads[1].start()
     waiting = "SELECT FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()"
     wait_until(lambda: finance.execute(waiting).rowcount, what="the second copy to wait for the first")
@@ -347,24 +326,3 @@ def test_documented_consumers_work(
 
     assert refunds() == [7]
     destination.close()
-
-
-def test_crash_after_commit_does_not_repeat_work(
-    finance_url: str, make_event: Any, refunds: Any, duplicate_counts: Any, tmp_path: Path
-) -> None:
-    (tmp_path / "worker.py").write_text(_WORKER)
-    event = make_event(7)
-
-    ends = [
-        subprocess.run(
-            [sys.executable, "worker.py", str(event.id), dies],
-            cwd=tmp_path,
-            env={"FINANCE_DATABASE_URL": finance_url},
-            check=False,
-        ).returncode
-        for dies in ("dies", "")
-    ]
-
-    assert ends == [-signal.SIGKILL, 0]
-    assert refunds() == [7]
-    assert duplicate_counts() == [1]

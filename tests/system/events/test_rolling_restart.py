@@ -83,7 +83,6 @@ def test_a_backfill_precedes_the_live_events_of_each_entity(pipeline: EventPipel
         assert pipeline.receiver.list_sequences(name) == {f"order/{n}": [1, 2] for n in range(1, 11)}
 
 
-@pytest.mark.slow
 def test_a_returning_destination_receives_the_gap_before_newer_events(pipeline: EventPipeline) -> None:
     deployment = pipeline.deployment
     pipeline.write_destinations(erp={}, crm={})

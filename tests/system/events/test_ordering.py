@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from tests.integration.events.conftest import EventPipeline
+from tests.integration.events.conftest import DeliveryCounts, EventPipeline
 
 
 def test_order_survives_failures_and_concurrent_processes(pipeline: EventPipeline) -> None:
@@ -37,10 +37,13 @@ def test_dead_letter_blocks_only_its_entity_and_destination(pipeline: EventPipel
     pipeline.emit(entities=5, each=4)
 
     pipeline.deployment.wait_until(
-        lambda: pipeline.all_accepted("bus") and pipeline.count_deliveries("erp") == (20, 17, 2, 1)
+        lambda: (
+            pipeline.all_accepted("bus")
+            and pipeline.count_deliveries("erp") == DeliveryCounts(emitted=20, accepted=17, waiting=2, dead=1)
+        )
     )
     pipeline.deployment.wait_until(lambda: pipeline.count_deliveries("crm").accepted == 19)
-    assert pipeline.count_deliveries("erp") == (20, 17, 2, 1)
+    assert pipeline.count_deliveries("erp") == DeliveryCounts(emitted=20, accepted=17, waiting=2, dead=1)
     assert pipeline.receiver.list_sequences("erp")["order/3"] == [1]
     assert pipeline.receiver.list_sequences("crm")["order/3"] == [1, 3, 4]
     pipeline.assert_nothing_is_lost()
@@ -71,7 +74,12 @@ def test_switching_to_skip_releases_old_dead_letters(pipeline: EventPipeline) ->
     old = [pipeline.deployment.start_relay(), pipeline.deployment.start_worker()]
     pipeline.emit(each=4)
     pipeline.deployment.wait_until(
-        lambda: pipeline.count_deliveries("erp") == pipeline.count_deliveries("crm") == (4, 0, 3, 1), 90
+        lambda: (
+            pipeline.count_deliveries("erp")
+            == pipeline.count_deliveries("crm")
+            == DeliveryCounts(emitted=4, accepted=0, waiting=3, dead=1)
+        ),
+        90,
     )
     for process in old:
         process.terminate()
@@ -82,6 +90,8 @@ def test_switching_to_skip_releases_old_dead_letters(pipeline: EventPipeline) ->
     pipeline.deployment.start_worker()
 
     # The third event was routed before the switch and fails after it.
-    pipeline.deployment.wait_until(lambda: pipeline.count_deliveries("crm") == (4, 2, 0, 2), 90)
+    pipeline.deployment.wait_until(
+        lambda: pipeline.count_deliveries("crm") == DeliveryCounts(emitted=4, accepted=2, waiting=0, dead=2), 90
+    )
     assert pipeline.receiver.list_sequences("crm") == {"order/1": [2, 4]}
-    assert pipeline.count_deliveries("erp") == (4, 0, 3, 1)
+    assert pipeline.count_deliveries("erp") == DeliveryCounts(emitted=4, accepted=0, waiting=3, dead=1)

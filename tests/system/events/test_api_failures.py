@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Any, NamedTuple
 from uuid import uuid4
+
+from psycopg.rows import namedtuple_row
 
 from outbox_mail import emit
 from outbox_mail.events.destination_status import DestinationState, list_destination_statuses
@@ -22,10 +25,17 @@ deadline_seconds = 4
 """
 
 
+class Delivery(NamedTuple):
+    status: str
+    attempt_count: int
+    error_code: str | None
+
+
 def test_failures_affect_only_their_own_event(deployment, connection, server, tmp_path) -> None:
-    def fetch_deliveries() -> dict[str, tuple]:
+    def fetch_deliveries() -> dict[str, Any]:
         sql = "SELECT type, status, attempt_count, error_code, history::text FROM outbox_event_deliveries"
-        return {row[0].removeprefix("order."): row[1:] for row in deployment.query(sql)}
+        rows = connection.cursor(row_factory=namedtuple_row).execute(sql)
+        return {row.type.removeprefix("order."): row for row in rows}
 
     def is_settled() -> bool:
         # A 404 fails an event only while other events succeed.
@@ -33,8 +43,8 @@ def test_failures_affect_only_their_own_event(deployment, connection, server, tm
         rows = {kind: row for kind, row in fetch_deliveries().items() if kind in kinds}
         return (
             len(rows) == len(kinds)
-            and rows["missing"][0] == "FAILED"
-            and all(status == "SENT" or attempts for status, attempts, *_ in rows.values())
+            and rows["missing"].status == "FAILED"
+            and all(row.status == "SENT" or row.attempt_count for row in rows.values())
         )
 
     server.api.respond = lambda request: Reply(404) if "missing" in request.path else Reply(200, {"id": "SO-1"})
@@ -50,22 +60,22 @@ def test_failures_affect_only_their_own_event(deployment, connection, server, tm
     deployment.wait_until(is_settled)
 
     found = fetch_deliveries()
-    assert found["placed"][0] == found["throttled"][0] == "SENT"
-    assert found["throttled"][1] == found["placed"][1]
-    assert "retry_later" in found["throttled"][3]
-    assert found["missing"][0] == "FAILED"
-    assert found["missing"][2] == "http_404"
-    assert "ran past its deadline" in found["slow"][3]
-    assert "no tax code for Atlantis" in found["broken"][3]
+    assert found["placed"].status == found["throttled"].status == "SENT"
+    assert found["throttled"].attempt_count == found["placed"].attempt_count
+    assert "retry_later" in found["throttled"].history
+    assert found["missing"].status == "FAILED"
+    assert found["missing"].error_code == "http_404"
+    assert "ran past its deadline" in found["slow"].history
+    assert "no tax code for Atlantis" in found["broken"].history
     assert not deployment.query("SELECT FROM outbox_event_deliveries WHERE type = 'order.other' AND attempt_count > 0")
     assert "/order.slow" not in [request.path for request in server.seen]
 
 
 def test_postponed_event_waits_alone_and_uses_no_attempt(deployment, connection, server, tmp_path) -> None:
-    def fetch_deliveries(entity_id: str) -> list[tuple]:
+    def fetch_deliveries(entity_id: str) -> list[Delivery]:
         sql = """SELECT d.status, d.attempt_count, d.error_code FROM outbox_event_deliveries d
             JOIN outbox_events e ON e.id = d.event_id WHERE e.entity_id = %s ORDER BY d.type"""
-        return connection.execute(sql, [entity_id]).fetchall()
+        return [Delivery(*row) for row in connection.execute(sql, [entity_id])]
 
     path = tmp_path / "destinations.toml"
     path.write_text(FILE.format(url=server.url))
@@ -74,7 +84,7 @@ def test_postponed_event_waits_alone_and_uses_no_attempt(deployment, connection,
     deployment.start_worker()
     emit(connection, "order.locked", {"seconds": 3000}, entity=("order", "locked"))
     emit(connection, "order.paid", {}, entity=("order", "locked"))
-    postponed = ("PENDING", 0, "event_postponed")
+    postponed = Delivery("PENDING", attempt_count=0, error_code="event_postponed")
     deployment.wait_until(lambda: postponed in fetch_deliveries("locked"))
 
     emit(connection, "order.locked", {"seconds": 0.2}, entity=("order", "briefly locked"))
@@ -83,8 +93,11 @@ def test_postponed_event_waits_alone_and_uses_no_attempt(deployment, connection,
 
     # A pause of the destination would outlast the test.
     deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 31, "PENDING": 2})
-    assert fetch_deliveries("locked") == [postponed, ("PENDING", 0, None)]
-    assert fetch_deliveries("briefly locked")[0][:2] == fetch_deliveries("0")[0][:2]
+    assert fetch_deliveries("locked") == [postponed, Delivery("PENDING", attempt_count=0, error_code=None)]
+    [briefly_locked] = fetch_deliveries("briefly locked")
+    [ordinary] = fetch_deliveries("0")
+    assert briefly_locked.status == ordinary.status
+    assert briefly_locked.attempt_count == ordinary.attempt_count
     assert deployment.query("SELECT FROM outbox_event_holds WHERE kind = 'breaker'") == []
 
 

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
-from outbox_mail.testing.command import CommandRunner
-from tests.integration.events.conftest import EventPipeline
+from tests.integration.events.conftest import DeliveryCounts, EventPipeline
+from tests.support.commands import InProcessRunner
 
 REASON = ("--reason", "fixed", "--yes", "--json")
 
 
 def run_events_command(pipeline: EventPipeline, *arguments: str) -> Any:
     """Run an ``outbox-mail events`` subcommand and return its result."""
-    return CommandRunner(**pipeline.deployment.environment, USER="ayse")("events", *arguments, *REASON).json
+    return InProcessRunner(**pipeline.deployment.environment, USER="ayse")("events", *arguments, *REASON).json
 
 
 def test_requeue_and_skip_preserve_order(pipeline: EventPipeline) -> None:
@@ -24,13 +24,17 @@ def test_requeue_and_skip_preserve_order(pipeline: EventPipeline) -> None:
     pipeline.deployment.start_relay()
     pipeline.deployment.start_worker()
     pipeline.emit(entities=3, each=4)
-    pipeline.deployment.wait_until(lambda: pipeline.count_deliveries("erp") == (12, 6, 4, 2))
+    pipeline.deployment.wait_until(
+        lambda: pipeline.count_deliveries("erp") == DeliveryCounts(emitted=12, accepted=6, waiting=4, dead=2)
+    )
 
     run_events_command(pipeline, "skip", "--entity", "order:3")
     refused.clear()
     assert len(run_events_command(pipeline, "requeue", "--entity", "order:2", "--first")["done"]) == 1
 
-    pipeline.deployment.wait_until(lambda: pipeline.count_deliveries("erp") == (12, 11, 0, 1))
+    pipeline.deployment.wait_until(
+        lambda: pipeline.count_deliveries("erp") == DeliveryCounts(emitted=12, accepted=11, waiting=0, dead=1)
+    )
     assert pipeline.receiver.list_sequences("erp") == {
         "order/1": [1, 2, 3, 4],
         "order/2": [1, 2, 3, 4],

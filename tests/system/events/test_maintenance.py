@@ -11,7 +11,7 @@ import pytest
 
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.holds.pause_resume import pause, resume
-from tests.integration.events.conftest import EventPipeline
+from tests.integration.events.conftest import DeliveryCounts, EventPipeline
 
 
 def schedule_maintenance(pipeline: EventPipeline, *, starts: float, lasts: float) -> tuple[float, float]:
@@ -63,7 +63,7 @@ def test_events_are_held_until_maintenance_ends(pipeline: EventPipeline) -> None
         time.sleep(0.4)
 
     pipeline.deployment.wait_until(lambda: pipeline.all_accepted("erp", "bus"), 60)
-    assert [times for times in asked if times[1] > starts_at and times[0] < ends_at] == []
+    assert [began_at for began_at, ended_at in asked if ended_at > starts_at and began_at < ends_at] == []
     assert is_in_order(pipeline, "erp")
     pipeline.assert_nothing_is_lost()
     assert_no_failed_attempts(pipeline)
@@ -113,7 +113,7 @@ def test_configured_window_applies_from_startup_until_resumed(pipeline: EventPip
     pipeline.deployment.start_worker()
     pipeline.deployment.wait_until(lambda: pipeline.all_accepted("bus"))
     assert pipeline.receiver.requests["erp"] == []
-    assert pipeline.count_deliveries("erp") == (15, 0, 15, 0)
+    assert pipeline.count_deliveries("erp") == DeliveryCounts(emitted=15, accepted=0, waiting=15, dead=0)
 
     with psycopg.connect(pipeline.deployment.database_url, autocommit=True) as connection:
         resume(connection, "provider", "erp", outbox=EVENTS)

@@ -10,9 +10,9 @@ import psycopg
 import pytest
 
 from outbox_mail import emit
-from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.deployment import Deployment
 from tests.integration.inbox.receiver_process import SECRET, ReceiverProcess, read_snippet
+from tests.support.commands import InProcessRunner
 
 _FINANCE = """
 import os
@@ -105,7 +105,7 @@ def test_consumer_processes_once_despite_crashes_and_replay(
     once_more = duplicate_counts()
     assert sum(once_more) >= 1
 
-    replay = CommandRunner(**deployment.environment)
+    replay = InProcessRunner(**deployment.environment)
     ran = replay(
         "events", "replay", "finance", "--since", "1d", "--reason", "a test", "--by", "ayse", "--yes", "--json"
     )
@@ -144,7 +144,7 @@ def test_http_receiver_processes_each_event_once(
     once_more = duplicate_counts()
     assert sum(once_more) >= 1
 
-    assert CommandRunner(**deployment.environment)(*_REPLAY).json["replayed"] == 20
+    assert InProcessRunner(**deployment.environment)(*_REPLAY).json["replayed"] == 20
     deployment.wait_until(lambda: deployment.query(_IS_DONE) == [(0,)])
     receiver.stop()
 
@@ -240,9 +240,14 @@ def test_slow_and_uncommitted_calls_use_attempt_and_back_off(
     emit(connection, "order.returned", {"order": 21}, entity=("order", 21))
     deployment.wait_until(lambda: deployment.query(settled) == [(41,)])
 
-    assert deployment.query(
-        """SELECT entity_id, status, attempt_count, error_code, due_at > now() + interval '5 minutes'
+    unsent = deployment.query(
+        """SELECT entity_id, error_code, status, attempt_count, due_at > now() + interval '5 minutes'
             FROM outbox_event_deliveries WHERE status <> 'SENT' ORDER BY 1"""
-    ) == [("1", "PENDING", 1, "consumer_not_committed", True), ("21", "PENDING", 1, "timeout", True)]
+    )
+    assert [(order, code) for order, code, *_ in unsent] == [("1", "consumer_not_committed"), ("21", "timeout")]
+    for _, _, status, attempt_count, is_backing_off in unsent:
+        assert status == "PENDING"
+        assert attempt_count == 1
+        assert is_backing_off
     assert deployment.query("SELECT * FROM outbox_event_holds WHERE kind = 'breaker'") == []
     assert refunds() == cancelled_orders[1:] + [100 + order for order in cancelled_orders]

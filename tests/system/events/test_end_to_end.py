@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.integration.events.conftest import EventPipeline
+from tests.integration.events.conftest import DeliveryCounts, EventPipeline
 
 
 def test_destinations_receive_matching_events(pipeline: EventPipeline) -> None:
@@ -31,7 +31,7 @@ def test_events_are_delivered_without_broker(pipeline: EventPipeline) -> None:
 
     pipeline.deployment.wait_until(lambda: pipeline.all_accepted("erp", "finance"))
     assert pipeline.receiver.list_sequences("erp") == {f"order/{n}": [1, 2, 3, 4, 5] for n in range(1, 51)}
-    assert pipeline.count_deliveries("finance") == (50, 50, 0, 0)
+    assert pipeline.count_deliveries("finance") == DeliveryCounts(emitted=50, accepted=50, waiting=0, dead=0)
 
 
 def test_restored_destination_receives_missed_events(pipeline: EventPipeline) -> None:

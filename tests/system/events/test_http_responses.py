@@ -9,7 +9,7 @@ import pytest
 
 from outbox_mail.testing.apis.server import ApiServer, FakeApi, ReceivedRequest, Reply
 from tests.circuits import use_default_settings
-from tests.integration.events.conftest import EventPipeline
+from tests.integration.events.conftest import DeliveryCounts, EventPipeline
 
 _HOLD = "SELECT error_code, error_class FROM outbox_event_holds WHERE kind = 'breaker' AND until IS NULL"
 _ATTEMPTS = "SELECT max(attempt_count) FROM outbox_event_deliveries"
@@ -89,7 +89,10 @@ def test_retry_after_is_respected(pipeline: EventPipeline) -> None:
     # The response to a request that was already in flight extends the pause.
     lasts = """SELECT error_code, probe_at >= created_at + interval '599.9 s', probe_at <= now() + interval '600 s'
         FROM outbox_event_holds WHERE kind = 'breaker' AND until IS NULL"""
-    assert pipeline.deployment.query(lasts) == [("http_429", True, True)]
+    [(error_code, is_long_enough, is_short_enough)] = pipeline.deployment.query(lasts)
+    assert error_code == "http_429"
+    assert is_long_enough
+    assert is_short_enough
     assert pipeline.deployment.query(_ATTEMPTS) == [(0,)]
 
 
@@ -101,7 +104,9 @@ def test_persistent_404_does_not_block_other_entities(pipeline: EventPipeline) -
     pipeline.deployment.wait_until(lambda: pipeline.deployment.query(_HOLD))
     pipeline.emit(entities=5, first=2)
 
-    pipeline.deployment.wait_until(lambda: pipeline.count_deliveries("erp") == (7, 5, 2, 0))
+    pipeline.deployment.wait_until(
+        lambda: pipeline.count_deliveries("erp") == DeliveryCounts(emitted=7, accepted=5, waiting=2, dead=0)
+    )
 
 
 @pytest.mark.parametrize("status", [404, 502, 503])
@@ -130,8 +135,9 @@ def test_persistently_throttled_event_backs_off(pipeline: EventPipeline) -> None
 
     def send_healthy_event_and_check() -> bool:
         pipeline.emit(first=2)
-        waits = "SELECT due_at > now() + interval '500 s', attempt_count FROM outbox_event_deliveries"
-        return pipeline.deployment.query(f"{waits} WHERE entity_id = '1'") == [(True, 0)]
+        backing_off = """SELECT FROM outbox_event_deliveries
+            WHERE entity_id = '1' AND due_at > now() + interval '500 s' AND attempt_count = 0"""
+        return len(pipeline.deployment.query(backing_off)) == 1
 
     pipeline.deployment.wait_until(send_healthy_event_and_check)
 
@@ -146,7 +152,9 @@ def test_invalid_events_do_not_block_valid_ones(pipeline: EventPipeline) -> None
     pipeline.deployment.wait_until(lambda: pipeline.count_deliveries("erp").dead == 20)
     pipeline.emit(entities=20, first=21)
 
-    pipeline.deployment.wait_until(lambda: pipeline.count_deliveries("erp") == (40, 20, 0, 20))
+    pipeline.deployment.wait_until(
+        lambda: pipeline.count_deliveries("erp") == DeliveryCounts(emitted=40, accepted=20, waiting=0, dead=20)
+    )
     assert pipeline.deployment.query(_HOLD) == []
 
 
