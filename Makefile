@@ -14,7 +14,10 @@ endif
 RUN := .venv/bin/python
 ARGS ?=
 export CHECKOUT := $(CURDIR)
+# Many images set this, which would make every process compile the modules that it imports again.
+unexport PYTHONDONTWRITEBYTECODE
 
+PINS := requirements/dev.txt
 EXTRAS_demo := service,http,flower,console,embedded
 EXTRAS_dev := dev
 EXTRAS_docs := docs
@@ -26,15 +29,17 @@ ifneq ($(shell cat .venv/.checkout 2>/dev/null),$(CURDIR))
 $(shell rm -f .venv/.installed-*)
 endif
 
-.PHONY: help demo check test slow matrix simulate soak bench lint platforms docs format lock clean
+.PHONY: help demo check test slow test-all coverage matrix simulate soak bench lint platforms docs format lock clean
 .DELETE_ON_ERROR:
 
 help:
 	@echo 'make demo    run the end-to-end demo until Ctrl-C   ARGS="--orders 200 --exit"'
 	@echo 'make check   run lint, unit and contract tests (about a minute)'
-	@echo 'make test    run the tests, with a private PostgreSQL and Redis   ARGS="tests/unit -x"'
-	@echo 'make slow    run the slowest fault, mutation and old-release tests'
-	@echo 'make matrix  test on other Python versions and on the minimum dependency versions'
+	@echo 'make test    run the first tier of tests, with a private PostgreSQL and Redis   ARGS="tests/unit -x"'
+	@echo 'make slow    run the second tier: services, browsers, faults and old releases   ARGS="-k tryton"'
+	@echo 'make test-all  run both tiers'
+	@echo 'make coverage  report the line and branch coverage of each tier   TIERS=test for the first alone'
+	@echo 'make matrix  test on other Python versions, and on the minimum and newest dependency versions'
 	@echo 'make simulate  check the failure policy in new random scenarios   ARGS="--seconds 60 --seed 7"'
 	@echo 'make soak    inject random faults under email and event load   ARGS="--seconds 60 --seed 7 --json"'
 	@echo 'make bench   benchmark against comparable projects   ARGS="relay --json"; names: ARGS=--help'
@@ -42,30 +47,49 @@ help:
 	@echo 'make platforms  run mypy for macOS and Windows'
 	@echo 'make docs    build the manual in .state/docs and check its links'
 	@echo 'make format  format the code and apply automatic ruff fixes'
-	@echo 'make lock    pin the image'\''s packages from pyproject.toml   ARGS="--upgrade" for the newest'
+	@echo 'make lock    pin the packages for development and the image   ARGS="--upgrade" for the newest'
 	@echo 'make clean   remove .venv, .state and the caches'
 
 demo: .venv/.installed-demo
 	@exec $(RUN) -m examples.demo $(ARGS)
 
-# Distribute by file, in the order set by tests/conftest.py, so that shared fixtures are built once. Many images set
-# PYTHONDONTWRITEBYTECODE, which would make each of the hundreds of test subprocesses recompile the package.
-TESTS := unset PYTHONDONTWRITEBYTECODE; exec $(RUN) -m pytest --dist=loadfile --no-loadscope-reorder
+# Distribute by file, in the order set by tests/conftest.py, so that shared fixtures are built once.
+PYTEST := $(RUN) -m pytest
+TESTS := exec $(PYTEST) --dist=loadfile --no-loadscope-reorder
+# The first tier is `testpaths` in pyproject.toml. A path in ARGS replaces either list.
+SECOND_TIER := $(addprefix tests/,acceptance docs examples fault hostile live plan simulation system)
 
 check: lint
-	@$(TESTS) --numprocesses=2 --quiet -m 'not matrix' tests/unit tests/contract $(ARGS)
+	@$(TESTS) --numprocesses=2 --quiet tests/unit tests/contract $(ARGS)
 
-# Six processes suit two cores: each has its own servers, and the longest tests mostly wait.
+# Each process has its own servers. Use more processes than cores, because tests also wait.
 test: .venv/.installed-dev
-	@$(TESTS) --numprocesses=6 -m 'not matrix and not slow' $(ARGS)
+	@$(TESTS) --numprocesses=3 -m 'not matrix' $(ARGS)
+
+slow: .venv/.installed-dev
+	@$(TESTS) --numprocesses=5 -m 'not matrix' --override-ini 'testpaths=$(SECOND_TIER)' $(ARGS)
+
+# These are not prerequisites, because make --jobs would run them concurrently.
+test-all:
+	@$(MAKE) --no-print-directory test
+	@$(MAKE) --no-print-directory slow
+
+TIERS := test slow
+COVERAGE_FOLDER := .state/coverage
+
+# Report the coverage even if a test fails, and then fail.
+coverage: .venv/.installed-dev
+	@rm -rf $(COVERAGE_FOLDER)
+	@status=0; \
+	for tier in $(TIERS); do \
+		$(MAKE) --no-print-directory $$tier \
+			PYTEST="$(RUN) -m coverage run --data-file=$(COVERAGE_FOLDER)/$$tier/data -m pytest" || status=1; \
+	done; \
+	$(RUN) -m tests.support.coverage_report $(COVERAGE_FOLDER) $(TIERS) && exit $$status
 
 # Name the files, because collecting the whole suite in each process is slow.
 matrix: .venv/.installed-dev
 	@$(TESTS) --numprocesses=3 --dist=load -m matrix $$(grep -rlF --include='test_*.py' mark.matrix tests) $(ARGS)
-
-# Tests with the same xdist_group share a costly fixture, and so run in one process.
-slow: .venv/.installed-dev
-	@$(TESTS) --numprocesses=4 --dist=loadgroup -m slow $$(grep -rlF --include='test_*.py' mark.slow tests) $(ARGS)
 
 simulate: .venv/.installed-dev
 	@exec $(RUN) -m tests.simulation $(ARGS)
@@ -101,19 +125,28 @@ format: .venv/.installed-dev
 	@$(RUN) -m ruff format .
 
 # Existing pins are kept where pyproject.toml allows. Local index URLs are not written to the lock files.
-LOCK = $(RUN) -m uv pip compile --quiet --no-config --universal --python-version 3.13 --generate-hashes --no-annotate \
-	--custom-compile-command 'make lock' $(ARGS)
+LOCK = $(RUN) -m uv pip compile --quiet --no-config --universal --no-annotate --custom-compile-command 'make lock' $(ARGS)
+LOCK_IMAGE = $(LOCK) --python-version 3.13 --generate-hashes
 
-lock: .venv/.installed-dev
-	@$(LOCK) $(addprefix --extra ,$(EXTRAS_image)) --output-file requirements/image.txt pyproject.toml
+# dev.txt has no hashes, because pip accepts none in the constraints of an editable install.
+lock: .venv/.installed-lock
+	@$(LOCK) --python-version 3.11 --extra dev --extra docs --output-file $(PINS) pyproject.toml
+	@$(LOCK_IMAGE) $(addprefix --extra ,$(EXTRAS_image)) --output-file requirements/image.txt pyproject.toml
 	@$(RUN) -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["build-system"]["requires"], sep="\n")' | \
-		$(LOCK) --output-file requirements/build.txt -
+		$(LOCK_IMAGE) --output-file requirements/build.txt -
 
 clean:
 	rm -rf .venv .venv-bench .state .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
+# Most installed modules are never imported, so Python compiles them on first use instead.
+INSTALL = $(RUN) -m pip install --quiet --disable-pip-version-check --no-compile --constraint $(PINS)
+PACKAGES = --no-build-isolation --editable '.[$(EXTRAS_$*)]'
+# make lock must work while pyproject.toml contradicts the pins.
+.venv/.installed-lock: PACKAGES = uv
+
+# The build backend is installed first, because an isolated build would ignore the pins.
 # .installing exists while pip runs, so that an interrupted install restarts from an empty environment.
-.venv/.installed-%: pyproject.toml
+.venv/.installed-%: pyproject.toml $(PINS)
 	@test -n "$(PYTHON)" || { echo 'No Python 3.11 or newer was found. Install one, or name it: make $(MAKECMDGOALS) PYTHON=/path/to/python3' >&2; exit 1; }
 	@if [ -e .venv/.installing ] || ! $(RUN) -c 'import pip' 2>/dev/null; then \
 		echo 'Making .venv with $(PYTHON)' >&2; \
@@ -122,7 +155,8 @@ clean:
 	fi
 	@touch .venv/.installing
 	@echo 'Installing into .venv (a minute or two the first time)' >&2
-	@$(RUN) -m pip install --quiet --disable-pip-version-check --editable '.[$(EXTRAS_$*)]' >&2
+	@$(INSTALL) hatchling editables >&2
+	@$(INSTALL) $(PACKAGES) >&2
 	@printf '%s' "$$CHECKOUT" > .venv/.checkout
 	@rm -f .venv/.installing
 	@touch $@

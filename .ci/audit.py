@@ -19,7 +19,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 ROOT = Path(__file__).parents[1]
-LOCKED = sorted((ROOT / "requirements").glob("*.txt"))
+LOCKED = [ROOT / "requirements/build.txt", ROOT / "requirements/image.txt"]
 EXCEPTIONS = ROOT / "requirements/exceptions.toml"
 TOOL = ROOT / ".state/audit"
 
@@ -63,7 +63,7 @@ def audit_file(requirements: Path) -> list[dict[str, Any]]:
 
 
 def audit_all() -> dict[str, Any]:
-    """Audit all lock files. Try one package first, to fail fast if PyPI is unavailable."""
+    """Audit the image's lock files. Try one package first, to fail fast if PyPI is unavailable."""
     if not (TOOL / "bin/pip-audit").exists():
         subprocess.run([sys.executable, "-m", "venv", "--clear", TOOL], check=True)
         subprocess.run([TOOL / "bin/pip", "install", "--quiet", "pip-audit"], check=True)

@@ -42,9 +42,15 @@ def test_failed_installer_fails_the_run(failing: str | None, tmp_path: Path) -> 
         ["bash", script], env={"PATH": f"{tmp_path}:{os.environ['PATH']}"}, capture_output=True, text=True, check=False
     )
 
-    stages = re.findall(r"^(\w+) ARGS=--strict-skips", result.stdout, re.MULTILINE)
-    assert (result.returncode, stages) == ((1, []) if failing else (0, ["test", "slow", "matrix", "test"]))
-    assert ("no such package" in result.stderr) == bool(failing)
+    stages = re.findall(r"^([\w-]+) ARGS=--strict-skips", result.stdout, re.MULTILINE)
+    if failing:
+        assert result.returncode == 1
+        assert stages == []
+        assert "no such package" in result.stderr
+    else:
+        assert result.returncode == 0
+        assert stages == ["test-all", "matrix", "test"]
+        assert "no such package" not in result.stderr
 
 
 @pytest.mark.parametrize(

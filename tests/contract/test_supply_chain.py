@@ -1,4 +1,4 @@
-"""The image's dependencies are pinned by hash and audited for vulnerabilities."""
+"""Dependencies are pinned. Those of the image are pinned by hash and audited for vulnerabilities."""
 
 from __future__ import annotations
 
@@ -30,14 +30,15 @@ def read_lock_file(name: str) -> dict[str, str]:
     return {canonicalize_name(package): version for package, version, *_ in _LOCKED.findall(text)}
 
 
+def is_satisfied(requirement: Requirement, versions: dict[str, str]) -> bool:
+    name = canonicalize_name(requirement.name)
+    return name in versions and requirement.specifier.contains(versions[name])
+
+
 def find_unmet_requirements(requirements: list[str], versions: dict[str, str]) -> list[str]:
     """Return the requirements that the locked versions do not satisfy."""
     asked = [Requirement(requirement) for requirement in requirements]
-    return [
-        str(one)
-        for one in asked
-        if one.name != "outbox-mail" and not one.specifier.contains(versions.get(canonicalize_name(one.name), "0"))
-    ]
+    return [str(one) for one in asked if one.name != "outbox-mail" and not is_satisfied(one, versions)]
 
 
 def test_lock_file_covers_all_runtime_extras() -> None:
@@ -50,6 +51,16 @@ def test_lock_file_covers_all_runtime_extras() -> None:
     assert find_unmet_requirements(PROJECT["build-system"]["requires"], read_lock_file("build.txt")) == [], (
         "run make lock"
     )
+
+
+def test_development_lock_file_covers_every_extra() -> None:
+    lines = (ROOT / "requirements/dev.txt").read_text().splitlines()
+    versions = dict(line.split()[0].split("==") for line in lines if not line.startswith("#"))
+    wanted = [*PROJECT["build-system"]["requires"], *PROJECT["project"]["dependencies"]]
+    for requirements in PROJECT["project"]["optional-dependencies"].values():
+        wanted += requirements
+
+    assert find_unmet_requirements(wanted, versions) == [], "run make lock"
 
 
 def test_each_image_has_an_exact_version() -> None:

@@ -1,8 +1,10 @@
-"""Test modules share code through ``tests/support``, and never import each other."""
+"""Every test belongs to one tier, and test modules never import each other."""
 
 from __future__ import annotations
 
 import ast
+import re
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -17,6 +19,16 @@ def find_imported_tests(source: str) -> list[str]:
         elif isinstance(node, ast.ImportFrom):
             names += [f"{node.module or ''}.{alias.name}" for alias in node.names]
     return [name for name in names if any(part.startswith("test_") for part in name.split("."))]
+
+
+def test_each_test_file_is_in_exactly_one_tier(root: Path) -> None:
+    first_tier = tomllib.loads((root / "pyproject.toml").read_text())["tool"]["pytest"]["ini_options"]["testpaths"]
+    [names] = re.findall(r"^SECOND_TIER := \$\(addprefix tests/,(.+)\)$", (root / "Makefile").read_text(), re.MULTILINE)
+    second_tier = [f"tests/{name}" for name in names.split()]
+
+    folders_with_tests = {"/".join(file.relative_to(root).parts[:2]) for file in (root / "tests").rglob("test_*.py")}
+
+    assert sorted(first_tier + second_tier) == sorted(folders_with_tests)
 
 
 def test_nothing_imports_a_test_module(root: Path) -> None:
