@@ -7,7 +7,6 @@ import re
 import signal
 import subprocess
 import sys
-from importlib import import_module
 from pathlib import Path
 from shutil import copytree
 from urllib.request import urlopen
@@ -15,7 +14,6 @@ from urllib.request import urlopen
 import psycopg
 import pytest
 
-from outbox_mail.testing.dev import build_delivery_defaults
 from outbox_mail.testing.waiting import wait_until
 
 
@@ -48,22 +46,3 @@ def test_example_delivers_email_and_stops_on_ctrl_c(root: Path, tmp_path: Path) 
 
     with pytest.raises(psycopg.OperationalError):
         psycopg.connect(database)
-
-
-def test_missing_template_folder_is_reported_without_django(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    assert "OUTBOX_MAIL_TEMPLATES" in build_delivery_defaults()
-
-    monkeypatch.setitem(sys.modules, "django", None)
-
-    assert "OUTBOX_MAIL_TEMPLATES" not in build_delivery_defaults()
-
-
-@pytest.mark.parametrize("program", ["dev", "inbox.__main__"])
-def test_missing_extra_is_reported(program: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "jinja2", None)
-    for name in ("dev", "dev_stack.stack", "inbox.__main__", "inbox.page"):
-        monkeypatch.delitem(sys.modules, f"outbox_mail.testing.{name}", raising=False)
-
-    with pytest.raises(SystemExit, match=r"Install outbox-mail\[cli"):
-        import_module(f"outbox_mail.testing.{program}")

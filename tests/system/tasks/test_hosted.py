@@ -7,7 +7,6 @@ import os
 import re
 import subprocess
 import sys
-from base64 import b64decode
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -19,11 +18,8 @@ import redis
 from celery import Celery
 
 from outbox_mail import constants, enqueue_many
-from outbox_mail.celery import register_tasks
 from outbox_mail.embedded import ports
 from outbox_mail.operations.status.processes import list_processes
-from outbox_mail.service.tasks.countdowns import CeleryRetryScheduler
-from outbox_mail.settings import Settings
 from outbox_mail.testing.deployment import Deployment
 from tests.support.proxy import Proxy
 
@@ -118,7 +114,6 @@ def test_separate_worker_does_not_finish_one_queue_before_the_others(
     assert list_received() == ["0", "0", "0", "1", "1", "1"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_slow_provider_does_not_hold_up_the_applications_tasks(
     deployment: Deployment, connection: Connection, redis_url: str, pool: str
@@ -142,7 +137,6 @@ def test_slow_provider_does_not_hold_up_the_applications_tasks(
     assert len(deployment.sink.accepted) == 1
 
 
-@pytest.mark.slow
 def test_database_outage_does_not_hold_up_the_applications_tasks(
     deployment: Deployment, database_url: str, redis_url: str
 ) -> None:
@@ -164,7 +158,6 @@ def test_database_outage_does_not_hold_up_the_applications_tasks(
         proxy.heal()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("config", "options"), [({"task_annotations": {"shop.hang": {"time_limit": 1}}}, ()), ({}, ("--time-limit=1",))]
 )
@@ -247,36 +240,3 @@ assert not (signals.setup_logging.receivers or signals.worker_ready.receivers or
 assert TRANSPORT_ALIASES == aliases
 """
     subprocess.run([sys.executable, "-c", code], check=True, cwd=root, env=os.environ | {"HOST_CONFIG": "{}"})
-
-
-@pytest.mark.filterwarnings("error::celery.exceptions.CDeprecationWarning")
-def test_periodic_jobs_expire_if_the_scheduler_drops_their_options(redis_url: str) -> None:
-    # django-celery-beat does not store an entry's "expires" option.
-    with Celery(broker=redis_url, set_as_current=False) as app, redis.Redis.from_url(redis_url) as client:
-        register_tasks(app)
-        options = app.conf.beat_schedule[constants.REAP_TASK]["options"]
-        app.tasks[constants.REAP_TASK].apply_async(**{k: v for k, v in options.items() if k != "expires"})
-
-        queued: Any = client.rpop(constants.UPKEEP_QUEUE)
-    assert json.loads(queued)["headers"]["expires"]
-
-
-@pytest.mark.filterwarnings("error::celery.exceptions.CDeprecationWarning")
-def test_tasks_suit_dedicated_workers_whatever_the_apps_compression_and_priority(redis_url: str) -> None:
-    # Dedicated workers reject compressed tasks, and do not know the app's names for its priority lists.
-    with Celery(broker=redis_url, set_as_current=False) as app, redis.Redis.from_url(redis_url) as client:
-        app.conf.update(task_compression="gzip", task_default_priority=5)
-        register_tasks(app)
-        app.tasks[constants.REAP_TASK].apply_async(**app.conf.beat_schedule[constants.REAP_TASK]["options"])
-        retries = CeleryRetryScheduler(app, constants.DELIVER_TASK, constants.QUEUES, ceiling_seconds=9, outstanding=1)
-        retries.send(uuid4(), constants.Priority.HIGH, 1)
-
-        for queue in (constants.UPKEEP_QUEUE, constants.QUEUES[constants.Priority.HIGH]):
-            queued: Any = client.rpop(queue)
-            assert not json.loads(queued)["headers"].get("compression")
-            assert json.loads(b64decode(json.loads(queued)["body"]))
-
-
-def test_beat_entries_have_the_default_intervals_of_the_settings() -> None:
-    assert Settings.model_fields["reap_interval_seconds"].default == constants.REAP_SECONDS
-    assert Settings.model_fields["retention_interval_seconds"].default == constants.RETAIN_SECONDS

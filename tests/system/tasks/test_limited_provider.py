@@ -65,5 +65,6 @@ def test_workers_share_rate_limit_and_other_email_overtakes_backlog(
     deployment.wait_until(deployment.all_sent(15 * RATE + 100), 90)
     assert len(deployment.sink.accepted) == 15 * RATE
     assert len(deployment.sink.accepted) <= (time.monotonic() - began + BURST_SECONDS) * RATE + 1
-    assert deployment.query("SELECT max(attempt_count), count(error_code) FROM email_messages") == [(0, 0)]
+    assert deployment.query("SELECT max(attempt_count) FROM email_messages") == [(0,)]
+    assert deployment.query("SELECT count(error_code) FROM email_messages") == [(0,)]
     assert deployment.query("SELECT FROM email_attempts") == []

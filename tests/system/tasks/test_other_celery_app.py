@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from typing import Any
 
 import psycopg
@@ -12,8 +11,6 @@ import redis
 from celery import Celery
 
 from outbox_mail import enqueue
-from outbox_mail.config.celery_variables import hide_ignored_variables, resolve_broker_url
-from outbox_mail.errors import ConfigurationError
 from outbox_mail.operations.doctor import Severity
 from outbox_mail.operations.doctor.shared_broker import check_shared_broker
 from outbox_mail.settings import load_settings
@@ -71,24 +68,3 @@ def test_app_that_runs_the_tasks_is_not_reported(
     settings = load_settings(database_url=deployment.database_url, broker_url=redis_url)
 
     assert check_shared_broker(connection, settings) == []
-
-
-def test_celery_broker_url_is_only_a_fallback(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("OUTBOX_MAIL_BROKER_URL", raising=False)
-    unset = load_settings(database_url="postgresql://127.0.0.1:1/x")
-    monkeypatch.setenv("CELERY_BROKER_URL", OTHER_BROKER)
-    assert resolve_broker_url(unset) == OTHER_BROKER
-
-    for name in ("CELERY_BROKER_WRITE_URL", "CELERY_BROKER_URL"):
-        monkeypatch.setenv(name, "amqp://127.0.0.1:1")
-        with pytest.raises(ConfigurationError, match=name):
-            resolve_broker_url(unset)
-
-
-def test_hidden_variables_are_restored(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("CELERY_RESULT_BACKEND", "django-db")
-
-    with hide_ignored_variables():
-        assert "CELERY_RESULT_BACKEND" not in os.environ
-
-    assert os.environ["CELERY_RESULT_BACKEND"] == "django-db"

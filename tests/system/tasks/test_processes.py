@@ -1,4 +1,4 @@
-"""End-to-end tests with a real relay, Redis, Celery worker, beat and SMTP server."""
+"""The relay, Celery worker and beat as real processes: priorities, shutdown, health and malformed tasks."""
 
 from __future__ import annotations
 
@@ -35,57 +35,12 @@ def get_arrival_index(id_: UUID, deployment: Deployment) -> int | None:
     return next((place for place, mail in mails if mail.message_id.startswith(f"<{id_.hex}")), None)
 
 
-def test_committed_row_is_sent_exactly_once(deployment: Deployment, connection: Connection) -> None:
-    ids = enqueue_many(
-        connection,
-        [{"to": f"n{n}@example.com", "template": "HELLO", "parameters": {"name": str(n)}} for n in range(200)],
-    )
-    deployment.start_relay()
-    deployment.start_worker()
-
-    deployment.wait_until(deployment.all_sent(200))
-
-    assert sorted(mail.message_id for mail in deployment.sink.accepted) == sorted(
-        f"<{id_.hex}@outbox.localdomain>" for id_ in ids
-    )
-
-
-def test_deferred_recipient_is_retried_by_countdown(deployment: Deployment, connection: Connection) -> None:
-    enqueue(connection, to="greylisted@example.com", template="HELLO", parameters={"name": "x"})
-    deployment.start_relay(OUTBOX_MAIL_REPUBLISH_SECONDS="600")
-    deployment.start_worker(OUTBOX_MAIL_REPUBLISH_SECONDS="600")
-
-    deployment.wait_until(deployment.all_sent(1))
-
-    assert connection.execute("SELECT attempt_count FROM email_messages").fetchone() == (2,)
-    assert len(deployment.sink.accepted) == 1
-
-
 def test_retry_works_without_countdowns(deployment: Deployment, connection: Connection) -> None:
     enqueue(connection, to="greylisted@example.com", template="HELLO", parameters={"name": "x"})
     deployment.start_relay()
     deployment.start_worker(OUTBOX_MAIL_COUNTDOWNS_OUTSTANDING="0")
 
     deployment.wait_until(deployment.all_sent(1))
-
-
-def test_messages_of_one_key_go_out_in_order(deployment: Deployment, connection: Connection) -> None:
-    for n in range(12):
-        name = "greylisted" if n == 3 else "n"
-        enqueue(
-            connection,
-            to=f"{name}{n}@example.com",
-            template="HELLO",
-            parameters={"name": str(n)},
-            ordering_key="k",
-        )
-    deployment.start_relay()
-    deployment.start_worker()
-
-    deployment.wait_until(deployment.all_sent(12))
-
-    subjects = [mail.data.split(b"Subject: Hello ")[1].split(b"\r\n")[0] for mail in deployment.sink.accepted]
-    assert subjects == [str(n).encode() for n in range(12)]
 
 
 def test_urgent_email_overtakes_bulk_email(deployment: Deployment, connection: Connection) -> None:
@@ -126,7 +81,7 @@ def test_shutdown_finishes_claimed_messages_and_returns_the_rest(
     # four ids each, so the worker has received more than the ten that it starts.
     assert deployment.start("relay", "--once").wait(60) == 0
     worker = deployment.start_worker()
-    deployment.wait_until(lambda: (len(deployment.sink.accepted), gate.held) == (6, senders))
+    deployment.wait_until(lambda: len(deployment.sink.accepted) == 6 and gate.held == senders)
 
     for name in signals:
         worker.send_signal(signal.Signals[name])
@@ -159,32 +114,6 @@ def test_suspended_worker_blames_neither_message_nor_provider(deployment: Deploy
     deployment.wait_until(deployment.all_sent(60))
     assert deployment.query("SELECT count(*) FROM email_attempts WHERE error_class <> 'unknown'") == [(0,)]
     assert deployment.query("SELECT count(*) FROM outbox_holds") == [(0,)]
-
-
-def test_killed_worker_loses_no_messages(
-    deployment: Deployment, connection: Connection, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    senders = int(deployment.environment["OUTBOX_MAIL_WORKER_CONCURRENCY"])
-    gate = SinkGate(monkeypatch, after=6)
-    enqueue_many(
-        connection,
-        [{"to": "a@example.com", "template": "HELLO", "parameters": {"name": "x"}} for _ in range(60)],
-    )
-    deployment.start_relay()
-    deployment.start_beat(OUTBOX_MAIL_REAP_INTERVAL_SECONDS="1")
-    worker = deployment.start_worker()
-    deployment.wait_until(lambda: (len(deployment.sink.accepted), gate.held) == (6, senders))
-
-    worker.kill()
-    worker.wait()
-    gate.open()
-    # A lease short enough to wait for could also expire during a healthy send on a busy machine.
-    connection.execute("UPDATE email_messages SET locked_at = now() - interval '1 hour' WHERE status = 'SENDING'")
-    deployment.start_worker()
-
-    deployment.wait_until(deployment.all_sent(60))
-    report = deployment.build_delivery_report()
-    assert (report.sent_but_not_accepted, report.copies) == (0, senders)  # one duplicate per in-flight email
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGQUIT])

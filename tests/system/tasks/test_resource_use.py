@@ -53,7 +53,9 @@ def test_cost_per_email_stays_within_bounds(deployment: Deployment, redis_url: s
 
     # Each row is updated only when it is published, claimed and marked SENT.
     deployment.wait_until(lambda: written() >= [(mails, 3 * mails)])
-    assert written() == [(mails, 3 * mails)]
+    [(inserted, updated)] = written()
+    assert inserted == mails
+    assert updated == 3 * mails
     # One claim and one acceptance per email, or fewer when threads batch them.
     commits = (transactions - transactions_before) / mails
     assert commits <= 2.1

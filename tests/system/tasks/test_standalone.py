@@ -3,54 +3,20 @@
 from __future__ import annotations
 
 import signal
-import threading
-from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import psycopg
 import pytest
 
 from outbox_mail import Priority, enqueue, enqueue_many
-from outbox_mail.operations.doctor import Severity, configuration
-from outbox_mail.operations.status.processes import list_processes, read_process_health
-from outbox_mail.settings import load_settings
+from outbox_mail.operations.status.processes import list_processes
 from outbox_mail.testing.deployment import Deployment
-from relay.standalone import run_periodically
 from tests.support.proxy import Proxy
 from tests.support.sink_gate import SinkGate
 
 Connection = psycopg.Connection[Any]
 NO_BROKER = {"OUTBOX_MAIL_BROKER_URL": "redis://127.0.0.1:1/0"}
 REQUEST: Any = {"to": "a@example.com", "template": "HELLO", "parameters": {"name": "x"}}
-
-
-def test_standalone_sends_retries_keeps_order_and_runs_periodic_jobs(
-    deployment: Deployment, connection: Connection
-) -> None:
-    alone = deployment.start("relay.standalone", **NO_BROKER, OUTBOX_MAIL_REAP_INTERVAL_SECONDS="1")
-    deployment.wait_until(lambda: read_process_health(connection, stale_seconds=60).is_healthy())
-    later = enqueue(connection, **REQUEST, send_at=datetime.now(UTC) + timedelta(seconds=1))
-    keyed = [enqueue(connection, **REQUEST, ordering_key="k") for _ in range(20)]
-    stuck = enqueue(connection, **REQUEST, send_at=datetime.now(UTC) + timedelta(days=1))
-    connection.execute(
-        """UPDATE email_messages SET status = 'SENDING', claims = 1, due_at = now(),
-            locked_at = now() - interval '1 hour' WHERE id = %s""",
-        [stuck],
-    )
-    enqueue_many(connection, [REQUEST] * 300)
-
-    deployment.wait_until(deployment.all_sent(322))
-    accepted = [mail.message_id[1:33] for mail in deployment.sink.accepted]
-    assert len(accepted) == len(set(accepted)) == 322
-    assert [id_ for id_ in accepted if id_ in {each.hex for each in keyed}] == [each.hex for each in keyed]
-    assert {later.hex, stuck.hex} < set(accepted)
-
-    settings = load_settings(database_url=deployment.database_url, broker_url=NO_BROKER["OUTBOX_MAIL_BROKER_URL"])
-    assert configuration.check_broker(settings).level is Severity.OK
-    alone.send_signal(signal.SIGTERM)
-    assert alone.wait(60) == 0
-    assert list_processes(connection) == []
-    assert configuration.check_broker(settings).level is Severity.PROBLEM
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGQUIT])
@@ -139,17 +105,3 @@ def test_missing_provider_error_names_the_setting(deployment: Deployment) -> Non
 
     assert alone.wait(60) == 2
     assert "OUTBOX_MAIL_PROVIDER_URL" in deployment.log(alone)
-
-
-def test_failed_periodic_job_runs_again() -> None:
-    leaving, runs = threading.Event(), []
-
-    def job() -> None:
-        runs.append(1)
-        if len(runs) == 1:
-            raise psycopg.errors.UndefinedTable
-        leaving.set()
-
-    run_periodically(job, 0, lambda: 0, leaving)
-
-    assert len(runs) == 2

@@ -7,18 +7,15 @@ from typing import Any
 
 import psycopg
 import pytest
-from alembic import command
 
 from outbox_mail import enqueue_many
-from outbox_mail.operations.migrate import _build_alembic_config, _open_transaction, migrate
+from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.grants import build_roles_sql
-from outbox_mail.operations.schema.revisions import list_revisions_after
-from outbox_mail.operations.schema.version_check import REQUIRED_VERSION, find_schema_problem
 from outbox_mail.operations.status.processes import list_processes
 from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.deployment import Deployment
-from tests.logins import build_role_url
+from tests.integration.tasks.downgrades import downgrade
 from tests.support.proxy import Proxy
 
 Connection = psycopg.Connection[Any]
@@ -28,17 +25,8 @@ CELERY = ("celery", "-A", "tasks", "worker")
 OWN_APP = ("celery", "-A", "tests.system.tasks.own_app", "worker")
 
 
-def downgrade(database_url: str, revision: str = "-1") -> None:
-    with _open_transaction(database_url) as connection:
-        command.downgrade(_build_alembic_config(connection), revision)
-
-
 def wait_for_log(deployment: Deployment, children: list[Child], event: str) -> None:
     deployment.wait_until(lambda: all(event in deployment.log(child) for child in children))
-
-
-def test_required_version_is_the_latest_migration() -> None:
-    assert list_revisions_after([])[-1].id == REQUIRED_VERSION
 
 
 def test_no_entry_point_works_until_the_database_is_migrated(deployment: Deployment, connection: Connection) -> None:
@@ -99,30 +87,6 @@ def test_local_probe_fails_beside_a_worker_of_the_previous_release(
 
     assert probe.code == 1
     assert "outbox-mail migrate" in probe.err
-
-
-@pytest.mark.parametrize("role", ["worker", "relay"])
-def test_roles_wait_for_their_grants_after_a_migration(connection: Connection, database_url: str, role: str) -> None:
-    with psycopg.connect(build_role_url(role, database_url), autocommit=True) as restricted:
-        downgrade(database_url, "0007")
-        migrate(database_url)
-        assert "migrate --roles" in (find_schema_problem(restricted) or "")
-
-        connection.execute(build_roles_sql().encode())
-        assert find_schema_problem(restricted) is None
-
-
-@pytest.mark.parametrize("role", ["worker", "relay", "beat"])
-def test_newer_and_unversioned_schemas_are_accepted(connection: Connection, database_url: str, role: str) -> None:
-    with psycopg.connect(build_role_url(role, database_url), autocommit=True) as restricted:
-        connection.execute("UPDATE outbox_alembic_version SET version_num = '0999'")
-        assert find_schema_problem(restricted) is None
-
-        connection.execute("DROP TABLE outbox_alembic_version")
-        assert find_schema_problem(restricted) is None
-
-        connection.execute("DROP SCHEMA public CASCADE")
-        assert find_schema_problem(restricted) is not None
 
 
 @pytest.mark.parametrize(

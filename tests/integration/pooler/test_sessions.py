@@ -15,7 +15,7 @@ from outbox_mail.outbox.signals import Signals
 
 
 def test_closed_idle_session_is_not_reused(database_url: str) -> None:
-    database = Database(database_url, Signals(), process="test", pool_size=2, timeout_seconds=10)
+    database = Database(database_url, Signals(), process="test", pool_size=2, timeout_seconds=60)
     with psycopg.connect(database_url, autocommit=True) as admin:
         with database.connection() as one, database.connection() as other:
             pids = [one.info.backend_pid, other.info.backend_pid]

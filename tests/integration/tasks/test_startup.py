@@ -1,0 +1,45 @@
+"""The schema check that every entry point runs before it starts work."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import psycopg
+import pytest
+
+from outbox_mail.operations.migrate import migrate
+from outbox_mail.operations.schema.grants import build_roles_sql
+from outbox_mail.operations.schema.revisions import list_revisions_after
+from outbox_mail.operations.schema.version_check import REQUIRED_VERSION, find_schema_problem
+from tests.integration.tasks.downgrades import downgrade
+from tests.logins import build_role_url
+
+Connection = psycopg.Connection[Any]
+
+
+def test_required_version_is_the_latest_migration() -> None:
+    assert list_revisions_after([])[-1].id == REQUIRED_VERSION
+
+
+@pytest.mark.parametrize("role", ["worker", "relay"])
+def test_roles_wait_for_their_grants_after_a_migration(connection: Connection, database_url: str, role: str) -> None:
+    with psycopg.connect(build_role_url(role, database_url), autocommit=True) as restricted:
+        downgrade(database_url, "0007")
+        migrate(database_url)
+        assert "migrate --roles" in (find_schema_problem(restricted) or "")
+
+        connection.execute(build_roles_sql().encode())
+        assert find_schema_problem(restricted) is None
+
+
+@pytest.mark.parametrize("role", ["worker", "relay", "beat"])
+def test_newer_and_unversioned_schemas_are_accepted(connection: Connection, database_url: str, role: str) -> None:
+    with psycopg.connect(build_role_url(role, database_url), autocommit=True) as restricted:
+        connection.execute("UPDATE outbox_alembic_version SET version_num = '0999'")
+        assert find_schema_problem(restricted) is None
+
+        connection.execute("DROP TABLE outbox_alembic_version")
+        assert find_schema_problem(restricted) is None
+
+        connection.execute("DROP SCHEMA public CASCADE")
+        assert find_schema_problem(restricted) is not None
