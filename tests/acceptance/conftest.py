@@ -40,7 +40,7 @@ def format_8_release(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Pa
     params=[
         pytest.param("released", id="0.1.0"),
         pytest.param("format_5_release", id="0.2.0"),
-        pytest.param("format_8_release", id="0.3.0.dev0", marks=pytest.mark.slow),
+        pytest.param("format_8_release", id="0.3.0.dev0"),
     ]
 )
 def each_release(request: pytest.FixtureRequest) -> Path:

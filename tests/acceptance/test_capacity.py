@@ -25,7 +25,7 @@ from tests.integration.events.receiver import Receiver
 SDK = {"call": "tests.support.sdk_functions:send"}
 SETTLE_SECONDS = 1.5
 """How long to watch for a call that must not happen."""
-WATCH_SECONDS = [SETTLE_SECONDS, pytest.param(20, marks=pytest.mark.slow)]
+WATCH_SECONDS = [SETTLE_SECONDS, 20]
 """The longer time exceeds the 15 s after which a slot expires unless its worker renews it."""
 
 
@@ -176,7 +176,6 @@ def test_the_countdowns_of_a_dead_worker_do_not_hold_up_new_events(system: Syste
     system.deployment.wait_until(lambda: {"erp/a", "erp/b", "erp/c"} <= system.receiver.list_sequences("erp").keys())
 
 
-@pytest.mark.slow
 def test_the_countdowns_of_a_dead_worker_are_published_again_when_its_heartbeat_stops(
     system: System, redis_url: str
 ) -> None:
@@ -185,7 +184,6 @@ def test_the_countdowns_of_a_dead_worker_are_published_again_when_its_heartbeat_
     system.wait_for_events("erp", 8, seconds=100)
 
 
-@pytest.mark.slow
 def test_the_slots_of_a_dead_worker_are_freed_whatever_the_deadline_of_another_destination(system: System) -> None:
     system.write_destinations(erp={"concurrency": 2}, archive={"deadline_seconds": 600})
     system.receiver.responders["erp"] = system.hang

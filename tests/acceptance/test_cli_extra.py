@@ -272,10 +272,9 @@ def test_management_command_works_or_names_its_extra(
     manage = [programs / "python", "-c", MANAGE, "outbox_mail"]
 
     assert run_program(*manage, "list", folder=tmp_path, environment=environment)[0] == 0
-    assert run_program(*manage, "worker", folder=tmp_path, environment=environment) == (
-        2,
-        "outbox-mail: worker requires the 'service' extra. Install outbox-mail[service]\n",
-    )
+    code, output = run_program(*manage, "worker", folder=tmp_path, environment=environment)
+    assert code == 2
+    assert output == "outbox-mail: worker requires the 'service' extra. Install outbox-mail[service]\n"
 
 
 @pytest.mark.matrix

@@ -23,8 +23,6 @@ from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
 from tests.acceptance.releases import Shell, open_shell
 from tests.support.console_server import run_console
 
-pytestmark = pytest.mark.slow
-
 RECEIVERS = """
 import os, time
 import psycopg

@@ -102,7 +102,6 @@ class BackgroundDemo:
         return self.log.read_text()
 
 
-@pytest.mark.slow
 def test_killed_demo_leaves_no_processes_and_next_run_succeeds(tmp_path: Path) -> None:
     folder = tmp_path / "demo"
     with BackgroundDemo(folder) as demo:
@@ -132,7 +131,6 @@ def test_killed_demo_leaves_no_processes_and_next_run_succeeds(tmp_path: Path) -
     assert find_demo_processes(folder) == {}
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed: run .ci/browser")
 def test_printed_links_show_deliveries_and_failures(tmp_path: Path, browser: Browser) -> None:
     with BackgroundDemo(tmp_path / "demo", "--orders", "6") as demo, browser.new_context(timezone_id="UTC") as context:

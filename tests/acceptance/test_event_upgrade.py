@@ -28,7 +28,6 @@ def empty_url(postgres: PostgresServer) -> Iterator[str]:
         connection.execute("DROP DATABASE event_upgrade WITH (FORCE)")
 
 
-@pytest.mark.slow
 def test_sent_pending_and_unrouted_events_survive_the_upgrade(
     deployment: Deployment, format_5_release: Path, empty_url: str, tmp_path: Path
 ) -> None:

@@ -79,4 +79,5 @@ def test_96_large_emails_stay_under_512_mb_while_small_ones_pass(
     print(f"Peak RSS: {peak_bytes / 1e6:.0f} MB")
     assert 100_000_000 < peak_bytes < 512_000_000
     assert len(api.large_sizes) == 96
-    assert deployment.query("SELECT max(attempt_count), max(reap_count) FROM email_messages") == [(0, 0)]
+    assert deployment.query("SELECT max(attempt_count) FROM email_messages") == [(0,)]
+    assert deployment.query("SELECT max(reap_count) FROM email_messages") == [(0,)]

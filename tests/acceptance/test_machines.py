@@ -24,7 +24,7 @@ from tests.support.proxy import Proxy
 START_SECONDS = 90
 EMAIL_COUNT = 300
 THREADS = 4
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.timeout(400)
 
 
 class Network:

@@ -118,7 +118,6 @@ def assert_delivered_intact(accepted: Sequence[AcceptedEmail], id_: str) -> None
 
 
 @pytest.mark.parametrize("downgrade", [False, True], ids=["upgrade", "downgrade"])
-@pytest.mark.slow
 def test_upgrade_during_provider_outage_sends_each_email_once(
     deployment: Deployment, older: Deployment, tmp_path: Path, downgrade: bool
 ) -> None:
@@ -143,7 +142,6 @@ def test_upgrade_during_provider_outage_sends_each_email_once(
 
 
 @pytest.mark.parametrize("older_relay", [True, False], ids=["0.1.0 relay", "current relay"])
-@pytest.mark.slow
 def test_a_producer_wakes_the_relay_of_the_other_version(
     deployment: Deployment, older: Deployment, tmp_path: Path, older_relay: bool
 ) -> None:
@@ -155,7 +153,6 @@ def test_a_producer_wakes_the_relay_of_the_other_version(
     deployment.wait_until(lambda: deployment.query("SELECT FROM email_messages WHERE published_at IS NOT NULL"))
 
 
-@pytest.mark.slow
 def test_both_versions_share_the_backlog_and_rate_limit(
     deployment: Deployment, older: Deployment, tmp_path: Path
 ) -> None:
@@ -182,7 +179,8 @@ def test_both_versions_share_the_backlog_and_rate_limit(
     assert_delivered_intact(accepted, id_)
     ahead = [count - RATE * 1.05 * (mail.accepted_at - accepted[0].accepted_at) for count, mail in enumerate(accepted)]
     assert max(ahead) <= 0.05 * RATE + 8
-    assert deployment.query("SELECT max(attempt_count), count(error_code) FROM email_messages") == [(0, 0)]
+    assert deployment.query("SELECT max(attempt_count) FROM email_messages") == [(0,)]
+    assert deployment.query("SELECT count(error_code) FROM email_messages") == [(0,)]
 
 
 def find_missing_keys(old: Any, new: Any, path: str = "") -> set[str]:
@@ -195,7 +193,6 @@ def find_missing_keys(old: Any, new: Any, path: str = "") -> set[str]:
     return set()
 
 
-@pytest.mark.slow
 def test_the_commands_of_both_versions_work_on_one_outbox(deployment: Deployment, shells: list[Shell]) -> None:
     later = datetime.now(UTC) + timedelta(days=1)
     mail: Any = {"template": "HELLO", "parameters": {"name": "x"}, "tags": ["shop"]}

@@ -54,7 +54,6 @@ def read_rss_kilobytes(pid: int) -> int:
     return int(status.partition("VmRSS:")[2].split()[0])
 
 
-@pytest.mark.slow
 def test_outage_of_the_only_provider_delays_email_without_failing_it(deployment: Deployment) -> None:
     sink = deployment.sink
     configure_providers(deployment, f'[providers.only]\nurl = "{sink.url}"\nrate_per_second = {RATE}\n')

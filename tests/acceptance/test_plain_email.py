@@ -28,11 +28,11 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.periodic_jobs import PeriodicJobs
 from outbox_mail.runtime.wiring import build_database
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.deliver_inline import InlineDelivery
 from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.enqueued_messages import list_enqueued_messages, render_message
 from outbox_mail.testing.outbox import RecordedOutbox
+from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_email, insert_emails
 
 Connection = psycopg.Connection[Any]
@@ -117,7 +117,7 @@ def test_commands_show_content_unless_it_is_sensitive(
     connection: Connection, database_url: str, outbox_delivers: InlineDelivery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OUTBOX_MAIL_PARAMETER_KEYS", f"one:{b64encode(b'k' * 32).decode()}")
-    run = CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url)
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url)
     public = enqueue(connection, to=TO, subject="Hi", text="Welcome")
     secret = enqueue(connection, to=TO, subject="Code", html="<p>swordfish</p>", sensitive=["html"])
     assert "swordfish" not in str([each.parameters for each in list_enqueued_messages(connection)])
@@ -153,7 +153,7 @@ def test_retention_waits_only_for_templates_that_it_needs(
 
 
 def test_commands_need_templates_only_if_an_email_uses_one(connection: Connection, database_url: str) -> None:
-    run = CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url)
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url)
     settings = load_settings(database_url=database_url, provider_url="memory:")
     enqueue(connection, to=TO, subject="Hi", text="Hi")
     assert run("encrypt", "--json").json["encrypted"] == 0
@@ -169,7 +169,9 @@ def test_secrets_of_large_emails_are_removed_in_bounded_memory(connection: Conne
     insert_emails(connection, 20, "SENT", to=[TO], template=PRERENDERED, parameters=parameters)
     tracemalloc.start()
     try:
-        assert encrypt_or_remove_stored_secrets(connection, {PRERENDERED: PRERENDERED_MANIFEST}, None) == (0, 20)
+        encrypted, removed = encrypt_or_remove_stored_secrets(connection, {PRERENDERED: PRERENDERED_MANIFEST}, None)
+        assert encrypted == 0
+        assert removed == 20
         assert tracemalloc.get_traced_memory()[1] < 30_000_000
     finally:
         tracemalloc.stop()
@@ -186,7 +188,7 @@ def test_email_that_an_old_worker_rejected_is_sent_by_a_service_without_template
         cleanup.callback(old.end)
         old.start("relay.alone")
         old.wait_until(lambda: old.count_by_status() == {"SENT": 1, "FAILED": 1})
-    CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")(
+    InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")(
         "requeue", "--template", PLAIN, "--reason", "upgraded", "--yes"
     )
     assert old.count_by_status() == {"SENT": 1, "PENDING": 1}

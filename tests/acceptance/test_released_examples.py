@@ -18,8 +18,6 @@ from tests.support.mock_apis.erp import MockErp
 from tests.support.mock_apis.example_deployment import ORDER, SECRETS, count_deliveries, emit_events, redirect_to_mock
 from tests.support.mock_apis.shop import MockShop
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def checkout(root: Path, each_release_with_events: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:

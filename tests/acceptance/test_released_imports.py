@@ -112,7 +112,6 @@ def list_import_paths(release: Path) -> Iterator[str]:
                 yield from (f"{module}:{name}" for name in find_defined_names(file) if name[0] != "_")
 
 
-@pytest.mark.slow
 def test_every_released_module_and_name_resolves(format_5_release: Path, format_8_release: Path) -> None:
     paths = [*list_import_paths(format_5_release), *list_import_paths(format_8_release)]
 
@@ -122,7 +121,6 @@ def test_every_released_module_and_name_resolves(format_5_release: Path, format_
     assert set(unresolved) == {f"{module}:{name}" for module, names in REMOVED_NAMES.items() for name in names.split()}
 
 
-@pytest.mark.slow
 def test_modules_and_names_of_0_1_0_resolve(released: Path) -> None:
     lines = [line.split() for line in Path(__file__).with_name("removed_in_0_2_0.txt").read_text().splitlines()[1:]]
     paths = [path for path in list_import_paths(released) if [path.partition(":")[0]] not in lines]
@@ -152,7 +150,6 @@ def extended_copy(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "warning_count"),
     [

@@ -9,9 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import psycopg
-import pytest
-
-pytestmark = pytest.mark.slow
 
 PRINT_SQL = """
 import sys

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import psycopg
-import pytest
 
 from outbox_mail import enqueue
 from outbox_mail.manifests import Manifests
@@ -34,7 +33,6 @@ def read_plugin_examples(release: Path) -> list[str]:
     return re.findall(r"(?s)```python\n(.*?)```", guide)
 
 
-@pytest.mark.slow
 def test_documented_provider_sends_and_classifies_errors(each_release_with_events: Path) -> None:
     namespace: dict[str, Any] = {}
     exec(read_plugin_examples(each_release_with_events)[0], namespace)
@@ -42,7 +40,6 @@ def test_documented_provider_sends_and_classifies_errors(each_release_with_event
     assert_sends_and_classifies_errors(namespace["PigeonProvider"])
 
 
-@pytest.mark.slow
 def test_documented_destination_passes_its_documented_test(format_8_release: Path, tmp_path: Path) -> None:
     *_, destination, test = read_plugin_examples(format_8_release)
     (tmp_path / "shop_lines.py").write_text(destination)

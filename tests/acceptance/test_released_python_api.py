@@ -61,7 +61,6 @@ def find_public_names(release: Path) -> Iterator[str]:
                 yield ".".join(file.relative_to(release).with_suffix("").parts).removesuffix(".__init__")
 
 
-@pytest.mark.slow
 def test_public_names_keep_their_members_and_arguments(
     root: Path, each_release: Path, released: Path, format_8_release: Path
 ) -> None:

@@ -12,8 +12,6 @@ import pytest
 from outbox_mail.embedded import PostgresServer, RedisServer
 from tests.acceptance.releases import run_script
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("service_interface")]
-
 Describe = Callable[[Path], dict[str, set[str]]]
 
 

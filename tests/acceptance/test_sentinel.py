@@ -117,7 +117,6 @@ def servers(deployment: Deployment, tmp_path: Path) -> Iterator[tuple[RedisServe
         pytest.param(signal.SIGSTOP, "?socket_timeout=3600&health_check_interval=3600", id="silent-without-timeouts"),
     ],
 )
-@pytest.mark.slow
 def test_delivery_continues_after_master_failover(
     deployment: Deployment, servers: tuple[RedisServer, redis.Redis], failure: signal.Signals, options: str
 ) -> None:

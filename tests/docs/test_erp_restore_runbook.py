@@ -8,8 +8,6 @@ from copy import deepcopy
 from pathlib import Path
 from unittest.mock import patch
 
-import pytest
-
 from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.deployment import Deployment
 from tests.support.mock_apis.erp import MockErp
@@ -55,7 +53,6 @@ class Shop:
         return sorted((order.reference, order.statuses[-1]) for order in self.erp.orders.values())
 
 
-@pytest.mark.slow
 def test_replay_alone_does_not_cancel_another_order(deployment: Deployment) -> None:
     with MockErp() as erp:
         shop = Shop(deployment, erp)
@@ -72,7 +69,6 @@ def test_replay_alone_does_not_cancel_another_order(deployment: Deployment) -> N
     assert shop.list_documents() == [("A", "Cancelled"), ("B", "Open")]
 
 
-@pytest.mark.slow
 def test_runbook_restores_every_order(deployment: Deployment) -> None:
     with MockErp() as erp:
         shop = Shop(deployment, erp)

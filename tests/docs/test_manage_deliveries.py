@@ -15,8 +15,8 @@ from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import register_routes
-from outbox_mail.testing.command import CommandRunner
 from tests.docs.guides import read_section
+from tests.support.commands import InProcessRunner
 
 EVENT = "01902a5e-8c1f-7000-8000-000000000042"
 PRINTED = {
@@ -37,7 +37,7 @@ def test_documented_event_commands_succeed(
     snippets = "".join(re.findall(r"```sh\n(.*?)```", page, re.DOTALL))
     file = tmp_path / "destinations.toml"
     file.write_text('[destinations.erp]\nurl = "https://erp.example/"\nevents = ["*"]\n')
-    run = CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url, OUTBOX_MAIL_DESTINATIONS=str(file), USER="ayse")
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, OUTBOX_MAIL_DESTINATIONS=str(file), USER="ayse")
     emit(connection, "order.placed", {}, entity=("order", 42))
     connection.execute("UPDATE outbox_events SET id = %s", [EVENT])
     route_events(connection, {"erp": DestinationConfig("erp", ("*",), make=lambda: None)}, limit=9)  # type: ignore[arg-type,return-value]

@@ -14,8 +14,8 @@ from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.retention import apply_email_retention
 from outbox_mail.operations.privacy.mentions import IMMUTABLE_COLUMNS, SEARCHED_COLUMNS
 from outbox_mail.outbox.signals import Signals
-from outbox_mail.testing.command import CommandRunner
 from tests.logins import build_role_url
+from tests.support.commands import InProcessRunner
 from tests.support.event_worker import Worker, worker  # noqa: F401 - a fixture
 
 Connection = psycopg.Connection[Any]
@@ -83,7 +83,7 @@ def test_address_in_ids_and_keys_outlives_retention_only_as_documented(worker: W
     if erased == "entity":
         result = worker.run("forget", f"customer:{ADA}", "--yes")
     else:
-        run = CommandRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", worker.database_url), USER="ayse")
+        run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", worker.database_url), USER="ayse")
         result = run("person", ADA, "--erase", "--yes")
     assert result.code == 0, result
     assert find_tables_with_address(connection) == set()

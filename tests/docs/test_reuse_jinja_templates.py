@@ -18,8 +18,8 @@ from outbox_mail.operations.messages.sent_content import reconstruct_content
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_database
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.waiting import wait_until
+from tests.support.commands import InProcessRunner
 
 HOOK = "shop_templates:configure"
 SUBJECT = "Bestellung 7 ist unterwegs"
@@ -40,7 +40,7 @@ def outbox_settings(root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
 @pytest.mark.usefixtures("outbox_settings")
 def test_push_check_and_preview(database_url: str) -> None:
-    run = CommandRunner(
+    run = InProcessRunner(
         OUTBOX_MAIL_DATABASE_URL=database_url, OUTBOX_MAIL_TEMPLATES="database:", OUTBOX_MAIL_TEMPLATE_HOOK=HOOK
     )
     for command in ("push templates --by ayse --reason first", "check --strict"):

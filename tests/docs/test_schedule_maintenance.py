@@ -11,8 +11,8 @@ import psycopg
 
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds.expiry import process_expired_holds
-from outbox_mail.testing.command import CommandRunner
 from tests.docs.guides import read_section
+from tests.support.commands import InProcessRunner
 
 
 def test_documented_maintenance_commands_succeed(database_url: str, connection: psycopg.Connection[Any]) -> None:
@@ -21,7 +21,7 @@ def test_documented_maintenance_commands_succeed(database_url: str, connection: 
     day = f"{datetime.now(UTC) + timedelta(days=3):%a}"
     snippets = "".join(re.findall(r"```sh\n(.*?)```", page, re.DOTALL)).replace("Sun ", f"{day} ").splitlines()
     once, again, afterwards, change, resume = (shlex.split(line, comments=True)[1:] for line in snippets if line)
-    run = CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
 
     assert re.search(r"provider 'smtp' is paused from \S+ 22:00:00 UTC until \S+ 23:00:00 UTC", run(*once).out)
     connection.execute("UPDATE outbox_holds SET starts_at = now() - interval '1 h', until = now() - interval '9 s'")

@@ -15,8 +15,8 @@ from outbox_mail.config.maintenance_windows import parse_maintenance_window
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events import consumer
 from outbox_mail.events.destinations.config import ConfiguredDestinations, read_destinations
-from outbox_mail.testing.command import CommandRunner
 from tests.docs.guides import read_section
+from tests.support.commands import InProcessRunner
 
 SECRET = f"whsec_{b64encode(b's' * 32).decode()}"
 ENVIRONMENT = dict.fromkeys(("ERP_SECRET", "ERP_SECRET_OLD", "STATISTICS_SECRET", "ERP_TOKEN"), SECRET)
@@ -61,7 +61,7 @@ def test_example_files_are_valid(guide: str, load_destinations) -> None:
 
 
 def test_guide_commands_pause_and_resume_a_destination(guide: str, database_url: str) -> None:
-    run = CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
     [planned] = re.findall(r"```sh\noutbox-mail (.*?)\n```", guide, re.DOTALL)
     assert run(*shlex.split(planned.replace("2026-", "2199-"))).code == 0
     assert re.search("destination erp .*new disks", run("events", "status").out)

@@ -15,7 +15,7 @@ from outbox_mail.api.problem_details import ApiProblem
 from outbox_mail.api.request_models import Event, Message, validate_request
 from outbox_mail.embedded import ports
 from outbox_mail.operations.auth.api_tokens import hash_token, read_tokens_file
-from outbox_mail.testing.command import CommandRunner
+from tests.support.commands import InProcessRunner
 from tests.support.tutorials import TutorialRunner, follow_tutorial
 
 
@@ -48,7 +48,7 @@ def test_walkthrough_output_matches(page: str, runner: TutorialRunner) -> None:
 
 def test_token_example_is_valid(page: str, tmp_path: Path) -> None:
     [made] = re.findall(r"```sh\noutbox-mail (api-token .*) >> tokens.toml", page)
-    assert CommandRunner()(*shlex.split(made)).code == 0
+    assert InProcessRunner()(*shlex.split(made)).code == 0
     [lines] = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
     (tmp_path / "tokens.toml").write_text(lines.replace("0f4c…", hash_token("x")))
 

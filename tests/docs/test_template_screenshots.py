@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from examples.shop import screenshots
-from outbox_mail.testing.command import CommandRunner
+from tests.support.commands import InProcessRunner
 
 
 def test_guide_shows_every_screenshot(root: Path) -> None:
@@ -37,6 +37,6 @@ def test_missing_browser_is_reported(monkeypatch: pytest.MonkeyPatch, capsys: py
 
 
 def test_example_templates_pass_the_strict_check(root: Path) -> None:
-    ran = CommandRunner(OUTBOX_MAIL_TEMPLATES=str(root / "examples/shop/templates"))("templates", "check", "--strict")
+    ran = InProcessRunner(OUTBOX_MAIL_TEMPLATES=str(root / "examples/shop/templates"))("templates", "check", "--strict")
 
     assert ran.code == 0, ran.out

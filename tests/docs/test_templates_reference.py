@@ -109,7 +109,9 @@ def test_example_producer_validates_parameters(
     with pytest.raises(InvalidRequestError, match=r"parameters\.total"):
         exec(example, {"session": connection, "order": order})
 
-    assert connection.execute("SELECT template, priority FROM email_messages").fetchall() == [("ORDER_PAID", 1)]
+    [(template, priority)] = connection.execute("SELECT template, priority FROM email_messages").fetchall()
+    assert template == "ORDER_PAID"
+    assert priority == 1
 
 
 def test_example_upgrade_converts_parameters(guide: str) -> None:

@@ -73,9 +73,10 @@ def test_node_inserts_an_order_and_its_email(page: str, database: str, shop_conn
 
     run_example(page, "order.mjs", tmp_path, "node", DATABASE_URL=database)
 
-    found = shop_connection.execute("""SELECT o.id, m.parameters FROM orders o JOIN email_messages m
+    [(order_id, parameters)] = shop_connection.execute("""SELECT o.id, m.parameters FROM orders o JOIN email_messages m
         ON m.entity_id = o.id::text AND m."to" = ARRAY[o.email]""").fetchall()
-    assert found == [(1, {"order": 1})]
+    assert order_id == 1
+    assert parameters == {"order": 1}
 
 
 def test_go_sql_enqueues_an_email(page: str, database: str) -> None:
@@ -100,5 +101,7 @@ def get_base_url(api: ApiClient) -> str:
 
 
 def assert_enqueued(shop_connection: Any, id_: str) -> None:
-    found = shop_connection.execute('SELECT "to", idempotency_key FROM email_messages WHERE id = %s', [id_]).fetchone()
-    assert found == (["Ayşe Yılmaz <ayse@example.com>"], "api:shop:order-42-confirmed")
+    query = 'SELECT "to", idempotency_key FROM email_messages WHERE id = %s'
+    to, key = shop_connection.execute(query, [id_]).fetchone()
+    assert to == ["Ayşe Yılmaz <ayse@example.com>"]
+    assert key == "api:shop:order-42-confirmed"

@@ -5,8 +5,6 @@ from __future__ import annotations
 import threading
 from queue import SimpleQueue
 
-import pytest
-
 from outbox_mail.testing.deployment import Deployment
 from tests.support.mock_apis.erp import MockErp
 from tests.support.mock_apis.example_deployment import ORDER, configure_example, count_deliveries, emit_events
@@ -60,7 +58,6 @@ class FaultyErp(MockErp):
         return response
 
 
-@pytest.mark.slow
 def test_each_order_is_created_once_and_cancelled_in_order(deployment: Deployment) -> None:
     deployment.environment |= {
         "OUTBOX_MAIL_LEASE_SECONDS": "6",

@@ -18,8 +18,6 @@ from tests.support.soak.faults.providers import PROVIDER_FAULTS
 from tests.support.soak.faults.receivers import RECEIVER_FAULTS
 from tests.support.soak.runner import inject, reconcile
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("every_fault")]
-
 SEED = 20_261_201
 # Crash faults run concurrently here to save time. The soak test runs each alone.
 WORKERS, RELAYS = ([fault for fault in FAULTS if fault.victim[:1] == (kind,)] for kind in ("worker", "relay"))

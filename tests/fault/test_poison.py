@@ -33,7 +33,6 @@ STATUSES = "SELECT status FROM email_messages UNION ALL SELECT status FROM outbo
 
 
 @pytest.mark.parametrize("module", ["tasks.start", "relay.standalone"])
-@pytest.mark.slow
 def test_only_the_culprits_end_as_poison(
     deployment: Deployment, connection: psycopg.Connection[Any], tmp_path: Path, module: str
 ) -> None:

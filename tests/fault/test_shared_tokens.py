@@ -11,8 +11,6 @@ from outbox_mail.testing.apis.server import ApiServer, FakeApi, Fault, ReceivedR
 from outbox_mail.testing.deployment import Deployment
 from tests.support.mock_apis.example_deployment import count_deliveries, emit_events
 
-pytestmark = pytest.mark.slow
-
 
 class Receiver(FakeApi):
     """A webhook receiver that requires a valid token, and records which workers call it."""

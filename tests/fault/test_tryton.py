@@ -20,11 +20,7 @@ from outbox_mail.testing.deployment import Deployment
 from tests.support.mock_apis.example_deployment import configure_example, count_deliveries
 from tests.support.tryton import CUSTOMER, PASSWORD, SKUS, TEMPLATE, UNSALABLE_SKU, USER, LossyProxy, Sale, Tryton
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.xdist_group("tryton"),
-    pytest.mark.skipif(not TEMPLATE.exists(), reason="Tryton is not installed: run .ci/tryton"),
-]
+pytestmark = pytest.mark.skipif(not TEMPLATE.exists(), reason="Tryton is not installed: run .ci/tryton")
 
 WRITES = {"sale.sale.create", "sale.sale.write", "sale.sale.cancel"}
 

@@ -42,8 +42,8 @@ def assert_reads_at_most(connection: Connection, outbox: Outbox, rows: int) -> I
     count = """SELECT sum(pg_stat_get_xact_tuples_returned(r.id)) FROM (
         SELECT indexrelid FROM pg_index WHERE indrelid = %(table)s::regclass UNION SELECT %(table)s::regclass) r (id)"""
     with connection.transaction(force_rollback=True):
-        settings = connection.execute("SELECT current_setting('plan_cache_mode'), current_setting('jit')").fetchone()
-        assert settings == ("force_generic_plan", "off")
+        assert connection.execute("SHOW plan_cache_mode").fetchone() == ("force_generic_plan",)
+        assert connection.execute("SHOW jit").fetchone() == ("off",)
         [(before,)] = connection.execute(count, {"table": outbox.table}).fetchall()
         yield
         [(after,)] = connection.execute(count, {"table": outbox.table}).fetchall()

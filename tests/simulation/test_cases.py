@@ -5,8 +5,6 @@ import pytest
 from tests.simulation.capacity_cases import CAPACITY_CASES
 from tests.simulation.cases import CASES
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize("name", CASES)
 def test_case(simulator, name):

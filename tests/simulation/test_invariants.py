@@ -9,11 +9,8 @@ from tests.simulation.replies import Reply
 from tests.simulation.scenarios import PRIMARY, Fault, Message, Scenario, generate_scenario
 from tests.simulation.shrinking import explain_failure
 
-QUICK_SEEDS = range(3)
-SLOW_SEEDS = range(3, 300)
 
-
-@pytest.mark.parametrize("seed", [*QUICK_SEEDS, *(pytest.param(seed, marks=pytest.mark.slow) for seed in SLOW_SEEDS)])
+@pytest.mark.parametrize("seed", range(300))
 @pytest.mark.timeout(900)  # A few scenarios retry a message thousands of times.
 def test_invariants_hold(simulator, seed):
     scenario = generate_scenario(seed)

@@ -100,7 +100,6 @@ def list_functions(namespace):
     return {each.__qualname__: each for each in functions if each.__code__.co_filename == failures.__file__}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rule", RULES)
 def test_a_case_fails_without_the_rule(simulator, monkeypatch, rule):
     old, new, start = RULES[rule]
