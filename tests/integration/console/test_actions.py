@@ -14,6 +14,7 @@ from urllib.parse import urljoin
 import psycopg
 import pytest
 
+from outbox_mail import enqueue
 from outbox_mail.console import token_store
 from outbox_mail.console.auth import AccessPolicy
 from outbox_mail.mail.templates.snapshots import save_snapshot
@@ -345,3 +346,13 @@ def test_form_input_survives_database_outage(connection: Connection, browse: Bro
     again = dict(re.findall(r'type="hidden" name="([^"]+)" value="([^"]*)"', answer.text))
     assert "All email delivery is paused" in console.post("/holds", data=again).text
     assert [hold.reason for hold in list_holds(connection)] == ["the shop is down"]
+
+
+def test_plain_email_is_shown(browse: Browse, connection: Connection) -> None:
+    id_ = enqueue(connection, to="ayse@example.com", subject="<b>{{ a }}", text="<i>Hello")
+    browser = browse()
+
+    page = browser.get(f"/messages/{id_}").text
+
+    assert "&lt;b&gt;{{ a }}" in page
+    assert "&lt;i&gt;Hello" in browser.get(f"/messages/{id_}/body").text

@@ -16,9 +16,9 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox.records import AttemptFailure
-from outbox_mail.testing.command import CommandRunner
 from tests.circuits import open_circuit
 from tests.integration.console.conftest import Browser
+from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_emails
 from tests.support.sample_emails import insert_dead_letter
 
@@ -60,7 +60,7 @@ def test_rejected_event_that_blocks_nothing_is_reported(
     console = browse()
 
     failures = console.get("/failures").text
-    status = CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url)("status").out
+    status = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url)("status").out
 
     assert "Nothing has failed" not in failures
     assert 'href="./destinations/crm"' in failures

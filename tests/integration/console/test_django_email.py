@@ -27,10 +27,10 @@ from outbox_mail.operations.row_loading import open_dict_cursor
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import Settings
-from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.enqueued_messages import list_enqueued_messages
 from tests.handles import django_connection
 from tests.integration.console.conftest import Browser
+from tests.support.commands import InProcessRunner
 
 Browse = Callable[..., Browser]
 Connection = psycopg.Connection[Any]
@@ -89,7 +89,7 @@ def test_email_that_is_not_secret_can_be_supported(
 ) -> None:
     id_, console = send(sensitive=False, attachment_store=store if uses_store else None), browse()
     original, path = deliver_pending(connection, database_url, store), f"/messages/{id_}"
-    run = CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url, OUTBOX_MAIL_ATTACHMENT_STORES=store)
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, OUTBOX_MAIL_ATTACHMENT_STORES=store)
 
     assert "Invoice &lt;b&gt;7&lt;/b&gt;" in console.get("/messages?q=ayse@example.com").text
     assert "Download invoice.pdf" in console.get(path).text
@@ -124,7 +124,7 @@ def test_template_filter_covers_the_same_emails_as_a_pause(
     selected = find_eligible_messages(connection, CANCEL, MessageFilter(kind=PRERENDERED), limit=10)
     assert selected == [secret, readable]
     connection.execute("UPDATE email_messages SET status = 'FAILED', failed_at = now(), error_code = 'smtp_550'")
-    groups = CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url)("status", "--json").json["failed_groups"]
+    groups = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url)("status", "--json").json["failed_groups"]
     assert [group["messages"] for group in groups] == [2]
 
 
@@ -162,7 +162,7 @@ def test_stored_content_is_exported_only_if_it_is_not_secret(
     store: str, send: Callable[..., UUID], database_url: str, browse: Browse, tmp_path: Path, sensitive: bool
 ) -> None:
     path, console = f"/messages/{send(sensitive=sensitive, attachment_store=store)}", browse()
-    run = CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url, OUTBOX_MAIL_ATTACHMENT_STORES=store)
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, OUTBOX_MAIL_ATTACHMENT_STORES=store)
 
     run("person", "ayse@example.com", "--export", str(folder := tmp_path / "export"))
 
@@ -177,7 +177,7 @@ def test_attachment_in_the_database_is_exported_only_if_it_is_not_secret(
 ) -> None:
     send(sensitive=sensitive)
 
-    done = CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url)(
+    done = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url)(
         "person", "ayse@example.com", "--export", str(folder := tmp_path / "export")
     )
 

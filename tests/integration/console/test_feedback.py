@@ -24,19 +24,19 @@ from outbox_mail.operations.messages.timeline import build_timeline
 from outbox_mail.settings import load_settings
 from outbox_mail.telemetry.gauge_queries import read_gauges
 from outbox_mail.telemetry.setup import make_connection_factory
-from outbox_mail.testing.command import CommandRunner
 from tests.logins import build_role_url
+from tests.support.commands import InProcessRunner
 from tests.support.console_server import PROXY_USERS_FILE
 from tests.support.emails import Connection, insert_email
 from tests.support.sample_emails import insert_email_with_feedback, report_feedback
 
 
 @pytest.fixture
-def command(database_url: str) -> CommandRunner:
-    return CommandRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("support", database_url))
+def command(database_url: str) -> InProcessRunner:
+    return InProcessRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("support", database_url))
 
 
-def test_show_lists_the_state_of_each_recipient(connection: Connection, command: CommandRunner) -> None:
+def test_show_lists_the_state_of_each_recipient(connection: Connection, command: InProcessRunner) -> None:
     id_, other = insert_email_with_feedback(connection), insert_email(connection, "SENT")
 
     shown = json.loads(command("show", str(id_), "--json").out)
@@ -81,7 +81,7 @@ def test_message_and_entity_pages_show_feedback_as_text(connection: Connection, 
     ("kind", "proof"), [("delivered", "this email arrived"), ("hard_bounce", "the provider accepted this email")]
 )
 def test_unknown_outcome_shows_what_feedback_proves(
-    connection: Connection, command: CommandRunner, browse, kind: str, proof: str
+    connection: Connection, command: InProcessRunner, browse, kind: str, proof: str
 ) -> None:
     id_ = insert_email(connection, "FAILED", error_code="outcome_unknown", provider="ses")
     assert "Feedback proves" not in command("show", str(id_)).out
@@ -92,7 +92,7 @@ def test_unknown_outcome_shows_what_feedback_proves(
     assert f"Feedback proves that {proof}" in browse().get(f"/messages/{id_}").text
 
 
-def test_refusal_of_one_recipient_does_not_prove_acceptance(connection: Connection, command: CommandRunner) -> None:
+def test_refusal_of_one_recipient_does_not_prove_acceptance(connection: Connection, command: InProcessRunner) -> None:
     outcomes = Jsonb({"ada@example.com": {"state": "refused", "code": "550", "text": "5.1.1 no such user"}})
     id_ = insert_email(connection, "FAILED", error_code="outcome_unknown", cc=["bob@example.com"], outcomes=outcomes)
     report_feedback(connection, id_, "ada@example.com", "hard_bounce")

@@ -13,9 +13,9 @@ from psycopg.types.json import Jsonb
 
 from outbox_mail.operations.audit_log import list_audit_entries
 from outbox_mail.operations.feedback.suppressions import SuppressionKind, add_suppressions
-from outbox_mail.testing.command import CommandRunner
 from tests.integration.console.conftest import Browser
 from tests.logins import build_role_url
+from tests.support.commands import InProcessRunner
 from tests.support.sample_emails import insert_sent, list_pending
 
 Connection = psycopg.Connection[Any]
@@ -28,8 +28,8 @@ def suppression(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def run(database_url: str, root: Path) -> CommandRunner:
-    return CommandRunner(
+def run(database_url: str, root: Path) -> InProcessRunner:
+    return InProcessRunner(
         OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url),
         OUTBOX_MAIL_TEMPLATES=f"{root}/examples/shop/templates",
         USER="ayse",
@@ -55,7 +55,7 @@ def resend(console: Browser, id_: UUID, **fields: str) -> Any:
 
 @pytest.mark.parametrize("code", ["smtp_550", "cancelled"])
 def test_bulk_requeue_leaves_out_an_email_that_was_resent_to_a_corrected_address(
-    connection: Connection, run: CommandRunner, code: str
+    connection: Connection, run: InProcessRunner, code: str
 ) -> None:
     original, other = insert_failed(connection, code), insert_failed(connection, code)
 
@@ -108,7 +108,7 @@ def test_complaint_does_not_stop_the_resend_of_essential_email(
     assert [resend(console, id_).status_code for id_ in (ordinary, essential)] == [409, 200]
 
 
-def test_command_follows_the_workers_suppression_setting(connection: Connection, run: CommandRunner) -> None:
+def test_command_follows_the_workers_suppression_setting(connection: Connection, run: InProcessRunner) -> None:
     alone, with_copy = insert_sent(connection), insert_sent(connection, cc="grace@example.com")
     suppress(connection, "ada@exmaple.com")
     assert run("resend", str(alone), "--reason", "the list is not applied").code == 0

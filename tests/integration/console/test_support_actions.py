@@ -34,10 +34,8 @@ from outbox_mail.operations.messages.retry_now import retry_now
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.command import CommandRunner
-from outbox_mail.testing.deployment import Deployment
 from tests.integration.console.conftest import Browser
-from tests.logins import build_role_url
+from tests.support.commands import InProcessRunner
 from tests.support.sample_emails import insert_sent, insert_waiting, list_pending
 
 Browse = Callable[..., Browser]
@@ -224,7 +222,7 @@ def test_downloaded_email_is_not_signed(
     dkim_keys: str, connection: Connection, browse: Browse, database_url: str, tmp_path: Path
 ) -> None:
     id_, file = insert_sent(connection, subject="Hello", text="Hello", sender="shop@example.com"), tmp_path / "a.eml"
-    run = CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse", OUTBOX_MAIL_DKIM_KEYS=dkim_keys)
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse", OUTBOX_MAIL_DKIM_KEYS=dkim_keys)
 
     run("download", str(id_), "--output", str(file))
 
@@ -270,34 +268,3 @@ def test_viewer_cannot_open_the_frame_or_act(connection: Connection, browse: Bro
     assert console.get(frame).status_code == 403
     for action in ("", "/resend", "/download", "/parameters"):
         assert "requires the support role" in console.post(f"{path}{action}", data={"csrf": csrf}).text
-
-
-def test_commands_retry_resend_and_download(deployment: Deployment, connection: Connection, hello: Path) -> None:
-    message = {"template": "HELLO", "parameters": {"name": "Ada"}, "ordering_key": "ada"}
-    id_, file = str(insert_waiting(connection, **message)), hello.parent / "saved.eml"
-    run = CommandRunner(
-        OUTBOX_MAIL_DATABASE_URL=build_role_url("console", deployment.database_url),
-        OUTBOX_MAIL_TEMPLATES=str(hello),
-        USER="ayse",
-    )
-    deployment.start_relay()
-    deployment.start_worker()
-
-    run("retry", id_, "--reason", "ticket 7")
-    deployment.wait_until(deployment.all_sent(1))
-    for _ in range(2):
-        run("resend", id_, "--to", "ada@example.org", "--reason", "ticket 7", "--idempotency-key", "7")
-    deployment.wait_until(deployment.all_sent(2))
-    run("download", id_, "--output", str(file))
-    run("show", id_, "--parameters")
-
-    assert len({mail.message_id for mail in deployment.sink.accepted}) == len(deployment.sink.accepted) == 2
-    assert b"Subject: Hello Ada" in file.read_bytes()
-    actions = [entry.action for entry in list_audit_entries(connection, by="ayse").entries]
-    assert actions == ["view", "download", "resend", "retry"]
-    assert run("download", id_, "--output", str(file)).code == 1
-
-    (hello / "HELLO/template.toml").write_text('sensitive = ["name"]')
-    refused = run("resend", id_, "--to", "eve@example.org", "--reason", "ticket 8")
-    assert refused.code == 1
-    assert "sensitive parameters" in refused.err

@@ -12,7 +12,6 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox_mail import enqueue
 from outbox_mail.console.login_throttle import MAX_FAILURES
 from outbox_mail.embedded import ports
 from outbox_mail.mail.outbox import MAIL
@@ -206,13 +205,3 @@ def test_database_outage_is_reported() -> None:
     assert "is not responding" in json.loads(told.text)["error"]
     assert "s3cret" not in page.text + told.text
     assert "someone" not in page.text + told.text
-
-
-def test_plain_email_is_shown(browse: Callable[..., Any], connection: psycopg.Connection[Any]) -> None:
-    id_ = enqueue(connection, to="ayse@example.com", subject="<b>{{ a }}", text="<i>Hello")
-    browser = browse()
-
-    page = browser.get(f"/messages/{id_}").text
-
-    assert "&lt;b&gt;{{ a }}" in page
-    assert "&lt;i&gt;Hello" in browser.get(f"/messages/{id_}/body").text
