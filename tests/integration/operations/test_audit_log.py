@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
@@ -16,6 +16,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.audit_log import REDACTED_VALUE, list_audit_entries, redact_filter
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.holds.pause_resume import HoldScope, change_hold, pause, redact_hold_target, resume
+from outbox_mail.operations.messages import actions
 from outbox_mail.operations.messages.actions import (
     CANCEL,
     REQUEUE,
@@ -105,14 +106,23 @@ def test_crashed_action_leaves_audit_entry(connection: Connection, database_url:
     assert entry.message_ids == failed
 
 
-def test_bulk_action_respects_rate_and_reports_progress(connection: Connection, make_message: Make) -> None:
+def test_bulk_action_respects_rate_and_reports_progress(
+    connection: Connection, make_message: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
     failed = [make_message("FAILED") for _ in range(3)]
+    sleeps: list[float] = []
+    monkeypatch.setattr(actions, "time", SimpleNamespace(monotonic=lambda: sum(sleeps), sleep=sleeps.append))
     told: list[tuple[int, int]] = []
+    seconds_by_requeued: dict[int, float] = {}
 
-    apply_bulk_action(connection, REQUEUE, failed, **WHO, rate=3, on_progress=lambda *told_: told.append(told_))
+    def record_progress(processed: int, total: int) -> None:
+        told.append((processed, total))
+        requeued = connection.execute("SELECT FROM email_messages WHERE status = 'PENDING'").rowcount
+        seconds_by_requeued.setdefault(requeued, sum(sleeps))
 
-    rows = connection.execute("SELECT due_at FROM email_messages ORDER BY due_at").fetchall()
-    assert all(later - earlier > timedelta(seconds=0.3) for (earlier,), (later,) in itertools.pairwise(rows))
+    apply_bulk_action(connection, REQUEUE, failed, **WHO, rate=2, on_progress=record_progress)
+
+    assert seconds_by_requeued == pytest.approx({1: 0, 2: 0.5, 3: 1})
     assert told[-1] == (3, 3)
     assert len(told) > 3
     with pytest.raises(UsageError, match="rate"):
@@ -148,7 +158,8 @@ def test_audit_log_filters_and_paginates(connection: Connection, make_message: M
     assert len(list_audit_entries(connection, action="cancel", since=timedelta(hours=1)).entries) == 3
     assert list_audit_entries(connection, since=timedelta(0)).entries == []
     page = list_audit_entries(connection, limit=3)
-    assert [len(page.entries), len(list_audit_entries(connection, limit=3, after=page.next).entries)] == [3, 1]
+    assert len(page.entries) == 3
+    assert len(list_audit_entries(connection, limit=3, after=page.next).entries) == 1
     with pytest.raises(UsageError, match="after"):
         list_audit_entries(connection, after="x")
 

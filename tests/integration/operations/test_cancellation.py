@@ -13,14 +13,22 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.audit_log import list_audit_entries
 from outbox_mail.operations.events.delivery_ids import resolve_delivery_ids
 from outbox_mail.operations.filters import MessageFilter
+from outbox_mail.operations.messages import actions
 from outbox_mail.operations.messages.actions import CANCEL, apply_bulk_action, find_eligible_messages
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import AttemptFailure, Outbox
 from outbox_mail.outbox.status import Status
-from outbox_mail.testing.command import CommandRunner
 from tests.contract.outbox.channels import Connection, fetch_row, insert
+from tests.support.commands import InProcessRunner
 
 each_channel = pytest.mark.parametrize("outbox", [MAIL, EVENTS], ids=lambda outbox: outbox.name)
+
+
+@pytest.fixture
+def run(database_url: str, monkeypatch: pytest.MonkeyPatch) -> InProcessRunner:
+    """A command runner that waits only briefly for workers, because these tests have none."""
+    monkeypatch.setattr(actions, "WORKER_WAIT_SECONDS", 0.01)
+    return InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
 
 
 def throttle(connection: Connection, outbox: Outbox, id_: UUID) -> None:
@@ -32,7 +40,10 @@ def throttle(connection: Connection, outbox: Outbox, id_: UUID) -> None:
 
 @each_channel
 @pytest.mark.parametrize("claimed", ["before the search", "after the search"])
-def test_message_is_cancelled_when_its_worker_releases_it(connection: Connection, outbox: Outbox, claimed: str) -> None:
+def test_message_is_cancelled_when_its_worker_releases_it(
+    connection: Connection, outbox: Outbox, claimed: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(actions, "WORKER_WAIT_SECONDS", 3600)
     waiting, in_flight = insert(connection, outbox), insert(connection, outbox)
     criteria = MessageFilter(kind="T", outbox=outbox)
     if claimed == "before the search":
@@ -60,10 +71,9 @@ def test_message_is_cancelled_when_its_worker_releases_it(connection: Connection
     assert [entry.messages for entry in list_audit_entries(connection).entries] == [2]
 
 
-def test_command_fails_if_a_message_may_still_be_sent(connection: Connection, database_url: str) -> None:
+def test_command_fails_if_a_message_may_still_be_sent(connection: Connection, run: InProcessRunner) -> None:
     insert(connection, MAIL)
     insert(connection, MAIL, Status.SENDING)
-    run = CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
 
     result = run("cancel", "--template", "T", "--reason", "r", "--yes")
 
@@ -72,9 +82,8 @@ def test_command_fails_if_a_message_may_still_be_sent(connection: Connection, da
     assert "1 message could not be cancelled" in result.err
 
 
-def test_json_output_lists_the_events_that_may_still_be_sent(connection: Connection, database_url: str) -> None:
+def test_json_output_lists_the_events_that_may_still_be_sent(connection: Connection, run: InProcessRunner) -> None:
     waiting, in_flight = insert(connection, EVENTS), insert(connection, EVENTS, Status.SENDING)
-    run = CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
 
     result = run("events", "cancel", "--type", "T", "--reason", "r", "--yes", "--json")
 

@@ -33,9 +33,16 @@ from outbox_mail.settings import Settings, load_settings
 from outbox_mail.testing.apis.oauth import TokenApi
 from outbox_mail.testing.apis.server import ApiServer, Reply
 from tests.circuits import open_circuit
-from tests.support.emails import insert_email
+from tests.support.emails import insert_email, insert_emails
 
 Connection = psycopg.Connection[Any]
+
+
+@pytest.fixture(autouse=True)
+def _extend_time_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a slow machine from looking like a pooler or a wrong clock."""
+    monkeypatch.setattr("outbox_mail.operations.doctor.delivery._NOTIFY_SECONDS", 60)
+    monkeypatch.setattr("outbox_mail.operations.doctor.database._MAX_CLOCK_SKEW_SECONDS", 60)
 
 
 @pytest.fixture
@@ -52,6 +59,7 @@ def settings(database_url: str, redis_url: str, tmp_path: Path) -> Settings:
     return load_settings(
         database_url=database_url,
         broker_url=redis_url,
+        broker_timeout_seconds=30,
         provider_url="smtp://mail.example.com:587",
         templates=(str(tmp_path / "templates"),),
         attachment_stores=(f"file://{tmp_path}/files",),
@@ -218,8 +226,7 @@ def test_recent_failures_are_grouped_by_code(
     connection.execute("UPDATE email_messages SET error_code = 'parameter_missing' WHERE error_code <> 'cancelled'")
     assert "The application must enqueue these emails again" in run_doctor(settings)["FAILED"].advice
 
-    for _ in range(11 * 19):
-        make_message("SENT")
+    insert_emails(connection, 11 * 19, "SENT")
     assert run_doctor(settings)["FAILED"].level is Severity.OK
 
 
@@ -291,7 +298,10 @@ def test_unreachable_database_stops_checks(settings: Settings) -> None:
 def test_lost_connection_stops_checks(settings: Settings, connection: Connection) -> None:
     checks = examine(settings)
     assert "database" in {next(checks).name for _ in range(8)}
-    connection.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name ~ 'doctor'")
+    # With a timeout, the function waits until the process has exited.
+    connection.execute(
+        "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE application_name ~ 'doctor'"
+    )
     assert {check.level for check in checks} == {Severity.PROBLEM}
 
 
@@ -349,13 +359,13 @@ def test_missing_provider_is_a_problem(database_url: str) -> None:
     )
 
 
-def test_provider_configured_only_on_workers_passes(connection: Connection, database_url: str) -> None:
+def test_provider_configured_only_on_workers_passes(connection: Connection, database_url: str, redis_url: str) -> None:
     record_heartbeat(connection, "worker", "idle", {"providers": ["smtp"]})
     for destinations in ("", "destinations.toml"):
         [check] = configuration.check_provider(load_settings(database_url=database_url, destinations=destinations))
         assert check.level == Severity.OK
         assert check.found == "not configured here; workers use smtp"
-    told = run_doctor(load_settings(database_url=database_url))
+    told = run_doctor(load_settings(database_url=database_url, broker_url=redis_url))
     assert told["dkim"].found == told["secrets"].found == configuration.NO_LOCAL_KEYS_NOTICE
 
 

@@ -15,9 +15,9 @@ from outbox_mail.operations.doctor.events import check_destinations
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.testing.apis.oauth import TokenApi
 from outbox_mail.testing.apis.server import ApiServer
-from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.sink import Sink, SinkBehaviour
 from tests.logins import build_role_url
+from tests.support.commands import InProcessRunner
 
 
 @pytest.fixture
@@ -100,7 +100,7 @@ def test_send_test_uses_the_stored_token(endpoint: ApiServer, database_url: str,
         url = f"{build_smtp_url(endpoint, sink.port)}&refresh_token={api.refresh_token}"
         check_provider(build_settings(database_url, provider_url=url))
         worker, producer = (
-            CommandRunner(
+            InProcessRunner(
                 OUTBOX_MAIL_DATABASE_URL=build_role_url(role, database_url),
                 OUTBOX_MAIL_PROVIDER_URL=url,
                 OUTBOX_MAIL_TEMPLATES=str(hello),

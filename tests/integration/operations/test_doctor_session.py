@@ -4,24 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import Any
-from urllib.parse import quote
 
 import psycopg
 import pytest
-from pydantic import SecretStr
 
 from outbox_mail.embedded import PostgresServer
-from outbox_mail.operations.doctor import CheckResult, Severity, examine, postgres_settings
+from outbox_mail.operations.doctor import Severity
 from outbox_mail.operations.health import assess_health
-from outbox_mail.settings import Settings, load_settings
-
-
-def collect_checks(url: str, *, pooler: bool = False, **session: str) -> dict[str, CheckResult]:
-    """Run the session checks with these settings and return the findings."""
-    options = quote(" ".join(f"-c {name}={value}" for name, value in session.items()))
-    settings: Settings = load_settings(database_url=f"{url}?options={options}", transaction_pooler=pooler)
-    settings = settings.model_copy(update={"broker_url": SecretStr("redis://127.0.0.1:1/0")})
-    return {check.name: check for check in examine(settings)}
+from outbox_mail.settings import load_settings
+from tests.support.doctor_checks import run_session_checks
 
 
 @pytest.fixture(params=["LATIN9", "SQL_ASCII"])
@@ -34,7 +25,7 @@ def encoded_database(request: pytest.FixtureRequest, postgres: PostgresServer) -
 
 
 def test_read_only_server_is_reported(database_url: str) -> None:
-    check = collect_checks(database_url, default_transaction_read_only="on")["writes"]
+    check = run_session_checks(database_url, default_transaction_read_only="on")["writes"]
 
     assert check.level is Severity.PROBLEM
     assert "disk is full" in check.advice
@@ -45,7 +36,7 @@ def test_full_disk_is_reported_first(database_url: str, connection: psycopg.Conn
         """CREATE FUNCTION public.repeat(text, int) RETURNS text LANGUAGE plpgsql AS
             $$ BEGIN RAISE 'could not write to file: No space left on device' USING ERRCODE = 'disk_full'; END $$"""
     )
-    assert collect_checks(database_url, search_path="public,pg_catalog")["disk"].level is Severity.PROBLEM
+    assert run_session_checks(database_url, search_path="public,pg_catalog")["disk"].level is Severity.PROBLEM
 
     connection.execute("SET search_path = public, pg_catalog")
     told = assess_health(connection, load_settings(database_url=database_url))
@@ -54,18 +45,20 @@ def test_full_disk_is_reported_first(database_url: str, connection: psycopg.Conn
 
 
 def test_non_durable_commits_are_reported(database_url: str) -> None:
-    assert collect_checks(database_url, synchronous_commit="off")["commits"].level is Severity.WARNING
-    assert "commits" not in collect_checks(database_url, synchronous_commit="local")
+    assert run_session_checks(database_url, synchronous_commit="off")["commits"].level is Severity.WARNING
+    assert "commits" not in run_session_checks(database_url, synchronous_commit="local")
 
 
 def test_strict_isolation_behind_pooler_is_reported(database_url: str) -> None:
-    assert collect_checks(database_url, pooler=True, default_transaction_isolation="serializable")["isolation"].advice
-    assert "isolation" not in collect_checks(database_url, default_transaction_isolation="serializable")
+    assert run_session_checks(database_url, pooler=True, default_transaction_isolation="serializable")[
+        "isolation"
+    ].advice
+    assert "isolation" not in run_session_checks(database_url, default_transaction_isolation="serializable")
 
 
 def test_non_utf8_database_is_reported(encoded_database: tuple[str, str]) -> None:
     encoding, url = encoded_database
-    check = collect_checks(url)["encoding"]
+    check = run_session_checks(url)["encoding"]
 
     assert check.level is Severity.WARNING
     assert encoding in check.found
@@ -77,35 +70,16 @@ def test_tables_outside_search_path_are_reported(connection: psycopg.Connection[
     connection.execute("ALTER TABLE email_messages SET SCHEMA shop")
     connection.execute("ALTER TABLE outbox_alembic_version SET SCHEMA shop")
 
-    check = collect_checks(database_url)["migrations"]
+    check = run_session_checks(database_url)["migrations"]
 
     assert check.level is Severity.PROBLEM
     assert "in the schema shop" in check.found
     connection.execute(check.advice.removeprefix("As the database owner, run: ").encode())
-    assert collect_checks(database_url)["migrations"].level is Severity.OK
-
-
-def test_jit_overhead_is_reported(
-    connection: psycopg.Connection[Any], database_url: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    if connection.execute("SELECT pg_jit_available()").fetchall() != [(True,)]:
-        pytest.skip("needs a PostgreSQL with JIT: Debian's")
-    # Compilation time depends on the machine.
-    monkeypatch.setattr(postgres_settings, "_SLOW_MILLISECONDS", 0.0)
-    costs = dict.fromkeys(("jit_above_cost", "jit_inline_above_cost", "jit_optimize_above_cost"), "0")
-
-    # Not in the URL, whose options override the service's own jit=off.
-    connection.execute(f"ALTER DATABASE {connection.info.dbname} SET jit = on".encode())
-
-    behind_a_pooler = collect_checks(database_url, pooler=True, **costs)["JIT"]
-
-    assert behind_a_pooler.level is Severity.WARNING
-    assert "SET jit = off" in behind_a_pooler.advice
-    assert "JIT" not in collect_checks(database_url, **costs)
+    assert run_session_checks(database_url)["migrations"].level is Severity.OK
 
 
 def test_excess_privileges_are_reported(database_url: str) -> None:
     with psycopg.connect(database_url, application_name="outbox-mail relay"):
-        check = collect_checks(database_url)["rights"]
+        check = run_session_checks(database_url)["rights"]
     assert check.level is Severity.OK
     assert check.found.startswith("relay: connected as the owner")

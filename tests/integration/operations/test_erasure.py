@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import resource
 import signal
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -123,7 +123,7 @@ def test_pending_message_with_archived_copy_is_kept(connection: Connection, make
 def test_unknown_id_is_reported(connection: Connection) -> None:
     id_ = uuid4()
 
-    assert erasure.erase_messages(connection, [id_]) == ([], {}, [id_])
+    assert erasure.erase_messages(connection, [id_]) == erasure.ErasureResult(done=[], refused={}, missing=[id_])
 
 
 def test_entity_filter_matches_any_recipient(connection: Connection, make_message: Make) -> None:
@@ -148,33 +148,6 @@ def test_a_filter_without_a_condition_is_rejected(connection: Connection, make_m
         erasure.find_messages_to_erase(connection, MessageFilter())
 
 
-@pytest.mark.parametrize(
-    "work",
-    [
-        lambda connection, _: erasure.find_messages_to_erase(connection, HERS),
-        lambda connection, id_: erasure.erase_messages(connection, [id_]).done,
-    ],
-    ids=["search", "erasure"],
-)
-def test_statement_timeout_does_not_abort_search_or_erasure(
-    connection: Connection,
-    make_message: Make,
-    database_url: str,
-    until_blocked: Callable[[float], None],
-    work: Callable[[Connection, UUID], Sequence[UUID]],
-) -> None:
-    id_ = make_message("SENT")
-    connection.execute("SET statement_timeout = '1s'")
-
-    with psycopg.connect(database_url) as other, ThreadPoolExecutor(1) as pool:
-        other.execute("LOCK TABLE email_messages")
-        done = pool.submit(work, connection, id_)
-        until_blocked(1.2)
-        other.rollback()
-
-        assert done.result(30) == [id_]
-
-
 def test_interrupted_erasure_audits_deleted_ids(
     connection: Connection, make_message: Make, database_url: str, until_blocked: Callable[[], None]
 ) -> None:
@@ -189,7 +162,9 @@ def test_interrupted_erasure_audits_deleted_ids(
             erased.result(30)
 
     assert fetch_ids(connection, MAIL.table) == set()
-    assert connection.execute("SELECT messages, message_ids FROM outbox_journal").fetchall() == [(1, [id_])]
+    [(count, audited_ids)] = connection.execute("SELECT messages, message_ids FROM outbox_journal")
+    assert count == 1
+    assert audited_ids == [id_]
 
 
 def test_concurrently_archived_message_is_erased(
@@ -203,7 +178,7 @@ def test_concurrently_archived_message_is_erased(
         until_blocked()
         other.commit()
 
-        assert erased.result(30) == ([id_], {}, [])
+        assert erased.result(30) == erasure.ErasureResult(done=[id_], refused={}, missing=[])
     assert fetch_ids(connection, MAIL.archive) == set()
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 from psycopg.types.json import Jsonb
@@ -15,9 +15,9 @@ from outbox_mail.operations.privacy.erase_events import erase_entity_events, era
 from outbox_mail.operations.privacy.erasure_plan import apply_erasure, plan_erasure
 from outbox_mail.operations.privacy.erasure_reports import describe_preview
 from outbox_mail.operations.privacy.personal_data import erase_personal_data, preview_erasure
-from outbox_mail.testing.command import CommandRunner
 from tests.integration.console.conftest import Browser, browse  # noqa: F401 - a fixture
 from tests.logins import build_role_url
+from tests.support.commands import InProcessRunner
 from tests.support.emails import Connection, insert_email, read_statuses
 from tests.support.event_routes import configure, set_workers
 
@@ -39,14 +39,23 @@ with_caller_destinations = pytest.mark.parametrize(
 )
 
 
+class StoredEvent(NamedTuple):
+    data: Any
+    is_routed: bool
+
+
+UNTOUCHED = StoredEvent(data={"email": ADA}, is_routed=False)
+ERASED = StoredEvent(data=None, is_routed=True)
+
+
 def start_worker_without_destinations(connection: Connection) -> None:
     set_workers(connection, {})
     # The heartbeat must stay fresh, however slowly the test runs.
     connection.execute("UPDATE outbox_processes SET progress_at = now() + interval '1 day'")
 
 
-def read_events(connection: Connection) -> list[tuple[Any, bool]]:
-    return connection.execute("SELECT data, routed_at IS NULL FROM outbox_events").fetchall()
+def read_events(connection: Connection) -> list[StoredEvent]:
+    return [StoredEvent(*row) for row in connection.execute("SELECT data, routed_at IS NOT NULL FROM outbox_events")]
 
 
 @pytest.fixture
@@ -83,12 +92,12 @@ def is_kept(
 
 
 @pytest.fixture
-def run(database_url: str, is_kept: bool, environment: dict[str, str]) -> CommandRunner:
-    return CommandRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url), USER="ayse", **environment)
+def run(database_url: str, is_kept: bool, environment: dict[str, str]) -> InProcessRunner:
+    return InProcessRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url), USER="ayse", **environment)
 
 
 def assert_event(connection: Connection, *, is_kept: bool) -> None:
-    assert read_events(connection) == [({"email": ADA}, True) if is_kept else (None, False)]
+    assert read_events(connection) == [UNTOUCHED if is_kept else ERASED]
 
 
 @pytest.mark.parametrize("is_kept", IS_KEPT, indirect=True)
@@ -101,9 +110,10 @@ def test_python_preview_predicts_the_receipt(connection: Connection, is_kept: bo
     assert_event(connection, is_kept=is_kept)
     assert (email in read_statuses(connection)) == is_kept
     for report in (preview, receipt):
-        counts = (report.events_left, report.events, report.events_unrouted)
         assert report.refused == is_kept
-        assert counts == ((1, 0, 0) if is_kept else (0, 1, 1))
+        assert report.events_left == (1 if is_kept else 0)
+        assert report.events == (0 if is_kept else 1)
+        assert report.events_unrouted == (0 if is_kept else 1)
 
 
 @with_caller_destinations
@@ -122,7 +132,7 @@ def test_event_of_another_entity_is_reported_instead_of_redacted(connection: Con
     plan = plan_erasure(connection, ADA)
     receipt = apply_erasure(connection, plan)
 
-    assert (read_events(connection) == [({"email": ADA}, True)]) == is_kept
+    assert (read_events(connection) == [UNTOUCHED]) == is_kept
     assert plan.preview.events_redacted == receipt.events_redacted == (0 if is_kept else 1)
     assert receipt.remaining == ({"outbox_events": 1} if is_kept else {})
     assert any("will remain in 1 other" in line for line in describe_preview(plan.preview)) == is_kept
@@ -141,7 +151,7 @@ def test_preview_counts_the_pending_email_of_another_person(connection: Connecti
 
 
 @with_caller_destinations
-def test_dry_run_predicts_the_person_command(connection: Connection, is_kept: bool, run: CommandRunner) -> None:
+def test_dry_run_predicts_the_person_command(connection: Connection, is_kept: bool, run: InProcessRunner) -> None:
     command = ("person", ADA, "--entity", "customer:7", "--erase")
 
     preview, done = run(*command, "--dry-run"), run(*command, "--yes")
@@ -153,7 +163,7 @@ def test_dry_run_predicts_the_person_command(connection: Connection, is_kept: bo
         assert (WARNING in text) == (not is_kept)
 
 
-def test_forget_command(connection: Connection, is_kept: bool, run: CommandRunner) -> None:
+def test_forget_command(connection: Connection, is_kept: bool, run: InProcessRunner) -> None:
     done = run("events", "forget", "customer:7", "--yes")
 
     assert_event(connection, is_kept=is_kept)
@@ -198,4 +208,4 @@ def test_person_without_events_is_erased_without_a_worker(connection: Connection
 
     assert receipt.is_complete is True
     assert receipt.messages == 1
-    assert read_events(connection) == [({}, True)]
+    assert read_events(connection) == [StoredEvent(data={}, is_routed=False)]

@@ -22,9 +22,9 @@ from outbox_mail.operations.privacy.erase_events import erase_entity_events
 from outbox_mail.operations.privacy.erasure_log import FORGET, append_erasure_entry
 from outbox_mail.operations.privacy.erasure_plan import apply_erasure, plan_erasure
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.command import CommandRunner
 from tests.integration.console.conftest import Browser, browse  # noqa: F401 - a fixture
 from tests.logins import build_role_url
+from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_email, read_statuses
 
 Connection = psycopg.Connection[Any]
@@ -32,8 +32,8 @@ ADA, BOB, CUSTOMER = "ada@example.com", "bob@example.com", ("customer", "7")
 
 
 @pytest.fixture
-def run(database_url: str) -> CommandRunner:
-    return CommandRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url), USER="ayse")
+def run(database_url: str) -> InProcessRunner:
+    return InProcessRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url), USER="ayse")
 
 
 @pytest.fixture(autouse=True)
@@ -57,7 +57,7 @@ def configure_erp(**options: Any) -> dict[str, DestinationConfig]:
     ("status", "recipients"), [("PENDING", {}), ("SENDING", {}), ("PENDING", {"to": [BOB], "bcc": [f"Ada <{ADA}>"]})]
 )
 def test_refused_erasure_changes_nothing(
-    connection: Connection, run: CommandRunner, tmp_path: Path, status: str, recipients: dict[str, Any]
+    connection: Connection, run: InProcessRunner, tmp_path: Path, status: str, recipients: dict[str, Any]
 ) -> None:
     newsletter, before = insert_email(connection, status, **recipients), dump(connection)
 
@@ -132,7 +132,7 @@ def test_event_without_a_delivery_yet_is_kept(connection: Connection, backfill: 
 
 
 def test_preview_and_receipt_name_resent_emails_and_the_suppression(
-    connection: Connection, database_url: str, hello: Path, run: CommandRunner
+    connection: Connection, database_url: str, hello: Path, run: InProcessRunner
 ) -> None:
     settings = load_settings(database_url=database_url, provider_url="memory://", templates=(str(hello),))
     chain = [insert_email(connection, "FAILED", to=["adda@example.com"], template="HELLO", parameters={"name": "Ada"})]
@@ -152,7 +152,7 @@ def test_preview_and_receipt_name_resent_emails_and_the_suppression(
         assert "suppression (complaint)" in text
 
 
-def test_exit_code_comes_from_the_final_check(connection: Connection, run: CommandRunner) -> None:
+def test_exit_code_comes_from_the_final_check(connection: Connection, run: InProcessRunner) -> None:
     # Erasure does not search this column.
     id_ = insert_email(connection, "SENT", to=[BOB], provider=ADA)
 
@@ -207,19 +207,23 @@ def emit_dead_letter(connection: Connection) -> UUID:
     "command", [("person", ADA, "--erase", "--entity", "customer:7"), ("events", "forget", "customer:7")]
 )
 def test_dead_letter_is_kept_until_it_is_skipped(
-    connection: Connection, run: CommandRunner, command: tuple[str, ...]
+    connection: Connection, run: InProcessRunner, command: tuple[str, ...]
 ) -> None:
     event = emit_dead_letter(connection)
     query = "SELECT e.data, d.blocks FROM outbox_events e JOIN outbox_event_deliveries d ON d.event_id = e.id"
 
     assert run(*command, "--yes").code == 1
-    assert connection.execute(query).fetchall() == [({"email": ADA}, True)]
+    [(data, blocks)] = connection.execute(query)
+    assert data == {"email": ADA}
+    assert blocks is True
     assert run("events", "skip", str(event), "--reason", "asked", "--yes").code == 0
     assert run(*command, "--yes").code == 0
-    assert connection.execute(query).fetchall() == [(None, False)]
+    [(data, blocks)] = connection.execute(query)
+    assert data is None
+    assert blocks is False
 
 
-def test_restored_dead_letter_is_erased_again(connection: Connection, run: CommandRunner, tmp_path: Path) -> None:
+def test_restored_dead_letter_is_erased_again(connection: Connection, run: InProcessRunner, tmp_path: Path) -> None:
     append_erasure_entry(log := str(tmp_path / "log"), "events", FORGET, [emit_dead_letter(connection)])
 
     done = run("erase", "--again", "--yes", OUTBOX_MAIL_ERASURE_LIST=log)
@@ -228,7 +232,7 @@ def test_restored_dead_letter_is_erased_again(connection: Connection, run: Comma
     assert connection.execute("SELECT data FROM outbox_events").fetchall() == [(None,)]
 
 
-def test_preview_warns_about_other_recipients(connection: Connection, run: CommandRunner) -> None:
+def test_preview_warns_about_other_recipients(connection: Connection, run: InProcessRunner) -> None:
     command = ("person", ADA, "--erase", "--dry-run")
     assert run(*command).out.count("\n") == 2
     insert_email(connection, "SENT", to=[BOB], bcc=[ADA])

@@ -23,8 +23,8 @@ from outbox_mail import emit, enqueue
 from outbox_mail.legacy import build_address_patterns, build_match_sql
 from outbox_mail.mail.search.indexer import update_search_index
 from outbox_mail.operations.privacy.final_check import find_occurrences
-from outbox_mail.testing.command import CommandRunner
 from tests.logins import build_role_url
+from tests.support.commands import InProcessRunner
 
 Connection = psycopg.Connection[Any]
 
@@ -107,7 +107,7 @@ def _dump_rows(connection: Connection) -> set[str]:
 
 
 def _erase(database_url: str, address: str) -> Any:
-    run = CommandRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url), USER="ayse")
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url), USER="ayse")
     return run("person", address, "--erase", "--yes", "--json")
 
 

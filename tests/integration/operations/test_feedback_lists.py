@@ -20,8 +20,8 @@ from outbox_mail.operations.messages import feedback_search, search
 from outbox_mail.operations.messages.feedback_search import count_emails_by_feedback
 from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.outbox.status import Status
-from outbox_mail.testing.command import CommandRunner
 from tests.logins import build_role_url
+from tests.support.commands import InProcessRunner
 from tests.support.emails import Connection, insert_email, insert_emails
 from tests.support.sample_emails import report_feedback
 
@@ -193,7 +193,7 @@ def test_role_without_access_to_feedback_gets_no_empty_list_or_zero(connection: 
 
 def test_commands_mark_filter_and_count_a_bounce(connection: Connection, database_url: str) -> None:
     bounced, sent = insert_reported(connection, (ADA, "hard_bounce")), insert_reported(connection)
-    command = CommandRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("support", database_url))
+    command = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("support", database_url))
 
     lines = {line.split()[0]: line for line in command("list").out.splitlines() if line.strip()}
     [row] = json.loads(command("list", "--feedback", "bounced", "--json").out)["messages"]

@@ -45,6 +45,7 @@ def test_backlog_and_drain_are_audited(connection: Connection, make_message: Mak
     assert list_audit_entries(connection, action=END).entries == []
 
     advance_time(connection, minutes=35)
+    [(ended_at,)] = connection.execute("SELECT until FROM outbox_holds")
     process_expired_holds(connection, MAIL)
     for id_ in waiting:
         assert "drained_seconds" not in list_audit_entries(connection, action=END).entries[0].about
@@ -58,7 +59,8 @@ def test_backlog_and_drain_are_audited(connection: Connection, make_message: Mak
     assert entry.messages == 2
     assert entry.about["scope"] == "provider"
     assert entry.about["value"] == "smtp"
-    assert entry.about["drained_seconds"] == pytest.approx(300, abs=10)
+    [(now,)] = connection.execute("SELECT now()")
+    assert 300 <= entry.about["drained_seconds"] <= round((now - ended_at).total_seconds())
     assert connection.execute("SELECT count(*) FROM outbox_holds").fetchone() == (0,)
     assert len(transitions.claim_messages(connection, MAIL, waiting, provider="smtp")) == 2
 
@@ -69,8 +71,11 @@ def test_held_email_is_not_late_after_hold_ends(connection: Connection, make_mes
     assert (measure_queue_ages(connection, MAIL).oldest_due_pending_seconds or 0) > 3000
     pause(connection, "all", until=timedelta(hours=1), **PLAN)
     advance_time(connection, minutes=61)
+    [(before_expiry,)] = connection.execute("SELECT now()")
     process_expired_holds(connection, MAIL)
-    assert (measure_queue_ages(connection, MAIL).oldest_due_pending_seconds or 0) < 60
+    age_seconds = measure_queue_ages(connection, MAIL).oldest_due_pending_seconds or 0
+    [(now,)] = connection.execute("SELECT now()")
+    assert age_seconds <= (now - before_expiry).total_seconds()
     # The hold stays listed until it is lifted, and its end is logged only once.
     process_expired_holds(connection, MAIL)
     assert len(list_audit_entries(connection, action=END).entries) == 1

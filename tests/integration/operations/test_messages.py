@@ -294,7 +294,7 @@ def test_slow_query_times_out_with_advice(
     connection: Connection, make_message: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make_message()
-    monkeypatch.setattr("outbox_mail.operations.messages.search.build_page_sql", lambda *_: "SELECT pg_sleep(5)")
+    monkeypatch.setattr("outbox_mail.operations.messages.search.build_page_sql", lambda *_: "SELECT pg_sleep(3600)")
     monkeypatch.setattr(queries, "TIMEOUT_SECONDS", 0.1)
 
     with pytest.raises(OutboxMailError, match=r"timed out after 0\.1 s"):

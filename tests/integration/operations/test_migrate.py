@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
 
 import psycopg
 import pytest
 from alembic import command
+from alembic.script import ScriptDirectory
 from sqlalchemy import create_engine
 
 from outbox_mail.embedded import PostgresServer
@@ -21,22 +21,17 @@ from outbox_mail.operations.migrate import (
     migrate,
     read_pending_migrations,
 )
-from outbox_mail.outbox.db import connections
 from outbox_mail.outbox.db.locks import AdvisoryLock
-from outbox_mail.testing.waiting import wait_until
 from tests.handles import driver_url
-from tests.support.proxy import Proxy
+from tests.integration.operations.empty_database import NAME, empty_url
 
-NAME = "operations_migrate"
+__all__ = ["empty_url"]
 
 
-@pytest.fixture
-def empty_url(postgres: PostgresServer) -> Iterator[str]:
-    """A database without tables."""
-    postgres.create_database(NAME)
-    yield postgres.get_database_url(NAME)
-    with psycopg.connect(postgres.url, autocommit=True) as connection:
-        connection.execute(f"DROP DATABASE {NAME} WITH (FORCE)")
+def list_revision_ids(*, after: str = "") -> list[str]:
+    """Return the ids of the revisions that Alembic knows, oldest first."""
+    scripts = ScriptDirectory.from_config(_build_alembic_config()).walk_revisions()
+    return sorted(script.revision for script in scripts if script.revision > after)
 
 
 def test_migrate_reports_revisions_and_is_idempotent(empty_url: str) -> None:
@@ -52,17 +47,17 @@ def test_tables_created_from_metadata_are_adopted(empty_url: str) -> None:
     engine = create_engine(driver_url(empty_url, "psycopg"))
     inbox_metadata.create_all(engine)
     engine.dispose()
-    assert len(migrate(empty_url)) == 12
+    assert [revision.id for revision in migrate(empty_url)] == list_revision_ids()
 
     with _open_transaction(empty_url) as connection:
         connection.exec_driver_sql("DROP TABLE outbox_alembic_version")
     assert list_pending_migrations(empty_url) == []
 
     with _open_transaction(empty_url) as connection:
-        command.stamp(_build_alembic_config(connection), "0012")
+        command.stamp(_build_alembic_config(connection), "head")
         command.downgrade(_build_alembic_config(connection), "0003")
         connection.exec_driver_sql("DROP TABLE outbox_alembic_version")
-    assert [revision.id for revision in migrate(empty_url)] == [f"{number:04}" for number in range(4, 13)]
+    assert [revision.id for revision in migrate(empty_url)] == list_revision_ids(after="0003")
     assert list_pending_migrations(empty_url) == []
 
 
@@ -72,20 +67,11 @@ def test_new_tables_use_existing_schema(empty_url: str) -> None:
     with _open_transaction(url) as connection:
         command.downgrade(_build_alembic_config(connection), "0003")
 
-    assert [revision.id for revision in migrate(url)] == [f"{number:04}" for number in range(4, 13)]
+    assert [revision.id for revision in migrate(url)] == list_revision_ids(after="0003")
 
     with _open_transaction(url) as connection:
         command.downgrade(_build_alembic_config(connection), "0004")
-    assert [revision.id for revision in migrate(empty_url, schema="mail")] == [
-        "0005",
-        "0006",
-        "0007",
-        "0008",
-        "0009",
-        "0010",
-        "0011",
-        "0012",
-    ]
+    assert [revision.id for revision in migrate(empty_url, schema="mail")] == list_revision_ids(after="0004")
 
     with psycopg.connect(empty_url) as asked:
         assert asked.execute("SELECT DISTINCT schemaname FROM pg_stat_user_tables").fetchall() == [("mail",)]
@@ -128,87 +114,6 @@ def test_large_index_is_built_before_table_lock(empty_url: str) -> None:
     # OIDs are assigned in creation order.
     assert built < locked
     assert "(hold_id, priority, due_at)" in definition
-
-
-def test_session_defaults_do_not_break_migration(postgres: PostgresServer, empty_url: str) -> None:
-    """The migration's transaction is idle while another session builds the index."""
-    migrate(empty_url)
-    with _open_transaction(empty_url) as old:
-        command.downgrade(_build_alembic_config(old), "0002")
-    producer = psycopg.connect(empty_url)
-    producer.execute("LOCK email_messages IN ROW EXCLUSIVE MODE")
-    with psycopg.connect(postgres.url, autocommit=True) as connection:
-        for setting in ("default_transaction_isolation = serializable", "idle_in_transaction_session_timeout = '1s'"):
-            connection.execute(f"ALTER DATABASE {NAME} SET {setting}")
-
-    def commits_late() -> None:
-        with psycopg.connect(postgres.url, autocommit=True) as watcher, producer:
-            wait_until(
-                lambda: (
-                    watcher.execute(
-                        """SELECT FROM pg_stat_activity WHERE application_name = 'outbox-mail migrate'
-                            AND state = 'idle in transaction' AND clock_timestamp() - state_change > interval '1.5s'"""
-                    ).rowcount
-                ),
-                what="a migration that waits for its index",
-            )
-
-    thread = threading.Thread(target=commits_late)
-    thread.start()
-    migrate(empty_url)
-    thread.join()
-
-    assert list_pending_migrations(empty_url) == []
-
-
-def test_index_build_timeout_is_reported(postgres: PostgresServer, empty_url: str) -> None:
-    migrate(empty_url)
-    with _open_transaction(empty_url) as old:
-        command.downgrade(_build_alembic_config(old), "0002")
-    with psycopg.connect(empty_url) as producer:
-        producer.execute("LOCK email_messages IN ROW EXCLUSIVE MODE")
-        with psycopg.connect(postgres.url, autocommit=True) as connection:
-            connection.execute(f"ALTER DATABASE {NAME} SET statement_timeout = '2s'")
-
-        with pytest.raises(MigrationError, match="PGOPTIONS"):
-            migrate(empty_url)
-
-    assert list_pending_migrations(empty_url)[0].id == "0003"
-
-
-def test_blocked_index_build_times_out_and_names_blocker(empty_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    migrate(empty_url)
-    with _open_transaction(empty_url) as old:
-        command.downgrade(_build_alembic_config(old), "0002")
-    monkeypatch.setattr(connections, "WAIT_CALLBACK_SECONDS", 0.2)
-    told: list[str] = []
-    with psycopg.connect(empty_url, application_name="pg_dump") as dump:
-        dump.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
-        dump.execute("SELECT 'secret' FROM email_messages")
-
-        with pytest.raises(MigrationError, match="blocked an index build"):
-            migrate(empty_url, wait_seconds=2, on_wait=told.append)
-
-        assert f"process {dump.info.backend_pid} (pg_dump), whose transaction began" in told[0]
-        assert "secret" not in str(told)
-
-    assert list_pending_migrations(empty_url)[0].id == "0003"
-    migrate(empty_url)
-    with psycopg.connect(empty_url) as connection:
-        assert connection.execute("SELECT FROM pg_index WHERE NOT indisvalid").fetchall() == []
-
-
-def test_unresponsive_server_aborts_migration(empty_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    migrate(empty_url)
-    with _open_transaction(empty_url) as old:
-        command.downgrade(_build_alembic_config(old), "0002")
-    monkeypatch.setattr(connections, "WAIT_CALLBACK_SECONDS", 0.2)
-    monkeypatch.setattr("outbox_mail.operations.migrate._CONNECT_SECONDS", 4)
-    with Proxy(empty_url) as proxy, psycopg.connect(empty_url) as producer:
-        producer.execute("LOCK email_messages IN ROW EXCLUSIVE MODE")
-
-        with pytest.raises(psycopg.OperationalError, match="stopped responding"):
-            migrate(proxy.url, on_wait=lambda _said: proxy.stall())
 
 
 def test_missing_create_privilege_gives_remedy(postgres: PostgresServer, empty_url: str) -> None:

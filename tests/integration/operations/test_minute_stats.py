@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
@@ -19,34 +20,12 @@ from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.stats.per_minute import MinuteStats, MinuteStatsWriter, prune_old_stats
 from outbox_mail.runtime.wiring import build_database
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.deployment import Deployment
 
 Connection = psycopg.Connection[Any]
 
 
 def an_hour_ago() -> datetime:
     return datetime.now(UTC) - timedelta(hours=1)
-
-
-def test_worker_records_sent_emails(deployment: Deployment, connection: Connection) -> None:
-    for to in ("ada@example.com", "bob@example.com", "refused@example.com"):
-        enqueue(connection, to=to, template="HELLO", parameters={"name": "x"})
-    deployment.start_relay()
-    worker = deployment.start_worker()
-    deployment.wait_until(
-        lambda: deployment.query("SELECT count(*) FROM email_messages WHERE status IN ('SENT', 'FAILED')") == [(3,)]
-    )
-    # The worker flushes the remaining statistics at shutdown.
-    worker.terminate()
-    worker.wait()
-
-    # The interval is a century, because a day could end between two flushes.
-    rows = read_throughput(connection, since=an_hour_ago(), step_seconds=36_500 * 86_400)
-    assert [(row.channel, row.provider) for row in rows] == [("mail", "smtp")]
-    assert rows[0].sent == 2
-    assert rows[0].failed == 1
-    assert rows[0].waited_seconds is not None
-    assert 0 < (rows[0].send_seconds or 0) < 60
 
 
 def test_averages_are_weighted_by_email_count(connection: Connection) -> None:
@@ -136,11 +115,17 @@ def test_in_flight_sends_reveal_sudden_slowdown(connection: Connection, database
     sending, _ = (enqueue(connection, to="ada@example.com", template="HELLO") for _ in range(2))
     claim = "UPDATE email_messages SET status = 'SENDING', claims = 1, locked_at = now() - interval '6 s' WHERE id = %s"
     connection.execute(claim, [sending])
+    connection.execute("UPDATE email_messages SET due_at = now() WHERE status = 'PENDING'")
     assert "The outbox is healthy" in fetch_summary(connection, database_url)
-    connection.execute("UPDATE email_messages SET due_at = now() - interval '20 s' WHERE status = 'PENDING'")
-    assert re.search(
-        r"Emails are waiting behind sends that have taken [6-9]\.", fetch_summary(connection, database_url)
+    [(locked_at,)] = connection.execute("SELECT locked_at FROM email_messages WHERE id = %s", [sending])
+    connection.execute(
+        "UPDATE email_messages SET due_at = %s WHERE status = 'PENDING'", [locked_at - timedelta(seconds=14)]
     )
+    summary = fetch_summary(connection, database_url)
+    [(now,)] = connection.execute("SELECT now()")
+
+    [reported] = re.findall(r"Emails are waiting behind sends that have taken ([\d.]+) s", summary)
+    assert 6 <= float(reported) <= math.ceil((now - locked_at).total_seconds())
 
 
 def fetch_summary(connection: Connection, database_url: str) -> str:

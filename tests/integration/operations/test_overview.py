@@ -20,6 +20,15 @@ Connection = psycopg.Connection[Any]
 Make = Callable[..., UUID]
 
 
+def assert_oldest_due(connection: Connection, id_: UUID) -> None:
+    """Check that the overview reports the age of this message, as measured before and after the overview."""
+    query = "SELECT extract(epoch FROM now() - due_at)::float8 FROM email_messages WHERE id = %s"
+    [(age_before,)] = connection.execute(query, [id_])
+    reported = read_overview(connection).oldest_due_pending_age_seconds
+    [(age_after,)] = connection.execute(query, [id_])
+    assert age_before <= reported <= age_after
+
+
 def test_an_empty_outbox_has_no_ages(connection: Connection) -> None:
     found = read_overview(connection)
 
@@ -40,20 +49,21 @@ def test_oldest_due_includes_published_and_excludes_held(connection: Connection,
         "UPDATE email_messages SET due_at = now() - interval '300 s', hold_id = 1 WHERE id = %s", [waiting["held"]]
     )
 
-    assert read_overview(connection).oldest_due_pending_age_seconds == pytest.approx(200, abs=5)
+    assert_oldest_due(connection, waiting["out"])
     connection.execute("UPDATE email_messages SET hold_id = 1, published_at = NULL WHERE id = %s", [waiting["out"]])
-    assert read_overview(connection).oldest_due_pending_age_seconds == pytest.approx(100, abs=5)
+    assert_oldest_due(connection, waiting["due"])
 
 
 def test_rate_limited_messages_count_as_waiting(connection: Connection, make_message: Make) -> None:
     limit = get_or_create_throttle(connection, MAIL, "ses")
-    for seconds, priority in ((100, 1), (300, 2), (200, 3)):
+    ids_by_age = {100: make_message(priority=1), 300: make_message(priority=2), 200: make_message(priority=3)}
+    for seconds, id_ in ids_by_age.items():
         connection.execute(
             "UPDATE email_messages SET due_at = now() - make_interval(secs => %s), hold_id = %s WHERE id = %s",
-            [seconds, limit, make_message(priority=priority)],
+            [seconds, limit, id_],
         )
 
-    assert read_overview(connection).oldest_due_pending_age_seconds == pytest.approx(300, abs=5)
+    assert_oldest_due(connection, ids_by_age[300])
 
 
 def test_negative_infinite_due_time_is_handled(connection: Connection, make_message: Make) -> None:

@@ -28,7 +28,7 @@ from outbox_mail.operations.messages.actions import (
 from outbox_mail.operations.messages.canary import apply_with_canary
 from outbox_mail.operations.messages.queries import fetch_message
 from outbox_mail.outbox import transitions
-from outbox_mail.testing.command import CommandRunner
+from tests.support.commands import InProcessRunner
 from tests.support.failed_events import insert_failed_delivery
 
 Connection = psycopg.Connection[Any]
@@ -38,8 +38,8 @@ CONFIRMED = ("--reason", "ticket 12", "--yes", "--json")
 
 
 @pytest.fixture
-def run(database_url: str) -> CommandRunner:
-    return CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
+def run(database_url: str) -> InProcessRunner:
+    return InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
 
 
 def schedule_and_cancel(connection: Connection, id_: UUID) -> None:
@@ -50,7 +50,7 @@ def schedule_and_cancel(connection: Connection, id_: UUID) -> None:
 
 
 def test_cancelled_and_discarded_emails_are_requeued_only_when_selected_explicitly(
-    connection: Connection, make_message: Make, run: CommandRunner
+    connection: Connection, make_message: Make, run: InProcessRunner
 ) -> None:
     failed, cancelled, discarded = make_message("FAILED"), make_message(), make_message("FAILED")
     apply_action(connection, CANCEL, cancelled, **AUDIT)
@@ -97,7 +97,7 @@ def test_a_message_that_has_since_failed_with_another_code_is_not_discarded(
     assert apply_bulk_action(connection, DISCARD, ids, criteria=wanted, **AUDIT) == [unchanged]
 
 
-def test_a_dry_run_counts_a_pending_event_that_skip_would_cancel(connection: Connection, run: CommandRunner) -> None:
+def test_a_dry_run_counts_a_pending_event_that_skip_would_cancel(connection: Connection, run: InProcessRunner) -> None:
     id_ = insert_failed_delivery(connection)
     apply_action(connection, REQUEUE, id_, outbox=EVENTS, **AUDIT)
 
@@ -164,7 +164,7 @@ def test_bulk_cancel_and_requeue_respect_an_ordering_key_while_workers_run(
 
 @pytest.mark.parametrize("option", ["--tag", "--to", "--provider", "--error-code", "--entity", "--since"])
 def test_an_empty_option_does_not_widen_the_selection(
-    connection: Connection, make_message: Make, run: CommandRunner, option: str
+    connection: Connection, make_message: Make, run: InProcessRunner, option: str
 ) -> None:
     id_ = make_message()
 
@@ -182,7 +182,7 @@ def test_a_new_plan_does_not_replace_a_recurring_one_between_two_windows(connect
     assert connection.execute("SELECT repeats FROM outbox_holds").fetchall() == [(weekly.repeats,)]
 
 
-def test_resume_by_kind_lifts_one_of_the_holds_on_a_target(connection: Connection, run: CommandRunner) -> None:
+def test_resume_by_kind_lifts_one_of_the_holds_on_a_target(connection: Connection, run: InProcessRunner) -> None:
     pause(connection, "provider", "smtp", **AUDIT)
     pause(connection, "provider", "smtp", starts=timedelta(0), **AUDIT)
 
@@ -191,7 +191,9 @@ def test_resume_by_kind_lifts_one_of_the_holds_on_a_target(connection: Connectio
     assert [hold.kind for hold in list_holds(connection)] == ["pause"]
 
 
-def test_a_plan_is_changed_by_its_start_while_its_target_is_paused(connection: Connection, run: CommandRunner) -> None:
+def test_a_plan_is_changed_by_its_start_while_its_target_is_paused(
+    connection: Connection, run: InProcessRunner
+) -> None:
     paused = pause(connection, "all", **AUDIT)
     plan = ("pause", "all", "--from", "2199-01-01 22:00", "--reason", "new disks")
     run(*plan, "--until", "1h")
