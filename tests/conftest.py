@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 import psycopg
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from outbox_mail.embedded import PostgresServer, RedisServer, ports
 from outbox_mail.operations.migrate import migrate
@@ -39,8 +40,13 @@ _numbers = itertools.count(1)
 _AUTHORITIES = os.environ.get("SSL_CERT_FILE")
 os.environ["SSL_CERT_FILE"] = os.devnull
 # Deadlines would fail on a loaded machine.
-settings.register_profile("patient", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("patient")
+settings.register_profile("explore", derandomize=False, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+# Every run tests the same examples. For others, pass --hypothesis-profile=explore, and optionally --hypothesis-seed=N.
+settings.register_profile("seeded", settings.get_profile("explore"), derandomize=True)
+settings.load_profile("seeded")
+# Hypothesis also draws literals from the modules imported so far, which would tie the examples to the order of tests.
+_get_literals = providers._get_local_constants
+providers._get_local_constants = lambda: providers.Constants() if settings.default.derandomize else _get_literals()
 _LONGEST = (
     "tests/fault/test_every_fault.py",
     "tests/fault/",
