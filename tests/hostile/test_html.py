@@ -43,7 +43,10 @@ def test_huge_html_renders_when_template_has_text_body(tmp_path: Path, style: st
 def test_image_scan_takes_linear_time(piece: str) -> None:
     html = f"<p background='x'>{piece * (200_000 // len(piece))}"
 
-    assert ImageEmbedder().embed(html, []) == (html, {})
+    embedded, images = ImageEmbedder().embed(html, [])
+
+    assert embedded == html
+    assert images == {}
 
 
 @pytest.mark.parametrize(

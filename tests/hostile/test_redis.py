@@ -60,7 +60,11 @@ def test_unexpected_script_result_is_ignored(redis_url: str, answer: Any) -> Non
 
     book = connect_store(redis_url, Odd)
 
-    assert book.acquire("smtp", [AppliedLimit("smtp", None, 0, 1)], "1", timeout_seconds=0) == (True, 0, None)
+    first = book.acquire("smtp", [AppliedLimit("smtp", None, 0, 1)], "1", timeout_seconds=0)
+
+    assert first.taken
+    assert first.wait_seconds == 0
+    assert first.gate is None
     assert not book.acquire("smtp", [AppliedLimit("smtp", None, 0, 1)], "2", timeout_seconds=0).taken
 
 

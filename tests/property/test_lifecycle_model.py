@@ -7,7 +7,6 @@ from typing import Any
 from uuid import UUID
 
 import psycopg
-import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -175,11 +174,11 @@ class LifecycleMachine(RuleBasedStateMachine):
     @rule(id_=messages)
     def expire_lease_and_reap(self, id_: UUID) -> None:
         self.connection.execute(
-            "UPDATE email_messages SET locked_at = now() - interval '1 hour' WHERE id = %s AND locked_at IS NOT NULL",
+            "UPDATE email_messages SET locked_at = now() - interval '2 hours' WHERE id = %s AND locked_at IS NOT NULL",
             [id_],
         )
         released, given_up = transitions.reap_expired_leases(
-            self.connection, MAIL, lease_seconds=60, max_reaps=MAX_REAPS, limit=100
+            self.connection, MAIL, lease_seconds=3600, max_reaps=MAX_REAPS, limit=100
         )
         known = self.model.get(id_)
         if known is None or known.status is not Status.SENDING:
@@ -189,7 +188,12 @@ class LifecycleMachine(RuleBasedStateMachine):
         is_poison = known.suspect and known.reaps >= MAX_REAPS
         known.status = Status.FAILED if known.at_most_once or is_poison else Status.PENDING
         known.out, known.suspect = False, True
-        assert (released, len(given_up)) == ((0, 1) if known.status is Status.FAILED else (1, 0))
+        if known.status is Status.FAILED:
+            assert released == 0
+            assert len(given_up) == 1
+        else:
+            assert released == 1
+            assert given_up == []
 
     @rule(id_=messages)
     def cancel(self, id_: UUID) -> None:
@@ -256,8 +260,6 @@ class LifecycleMachine(RuleBasedStateMachine):
         self.seen = now
 
 
-# The test runs 4,000 steps with several queries each.
-@pytest.mark.timeout(600)
 def test_every_interleaving_matches_the_model(connection: psycopg.Connection[Any]) -> None:
     machine = type("Lived", (LifecycleMachine,), {"connection": connection})
     run_state_machine_as_test(

@@ -18,7 +18,7 @@ AROUND = (
 _MARKING = CSSInliner(load_remote_stylesheets=False, keep_style_tags=False)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=300)
 @given(st.lists(st.sampled_from([*SHOWN, *AROUND.split("|")]), max_size=12).map("".join))
 def test_images_are_found_where_a_browser_finds_them(html: str) -> None:
     # Attributes on closing tags are ignored, because real documents have none.

@@ -128,12 +128,13 @@ class OrderingMachine(RuleBasedStateMachine):
     def reap(self, id_: UUID) -> None:
         if self.model[id_].status is Status.SENDING:
             self.connection.execute(
-                "UPDATE email_messages SET locked_at = now() - interval '1 hour' WHERE id = %s", [id_]
+                "UPDATE email_messages SET locked_at = now() - interval '2 hours' WHERE id = %s", [id_]
             )
-            assert transitions.reap_expired_leases(self.connection, MAIL, lease_seconds=60, max_reaps=99, limit=9) == (
-                1,
-                [],
+            released, given_up = transitions.reap_expired_leases(
+                self.connection, MAIL, lease_seconds=3600, max_reaps=99, limit=9
             )
+            assert released == 1
+            assert given_up == []
             self.model[id_].status = Status.PENDING
 
     @rule(id_=messages)
@@ -189,7 +190,6 @@ def test_ordering_is_preserved_without_starvation(connection: psycopg.Connection
         settings=settings(
             max_examples=45,
             stateful_step_count=30,
-            deadline=None,
             suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
         ),
     )

@@ -46,7 +46,6 @@ STATUSES = st.sampled_from([200, 201, 202, 204, 302, 400, 401, 404, 409, 420, 42
 )
 
 
-# Created here, so that import time does not count towards an example's deadline.
 PROVIDERS = {name: provider_from_url(url) for name, url in URLS.items()}
 
 

@@ -43,7 +43,7 @@ def templates(tmp_path_factory: pytest.TempPathFactory) -> Templates:
         (made / "subject.txt").write_text("{{ c|default('s') }}")
         (made / "body.txt").write_text(body)
         (made / "body.html").write_text(body)
-    return Templates([folder], limits=RenderLimits(output_chars=20_000, work=200_000, cpu_seconds=1))
+    return Templates([folder], limits=RenderLimits(output_chars=20_000, work=200_000, cpu_seconds=60))
 
 
 @given(

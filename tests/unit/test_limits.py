@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import threading
+import time
 from bisect import bisect_left
 from typing import Any
 
@@ -179,12 +180,13 @@ def test_recipient_rate_counts_each_recipient() -> None:
 
 def test_provider_pause_is_honoured() -> None:
     limiter = make_limiter(RateLimits(providers={"ses": SendLimit(concurrency=5)}))
-    limiter.pause("ses", 300)
-    limiter.pause("resend", 30)
+    began_at = time.monotonic()
+    limiter.pause("ses", 3600)
+    limiter.pause("resend", 3600)
 
     with pytest.raises(BusyError) as caught, limiter.acquire_slot("ses", [], timeout_seconds=0):
         pass
-    assert 290 < caught.value.retry_after_seconds <= 300
+    assert 3600 - (time.monotonic() - began_at) <= caught.value.retry_after_seconds <= 3600
     with pytest.raises(BusyError) as caught, limiter.acquire_slot("resend", [], timeout_seconds=1):
         pass
     assert caught.value.pace_per_second is None

@@ -254,7 +254,9 @@ def test_fast_and_full_validation_agree(value: dict[str, Any]) -> None:
     else:
         with pytest.raises(InvalidRequestError) as caught:
             build_message_row(GOOD | {"parameters": value})
-        assert (caught.value.field, caught.value.problem) == fault
+        field, problem = fault
+        assert caught.value.field == field
+        assert caught.value.problem == problem
 
 
 @pytest.mark.parametrize("inner", [dict, list])

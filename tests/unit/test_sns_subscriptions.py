@@ -34,7 +34,9 @@ class RecordingClient:
 def request_confirmation(client: RecordingClient, configured: str = TOPIC, **fields: str) -> None:
     webhook = FeedbackWebhook("ses", "ses", BUILT_IN_PARSERS["ses"], (), SnsSubscriptions([configured], client))
     message = {"Type": "SubscriptionConfirmation", "TopicArn": configured, "Token": "ab12"} | fields
-    assert webhook.read_feedback(json.dumps(message).encode()) == ([], 0)
+    feedback, malformed = webhook.read_feedback(json.dumps(message).encode())
+    assert feedback == []
+    assert malformed == 0
 
 
 @pytest.mark.parametrize(

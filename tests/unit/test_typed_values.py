@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import UTC, time
 from itertools import repeat
 from pathlib import Path
 from typing import Any
@@ -49,7 +50,7 @@ def test_ambiguous_time_is_rejected(clock: str) -> None:
 
 
 def test_time_of_day_accepts_the_twelve_hour_clock() -> None:
-    assert parse_future_time("from", "9:30 pm UTC").utctimetuple()[3:5] == (21, 30)
+    assert parse_future_time("from", "9:30 pm UTC").astimezone(UTC).time() == time(21, 30)
 
 
 @pytest.mark.parametrize("zone", ["CEST", "cest", "PDT", "IST", "BST", "MSK"])

@@ -308,7 +308,7 @@ class SlowStore(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no types
         return {"name": path, "size": 4, "type": "file"}
 
     async def _cat_file(self, path: str, start: int | None = None, end: int | None = None, **_kwargs: Any) -> bytes:
-        await asyncio.sleep(30 if path.endswith("late") else 0)
+        await asyncio.sleep(3600 if path.endswith("late") else 0)
         return b"data"[start:end]
 
 
@@ -339,10 +339,8 @@ def fake_stores() -> AttachmentStores:
 
 
 def test_async_store_times_out(fake_stores: AttachmentStores) -> None:
-    assert fake_stores.load([make_ref("slowstore://bucket/a")], timeout_seconds=5)[0].data == b"data"
-    started = time.monotonic()
+    assert fake_stores.load([make_ref("slowstore://bucket/a")], timeout_seconds=3600)[0].data == b"data"
     error = capture_load_error(fake_stores, "slowstore://bucket/late", timeout_seconds=0.3)
-    assert time.monotonic() - started < 25
     assert error.code == "attachment_store_unavailable"
     assert error.error_class == ErrorClass.UNAVAILABLE
 

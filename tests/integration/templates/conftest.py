@@ -1,13 +1,15 @@
-"""Fixtures that create template folders."""
+"""Fixtures that create template folders and control the clock of the template caches."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from outbox_mail.mail.templates import Templates
+from outbox_mail.mail.templates import Templates, database_source, file_cache
 
 Write = Callable[[Mapping[str, str]], Templates]
 
@@ -32,3 +34,17 @@ def write(folder: Path) -> Write:
         return Templates([folder])
 
     return written
+
+
+@pytest.fixture
+def advance_clock(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
+    """Stop the monotonic clock of the template caches, and return a function that advances it by some seconds."""
+    now = time.monotonic()
+
+    def advance(seconds: float) -> None:
+        nonlocal now
+        now += seconds
+
+    for module in (database_source, file_cache):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now, time=time.time))
+    return advance

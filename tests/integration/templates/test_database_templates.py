@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -30,6 +29,7 @@ from outbox_mail.operations.templates.versions import (
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import load_settings
+from outbox_mail.testing.waiting import wait_until
 
 Connection = psycopg.Connection[Any]
 AT_ONCE = ReloadIntervals(check_seconds=0)
@@ -187,7 +187,7 @@ def test_database_is_queried_on_render_at_most_once_per_second(
     push_files: Push, switchable_database: SwitchableDatabase
 ) -> None:
     push_files(FILES)
-    templates = Templates([InMemoryPath(DatabaseSource(switchable_database, poll_seconds=60))], timing=AT_ONCE)
+    templates = Templates([InMemoryPath(DatabaseSource(switchable_database, poll_seconds=3600))], timing=AT_ONCE)
     assert switchable_database.taken == 0
     for n in range(50):
         templates.render("PAID", {"n": n}, locale="tr" if n % 2 else None)
@@ -217,13 +217,10 @@ def test_template_and_layout_stay_consistent_during_pushes(templates: Templates,
     try:
         for n in range(1, 8):
             push_files(version(n))
-        deadline = time.monotonic() + 60
-        while "<p>7-7</p>" not in seen and time.monotonic() < deadline:
-            time.sleep(0.01)
+        wait_until(lambda: "<p>7-7</p>" in seen, 60, "the last version")
     finally:
         done.set()
         thread.join()
-    assert "<p>7-7</p>" in seen
     assert seen <= {f"<p>{n}-{n}</p>" for n in range(8)}
 
 
@@ -344,7 +341,7 @@ def test_concurrent_pushes_are_serialised(database_url: str, tmp_path: Path, tem
 
 
 def test_waiting_message_uses_new_push_with_one_connection(
-    database_url: str, connection: Connection, push_files: Push, tmp_path: Path
+    database_url: str, connection: Connection, push_files: Push, tmp_path: Path, advance_clock: Callable[[float], None]
 ) -> None:
     push_files({"HELLO/subject.txt": "first", "HELLO/body.txt": "t"})
     settings = load_settings(
@@ -352,14 +349,14 @@ def test_waiting_message_uses_new_push_with_one_connection(
         templates="database:",
         provider_url=f"folder://{tmp_path / 'sent'}",
         database_pool_size=1,
-        database_timeout_seconds=3,
+        database_timeout_seconds=30,
     )
     delivery = build_email_delivery(settings, Signals(), process="worker")
     ids = [enqueue(connection, to="a@example.com", template="HELLO", parameters={}) for _ in range(3)]
     try:
         delivery.deliver(ids[0])
         push_files({"HELLO/subject.txt": "second"})
-        time.sleep(2.1)  # a push is guaranteed to apply within two seconds
+        advance_clock(2.1)  # a push is guaranteed to apply within two seconds
         for id_ in ids[1:]:
             delivery.deliver(id_)
     finally:

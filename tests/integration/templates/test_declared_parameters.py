@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from outbox_mail.errors import ErrorClass, TemplateError
 from outbox_mail.mail.templates import Templates
+from outbox_mail.mail.templates.file_cache import ReloadIntervals
 
 Write = Callable[[Mapping[str, str]], Templates]
 
@@ -53,13 +55,11 @@ def test_invalid_parameter_is_permanent_and_named(
     assert "secret" not in str(caught.value)
 
 
-def test_fixed_manifest_lets_waiting_rows_render(write: Write) -> None:
-    from outbox_mail.mail.templates.file_cache import ReloadIntervals
-
+def test_fixed_manifest_lets_waiting_rows_render(write: Write, folder: Path) -> None:
     templates = write(FILES)
     with pytest.raises(TemplateError):
         templates.render("T", {"name": 7}, schema_version=2)
-    fixed = Templates(templates._folders.roots, timing=ReloadIntervals(check_seconds=0, settle_seconds=0))
+    fixed = Templates([folder], timing=ReloadIntervals(check_seconds=0, settle_seconds=0))
     write(FILES | {"T/template.toml": FILES["T/template.toml"].replace('name = "string"', 'name = "any"')})
 
     assert fixed.render("T", {"name": 7}, schema_version=2).text == "7 none 2"

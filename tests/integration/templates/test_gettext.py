@@ -183,7 +183,9 @@ def test_fallback_in_threads_and_snapshots(write: Write, folder: Path) -> None:
         content = templates.render("T", {}, locale=locale)
         assert content.template_snapshot is not None
         again = build_templates_from_snapshot(content.template_snapshot).render("T", {}, locale=locale)
-        assert (content.subject, content.text) == (again.subject, again.text) == expected[locale]
+        subject, text = expected[locale]
+        assert content.subject == again.subject == subject
+        assert content.text == again.text == text
 
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(check_locale, [*expected] * 4))

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
 
@@ -96,22 +96,30 @@ def test_atomic_symlink_swap_is_detected(tmp_path: Path) -> None:
     wait_until(lambda: render_outcome(templates) == "s2|t2")
 
 
-def test_broken_edit_uses_previous_version_then_fails_until_fixed(folder: Path) -> None:
-    templates = Templates([folder], timing=replace(QUICK_RELOAD, grace_seconds=2))
+def test_broken_edit_uses_previous_version_then_fails_until_fixed(
+    folder: Path, advance_clock: Callable[[float], None]
+) -> None:
+    templates = Templates([folder], timing=ReloadIntervals(check_seconds=1, settle_seconds=0, grace_seconds=5))
     assert render_outcome(templates).startswith("s1")
     replace_files(folder, {"T/subject.txt": "{% if %}"})
-    time.sleep(2 * QUICK_RELOAD.check_seconds)
+    advance_clock(2)
     assert render_outcome(templates).startswith("s1")
-    wait_until(lambda: render_outcome(templates) == "template_error")
+    advance_clock(4)
+    assert render_outcome(templates).startswith("s1")
+    advance_clock(2)
+    assert render_outcome(templates) == "template_error"
     with pytest.raises(TemplateError) as caught:
         templates.render("T", {})
     assert caught.value.error_class is ErrorClass.PERMANENT
     assert "T/subject.txt line 1" in str(caught.value)
     replace_files(folder, {"T/subject.txt": "s3"})
-    wait_until(lambda: render_outcome(templates).startswith("s3"))
+    advance_clock(2)
+    assert render_outcome(templates).startswith("s3")
 
 
-def test_fix_made_while_idle_reaches_all_threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fix_made_while_idle_reaches_all_threads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, advance_clock: Callable[[float], None]
+) -> None:
     monkeypatch.setattr("outbox_mail.mail.templates.file_cache.REFRESH_TIMEOUT_SECONDS", 60)
     file = tmp_path / "body.txt"
     file.write_text("broken")
@@ -121,25 +129,26 @@ def test_fix_made_while_idle_reaches_all_threads(tmp_path: Path, monkeypatch: py
         text = watch.read(file, 100) or ""
         if text == "fixed":
             reads.set()
-            read_on.wait(10)
+            read_on.wait(60)
         return text
 
     following = FileBackedCache(make, QUICK_RELOAD)
     assert following.get() == "broken"
     file.write_text("fixed")
-    time.sleep(3 * QUICK_RELOAD.check_seconds)
+    advance_clock(3 * QUICK_RELOAD.check_seconds)
     with ThreadPoolExecutor(2) as threads:
         first = threads.submit(following.get)
-        assert reads.wait(10)
+        assert reads.wait(60)
         second = threads.submit(following.get)
-        time.sleep(0.05)
+        # Give the second thread a chance to return the outdated value.
+        wait([second], timeout=0.05)
         read_on.set()
         assert first.result() == "fixed"
         assert second.result() == "fixed"
 
 
 def test_file_is_not_reloaded_while_being_written(folder: Path) -> None:
-    templates = Templates([folder], timing=ReloadIntervals(check_seconds=0, settle_seconds=60))
+    templates = Templates([folder], timing=ReloadIntervals(check_seconds=0, settle_seconds=3600))
     assert render_outcome(templates).startswith("s1")
     seen = set()
     with (folder / "T/subject.txt").open("w") as file:
@@ -149,7 +158,7 @@ def test_file_is_not_reloaded_while_being_written(folder: Path) -> None:
             seen.add(render_outcome(templates).partition("|")[0])
     seen.add(render_outcome(templates).partition("|")[0])
     assert seen == {"s1"}
-    settled_at = time.time() - 61
+    settled_at = time.time() - 3601
     os.utime(folder / "T/subject.txt", (settled_at, settled_at))
     assert render_outcome(templates).startswith("half a subject")
 
@@ -172,7 +181,7 @@ def test_file_with_future_mtime_is_loaded(folder: Path) -> None:
 
 
 def test_file_checks_are_rate_limited(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    templates = Templates([folder], timing=ReloadIntervals(check_seconds=60))
+    templates = Templates([folder], timing=ReloadIntervals(check_seconds=3600))
     assert render_outcome(templates).startswith("s1")
     looks = 0
     stat = os.stat
@@ -232,12 +241,13 @@ def test_concurrent_renders_never_see_partial_update(folder: Path) -> None:
     threads = [threading.Thread(target=run) for _ in range(6)]
     for thread in threads:
         thread.start()
-    for number in range(1, 60):
-        replace_files(folder, version(number))
-        time.sleep(0.005)
-    wait_until(lambda: 59 in latest or problems)
-    stop.set()
-    for thread in threads:
-        thread.join()
+    try:
+        for number in range(1, 60):
+            replace_files(folder, version(number))
+            wait_until(lambda number=number: number in latest or problems, every_seconds=0.001)
+    finally:
+        stop.set()
+        for thread in threads:
+            thread.join()
     assert problems == []
-    assert len(latest) > 5
+    assert latest >= set(range(1, 60))

@@ -4,4 +4,4 @@ from __future__ import annotations
 
 from hypothesis import settings
 
-settings.register_profile("thorough", max_examples=10_000)
+settings.register_profile("thorough", settings.get_profile("explore"), max_examples=10_000)

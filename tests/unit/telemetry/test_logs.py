@@ -238,7 +238,9 @@ def test_process_without_a_standard_error_starts_and_logs_nothing(
     configure_logging(log_format=log_format)
     logging.getLogger("outbox_mail.test").warning("nobody_hears")
 
-    assert capfd.readouterr() == ("", "")
+    printed = capfd.readouterr()
+    assert printed.out == ""
+    assert printed.err == ""
 
 
 class Proxy:

@@ -37,9 +37,15 @@ def read(text: str, parameters: dict[str, Any], version: int = 1) -> tuple[dict[
     return values, f"{problem.path} {problem.problem}" if problem else ""
 
 
+def read_valid(text: str, parameters: dict[str, Any], version: int = 1) -> dict[str, Any]:
+    values, problem = read(text, parameters, version)
+    assert problem == ""
+    return values
+
+
 def test_valid_parameters_get_defaults() -> None:
-    assert read(ORDER, GOOD) == (GOOD | {"coupon": "none"}, "")
-    assert read(ORDER, GOOD | {"coupon": None, "more": 1}) == (GOOD | {"coupon": None, "more": 1}, "")
+    assert read_valid(ORDER, GOOD) == GOOD | {"coupon": "none"}
+    assert read_valid(ORDER, GOOD | {"coupon": None, "more": 1}) == GOOD | {"coupon": None, "more": 1}
 
 
 @pytest.mark.parametrize(
@@ -130,9 +136,9 @@ def test_old_rows_are_upgraded_step_by_step() -> None:
     """
     newest = {"customer_name": "Ayşe", "currency": "TRY"}
 
-    assert read(text, {"name": "Ayşe", "legacy": 1}, version=1) == (newest, "")
-    assert read(text, {"customer": "Ayşe", "currency": "TRY"}, version=2) == (newest, "")
-    assert read(text, newest, version=3) == (newest, "")
+    assert read_valid(text, {"name": "Ayşe", "legacy": 1}, version=1) == newest
+    assert read_valid(text, {"customer": "Ayşe", "currency": "TRY"}, version=2) == newest
+    assert read_valid(text, newest, version=3) == newest
     assert read(text, {"name": "Ayşe", "currency": "EUR"}, version=1)[0]["currency"] == "EUR"
     assert read(text, {"name": "Ayşe"}, version=3)[1] == "parameters.customer_name is missing"
 
