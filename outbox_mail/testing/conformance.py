@@ -43,6 +43,8 @@ __all__ = ["DeliveredEmail", "Fault", "ProviderCase", "ProviderConformance"]
 
 _FAULTS_AFTER_SEND = (Fault.LOST_AFTER, Fault.SILENT, Fault.DRIP, Fault.GARBAGE)
 _FAULTS_BEFORE_SEND = (Fault.LOST_BEFORE,)
+_STALLS = (Fault.SILENT, Fault.DRIP)
+_STALL_DEADLINE_SECONDS = 0.6
 _TEMPORARY_ERRORS = frozenset({ErrorClass.TRANSIENT, ErrorClass.UNAVAILABLE})
 _BINARY = bytes(range(14, 256)) + b"\r\n"
 
@@ -150,7 +152,9 @@ class ProviderConformance:
                 if (notification := build(kind, id_, "ayse@example.com")) is None:
                     break
                 [found] = parse(notification)
-                assert (found.kind, found.recipient, found.provider_message_id) == (kind, "ayse@example.com", id_)
+                assert found.kind == kind
+                assert found.recipient == "ayse@example.com"
+                assert found.provider_message_id == id_
                 assert found.occurred_at is None or found.occurred_at.tzinfo is not None
                 # A repeated notification must keep its key, and another email's notification must not share it.
                 assert list(parse(json.loads(json.dumps(notification)))) == [found]
@@ -183,7 +187,8 @@ class ProviderConformance:
         if not case.provider.capabilities.hidden_only:
             with pytest.raises(ProviderError, match="to") as caught:
                 check_and_send(case.provider, mail, Deadline.after(10))
-            assert (caught.value.error_class, caught.value.code) == (ErrorClass.PERMANENT, "not_supported")
+            assert caught.value.error_class == ErrorClass.PERMANENT
+            assert caught.value.code == "not_supported"
             assert list(case.arrived()) == []
             return
         _assert_all_accepted(check_and_send(case.provider, mail, Deadline.after(10)), mail)
@@ -380,7 +385,8 @@ class ProviderConformance:
     def _assert_permanent_error(self, case: ProviderCase, mail: ComposedEmail, code: str, expected_text: str) -> None:
         with pytest.raises(ProviderError, match=re.escape(expected_text)) as caught:
             check_and_send(case.provider, mail, Deadline.after(10))
-        assert (caught.value.error_class, caught.value.code) == (ErrorClass.PERMANENT, code)
+        assert caught.value.error_class == ErrorClass.PERMANENT
+        assert caught.value.code == code
         assert list(case.arrived()) == []
 
     def test_one_address_that_it_can_not_carry_is_refused_alone(self, case: ProviderCase) -> None:
@@ -407,8 +413,10 @@ class ProviderConformance:
         if case.fail_next is None:
             pytest.skip("the server does not support fault injection")
         case.fail_next(fault)
+        # Only the deadline ends a stall. It should not expire before any other fault is reached.
+        seconds = _STALL_DEADLINE_SECONDS if fault in _STALLS else 10
         with pytest.raises(ProviderError) as caught:
-            check_and_send(case.provider, mail or build_email(), Deadline.after(10 if mail else 0.6))
+            check_and_send(case.provider, mail or build_email(), Deadline.after(seconds))
         assert caught.value.error_class in classes
         # The provider must recover after the fault.
         check_and_send(case.provider, build_email(), Deadline.after(10))

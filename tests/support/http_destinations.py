@@ -47,7 +47,7 @@ def make_destination(url: str, **keys: Any) -> HttpDestination:
     return HttpDestination.from_table("erp", table, ENVIRONMENT)
 
 
-def capture_send_error(destination: HttpDestination, seconds: float = 10) -> ProviderError:
+def capture_send_error(destination: HttpDestination, seconds: float = 60) -> ProviderError:
     with pytest.raises(ProviderError) as caught:
         destination.send(EVENT, Deadline.after(seconds))
     return caught.value
@@ -60,7 +60,7 @@ def serve_response(answer: bytes, context: ssl.SSLContext | None = None) -> Iter
 
         def serve() -> None:
             connection, _ = listener.accept()
-            connection.settimeout(10)
+            connection.settimeout(60)
             try:
                 with connection if context is None else context.wrap_socket(connection, server_side=True) as talk:
                     received = b""
@@ -73,4 +73,4 @@ def serve_response(answer: bytes, context: ssl.SSLContext | None = None) -> Iter
         thread = threading.Thread(target=serve)
         thread.start()
         yield listener.getsockname()[1]
-        thread.join(10)
+        thread.join(60)

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit, urlunsplit
 from outbox_mail.embedded.ports import LOOPBACK, pick_free_port
 
 _CHUNK_BYTES: Final = 65_536
-_START_SECONDS: Final = 10.0
+_START_SECONDS: Final = 60.0
 
 
 class Proxy:

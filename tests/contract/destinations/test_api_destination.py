@@ -6,7 +6,6 @@ import logging
 import subprocess
 import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from uuid import UUID
 
@@ -20,6 +19,7 @@ from outbox_mail.events.destinations.registry import is_local_destination
 from outbox_mail.testing.apis.server import ApiServer, Fault, Reply
 from outbox_mail.testing.waiting import wait_until
 from tests.support.api_destinations import Api, build, catch_failure, deliver, server
+from tests.support.monotonic_clock import freeze_clock
 
 __all__ = ["build", "server"]
 
@@ -278,13 +278,14 @@ def test_overrun_sends_nothing_more_and_never_overlaps(fails, build, server) -> 
         return create(event, client) if fails else "SO-1"
 
     destination = build(send)
-    with ThreadPoolExecutor(1) as pool:
-        late = pool.submit(catch_failure if fails else deliver, destination, 0.3)
+    elapsed_seconds = 0
+    with freeze_clock(lambda: elapsed_seconds), ThreadPoolExecutor(1) as pool:
+        late = pool.submit(catch_failure if fails else deliver, destination, 60)
         wait_until(lambda: started, what="the function starts")
         with pytest.raises(HeldError):
             deliver(destination)
         assert deliver(destination, entity=("order", "43")).remote_id == "SO-1"
-        wait_until(lambda: time.monotonic() > started[0].deadline_at + 0.6, what="the deadline passes")
+        elapsed_seconds = 61
         release.set()
     result = late.result()
     if fails:

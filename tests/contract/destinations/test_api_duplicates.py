@@ -59,7 +59,7 @@ def test_sdk_can_wait_only_if_no_response_was_lost(signal, is_reachable: bool, b
     def send(event, client):
         with httpx.Client(transport=None if is_reachable else httpx.MockTransport(refuse), trust_env=False) as sdk:
             try:
-                sdk.post(server.url, timeout=httpx.Timeout(60, read=0.2))
+                sdk.post(server.url, timeout=httpx.Timeout(60, read=0.05))
             except httpx.TransportError:
                 raise signal() from None
 

@@ -1,4 +1,4 @@
-"""Built-in destinations pass the plug-in conformance suite. RabbitMQ is covered in tests/integration."""
+"""Built-in destinations pass the plug-in conformance suite. Those that need a broker are covered in tests/system."""
 
 from __future__ import annotations
 
@@ -15,9 +15,7 @@ from typing import Any
 import httpx
 import psycopg
 import pytest
-import redis
 
-from outbox_mail.embedded import RedisServer
 from outbox_mail.errors import ErrorClass, EventRefusedError
 from outbox_mail.events import ApiEvent, cloudevents
 from outbox_mail.events.consumers import consumer
@@ -26,60 +24,8 @@ from outbox_mail.events.event import Event
 from outbox_mail.events.inbox_store import build_create_inbox_table_sql
 from outbox_mail.testing.apis.server import ApiServer, FakeApi, Fault, ReceivedRequest, Reply
 from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase, DestinationConformance
-from tests.support.proxy import Proxy
 
 _numbers = itertools.count(1)
-
-
-@pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServer]:
-    """Redis that keeps its contents through a restart."""
-    with RedisServer(tmp_path_factory.mktemp("stream"), persistent=True) as server:
-        yield server
-
-
-class TestStream(DestinationConformance):
-    @pytest.fixture
-    def case(self, server: RedisServer) -> Iterator[DestinationCase]:
-        def arrived() -> list[DeliveredEvent]:
-            with redis.Redis.from_url(server.url) as client:
-                entries = [fields for _, fields in client.xrange("events")]
-            for fields in entries:
-                event = cloudevents.parse_cloudevent(fields[b"event"])
-                assert fields[b"id"].decode() == event.id
-                assert fields[b"type"].decode() == event.type
-            return [
-                DeliveredEvent(cloudevents.parse_cloudevent(fields[b"event"]), fields[b"event"]) for fields in entries
-            ]
-
-        def setting(name: str, value: str, usual: str) -> Callable[[], Iterator[None]]:
-            @contextmanager
-            def changed() -> Iterator[None]:
-                server.command("CONFIG", "SET", name, value)
-                yield
-                server.command("CONFIG", "SET", name, usual)
-
-            return changed
-
-        @contextmanager
-        def other_type() -> Iterator[None]:
-            server.command("SET", "events", "no stream")
-            yield
-            server.command("DEL", "events")
-
-        server.command("FLUSHALL")
-        with Proxy(server.url) as proxy:
-
-            @contextmanager
-            def silenced() -> Iterator[None]:
-                proxy.stall()
-                yield
-                proxy.heal()
-
-            refusing = {ErrorClass.UNAVAILABLE: setting("maxmemory", "1", "0"), ErrorClass.OPERATOR: other_type}
-            destination = build_destination("erp", {"url": "env:URL", "stream": "events"}, {"URL": proxy.url})
-            yield DestinationCase(destination, arrived, server.restart, silenced, refusing)
-            destination.close()
 
 
 class TestPython(DestinationConformance):
@@ -116,7 +62,7 @@ class TestPython(DestinationConformance):
             ErrorClass.PERMANENT: doing(refuse),
             ErrorClass.TRANSIENT: doing(lambda connection: connection.execute("SELECT 1 / 0")),
         }
-        silenced = doing(lambda connection: connection.execute("SELECT pg_sleep(60)"))
+        silenced = doing(lambda connection: connection.execute("SELECT pg_sleep(3600)"))
         destination = build_destination("erp", {"python": "shop_events:take"}, {"SHOP_URL": database_url})
         yield DestinationCase(destination, lambda: taken, None, silenced, refusing)
         destination.close()

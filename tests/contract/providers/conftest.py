@@ -41,7 +41,7 @@ class ProviderHarness:
         return self.server.api
 
     def send(self, mail: ComposedEmail) -> SendResult:
-        return check_and_send(self.provider, mail, Deadline.after(10))
+        return check_and_send(self.provider, mail, Deadline.after(60))
 
     def send_expecting_error(self, mail: ComposedEmail) -> ProviderError:
         """Send an email that must fail, and return the error."""

@@ -24,6 +24,7 @@ from outbox_mail.testing.apis.server import ApiServer, FakeApi, Reply
 from outbox_mail.testing.conformance import DeliveredEmail, Fault, ProviderCase, ProviderConformance
 from outbox_mail.testing.sink import Fault as SinkFault
 from outbox_mail.testing.sink import FaultAction, Sink, SinkBehaviour, SmtpStep
+from tests.contract.providers.stalls import hold_deadline, inject_api_fault
 from tests.support.feedback_notifications import BUILDERS, build_notification
 
 REFUSED = ErrorClass.PERMANENT
@@ -50,7 +51,9 @@ def _smtp(stack: ExitStack, behaviour: SinkBehaviour, query: str = "") -> Provid
         return [DeliveredEmail(frozenset(mail.recipients), raw=mail.data) for mail in sink.accepted]
 
     def fail_next(fault: Fault) -> None:
-        behaviour.faults.append(replace(SMTP_FAULTS[fault]))
+        injected = replace(SMTP_FAULTS[fault])
+        behaviour.faults.append(injected)
+        hold_deadline(stack, fault, lambda: injected.struck)
 
     def failing(at: SmtpStep, way: FaultAction, reply: bytes) -> Callable[[], None]:
         return lambda: behaviour.faults.append(SinkFault(at, way, reply))
@@ -62,7 +65,9 @@ def _smtp(stack: ExitStack, behaviour: SinkBehaviour, query: str = "") -> Provid
         OURS: failing(SmtpStep.MAIL, FaultAction.REPLY, b"530 5.7.0 authentication required\r\n"),
         IN_DOUBT: failing(SmtpStep.END, FaultAction.CLOSE, b""),
     }
-    return ProviderCase(provider_from_url(sink.url + query), arrived, fail_next, refusals)
+    # Looking up a host name would race with the short deadline of a stall.
+    url = sink.url.replace("localhost", "127.0.0.1")
+    return ProviderCase(provider_from_url(url + query), arrived, fail_next, refusals)
 
 
 def _plain(stack: ExitStack, _folder: Path) -> ProviderCase:
@@ -77,7 +82,7 @@ def _tls(stack: ExitStack, folder: Path) -> ProviderCase:
     authority = trustme.CA()
     authority.cert_pem.write_to_path(str(folder / "ca.pem"))
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    authority.issue_cert("localhost").configure_cert(context)
+    authority.issue_cert("127.0.0.1").configure_cert(context)
     return _smtp(stack, SinkBehaviour(tls=context), f"?ca_file={folder}/ca.pem")
 
 
@@ -160,7 +165,7 @@ def _api(
         return ProviderCase(
             provider_from_url(url.format(key=server.api.key, api=server.url, host=server.url.partition("://")[2])),
             arrived,
-            server.next,
+            partial(inject_api_fault, stack, server),
             {error_class: refusing(reply) for error_class, reply in refusals.items()},
         )
 

@@ -21,7 +21,7 @@ SMTP_REPLIES = [b"421 4.3.2 Service not available\r\n", b"535 5.7.8 Invalid cred
 def is_connection_failure(url):
     with closing(provider_from_url(url)) as provider:
         try:
-            error = provider.send(build_email(), Deadline.after(20)).cut_short
+            error = provider.send(build_email(), Deadline.after(60)).cut_short
         except ProviderError as raised:
             error = raised
     return error is not None and classify_error(error).is_connection_failure

@@ -71,7 +71,7 @@ def legacy_provider() -> LegacyProvider:
 @pytest.fixture
 def dispatch(legacy_provider: LegacyProvider, database_url: str) -> Iterator[Dispatcher]:
     signals = Signals()
-    with closing(Database(database_url, signals, process="test", pool_size=1, timeout_seconds=5)) as database:
+    with closing(Database(database_url, signals, process="test", pool_size=1, timeout_seconds=60)) as database:
         breakers = CircuitBreakers(database, MAIL, signals, ProbePolicy(), failures=3)
         yield Dispatcher({"pigeon": legacy_provider}, ProviderRoutes(("pigeon",)), breakers)
 
@@ -81,7 +81,7 @@ def send(dispatch: Dispatcher, *recipients: str) -> DispatchResult:
     request = SendRequest(
         DeliveryJob(mail.id), build_claimed_message(id=mail.id), mail, lambda _: make_attempt(mail.id)
     )
-    return dispatch.send(request, Deadline.after(10))
+    return dispatch.send(request, Deadline.after(60))
 
 
 def test_legacy_provider_reports_recipient_outcomes(legacy_provider: LegacyProvider, dispatch: Dispatcher) -> None:

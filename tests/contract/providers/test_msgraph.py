@@ -1,7 +1,7 @@
 """The Microsoft Graph provider passes the conformance suite, renews its token and addresses only pending recipients."""
 
 import re
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from email import message_from_bytes, policy
 from functools import partial
@@ -17,6 +17,7 @@ from outbox_mail.testing.apis.msgraph import GraphApi, build_error_response
 from outbox_mail.testing.apis.oauth import TokenApi
 from outbox_mail.testing.apis.server import ApiServer, Reply
 from outbox_mail.testing.conformance import Fault, ProviderCase, ProviderConformance, build_email
+from tests.contract.providers.stalls import inject_api_fault
 
 
 @pytest.fixture
@@ -57,7 +58,8 @@ class TestGraph(ProviderConformance):
             ErrorClass.UNKNOWN: Reply(200, b"<html>Welcome</html>"),
         }
         refusals = {error_class: partial(server.next, reply) for error_class, reply in replies.items()}
-        return ProviderCase(provider, lambda: server.api.taken, server.next, refusals)
+        with ExitStack() as stack:
+            yield ProviderCase(provider, lambda: server.api.taken, partial(inject_api_fault, stack, server), refusals)
 
     def test_what_happens_before_may_pass(self, case):
         """An email within Graph's size limit fits in the socket buffers, so its loss may be noticed only later."""

@@ -34,7 +34,7 @@ def capture_request(secret: str) -> ReceivedRequest:
     with ApiServer(AcceptAllApi()) as server:
         place = server.url.partition("://")[2]
         provider = provider_from_url(f"webhook://{quote(secret, safe='')}@{place}/mails?tls=none")
-        check_and_send(provider, build_email(), Deadline.after(10))
+        check_and_send(provider, build_email(), Deadline.after(60))
         provider.close()
         return server.received[0]
 

@@ -66,7 +66,7 @@ def compose_email(content: RenderedContent, files: list[LoadedAttachment], **row
 def test_edge_case_emails_arrive_unchanged(files: list[LoadedAttachment], provider: Provider, sink: Sink) -> None:
     mails = [compose_email(content, files) for content in CONTENTS]
     for mail in mails:
-        provider.send(mail, Deadline.after(10))
+        provider.send(mail, Deadline.after(60))
     assert [accepted.data for accepted in sink.accepted] == [mail.data for mail in mails]
     assert [accepted.message_id for accepted in sink.accepted] == [mail.message_id for mail in mails]
 
@@ -79,7 +79,7 @@ def test_the_envelope_arrives_as_it_was_composed(provider: Provider, sink: Sink)
         cc=["AYSE@x.test"],
         bcc=["hidden@x.test", "Ayşe <ayse@ÖRNEK.example>"],
     )
-    provider.send(mail, Deadline.after(10))
+    provider.send(mail, Deadline.after(60))
     [accepted] = sink.accepted
     assert accepted.recipients == (
         "ayse@xn--rnek-4qa.example",
@@ -94,14 +94,14 @@ def test_the_envelope_arrives_as_it_was_composed(provider: Provider, sink: Sink)
 def test_utf8_address_requires_smtputf8(provider: Provider, sink: Sink) -> None:
     sink.behaviour.extensions = (*(each for each in sink.behaviour.extensions if each != "SMTPUTF8"), "SMTPUTF8")
     mail = compose_email(CONTENTS[0], [], to=["用户@例子.test"])
-    provider.send(mail, Deadline.after(10))
+    provider.send(mail, Deadline.after(60))
     assert sink.accepted[0].recipients == ("用户@xn--fsqu00a.test",)
     shown = email.message_from_bytes(sink.accepted[0].data, policy=default)["to"]
     assert str(shown) == "用户@xn--fsqu00a.test"
     provider.close()
     sink.behaviour.extensions = tuple(each for each in sink.behaviour.extensions if each != "SMTPUTF8")
     with pytest.raises(ProviderError) as caught:
-        provider.send(mail, Deadline.after(10))
+        provider.send(mail, Deadline.after(60))
     assert caught.value.code == "smtputf8_not_supported"
     assert caught.value.error_class == ErrorClass.PERMANENT
 
@@ -110,12 +110,12 @@ def test_missing_smtputf8_rejects_only_utf8_recipient(provider: Provider, sink: 
     mail = compose_email(
         CONTENTS[0], [], to=["a@x.test", "Kullanıcı <用户@例子.test>"], cc=["b@x.test"], bcc=["客户@x.test"]
     )
-    with_it = provider.send(mail, Deadline.after(10))
+    with_it = provider.send(mail, Deadline.after(60))
     assert {outcome.state for outcome in with_it.outcomes.values()} == {RecipientState.ACCEPTED}
     assert len(sink.accepted[0].recipients) == 4
     provider.close()
     sink.behaviour.extensions = tuple(each for each in sink.behaviour.extensions if each != "SMTPUTF8")
-    without = provider.send(mail, Deadline.after(10))
+    without = provider.send(mail, Deadline.after(60))
     assert sink.accepted[1].recipients == ("a@x.test", "b@x.test")
     assert sink.accepted[1].data == sink.accepted[0].data
     for address in ("用户@xn--fsqu00a.test", "客户@x.test"):
@@ -131,7 +131,7 @@ def test_a_second_attempt_carries_the_same_bytes(provider: Provider, sink: Sink)
     first = compose(
         build_claimed_message(**row), CONTENTS[0], FILES, default_sender="s@x.test", message_id_domain="mail.x.test"
     )
-    result = provider.send(first, Deadline.after(10))
+    result = provider.send(first, Deadline.after(60))
     outcomes = {address: {"state": outcome.state.value} for address, outcome in result.outcomes.items()}
     second = compose(
         build_claimed_message(**row, outcomes=outcomes, claims=2, attempt_count=1),
@@ -141,7 +141,7 @@ def test_a_second_attempt_carries_the_same_bytes(provider: Provider, sink: Sink)
         message_id_domain="mail.x.test",
     )
     assert second.recipients == ("greylisted@x.test",)
-    provider.send(second, Deadline.after(10))
+    provider.send(second, Deadline.after(60))
     assert [accepted.recipients for accepted in sink.accepted] == [("ok@x.test",), ("greylisted@x.test",)]
     assert sink.accepted[0].data == sink.accepted[1].data
     assert re.search(rb"\r\nTo: greylisted@x.test, ok@x.test\r\n", sink.accepted[1].data)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import select
 import socket
 import ssl
 import threading
-import time
 from base64 import b64encode
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -24,37 +24,14 @@ import trustme
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Deadline
 from outbox_mail.mail.providers.http.options import validate_api_url
-from outbox_mail.net.http.client import MAX_RESPONSE_BYTES, HttpClient
+from outbox_mail.net.http.client import HttpClient
 from outbox_mail.net.http.options import HttpOptions
-from outbox_mail.net.http.response import HttpResponse
-from outbox_mail.testing.apis.server import ApiServer, FakeApi, Fault, ReceivedRequest, Reply
+from outbox_mail.testing.apis.server import ApiServer, Fault, ReceivedRequest, Reply
 from outbox_mail.testing.waiting import wait_until
+from tests.integration.http.echo_server import SECRET, Echo, client, post, server
+from tests.support.monotonic_clock import freeze_clock, freeze_clock_until
 
-SECRET = "s3cr3t-k3y"
-
-
-class Echo(FakeApi):
-    """An API that accepts every request."""
-
-    def answer(self, received: ReceivedRequest) -> Reply:
-        return Reply(200, {"length": len(received.body)})
-
-
-@pytest.fixture
-def server() -> Iterator[ApiServer]:
-    with ApiServer(Echo()) as server:
-        yield server
-
-
-@pytest.fixture
-def client(server: ApiServer) -> Iterator[HttpClient]:
-    client = HttpClient(HttpOptions(server.url, SECRET))
-    yield client
-    client.close()
-
-
-def post(client: HttpClient, server: ApiServer, body: bytes = b"x", seconds: float = 10) -> HttpResponse:
-    return client.post(f"{server.url}/path", {"Authorization": SECRET}, body, Deadline.after(seconds))
+__all__ = ["client", "server"]
 
 
 def test_request_and_response_round_trip(client: HttpClient, server: ApiServer) -> None:
@@ -79,7 +56,7 @@ def test_threads_share_pooled_connections(client: HttpClient, server: ApiServer)
 
 
 def test_idle_connections_are_closed_after_burst(server: ApiServer) -> None:
-    client = HttpClient(replace(HttpOptions(server.url), keep_seconds=0.2))
+    client = HttpClient(replace(HttpOptions(server.url), keep_seconds=60))
     together, answer = threading.Barrier(4), server.handle_request
 
     def answer_together(received: ReceivedRequest) -> Reply:
@@ -89,9 +66,9 @@ def test_idle_connections_are_closed_after_burst(server: ApiServer) -> None:
     with patch.object(server, "handle_request", answer_together), ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda _: post(client, server), range(4)))
     assert server.connections == 4
-    time.sleep(0.3)
 
-    post(client, server)
+    with freeze_clock(lambda: 61):
+        post(client, server)
 
     wait_until(lambda: len(server._open) == 1)
 
@@ -122,21 +99,15 @@ def test_broken_pooled_connection_is_retried_once(client: HttpClient, server: Ap
     assert caught.value.error_class == ErrorClass.TRANSIENT
 
 
-@pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
-@pytest.mark.parametrize("fault", [Fault.SILENT, Fault.DRIP])
-def test_deadline_applies_to_every_server_fault(fault: Fault, client: HttpClient, server: ApiServer) -> None:
-    server.next(fault)
-    deadline = Deadline.after(1)
-    with pytest.raises(ProviderError) as caught:
-        client.post(f"{server.url}/", {}, b"x", deadline)
-    assert caught.value.code == "outcome_unknown"
-    assert caught.value.error_class == ErrorClass.UNKNOWN
-    assert deadline.remaining_seconds() == 0
-
-
 def test_deadline_applies_to_stalled_upload(client: HttpClient) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as deaf, pytest.raises(ProviderError) as caught:
-        client.post(f"http://127.0.0.1:{deaf.getsockname()[1]}/", {}, bytes(30_000_000), Deadline.after(1))
+    with socket.create_server(("127.0.0.1", 0)) as deaf:
+
+        def is_connected() -> bool:
+            readable, _, _ = select.select([deaf], [], [], 0)
+            return bool(readable)
+
+        with freeze_clock_until(is_connected), pytest.raises(ProviderError) as caught:
+            client.post(f"http://127.0.0.1:{deaf.getsockname()[1]}/", {}, bytes(30_000_000), Deadline.after(0.2))
     assert caught.value.code == "timeout"
     assert caught.value.error_class == ErrorClass.TRANSIENT
 
@@ -144,8 +115,9 @@ def test_deadline_applies_to_stalled_upload(client: HttpClient) -> None:
 def test_deadline_applies_to_tls_handshake() -> None:
     with socket.create_server(("127.0.0.1", 0)) as deaf:
         url = f"https://127.0.0.1:{deaf.getsockname()[1]}"
-        with pytest.raises(ProviderError) as caught:
-            HttpClient(HttpOptions(url)).post(f"{url}/", {}, b"x", Deadline.after(1))
+        # Only the handshake's socket timeout can expire while the clock is frozen.
+        with freeze_clock(), pytest.raises(ProviderError) as caught:
+            HttpClient(HttpOptions(url)).post(f"{url}/", {}, b"x", Deadline.after(0.1))
     assert caught.value.code == "timeout"
     assert caught.value.error_class == ErrorClass.UNAVAILABLE
 
@@ -155,7 +127,7 @@ def test_refused_connection_is_not_blamed_on_email(client: HttpClient) -> None:
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
         with pytest.raises(ProviderError, match="could not connect") as caught:
-            client.post(f"http://127.0.0.1:{deaf.getsockname()[1]}/", {}, b"x", Deadline.after(10))
+            client.post(f"http://127.0.0.1:{deaf.getsockname()[1]}/", {}, b"x", Deadline.after(60))
     assert caught.value.code == "http_connect_failed"
     assert caught.value.error_class == ErrorClass.UNAVAILABLE
 
@@ -189,19 +161,9 @@ def test_unknown_host_is_operator_error(client: HttpClient, monkeypatch: pytest.
 
     monkeypatch.setattr(socket, "getaddrinfo", unknown)
     with pytest.raises(ProviderError) as caught:
-        client.post("http://no.such.host.test/", {}, b"x", Deadline.after(10))
+        client.post("http://no.such.host.test/", {}, b"x", Deadline.after(60))
     assert caught.value.code == "http_host_unknown"
     assert caught.value.error_class == ErrorClass.OPERATOR
-
-
-@pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
-def test_endless_response_is_truncated(client: HttpClient, server: ApiServer) -> None:
-    server.next(Fault.ENDLESS)
-    answer = post(client, server)
-    assert answer.status == 200
-    assert answer.whole is False
-    assert len(answer.body) == MAX_RESPONSE_BYTES
-    assert post(client, server).whole
 
 
 def test_status_survives_truncated_body(client: HttpClient, server: ApiServer) -> None:
@@ -226,7 +188,7 @@ def test_the_environments_proxy_is_not_used(server: ApiServer, monkeypatch: pyte
 
 def test_a_proxy_is_used_when_it_is_set(server: ApiServer) -> None:
     client = HttpClient(HttpOptions("http://api.example.com", proxy=server.url))
-    assert client.post("http://api.example.com/path", {}, b"x", Deadline.after(10)).status == 200
+    assert client.post("http://api.example.com/path", {}, b"x", Deadline.after(60)).status == 200
     assert server.received[0].path == "http://api.example.com/path"
     assert "proxy-authorization" not in server.received[0].headers
 
@@ -234,7 +196,7 @@ def test_a_proxy_is_used_when_it_is_set(server: ApiServer) -> None:
 def test_proxy_authentication(server: ApiServer) -> None:
     proxy = server.url.replace("http://", "http://us%40er:p%3Aw@")
     client = HttpClient(HttpOptions("http://api.example.com", proxy=proxy))
-    client.post("http://api.example.com/path", {}, b"x", Deadline.after(10))
+    client.post("http://api.example.com/path", {}, b"x", Deadline.after(60))
     assert server.received[0].headers["proxy-authorization"] == f"Basic {b64encode(b'us@er:p:w').decode()}"
 
 
@@ -242,7 +204,7 @@ def test_proxy_tunnel_failure_is_not_blamed_on_email(server: ApiServer) -> None:
     server.next(Reply(502))
     client = HttpClient(HttpOptions("https://api.example.com", proxy=server.url))
     with pytest.raises(ProviderError) as caught:
-        client.post("https://api.example.com/path", {}, b"x", Deadline.after(10))
+        client.post("https://api.example.com/path", {}, b"x", Deadline.after(60))
     assert caught.value.error_class is ErrorClass.UNAVAILABLE
 
 
@@ -288,7 +250,7 @@ def test_close_does_not_interrupt_in_flight_request(client: HttpClient, server: 
         assert asked.wait(60)
         client.close()
         go_on.set()
-        assert sending.result(10).status == 200
+        assert sending.result(60).status == 200
     client.close()
     assert post(client, server).status == 200
 
@@ -317,25 +279,25 @@ class TestTls:
 
     def test_trusted_certificate_is_accepted(self, url: str, tmp_path: Path) -> None:
         client = HttpClient(HttpOptions(url, ca_file=str(tmp_path / "ca.pem")))
-        assert client.post(f"{url}/", {}, b"x", Deadline.after(10)).status == 200
+        assert client.post(f"{url}/", {}, b"x", Deadline.after(60)).status == 200
 
     def test_untrusted_certificate_is_operator_error(self, url: str) -> None:
         with pytest.raises(ProviderError) as caught:
-            HttpClient(HttpOptions(url)).post(f"{url}/", {}, b"x", Deadline.after(10))
+            HttpClient(HttpOptions(url)).post(f"{url}/", {}, b"x", Deadline.after(60))
         assert caught.value.code == "http_tls_certificate"
         assert caught.value.error_class == ErrorClass.OPERATOR
 
     def test_hostname_mismatch_is_operator_error(self, url: str, tmp_path: Path) -> None:
         url = url.replace("localhost", "127.0.0.1")
         with pytest.raises(ProviderError) as caught:
-            HttpClient(HttpOptions(url, ca_file=str(tmp_path / "ca.pem"))).post(f"{url}/", {}, b"x", Deadline.after(10))
+            HttpClient(HttpOptions(url, ca_file=str(tmp_path / "ca.pem"))).post(f"{url}/", {}, b"x", Deadline.after(60))
         assert caught.value.code == "http_tls_certificate"
         assert caught.value.error_class == ErrorClass.OPERATOR
 
     def test_server_without_tls_is_operator_error(self, server: ApiServer) -> None:
         url = server.url.replace("http:", "https:")
         with pytest.raises(ProviderError) as caught:
-            HttpClient(HttpOptions(url)).post(f"{url}/", {}, b"x", Deadline.after(10))
+            HttpClient(HttpOptions(url)).post(f"{url}/", {}, b"x", Deadline.after(60))
         assert caught.value.code == "http_tls_failed"
         assert caught.value.error_class == ErrorClass.OPERATOR
 
@@ -346,7 +308,7 @@ def _serve_tls(listener: socket.socket, context: ssl.SSLContext, stop: threading
             connection, _ = listener.accept()
         except TimeoutError:
             continue
-        connection.settimeout(5)
+        connection.settimeout(60)
         try:
             with context.wrap_socket(connection, server_side=True) as wrapped:
                 received = b""

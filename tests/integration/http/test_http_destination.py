@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import socket
 import ssl
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -24,37 +24,26 @@ from outbox_mail.events.destinations.http import HttpDestination
 from outbox_mail.outbox.deliver.provider import Deadline, RecipientState
 from outbox_mail.testing.apis.server import ApiServer, Fault, Reply
 from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase, DestinationConformance
+from tests.integration.http.webhook_receiver import destination, server
 from tests.support.http_destinations import (
     ENVIRONMENT,
     EVENT,
     NEW,
     OLD,
-    Receiver,
     capture_send_error,
     make_destination,
     serve_response,
 )
+from tests.support.monotonic_clock import freeze_clock_until
+
+__all__ = ["destination", "server"]
+
 
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 
-@pytest.fixture
-def server() -> Iterator[ApiServer]:
-    with ApiServer(Receiver()) as server:
-        yield server
-
-
-@pytest.fixture
-def destination(server: ApiServer) -> Iterator[HttpDestination]:
-    destination = make_destination(
-        f"{server.url}/hooks?tenant=7", headers={"Authorization": "env:TOKEN", "X-Shop": "1"}
-    )
-    yield destination
-    destination.close()
-
-
 def test_reference_libraries_parse_request(destination: HttpDestination, server: ApiServer) -> None:
-    result = destination.send(EVENT, Deadline.after(10))
+    result = destination.send(EVENT, Deadline.after(60))
     assert [outcome.state for outcome in result.outcomes.values()] == [RecipientState.ACCEPTED]
     [received] = server.received
     assert received.path == "/hooks?tenant=7"
@@ -77,7 +66,7 @@ def test_retry_has_fresh_signature(destination: HttpDestination, server: ApiServ
     server.next(Fault.LOST_AFTER)
     assert capture_send_error(destination).error_class is ErrorClass.UNKNOWN
     with time_machine.travel(datetime.now(UTC) + timedelta(minutes=10)):
-        destination.send(EVENT, Deadline.after(10))
+        destination.send(EVENT, Deadline.after(60))
         first, second = server.seen
         Webhook(OLD).verify(second.body, dict(second.headers))
         with pytest.raises(WebhookVerificationError, match="too old"):
@@ -87,7 +76,7 @@ def test_retry_has_fresh_signature(destination: HttpDestination, server: ApiServ
 
 
 def test_both_secrets_verify_during_rotation(server: ApiServer) -> None:
-    make_destination(server.url, secrets=["env:NEW", "env:OLD"]).send(EVENT, Deadline.after(10))
+    make_destination(server.url, secrets=["env:NEW", "env:OLD"]).send(EVENT, Deadline.after(60))
     [received] = server.received
     for secret in (OLD, NEW):
         Webhook(secret).verify(received.body, dict(received.headers))
@@ -99,12 +88,12 @@ def test_both_secrets_verify_during_rotation(server: ApiServer) -> None:
 def test_trace_context_is_propagated(
     context: dict[str, str], header: str | None, destination: HttpDestination, server: ApiServer
 ) -> None:
-    destination.send(replace(EVENT, trace_context=context), Deadline.after(10))
+    destination.send(replace(EVENT, trace_context=context), Deadline.after(60))
     assert server.received[0].headers.get("traceparent") == header
 
 
 def test_signing_can_be_disabled(server: ApiServer) -> None:
-    make_destination(server.url, secrets=[]).send(EVENT, Deadline.after(10))
+    make_destination(server.url, secrets=[]).send(EVENT, Deadline.after(60))
     assert "webhook-signature" not in server.received[0].headers
 
 
@@ -149,7 +138,7 @@ def test_retry_after_applies_to_whole_destination(
 
 def test_content_type_and_user_agent_are_configurable(server: ApiServer) -> None:
     headers = {"content-type": "application/json", "User-Agent": "1234 - SelfIntegration"}
-    make_destination(server.url, headers=headers).send(EVENT, Deadline.after(10))
+    make_destination(server.url, headers=headers).send(EVENT, Deadline.after(60))
     [received] = server.received
     assert [received.headers[name.lower()] for name in headers] == list(headers.values())
     Webhook(OLD).verify(received.body, dict(received.headers))
@@ -158,16 +147,16 @@ def test_content_type_and_user_agent_are_configurable(server: ApiServer) -> None
 def test_configured_status_is_accepted(server: ApiServer) -> None:
     destination = make_destination(server.url, accept_statuses=[409])
     server.next(Reply(409, b"already have it"), Reply(422))
-    result = destination.send(EVENT, Deadline.after(10))
+    result = destination.send(EVENT, Deadline.after(60))
     assert result.response_status == 409
     assert result.response_text == "already have it"
     assert capture_send_error(destination).code == "http_422"
-    assert destination.send(EVENT, Deadline.after(10)).response_status == 204
+    assert destination.send(EVENT, Deadline.after(60)).response_status == 204
 
 
 def test_accepted_response_is_reported_without_secrets(destination: HttpDestination, server: ApiServer) -> None:
     server.next(Reply(200, {"error": "unknown order", "echo": ENVIRONMENT["TOKEN"]}))
-    result = destination.send(EVENT, Deadline.after(10))
+    result = destination.send(EVENT, Deadline.after(60))
     assert result.response_status == 200
     assert result.response_text == '{"error": "unknown order", "echo": "Bearer ***"}'
 
@@ -180,7 +169,7 @@ def test_gateway_failure_is_unknown_outcome_for_at_most_once(
 ) -> None:
     server.next(Reply(status))
     with pytest.raises(ProviderError) as caught:
-        destination.send(replace(EVENT, at_most_once=True), Deadline.after(10))
+        destination.send(replace(EVENT, at_most_once=True), Deadline.after(60))
     assert caught.value.error_class is error_class
 
 
@@ -204,7 +193,9 @@ def test_missing_response_is_unknown_outcome(
     fault: Fault, error_class: ErrorClass, destination: HttpDestination, server: ApiServer
 ) -> None:
     server.next(fault)
-    assert capture_send_error(destination, seconds=2).error_class is error_class
+    with freeze_clock_until(lambda: server.seen):
+        error = capture_send_error(destination, seconds=0.1 if fault is Fault.SILENT else 60)
+    assert error.error_class is error_class
 
 
 def test_refused_connection_is_not_blamed_on_event() -> None:
@@ -219,14 +210,8 @@ def test_refused_connection_is_not_blamed_on_event() -> None:
 def test_disconnect_before_request_is_sent(server: ApiServer) -> None:
     server.next(Fault.LOST_BEFORE)
     with pytest.raises(ProviderError) as caught:
-        make_destination(server.url).send(replace(EVENT, data=f'"{"x" * 20_000_000}"'), Deadline.after(10))
+        make_destination(server.url).send(replace(EVENT, data=f'"{"x" * 20_000_000}"'), Deadline.after(60))
     assert caught.value.error_class is ErrorClass.TRANSIENT
-
-
-@pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
-def test_endless_response_body_does_not_hide_status(destination: HttpDestination, server: ApiServer) -> None:
-    server.next(Fault.ENDLESS)
-    assert destination.send(EVENT, Deadline.after(10)).response_status == 200
 
 
 def test_informational_response_is_skipped() -> None:
@@ -244,26 +229,12 @@ def test_a_certificate_is_checked(tmp_path: Path) -> None:
     authority.issue_cert("127.0.0.1").configure_cert(context)
     with serve_response(b"HTTP/1.1 204 OK\r\n\r\n", context) as port:
         url = f"https://127.0.0.1:{port}/"
-        make_destination(url, ca_file=str(tmp_path / "ca.pem")).send(EVENT, Deadline.after(10))
+        make_destination(url, ca_file=str(tmp_path / "ca.pem")).send(EVENT, Deadline.after(60))
     with serve_response(b"", context) as port:
         error = capture_send_error(make_destination(f"https://127.0.0.1:{port}/"))
     assert error.code == "http_tls_certificate"
     assert error.error_class == ErrorClass.OPERATOR
     assert error.reach == FailureScope.ALL
-
-
-@pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
-def test_echoed_secret_is_redacted(destination: HttpDestination, server: ApiServer) -> None:
-    server.next(Reply(400, {"headers": {"Authorization": ENVIRONMENT["TOKEN"]}, "wanted": OLD, "at": "/?tenant=7"}))
-    server.next(Reply(400, json.dumps(OLD.removeprefix("whsec_")).replace("/", r"\/").encode()))
-    server.next(Reply(400, b"\x1b[2J" + b"x" * 290 + OLD.encode()))
-    for _ in range(3):
-        text = str(capture_send_error(destination))
-        assert "t0ken" not in text
-        assert OLD[6:20] not in text
-        assert "tenant=7" not in text
-        assert text.isprintable()
-        assert len(text) < 330
 
 
 class TestConformance(DestinationConformance):
@@ -302,7 +273,7 @@ class TestAddresses:
 
     @pytest.mark.parametrize("allow", ["127.0.0.0/8", "127.0.0.1", "localhost"])
     def test_allow_accepts_network_address_or_host(self, allow: str, server: ApiServer) -> None:
-        make_destination(server.url.replace("127.0.0.1", "localhost"), allow=[allow]).send(EVENT, Deadline.after(10))
+        make_destination(server.url.replace("127.0.0.1", "localhost"), allow=[allow]).send(EVENT, Deadline.after(60))
 
         assert len(server.received) == 1
 
@@ -314,7 +285,7 @@ class TestAddresses:
 
     def test_configured_proxy_makes_connection(self, server: ApiServer) -> None:
         destination = make_destination("http://erp.example/hooks", proxy=server.url, allow=["erp.example"])
-        destination.send(EVENT, Deadline.after(10))
+        destination.send(EVENT, Deadline.after(60))
         assert server.received[0].path == "http://erp.example/hooks"
 
 

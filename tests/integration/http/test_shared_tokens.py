@@ -26,6 +26,7 @@ from outbox_mail.testing.apis.oauth import TokenApi
 from outbox_mail.testing.apis.server import ApiServer, Reply
 from outbox_mail.testing.waiting import wait_until
 from tests.logins import build_role_url
+from tests.support.monotonic_clock import freeze_clock
 
 Connection = psycopg.Connection[Any]
 FIRST_REFRESH_TOKEN = Secret("refresh_token", TokenApi().refresh_token)
@@ -111,7 +112,9 @@ def test_valid_token_needs_no_query_and_a_request_holds_no_connection(service: S
 
 def test_expired_token_is_not_adopted(service: Service) -> None:
     service.api.lifetime_seconds = 0.001
-    first = get(service.start())
+    # With a frozen clock, the lifetime counts from the first query, however long the request takes.
+    with freeze_clock():
+        first = get(service.start())
     service.api.lifetime_seconds = 3600
     assert get(service.start()) != first
     assert get(service.start()) == service.api.given[-1]
@@ -121,8 +124,9 @@ def test_refused_renewal_keeps_the_token_and_the_rotated_refresh_token(service: 
     service.api.rotates = service.api.refuses_early = True
     client = service.start(refresh_token=FIRST_REFRESH_TOKEN)
     token = get(client)
-    client._token.renew_at = 0
-    assert get(client) == token
+    # The token is due for renewal shortly before its hour ends.
+    with freeze_clock(lambda: 3100):
+        assert get(client) == token
     assert len(service.api.forms) == 2
     service.api.alive.clear()
     assert renew(client) in service.api.alive

@@ -52,10 +52,15 @@ def sink(behaviour: SinkBehaviour) -> Iterator[Sink]:
 
 @pytest.fixture
 def connect() -> Iterator[Callable[[str], Provider]]:
-    """A factory for providers that are closed after the test."""
+    """A factory for providers that are closed after the test.
+
+    Unless the URL sets ``keep_seconds``, their idle connections survive a stall of the machine.
+    """
     made: list[Provider] = []
 
     def make(url: str) -> Provider:
+        if "keep_seconds=" not in url:
+            url += "&keep_seconds=3600" if "?" in url else "?keep_seconds=3600"
         made.append(provider_from_url(url))
         return made[-1]
 
@@ -66,11 +71,11 @@ def connect() -> Iterator[Callable[[str], Provider]]:
 
 @pytest.fixture
 def provider(sink: Sink, connect: Callable[[str], Provider]) -> Provider:
-    """An SMTP provider connected to the sink. Its idle connections survive a stall of the machine."""
-    return connect(f"{sink.url}&keep_seconds=60")
+    """An SMTP provider connected to the sink."""
+    return connect(sink.url)
 
 
 @pytest.fixture(params=["pipelined", "step by step"])
 def smtp_provider(request: pytest.FixtureRequest, sink: Sink, connect: Callable[[str], Provider]) -> Provider:
     """The provider, once with PIPELINING and once without."""
-    return connect(f"{sink.url}&keep_seconds=60&pipelining={request.param == 'pipelined'}")
+    return connect(f"{sink.url}&pipelining={request.param == 'pipelined'}")

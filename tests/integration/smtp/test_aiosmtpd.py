@@ -73,10 +73,10 @@ def test_emails_arrive_one_after_the_other_on_one_connection(serve: Serve, handl
     provider = connect(f"smtp://127.0.0.1:{serve(enable_SMTPUTF8=True)}?tls=none")
     mails = [build_composed_email("a@example.com", body=b".\r\n..x\r\n" * number) for number in range(1, 6)]
     for mail in mails:
-        provider.send(mail, Deadline.after(10))
+        provider.send(mail, Deadline.after(60))
     assert [envelope.content for envelope in handler.taken] == [mail.data for mail in mails]
     provider.send(
-        build_composed_email("çiçek@example.com", body="ş\r\n".encode(), needs_smtputf8=True), Deadline.after(10)
+        build_composed_email("çiçek@example.com", body="ş\r\n".encode(), needs_smtputf8=True), Deadline.after(60)
     )
     assert handler.taken[-1].rcpt_tos == ["çiçek@example.com"]
 
@@ -84,16 +84,16 @@ def test_emails_arrive_one_after_the_other_on_one_connection(serve: Serve, handl
 def test_recipients_have_their_own_outcomes(serve: Serve, handler: Handler, connect: Connect) -> None:
     provider = connect(f"smtp://127.0.0.1:{serve()}?tls=none")
     mail = build_composed_email("refused@example.com", "deferred@example.com", "ok@example.com")
-    result = provider.send(mail, Deadline.after(10))
+    result = provider.send(mail, Deadline.after(60))
     assert [outcome.state for outcome in result.outcomes.values()] == [
         RecipientState.REFUSED,
         RecipientState.DEFERRED,
         RecipientState.ACCEPTED,
     ]
     assert result.retry_after_seconds == 300
-    result = provider.send(build_composed_email("refused@example.com"), Deadline.after(10))
+    result = provider.send(build_composed_email("refused@example.com"), Deadline.after(60))
     assert result.outcomes["refused@example.com"].state is RecipientState.REFUSED
-    provider.send(build_composed_email("ok@example.com"), Deadline.after(10))
+    provider.send(build_composed_email("ok@example.com"), Deadline.after(60))
     assert [envelope.rcpt_tos for envelope in handler.taken] == [["ok@example.com"], ["ok@example.com"]]
 
 
@@ -103,16 +103,16 @@ def test_starttls_and_login(
     port = serve(tls_context=server_tls, require_starttls=True, authenticator=_authenticate, auth_required=True)
     for mechanism in ("plain", "login"):
         provider = connect(f"smtp://shop:secret@localhost:{port}?ca_file={ca_file}&auth={mechanism}")
-        provider.send(build_composed_email(), Deadline.after(10))
+        provider.send(build_composed_email(), Deadline.after(60))
     assert len(handler.taken) == 2
     for credentials in ("shop:wrong@", ""):
         with pytest.raises(ProviderError) as caught:
             connect(f"smtp://{credentials}localhost:{port}?ca_file={ca_file}").send(
-                build_composed_email(), Deadline.after(10)
+                build_composed_email(), Deadline.after(60)
             )
         assert caught.value.error_class is ErrorClass.OPERATOR
     with pytest.raises(ProviderError) as caught:
-        connect(f"smtp://127.0.0.1:{port}?tls=none").send(build_composed_email(), Deadline.after(10))
+        connect(f"smtp://127.0.0.1:{port}?tls=none").send(build_composed_email(), Deadline.after(60))
     assert caught.value.code == "smtp_530"
     assert caught.value.error_class == ErrorClass.OPERATOR
 
@@ -120,6 +120,6 @@ def test_starttls_and_login(
 def test_email_above_the_servers_limit_is_not_sent(serve: Serve, handler: Handler, connect: Connect) -> None:
     provider = connect(f"smtp://127.0.0.1:{serve(data_size_limit=2000)}?tls=none")
     with pytest.raises(ProviderError) as caught:
-        provider.send(build_composed_email(body=(b"x" * 70 + b"\r\n") * 100), Deadline.after(10))
+        provider.send(build_composed_email(body=(b"x" * 70 + b"\r\n") * 100), Deadline.after(60))
     assert caught.value.code == "message_too_large"
     assert handler.taken == []

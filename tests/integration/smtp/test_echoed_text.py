@@ -13,7 +13,7 @@ from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
 def reject(provider, sink, step, reply, mail):
     sink.behaviour.faults.append(Fault(step, FaultAction.REPLY, f"{reply}\r\n".encode()))
     with pytest.raises(ProviderError) as caught:
-        provider.send(mail, Deadline.after(20))
+        provider.send(mail, Deadline.after(60))
     return caught.value
 
 
@@ -39,7 +39,7 @@ def reject(provider, sink, step, reply, mail):
 def test_rejected_recipient_does_not_pause_the_provider(provider, sink, address, reply, reach):
     sink.behaviour.replies[address] = f"{reply}\r\n".encode()
 
-    result = provider.send(build_composed_email(address), Deadline.after(20))
+    result = provider.send(build_composed_email(address), Deadline.after(60))
 
     outcome = result.outcomes[address]
     state = RecipientState.REFUSED if reply.startswith("5") else RecipientState.DEFERRED

@@ -9,6 +9,7 @@ import ssl
 import threading
 import warnings
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -58,11 +59,11 @@ def url(sink: Sink, endpoint: ApiServer, api: TokenApi) -> str:
     )
 
 
-def send(provider: Provider, seconds: float = 10) -> None:
+def send(provider: Provider, seconds: float = 60) -> None:
     provider.send(build_composed_email(), Deadline.after(seconds))
 
 
-def send_expecting_error(provider: Provider, seconds: float = 10) -> ProviderError:
+def send_expecting_error(provider: Provider, seconds: float = 60) -> ProviderError:
     with pytest.raises(ProviderError) as caught:
         send(provider, seconds)
     return caught.value
@@ -225,7 +226,7 @@ def test_threads_share_one_token_request(
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(20)
+        thread.join(60)
     assert len(sink.accepted) == 16
     assert len(api.given) == 1
 
@@ -235,12 +236,15 @@ def test_hung_token_endpoint_is_called_once_and_respects_deadline(
 ) -> None:
     provider = connect(url)
     endpoint.next(*[Fault.SILENT] * 16)
-    found: list[ProviderError] = []
-    threads = [threading.Thread(target=lambda: found.append(send_expecting_error(provider, 1))) for _ in range(8)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(20)
+    deadline = Deadline.after(0.5)
+
+    def send_until_deadline(_: int) -> ProviderError:
+        with pytest.raises(ProviderError) as caught:
+            provider.send(build_composed_email(), deadline)
+        return caught.value
+
+    with ThreadPoolExecutor(8) as pool:
+        found = list(pool.map(send_until_deadline, range(8)))
     assert {(error.code, error.error_class) for error in found} == {("oauth_unavailable", ErrorClass.UNAVAILABLE)}
     assert len(found) == 8
     assert len(endpoint.seen) < 8
@@ -366,7 +370,7 @@ def test_forked_child_gets_a_token_of_its_own(api: TokenApi, sink: Sink, url: st
         warnings.simplefilter("ignore", DeprecationWarning)
         child = os.fork()
         if child == 0:
-            signal.alarm(20)
+            signal.alarm(60)
             try:
                 send(provider)
             except BaseException:  # noqa: BLE001 - the child must not run pytest's code

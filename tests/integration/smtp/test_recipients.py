@@ -9,6 +9,7 @@ from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Deadline, RecipientState
 from outbox_mail.testing.sample_emails import build_composed_email
 from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
+from tests.support.monotonic_clock import freeze_clock
 
 BUSY = b"421 4.7.0 not you\r\n"
 
@@ -17,7 +18,7 @@ def addresses(count, name="r"):
     return [f"{name}{number}@example.com" for number in range(count)]
 
 
-def send(provider, recipients, seconds=20.0):
+def send(provider, recipients, seconds=60):
     """Send one email and assert that every delivered copy has the same bytes."""
     return provider.send(build_composed_email(*recipients), Deadline.after(seconds))
 
@@ -227,13 +228,12 @@ def test_disconnect_at_data_is_a_server_failure(reply, code, smtp_provider, sink
     assert sink.connections == 1
 
 
-def test_outcomes_before_deadline_are_kept(smtp_provider, sink, monkeypatch):
-    # No transaction starts after 1.5 s, and the last one has ample time to finish.
-    monkeypatch.setattr("outbox_mail.mail.providers.smtp.provider._RESERVED_TIME_FRACTION", 0.95)
+def test_outcomes_before_deadline_are_kept(smtp_provider, sink):
     recipients = addresses(200)
     sink.behaviour.recipients_per_mail = 1
-    sink.behaviour.latency_seconds = 0.02
-    result = send(smtp_provider, recipients, 30)
+    # Each transaction takes one second.
+    with freeze_clock(lambda: len(sink.accepted)):
+        result = send(smtp_provider, recipients, 30)
     assert result.cut_short.code == "timeout"
     assert result.cut_short.error_class == ErrorClass.UNAVAILABLE
     assert 0 < len(result.outcomes) < 200
@@ -254,7 +254,7 @@ def test_account_limit_at_one_recipient_delivers_others_without_pausing(smtp_pro
 
 def test_many_unknown_recipients_do_not_trigger_tarpitting(smtp_provider, sink):
     sink.behaviour.errors = 10, 20
-    sink.behaviour.error_seconds = 60.0
+    sink.behaviour.error_seconds = 3600.0
     for number in range(30):
         assert (
             send(smtp_provider, [f"refused{number}@example.com"]).outcomes[f"refused{number}@example.com"].code == "550"
@@ -267,7 +267,7 @@ def test_unsupported_addresses_are_refused_in_every_transaction(smtp_provider, s
     sink.behaviour.extensions = ("PIPELINING", "8BITMIME")
     sink.behaviour.recipients_per_mail = 1
     mail = replace(build_composed_email("a@example.com", "çiçek@example.com", "b@example.com", "no address"))
-    result = smtp_provider.send(mail, Deadline.after(10))
+    result = smtp_provider.send(mail, Deadline.after(60))
     assert list(states(result).values()) == [
         RecipientState.ACCEPTED,
         RecipientState.REFUSED,

@@ -16,7 +16,7 @@ from outbox_mail.testing.sink import Fault, FaultAction, Sink, SinkBehaviour, Sm
 
 
 def make_deadline() -> Deadline:
-    return Deadline.after(10)
+    return Deadline.after(60)
 
 
 @pytest.fixture(params=["pipelined", "step by step"])
@@ -24,7 +24,7 @@ def smtp_provider(request: pytest.FixtureRequest, sink: Sink, connect: Callable[
     """The provider, once with PIPELINING and once without."""
     if request.param == "step by step":
         sink.behaviour.extensions = tuple(each for each in sink.behaviour.extensions if each != "PIPELINING")
-    return connect(f"{sink.url}&keep_seconds=60")
+    return connect(sink.url)
 
 
 def test_email_arrives_as_it_was_composed(smtp_provider: Provider, sink: Sink) -> None:

@@ -18,14 +18,14 @@ from outbox_mail.testing.sink import Sink
 def test_concurrent_threads_use_one_connection_each(provider: Provider, sink: Sink) -> None:
     sink.behaviour.latency_seconds = 0.01
     with ThreadPoolExecutor(8) as pool:
-        results = list(pool.map(lambda _: provider.send(build_composed_email(), Deadline.after(20)), range(80)))
+        results = list(pool.map(lambda _: provider.send(build_composed_email(), Deadline.after(60)), range(80)))
     assert len(results) == len({mail.message_id for mail in sink.accepted}) == 80
     assert 1 < sink.connections <= 8
 
 
 def test_short_lived_threads_leak_no_connections(provider: Provider, sink: Sink) -> None:
     for _ in range(10):
-        thread = threading.Thread(target=lambda: provider.send(build_composed_email(), Deadline.after(5)))
+        thread = threading.Thread(target=lambda: provider.send(build_composed_email(), Deadline.after(60)))
         thread.start()
         thread.join()
     assert len(sink.accepted) == 10
@@ -33,21 +33,21 @@ def test_short_lived_threads_leak_no_connections(provider: Provider, sink: Sink)
 
 
 def test_forked_child_opens_its_own_connection_and_leaves_the_parents_alone(provider: Provider, sink: Sink) -> None:
-    provider.send(build_composed_email(), Deadline.after(5))
+    provider.send(build_composed_email(), Deadline.after(60))
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)
         child = os.fork()
     if child == 0:
-        signal.alarm(20)
+        signal.alarm(60)
         try:
-            provider.send(build_composed_email("child@example.com"), Deadline.after(10))
+            provider.send(build_composed_email("child@example.com"), Deadline.after(60))
             provider.close()
         except BaseException:  # noqa: BLE001 - the child must not run pytest's code
             os._exit(1)
         os._exit(0)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
     assert sink.connections == 2
-    provider.send(build_composed_email("parent@example.com"), Deadline.after(5))
+    provider.send(build_composed_email("parent@example.com"), Deadline.after(60))
     assert [mail.recipients for mail in sink.accepted[1:]] == [("child@example.com",), ("parent@example.com",)]
     assert sink.connections == 2
 
@@ -60,7 +60,7 @@ def test_close_does_not_interrupt_in_flight_send(
 
     def send() -> None:
         try:
-            provider.send(build_composed_email(), Deadline.after(5))
+            provider.send(build_composed_email(), Deadline.after(60))
         except ProviderError as error:
             failed.append(error)
 

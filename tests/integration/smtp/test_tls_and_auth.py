@@ -14,6 +14,7 @@ from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Deadline, Provider
 from outbox_mail.testing.sample_emails import build_composed_email
 from outbox_mail.testing.sink import Fault, FaultAction, Sink, SinkBehaviour, SmtpStep
+from tests.support.monotonic_clock import freeze_clock
 
 Connect = Callable[[str], Provider]
 PASSWORD = "p@ss/w:rd #1"
@@ -21,7 +22,7 @@ ENCODED = "p%40ss%2Fw%3Ard%20%231"
 
 
 def make_deadline() -> Deadline:
-    return Deadline.after(10)
+    return Deadline.after(60)
 
 
 def send_expecting_error(provider: Provider) -> ProviderError:
@@ -111,8 +112,9 @@ def test_tls_handshake_that_never_ends_stops_at_the_deadline(
 ) -> None:
     behaviour.faults.append(Fault(SmtpStep.CONNECT, FaultAction.SILENCE))
     provider = connect(f"smtps://127.0.0.1:{sink.port}")
-    with pytest.raises(ProviderError) as caught:
-        provider.send(build_composed_email(), Deadline.after(1))
+    # Only the handshake's socket timeout can expire while the clock is frozen.
+    with freeze_clock(), pytest.raises(ProviderError) as caught:
+        provider.send(build_composed_email(), Deadline.after(0.1))
     assert caught.value.code == "timeout"
     assert caught.value.error_class == ErrorClass.UNAVAILABLE
 
