@@ -49,7 +49,7 @@ class FakeBackend:
 
 
 class RealBackend:
-    """A Redis process."""
+    """The run's Redis server."""
 
     supports_info = True
 
@@ -77,8 +77,8 @@ def backend(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
     # Importing the tasks package reads the settings.
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", "postgresql://x@127.0.0.1:1/x")
     if request.param == "real":
-        with RedisServer(request.getfixturevalue("tmp_path")) as server:
-            yield RealBackend(server)
+        request.getfixturevalue("redis_url")
+        yield RealBackend(request.getfixturevalue("redis_server"))
     else:
         fake = FakeBackend()
         monkeypatch.setattr(Channel, "connection_class", fake.connection_class)

@@ -30,19 +30,16 @@ def acquire(store: LocalRateLimitStore, *limits: AppliedLimit, timeout_seconds: 
 def test_rate_limit_is_shared_within_a_channel(backend: Backend) -> None:
     results = [acquire(create_store(backend), RATE, timeout_seconds=1500) for _ in range(4)]
 
-    assert [(taken, round(wait_seconds, -3), limit) for taken, wait_seconds, limit in results] == [
-        (True, 0, None),
-        (True, 1000, RATE),
-        (False, 2000, RATE),
-        (False, 2000, RATE),
-    ]
+    assert [result.taken for result in results] == [True, True, False, False]
+    assert [round(result.wait_seconds, -3) for result in results] == [0, 1000, 2000, 2000]
+    assert [result.gate for result in results] == [None, RATE, RATE, RATE]
     assert acquire(create_store(backend, prefix="events"), RATE).taken
 
 
 def test_concurrency_slot_is_held_until_released(backend: Backend) -> None:
     first, second = create_store(backend), create_store(backend)
     assert first.acquire("ses", [ONE_AT_A_TIME], "token", timeout_seconds=0).taken
-    assert acquire(second, ONE_AT_A_TIME) == (False, 0, ONE_AT_A_TIME)
+    assert acquire(second, ONE_AT_A_TIME) == SlotRequestResult(taken=False, wait_seconds=0, gate=ONE_AT_A_TIME)
 
     first.release([ONE_AT_A_TIME], "token")
 

@@ -17,32 +17,24 @@ from outbox_mail.outbox import relay_queries, transitions
 from outbox_mail.outbox.holds import parking
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.relay_queries import DueBatch
-from relay import admission
 from relay.admission import EXTRA_MESSAGES, EXTRA_MESSAGES_WHEN_SLOW, Admission
 from tests.contract.outbox.channels import fetch_row, insert, insert_hold
+from tests.support.stopped_clock import StoppedClock
 
 Connection = psycopg.Connection[Any]
 ENDED_HOLD = 1_000_000
 """The id of a hold whose row has been deleted."""
 
 
-class Clock:
-    now = 0.0
-
-    def monotonic(self) -> float:
-        return self.now
-
-
 @pytest.fixture(autouse=True)
-def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    monkeypatch.setattr(admission, "time", clock := Clock())
-    return clock
+def clock(monkeypatch: pytest.MonkeyPatch) -> StoppedClock:
+    return StoppedClock(monkeypatch, "relay.admission")
 
 
 class Poller:
     """Polls as a relay does, without a broker. A tenth of a second passes before each poll."""
 
-    def __init__(self, connection: Connection, outbox: Outbox, clock: Clock) -> None:
+    def __init__(self, connection: Connection, outbox: Outbox, clock: StoppedClock) -> None:
         self.connection, self.outbox, self.clock = connection, outbox, clock
         self.admission = Admission(outbox)
 
@@ -50,7 +42,7 @@ class Poller:
         self.admission.backlogs = parking.find_backlogs(self.connection, self.outbox)
 
     def take(self, capacity: int = 1000) -> DueBatch:
-        self.clock.now += 0.1
+        self.clock.advance(0.1)
         places = dict.fromkeys(Priority, capacity)
         allowances = self.admission.compute_allowances(self.connection, places, 1000)
         with self.connection.transaction():
@@ -82,7 +74,7 @@ class Poller:
 
 
 @pytest.fixture
-def relay(connection: Connection, outbox: Outbox, clock: Clock) -> Poller:
+def relay(connection: Connection, outbox: Outbox, clock: StoppedClock) -> Poller:
     return Poller(connection, outbox, clock)
 
 
@@ -105,12 +97,12 @@ def test_lane_gets_no_more_while_workers_take_nothing(relay: Poller) -> None:
     assert relay.poll() == relay.poll() == []
 
 
-def test_allowance_shrinks_for_a_while_after_a_worker_returns_messages(relay: Poller, clock: Clock) -> None:
+def test_allowance_shrinks_for_a_while_after_a_worker_returns_messages(relay: Poller, clock: StoppedClock) -> None:
     relay.add_throttled(50)
     parking.put_messages_on_hold(relay.connection, relay.outbox, relay.poll(), relay.get_throttle())
 
     assert len(relay.poll()) == EXTRA_MESSAGES_WHEN_SLOW
-    clock.now += 60
+    clock.advance(60)
     assert len(relay.poll()) == EXTRA_MESSAGES
 
 
@@ -123,13 +115,13 @@ def test_each_priority_has_its_own_allowance(relay: Poller) -> None:
     assert set(relay.poll()) == set(urgent)
 
 
-def test_messages_of_a_dead_worker_stop_counting(relay: Poller, clock: Clock) -> None:
+def test_messages_of_a_dead_worker_stop_counting(relay: Poller, clock: StoppedClock) -> None:
     relay.add_throttled(100)
     lost = relay.poll()
-    clock.now += 5
+    clock.advance(5)
     assert relay.poll() == []
 
-    clock.now += 5
+    clock.advance(5)
 
     assert len(set(relay.poll()) - set(lost)) == EXTRA_MESSAGES
 
@@ -143,7 +135,7 @@ def test_countdowns_do_not_use_the_allowance(relay: Poller) -> None:
     assert len(relay.poll()) == 5
 
 
-def test_slow_destination_does_not_block_others(connection: Connection, clock: Clock) -> None:
+def test_slow_destination_does_not_block_others(connection: Connection, clock: StoppedClock) -> None:
     relay = Poller(connection, EVENTS, clock)
     slow = relay.add(EXTRA_MESSAGES + 10)
     published = relay.poll()
@@ -154,7 +146,7 @@ def test_slow_destination_does_not_block_others(connection: Connection, clock: C
     assert relay.read_holds(set(slow) - set(published)) == [relay.get_throttle()] * 10
 
 
-def test_events_under_an_ended_pause_are_sorted_into_their_lanes(connection: Connection, clock: Clock) -> None:
+def test_events_under_an_ended_pause_are_sorted_into_their_lanes(connection: Connection, clock: StoppedClock) -> None:
     relay = Poller(connection, EVENTS, clock)
     slow = relay.add(EXTRA_MESSAGES + 10, hold_id=ENDED_HOLD, due_at="now() - interval '1 hour'")
     others = relay.add(3, hold_id=ENDED_HOLD, destination="other")
@@ -163,7 +155,7 @@ def test_events_under_an_ended_pause_are_sorted_into_their_lanes(connection: Con
     assert Counter(relay.read_holds(slow)) == {None: EXTRA_MESSAGES, relay.get_throttle(): 10}
 
 
-def test_new_email_has_no_allowance(connection: Connection, clock: Clock) -> None:
+def test_new_email_has_no_allowance(connection: Connection, clock: StoppedClock) -> None:
     relay = Poller(connection, MAIL, clock)
     relay.add(2 * EXTRA_MESSAGES)
 
@@ -172,7 +164,7 @@ def test_new_email_has_no_allowance(connection: Connection, clock: Clock) -> Non
 
 @pytest.mark.parametrize("capacities", [[1], [1, 0], [2], [3], [8]], ids=str)
 def test_backlogs_and_new_messages_all_get_a_share_of_a_small_capacity(
-    connection: Connection, clock: Clock, capacities: list[int]
+    connection: Connection, clock: StoppedClock, capacities: list[int]
 ) -> None:
     relay = Poller(connection, MAIL, clock)
     holds = [None, *range(ENDED_HOLD, ENDED_HOLD + 4)]
@@ -231,7 +223,7 @@ def test_hold_that_is_active_again_is_left_alone(relay: Poller, outbox: Outbox) 
     assert relay.take().total == 0
 
 
-def test_two_relays_never_publish_the_same_message(relay: Poller, database_url: str, clock: Clock) -> None:
+def test_two_relays_never_publish_the_same_message(relay: Poller, database_url: str, clock: StoppedClock) -> None:
     ids = relay.add_throttled(2 * EXTRA_MESSAGES + 5)
     with psycopg.connect(database_url) as uncommitted:
         first = Poller(uncommitted, relay.outbox, clock).poll()

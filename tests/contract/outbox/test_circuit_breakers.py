@@ -86,11 +86,6 @@ def reject(
     return id_
 
 
-def get_state(connection: Connection, outbox: Outbox, id_: UUID) -> tuple[str, int]:
-    found = fetch_row(connection, outbox, id_)
-    return found["status"], found["attempt_count"]
-
-
 def insert_parked_rows(connection: Connection, outbox: Outbox, count: int) -> list[UUID]:
     ids = [insert(connection, outbox) for _ in range(count)]
     connection.execute(f"UPDATE {outbox.table} SET hold_id = (SELECT id FROM {outbox.holds})")
@@ -99,6 +94,10 @@ def insert_parked_rows(connection: Connection, outbox: Outbox, count: int) -> li
 
 def make_probe_due(connection: Connection, outbox: Outbox) -> None:
     connection.execute(f"UPDATE {outbox.holds} SET probe_at = now()")
+
+
+def postpone_probe(connection: Connection, outbox: Outbox) -> None:
+    connection.execute(f"UPDATE {outbox.holds} SET probe_at = now() + interval '1 hour'")
 
 
 def test_concurrent_failures_open_one_circuit(workers: list[CircuitBreakers], emitted: list[Signal]) -> None:
@@ -113,6 +112,7 @@ def test_one_message_is_admitted_once_the_probe_is_due(
     connection: Connection, workers: list[CircuitBreakers], outbox: Outbox
 ) -> None:
     open_circuit(connection, outbox, "smtp", FAILURE)
+    postpone_probe(connection, outbox)
     assert not workers[0].admit_probe_message("smtp", make_attempt())
     make_probe_due(connection, outbox)
 
@@ -122,6 +122,7 @@ def test_one_message_is_admitted_once_the_probe_is_due(
 def test_concurrent_relays_release_one_probe(connections: list[Connection], outbox: Outbox) -> None:
     connection = connections[0]
     open_circuit(connection, outbox, "smtp", FAILURE)
+    postpone_probe(connection, outbox)
     insert_parked_rows(connection, outbox, 20)
     assert release_due_probes(connection, outbox) == 0
     make_probe_due(connection, outbox)
@@ -249,7 +250,9 @@ def test_at_most_once_messages_with_unknown_outcomes_fail_even_in_an_outage(
     ids = [reject(connection, outbox, breakers, lost, at_most_once=True) for _ in range(6)]
 
     assert lock_provider_record(connection, outbox, "smtp")[0].circuit
-    assert {get_state(connection, outbox, id_) for id_ in ids} == {("FAILED", 1)}
+    rows = [fetch_row(connection, outbox, id_) for id_ in ids]
+    assert {row["status"] for row in rows} == {"FAILED"}
+    assert {row["attempt_count"] for row in rows} == {1}
 
 
 def test_unknown_outcomes_are_counted(connection: Connection, outbox: Outbox) -> None:
@@ -271,7 +274,9 @@ def test_simultaneous_failures_share_a_transaction(connection, outbox, breakers)
 
     assert {decision.result().action for decision in decisions} == {FailureAction.PARK}
     written = connection.execute(f"SELECT count(failure_history), count(DISTINCT xmin::text) FROM {outbox.table}")
-    assert written.fetchone() == (48, 2)
+    histories, transactions = written.fetchone()
+    assert histories == 48
+    assert transactions == 2
 
 
 def test_error_while_admitting_a_probe_is_not_an_unknown_outcome(connection, outbox, breakers):

@@ -30,9 +30,9 @@ from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import load_settings
-from outbox_mail.telemetry.gauges import DatabaseGaugeCollector
-from outbox_mail.telemetry.setup import make_connection_factory
 from tests.contract.outbox.channels import CHANNELS, NOTES, fetch_row, insert
+from tests.support.database_urls import extend_connect_timeout
+from tests.support.table_gauges import build_collector
 
 Connection = psycopg.Connection[Any]
 WHO = {"by": "ayse", "reason": "r"}
@@ -54,7 +54,8 @@ def test_overview_and_console_are_scoped_to_one_channel(
     }
     assert found.failed_by_code == {"smtp_550": 1}
     assert [hold.value for hold in found.holds] == ["x"]
-    state = OverviewReader(load_settings(database_url=database_url, provider_url="console:"), outbox)()
+    settings = load_settings(database_url=extend_connect_timeout(database_url), provider_url="console:")
+    state = OverviewReader(settings, outbox)()
     assert state.overview.failed_by_code == found.failed_by_code
     assert len(state.dead_letters) == 1
 
@@ -106,7 +107,7 @@ def test_each_channel_has_its_own_gauges(connection: Connection, outbox: Outbox,
     pause(connection, outbox.kind, "T", **WHO, outbox=outbox)
     served = CollectorRegistry()
     for each in CHANNELS:
-        served.register(DatabaseGaugeCollector(make_connection_factory(database_url), each))
+        served.register(build_collector(database_url, each))
 
     found = {each: served.get_sample_value(f"outbox_{each.name}_pending", {"state": "due"}) for each in CHANNELS}
 
@@ -121,7 +122,7 @@ def test_shared_command_functions_work_on_another_channel(
     def read_output() -> Any:
         return json.loads(capsys.readouterr().out)
 
-    monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", database_url)
+    monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", extend_connect_timeout(database_url))
     failed = insert(connection, NOTES, Status.FAILED)
     insert(connection, NOTES, Status.FAILED, topic="U")
     criteria = MessageFilter(kind="T", outbox=NOTES)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 import psycopg
@@ -77,6 +78,7 @@ def test_erase_removes_finished_and_archived_rows(connection: Connection, outbox
     ("end", "age_seconds"), [("UPDATE {} SET until = now() - interval '10 min'", 600), ("DELETE FROM {}", 3600)]
 )
 def test_rows_under_an_ended_hold_are_due(connection: Connection, outbox: Outbox, end: str, age_seconds: int) -> None:
+    started_at = time.time()
     connection.execute("DELETE FROM outbox_journal")
     insert(connection, outbox, hold_id=insert_hold(connection, outbox, "all"), due_at="now() - interval '1 hour'")
     assert queue_counts.count_overdue(connection, outbox, seconds=60) == 0
@@ -88,7 +90,7 @@ def test_rows_under_an_ended_hold_are_due(connection: Connection, outbox: Outbox
     assert {name: count.rows for name, count in counts.items() if count.rows} == {"due": 1}
     assert queue_counts.count_overdue(connection, outbox, seconds=60) == 1
     ages = queue_counts.measure_queue_ages(connection, outbox)
-    assert ages.oldest_due_pending_seconds == pytest.approx(age_seconds, abs=60)
+    assert age_seconds <= ages.oldest_due_pending_seconds <= age_seconds + time.time() - started_at
 
 
 def test_rows_are_counted_by_state(connection: Connection, outbox: Outbox) -> None:

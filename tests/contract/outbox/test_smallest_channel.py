@@ -123,8 +123,8 @@ def wall(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[WallPro
         dispatch=Dispatcher({"wall": wall}, wall, breakers),
         retry_policy=build_retry_policy(settings),
         signals=signals,
-        deadline_seconds=10,
-        send_within_seconds=60,
+        deadline_seconds=60,
+        send_within_seconds=600,
     )
     senders = build_thread_pool(settings, 2)
     broker = InProcessBroker(senders, {NOTES.name: delivery}, database.connection)

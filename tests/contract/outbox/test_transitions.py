@@ -116,7 +116,7 @@ def test_late_acceptance_is_recorded_after_reap_and_reclaim(connection: Connecti
 
 def test_claim_fails_when_early_held_expired_or_out_of_order(connection: Connection, outbox: Outbox) -> None:
     insert_hold(connection, outbox, "tag", "news")
-    early = insert(connection, outbox, due_at="now() + interval '1 minute'")
+    early = insert(connection, outbox, due_at="now() + interval '1 hour'")
     expired = insert(connection, outbox, expires_at="now() - interval '1 minute'")
     held = insert(connection, outbox, tags=["news"])
     first = insert(connection, outbox, ordering_key="k", ordering_seq=1)
@@ -183,9 +183,10 @@ def test_at_most_once_row_fails_when_lease_expires(connection: Connection, outbo
     t.claim(connection, outbox, id_, provider="memory", at_most_once=["smtp" if outbox.route else "T"])
     connection.execute(f"UPDATE {outbox.table} SET locked_at = now() - interval '1 hour'")
 
-    reaped = t.reap_expired_leases(connection, outbox, lease_seconds=60, max_reaps=5, limit=10)
+    released, failed = t.reap_expired_leases(connection, outbox, lease_seconds=60, max_reaps=5, limit=10)
 
-    assert reaped == (0, [Failed(id_, "T", "outcome_unknown", 0)])
+    assert released == 0
+    assert failed == [Failed(id_, "T", "outcome_unknown", 0)]
     assert fetch_row(connection, outbox, id_)["error_code"] == "outcome_unknown"
 
 

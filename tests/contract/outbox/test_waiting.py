@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any
 from uuid import UUID
@@ -112,6 +113,14 @@ def test_stale_published_rows_are_republished(connection: Connection, outbox: Ou
     assert fetch_row(connection, outbox, id_)["status"] == Status.PENDING
 
 
+@pytest.fixture
+def _stop_database_clock(connection: Connection) -> Iterator[None]:
+    """Run the test in one transaction, in which ``now()`` does not change."""
+    with connection.transaction():
+        yield
+
+
+@pytest.mark.usefixtures("_stop_database_clock")
 def test_killed_workers_rows_are_unpublished_when_successor_starts(connection: Connection, outbox: Outbox) -> None:
     """In containers, the old and the new worker have the same name."""
     connection.execute("DELETE FROM outbox_processes")
@@ -133,6 +142,7 @@ def test_killed_workers_rows_are_unpublished_when_successor_starts(connection: C
     assert free() == 0
 
 
+@pytest.mark.usefixtures("_stop_database_clock")
 @pytest.mark.parametrize(("silent_seconds", "is_freed"), [(5, False), (30, True)])
 def test_countdown_is_freed_when_a_workers_heartbeat_stops(
     connection: Connection, outbox: Outbox, silent_seconds: int, is_freed: bool

@@ -32,7 +32,7 @@ class ApiResponse(NamedTuple):
 class ApiClient:
     """An HTTP client for a running API server. Uses the ``shop`` token by default."""
 
-    def __init__(self, url: str, log: Path, process: Any) -> None:
+    def __init__(self, url: str, log: Path, process: Any = None) -> None:
         self.address, self.log, self.process = urlsplit(url), log, process
 
     def __call__(

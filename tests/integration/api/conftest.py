@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import psycopg
 import pytest
 
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.operations.auth.api_tokens import hash_token
-from tests.integration.api.client import ApiClient, run_api
+from tests.integration.api.client import ApiClient
+from tests.integration.api.threaded_server import run_api_in_thread
 from tests.logins import build_role_url
 
 TOKENS = f"""
@@ -55,20 +57,27 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="package")
 def api_database(postgres: PostgresServer) -> str:
     """The URL of the shared server's database."""
-    postgres.create_database("api", template="migrated")
-    return postgres.get_database_url("api")
+    # Each tier has its own instance of this fixture.
+    name = f"api_{uuid4().hex}"
+    postgres.create_database(name, template="migrated")
+    return postgres.get_database_url(name)
 
 
 @pytest.fixture(scope="package")
-def api(api_database: str, folder: Path) -> Iterator[ApiClient]:
-    """A client for the shared API server."""
-    settings = {
+def api_settings(folder: Path) -> dict[str, str]:
+    """The shared server's environment variables."""
+    return {
         "OUTBOX_MAIL_API_TOKENS": str(folder / "tokens.toml"),
         "OUTBOX_MAIL_ATTACHMENT_STORES": f"file://{folder}/files",
         "OUTBOX_MAIL_DEFAULT_SENDER": "shop@example.com",
         "OUTBOX_MAIL_SENDER_DOMAINS": "Example.com",
     }
-    with run_api(build_role_url("api", api_database), folder, **settings) as api:
+
+
+@pytest.fixture(scope="module")
+def api(api_database: str, folder: Path, api_settings: dict[str, str]) -> Iterator[ApiClient]:
+    """A client for the shared API server."""
+    with run_api_in_thread(build_role_url("api", api_database), folder, **api_settings) as api:
         yield api
 
 

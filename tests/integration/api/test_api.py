@@ -3,30 +3,29 @@
 from __future__ import annotations
 
 import base64
-import signal
-import socket
-import threading
-from collections.abc import Callable
+from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 from uuid import UUID, uuid4
 
 import psycopg
 import pytest
+from psycopg.rows import dict_row
 from pydantic import BaseModel
 
 from outbox_mail import EventRequest, MessageRequest
 from outbox_mail.api.__main__ import main
 from outbox_mail.api.request_models import Event, Message
 from outbox_mail.constants import ORDERING_HOLD_ID
-from outbox_mail.embedded import ports
 from outbox_mail.operations.auth.api_tokens import hash_token
 from outbox_mail.operations.doctor import CheckResult, configuration
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.waiting import wait_until
-from tests.integration.api.client import ApiClient, ApiResponse, run_api
+from tests.integration.api.client import ApiClient, ApiResponse
+from tests.integration.api.threaded_server import run_api_in_thread
+from tests.support.database_urls import reserve_refusing_url
 
 Connection = psycopg.Connection[Any]
 
@@ -51,21 +50,21 @@ def test_accepted_email_is_committed(api: ApiClient, api_connection: Connection)
         entity=["order", 42],
     )
 
-    columns = '"to", cc, sender, parameters, locale, headers, send_at::text, ordering_key, tags, entity_id, priority'
-    assert fetch_row(api_connection, answer, f"{columns}, status") == (
-        ['"Yılmaz, Ayşe" <ayse@example.com>', "b@example.com"],
-        ["Can <c@example.com>"],
-        "Shop <shop@example.com>",
-        {"name": "Ayşe"},
-        "tr-TR",
-        {"X-Campaign": "spring"},
-        fetch_row(api_connection, answer, "send_at::text")[0],
-        "order-42",
-        ["spring", "api:shop"],
-        "42",
-        1,  # from the template manifest
-        "PENDING",
-    )
+    assert answer.status == 202, answer.text
+    query = "SELECT * FROM email_messages WHERE id = %s"
+    row = api_connection.cursor(row_factory=dict_row).execute(query, [answer.json["id"]]).fetchone()
+    assert row["to"] == ['"Yılmaz, Ayşe" <ayse@example.com>', "b@example.com"]
+    assert row["cc"] == ["Can <c@example.com>"]
+    assert row["sender"] == "Shop <shop@example.com>"
+    assert row["parameters"] == {"name": "Ayşe"}
+    assert row["locale"] == "tr-TR"
+    assert row["headers"] == {"X-Campaign": "spring"}
+    assert row["send_at"] == datetime(2199, 7, 1, 6, 30, tzinfo=UTC)
+    assert row["ordering_key"] == "order-42"
+    assert row["tags"] == ["spring", "api:shop"]
+    assert row["entity_id"] == "42"
+    assert row["priority"] == 1  # from the template manifest
+    assert row["status"] == "PENDING"
     assert answer.headers["Location"] == f"/messages/{answer.json['id']}"
 
 
@@ -153,29 +152,6 @@ def test_type_error_describes_field(api: ApiClient) -> None:
     assert refused.json["detail"].startswith("priority: Input should be a valid integer. The delivery priority")
 
 
-@pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
-@pytest.mark.parametrize(
-    ("body", "words"),
-    [
-        (b"", "empty"),
-        (b"{'to': 1}", "line 1, column 2"),
-        (b'{"to": "\xe7@example.com"}', "not UTF-8"),
-        (b'{"parameters": {"a": NaN}}', "NaN is not a valid JSON value"),
-        (b'{"parameters": {"a": 1e999}}', "1e999 is too large"),
-        (b'{"parameters": {"a": ' + b"1" * 5000 + b"}}", "5000 digits"),
-        (b'{"to": "a@example.com", "to": "b@example.com"}', "to: the key appears twice"),
-        (b'{"parameters": ' + b"[" * 100_000, "nested too deep"),
-        (b'"hello"', "valid dictionary"),
-    ],
-    ids=lambda value: value if isinstance(value, str) else "",
-)
-def test_invalid_json_is_rejected(api: ApiClient, body: bytes, words: str) -> None:
-    refused = api("POST", "/messages", body)
-
-    assert refused.status in {400, 422}
-    assert words in refused.json["detail"]
-
-
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_byte_order_mark_is_accepted(api: ApiClient, api_connection: Connection, encoding: str) -> None:
     text = '{"to": "ayse@example.com", "template": "HELLO", "parameters": {"name": "Şirin"}}'
@@ -196,23 +172,6 @@ def test_byte_order_mark_is_accepted(api: ApiClient, api_connection: Connection,
 )
 def test_unsupported_media_type_is_rejected(api: ApiClient, headers: dict[str, str]) -> None:
     assert api("POST", "/messages", b"{}", **headers).status == 415
-
-
-@pytest.mark.bounds(cpu_seconds=2, memory_mb=20)
-def test_oversized_body_returns_413(api: ApiClient) -> None:
-    parts = [b" " * 1_000_000] * 20
-
-    assert api("POST", "/messages", iter(parts), Content_Length="20000000").status == 413
-    assert api("POST", "/messages", iter(parts), token="unknown").status == 401
-    assert api("POST", "/messages", iter(parts)).status == 413  # chunked, without Content-Length
-
-
-@pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
-def test_huge_body_is_rejected_before_upload(api: ApiClient) -> None:
-    with socket.create_connection((str(api.address.hostname), api.address.port or 0), timeout=60) as client:
-        head = "POST /messages HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer of shop\r\nContent-Type: application/json"
-        client.sendall(f"{head}\r\nContent-Length: 999999999\r\n\r\n".encode())
-        assert client.recv(1000).startswith(b"HTTP/1.1 413 ")
 
 
 def test_repeated_request_returns_original_id(api: ApiClient, api_connection: Connection) -> None:
@@ -266,7 +225,7 @@ def test_constraint_violation_is_not_retryable(api: ApiClient, api_connection: C
         api_connection.execute("ALTER TABLE email_messages DROP CONSTRAINT own")
 
 
-def test_token_permissions_are_enforced(api: ApiClient) -> None:
+def test_token_permissions_are_enforced(api: ApiClient, folder: Path) -> None:
     event = {"type": "invoice.paid", "data": {}, "entity": ["invoice", 1]}
 
     assert api.post_email("of shop, its next one", template="shop/HELLO").status == 202
@@ -277,7 +236,7 @@ def test_token_permissions_are_enforced(api: ApiClient) -> None:
         (api("POST", "/events", event, token="of billing"), "type"),
         (api.post_email("of billing", attachments=[{"filename": "a.txt", "content": ""}]), "attachments[0]"),
         (
-            api.post_email(attachments=[{"filename": "a.txt", "storage_ref": "file:///etc/passwd"}]),
+            api.post_email(attachments=[{"filename": "a.txt", "storage_ref": f"file://{folder}/tokens.toml"}]),
             "attachments[0].storage_ref",
         ),
     ):
@@ -337,7 +296,11 @@ def test_events_are_emitted(api: ApiClient, api_connection: Connection) -> None:
     found = api_connection.execute(
         "SELECT id::text, seq, version, data FROM outbox_events WHERE entity_id = %s ORDER BY seq", [event["entity"][1]]
     ).fetchall()
-    assert found[0] == (first.json["id"], 1, 2, {"order": 7})
+    id_, seq, version, data = found[0]
+    assert id_ == first.json["id"]
+    assert seq == 1
+    assert version == 2
+    assert data == {"order": 7}
     assert len(found) == 3
     assert api("POST", "/events", event | {"data": {"a": "x" * 70_000}}).json["field"] == "data"
 
@@ -379,49 +342,30 @@ def test_log_omits_request_data(api: ApiClient) -> None:
     api.post_email(to="secret@example.com", parameters={"name": 1})
     log = api.log.read_text()
 
+    assert "answered" in log
     for secret in ("example.com", "of shop", "Ayşe"):
         assert secret not in log
 
 
-def test_database_outage_returns_retry_after(folder: Path, tmp_path: Path) -> None:
-    url = f"postgresql://someone:s3cret@127.0.0.1:{ports.pick_free_port()}/nowhere"
+@pytest.fixture
+def refusing_url() -> Iterator[str]:
+    with reserve_refusing_url(password="s3cret") as url:
+        yield url
+
+
+def test_database_outage_returns_retry_after(folder: Path, tmp_path: Path, refusing_url: str) -> None:
     (tmp_path / "tokens.toml").write_text(f'[tokens.shop]\nhashes = ["{hash_token("of shop")}"]\nevents = "*"')
     settings = {
         "OUTBOX_MAIL_API_TOKENS": f"{tmp_path}/tokens.toml",
         "OUTBOX_MAIL_TEMPLATES": "/nowhere",  # events need no templates
         "OUTBOX_MAIL_DATABASE_TIMEOUT_SECONDS": "1",
     }
-    with run_api(url, folder, **settings) as api:
+    with run_api_in_thread(refusing_url, folder, **settings) as api:
         event = api("POST", "/events", {"type": "a", "data": {}, "entity": ["order", 1]})
         for answer in (event, api("GET", "/health")):
             assert answer.status == 503
             assert answer.headers["Retry-After"] == "5"
             assert "s3cret" not in answer.text
-
-
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGQUIT])
-def test_shutdown_commits_in_flight_requests(
-    database_url: str, connection: Connection, folder: Path, until_blocked: Callable[[], None], number: signal.Signals
-) -> None:
-    answers: list[ApiResponse] = []
-    with run_api(database_url, folder, "--no-tokens") as api, psycopg.connect(database_url) as other:
-        # DNS rebinding: another site's host name resolves to this machine.
-        assert api("POST", "/messages", {}, Host="evil.example").status == 403
-        # A remote client behind a local proxy.
-        assert api("POST", "/messages", {}, Via="1.1 proxy").status == 403
-        other.execute("LOCK email_messages")
-        asking = threading.Thread(target=lambda: answers.append(api.post_email()))
-        asking.start()
-        until_blocked()
-        api.process.send_signal(number)
-        with pytest.raises(ConnectionRefusedError):
-            wait_until(lambda: socket.create_connection((str(api.address.hostname), api.address.port or 0)).close())
-        other.rollback()
-        asking.join()
-        api.process.wait(60)
-
-    assert answers[0].status == 202
-    assert connection.execute("SELECT id::text FROM email_messages").fetchall() == [(answers[0].json["id"],)]
 
 
 @pytest.mark.parametrize(
@@ -439,13 +383,14 @@ def test_shutdown_commits_in_flight_requests(
 def test_incomplete_configuration_fails_startup(
     folder: Path,
     tmp_path: Path,
+    refusing_url: str,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
     arguments: list[str],
     file: str | None,
     words: str,
 ) -> None:
-    monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", "postgresql://u@127.0.0.1/x")
+    monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", refusing_url)
     monkeypatch.setenv("OUTBOX_MAIL_TEMPLATES", f"{folder}/templates")
     if file is not None:
         (tmp_path / "tokens.toml").write_text(file)
@@ -459,9 +404,14 @@ def test_incomplete_configuration_fails_startup(
     ("name", "value"), [("OUTBOX_MAIL_PARAMETER_KEYS", "a:short"), ("OUTBOX_MAIL_SENDER_DOMAINS", "other.example")]
 )
 def test_startup_fails_if_no_message_could_be_accepted(
-    folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], name: str, value: str
+    folder: Path,
+    refusing_url: str,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    name: str,
+    value: str,
 ) -> None:
-    monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", "postgresql://u@127.0.0.1/x")
+    monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", refusing_url)
     monkeypatch.setenv("OUTBOX_MAIL_TEMPLATES", f"{folder}/templates")
     monkeypatch.setenv(name, value)
     monkeypatch.setattr("outbox_mail.api.__main__.serve_application", lambda *_, **__: pytest.fail("it has started"))

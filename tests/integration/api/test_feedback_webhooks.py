@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from base64 import b64encode
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -17,7 +18,8 @@ from standardwebhooks import Webhook
 from outbox_mail.api.__main__ import main
 from outbox_mail.api.json_body import MAX_BODY_BYTES
 from outbox_mail.mail.feedback.model import FeedbackKind
-from tests.integration.api.client import ApiClient, ApiResponse, run_api
+from tests.integration.api.client import ApiClient, ApiResponse
+from tests.integration.api.threaded_server import run_api_in_thread
 from tests.logins import build_role_url
 from tests.support.feedback_notifications import BUILDERS, TOPIC, build_notification
 
@@ -50,7 +52,7 @@ def count_rows(connection: psycopg.Connection[Any], table: str = "email_feedback
 def receiver(api_database: str, folder: Path) -> Iterator[ApiClient]:
     """An API that receives feedback from every provider, and has no tokens, templates or provider credentials."""
     entries = [*SECRETS.items(), ("postmark", "the-next-secret-of-postmark")]
-    with run_api(
+    with run_api_in_thread(
         build_role_url("api", api_database),
         folder,
         OUTBOX_MAIL_FEEDBACK_SECRETS=",".join(map(":".join, entries)),
@@ -154,7 +156,11 @@ def test_failed_commit_is_not_acknowledged(
 
 
 def test_named_providers_and_plugins_use_their_own_format(
-    api_database: str, api_connection: psycopg.Connection[Any], tmp_path: Path
+    api_database: str,
+    api_connection: psycopg.Connection[Any],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    request: pytest.FixtureRequest,
 ) -> None:
     (tmp_path / "pigeon_post.py").write_text(
         "from outbox_mail.mail.feedback.model import Feedback, FeedbackKind\n"
@@ -176,10 +182,11 @@ def test_named_providers_and_plugins_use_their_own_format(
         "OUTBOX_MAIL_API_TOKENS": str(tmp_path / "tokens.toml"),
         "OUTBOX_MAIL_PROVIDERS": str(tmp_path / "providers.toml"),
         "OUTBOX_MAIL_FEEDBACK_SECRETS": f"main:{secret},coop:{secret},mailgun:{secret}",
-        "PYTHONPATH": str(tmp_path),
     }
+    monkeypatch.syspath_prepend(tmp_path)
+    request.addfinalizer(lambda: sys.modules.pop("pigeon_post", None))
     before = [count_rows(api_connection, table) for table in ("email_suppressions", "outbox_events")]
-    with run_api(api_database, tmp_path, **settings) as api:
+    with run_api_in_thread(api_database, tmp_path, **settings) as api:
         assert post(api, "main", build_notification("brevo", HARD, "n1", "n@example.com"), secret).json["stored"] == 1
         bounce = build_notification("mailgun", HARD, "n2", "n@example.com")
         assert post(api, "mailgun", bounce, secret).json["stored"] == 1

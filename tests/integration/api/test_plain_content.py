@@ -14,13 +14,14 @@ def test_email_without_template_needs_explicit_permission(api: ApiClient, api_co
     id_ = api("POST", "/messages", plain).json["id"]
 
     assert api_connection.execute("SELECT parameters FROM email_messages WHERE id = %s", [id_]).fetchone() == (content,)
-    for answer, expected in (
-        (api("POST", "/messages", [plain], token="of billing"), (403, "messages[0].subject")),
-        (api.post_email("of billing", template="outbox_mail/plain", parameters=content), (403, "template")),
-        (api.post_email("of billing", **content), (422, "subject")),
-        (api("POST", "/messages", plain | {"subject": None}, token="of billing"), (422, "subject")),
+    for answer, status, field in (
+        (api("POST", "/messages", [plain], token="of billing"), 403, "messages[0].subject"),
+        (api.post_email("of billing", template="outbox_mail/plain", parameters=content), 403, "template"),
+        (api.post_email("of billing", **content), 422, "subject"),
+        (api("POST", "/messages", plain | {"subject": None}, token="of billing"), 422, "subject"),
     ):
-        assert (answer.status, answer.json["field"]) == expected
+        assert answer.status == status
+        assert answer.json["field"] == field
 
 
 def test_email_can_be_essential(api: ApiClient, api_connection: Any) -> None:

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from outbox_mail.testing.command import CommandRunner
+from tests.support.commands import InProcessRunner
 
 
 def test_generated_token_entry_is_valid(tmp_path: Path) -> None:
-    made = CommandRunner()("api-token", "shop", "--template", "ORDER_*", "--event", "order.*")
+    made = InProcessRunner()("api-token", "shop", "--template", "ORDER_*", "--event", "order.*")
 
     assert made.out.startswith('[tokens.shop]\nhashes = ["')
     assert 'templates = ["ORDER_*"]\nevents = ["order.*"]\n' in made.out
@@ -31,7 +31,7 @@ def test_generated_token_entry_is_valid(tmp_path: Path) -> None:
     ],
 )
 def test_invalid_token_arguments_are_reported(arguments: list[str], words: str) -> None:
-    refused = CommandRunner()("api-token", *arguments)
+    refused = InProcessRunner()("api-token", *arguments)
 
     assert refused.code == 2
     assert refused.err.strip() == f"outbox-mail: {words}"

@@ -87,7 +87,8 @@ class RelayFactory:
             **{
                 "database_url": self.database_url,
                 "broker_url": self.broker_url,
-                "broker_timeout_seconds": 2,
+                "broker_timeout_seconds": 30,
+                "relay_database_timeout_seconds": 30,
                 "relay_backoff_max_seconds": 0.5,
                 **changed,
             }

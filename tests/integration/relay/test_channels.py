@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -30,6 +29,7 @@ from relay.wiring import build_relay
 from tests.contract.outbox.channels import NOTES, insert, metadata
 from tests.integration.relay.conftest import decode_ids
 from tests.support.relays import MAIL_FEED, NOTES_FEED
+from tests.support.stopped_clock import StoppedClock
 
 Connection = psycopg.Connection[Any]
 
@@ -134,7 +134,8 @@ def test_in_process_broker_capacity_is_respected(relays: Any, rows: Any, connect
     assert rows.value("SELECT count(broker_mark) FROM outbox_relay_state") == 0
 
 
-def test_slow_job_makes_the_relay_replan_its_statements(relays, connection):
+def test_slow_job_makes_the_relay_replan_its_statements(relays, connection, monkeypatch):
+    clock = StoppedClock(monkeypatch, "relay.loop")
     # PostgreSQL evaluates an immutable function while planning, so the result identifies the plan.
     connection.execute(
         "CREATE FUNCTION planned_at() RETURNS timestamptz IMMUTABLE LANGUAGE plpgsql "
@@ -145,7 +146,7 @@ def test_slow_job_makes_the_relay_replan_its_statements(relays, connection):
     def fill(relay_connection):
         plans.append(relay_connection.execute("SELECT planned_at()").fetchone())
         if len(plans) == 10:
-            time.sleep(SLOW_JOB_SECONDS)
+            clock.advance(SLOW_JOB_SECONDS)
         return len(plans) <= 10
 
     relays.feeds = [replace(MAIL_FEED, fill=fill)]

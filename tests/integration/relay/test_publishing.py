@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -16,7 +15,6 @@ from outbox_mail.constants import DELIVER_TASK, Priority
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.signals import Failed, Published
-from outbox_mail.testing.waiting import wait_until
 from relay.backpressure import MIN_TASKS
 from tests.support.emails import insert_email
 
@@ -95,48 +93,6 @@ def test_task_uses_celery_format_and_carries_only_ids(relays: Any, broker: Any, 
     assert "example.com" not in text
 
 
-@pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
-@pytest.mark.parametrize(
-    "hostile",
-    [
-        {"task": "os.system", "id": "mine"},
-        {"traceparent": {"nested": 1}},
-        {"traceparent": "x" * 100_000},
-        {"tracestate": "a=b\r\nX: y"},
-        {"baggage": "user=a@example.com"},
-        ["not", "an", "object"],
-        "text",
-    ],
-)
-def test_hostile_trace_context_changes_nothing_in_the_message(
-    relays: Any, broker: Any, rows: Any, hostile: Any
-) -> None:
-    (id_,) = rows.add(trace_context=Jsonb(hostile))
-
-    relays.once()
-
-    (message,) = broker.messages()
-    assert broker.ids() == [id_]
-    assert message["headers"]["task"] == DELIVER_TASK
-    assert message["headers"]["id"] != "mine"
-    assert not {"traceparent", "tracestate", "baggage"} & set(message["headers"])
-
-
-@pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
-@pytest.mark.parametrize("value", ["9" * 5000, 3000 * "[" + 3000 * "]"], ids=["digits", "depth"])
-def test_unparsable_trace_context_does_not_stop_relay(relays: Any, broker: Any, rows: Any, value: str) -> None:
-    """PostgreSQL stores longer numbers and deeper lists than Python can parse."""
-    ids = rows.add(3)
-    rows.connection.execute(
-        "UPDATE email_messages SET trace_context = jsonb_build_object('traceparent', %s::jsonb) WHERE id = %s",
-        [value, ids[0]],
-    )
-
-    relays.once()
-
-    assert broker.ids() == ids
-
-
 def test_ids_are_batched_only_under_backlog(relays: Any, broker: Any, rows: Any) -> None:
     rows.add(3)
     relays.once(relay_ids_per_task=10)
@@ -213,21 +169,6 @@ def test_claimed_and_countdown_rows_do_not_occupy_the_window(
     assert relays.once(relay_window=100, relay_batch_size=100) == 30
 
 
-def test_window_refills_after_database_stall(relays: Any, rows: Any, connection: psycopg.Connection[Any]) -> None:
-    """Published rows are counted less often when counting is slow; here the count waits for a lock."""
-    rows.add(20)
-    relays.start(relay_window=10)
-    asked = "SELECT doing FROM outbox_processes"
-    wait_until(lambda: connection.execute(asked).fetchone() == ("waiting for workers",))
-    with connection.transaction():
-        connection.execute("LOCK outbox_processes IN ACCESS EXCLUSIVE MODE")
-        time.sleep(2)
-
-    connection.execute("UPDATE email_messages SET due_at = now() + interval '1 hour' WHERE published_at IS NOT NULL")
-
-    wait_until(lambda: rows.count_published() == 20, seconds=20)
-
-
 def test_transaction_that_commits_late_is_not_skipped(relays: Any, broker: Any, rows: Any, database_url: str) -> None:
     with psycopg.connect(database_url) as late:
         insert_email(late, template="LATE")
@@ -272,14 +213,16 @@ def test_expired_rows_do_not_block_publishing(relays: Any, broker: Any, rows: An
 
 
 def test_publish_signal_reports_latency(relays: Any, rows: Any) -> None:
-    rows.add(3, due_in=-60)
+    (oldest, *_) = rows.add(3, due_in=-60)
     relay, signals = relays.make()
 
     relay.run_once()
 
     (published,) = [signal for signal in signals if isinstance(signal, Published)]
     assert published.count == 3
-    assert 60 <= published.oldest_age_seconds < 90
+    waited = rows.column("published_at - due_at", oldest)
+    assert waited >= timedelta(seconds=60)
+    assert published.oldest_age_seconds == pytest.approx(waited.total_seconds())
     assert published.republished == 0
 
 

@@ -14,6 +14,7 @@ from outbox_mail.outbox.holds.parking import get_or_create_throttle, put_message
 from outbox_mail.testing.waiting import wait_until
 from relay.admission import EXTRA_MESSAGES, MAX_ALLOWANCE
 from relay.backpressure import THROTTLED_IDS_PER_TASK
+from tests.support.stopped_clock import StoppedClock
 
 Connection = psycopg.Connection[Any]
 ENDED_HOLD = 99
@@ -67,8 +68,10 @@ def test_relays_drain_backlogs_and_publish_each_message_once(
 
 @pytest.mark.parametrize("batch_size", [100, 2000])
 def test_single_run_publishes_the_largest_allowance_of_each_backlog(
-    relays: Any, rows: Any, throttle: int, batch_size: int
+    relays: Any, rows: Any, throttle: int, batch_size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # Unclaimed messages stop counting against the allowance as they age.
+    StoppedClock(monkeypatch, "relay.admission")
     rows.add(MAX_ALLOWANCE + 10, hold_id=throttle)
     rows.add(200, hold_id=ENDED_HOLD)
 

@@ -75,8 +75,9 @@ def test_next_row_of_key_is_published_when_predecessor_finishes(
 
 
 def test_running_relay_keeps_the_order_within_a_key(
-    relays: Any, broker: Any, rows: Any, connection: Connection
+    relays: Any, broker: Any, rows: Any, connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("relay.housekeeping.IDLE_SECONDS", 0.04)
     expected = rows.add(20, ordering_key="order-1")
     relays.start(relay_poll_seconds=30, relay_busy_poll_seconds=0.01)
     for number, id_ in enumerate(expected, start=1):
@@ -102,8 +103,9 @@ def test_keys_beyond_one_batch_are_released(relays: Any, broker: Any, rows: Any,
     insert_emails(connection, 1400, ordering_key=SQL("'key-' || (n - 1) / 2"))
     relays.once()
     assert len(broker.ids()) == 700
-    for id_ in broker.ids():
-        deliver(connection, id_)
+    assert len(transitions.claim_messages(connection, MAIL, broker.ids(), provider="memory")) == 700
+    acceptances = [ProviderAcceptance(id_, "memory") for id_ in broker.ids()]
+    assert len(transitions.mark_messages_sent(connection, MAIL, acceptances)) == 700
 
     relays.start(relay_busy_poll_seconds=0.01)
 
@@ -162,7 +164,7 @@ def test_hold_expires(relays: Any, broker: Any, rows: Any, connection: Connectio
     insert_hold(connection, "all", until="1 hour")
     relays.start(relay_poll_seconds=0.1)
     wait_until(lambda: rows.column("hold_id", held) is not None)
-    connection.execute("UPDATE outbox_holds SET until = now() + interval '0.3 s'")
+    connection.execute("UPDATE outbox_holds SET until = now()")
 
     wait_until(lambda: broker.ids() == [held])
 

@@ -16,6 +16,7 @@ from outbox_mail import enqueue
 from outbox_mail.constants import NOTIFY_CHANNEL, Priority
 from outbox_mail.testing.waiting import wait_until
 from relay.wakeup import IdleWaiter
+from tests.support.stopped_clock import StoppedClock
 
 Connection = psycopg.Connection[Any]
 
@@ -31,7 +32,7 @@ def is_asleep(rows: Any) -> bool:
 
 
 def test_notify_publishes_before_next_poll(relays: Any, broker: Any, rows: Any, connection: Connection) -> None:
-    relays.start(relay_poll_seconds=60, relay_busy_poll_seconds=60)
+    relays.start(relay_poll_seconds=3600, relay_busy_poll_seconds=3600)
     wait_until(lambda: is_asleep(rows))
 
     for number in range(1, 6):
@@ -103,7 +104,7 @@ def test_urgent_email_wakes_a_relay_whose_window_is_full_of_bulk(
     relays: Any, broker: Any, rows: Any, connection: Connection
 ) -> None:
     rows.add(300, priority=Priority.BULK)
-    relays.start(relay_window=100, relay_poll_seconds=60, relay_busy_poll_seconds=60)
+    relays.start(relay_window=100, relay_poll_seconds=3600, relay_busy_poll_seconds=3600)
     wait_until(lambda: rows.count_published() == 100 and is_asleep(rows))
 
     for number in range(1, 4):
@@ -174,7 +175,7 @@ def test_polling_works_without_notify(
 
 def test_new_email_wakes_relay_with_stalled_window(relays: Any, broker: Any, rows: Any, connection: Connection) -> None:
     rows.add(50, priority=Priority.BULK)
-    relays.start(relay_window=10, relay_batch_size=10, relay_poll_seconds=60, relay_busy_poll_seconds=0.01)
+    relays.start(relay_window=10, relay_batch_size=10, relay_poll_seconds=3600, relay_busy_poll_seconds=0.01)
     wait_until(lambda: rows.count_published() == 10 and is_asleep(rows))
 
     enqueue_and_notify(connection)
@@ -182,7 +183,8 @@ def test_new_email_wakes_relay_with_stalled_window(relays: Any, broker: Any, row
     wait_until(lambda: len(broker.ids(Priority.NORMAL)) == 1)
 
 
-def test_relay_counts_on_notifications_only_while_they_arrive(database_url, connection):
+def test_relay_counts_on_notifications_only_while_they_arrive(database_url, connection, monkeypatch):
+    clock = StoppedClock(monkeypatch, "relay.wakeup")
     waiter = IdleWaiter(listens=True)
     with psycopg.connect(database_url, autocommit=True) as listener:
         waiter.on_connect(listener)
@@ -193,4 +195,5 @@ def test_relay_counts_on_notifications_only_while_they_arrive(database_url, conn
 
         assert waiter.wait_for_messages(listener, 60) == {"email_messages"}
         assert waiter.is_notified
-        wait_until(lambda: not waiter.is_notified)
+        clock.advance(1)
+        assert not waiter.is_notified

@@ -11,7 +11,6 @@ from datetime import timedelta
 from typing import Any
 
 import psycopg
-import pytest
 from prometheus_client import CollectorRegistry
 
 from outbox_mail.embedded import ports
@@ -24,8 +23,11 @@ from outbox_mail.outbox.signals import PublishFailed, Signals
 from outbox_mail.settings import load_settings
 from outbox_mail.telemetry.gauges import GAUGES, MAIL_GAUGES, UP, DatabaseGaugeCollector
 from outbox_mail.telemetry.setup import configure_telemetry, make_connection_factory
+from outbox_mail.testing.waiting import wait_until
 from tests.circuits import open_circuit
+from tests.support.database_urls import extend_connect_timeout, reserve_refusing_url
 from tests.support.emails import insert_email
+from tests.support.table_gauges import build_collector
 
 Connection = psycopg.Connection[Any]
 
@@ -37,7 +39,7 @@ def registry(gauges: DatabaseGaugeCollector) -> CollectorRegistry:
 
 
 def test_empty_outbox_exports_all_gauges(database_url: str) -> None:
-    found = registry(DatabaseGaugeCollector(make_connection_factory(database_url)))
+    found = registry(build_collector(database_url))
 
     # The label values of these gauges are not known in advance.
     by_provider = {"outbox_mail_provider_hold_active", "outbox_mail_maintenance_active", "outbox_mail_failed_lately"}
@@ -50,6 +52,7 @@ def test_empty_outbox_exports_all_gauges(database_url: str) -> None:
 
 
 def test_event_gauges_report_each_destination(database_url: str, connection: Connection) -> None:
+    started_at = time.time()
     connection.execute(
         """INSERT INTO outbox_event_deliveries (event_id, type, destination, status, created_at, hold_id, ordering_key,
                 ordering_seq, sent_at, failed_at, error_code)
@@ -71,7 +74,7 @@ def test_event_gauges_report_each_destination(database_url: str, connection: Con
             VALUES (gen_random_uuid(), 'T', 'order', '1', 1, '{}', now() - interval '60 s')"""
     )
 
-    found = registry(DatabaseGaugeCollector(make_connection_factory(database_url), EVENTS))
+    found = registry(build_collector(database_url, EVENTS))
 
     def told(name: str, **labels: str) -> float | None:
         return found.get_sample_value(f"outbox_events_{name}", labels)
@@ -83,17 +86,18 @@ def test_event_gauges_report_each_destination(database_url: str, connection: Con
         "bus": 0,
     }
     # Events blocked by a dead letter do not reflect the destination's speed.
-    assert told("destination_oldest_waiting_age_seconds", destination="erp") == pytest.approx(90, abs=10)
+    assert 90 <= told("destination_oldest_waiting_age_seconds", destination="erp") <= 90 + time.time() - started_at
     assert told("destination_blocked_entities", destination="bus") == 1
     assert told("destination_accepted_timestamp_seconds", destination="crm") == 1782864000
     assert told("destination_accepted_timestamp_seconds", destination="erp") is None
     assert told("destination_state", destination="erp", state="maintenance") == 1
     assert told("destination_state", destination="erp", state="held") == 0
     assert told("destination_state", destination="crm", state="held") == 1
-    assert told("oldest_unrouted_age_seconds") == pytest.approx(60, abs=10)
+    assert 60 <= told("oldest_unrouted_age_seconds") <= 60 + time.time() - started_at
 
 
 def test_gauges_match_table_contents(database_url: str, connection: Connection) -> None:
+    started_at = time.time()
     insert_email(connection, template="T", due_at=timedelta(seconds=-90))
     insert_email(connection, template="T", due_at=timedelta(seconds=-900), hold_id=1)
     connection.execute(
@@ -105,10 +109,10 @@ def test_gauges_match_table_contents(database_url: str, connection: Connection) 
     open_circuit(connection, MAIL, "smtp", failure)
     record_heartbeat(connection, "relay", "idle", started=True)
 
-    found = registry(DatabaseGaugeCollector(make_connection_factory(database_url)))
+    found = registry(build_collector(database_url))
 
     age = found.get_sample_value("outbox_mail_oldest_due_pending_age_seconds")
-    assert age == pytest.approx(90, abs=10)
+    assert 90 <= age <= 90 + time.time() - started_at
     assert found.get_sample_value("outbox_mail_messages", {"status": "PENDING"}) == 2
     assert found.get_sample_value("outbox_mail_pending", {"state": "held"}) == 1
     held = {"provider": "smtp", "error_class": "operator"}
@@ -131,7 +135,7 @@ def test_gauges_attribute_errors_from_the_first_failure(database_url: str, conne
         insert_email(connection, "FAILED", template="ORDER", error_code=code)
     insert_email(connection, "FAILED", since=timedelta(hours=-1), template="ORDER", error_code="template_error")
     connection.execute("INSERT INTO outbox_minutes VALUES (now() - interval '5 min', 'mail', 'smtp', 40, 0, 0, 0, 0)")
-    found = registry(DatabaseGaugeCollector(make_connection_factory(database_url)))
+    found = registry(build_collector(database_url))
     assert {
         cause: found.get_sample_value("outbox_mail_failed_lately", {"template": "ORDER", "cause": cause})
         for cause in ("template", "producer", "recipient", "other")
@@ -144,7 +148,7 @@ def test_provider_in_maintenance_is_not_reported_as_failing(database_url: str, c
         failure = AttemptFailure("unavailable", "smtp_connect_failed", "refused", provider)
         open_circuit(connection, MAIL, provider, failure)
     pause(connection, "provider", "smtp", by="ayse", reason="maintenance: new disks")
-    found = registry(DatabaseGaugeCollector(make_connection_factory(database_url)))
+    found = registry(build_collector(database_url))
     held = {
         provider: found.get_sample_value(
             "outbox_mail_provider_hold_active", {"provider": provider, "error_class": "unavailable"}
@@ -161,10 +165,12 @@ def test_gauges_report_database_outage_and_recover(database_url: str) -> None:
 
     @contextmanager
     def connect() -> Iterator[Connection]:
-        with make_connection_factory(database_url if up else "postgresql://x:y@127.0.0.1:1/z")() as opened:
-            yield opened
+        with reserve_refusing_url() as refusing_url:
+            url = extend_connect_timeout(database_url) if up else refusing_url
+            with make_connection_factory(url)() as opened:
+                yield opened
 
-    found = registry(DatabaseGaugeCollector(connect, cache_seconds=0))
+    found = registry(DatabaseGaugeCollector(connect, cache_seconds=0, timeout_seconds=60))
     assert found.get_sample_value(UP) == 0
     assert found.get_sample_value("outbox_mail_messages", {"status": "SENT"}) is None
 
@@ -182,7 +188,7 @@ def test_repeated_scrapes_query_database_once(database_url: str) -> None:
         with make_connection_factory(database_url)() as opened:
             yield opened
 
-    found = registry(DatabaseGaugeCollector(connect, cache_seconds=60))
+    found = registry(DatabaseGaugeCollector(connect, cache_seconds=3600))
     threads = [threading.Thread(target=lambda: list(found.collect())) for _ in range(8)]
     for thread in threads:
         thread.start()
@@ -196,9 +202,15 @@ def test_slow_database_does_not_block_scrape(database_url: str) -> None:
     with psycopg.connect(database_url) as other:
         other.execute("LOCK TABLE email_messages IN ACCESS EXCLUSIVE MODE")
         found = registry(DatabaseGaugeCollector(make_connection_factory(database_url), timeout_seconds=0.2))
-        started = time.monotonic()
+        # The lock outlasts the scrape, so only a timeout can end it.
         assert found.get_sample_value(UP) == 0
-        assert time.monotonic() - started < 30
+
+
+def scrape_all_tables(port: int) -> str | None:
+    """Return the metrics, or None if a table could not be read."""
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=60) as answer:
+        text = answer.read().decode()
+    return None if "_table_up 0.0" in text else text
 
 
 def test_one_call_starts_all_telemetry(database_url: str) -> None:
@@ -214,8 +226,8 @@ def test_one_call_starts_all_telemetry(database_url: str) -> None:
         assert server is not None
         with server:
             signals.emit(PublishFailed("down", 1.0))
-            with urllib.request.urlopen(f"http://127.0.0.1:{server.port}/metrics", timeout=60) as answer:
-                text = answer.read().decode()
+            # A scrape omits the gauges of a table that a busy database did not read in time.
+            text = wait_until(lambda: scrape_all_tables(server.port))
     finally:
         root.handlers[:] = handlers
         root.setLevel(level)

@@ -45,11 +45,11 @@ def test_key_prefix_applies_to_every_key(redis_url: str) -> None:
 def test_publisher_forces_timeouts_and_disables_retries(redis_url: str) -> None:
     app = Celery("test", broker=redis_url, set_as_current=False)
     app.conf.broker_transport_options = {"retry_on_timeout": True, "socket_timeout": None}
-    publisher = Publisher(app, timeout_seconds=3)
+    publisher = Publisher(app, timeout_seconds=45)
     publisher.write_marker()
 
     options = publisher._producer.channel.pool.connection_kwargs
-    assert options["socket_timeout"] == options["socket_connect_timeout"] == 3
+    assert options["socket_timeout"] == options["socket_connect_timeout"] == 45
     assert not options["retry_on_timeout"]
     publisher.close()
 

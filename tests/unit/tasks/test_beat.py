@@ -12,6 +12,8 @@ import time_machine
 from celery import Celery
 from celery.schedules import crontab
 
+from tests.support.stopped_clock import StoppedClock
+
 
 @pytest.fixture
 def scheduler(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Any]:
@@ -57,7 +59,7 @@ def sent_within(scheduler: Any, traveller: Any, seconds: float) -> list[str]:
 
 def test_interval_jobs_start_immediately_and_cron_jobs_on_schedule(scheduler: Any) -> None:
     """Otherwise a beat that restarts every half hour would never run an hourly job."""
-    with time_machine.travel(datetime(2026, 7, 1, 3, 16, 30, tzinfo=UTC)) as now:
+    with time_machine.travel(datetime(2026, 7, 1, 3, 16, 30, tzinfo=UTC), tick=False) as now:
         assert sorted(sent_within(scheduler(), now, 20)) == ["reap", "reap", "retain"]
         assert sorted(sent_within(scheduler(), now, 20)) == ["reap", "reap", "retain", "sweep"]
 
@@ -71,20 +73,21 @@ def test_scheduler_keeps_no_state_file(scheduler: Any, tmp_path: Path) -> None:
 @pytest.mark.parametrize(("started_anew", "sent"), [(False, ["reap"]), (True, ["reap", "reap", "retain"])])
 def test_clock_set_back_delays_jobs_by_one_interval(scheduler: Any, started_anew: bool, sent: list[str]) -> None:
     now = datetime(2026, 7, 1, 12, tzinfo=UTC)
-    with time_machine.travel(now + timedelta(minutes=10)) as fast:
+    with time_machine.travel(now + timedelta(minutes=10), tick=False) as fast:
         beat = scheduler()
         assert sorted(sent_within(beat, fast, 20)) == ["reap", "reap", "retain"]
 
-    with time_machine.travel(now) as right:
+    with time_machine.travel(now, tick=False) as right:
         beat = scheduler() if started_anew else beat
         beat.sent.clear()
         assert sorted(sent_within(beat, right, 20)) == sent
 
 
-def test_scheduler_that_stops_ticking_is_hung(scheduler: Any) -> None:
+def test_scheduler_that_stops_ticking_is_hung(scheduler: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = StoppedClock(monkeypatch, "tasks.beat")
     beat = scheduler()
     beat.tick()
     assert beat.check_health() != "hung"
 
-    beat._ticked_at -= 91
+    clock.advance(91)
     assert beat.check_health() == "hung"

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 import pytest
 from celery import Celery
 
 from outbox_mail.constants import DELIVER_TASK, QUEUES
+from tests.support.stopped_clock import StoppedClock
 
 
 @pytest.fixture
@@ -29,16 +29,16 @@ def test_long_delay_gets_no_countdown(countdowns_class: Any) -> None:
     assert not countdowns.reserve(900.1)
 
 
-def test_countdowns_are_capped_and_expire(countdowns_class: Any) -> None:
+def test_countdowns_are_capped_and_expire(countdowns_class: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = StoppedClock(monkeypatch, "tasks.countdowns")
     countdowns = countdowns_class(
         Celery(set_as_current=False), DELIVER_TASK, QUEUES, ceiling_seconds=900, outstanding=2
     )
-    assert countdowns.reserve(0.05)
+    assert countdowns.reserve(5)
     assert countdowns.reserve(600)
     assert not countdowns.reserve(1)
 
-    until = time.monotonic() + 60
-    while not countdowns.reserve(600):
-        assert time.monotonic() < until
-        time.sleep(0.01)
+    clock.advance(5)
+
+    assert countdowns.reserve(600)
     assert not countdowns.reserve(1)

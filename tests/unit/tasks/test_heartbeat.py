@@ -2,27 +2,43 @@
 
 from __future__ import annotations
 
-import time
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from outbox_mail.outbox.signals import DatabaseUnavailable
 from outbox_mail.settings import load_settings
 from outbox_mail.telemetry.probes import DeliveryThreadMonitor
+from tests.support.stopped_clock import StoppedClock
 
 
 @pytest.fixture
-def step(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """The heartbeat bootstep of a connected, responsive and idle worker."""
+def clock(monkeypatch: pytest.MonkeyPatch) -> StoppedClock:
+    # Importing ``tasks`` reads the settings.
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", "postgresql://x@127.0.0.1:1/x")
+    return StoppedClock(monkeypatch, "tasks.heartbeat", "outbox_mail.telemetry.probes")
+
+
+@pytest.fixture
+def consumer() -> SimpleNamespace:
+    return SimpleNamespace(receive_failed=False)
+
+
+@pytest.fixture
+def pool() -> mock.Mock:
+    return mock.Mock(**{"describe_activity.return_value": "idle"})
+
+
+@pytest.fixture
+def step(monkeypatch: pytest.MonkeyPatch, clock: StoppedClock, consumer: SimpleNamespace, pool: mock.Mock) -> Any:
+    """The heartbeat bootstep of a connected, responsive and idle worker."""
     from tasks import process
     from tasks.heartbeat import HeartbeatStep
 
-    idle = SimpleNamespace(thread_pool=SimpleNamespace(describe_activity=lambda: "idle"))
-    monkeypatch.setattr(process, "get_components", lambda: idle)
-    made = HeartbeatStep(SimpleNamespace(receive_failed=False))
+    monkeypatch.setattr(process, "get_components", lambda: SimpleNamespace(thread_pool=pool))
+    made = HeartbeatStep(consumer)
     made.start(SimpleNamespace(timer=SimpleNamespace(call_repeatedly=lambda *_: None)))
     return made
 
@@ -31,14 +47,14 @@ def test_idle_worker_sends_heartbeat(step: Any) -> None:
     assert step.describe_activity() == "idle"
 
 
-def test_hung_loop_stops_heartbeat(step: Any) -> None:
-    step._ticked_at = time.monotonic() - 3600
+def test_hung_loop_stops_heartbeat(step: Any, clock: StoppedClock) -> None:
+    clock.advance(3600)
 
     assert step.describe_activity() is None
 
 
 def test_worker_without_broker_reports_waiting(step: Any) -> None:
-    step._ticked_at = None
+    step.stop(None)
 
     assert step.describe_activity() == "waiting for the broker"
 
@@ -49,8 +65,8 @@ def test_prefork_parent_does_not_check_delivery_threads(step: Any) -> None:
     assert step.describe_activity() == "dispatching to child processes"
 
 
-def test_worker_that_cannot_receive_tasks_sends_no_heartbeat(step: Any) -> None:
-    step._consumer.receive_failed = True
+def test_worker_that_cannot_receive_tasks_sends_no_heartbeat(step: Any, consumer: SimpleNamespace) -> None:
+    consumer.receive_failed = True
 
     assert step.describe_activity() is None
 
@@ -72,19 +88,32 @@ def monitor(step: Any) -> DeliveryThreadMonitor:
     ],
 )
 def test_probe_state(
-    step: Any, monitor: DeliveryThreadMonitor, *, stall_seconds: int, is_solo: bool, activity: str | None, state: str
+    step: Any,
+    monitor: DeliveryThreadMonitor,
+    clock: StoppedClock,
+    pool: mock.Mock,
+    *,
+    stall_seconds: int,
+    is_solo: bool,
+    activity: str | None,
+    state: str,
 ) -> None:
-    step._ticked_at -= stall_seconds
-    step._is_solo, step._describe_pool_activity = is_solo, lambda: activity
+    clock.advance(stall_seconds)
+    step._is_solo = is_solo
+    pool.describe_activity.return_value = activity
 
     assert step.check_health(SimpleNamespace(succeeded=True), monitor) == state
 
 
-def test_thread_is_not_hung_while_it_retries_the_database(step: Any, monitor: DeliveryThreadMonitor) -> None:
-    step._describe_pool_activity = lambda: None
+def test_thread_is_not_hung_while_it_retries_the_database(
+    step: Any, monitor: DeliveryThreadMonitor, clock: StoppedClock, pool: mock.Mock
+) -> None:
+    pool.describe_activity.return_value = None
 
     monitor(DatabaseUnavailable("worker", "OperationalError", 5))
     assert step.check_health(SimpleNamespace(succeeded=True), monitor) == "database_unavailable"
 
-    monitor._retried_at -= 3600
+    clock.advance(3600)
+    # The event loop is still responsive, so only the delivery thread can be hung.
+    step.start(mock.Mock())
     assert step.check_health(SimpleNamespace(succeeded=True), monitor) == "hung"

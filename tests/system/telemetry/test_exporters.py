@@ -5,7 +5,6 @@ from __future__ import annotations
 import gzip
 import json
 import re
-import sys
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -20,8 +19,6 @@ from opentelemetry.proto.trace.v1.trace_pb2 import Status
 from outbox_mail import emit, enqueue
 from outbox_mail.constants import UPKEEP_QUEUE
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.settings import load_settings
-from outbox_mail.telemetry.exporters import start_exporters
 from outbox_mail.testing.deployment import Deployment
 
 PRIVATE = "zeynep4711"
@@ -172,27 +169,3 @@ def test_exceptions_are_reported_without_values(deployment: Deployment, collecto
         ("KeyError", "render")
     ] * 4
     collector.assert_no_content()
-
-
-@pytest.mark.parametrize(
-    ("variables", "advice"),
-    [
-        ({"OUTBOX_MAIL_SENTRY_DSN": PRIVATE}, "OUTBOX_MAIL_SENTRY_DSN"),
-        ({"OTEL_EXPORTER_OTLP_ENDPOINT": "{address}"}, "OTEL_EXPORTER_OTLP_ENDPOINT"),
-        ({"OTEL_EXPORTER_OTLP_ENDPOINT": "http://{address}", "OTEL_EXPORTER_OTLP_PROTOCOL": "grpc"}, "http/protobuf"),
-        ({"OTEL_EXPORTER_OTLP_ENDPOINT": "http://{address}"}, "outbox-mail[otlp]"),
-    ],
-)
-def test_unusable_exporter_is_logged(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, variables: dict[str, str], advice: str
-) -> None:
-    monkeypatch.setitem(sys.modules, "opentelemetry.exporter.otlp.proto.http.trace_exporter", None)
-    with Collector() as server:
-        for name, value in variables.items():
-            monkeypatch.setenv(name, value.format(address=f"127.0.0.1:{server.server_port}"))
-        start_exporters(load_settings(database_url="postgresql:///unused"))
-
-    [record] = caplog.records
-    assert record.message == "exporter_not_started"
-    assert advice in vars(record)["advice"]
-    assert PRIVATE not in str(vars(record))

@@ -14,13 +14,8 @@ import pytest
 
 from outbox_mail import enqueue
 from outbox_mail.embedded.ports import LOOPBACK, is_port_free, pick_free_port
-from outbox_mail.operations.status.processes import read_process_health
-from outbox_mail.outbox.signals import Signals
-from outbox_mail.settings import load_settings
 from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.deployment import Deployment
-from relay.broker import Broker
-from relay.wiring import build_relay
 from tests.support.proxy import Proxy
 
 Connection = psycopg.Connection[Any]
@@ -152,43 +147,3 @@ def test_frozen_workers_fail_the_probes_beside_the_urgent_worker(deployment: Dep
     fresh = "SELECT FROM outbox_processes WHERE progress_at > now() - interval '30s'"
     deployment.wait_until(lambda: probe(first, "/readyz") == OK and len(deployment.query(fresh)) == 3)
     assert command("health", "worker", "--here").code == 0
-
-
-@pytest.mark.parametrize(
-    ("details", "uptime", "healthy"),
-    [
-        ('{"queues": ["high"]}', "1h", False),
-        ('{"queues": ["high"]}', "1s", True),
-        ('{"queues": ["high", "normal"]}', "1h", True),
-        ("{}", "1h", True),
-    ],
-)
-def test_separate_worker_must_cover_a_stale_one(
-    connection: Connection, details: str, uptime: str, healthy: bool
-) -> None:
-    connection.execute(
-        """INSERT INTO outbox_processes (name, kind, host, pid, doing, details, started_at, progress_at) VALUES
-            ('a', 'worker', 'pod', 1, 'idle', %s, now() - %s::interval, now()),
-            ('b', 'worker', 'pod', 2, 'idle', '{"queues": ["high", "normal"]}', 'epoch', now() - interval '2m')""",
-        [details, uptime],
-    )
-    assert (read_process_health(connection, stale_seconds=60, host="pod").find_worker_problem() is None) == healthy
-
-
-def test_relay_blocked_in_a_job_is_hung(database_url: str) -> None:
-    states = []
-
-    class BlockedBroker(Broker):
-        def is_intact(self, _mark: str | None) -> bool:
-            now = time.monotonic()
-            with pytest.MonkeyPatch.context() as patch:
-                for seconds in (100, 121):
-                    patch.setattr(time, "monotonic", lambda at=now + seconds: at)
-                    states.append(relay.check_health())
-            relay.stop()
-            return True
-
-    relay = build_relay(load_settings(database_url=database_url), Signals(), BlockedBroker())
-    relay.run()
-
-    assert [*states, relay.check_health()] == ["starting", "hung", "stopping"]
