@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
 import psycopg
@@ -42,6 +42,19 @@ from tests.circuits import age_failures
 from tests.support.holds import release_ended_holds
 
 
+class MessageState(NamedTuple):
+    """A message's status, with the numbers of its failed attempts and of its claims."""
+
+    status: str
+    attempts: int
+    claims: int
+
+
+SENT_AT_ONCE = MessageState("SENT", attempts=0, claims=1)
+UNCLAIMED = MessageState("PENDING", attempts=0, claims=0)
+RELEASED = MessageState("PENDING", attempts=0, claims=1)
+
+
 @dataclass
 class DeliveryHarness:
     """A ``DeliveryPipeline`` with its database connection, provider, templates and recorded signals."""
@@ -63,7 +76,8 @@ class DeliveryHarness:
         while waiting:
             after = self.delivery.deliver(waiting.popleft())
             if after.next_in_order:
-                waiting.appendleft(after.next_in_order[1])
+                _, next_id = after.next_in_order
+                waiting.appendleft(next_id)
 
     def configure_channel(self, **changes: Any) -> None:
         """Replace attributes of the mail channel."""
@@ -102,9 +116,9 @@ class DeliveryHarness:
             dispatch = replace(dispatch, providers={name: MemoryProvider() for name in routes.providers}, routes=routes)
         self.delivery = replace(self.delivery, dispatch=dispatch)
 
-    def fetch_states(self, *ids: UUID) -> list[tuple[str, int, int]]:
+    def fetch_states(self, *ids: UUID) -> list[MessageState]:
         """Return each message's status, attempt count and claim count."""
-        return [(row["status"], row["attempt_count"], row["claims"]) for row in map(self.fetch_row, ids)]
+        return [MessageState(row["status"], row["attempt_count"], row["claims"]) for row in map(self.fetch_row, ids)]
 
     def run_relay_round(self, room: int = 100) -> int:
         """Run one relay round, deliver its messages and return how many were due."""
@@ -153,15 +167,17 @@ class DeliveryHarness:
 
 
 def make_delivery(url: str, provider: Provider, folder: Path, signals: Signals, **changes: Any) -> DeliveryPipeline:
-    database = Database(url, signals, process="test", pool_size=4, timeout_seconds=5)
-    breakers = CircuitBreakers(database, MAIL, signals, ProbePolicy(first_seconds=10, longest_seconds=40), failures=3)
+    database = Database(url, signals, process="test", pool_size=4, timeout_seconds=60)
+    # No probe becomes due until a test moves its time.
+    probes = ProbePolicy(first_seconds=1000, longest_seconds=4000)
+    breakers = CircuitBreakers(database, MAIL, signals, probes, failures=3)
     routes = ProviderRoutes((provider.name,))
     mail: dict[str, Any] = {
         "templates": Templates([folder]),
         "stores": AttachmentStores((f"file://{folder.parent}/files",), max_file_bytes=1000, max_mail_bytes=2000),
         "default_sender": "Shop <shop@example.com>",
         "message_id_domain": "mail.example.com",
-        "load_seconds": 5.0,
+        "load_seconds": 60.0,
         "database": database,
     }
     parts: dict[str, Any] = {
@@ -169,7 +185,7 @@ def make_delivery(url: str, provider: Provider, folder: Path, signals: Signals, 
         "dispatch": Dispatcher({provider.name: provider}, routes, breakers, sender=EmailSender()),
         "retry_policy": RetryPolicy(max_attempts=3, schedule_seconds=(30.0, 120.0), jitter=0.2),
         "signals": signals,
-        "deadline_seconds": 5.0,
+        "deadline_seconds": 60.0,
         "send_within_seconds": 108.0,
     }
     for name, value in changes.items():
@@ -221,4 +237,7 @@ def connect_store(redis_url: str, monkeypatch: pytest.MonkeyPatch) -> Callable[[
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", "postgresql://x@127.0.0.1:1/x")  # Importing ``tasks`` reads it.
     from tasks.rate_limit_store import RedisRateLimitStore
 
-    return lambda: RedisRateLimitStore(lambda: redis.Redis.from_url(redis_url), lambda _: FULL_SHARE)
+    def connect() -> redis.Redis:
+        return redis.Redis.from_url(redis_url, socket_timeout=60, socket_connect_timeout=60)
+
+    return lambda: RedisRateLimitStore(connect, lambda _: FULL_SHARE, lease_seconds=3600)

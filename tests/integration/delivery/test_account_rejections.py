@@ -353,7 +353,7 @@ STEPS = st.lists(
 
 
 @given(steps=STEPS)
-@settings(max_examples=15, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=15, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 def test_random_account_and_template_failures_are_attributed_correctly(harness, account, steps):
     """In any sequence of steps, every email ends SENT unless the email itself is rejected."""
     harness.connection.execute("TRUNCATE email_messages, email_attempts, outbox_holds, outbox_provider_records CASCADE")

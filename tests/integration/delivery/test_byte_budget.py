@@ -29,10 +29,12 @@ DeliveryHarness = Any
 
 
 @pytest.fixture(autouse=True)
-def _one_megabyte_budget(harness: DeliveryHarness) -> None:
-    budget = ByteBudget(1_000_000)
+def _one_megabyte_budget(harness: DeliveryHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Use a budget under which neither a postponement nor the turn of a resumed email runs out."""
+    monkeypatch.setattr("outbox_mail.outbox.deliver.byte_budget._MIN_DELAY_SECONDS", 3600)
+    budget = ByteBudget(1_000_000, clock=lambda: 0.0)
     harness.configure_channel(stores=AttachmentStores([f"file://{harness.folder.parent}/files"]), budget=budget)
-    harness.delivery = replace(harness.delivery, budget=budget, deadline_seconds=60.0)
+    harness.delivery = replace(harness.delivery, budget=budget)
 
 
 def enqueue_files(harness: DeliveryHarness, *sizes: int) -> UUID:

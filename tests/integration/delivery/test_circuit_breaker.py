@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
 import pytest
@@ -36,21 +35,39 @@ OVERLOADED = ProviderError("smtp_421", "too busy", error_class=ErrorClass.TRANSI
 IN_DOUBT = ProviderError("outcome_unknown", "no answer", error_class=ErrorClass.UNKNOWN)
 
 
+class Circuit(NamedTuple):
+    provider: str
+    error_class: str
+    is_open: bool
+
+
+class EmailState(NamedTuple):
+    status: str
+    attempts: int
+    is_held: bool
+
+
+SENT = EmailState("SENT", attempts=0, is_held=False)
+HELD = EmailState("PENDING", attempts=0, is_held=True)
+RELEASED = EmailState("PENDING", attempts=0, is_held=False)
+RETRYING = EmailState("PENDING", attempts=1, is_held=False)
+
+
 def fail(provider: MemoryProvider, error: ProviderError, times: int = 1) -> None:
     # Use a new exception each time, because raising one attaches a traceback and a provider name.
     provider.fail_next(*(ProviderError(error.code, str(error), error_class=error.error_class) for _ in range(times)))
 
 
-def fetch_holds(harness: DeliveryHarness) -> list[tuple[Any, ...]]:
-    found: list[tuple[Any, ...]] = harness.connection.execute(
+def fetch_holds(harness: DeliveryHarness) -> list[Circuit]:
+    rows = harness.connection.execute(
         "SELECT value, error_class, until IS NULL FROM outbox_holds WHERE kind = 'breaker' ORDER BY value"
     ).fetchall()
-    return found
+    return [Circuit(*row) for row in rows]
 
 
-def fetch_states(harness: DeliveryHarness, *ids: UUID) -> list[tuple[str, int, bool]]:
+def fetch_states(harness: DeliveryHarness, *ids: UUID) -> list[EmailState]:
     rows = [harness.fetch_row(id_) for id_ in ids]
-    return [(row["status"], row["attempt_count"], row["hold_id"] is not None) for row in rows]
+    return [EmailState(row["status"], row["attempt_count"], row["hold_id"] is not None) for row in rows]
 
 
 def make_probe_due(harness: DeliveryHarness) -> None:
@@ -69,8 +86,8 @@ def test_unreachable_provider_opens_circuit_without_using_attempt(harness: Deliv
 
     harness.deliver(first, second)
 
-    assert fetch_holds(harness) == [("memory", "transient", True)]
-    assert fetch_states(harness, first, second) == [("PENDING", 0, True)] * 2
+    assert fetch_holds(harness) == [Circuit("memory", "transient", is_open=True)]
+    assert fetch_states(harness, first, second) == [HELD] * 2
     assert harness.fetch_row(first)["error_code"] == "smtp_connect_failed"
     assert harness.list_signal_names() == ["Claimed", "ProviderHeld", "Released", "Withdrawn"]
 
@@ -85,8 +102,8 @@ def test_invalid_key_is_reported_on_first_message_if_provider_is_idle(harness: D
     ]
     harness.deliver(*ids[1:])
 
-    assert fetch_holds(harness) == [("memory", "operator", True)]
-    assert fetch_states(harness, *ids) == [("PENDING", 0, True)] * 4
+    assert fetch_holds(harness) == [Circuit("memory", "operator", is_open=True)]
+    assert fetch_states(harness, *ids) == [HELD] * 4
 
 
 def test_unverified_sender_does_not_block_other_senders(harness: DeliveryHarness) -> None:
@@ -103,7 +120,7 @@ def test_unverified_sender_does_not_block_other_senders(harness: DeliveryHarness
     release_held_messages(harness)
 
     assert pause_resume.list_holds(harness.connection) == []
-    assert fetch_states(harness, unknown, other) == [("PENDING", 0, False), ("SENT", 0, False)]
+    assert fetch_states(harness, unknown, other) == [RELEASED, SENT]
 
 
 def test_successful_probe_releases_held_emails(harness: DeliveryHarness) -> None:
@@ -124,7 +141,7 @@ def test_successful_probe_releases_held_emails(harness: DeliveryHarness) -> None
     assert release_held_messages(harness) == 3
     harness.make_all_due()
     harness.deliver(*ids)
-    assert fetch_states(harness, *ids) == [("SENT", 0, False)] * 4
+    assert fetch_states(harness, *ids) == [SENT] * 4
     assert len(harness.provider.sent) == 4
 
 
@@ -142,7 +159,7 @@ def test_failed_probe_doubles_delay_and_rotates_email(
         [(seconds,)] = harness.connection.execute("SELECT probe_seconds FROM outbox_holds").fetchall()
         waits.append(seconds)
 
-    assert waits == [20, 40]
+    assert waits == [2000, 4000]
     # Each email was tried once without consuming an attempt.
     assert [harness.fetch_row(id_)["claims"] for id_ in ids] == [1, 1, 1]
     assert [harness.fetch_row(id_)["attempt_count"] for id_ in ids] == [0, 0, 0]
@@ -160,7 +177,7 @@ def test_only_consecutive_failures_open_circuit(harness: DeliveryHarness) -> Non
     assert fetch_holds(harness) == []
     harness.deliver(ids[6])
 
-    assert fetch_holds(harness) == [("memory", "transient", True)]
+    assert fetch_holds(harness) == [Circuit("memory", "transient", is_open=True)]
     # The failure that opens the circuit costs no attempt.
     assert [harness.fetch_row(id_)["attempt_count"] for id_ in ids] == [0, 1, 1, 0, 1, 1, 0]
 
@@ -185,8 +202,8 @@ def defer_until_circuit_opens(harness: DeliveryHarness, *addresses: str) -> None
         )
     ids = [harness.enqueue(to=address) for address in addresses]
     harness.deliver(*ids)
-    assert fetch_holds(harness) == [("memory", "transient", True)]
-    assert fetch_states(harness, *ids) == [("PENDING", 1, False), ("PENDING", 1, False), ("PENDING", 0, True)]
+    assert fetch_holds(harness) == [Circuit("memory", "transient", is_open=True)]
+    assert fetch_states(harness, *ids) == [RETRYING, RETRYING, HELD]
 
 
 def test_deferrals_at_one_domain_do_not_delay_other_domains(harness: DeliveryHarness) -> None:
@@ -195,7 +212,7 @@ def test_deferrals_at_one_domain_do_not_delay_other_domains(harness: DeliveryHar
 
     harness.deliver_healthy_email()
 
-    assert fetch_holds(harness) == [("memory", "transient", False)]
+    assert fetch_holds(harness) == [Circuit("memory", "transient", is_open=False)]
 
 
 def test_deferrals_at_several_domains_delay_others_only_until_the_next_early_probe(harness: DeliveryHarness) -> None:
@@ -208,7 +225,7 @@ def test_deferrals_at_several_domains_delay_others_only_until_the_next_early_pro
     harness.run_relay_round()
 
     assert harness.fetch_row(id_)["status"] == "SENT"
-    assert fetch_holds(harness) == [("memory", "transient", False)]
+    assert fetch_holds(harness) == [Circuit("memory", "transient", is_open=False)]
 
 
 def test_stale_failures_do_not_reopen_circuit(harness: DeliveryHarness) -> None:
@@ -231,8 +248,6 @@ def test_timeout_does_not_open_circuit_while_other_process_succeeds(harness: Del
 
     def time_out(mail: ComposedEmail, deadline: Deadline) -> SendResult:
         harness.provider.send = take
-        # Allow for the latency of the query for recent successes.
-        time.sleep(0.5)
         harness.deliver_healthy_email()
         raise ProviderError("smtp_421", "too many connections", error_class=ErrorClass.UNAVAILABLE)
 
@@ -241,7 +256,7 @@ def test_timeout_does_not_open_circuit_while_other_process_succeeds(harness: Del
     here.deliver(id_)
 
     assert fetch_holds(harness) == []
-    assert fetch_states(harness, id_) == [("PENDING", 0, False)]
+    assert fetch_states(harness, id_) == [RELEASED]
 
 
 def test_unsent_email_does_not_count_as_provider_success(harness: DeliveryHarness) -> None:
@@ -257,8 +272,8 @@ def test_unsent_email_does_not_count_as_provider_success(harness: DeliveryHarnes
 
     harness.deliver(*ids)
 
-    assert sorted(status for status, _, _ in fetch_states(harness, *ids)) == ["FAILED", "PENDING", "PENDING"]
-    assert fetch_holds(harness) == [("memory", "transient", True)]
+    assert sorted(state.status for state in fetch_states(harness, *ids)) == ["FAILED", "PENDING", "PENDING"]
+    assert fetch_holds(harness) == [Circuit("memory", "transient", is_open=True)]
     assert release_held_messages(harness) == 1
 
 
@@ -268,7 +283,7 @@ def test_probe_uses_head_of_ordering_key(harness: DeliveryHarness) -> None:
     harness.deliver(ids[0])
     harness.make_all_due()
     harness.deliver(*ids)
-    assert fetch_states(harness, *ids) == [("PENDING", 0, True)] * 5
+    assert fetch_states(harness, *ids) == [HELD] * 5
 
     make_probe_due(harness)
     assert release_held_messages(harness) == 1
@@ -309,9 +324,9 @@ def test_definite_failure_fails_over_immediately(harness: DeliveryHarness, fallb
 
     harness.deliver(*ids)
 
-    assert fetch_states(harness, *ids) == [("SENT", 0, False)] * 3
+    assert fetch_states(harness, *ids) == [SENT] * 3
     assert {harness.fetch_row(id_)["provider"] for id_ in ids} == {"second"}
-    assert fetch_holds(harness) == [("first", "transient", True)]
+    assert fetch_holds(harness) == [Circuit("first", "transient", is_open=True)]
     # Only the first email tried the failing provider.
     assert len(harness.provider._errors) == 2
 
@@ -321,9 +336,7 @@ def test_primary_is_probed_during_failover(harness: DeliveryHarness, fallback: M
     harness.deliver(harness.enqueue())
     make_probe_due(harness)
     harness.deliver(harness.enqueue())
-    assert [(seconds,) for (seconds,) in harness.connection.execute("SELECT probe_seconds FROM outbox_holds")] == [
-        (20,)
-    ]
+    assert harness.connection.execute("SELECT probe_seconds FROM outbox_holds").fetchall() == [(2000,)]
     assert len(harness.provider.sent) == 0
     assert len(fallback.sent) == 2
 
@@ -333,7 +346,7 @@ def test_primary_is_probed_during_failover(harness: DeliveryHarness, fallback: M
 
     assert len(harness.provider.sent) == 2
     assert len(fallback.sent) == 2
-    assert fetch_holds(harness) == [("first", "transient", False)]
+    assert fetch_holds(harness) == [Circuit("first", "transient", is_open=False)]
 
 
 def test_paused_provider_is_not_probed(harness: DeliveryHarness, fallback: MemoryProvider) -> None:
@@ -355,7 +368,7 @@ def test_held_messages_use_first_provider_to_recover(harness: DeliveryHarness, f
     fail(harness.provider, UNREACHABLE)
     fail(fallback, UNREACHABLE)
     harness.deliver(*ids)
-    assert fetch_states(harness, *ids) == [("PENDING", 0, True)] * 4
+    assert fetch_states(harness, *ids) == [HELD] * 4
     assert harness.fetch_row(ids[1])["error_code"] == "provider_held"
 
     make_probe_due(harness)
@@ -366,7 +379,7 @@ def test_held_messages_use_first_provider_to_recover(harness: DeliveryHarness, f
     assert len(fallback.sent) == 1
     assert release_held_messages(harness) == 3
     harness.deliver(*ids)
-    assert fetch_states(harness, *ids) == [("SENT", 0, False)] * 4
+    assert fetch_states(harness, *ids) == [SENT] * 4
     assert len(fallback.sent) == 4
 
 
@@ -382,7 +395,7 @@ def test_unknown_outcome_retries_same_provider_within_idempotency_window(
     for _ in range(2):
         harness.make_all_due()
         harness.deliver(id_)
-    assert fetch_states(harness, id_) == [("PENDING", 1, False)]
+    assert fetch_states(harness, id_) == [RETRYING]
     assert fallback.sent == []
 
     harness.connection.execute("UPDATE email_messages SET bound_until = now()")
@@ -423,8 +436,8 @@ def test_email_held_for_removed_provider_is_rerouted(harness: DeliveryHarness) -
     assert release_held_messages(harness) == 3
     harness.deliver(*ids)
 
-    assert fetch_states(harness, *ids) == [("SENT", 0, False)] * 4
-    assert fetch_holds(harness) == [("gone", "operator", False)]
+    assert fetch_states(harness, *ids) == [SENT] * 4
+    assert fetch_holds(harness) == [Circuit("gone", "operator", is_open=False)]
 
 
 def test_new_provider_receives_held_emails(harness: DeliveryHarness, fallback: MemoryProvider) -> None:
@@ -453,7 +466,7 @@ def test_unknown_outcome_does_not_fail_over_on_retry_after(harness: DeliveryHarn
     harness.deliver(id_)
 
     assert fallback.sent == []
-    assert fetch_states(harness, id_) == [("PENDING", 1, False)]
+    assert fetch_states(harness, id_) == [RETRYING]
 
 
 def test_hold_omits_recipient_addresses(harness: DeliveryHarness) -> None:

@@ -14,7 +14,7 @@ from tests.support.proxy import Proxy
 
 def test_dead_server_is_detected_within_30_seconds(database_url: str) -> None:
     with (
-        open_session(database_url, part="test", connect_seconds=5) as connection,
+        open_session(database_url, part="test", connect_seconds=60) as connection,
         socket.socket(fileno=os.dup(connection.fileno())) as opened,
     ):
         idle, interval, probes = (
@@ -29,7 +29,7 @@ def test_dead_server_is_detected_within_30_seconds(database_url: str) -> None:
 def test_unanswered_query_times_out(database_url: str) -> None:
     with (
         Proxy(database_url) as proxy,
-        open_session(proxy.url, part="test", connect_seconds=5, response_timeout_seconds=0.3) as connection,
+        open_session(proxy.url, part="test", connect_seconds=60, response_timeout_seconds=0.3) as connection,
     ):
         proxy.stall()
         with pytest.raises(psycopg.OperationalError, match=r"no response within 0\.3 s"):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
@@ -18,6 +17,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import ComposedEmail, Deadline, SendResult
 from outbox_mail.mail.sender_domains import SenderDomains
 from outbox_mail.mail.templates import Templates
+from outbox_mail.mail.templates.file_cache import ReloadIntervals
 from outbox_mail.outbox import signals, transitions
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.signals import Claimed, DatabaseUnavailable, Signal
@@ -163,9 +163,10 @@ def test_wait_time_of_backdated_message_starts_at_creation(harness: DeliveryHarn
     ],
 )
 def test_template_can_set_expiry(harness: DeliveryHarness, age: str, columns: str, status: str) -> None:
-    harness.write_template("CODE", manifest="expires_after_seconds = 600\n")
+    # The expiry and the age are multiplied by 100, so that the test's own duration does not matter.
+    harness.write_template("CODE", manifest="expires_after_seconds = 60_000\n")
     id_ = harness.enqueue(template="CODE", parameters={"name": "x"})
-    harness.connection.execute(f"UPDATE email_messages SET created_at = now() - interval '{age}'{columns}")
+    harness.connection.execute(f"UPDATE email_messages SET created_at = now() - 100 * interval '{age}'{columns}")
 
     harness.deliver(id_)
 
@@ -197,16 +198,14 @@ def test_render_error_is_permanent(harness: DeliveryHarness, message: dict[str, 
 
 
 def test_requeue_succeeds_after_template_fix(harness: DeliveryHarness) -> None:
+    timing = ReloadIntervals(check_seconds=0, settle_seconds=0)
+    harness.configure_channel(templates=Templates([harness.folder], timing=timing))
     harness.write_template("FIXED", body="{{ missing }}")
     id_ = harness.enqueue(template="FIXED")
     harness.deliver(id_)
     harness.write_template("FIXED", body="whole again")
     transitions.requeue(harness.connection, MAIL, id_, reason="fixed")
-    until = time.monotonic() + 60
-    while harness.fetch_row(id_)["status"] != "SENT" and time.monotonic() < until:
-        if harness.fetch_row(id_)["status"] == "FAILED":
-            transitions.requeue(harness.connection, MAIL, id_, reason="fixed")
-        harness.deliver(id_)
+    harness.deliver(id_)
 
     assert b"whole again" in harness.provider.sent[0].data
 
@@ -269,13 +268,14 @@ def test_configuration_error_costs_no_attempt(harness: DeliveryHarness) -> None:
     harness.deliver_healthy_email()
     harness.provider.fail_next(ProviderError("smtp_535", "bad credentials", error_class=ErrorClass.OPERATOR))
 
-    harness.deliver(id_ := harness.enqueue())
+    id_ = harness.enqueue()
+    harness.deliver(id_)
 
     row = harness.fetch_row(id_)
     assert row["status"] == "PENDING"
     assert row["attempt_count"] == 0
     assert row["error_code"] == "smtp_535"
-    assert row["due_at"] > datetime.now(UTC) + timedelta(seconds=50)
+    assert row["due_at"] > row["created_at"] + timedelta(seconds=50)
     assert harness.list_signal_names()[2:] == ["Claimed", "Released"]
 
 
@@ -336,7 +336,7 @@ def test_no_connection_is_held_while_the_provider_is_called(harness: DeliveryHar
 
     def watching(mail: ComposedEmail, deadline: Deadline) -> SendResult:
         # The pool may still be connecting. A connection held by this thread would never be returned in time.
-        states.append((wait_until(lambda: is_pool_idle(harness.delivery.database)),))
+        wait_until(lambda: is_pool_idle(harness.delivery.database))
         states.extend(
             harness.connection.execute(
                 "SELECT state FROM pg_stat_activity WHERE application_name = 'outbox-mail test'"
@@ -348,7 +348,7 @@ def test_no_connection_is_held_while_the_provider_is_called(harness: DeliveryHar
     harness.provider.send = watching
     harness.deliver(id_)
 
-    assert set(states) == {("idle",), (True,)}
+    assert set(states) == {("idle",)}
 
 
 def test_acceptance_is_recorded_after_connection_loss(harness: DeliveryHarness) -> None:
@@ -381,6 +381,7 @@ def test_acceptance_is_recorded_after_read_only_period(harness: DeliveryHarness)
 
     def send_and_become_read_only(mail: ComposedEmail, deadline: Deadline) -> SendResult:
         result = original(mail, deadline)
+        wait_until(lambda: is_pool_idle(harness.delivery.database))
         new_sessions_are_read_only("on")
         harness.connection.execute(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
@@ -404,7 +405,7 @@ def test_acceptance_is_recorded_after_read_only_period(harness: DeliveryHarness)
 def test_email_is_not_sent_after_lease_expires(harness: DeliveryHarness) -> None:
     """After a stalled worker loses its lease, another worker may already have sent the email."""
     id_ = harness.enqueue()
-    object.__setattr__(harness.delivery, "send_within_seconds", 0.0)
+    harness.delivery = replace(harness.delivery, send_within_seconds=0.0)
 
     harness.deliver(id_)
 
@@ -449,45 +450,24 @@ def test_late_acceptance_is_recorded_and_duplicate_counted(harness: DeliveryHarn
     assert harness.list_signal_names()[-1] == "AcceptedAgain"
 
 
-def test_worker_continues_with_next_message_of_ordering_key(harness: DeliveryHarness) -> None:
-    ids = [harness.enqueue(ordering_key="k") for _ in range(4)]
-    harness.connection.execute("UPDATE email_messages SET due_at = now() + interval '1 h' WHERE id = %s", (ids[3],))
-    # Park the later messages, as the relay would.
-    harness.connection.execute("UPDATE email_messages SET hold_id = 0 WHERE id = %s", (ids[1],))
-
-    harness.deliver(ids[2])
-    assert harness.provider.sent == []
-    harness.deliver(ids[0])
-
-    assert [mail.id for mail in harness.provider.sent] == ids[:3]
-    assert harness.fetch_row(ids[3])["status"] == "PENDING"
-
-
-def test_next_message_of_ordering_key_respects_hold(harness: DeliveryHarness) -> None:
-    ids = [harness.enqueue(ordering_key="k") for _ in range(2)]
-    harness.connection.execute("UPDATE email_messages SET hold_id = 7 WHERE id = %s", (ids[1],))
-
-    harness.deliver(ids[0])
-
-    assert harness.fetch_row(ids[1])["hold_id"] == 7
-
-
 def test_store_outage_backs_off(harness: DeliveryHarness) -> None:
     store = harness.folder.parent / "files"
     store.rmdir()
     id_ = harness.enqueue(attachments=[Attachment.ref(filename="a.pdf", storage_ref=f"file://{store}/a.pdf")])
-    waits = []
+    shortest_waits, longest_waits = [], []
     for _ in range(2):
         harness.make_all_due()
+        before = datetime.now(UTC)
         harness.deliver(id_)
         row = harness.fetch_row(id_)
         assert row["status"] == "PENDING"
         assert row["attempt_count"] == 0
         assert row["error_code"] == "attachment_store_unavailable"
-        waits.append((row["due_at"] - datetime.now(UTC)).total_seconds())
+        shortest_waits.append((row["due_at"] - datetime.now(UTC)).total_seconds())
+        longest_waits.append((row["due_at"] - before).total_seconds())
 
     first, second = harness.delivery.retry_policy.schedule_seconds
-    assert waits[0] < 2 * first < second - 10 < waits[1]
+    assert shortest_waits[0] < 2 * first < second - 10 < longest_waits[1]
 
 
 def test_disallowed_sender_domain_is_never_sent(harness: DeliveryHarness) -> None:

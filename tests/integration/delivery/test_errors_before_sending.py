@@ -67,7 +67,7 @@ def urls(api):
 
 def send(url, *recipients):
     with closing(provider_from_url(url)) as provider:
-        check_and_send(provider, build_composed_email(*recipients), Deadline.after(20))
+        check_and_send(provider, build_composed_email(*recipients), Deadline.after(60))
 
 
 @pytest.mark.parametrize("has_token", [True, False], ids=["role denied", "token file missing"])
@@ -157,7 +157,7 @@ def test_a_destination_classifies_an_early_exception(api, monkeypatch, scheme, t
     monkeypatch.setattr(f"outbox_mail.{target}", Mock(side_effect=BUG))
 
     with closing(destination), pytest.raises(ProviderError) as caught:
-        destination.send(build_sample_event(), Deadline.after(20))
+        destination.send(build_sample_event(), Deadline.after(60))
 
     assert caught.value.code == "internal_error"
     assert caught.value.error_class == error_class

@@ -98,27 +98,26 @@ def slow_down(breakers, connection, outbox):
     assert slowed.fetchone() == (1,)
 
 
-def read_operator_views(connection, outbox):
+def assert_operators_see(connection, outbox, *, held, audit_actions):
     gauges = read_gauges(connection, outbox, stale_seconds=60, timeout_seconds=30)
-    return (
-        [hold.value for hold in list_holds(connection, outbox)],
-        sum(gauges["outbox_mail_provider_hold_active"].values()),
-        [action for (action,) in connection.execute("SELECT action FROM outbox_journal ORDER BY id")],
-    )
+    actions = connection.execute("SELECT action FROM outbox_journal ORDER BY id")
+    assert [hold.value for hold in list_holds(connection, outbox)] == held
+    assert sum(gauges["outbox_mail_provider_hold_active"].values()) == len(held)
+    assert [action for (action,) in actions] == audit_actions
 
 
 @pytest.mark.parametrize("outbox", [MAIL, EVENTS], ids=lambda outbox: outbox.name)
 def test_a_slowed_circuit_is_reported_only_once_the_provider_is_idle(connection, database_url, outbox):
     with open_breakers(database_url, outbox) as breakers:
         slow_down(breakers, connection, outbox)
-        assert read_operator_views(connection, outbox) == ([], 0, [])
+        assert_operators_see(connection, outbox, held=[], audit_actions=[])
 
         age_failures(connection, outbox, 60)
         defer(breakers)
-        assert read_operator_views(connection, outbox) == (["smtp"], 1, ["hold"])
+        assert_operators_see(connection, outbox, held=["smtp"], audit_actions=["hold"])
 
         breakers.record_success("smtp", make_attempt())
-        assert read_operator_views(connection, outbox) == ([], 0, ["hold", "lift"])
+        assert_operators_see(connection, outbox, held=[], audit_actions=["hold", "lift"])
 
 
 def test_an_unreported_circuit_closes_without_an_audit_entry(connection, database_url):
@@ -127,7 +126,7 @@ def test_an_unreported_circuit_closes_without_an_audit_entry(connection, databas
         breakers.record_success("smtp", make_attempt())
 
     assert connection.execute("SELECT FROM outbox_holds WHERE until IS NULL").fetchall() == []
-    assert read_operator_views(connection, MAIL) == ([], 0, [])
+    assert_operators_see(connection, MAIL, held=[], audit_actions=[])
 
 
 def test_a_slowed_destination_is_shown_as_held_only_once_it_is_idle(connection, database_url):

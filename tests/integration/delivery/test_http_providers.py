@@ -28,7 +28,7 @@ def use_api_provider(harness: DeliveryHarness, api: FakeApi, url: str) -> Iterat
         dispatch = replace(
             harness.delivery.dispatch, providers={provider.name: provider}, routes=ProviderRoutes((provider.name,))
         )
-        harness.delivery = replace(harness.delivery, dispatch=dispatch, deadline_seconds=10.0)
+        harness.delivery = replace(harness.delivery, dispatch=dispatch)
         yield server
         provider.close()
         assert api.violations == []

@@ -98,7 +98,7 @@ def test_reads_wait_for_a_slot_in_a_busy_store(
 def test_bulk_reads_leave_slots_for_other_priorities(
     harness: Any, stores: AttachmentStores, threads: ThreadPoolExecutor
 ) -> None:
-    channel = replace(harness.delivery.channel, stores=stores, load_seconds=60)
+    channel = replace(harness.delivery.channel, stores=stores)
     delivery = replace(harness.delivery, channel=channel)
     attachments = [Attachment.ref(filename="a.txt", storage_ref=f"{STORE}/a.txt")]
     ids = [

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import socket
+from collections.abc import Iterator
 from importlib.util import find_spec, module_from_spec
 from pathlib import Path
 from typing import Any
@@ -12,7 +14,6 @@ import redis
 from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import QUEUES
-from outbox_mail.embedded import ports
 from outbox_mail.outbox.deliver.rate_limit_shares import LimitShareCalculator, compute_limit_share
 from outbox_mail.outbox.deliver.rate_limit_store import AppliedLimit, LimitShare
 from outbox_mail.runtime.wiring import build_database, build_heartbeat_details
@@ -25,6 +26,14 @@ FOUND = {"worker@a:1": 1, "worker@a:2": 4, "worker@b:1": 1}
 def _environment(monkeypatch: pytest.MonkeyPatch) -> None:
     """Set the environment, because importing ``tasks`` reads the settings."""
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", "postgresql://x@127.0.0.1:1/x")
+
+
+@pytest.fixture
+def closed_port() -> Iterator[int]:
+    """A port that refuses connections, and that no other test can take meanwhile."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield reserved.getsockname()[1]
 
 
 @pytest.mark.parametrize(
@@ -93,11 +102,12 @@ def test_containers_with_same_hostname_and_pid_are_distinguished(
     assert set(process_registry.count_worker_processes(connection)) == {renamed, kept}
 
 
-def test_share_is_minimal_when_worker_count_is_unknown() -> None:
+def test_share_is_minimal_when_worker_count_is_unknown(closed_port: int) -> None:
     from outbox_mail.outbox.db.pool import Database
     from outbox_mail.outbox.signals import Signals
 
-    database = Database("postgresql://x@127.0.0.1:1/x", Signals(), process="test", pool_size=1, timeout_seconds=1)
+    url = f"postgresql://x@127.0.0.1:{closed_port}/x"
+    database = Database(url, Signals(), process="test", pool_size=1, timeout_seconds=0.05)
     share = LimitShareCalculator(database, "mail", ["mail.normal"])("ses")
     database.close()
 
@@ -106,14 +116,15 @@ def test_share_is_minimal_when_worker_count_is_unknown() -> None:
 
 
 def test_a_limit_is_shared_only_with_the_workers_that_use_it(
-    connection: psycopg.Connection[Any], database_url: str, tmp_path: Path
+    connection: psycopg.Connection[Any], database_url: str, tmp_path: Path, closed_port: int
 ) -> None:
     from outbox_mail.outbox.signals import Signals
     from tasks.rate_limit_store import RedisRateLimitStore
 
     def add_worker(name: str, details: dict[str, Any]) -> None:
         connection.execute(
-            "INSERT INTO outbox_processes (name, kind, host, pid, details) VALUES (%s, 'worker', 'a', 1, %s)",
+            """INSERT INTO outbox_processes (name, kind, host, pid, details, progress_at)
+                VALUES (%s, 'worker', 'a', 1, %s, now() + interval '1 hour')""",
             [name, Jsonb(details)],
         )
 
@@ -132,7 +143,7 @@ def test_a_limit_is_shared_only_with_the_workers_that_use_it(
 
     # A Celery worker falls back to these shares while Redis is down.
     book = RedisRateLimitStore(
-        lambda: redis.Redis.from_url(f"redis://127.0.0.1:{ports.pick_free_port()}"), share, lease_seconds=60
+        lambda: redis.Redis.from_url(f"redis://127.0.0.1:{closed_port}"), share, lease_seconds=60
     )
     taken = [
         book.acquire(key, [AppliedLimit(key, None, 0, 1)], "t", timeout_seconds=0).taken

@@ -38,7 +38,7 @@ def endpoint(harness: DeliveryHarness, secret: Path) -> Iterator[ApiServer]:
             f"&token_url={server.url}/token&client_id={api.client_id}&client_secret_file={secret}"
         )
         dispatch = replace(harness.delivery.dispatch, providers={"smtp": provider}, routes=ProviderRoutes(("smtp",)))
-        harness.delivery = replace(harness.delivery, dispatch=dispatch, deadline_seconds=5.0)
+        harness.delivery = replace(harness.delivery, dispatch=dispatch)
         yield server
         provider.close()
 

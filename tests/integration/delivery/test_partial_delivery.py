@@ -34,7 +34,7 @@ def harness(harness: DeliveryHarness, database_url: str) -> Iterator[DeliveryHar
     )
     harness.provider.answer(BCC, RecipientOutcome(RecipientState.DEFERRED, "452", "4.2.2 mailbox full"))
     owner, url = harness.delivery, build_role_url("worker", database_url)
-    with closing(Database(url, owner.signals, process="test", pool_size=2, timeout_seconds=5)) as database:
+    with closing(Database(url, owner.signals, process="test", pool_size=2, timeout_seconds=60)) as database:
         harness.delivery = replace(owner, database=database)
         yield harness
     harness.delivery = owner

@@ -17,12 +17,12 @@ from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
 from tests.circuits import age_failures
+from tests.integration.delivery.conftest import RELEASED, SENT_AT_ONCE, UNCLAIMED, MessageState
 from tests.support.thread_pools import submit_batch, wait_for_summary
 
 DeliveryHarness = Any
 Deliver = Callable[..., dict[str, Any]]
 RARELY = 0.001
-UNCLAIMED = ("PENDING", 0, 0)
 
 
 def fetch_throttles(harness: DeliveryHarness, *ids: UUID) -> list[tuple[str, str]]:
@@ -48,7 +48,7 @@ def test_emails_over_limit_are_parked_unclaimed(harness: DeliveryHarness, delive
     summary["deferred"]["limit_reached"].sort()
     assert summary == {"deferred": {"limit_reached": sorted(map(str, others))}, "sent": [str(first)]}
 
-    assert harness.fetch_states(first, *others) == [("SENT", 0, 1), *[UNCLAIMED] * 4]
+    assert harness.fetch_states(first, *others) == [SENT_AT_ONCE, *[UNCLAIMED] * 4]
     assert fetch_throttles(harness, *others) == [("provider", "memory")] * 4
     assert {harness.fetch_row(id_)["published_at"] for id_ in others} == {None}
 
@@ -84,8 +84,8 @@ def test_limit_does_not_affect_other_providers(harness: DeliveryHarness, deliver
 
     deliver(went, met, free[0], alike, at_corp, free[1])
 
-    assert harness.fetch_states(went, met, alike, at_corp) == [("SENT", 0, 1), *[UNCLAIMED] * 3]
-    assert harness.fetch_states(*free) == [("SENT", 0, 1)] * 2
+    assert harness.fetch_states(went, met, alike, at_corp) == [SENT_AT_ONCE, *[UNCLAIMED] * 3]
+    assert harness.fetch_states(*free) == [SENT_AT_ONCE] * 2
     assert [harness.fetch_row(id_)["provider"] for id_ in free] == ["quick", "quick"]
 
 
@@ -99,7 +99,7 @@ def test_domain_limit_affects_only_its_domain(
 
     deliver(*limited, other)
 
-    assert harness.fetch_states(*limited, other) == [("SENT", 0, 1), UNCLAIMED, UNCLAIMED, ("SENT", 0, 1)]
+    assert harness.fetch_states(*limited, other) == [SENT_AT_ONCE, UNCLAIMED, UNCLAIMED, SENT_AT_ONCE]
     assert fetch_throttles(harness, *limited[1:]) == [("recipient_domain", domain)] * 2
 
 
@@ -110,7 +110,7 @@ def test_limited_provider_overflows_to_fallback(harness: DeliveryHarness, delive
     deliver(*ids)
 
     assert [harness.fetch_row(id_)["provider"] for id_ in ids] == ["first", "second", "second"]
-    assert harness.fetch_states(*ids) == [("SENT", 0, 1)] * 3
+    assert harness.fetch_states(*ids) == [SENT_AT_ONCE] * 3
 
 
 def test_paused_primary_does_not_admit_emails_past_the_limit_of_its_fallback(
@@ -122,7 +122,7 @@ def test_paused_primary_does_not_admit_emails_past_the_limit_of_its_fallback(
 
     deliver(*ids)
 
-    assert harness.fetch_states(*ids) == [("SENT", 0, 1), UNCLAIMED, UNCLAIMED]
+    assert harness.fetch_states(*ids) == [SENT_AT_ONCE, UNCLAIMED, UNCLAIMED]
     assert fetch_throttles(harness, *ids[1:]) == [("provider", "second")] * 2
 
 
@@ -132,7 +132,7 @@ def test_email_that_meets_a_limit_after_its_claim_is_parked_without_using_an_att
 
     harness.deliver(first, second)
 
-    assert harness.fetch_states(first, second) == [("SENT", 0, 1), ("PENDING", 0, 1)]
+    assert harness.fetch_states(first, second) == [SENT_AT_ONCE, RELEASED]
     assert fetch_throttles(harness, second) == [("provider", "memory")]
     assert harness.fetch_row(second)["error_code"] == "limit_reached"
     assert harness.fetch_row(second)["published_at"] is None
@@ -162,7 +162,7 @@ def test_slot_of_an_email_that_is_not_sent_goes_to_the_next(
 
     deliver(unsent, second, third)
 
-    assert harness.fetch_states(second, third) == [("SENT", 0, 1), UNCLAIMED]
+    assert harness.fetch_states(second, third) == [SENT_AT_ONCE, UNCLAIMED]
 
 
 def test_throttling_response_pauses_provider_without_using_attempts(
@@ -170,19 +170,19 @@ def test_throttling_response_pauses_provider_without_using_attempts(
 ) -> None:
     harness.use_limits(RateLimits())
     harness.provider.fail_next(
-        ProviderError("resend_429", "slow down", error_class=ErrorClass.TRANSIENT, pause_seconds=20)
+        ProviderError("resend_429", "slow down", error_class=ErrorClass.TRANSIENT, pause_seconds=3000)
     )
     told, other = harness.enqueue(), harness.enqueue(priority=Priority.HIGH)
 
     harness.deliver(told, other)
 
-    assert harness.fetch_states(told, other) == [("PENDING", 0, 1), ("PENDING", 0, 0)]
+    assert harness.fetch_states(told, other) == [RELEASED, UNCLAIMED]
     assert harness.run_relay_round() == 0
-    assert 10 < harness.advance_time() <= 20
+    assert 2000 < harness.advance_time() <= 3000
     for _ in range(2):
         harness.run_relay_round()
         harness.deliver(other)
-    assert harness.fetch_states(told, other) == [("SENT", 0, 2), ("SENT", 0, 1)]
+    assert harness.fetch_states(told, other) == [MessageState("SENT", attempts=0, claims=2), SENT_AT_ONCE]
 
 
 @pytest.mark.parametrize("settled", [{}, {"b@example.com": RecipientOutcome(RecipientState.REFUSED, "550", "unknown")}])
@@ -197,7 +197,7 @@ def test_operator_can_lift_quota_hold(harness: DeliveryHarness, settled: dict[st
         harness.provider.fail_next(spent)
     told, other = harness.enqueue(to=["a@example.com", "b@example.com"]), harness.enqueue()
     harness.deliver(told, other)
-    assert harness.fetch_states(told, other) == [("PENDING", 0, 1), ("PENDING", 0, 0)]
+    assert harness.fetch_states(told, other) == [RELEASED, UNCLAIMED]
     [[told_seconds]] = harness.connection.execute(
         "SELECT extract(epoch FROM due_at - now()) FROM email_messages WHERE id = %s", [told]
     ).fetchall()
@@ -207,7 +207,7 @@ def test_operator_can_lift_quota_hold(harness: DeliveryHarness, settled: dict[st
     harness.make_all_due()
     harness.deliver(other, told)
 
-    assert {status for status, *_ in harness.fetch_states(told, other)} == {"SENT"}
+    assert {state.status for state in harness.fetch_states(told, other)} == {"SENT"}
 
 
 @pytest.mark.parametrize("priority", [Priority.NORMAL, Priority.HIGH])

@@ -175,8 +175,12 @@ def test_old_secrets_are_reencrypted_or_removed(harness: DeliveryHarness, keys: 
     harness.configure_channel(keys=keys("a"))
     by_old_key = harness.enqueue(parameters={"name": CODE}, sensitive=["name"])
 
-    assert encrypt_or_remove_stored_secrets(harness.connection, manifests, keys("b,a")) == (2, 1)
-    assert encrypt_or_remove_stored_secrets(harness.connection, manifests, keys("b,a")) == (0, 0)
+    encrypted, removed = encrypt_or_remove_stored_secrets(harness.connection, manifests, keys("b,a"))
+    assert encrypted == 2
+    assert removed == 1
+    encrypted, removed = encrypt_or_remove_stored_secrets(harness.connection, manifests, keys("b,a"))
+    assert encrypted == 0
+    assert removed == 0
 
     assert CODE not in str([harness.fetch_row(id_) for id_ in (sent, waits, by_old_key)])
     harness.configure_channel(keys=keys("b"))
@@ -242,7 +246,9 @@ def test_undecodable_parameters_do_not_stop_retention(
     waits = harness.enqueue(template="CODE", parameters={"code": CODE})
     harness.connection.execute(f"UPDATE email_messages SET parameters = {parameters}".encode())
     manifests = load_sensitive_manifests(harness.connection, Templates([harness.folder]))
-    assert encrypt_or_remove_stored_secrets(harness.connection, manifests, keys("a")) == (0, 0)
+    encrypted, removed = encrypt_or_remove_stored_secrets(harness.connection, manifests, keys("a"))
+    assert encrypted == 0
+    assert removed == 0
     harness.deliver(waits)
     assert harness.connection.execute("SELECT status FROM email_messages").fetchall() == [("FAILED",)]
 

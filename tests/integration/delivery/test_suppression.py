@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
 import psycopg
@@ -78,10 +78,16 @@ def suppress(connection: Connection, *addresses: str, kind: SuppressionKind = Su
     add_suppressions(connection, addresses, kind=kind, by="ayse", reason=None)
 
 
-def fetch_state(connection: Connection, id_: UUID) -> tuple[str, str | None, dict[str, str]]:
+class EmailState(NamedTuple):
+    status: str
+    error_code: str | None
+    recipient_codes: dict[str, str]
+
+
+def fetch_state(connection: Connection, id_: UUID) -> EmailState:
     sql = "SELECT status, error_code, outcomes FROM email_messages WHERE id = %s"
     [(status, code, outcomes)] = connection.execute(sql, [id_]).fetchall()
-    return status, code, {address: outcome["code"] for address, outcome in (outcomes or {}).items()}
+    return EmailState(status, code, {address: outcome["code"] for address, outcome in (outcomes or {}).items()})
 
 
 def list_envelopes(sink: Sink) -> list[tuple[str, ...]]:
@@ -114,14 +120,15 @@ def test_email_without_recipients_fails_and_can_be_requeued(
 
     ids = [send(connection, worker, address) for address in addresses]
 
-    assert {fetch_state(connection, id_)[:2] for id_ in ids} == {("FAILED", "suppressed")}
+    assert {fetch_state(connection, id_).status for id_ in ids} == {"FAILED"}
+    assert {fetch_state(connection, id_).error_code for id_ in ids} == {"suppressed"}
     assert sink.connections == 0
     for table in ("outbox_holds", "outbox_provider_records"):
         assert connection.execute(f"SELECT * FROM {table}").fetchall() == []
     remove_suppressions(connection, addresses[:1], by="ayse", reason=None)
     assert transitions.requeue(connection, MAIL, ids[0], reason="removed")
     worker.deliver(ids[0])
-    assert fetch_state(connection, ids[0]) == ("SENT", None, {})
+    assert fetch_state(connection, ids[0]) == EmailState("SENT", None, {})
     assert list_envelopes(sink) == [(addresses[0],)]
 
 
@@ -138,7 +145,8 @@ def test_essential_template_ignores_only_complaints(
     ordinary = send(connection, worker, everyone)
     send(connection, worker, everyone, template="RESET")
 
-    assert fetch_state(connection, ordinary)[:2] == ("FAILED", "suppressed")
+    assert fetch_state(connection, ordinary).status == "FAILED"
+    assert fetch_state(connection, ordinary).error_code == "suppressed"
     assert list_envelopes(sink) == [("complaint@example.com",)]
 
 
@@ -159,7 +167,8 @@ def test_essential_argument_ignores_only_complaints_and_survives_redaction_and_r
     settings = load_settings(database_url=database_url)
     worker.deliver(resend_email(connection, id_, settings, idempotency_key="once", to=None, **audit).id)
 
-    assert fetch_state(connection, ordinary)[:2] == ("FAILED", "suppressed")
+    assert fetch_state(connection, ordinary).status == "FAILED"
+    assert fetch_state(connection, ordinary).error_code == "suppressed"
     assert list_envelopes(sink) == [("complaint@example.com",)] * 3
 
 
@@ -169,7 +178,7 @@ def test_retry_keeps_its_recipients_and_earlier_acceptances(
     worker = start_worker()
     suppress(connection, "ali@example.com")
     id_ = send(connection, worker, ["ali@example.com", "ayse@example.com", "deferred@example.com"])
-    assert fetch_state(connection, id_)[0] == "PENDING"
+    assert fetch_state(connection, id_).status == "PENDING"
     remove_suppressions(connection, ["ali@example.com"], by="ayse", reason=None)
     suppress(connection, "deferred@example.com")
 
@@ -177,7 +186,7 @@ def test_retry_keeps_its_recipients_and_earlier_acceptances(
     worker.deliver(id_)
 
     outcomes = {"ali@example.com": "suppressed", "ayse@example.com": "", "deferred@example.com": "suppressed"}
-    assert fetch_state(connection, id_) == ("SENT", "some_recipients_refused", outcomes)
+    assert fetch_state(connection, id_) == EmailState("SENT", "some_recipients_refused", outcomes)
     assert list_envelopes(sink) == [("ayse@example.com",)]
 
 
@@ -215,8 +224,8 @@ def test_retry_after_a_lost_response_repeats_the_request(
     status, error_code, outcomes = fetch_state(connection, id_)
     assert [address for address, code in outcomes.items() if code == "suppressed"] == ["ali@example.com"]
     # Brevo reports the repeated token, but not the earlier result.
-    expected = ("FAILED", "outcome_unknown") if name == "brevo" else ("SENT", "some_recipients_refused")
-    assert (status, error_code) == expected
+    assert status == ("FAILED" if name == "brevo" else "SENT")
+    assert error_code == ("outcome_unknown" if name == "brevo" else "some_recipients_refused")
 
 
 @pytest.mark.parametrize("change", ["token expired", "provider replaced", "requeued", "nobody left"])
@@ -242,7 +251,7 @@ def test_suppression_applies_to_a_retry_that_need_not_repeat_the_request(
 
     retries = [tuple(mail.recipients) for mail in resend.api.taken[1:]] + list_envelopes(sink)
     assert retries == ([] if change == "nobody left" else [("ayse@example.com",)])
-    assert fetch_state(connection, id_)[2]["dead@example.com"] == "suppressed"
+    assert fetch_state(connection, id_).recipient_codes["dead@example.com"] == "suppressed"
 
 
 def test_redirected_address_is_checked(connection: Connection, start_worker: WorkerFactory, sink: Sink) -> None:
@@ -254,7 +263,7 @@ def test_redirected_address_is_checked(connection: Connection, start_worker: Wor
     blocked = send(connection, worker, "ayse@example.com")
 
     assert list_envelopes(sink) == [("qa@example.org",)]
-    assert fetch_state(connection, blocked) == ("FAILED", "suppressed", {"qa@example.org": "suppressed"})
+    assert fetch_state(connection, blocked) == EmailState("FAILED", "suppressed", {"qa@example.org": "suppressed"})
 
 
 def test_email_waits_while_the_list_cannot_be_read(
@@ -263,12 +272,12 @@ def test_email_waits_while_the_list_cannot_be_read(
     worker = start_worker(redirect_to="qa@example.org")
     assert isinstance(worker.screen, SuppressionScreen)
     missing = make_conninfo(database_url, dbname="missing")
-    unreachable = Database(missing, Signals(), process="test", pool_size=1, timeout_seconds=1)
+    unreachable = Database(missing, Signals(), process="test", pool_size=1, timeout_seconds=0.05)
 
     with closing(unreachable):
         id_ = send(connection, replace(worker, screen=replace(worker.screen, database=unreachable)), "ayse@example.com")
 
-    assert fetch_state(connection, id_) == ("PENDING", "suppressions_unavailable", {})
+    assert fetch_state(connection, id_) == EmailState("PENDING", "suppressions_unavailable", {})
     assert connection.execute("SELECT attempt_count FROM email_messages").fetchall() == [(0,)]
     assert sink.connections == 0
 
@@ -328,8 +337,10 @@ def test_unknown_mailbox_emits_an_event_and_suppresses_the_next_email(
 
     first, second = (send(connection, worker, "refused@example.com") for _ in range(2))
 
-    assert fetch_state(connection, first)[:2] == ("FAILED", "recipients_refused")
-    assert fetch_state(connection, second)[:2] == ("FAILED", "suppressed")
+    assert fetch_state(connection, first).status == "FAILED"
+    assert fetch_state(connection, first).error_code == "recipients_refused"
+    assert fetch_state(connection, second).status == "FAILED"
+    assert fetch_state(connection, second).error_code == "suppressed"
     assert connection.execute("SELECT type FROM outbox_events").fetchall() == [("mail.bounced",)]
 
 
@@ -340,7 +351,7 @@ def test_acceptance_is_recorded_if_the_bounce_cannot_be(
 
     id_ = send(connection, start_worker(), ["refused@example.com", "ayse@example.com"])
 
-    assert fetch_state(connection, id_)[0] == "SENT"
+    assert fetch_state(connection, id_).status == "SENT"
     assert "bounce_not_recorded" in caplog.messages
 
 
@@ -351,4 +362,5 @@ def test_malformed_row_does_not_break_the_claim(connection: Connection, start_wo
 
     start_worker().deliver(id_)
 
-    assert fetch_state(connection, id_)[:2] == ("FAILED", "invalid_recipient")
+    assert fetch_state(connection, id_).status == "FAILED"
+    assert fetch_state(connection, id_).error_code == "invalid_recipient"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -162,10 +161,11 @@ def test_shutdown_stops_claiming_and_records_in_flight_results(harness: Delivery
     senders.wait_for_deliveries()
 
     rows = [harness.fetch_row(id_) for id_ in ids]
-    assert sorted((row["status"], row["claims"], row["published_at"] is None) for row in rows) == [
-        *[("PENDING", 0, True)] * 3,
-        *[("SENT", 1, False)] * 2,
-    ]
+    assert sorted(row["status"] for row in rows) == ["PENDING"] * 3 + ["SENT"] * 2
+    for row in rows:
+        is_sent = row["status"] == "SENT"
+        assert row["claims"] == int(is_sent)
+        assert (row["published_at"] is not None) is is_sent
 
 
 def test_concurrent_writes_share_statement(
@@ -187,7 +187,11 @@ def test_concurrent_writes_share_statement(
 
     watch("claim_messages")
     watch("mark_messages_sent")
+    gate = BlockingProvider(harness.provider)
     start(5).submit(harness.delivery, Priority.NORMAL, ids)
+    # Otherwise the first acceptance could join the group of the other claims.
+    wait_until(lambda: len(gate.asked) == 5)
+    gate.places.release(5)
 
     wait_until(lambda: harness.list_signal_names().count("Accepted") == 5)
     assert groups == {"claim_messages": [1, 4], "mark_messages_sent": [1, 4]}
@@ -269,18 +273,23 @@ def test_contended_message_is_sent_once(
     assert harness.list_signal_names().count("Withdrawn") == 1
 
 
-def test_acceptance_is_recorded_after_row_lock_is_released(harness: DeliveryHarness, database_url: str) -> None:
+def test_acceptance_is_recorded_after_row_lock_is_released(
+    harness: DeliveryHarness, database_url: str, until_blocked: Callable[[], None]
+) -> None:
     id_ = harness.enqueue()
     other = psycopg.connect(database_url)
     send = harness.provider.send
 
     def locking(mail: ComposedEmail, deadline: Deadline) -> Any:
         other.execute("SELECT FROM email_messages WHERE id = %s FOR UPDATE", [mail.id])
-        threading.Timer(0.3, other.close).start()
         return send(mail, deadline)
 
     harness.provider.send = locking
-    harness.deliver(id_)
+    with ThreadPoolExecutor(1) as executor:
+        with other:
+            delivered = executor.submit(harness.deliver, id_)
+            until_blocked()
+        delivered.result(60)
 
     assert harness.fetch_row(id_)["status"] == "SENT"
     assert harness.list_signal_names()[-1] == "Accepted"

@@ -23,12 +23,12 @@ from outbox_mail.outbox.deliver.rate_limiter import Lane, RateLimiter
 from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
 from outbox_mail.outbox.deliver.thread_pool import QUEUED_PER_THREAD
 from outbox_mail.testing.waiting import wait_until
+from tests.integration.delivery.conftest import RELEASED, SENT_AT_ONCE, UNCLAIMED, MessageState
 from tests.support.event_worker import Worker
 from tests.support.thread_pools import BlockingProvider, submit_batch, wait_for_summary
 
 DeliveryHarness = Any
 RARELY = 0.001
-SENT_AT_ONCE, UNCLAIMED = ("SENT", 0, 1), ("PENDING", 0, 0)
 RATE, ONE_AT_A_TIME = SendLimit(100), SendLimit(concurrency=1)
 TWO_PROVIDERS = ProviderRoutes(("first", "second"))
 
@@ -92,7 +92,10 @@ def test_line_at_a_limit_takes_neither_threads_nor_room_from_other_lines(harness
             "sent": [str(other)]
         }
 
-    assert sorted(harness.fetch_states(*slow)) == [*[UNCLAIMED] * (len(slow) - 1), ("SENDING", 0, 1)]
+    assert sorted(harness.fetch_states(*slow)) == [
+        *[UNCLAIMED] * (len(slow) - 1),
+        MessageState("SENDING", attempts=0, claims=1),
+    ]
     gate.places.release(len(slow))
     assert list(wait_for_summary(batch)) == ["sent"]
 
@@ -181,7 +184,7 @@ def test_freed_slot_wakes_its_line_without_polling(harness: DeliveryHarness, sta
     for batch in [submit_batch(pool, harness.delivery, id_) for id_ in ids]:
         wait_for_summary(batch)
 
-    assert {claims for *_, claims in harness.fetch_states(*ids)} == {1}
+    assert {state.claims for state in harness.fetch_states(*ids)} == {1}
 
 
 def test_line_is_not_forgotten_while_the_thread_that_watched_it_is_busy(
@@ -239,7 +242,7 @@ def test_claimed_message_never_goes_back_into_a_line(harness: DeliveryHarness, s
 
     wait_for_summary(submit_batch(start(1, max_wait_seconds=0), harness.delivery, *ids))
 
-    assert harness.fetch_states(*ids) == [SENT_AT_ONCE, ("PENDING", 0, 1)]
+    assert harness.fetch_states(*ids) == [SENT_AT_ONCE, RELEASED]
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from tests.support.proxy import Proxy
 @contextmanager
 def open_periodic_jobs(url: str) -> Iterator[PeriodicJobs]:
     """Yield the periodic jobs of a process whose delivery threads share one connection."""
-    settings = load_settings(database_url=url, database_pool_size=1, database_timeout_seconds=1)
+    settings = load_settings(database_url=url, database_pool_size=1, database_timeout_seconds=30)
     with closing(build_database(settings, Signals(), process="test")) as database:
         yield PeriodicJobs(settings, database, build_attachment_stores(settings), Signals(), lambda _seconds: False)
 

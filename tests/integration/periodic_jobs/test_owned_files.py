@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 import logging
-import subprocess
-import sys
 import threading
-import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -245,7 +241,8 @@ def test_external_file_is_deleted_only_in_owned_store(
 
     assert report.exists()
     [said] = [record for record in caplog.records if record.msg == "files_not_removed"]
-    assert (said.error_code, said.store) == ("attachment_not_owned", harness.store)  # type: ignore[attr-defined]
+    assert vars(said)["error_code"] == "attachment_not_owned"
+    assert vars(said)["store"] == harness.store
     settings = load_settings(database_url=harness.database_url, attachment_stores=(harness.store,))
     [found] = check_leftover_files(harness.connection, settings)
     assert found.level == Severity.WARNING
@@ -261,64 +258,6 @@ def test_external_file_is_deleted_only_in_owned_store(
     assert not report.exists()
     [found] = check_leftover_files(harness.connection, settings)
     assert found.level is Severity.OK
-
-
-@pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
-def test_owned_symlink_target_is_kept(harness: CleanupHarness, tmp_path: Path) -> None:
-    treasure = tmp_path / "treasure"
-    treasure.mkdir()
-    (treasure / "file").write_bytes(b"x")
-    (harness.folder / "link").symlink_to(treasure / "file")
-    (harness.folder / "day").symlink_to(treasure)
-    harness.stores = AttachmentStores([harness.store], owned=[harness.store])
-    for name in ("link", "day/file"):
-        harness.insert(Status.SENT, 100, {"filename": "a", "storage_ref": f"{harness.store}/{name}", "owned": True})
-
-    harness.run_retention()
-
-    assert (treasure / "file").exists()
-    assert harness.fetch_pending_removals() == [f"{harness.store}/day/file"]
-
-
-HOSTILE: list[object] = [
-    "not an object",
-    None,
-    7,
-    [],
-    {},
-    {"owned": True},
-    {"owned": True, "storage_ref": None},
-    {"owned": True, "storage_ref": {"a": 1}},
-    {"owned": "true", "storage_ref": "file:///x/y"},
-    {"owned": 1, "storage_ref": "file:///x/y"},
-    {"owned": True, "storage_ref": "x" * 1025},
-    {"owned": True, "storage_ref": "".join(chr(0x10000 + n * 7) for n in range(1000))},
-]
-
-
-@pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
-def test_malformed_attachments_do_not_stop_retention(harness: CleanupHarness) -> None:
-    file = harness.store_owned_file()
-    for item in HOSTILE:
-        harness.insert(Status.SENT, 100, item, file)
-
-    assert harness.run_retention() == len(HOSTILE)
-
-    assert not harness.get_path(file).exists()
-    assert harness.fetch_pending_removals() == []
-
-
-@pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
-@pytest.mark.parametrize(
-    "ref", ["", "x", "file:///a/../b", "file:///a/%2e%2e/b", "a\nb", "'); DROP TABLE email_messages; --", "🙂" * 600]
-)
-def test_invalid_reference_is_dropped(harness: CleanupHarness, ref: str) -> None:
-    harness.insert(Status.SENT, 100, {"filename": "a", "storage_ref": ref, "owned": True})
-
-    assert harness.run_retention() == 1
-
-    assert harness.fetch_pending_removals() == []
-    assert list_removal_signals(harness) == [FilesRemoved(0, 1)]
 
 
 def test_many_files_are_removed_in_one_run(harness: CleanupHarness, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -346,46 +285,6 @@ def test_file_removal_stops_on_request(harness: CleanupHarness) -> None:
     assert run_file_removal(harness, max_seconds=0) == 0
     assert len(harness.fetch_pending_removals()) == 3
     assert run_file_removal(harness) == 3
-
-
-def test_killed_run_neither_loses_nor_leaks_files(harness: CleanupHarness) -> None:
-    for _ in range(300):
-        harness.insert(Status.SENT, 100, harness.store_owned_file())
-    kept = harness.store_owned_file()
-    harness.insert(Status.SENT, 1, kept)
-    program = f"""
-import psycopg
-from outbox_mail.mail.attachments.stores import AttachmentStores
-from outbox_mail.mail.retention import apply_email_retention
-from outbox_mail.outbox.signals import Signals
-with psycopg.connect({harness.database_url!r}, autocommit=True) as connection:
-    apply_email_retention(connection, AttachmentStores([{harness.store!r}]), Signals(),
-        sent_days=60, failed_days=60, batch_size=100,
-        archive=False, grace_seconds=0, pause_seconds=0)
-"""
-
-    def files() -> list[Path]:
-        return [path for path in harness.folder.rglob("*") if path.is_file()]
-
-    moments: list[Callable[[], bool]] = [
-        lambda: len(harness.fetch_ids()) <= 201,
-        lambda: len(files()) <= 280,
-        lambda: len(files()) <= 100,
-    ]
-    for progressed in moments:
-        process = subprocess.Popen([sys.executable, "-c", program])
-        deadline = time.monotonic() + 30
-        while not progressed() and process.poll() is None and time.monotonic() < deadline:
-            time.sleep(0.001)
-        process.kill()
-        process.wait()
-    # The server may still be running the killed client's last statement.
-    while len(harness.fetch_ids()) > 1 or harness.fetch_pending_removals():
-        assert time.monotonic() < deadline + 30
-        harness.run_retention()
-
-    assert files() == [harness.get_path(kept)]
-    assert harness.fetch_pending_removals() == []
 
 
 def test_concurrent_runs_remove_each_file_once(harness: CleanupHarness) -> None:

@@ -19,7 +19,7 @@ HOUR = 1 / 24
 
 
 def reap(harness: CleanupHarness, **changes: Any) -> Reaped:
-    wanted: dict[str, Any] = {"lease_seconds": 60, "max_reaps": 3, "batch_size": 10}
+    wanted: dict[str, Any] = {"lease_seconds": 1800, "max_reaps": 3, "batch_size": 10}
     return run_reaper(harness.connection, MAIL, harness.signals, **wanted | changes)
 
 

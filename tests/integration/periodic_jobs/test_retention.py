@@ -89,14 +89,17 @@ def test_stopped_run_is_completed_by_next_run(harness: CleanupHarness) -> None:
 
 def test_a_batch_that_takes_too_long_is_halved(harness: CleanupHarness) -> None:
     harness.insert_many(Status.SENT, 40, days=70)
+    # A statement that deletes more than ten rows gets the error of a statement timeout.
     harness.connection.execute(
-        """CREATE FUNCTION dawdle() RETURNS trigger LANGUAGE plpgsql AS
-            $$ BEGIN PERFORM pg_sleep(0.05); RETURN old; END $$"""
+        """CREATE FUNCTION time_out() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            IF (SELECT count(*) FROM deleted) > 10 THEN RAISE query_canceled; END IF;
+            RETURN NULL;
+        END $$"""
     )
     harness.connection.execute(
-        "CREATE TRIGGER dawdle BEFORE DELETE ON email_messages FOR EACH ROW EXECUTE FUNCTION dawdle()"
+        """CREATE TRIGGER time_out AFTER DELETE ON email_messages REFERENCING OLD TABLE AS deleted
+            FOR EACH STATEMENT EXECUTE FUNCTION time_out()"""
     )
-    harness.connection.execute("SET statement_timeout = '1s'")
 
     assert harness.run_retention(batch_size=40) == 40
 
@@ -128,6 +131,7 @@ def test_archiving_moves_the_whole_row(harness: CleanupHarness) -> None:
     )
     columns = ", ".join(f'"{column.name}"' for column in email_messages.columns)
     before = harness.connection.execute(f"SELECT {columns} FROM email_messages".encode()).fetchall()
+    [(started_at,)] = harness.connection.execute("SELECT now()")
 
     assert harness.run_retention(archive=True) == 1
 
@@ -135,9 +139,8 @@ def test_archiving_moves_the_whole_row(harness: CleanupHarness) -> None:
     after = harness.connection.execute(f"SELECT {columns} FROM email_messages_archive".encode()).fetchall()
     assert after == before
     assert after[0][0] == id_
-    assert harness.connection.execute(
-        "SELECT archived_at > now() - interval '1 minute' FROM email_messages_archive"
-    ).fetchone() == (True,)
+    [(archived_at,)] = harness.connection.execute("SELECT archived_at FROM email_messages_archive")
+    assert archived_at >= started_at
     assert harness.emitted_signals == [Retained("SENT", 1, archived=True)]
 
 
@@ -161,7 +164,9 @@ def test_custom_columns_are_archived_unless_generated(harness: CleanupHarness) -
 
     assert harness.run_retention(archive=True) == 1
 
-    assert harness.connection.execute("SELECT shop, size > 0 FROM email_messages_archive").fetchall() == [("a", True)]
+    [(shop, size)] = harness.connection.execute("SELECT shop, size FROM email_messages_archive")
+    assert shop == "a"
+    assert size > 0
 
 
 def test_the_archive_has_every_column_of_the_outbox(harness: CleanupHarness) -> None:

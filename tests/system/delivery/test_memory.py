@@ -57,8 +57,8 @@ def test_memory_stays_within_documented_multiple_of_attachment_size(
             dispatch = replace(
                 harness.delivery.dispatch, providers={provider.name: provider}, routes=ProviderRoutes((provider.name,))
             )
-            harness.delivery = replace(harness.delivery, dispatch=dispatch, deadline_seconds=60.0)
-            harness.configure_channel(stores=AttachmentStores([store]), load_seconds=60.0)
+            harness.delivery = replace(harness.delivery, dispatch=dispatch)
+            harness.configure_channel(stores=AttachmentStores([store]))
             warm, large = (harness.enqueue(attachments=[each]) for each in (small, attachment))
             harness.deliver(warm)
             tracemalloc.start()

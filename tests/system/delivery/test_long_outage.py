@@ -80,7 +80,6 @@ def simulate_one_hour_outage(harness, count, recover):
 
 @pytest.mark.parametrize("count", [1, ROWS])
 @pytest.mark.parametrize("fault", SMTP.values(), ids=SMTP.keys())
-@pytest.mark.slow
 def test_smtp_outage_fails_no_email(harness, fault, count):
     fault.struck = 0
     with smtp_down(harness, fault) as recover:
@@ -91,7 +90,6 @@ def test_smtp_outage_fails_no_email(harness, fault, count):
 
 @pytest.mark.parametrize("count", [1, ROWS])
 @pytest.mark.parametrize("fault", HTTP.values(), ids=HTTP.keys())
-@pytest.mark.slow
 def test_api_outage_fails_no_email(harness, fault, count):
     with http_down(harness, fault) as recover:
         statuses = simulate_one_hour_outage(harness, count, recover)
