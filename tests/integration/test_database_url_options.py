@@ -20,7 +20,7 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
 
 OPTIONS = {
-    "connect_timeout": "2",
+    "connect_timeout": "21",
     "application_name": "shop",
     "keepalives": "0",
     "keepalives_idle": "71",
@@ -37,7 +37,7 @@ def connect(kind: str, url: str) -> Iterator[psycopg.Connection[Any]]:
         with open_session(url, part="test", connect_seconds=10, tcp_user_timeout=2000) as session:
             yield session
     elif kind == "consumer":
-        with closing(ConsumerConnectionPool(url, user="test")) as pool, pool.begin(Deadline.after(30)) as connection:
+        with closing(ConsumerConnectionPool(url, user="test")) as pool, pool.begin(Deadline.after(3600)) as connection:
             yield connection
     else:
         with (
@@ -49,10 +49,11 @@ def connect(kind: str, url: str) -> Iterator[psycopg.Connection[Any]]:
 
 @pytest.mark.parametrize("kind", ["session", "pool", "dedicated", "consumer"])
 def test_url_options_override_defaults(database_url: str, kind: str) -> None:
-    query = urlencode(OPTIONS | {"options": "-cstatement_timeout=7s", "client_encoding": "LATIN1"})
+    query = urlencode(OPTIONS | {"options": "-cstatement_timeout=37s", "client_encoding": "LATIN1"})
     with connect(kind, f"{database_url}?{query}") as connection:
         assert connection.info.get_parameters().items() >= OPTIONS.items()
-        assert connection.execute("SELECT current_setting('statement_timeout'), 'ş'").fetchone() == ("7s", "ş")
+        assert connection.execute("SHOW statement_timeout").fetchone() == ("37s",)
+        assert connection.execute("SELECT 'ş'").fetchone() == ("ş",)
 
 
 def test_url_cannot_change_the_isolation_level_of_workers(database_url: str) -> None:

@@ -2,164 +2,23 @@
 
 from __future__ import annotations
 
-import os
-import re
-import subprocess
-import sys
-from pathlib import Path
-from tempfile import TemporaryFile
 from typing import Any
 
 import psycopg
-import pytest
 from alembic import command
 from alembic.autogenerate import compare_metadata
 from alembic.runtime.migration import MigrationContext
 from sqlalchemy import Column, MetaData, Table, Text, Uuid, create_engine
 
-from outbox_mail import enqueue
-from outbox_mail.alembic import TABLES, combine_filters, include_name, include_object
-from outbox_mail.embedded import PostgresServer
+from outbox_mail.alembic import combine_filters, include_name, include_object
 from outbox_mail.operations.migrate import _build_alembic_config, _open_transaction
-from outbox_mail.testing.command import CommandRunner
-from outbox_mail.testing.fork_server import start_python
-from tests.docs.guides import read_section
 from tests.handles import driver_url
-
-MODELS = """
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
-
-class Base(DeclarativeBase):
-    pass
-
-class Order(Base):
-    __tablename__ = "orders"
-    id: Mapped[int] = mapped_column(primary_key=True)
-"""
-FLASK = """
-from flask import Flask
-from flask_migrate import Migrate
-from flask_sqlalchemy import SQLAlchemy
-from models import Base
-
-app = Flask(__name__)
-app.config["SQLALCHEMY_DATABASE_URI"] = "{url}"
-Migrate(app, SQLAlchemy(app, model_class=Base))
-"""
-
-
-class Project:
-    """An application with its own tables and Alembic environment."""
-
-    def __init__(self, folder: Path, *alembic: str, autogenerate: tuple[str, ...]) -> None:
-        self._folder, self._alembic, self._autogenerate = folder, alembic, autogenerate
-        self.env = folder / "migrations/env.py"
-
-    def __call__(self, *arguments: str) -> str:
-        """Run an Alembic command in the project."""
-        with TemporaryFile() as said:
-            process = start_python(
-                "-m", *self._alembic, *arguments, files=(said, said, said), environ=os.environ, folder=self._folder
-            )
-            code = process.wait(60)
-            said.seek(0)
-            text = said.read().decode()
-        assert code == 0, text
-        return text
-
-    def autogenerate(self) -> str:
-        """Autogenerate a revision and return its source."""
-        self(*self._autogenerate)
-        (revision,) = self._folder.glob("migrations/versions/*.py")
-        return revision.read_text()
-
-
-def with_alembic(folder: Path, url: str) -> Project:
-    project = Project(folder, "alembic", autogenerate=("revision", "--autogenerate"))
-    project("init", "migrations")
-    settings = folder / "alembic.ini"
-    settings.write_text(re.sub("(?m)^sqlalchemy.url = .*", f"sqlalchemy.url = {url}", settings.read_text()))
-    models = "from models import Base\ntarget_metadata = Base.metadata"
-    project.env.write_text(project.env.read_text().replace("target_metadata = None", models))
-    return project
-
-
-def with_flask_migrate(folder: Path, url: str) -> Project:
-    (folder / "shop.py").write_text(FLASK.format(url=url))
-    project = Project(folder, "flask", "--app", "shop", "db", autogenerate=("migrate",))
-    project("init")
-    return project
-
-
-@pytest.fixture(params=[with_alembic, with_flask_migrate])
-def project(request: pytest.FixtureRequest, database_url: str, tmp_path: Path, monkeypatch: Any) -> Project:
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "models.py").write_text(MODELS)
-    made: Project = request.param(tmp_path, driver_url(database_url, "psycopg"))
-    return made
-
-
-def test_migrate_advice_stops_autogenerate_from_dropping_outbox(
-    project: Project, database_url: str, connection: psycopg.Connection[Any]
-) -> None:
-    enqueue(connection, to="ayse@example.com", template="HELLO")
-    migrate = CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url)
-    page = read_section("use-your-own-alembic", "Exclude the outbox from autogenerate")
-
-    imported, configured = migrate("migrate").out.splitlines()[-2:]
-    (argument,) = re.findall(r"context.configure\(\.\.\., (.*)\)", configured)
-    env = project.env.read_text().replace("connection=connection,", f"connection=connection, {argument},")
-    # Python reads the file in its declared encoding.
-    latin = "iso-8859-9"
-    project.env.write_text(f"# coding: {latin}\n# Sipariş\n{imported.strip()}\n{env}", encoding=latin)
-    assert f"{imported.strip()}\n" in page
-    assert f" {argument},\n" in page
-    revision = project.autogenerate()
-    project("upgrade", "head")
-
-    assert "op.create_table('orders'" in revision
-    assert [table for table in TABLES if table in revision] == []
-    assert connection.execute("SELECT status FROM email_messages").fetchall() == [("PENDING",)]
-    assert migrate("migrate").out == "No migrations to apply.\n"
-
-
-def test_application_revisions_create_and_upgrade_outbox(
-    postgres: PostgresServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Follow the instructions from the documentation and ``migrate --check``."""
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "models.py").write_text(MODELS)
-    postgres.create_database("own_revisions")
-    url = postgres.get_database_url("own_revisions")
-    project, outbox_mail = (
-        with_alembic(tmp_path, driver_url(url, "psycopg")),
-        CommandRunner(OUTBOX_MAIL_DATABASE_URL=url),
-    )
-    section = read_section("use-your-own-alembic", "Create the tables in your revisions")
-    [code] = re.findall(r"```python\n(.*?)```", section, re.DOTALL)
-
-    project("revision", "--rev-id", "first")
-    with next(tmp_path.glob("migrations/versions/first*")).open("a") as revision:
-        revision.write(code.replace('"0012"', '"0003"'))
-    project("upgrade", "head")
-    told = outbox_mail("migrate", "--check")
-    ran = outbox_mail("migrate")
-    (call,) = re.findall(r"outbox_mail\.alembic\.upgrade\(.*\)", told.out)
-    project("revision", "--rev-id", "second")
-    with next(tmp_path.glob("migrations/versions/second*")).open("a") as revision:
-        revision.write(code.replace('outbox_mail.alembic.upgrade("0012")', call))
-    project("upgrade", "head")
-
-    assert told.code == 1
-    assert call in ran.out
-    assert call == 'outbox_mail.alembic.upgrade("0012", since="0003")'
-    assert outbox_mail("migrate", "--check").code == 0
-    assert outbox_mail("status").code == 0
+from tests.support.commands import InProcessRunner
 
 
 def test_migrate_advises_once_when_only_database_reveals_alembic(database_url: str) -> None:
     """In production, ``migrate`` runs on every release."""
-    migrate = CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url)
+    migrate = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url)
     with _open_transaction(database_url) as connection:
         connection.exec_driver_sql("CREATE TABLE alembic_version (version_num text)")
         command.downgrade(_build_alembic_config(connection), "0003")
@@ -189,17 +48,6 @@ def test_application_filter_is_also_applied(connection: psycopg.Connection[Any],
 
     assert kind == "remove_table"
     assert table.name == "email_preferences"
-
-
-def test_integration_requires_only_alembic() -> None:
-    """The filter does not even require Alembic."""
-    code = """
-import sys, outbox_mail.alembic
-assert "alembic" not in sys.modules
-import outbox_mail.operations.schema.revisions
-assert not {"psycopg", "pydantic", "typer"} & set(sys.modules)"""
-
-    subprocess.run([sys.executable, "-c", code], check=True)
 
 
 def differences(url: str, models: MetaData, **options: Any) -> list[Any]:

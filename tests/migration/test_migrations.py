@@ -18,6 +18,7 @@ from outbox_mail.embedded import PostgresServer
 from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.events.tables import metadata as events
 from outbox_mail.mail.tables import metadata as mail
+from tests.migration.head_revision import read_head_revision
 
 NAME = "migration_test"
 EACH = (mail, events, inbox_metadata)
@@ -100,7 +101,7 @@ def test_application_revisions_create_the_same_tables(engine: sa.Engine, root: P
         options = {"target_metadata": named, "as_sql": as_sql, "output_buffer": output}
         with Operations.context(MigrationContext.configure(connection, opts=options)) as operations:
             upgrade("0003")
-            upgrade("0012", since="0003")
+            upgrade(read_head_revision(), since="0003")
             theirs = operations.create_table("orders", sa.Column("id", sa.Integer, primary_key=True))
         connection.exec_driver_sql(output.getvalue() or "SELECT")
         connection.exec_driver_sql("DROP TABLE orders")
@@ -116,7 +117,7 @@ def test_application_revisions_support_another_schema(engine: sa.Engine, as_sql:
         options = {"as_sql": as_sql, "output_buffer": output}
         with Operations.context(MigrationContext.configure(connection, opts=options)) as operations:
             upgrade("0003", schema="mail")
-            upgrade("0012", schema="mail", since="0003")
+            upgrade(read_head_revision(), schema="mail", since="0003")
             operations.create_table("orders", sa.Column("id", sa.Integer))
         connection.exec_driver_sql(output.getvalue() or "SELECT")
 

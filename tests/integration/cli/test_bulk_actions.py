@@ -5,45 +5,26 @@ from __future__ import annotations
 import csv
 import io
 import json
-import os
-import pty
-import signal
-import subprocess
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
-from uuid import UUID, uuid4
+from uuid import uuid4
 from zoneinfo import ZoneInfo
 
 import psycopg
 import pytest
-from psycopg.sql import SQL
+import time_machine
 
 from outbox_mail.cli.app import app
 from outbox_mail.outbox.db import connections
 from outbox_mail.outbox.db.connections import TimeoutConnection
-from outbox_mail.testing.command import COMMAND, CommandRunner
-from outbox_mail.testing.waiting import wait_until
-from tests.support.emails import insert_emails
+from tests.integration.cli.stored_emails import count_by_status, insert_failed
+from tests.support.commands import InProcessRunner
 
 Connection = psycopg.Connection[Any]
 
 
-def insert_failed(
-    connection: Connection, number: int, code: str = "parameter_missing", template: str = "ORDER"
-) -> list[UUID]:
-    """Insert FAILED messages and return their ids, oldest first."""
-    moment = SQL("now() + make_interval(secs => n - 1)")
-    columns = {"to": ["ayse@example.com"], "template": template, "error_code": code, "error_message": "x"}
-    return insert_emails(connection, number, "FAILED", since=moment, created_at=moment, **columns)
-
-
-def count_by_status(connection: Connection, status: str) -> int:
-    [(found,)] = connection.execute("SELECT count(*) FROM email_messages WHERE status = %s", [status]).fetchall()
-    return int(found)
-
-
-def test_dry_run_reports_without_changes(run: CommandRunner, connection: Connection) -> None:
+def test_dry_run_reports_without_changes(run: InProcessRunner, connection: Connection) -> None:
     oldest = insert_failed(connection, 3)[0]
     insert_failed(connection, 2, code="smtp_550")
     insert_failed(connection, 1, template="OTHER")
@@ -70,7 +51,7 @@ def test_dry_run_reports_without_changes(run: CommandRunner, connection: Connect
     assert run("history").out == "No audit log entry matches.\n"
 
 
-def test_time_filter_excludes_earlier_failures(run: CommandRunner, connection: Connection) -> None:
+def test_time_filter_excludes_earlier_failures(run: InProcessRunner, connection: Connection) -> None:
     older, newer = insert_failed(connection, 2)
     connection.execute("UPDATE email_messages SET failed_at = now() - interval '3 hours' WHERE id = %s", [older])
 
@@ -79,52 +60,7 @@ def test_time_filter_excludes_earlier_failures(run: CommandRunner, connection: C
     assert done["done"] == [str(newer)]
 
 
-def test_interactive_bulk_action_shows_progress_and_can_be_interrupted(
-    run: CommandRunner, connection: Connection
-) -> None:
-    insert_failed(connection, 500)
-    leader, follower = pty.openpty()
-    process = subprocess.Popen(
-        [COMMAND, "requeue", "--template", "ORDER", "--reason", "fixed", "--rate", "10"],
-        stdin=follower,
-        stdout=follower,
-        stderr=follower,
-        env=run.build_environment(TERM="xterm-256color", COLUMNS="100"),
-    )
-    os.close(follower)
-    try:
-        assert "requeue 100 messages, the oldest of 500 (see --limit)? [y/N]" in read_terminal(leader, until_="[y/N]")
-        os.write(leader, b"y\n")
-        wait_until(lambda: count_by_status(connection, "PENDING") >= 2)
-        process.send_signal(signal.SIGINT)
-        written = read_terminal(leader)
-    finally:
-        process.kill()
-        code = process.wait(30)
-
-    done = count_by_status(connection, "PENDING")
-    assert "/100" in written
-    assert f"{done} messages requeued." in written
-    assert f"stopped early, with {100 - done} messages left unchanged" in written
-    assert code == 1
-    assert 2 <= done < 100
-    [entry] = run("history", "--json").json["entries"]
-    assert entry["messages"] == done
-    assert len(entry["message_ids"]) == done
-    assert entry["about"] == {"template": "ORDER"}
-
-
-def read_terminal(leader: int, until_: str = "\0") -> str:
-    written = b""
-    while until_.encode() not in written:
-        try:
-            written += os.read(leader, 65536)
-        except OSError:
-            break
-    return written.decode()
-
-
-def test_audit_log_outlives_cancelled_email(run: CommandRunner, connection: Connection) -> None:
+def test_audit_log_outlives_cancelled_email(run: InProcessRunner, connection: Connection) -> None:
     [id_] = insert_failed(connection, 1)
     run("discard", str(id_), "--reason", "sent by hand")
     assert "sent by hand" in run("show", str(id_)).out
@@ -144,7 +80,7 @@ def test_audit_log_outlives_cancelled_email(run: CommandRunner, connection: Conn
     assert "request 12" in run("history", "--message", str(id_), "--by", "fatma", "--since", "1h").out
 
 
-def test_audit_log_exports_csv_and_json(run: CommandRunner) -> None:
+def test_audit_log_exports_csv_and_json(run: InProcessRunner) -> None:
     for reason in ("wrong price, again", 'a "quote"', '=HYPERLINK("x")'):
         run("pause", "all", "--reason", reason)
         run("resume", "all")
@@ -160,7 +96,7 @@ def test_audit_log_exports_csv_and_json(run: CommandRunner) -> None:
     assert json.loads(rows[1]["about"]) == lines[1]["about"] == {"scope": "all", "value": ""}
 
 
-def test_audit_log_csv_has_no_formulas_when_split_at_semicolons(run: CommandRunner) -> None:
+def test_audit_log_csv_has_no_formulas_when_split_at_semicolons(run: InProcessRunner) -> None:
     """Excel splits at semicolons in the locales that write a decimal comma."""
     run("pause", "template", "a;=1+1;b", "--reason", 'x;=2+2;"+3\n@SUM(1); fine', "--by", "y;-4")
 
@@ -174,7 +110,7 @@ def test_audit_log_csv_has_no_formulas_when_split_at_semicolons(run: CommandRunn
 
 
 def test_pausing_unknown_target_warns_and_creates_hold(
-    run: CommandRunner, connection: Connection, tmp_path: Path
+    run: InProcessRunner, connection: Connection, tmp_path: Path
 ) -> None:
     (tmp_path / "ORDER_CONFIRMED").mkdir()
     (tmp_path / "ORDER_CONFIRMED/subject.txt").write_text("Order")
@@ -184,11 +120,9 @@ def test_pausing_unknown_target_warns_and_creates_hold(
     def pause_and_get_output(scope: str, value: str) -> str:
         return run("pause", scope, value, "--reason", "r", **settings).err
 
-    assert (
-        pause_and_get_output("template", "ORDER_CONFIRMED"),
-        pause_and_get_output("provider", "smtp"),
-        pause_and_get_output("template", "ELSEWHERE"),
-    ) == ("",) * 3
+    assert pause_and_get_output("template", "ORDER_CONFIRMED") == ""
+    assert pause_and_get_output("provider", "smtp") == ""
+    assert pause_and_get_output("template", "ELSEWHERE") == ""
     assert "does not match any known name. Did you mean ORDER_CONFIRMED?" in pause_and_get_output(
         "template", "ORDER_CONFRIMED"
     )
@@ -200,7 +134,9 @@ def test_pausing_unknown_target_warns_and_creates_hold(
 
 
 @pytest.mark.parametrize("command", [("list",), ("requeue", "--reason", "r", "--dry-run"), ("cancel", "--reason", "r")])
-def test_unknown_filter_value_is_reported(run: CommandRunner, connection: Connection, command: tuple[str, ...]) -> None:
+def test_unknown_filter_value_is_reported(
+    run: InProcessRunner, connection: Connection, command: tuple[str, ...]
+) -> None:
     insert_failed(connection, 1, template="ORDER_SHIPPED")
 
     told = run(*command, "--template", "order_shiped", "--json")
@@ -214,7 +150,7 @@ def test_unknown_filter_value_is_reported(run: CommandRunner, connection: Connec
     assert run(*command, "--template", "ORDER_SHIPPED", "--until", "1d").err == ""
 
 
-def test_a_hold_is_changed_in_place(run: CommandRunner) -> None:
+def test_a_hold_is_changed_in_place(run: InProcessRunner) -> None:
     first = run("pause", "all", "--reason", "r", "--until", "1h", "--json").json
     assert "--change" in run("pause", "all", "--reason", "r2").err
 
@@ -226,12 +162,12 @@ def test_a_hold_is_changed_in_place(run: CommandRunner) -> None:
     assert run("pause", "tag", "x", "--change", "--reason", "r2").code == 1
 
     planned = run("pause", "tag", "x", "--from", "1d", "--until", "2h", "--reason", "r", "--json").json
-    ends = (datetime.fromisoformat(planned["until"]) + timedelta(minutes=30)).astimezone()
-    later = run("pause", "tag", "x", "--change", "--until", f"{ends:%H:%M}", "--reason", "r", "--json").json
+    ends = (datetime.fromisoformat(planned["until"]) + timedelta(minutes=30)).astimezone(UTC)
+    later = run("pause", "tag", "x", "--change", "--until", f"{ends:%H:%M}", "--reason", "r", "--json", TZ="UTC").json
     assert datetime.fromisoformat(later["until"]) == ends.replace(second=0, microsecond=0)
 
 
-def test_unknown_audit_filter_gets_a_suggestion(run: CommandRunner) -> None:
+def test_unknown_audit_filter_gets_a_suggestion(run: InProcessRunner) -> None:
     run("pause", "all", "--reason", "r")
     assert run("history", "--action", "paused").err == (
         "outbox-mail: no recent audit log entry matches 'paused'. Did you mean pause?\n"
@@ -240,14 +176,14 @@ def test_unknown_audit_filter_gets_a_suggestion(run: CommandRunner) -> None:
     assert run("history", "--action", "pause", "--by", "ayse").err == ""
 
 
-def test_expired_pause_is_shown_as_ended(run: CommandRunner, connection: Connection) -> None:
+def test_expired_pause_is_shown_as_ended(run: InProcessRunner, connection: Connection) -> None:
     run("pause", "all", "--until", "1h", "--reason", "r")
     assert "over" not in run("status").out
     connection.execute("UPDATE outbox_holds SET until = now()")
     assert ": over" in run("status", COLUMNS="200").out
 
 
-def test_day_long_maintenance_reports_its_duration(run: CommandRunner) -> None:
+def test_day_long_maintenance_reports_its_duration(run: InProcessRunner) -> None:
     # Resuming cancels a schedule only while none of its windows is active.
     day = datetime.now(UTC) + timedelta(days=3)
     slip = run("pause", "all", "--repeat", f"{day:%a} 23:00-22:00 Europe/Istanbul", "--reason", "r")
@@ -258,7 +194,7 @@ def test_day_long_maintenance_reports_its_duration(run: CommandRunner) -> None:
     assert "lasts" not in short.out
 
 
-def test_scheduled_holds_are_listed_and_cancelled_individually(run: CommandRunner) -> None:
+def test_scheduled_holds_are_listed_and_cancelled_individually(run: InProcessRunner) -> None:
     erp = ("destination", "erp")
     for day in ("24", "25", "26"):
         run("pause", *erp, "--from", f"2199-12-{day} 22:00", "--until", "1h", "--reason", "new disks")
@@ -279,21 +215,23 @@ def test_scheduled_holds_are_listed_and_cancelled_individually(run: CommandRunne
 
 
 @pytest.mark.parametrize(("zone", "name"), [("Europe/Istanbul", "+03 (UTC+03:00)"), ("UTC", "UTC")])
-def test_time_of_day_means_next_local_occurrence(run: CommandRunner, zone: str, name: str) -> None:
+def test_time_of_day_means_next_local_occurrence(run: InProcessRunner, zone: str, name: str) -> None:
     typed = ("pause", "all", "--from", "22:00", "--until", "1:30:00", "--reason", "r")
 
-    shown = run(*typed, TZ=zone).out
-    run("resume", "all")
-    made = run(*typed, "--json", TZ=zone).json
+    # The date is in the database's future, so none of the windows has begun.
+    with time_machine.travel(datetime(2199, 12, 24, 12, tzinfo=UTC).timestamp()):
+        shown = run(*typed, TZ=zone).out
+        run("resume", "all")
+        made = run(*typed, "--json", TZ=zone).json
+        run("resume", "all")
+        until_next_day = run(*typed[:5], "21:00", "--reason", "r", TZ=zone).out
 
     starts, ends = (datetime.fromisoformat(made[key]) for key in ("starts_at", "until"))
     assert ends - starts == timedelta(hours=3.5)
-    assert timedelta(0) < starts - datetime.fromisoformat(made["created_at"]) <= timedelta(days=1)
-    assert f"{starts:%H:%M}" == ("19:00" if zone == "Europe/Istanbul" else "22:00")
+    assert starts == datetime(2199, 12, 24, 22, tzinfo=ZoneInfo(zone))
     assert f"{name}." in shown
     assert "next day" not in shown
-    run("resume", "all")
-    assert "21:00 is on the next day" in run(*typed[:5], "21:00", "--reason", "r", TZ=zone).out
+    assert "21:00 is on the next day" in until_next_day
     dated = run("list", "--since", "2026-07-01 09:30", TZ=zone).err
     assert dated == (
         ""

@@ -19,7 +19,7 @@ from outbox_mail.operations.status.providers import describe_providers
 from outbox_mail.outbox.process_registry import PROVIDERS, record_heartbeat
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.command import CommandRunner
+from tests.support.commands import InProcessRunner
 from tests.support.doctor_checks import run_database_checks
 from tests.support.emails import insert_email
 from tests.support.event_routes import configure, emit_and_route, set_workers
@@ -28,13 +28,13 @@ Connection = psycopg.Connection[Any]
 
 
 @pytest.fixture
-def run(database_url: str, connection: Connection) -> CommandRunner:
+def run(database_url: str, connection: Connection) -> InProcessRunner:
     """The CLI of a healthy installation, in which one event waits for each of two destinations."""
     set_workers(connection, configure("erp") | configure("crm"))
     emit_and_route(connection)
     for kind in ("relay", "beat"):
         record_heartbeat(connection, kind, "idle", started=True)
-    return CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
+    return InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
 
 
 def assess(connection: Connection) -> HealthSummary:
@@ -48,7 +48,7 @@ def parse_command(text: str) -> list[str]:
 
 @pytest.mark.parametrize(("group", "noun", "other"), [([], "email", "event"), (["events"], "event", "email")])
 def test_pausing_all_names_its_channel_and_the_command_for_the_other(
-    run: CommandRunner, connection: Connection, group: list[str], noun: str, other: str
+    run: InProcessRunner, connection: Connection, group: list[str], noun: str, other: str
 ) -> None:
     paused = run(*group, "pause", "all", "--reason", "incident").out
 
@@ -80,7 +80,7 @@ def test_pausing_all_names_its_channel_and_the_command_for_the_other(
     ],
 )
 def test_every_event_pause_is_reported_with_the_command_that_ends_it(
-    run: CommandRunner, connection: Connection, scope: str, value: str, target: str
+    run: InProcessRunner, connection: Connection, scope: str, value: str, target: str
 ) -> None:
     pause(connection, scope, value, by="ayse", reason="incident", outbox=EVENTS)
 
@@ -124,7 +124,7 @@ def test_provider_is_not_available_while_all_email_is_paused(connection: Connect
 
 @pytest.mark.parametrize("left", [["crm"], []], ids=["one of two", "the last"])
 def test_status_gives_the_advice_of_doctor_for_a_removed_destination(
-    run: CommandRunner, connection: Connection, database_url: str, redis_url: str, left: list[str]
+    run: InProcessRunner, connection: Connection, database_url: str, redis_url: str, left: list[str]
 ) -> None:
     set_workers(connection, {name: configure(name)[name] for name in left})
 
@@ -148,6 +148,6 @@ def test_email_is_not_healthy_if_workers_deliver_only_events(connection: Connect
     assert assess(connection).ok
 
 
-def test_status_names_the_channel_that_it_counts(run: CommandRunner) -> None:
+def test_status_names_the_channel_that_it_counts(run: InProcessRunner) -> None:
     assert re.search(r"status\W+emails\W+PENDING\W+0", run("status").out)
     assert re.search(r"status\W+deliveries\W+PENDING\W+2", run("events", "status").out)

@@ -17,8 +17,8 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import AttemptFailure
-from outbox_mail.testing.command import CommandRunner
 from tests.circuits import open_circuit
+from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_email
 
 Connection = psycopg.Connection[Any]
@@ -48,7 +48,7 @@ def fetch_status(connection: Connection, id_: UUID) -> tuple[str, str | None, st
     return found  # type: ignore[no-any-return]
 
 
-def test_status_prints_counts_as_text_and_json(run: CommandRunner, failed_id: UUID, connection: Connection) -> None:
+def test_status_prints_counts_as_text_and_json(run: InProcessRunner, failed_id: UUID, connection: Connection) -> None:
     insert_message(connection)
     record_heartbeat(connection, "relay", "idle", started=True)
 
@@ -81,7 +81,7 @@ def test_status_prints_counts_as_text_and_json(run: CommandRunner, failed_id: UU
     assert told.json["failed_by_code"] == {"smtp_550": 1}
 
 
-def test_list_filters_by_status_and_paginates(run: CommandRunner, connection: Connection) -> None:
+def test_list_filters_by_status_and_paginates(run: InProcessRunner, connection: Connection) -> None:
     made = {str(insert_message(connection)) for _ in range(5)}
     found: set[str] = set()
     after: list[str] = []
@@ -104,7 +104,7 @@ def test_list_filters_by_status_and_paginates(run: CommandRunner, connection: Co
         assert all(id_ in several.out for id_ in made)
 
 
-def test_show_lists_the_latest_attempts(run: CommandRunner, failed_id: UUID, connection: Connection) -> None:
+def test_show_lists_the_latest_attempts(run: InProcessRunner, failed_id: UUID, connection: Connection) -> None:
     connection.execute(
         """INSERT INTO email_attempts (message_id, claim, error_class, error_code, error_message)
             SELECT %s, 1, 'transient', 'code_' || n, 'later' FROM generate_series(101, 112) n""",
@@ -118,24 +118,25 @@ def test_show_lists_the_latest_attempts(run: CommandRunner, failed_id: UUID, con
     assert "earlier attempts omitted; use --json" in listed
 
 
-def test_show_hides_parameters_by_default(run: CommandRunner, failed_id: UUID, tmp_path: Path) -> None:
+def test_show_hides_parameters_by_default(run: InProcessRunner, failed_id: UUID, tmp_path: Path) -> None:
     (tmp_path / "ORDER").mkdir()
     (tmp_path / "ORDER/subject.txt").write_text("Your order")
     seen = {"OUTBOX_MAIL_TEMPLATES": str(tmp_path)}
 
-    assert "1234" not in run("show", f" {failed_id} ", **seen).out
-    assert "1234" in run("show", str(failed_id), "--parameters", **seen).out
+    # An id encodes the time, so it can contain any digits.
+    assert "1234" not in run("show", f" {failed_id} ", **seen).out.replace(str(failed_id), "")
+    assert "1234" in run("show", str(failed_id), "--parameters", **seen).out.replace(str(failed_id), "")
     assert run("show", str(failed_id), "--json", **seen).json["parameters"] == {"code": "(hidden)"}
     assert run("show", str(failed_id), "--json", "--parameters", **seen).json["parameters"] == {"code": "1234"}
     # Without the template, any parameter could be sensitive.
     assert run("show", str(failed_id), "--json", "--parameters").json["parameters"] == {"code": "(hidden)"}
 
 
-def test_prerendered_content_is_never_shown(run: CommandRunner, connection: Connection, tmp_path: Path) -> None:
-    parameters = {"subject": "Reset", "content": "Content-Type: text/plain\n\nhttps://example.com/reset/1234"}
+def test_prerendered_content_is_never_shown(run: InProcessRunner, connection: Connection, tmp_path: Path) -> None:
+    parameters = {"subject": "Reset", "content": "Content-Type: text/plain\n\nhttps://example.com/reset/s3cret"}
     composed = enqueue(connection, to="ayse@example.com", template=PRERENDERED, parameters=parameters)
 
-    assert "1234" not in run("show", str(composed), "--parameters").out
+    assert "s3cret" not in run("show", str(composed), "--parameters").out
     assert "pre-rendered" in run("preview", str(composed), OUTBOX_MAIL_TEMPLATES=str(tmp_path)).err
 
 
@@ -149,7 +150,7 @@ def test_prerendered_content_is_never_shown(run: CommandRunner, connection: Conn
     ],
 )
 def test_show_hides_sensitive_parameters_under_every_name(
-    run: CommandRunner, failed_id: UUID, tmp_path: Path, manifest: str, shown: str
+    run: InProcessRunner, failed_id: UUID, tmp_path: Path, manifest: str, shown: str
 ) -> None:
     (tmp_path / "ORDER").mkdir()
     (tmp_path / "ORDER" / "template.toml").write_text(manifest)
@@ -159,7 +160,7 @@ def test_show_hides_sensitive_parameters_under_every_name(
     assert told.json["parameters"] == {"code": shown}
 
 
-def test_requeue_records_actor_and_reason(run: CommandRunner, failed_id: UUID, connection: Connection) -> None:
+def test_requeue_records_actor_and_reason(run: InProcessRunner, failed_id: UUID, connection: Connection) -> None:
     done = run("requeue", str(failed_id), "--reason", "mailbox is back")
 
     assert done.code == 0
@@ -170,7 +171,7 @@ def test_requeue_records_actor_and_reason(run: CommandRunner, failed_id: UUID, c
     assert "PENDING" in again.err
 
 
-def test_partial_success_reports_skipped_ids(run: CommandRunner, failed_id: UUID) -> None:
+def test_partial_success_reports_skipped_ids(run: InProcessRunner, failed_id: UUID) -> None:
     nobody = uuid4()
     done = run("requeue", str(nobody), str(failed_id), "--reason", "r", "--json")
 
@@ -179,7 +180,7 @@ def test_partial_success_reports_skipped_ids(run: CommandRunner, failed_id: UUID
     assert [entry["id"] for entry in done.json["refused"]] == [str(nobody)]
 
 
-def test_bulk_action_requires_confirmation(run: CommandRunner, connection: Connection, failed_id: UUID) -> None:
+def test_bulk_action_requires_confirmation(run: InProcessRunner, connection: Connection, failed_id: UUID) -> None:
     refused = run("requeue", "--template", "ORDER", "--reason", "r")
     assert refused.code == 2
     assert "--yes" in refused.err
@@ -188,7 +189,7 @@ def test_bulk_action_requires_confirmation(run: CommandRunner, connection: Conne
     assert run("requeue", "--template", "ORDER", "--reason", "r", "--yes", "--json").json["done"] == [str(failed_id)]
 
 
-def test_bulk_action_reports_remaining_messages(run: CommandRunner, connection: Connection) -> None:
+def test_bulk_action_reports_remaining_messages(run: InProcessRunner, connection: Connection) -> None:
     for _ in range(3):
         insert_message(connection)
     connection.execute("UPDATE email_messages SET error_code = 'smtp_451'")
@@ -200,7 +201,7 @@ def test_bulk_action_reports_remaining_messages(run: CommandRunner, connection: 
     assert connection.execute("SELECT count(*) FROM email_messages WHERE status = 'PENDING'").fetchone() == (1,)
 
 
-def test_cancel_and_discard_report_result(run: CommandRunner, connection: Connection, failed_id: UUID) -> None:
+def test_cancel_and_discard_report_result(run: InProcessRunner, connection: Connection, failed_id: UUID) -> None:
     pending = insert_message(connection)
 
     assert run("cancel", str(pending), "--reason", "withdrawn").code == 0
@@ -210,7 +211,7 @@ def test_cancel_and_discard_report_result(run: CommandRunner, connection: Connec
     assert fetch_status(connection, failed_id)[1] == "discarded"
 
 
-def test_erase_removes_finished_and_reports_unfinished_messages(run: CommandRunner, connection: Connection) -> None:
+def test_erase_removes_finished_and_reports_unfinished_messages(run: InProcessRunner, connection: Connection) -> None:
     sent = insert_message(connection, "SENT", "claims = 1, sent_at = now()")
     pending = insert_message(connection)
     other = insert_message(connection, "SENT", "claims = 1, sent_at = now()", to="mehmet@example.com")
@@ -229,7 +230,7 @@ def test_erase_removes_finished_and_reports_unfinished_messages(run: CommandRunn
 
 @pytest.mark.parametrize("command", ["list", "erase --yes", *(f"{act} --yes --reason x" for act in ACTIONS)])
 def test_pasted_address_is_matched_or_rejected_with_reason(
-    run: CommandRunner, connection: Connection, failed_id: UUID, command: str
+    run: InProcessRunner, connection: Connection, failed_id: UUID, command: str
 ) -> None:
     found = insert_message(connection) if command.startswith("cancel") else failed_id
 
@@ -249,16 +250,21 @@ def test_pasted_address_is_matched_or_rejected_with_reason(
 
 
 def test_concurrent_erasures_both_succeed(
-    run: CommandRunner, connection: Connection, database_url: str, until_blocked: Callable[[], None]
+    run: InProcessRunner, connection: Connection, database_url: str, until_blocked: Callable[[], None]
 ) -> None:
     sent = insert_message(connection, "SENT", "claims = 1, sent_at = now()")
 
+    def commit_when_blocking(other: Connection) -> None:
+        try:
+            until_blocked()
+        finally:
+            other.commit()
+
     with psycopg.connect(database_url) as other, ThreadPoolExecutor(1) as pool:
         other.execute("DELETE FROM email_messages WHERE id = %s", [sent])
-        second = pool.submit(run, "erase", "--to", "ayse@example.com", "--yes")
-        until_blocked()
-        other.commit()
-        done = second.result(30)
+        first = pool.submit(commit_when_blocking, other)
+        done = run("erase", "--to", "ayse@example.com", "--yes")
+        first.result(30)
 
     assert done.code == 0
     assert done.out == "0 messages erased.\n"
@@ -268,7 +274,7 @@ def test_concurrent_erasures_both_succeed(
     assert typed.err == f"outbox-mail: {sent}: there is no such message\n"
 
 
-def test_erase_requires_ids_or_filter(run: CommandRunner, connection: Connection, failed_id: UUID) -> None:
+def test_erase_requires_ids_or_filter(run: InProcessRunner, connection: Connection, failed_id: UUID) -> None:
     for arguments in ([], [str(failed_id), "--to", "ayse@example.com"]):
         done = run("erase", *arguments, "--yes")
         assert done.code == 2
@@ -277,7 +283,7 @@ def test_erase_requires_ids_or_filter(run: CommandRunner, connection: Connection
 
 
 @pytest.mark.parametrize("command", ACTIONS)
-def test_action_requires_ids_or_filter(run: CommandRunner, connection: Connection, command: str) -> None:
+def test_action_requires_ids_or_filter(run: InProcessRunner, connection: Connection, command: str) -> None:
     id_ = insert_message(connection)
     for arguments in ([], [str(id_), "--template", "ORDER"]):
         done = run(command, *arguments, "--reason", "r", "--yes")
@@ -286,7 +292,7 @@ def test_action_requires_ids_or_filter(run: CommandRunner, connection: Connectio
     assert fetch_status(connection, id_)[0] == "PENDING"
 
 
-def test_pause_and_resume(run: CommandRunner) -> None:
+def test_pause_and_resume(run: InProcessRunner) -> None:
     made = run("pause", "template", "ORDER", "--reason", "maintenance: new server", "--until", "2h", "--json").json
     assert made["scope"] == "template"
     assert made["value"] == "ORDER"
@@ -299,14 +305,16 @@ def test_pause_and_resume(run: CommandRunner) -> None:
     assert run("pause", "everything", "--reason", "r").code == 2
 
 
-def test_destination_maintenance_accepts_common_time_formats(run: CommandRunner, tmp_path: Path) -> None:
+def test_destination_maintenance_accepts_common_time_formats(run: InProcessRunner, tmp_path: Path) -> None:
     starts, until = "2199-12-24 18:00 europe/istanbul", "2199-12-25T06:00+03:00"
     done = run("pause", "destination", "erp", "--from", starts, "--until", until, "--reason", "new disks")
     assert (
         done.out == "destination 'erp' is paused from 2199-12-24 15:00:00 UTC until 2199-12-25 03:00:00 UTC (12.0 h).\n"
     )
-    planned = run("events", "status", "--json").json["holds"]
-    assert [(hold["kind"], hold["active"], hold["reason"]) for hold in planned] == [("maintenance", False, "new disks")]
+    [planned] = run("events", "status", "--json").json["holds"]
+    assert planned["kind"] == "maintenance"
+    assert planned["active"] is False
+    assert planned["reason"] == "new disks"
     assert run("status", "--json").json["holds"] == []
     assert (
         "Did you mean Europe/Istanbul?"
@@ -322,7 +330,7 @@ def test_destination_maintenance_accepts_common_time_formats(run: CommandRunner,
     )
 
 
-def test_health_sets_exit_code(run: CommandRunner, connection: Connection) -> None:
+def test_health_sets_exit_code(run: InProcessRunner, connection: Connection) -> None:
     assert run("health").code == 1
     record_heartbeat(connection, "relay", "idle", started=True)
     assert run("health", "relay").code == 0
@@ -332,7 +340,7 @@ def test_health_sets_exit_code(run: CommandRunner, connection: Connection) -> No
     assert run("health", "relay", "--stale-seconds", "0.1").code in {0, 1}
 
 
-def test_staging_mode_is_shown(run: CommandRunner, connection: Connection) -> None:
+def test_staging_mode_is_shown(run: InProcessRunner, connection: Connection, redis_url: str) -> None:
     rule = "redirected to qa@example.org"
     assert rule not in run("list").out
     id_ = insert_message(connection, "SENT", f"claims = 1, sent_at = now(), staging = '{rule}'")
@@ -342,14 +350,13 @@ def test_staging_mode_is_shown(run: CommandRunner, connection: Connection) -> No
     assert rule in run("list").out
     assert run("list", "--json").json["messages"][0]["staging"] == rule
     assert f"idle; {rule}" in run("status").out
-    checks = run("doctor", "--json", OUTBOX_MAIL_REDIRECT_TO="qa@example.org").json["checks"]
-    assert {check["name"]: (check["level"], check["found"]) for check in checks}["staging"] == (
-        "warning",
-        f"email is {rule}",
-    )
+    told = run("doctor", "--json", OUTBOX_MAIL_REDIRECT_TO="qa@example.org", OUTBOX_MAIL_BROKER_URL=redis_url)
+    [staging] = [check for check in told.json["checks"] if check["name"] == "staging"]
+    assert staging["level"] == "warning"
+    assert staging["found"] == f"email is {rule}"
 
 
-def test_doctor_prints_all_findings(run: CommandRunner, redis_url: str, root: Path) -> None:
+def test_doctor_prints_all_findings(run: InProcessRunner, redis_url: str, root: Path) -> None:
     settings = {"OUTBOX_MAIL_BROKER_URL": redis_url, "OUTBOX_MAIL_TEMPLATES": str(root / "examples/shop/templates")}
 
     told = run("doctor", "--json", **settings)
@@ -363,7 +370,7 @@ def test_doctor_prints_all_findings(run: CommandRunner, redis_url: str, root: Pa
     assert told.json["sentence"] == run("status", "--json").json["verdict"]["sentence"]
 
 
-def test_migrate_needs_only_database_url(run: CommandRunner, postgres: Any) -> None:
+def test_migrate_needs_only_database_url(run: InProcessRunner, postgres: Any) -> None:
     postgres.create_database("cli_migrate")
     url = {"OUTBOX_MAIL_DATABASE_URL": postgres.get_database_url("cli_migrate")}
 
@@ -374,7 +381,7 @@ def test_migrate_needs_only_database_url(run: CommandRunner, postgres: Any) -> N
     assert run("migrate", **url).out == "No migrations to apply.\n"
 
 
-def test_migration_sql_needs_no_database(run: CommandRunner) -> None:
+def test_migration_sql_needs_no_database(run: InProcessRunner) -> None:
     printed = run("migrate", "--sql", OUTBOX_MAIL_DATABASE_URL=None)
 
     assert printed.code == 0
@@ -382,7 +389,7 @@ def test_migration_sql_needs_no_database(run: CommandRunner) -> None:
     assert printed.err == ""
 
 
-def test_version_is_printed(run: CommandRunner) -> None:
+def test_version_is_printed(run: InProcessRunner) -> None:
     assert run("version").out.strip()[0].isdigit()
 
 
@@ -407,7 +414,7 @@ def test_providers_shows_routes_and_state_without_secrets(
     )
     failure = AttemptFailure("transient", "smtp_421", "busy", "ses")
     open_circuit(connection, MAIL, "ses", failure)
-    run = CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url, OUTBOX_MAIL_PROVIDERS=str(file))
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, OUTBOX_MAIL_PROVIDERS=str(file))
 
     shown = run("providers").out
     told = run("providers", "--json").json

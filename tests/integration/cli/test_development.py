@@ -1,47 +1,26 @@
-"""``outbox-mail init`` and ``outbox-mail dev``."""
+"""``outbox-mail init``, and the decisions that ``outbox-mail dev`` makes before it starts anything."""
 
 from __future__ import annotations
 
 import os
 import signal
-import socket
-import subprocess
 import sys
-from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
-import psutil
-import psycopg
 import pytest
-import redis
 
-from outbox_mail import emit, enqueue
 from outbox_mail.cli.commands import development
-from outbox_mail.config.env_file import read_env_file
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destinations.registry import is_local_destination
-from outbox_mail.outbox.process_registry import record_heartbeat
-from outbox_mail.testing.command import CommandRunner
+from outbox_mail.mail.secrets.keys import SETTING, parse_encryption_keys
 from outbox_mail.testing.dev_stack.database import is_local_database
-from outbox_mail.testing.dev_stack.environment import export_variables
-from outbox_mail.testing.dev_stack.stack import select_port
+from outbox_mail.testing.dev_stack.environment import provide_development_key
 from outbox_mail.testing.dev_stack.supervisor import handle_stop_signals
-from outbox_mail.testing.sink import Sink
-from outbox_mail.testing.waiting import wait_until
-from tests.support.dev_process import FREE_PORTS, start_dev
+from tests.support.commands import InProcessRunner
 
-cli = CommandRunner()
+pytestmark = pytest.mark.usefixtures("empty_project")
 
-
-@pytest.fixture(autouse=True)
-def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-
-
-def enqueue_welcome(connection: psycopg.Connection[Any]) -> None:
-    with connection.transaction():
-        enqueue(connection, to="can@example.com", template="WELCOME", parameters={"name": "Can"})
+cli = InProcessRunner()
 
 
 def test_init_changes_nothing_that_exists() -> None:
@@ -54,148 +33,6 @@ def test_init_changes_nothing_that_exists() -> None:
     assert {path: path.read_text() for path in Path().rglob("*.*")} == files
 
 
-def test_production_settings_reach_nothing_real(tmp_path: Path, redis_url: str) -> None:
-    cli("init")
-    assert cli("templates", "check").code == 0
-    with Sink() as real:
-        address = f"http://127.0.0.1:{real.port}"
-        Path("provider").write_text(real.url)
-        Path("providers.toml").write_text(f'[providers.real]\nurl = "{real.url}"')
-        # The proxy makes the first destination count as remote.
-        Path("destinations.toml").write_text(f"""
-            [destinations.remote]
-            url = "{address}"
-            proxy = "{address}"
-            allow = ["127.0.0.1"]
-            secrets = ["env:SECRET"]
-            events = ["*"]
-            [destinations.local]
-            url = "env:OUTBOX_MAIL_BROKER_URL"
-            stream = "events"
-            events = ["*"]
-        """)
-        Path(".env").write_text(f"""
-            OUTBOX_MAIL_PROVIDER_URL_FILE=provider
-            outbox_mail_providers=providers.toml
-            OUTBOX_MAIL_DESTINATIONS=destinations.toml
-            OUTBOX_MAIL_BROKER_URL={redis_url}
-            OUTBOX_MAIL_WORKER_METRICS_PORT={real.port}
-            OTEL_EXPORTER_OTLP_ENDPOINT={address}
-            PGSSLMODE=require
-            SECRET={cli("events", "secret").out}
-        """)
-        with start_dev(tmp_path, "--env-file", ".env", "--", "python", "send_welcome.py") as dev:
-            dev.wait_for_output("Press Ctrl-C")
-            dev.wait_for_email("Welcome, Ada")
-            assert "developer" in dev.read_page("Console")
-            assert "<strong>Not production</strong> Email is delivered only to" in dev.read_page("Console")
-
-            second = cli("dev", *FREE_PORTS)
-            assert second.code == 1
-            assert f"process {dev.process.pid}" in second.err
-            assert "--env-file .state/settings.env" in cli("doctor").err
-            doctor = cli("doctor", "--env-file", ".state/settings.env", OUTBOX_MAIL_BROKER_URL=redis_url)
-            assert doctor.code == 0, doctor.out
-
-            saved = read_env_file(Path(".state/settings.env"), {})
-            with psycopg.connect(saved["OUTBOX_MAIL_DATABASE_URL"], autocommit=True) as connection:
-                Path("templates/WELCOME/subject.txt").write_text("Edited")
-                wait_until(
-                    lambda: enqueue_welcome(connection) or "Edited" in dev.read_page("Received mail"), every_seconds=0.5
-                )
-                with connection.transaction():
-                    emit(connection, "order.placed", {}, entity=("order", 1))
-                query = "SELECT destination, error_code FROM outbox_event_deliveries WHERE status = 'SENT'"
-                wait_until(lambda: connection.execute(query).rowcount == 2, 60, every_seconds=0.2)
-                assert dict(connection.execute(query).fetchall()) == {"local": None, "remote": "dry_run"}
-        assert real.connections == 0
-    assert not Path(".state/postgres/data/postmaster.pid").exists()
-
-    # A shell that has loaded the saved settings restarts the embedded server.
-    assert cli("dev", *FREE_PORTS, "--", "sh", "-c", "exit 7", **saved).code == 7
-
-
-def test_database_in_use_needs_consent(tmp_path: Path, database_url: str, connection: psycopg.Connection[Any]) -> None:
-    cli("init")
-    record_heartbeat(connection, "worker", "idle")
-    with_worker = cli("dev", *FREE_PORTS, OUTBOX_MAIL_DATABASE_URL=database_url)
-    connection.execute("DELETE FROM outbox_processes")
-    enqueue_welcome(connection)
-    with_messages = cli("dev", *FREE_PORTS, OUTBOX_MAIL_DATABASE_URL=database_url)
-
-    for result in (with_worker, with_messages):
-        assert result.code == 2
-        assert "--database configured" in result.err
-    assert connection.execute("SELECT status FROM email_messages").fetchall() == [("PENDING",)]
-
-    arguments = ["--database=configured", "--send-email", "--", "sh", "-c", "echo pid=$$; exec sleep 300"]
-    with (
-        Sink() as real,
-        start_dev(
-            tmp_path, *arguments, OUTBOX_MAIL_DATABASE_URL=database_url, OUTBOX_MAIL_PROVIDER_URL=real.url
-        ) as dev,
-    ):
-        pid = int(dev.wait_for_output(r"pid=(\d+)\n"))
-        wait_until(lambda: real.accepted)
-    with pytest.raises(ProcessLookupError):
-        os.getpgid(pid)
-    assert connection.execute("SELECT name FROM outbox_processes").fetchall() == []
-
-
-def test_send_events_with_redis_and_without_retention(
-    tmp_path: Path, database_url: str, connection: psycopg.Connection[Any]
-) -> None:
-    cli("init")
-    with Sink() as proxy:
-        Path("destinations.toml").write_text(f"""
-            [destinations.remote]
-            url = "http://127.0.0.1:{proxy.port}"
-            proxy = "http://127.0.0.1:{proxy.port}"
-            allow = ["127.0.0.1"]
-            secrets = ["env:SECRET"]
-            events = ["*"]
-        """)
-        with start_dev(
-            tmp_path,
-            *("--send-events", "--redis", "--", "sh", "-c", 'echo "redis=$REDIS_URL"'),
-            OUTBOX_MAIL_DATABASE_URL=database_url,
-            OUTBOX_MAIL_DESTINATIONS="destinations.toml",
-            OUTBOX_MAIL_RETENTION_SENT_DAYS="0.00000001",
-            OUTBOX_MAIL_RETENTION_INTERVAL_SECONDS="0.2",
-            SECRET=cli("events", "secret").out.strip(),
-        ) as dev:
-            with redis.Redis.from_url(dev.wait_for_output("redis=(.*)\n")) as client:
-                assert client.ping()
-            with connection.transaction():
-                emit(connection, "order.placed", {}, entity=("order", 1))
-                enqueue_welcome(connection)
-                enqueue_welcome(connection)
-            wait_until(lambda: proxy.connections, 60)
-            sent = "SELECT id FROM email_messages WHERE status = 'SENT' ORDER BY id"
-            wait_until(lambda: connection.execute(sent).rowcount == 2, 60)
-            ancient, recent = connection.execute(sent).fetchall()
-            # Older than the longest possible period, so its deletion shows that the job has run.
-            connection.execute(
-                "UPDATE email_messages SET created_at = '1900-01-01', sent_at = '1900-01-01' WHERE id = %s", ancient
-            )
-            wait_until(lambda: connection.execute(sent).rowcount < 2, 60)
-    assert connection.execute(sent).fetchall() == [recent]
-
-
-def test_sigterm_stops_the_children_of_the_command(tmp_path: Path, database_url: str) -> None:
-    command = ("sh", "-c", "(sleep 300 & echo pid=$!; wait); true")
-    with start_dev(tmp_path, "--", *command, OUTBOX_MAIL_DATABASE_URL=database_url) as dev:
-        grandchild = psutil.Process(int(dev.wait_for_output(r"pid=(\d+)\n")))
-        dev.process.terminate()
-        dev.process.wait(90)
-    with suppress(psutil.NoSuchProcess):
-        status = grandchild.status()
-        grandchild.kill()
-        assert status == psutil.STATUS_ZOMBIE
-    assert "templates_folder_missing" not in dev.log.read_text()
-    assert "outbox-mail init" in dev.log.read_text()
-
-
 def test_nohup_is_respected(monkeypatch: pytest.MonkeyPatch) -> None:
     handlers: dict[int, object] = {signal.SIGHUP: signal.SIG_IGN, signal.SIGINT: signal.SIG_IGN}
     with monkeypatch.context() as patch:
@@ -205,45 +42,10 @@ def test_nohup_is_respected(monkeypatch: pytest.MonkeyPatch) -> None:
     assert handlers == {signal.SIGHUP: signal.SIG_IGN, signal.SIGINT: print, signal.SIGTERM: print}
 
 
-@pytest.mark.parametrize("password", ["it's `a`", r"a\\b", "end\\", "'$HOME' \"${x}\" \\n", "a b#c$`"])
-def test_saved_settings_suit_both_the_shell_and_env_file(password: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("SECRET", "")
-    Path(".state").mkdir()
-    export_variables({"SECRET": password})
-
-    assert read_env_file(Path(".state/settings.env"), {}) == {"SECRET": password}
-    script = '. .state/settings.env; printf %s "$SECRET"'
-    assert subprocess.check_output(["sh", "-c", script], env={}, text=True) == password
-
-
 def test_missing_embedded_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "psutil", None)
     with pytest.raises(ConfigurationError, match="embedded"):
         development.dev(["./missing"])
-
-
-def test_empty_local_database_is_accepted_and_remembered(
-    database_url: str, connection: psycopg.Connection[Any]
-) -> None:
-    assert "search_path" in cli("dev", *FREE_PORTS, OUTBOX_MAIL_DATABASE_URL=database_url, OUTBOX_MAIL_SCHEMA="x").err
-    broken = cli("dev", *FREE_PORTS, OUTBOX_MAIL_DATABASE_URL=database_url, OUTBOX_MAIL_TEMPLATES="missing")
-    assert broken.code == 1
-    assert "delivery exited" in broken.err
-    enqueue_welcome(connection)
-
-    assert cli("dev", *FREE_PORTS, "--exit", "--", "true", OUTBOX_MAIL_DATABASE_URL=database_url).code == 0
-
-
-def test_busy_port_and_missing_program_are_reported_before_postgresql_starts() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port = listener.getsockname()[1]
-        assert select_port("--viewer-port", None, port) != port
-        for option in ("--viewer-port", "--console-port"):
-            result = cli("dev", *FREE_PORTS, f"{option}={port}")
-            assert result.code == 2
-            assert option in result.err
-    assert cli("dev", "--", "./missing").code == 1
-    assert not Path(".state/postgres").exists()
 
 
 @pytest.mark.parametrize(
@@ -274,3 +76,23 @@ def test_local_databases(address: str, environment: dict[str, str], local: bool)
 )
 def test_local_destinations(url: str, local: bool) -> None:
     assert is_local_destination({"url": "env:URL"}, {"URL": url}) is local
+
+
+def test_development_key_yields_to_the_users_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    Path(".state").mkdir()
+    monkeypatch.setattr(os, "environ", {SETTING: ""})
+    saved = provide_development_key()
+    assert parse_encryption_keys(saved[SETTING])
+
+    for before, provided, after in [
+        (saved, saved, {}),
+        ({SETTING: "mine"}, {}, {SETTING: "mine"}),
+        (saved | {f"{SETTING}_FILE": "mine"}, {}, {f"{SETTING}_FILE": "mine"}),
+    ]:
+        monkeypatch.setattr(os, "environ", dict(before))
+        assert provide_development_key() == provided
+        assert os.environ == after
+
+    monkeypatch.setattr(os, "environ", {})
+    monkeypatch.setitem(sys.modules, "cryptography", None)
+    assert provide_development_key() == {}

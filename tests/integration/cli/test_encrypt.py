@@ -9,12 +9,12 @@ from typing import Any
 import psycopg
 
 from outbox_mail import enqueue
-from outbox_mail.testing.command import CommandRunner
 from tests.logins import build_role_url
+from tests.support.commands import InProcessRunner
 
 
 def test_encrypt_reports_counts_and_removes_secrets_without_key(
-    run: CommandRunner, connection: psycopg.Connection[Any], database_url: str, hello: Path
+    run: InProcessRunner, connection: psycopg.Connection[Any], database_url: str, hello: Path
 ) -> None:
     (hello / "HELLO/template.toml").write_text('sensitive = ["name"]')
     sent, _ = (
@@ -39,22 +39,22 @@ def test_encrypt_reports_counts_and_removes_secrets_without_key(
 
 
 def test_encrypt_fails_while_a_message_needs_an_old_key(
-    run: CommandRunner, connection: psycopg.Connection[Any], hello: Path
+    run: InProcessRunner, connection: psycopg.Connection[Any], hello: Path
 ) -> None:
     (hello / "HELLO/template.toml").write_text('sensitive = ["name"]')
     sending, _ = (enqueue(connection, to="ayse@example.com", template="HELLO", parameters={"name": "x"}) for _ in "12")
     old, new = (f"{id_}:{b64encode(id_.encode() * 32).decode()}" for id_ in "ab")
 
-    def encrypt(*keys: str) -> tuple[int, int, int]:
+    def encrypt(*keys: str) -> dict[str, int]:
         done = run("encrypt", "--json", OUTBOX_MAIL_TEMPLATES=str(hello), OUTBOX_MAIL_PARAMETER_KEYS=",".join(keys))
         assert ("another key is still needed" in done.err) == bool(done.code)
-        return done.code, done.json["encrypted"], done.json["remaining"]
+        return {"code": done.code, "encrypted": done.json["encrypted"], "remaining": done.json["remaining"]}
 
-    assert encrypt(old) == (0, 2, 0)
-    assert encrypt(new) == (1, 0, 2)
+    assert encrypt(old) == {"code": 0, "encrypted": 2, "remaining": 0}
+    assert encrypt(new) == {"code": 1, "encrypted": 0, "remaining": 2}
     connection.execute(
         "UPDATE email_messages SET status = 'SENDING', claims = 1, locked_at = now() WHERE id = %s", [sending]
     )
-    assert encrypt(new, old) == (1, 1, 1)
+    assert encrypt(new, old) == {"code": 1, "encrypted": 1, "remaining": 1}
     connection.execute("UPDATE email_messages SET status = 'PENDING', locked_at = NULL")
-    assert encrypt(new, old) == (0, 1, 0)
+    assert encrypt(new, old) == {"code": 0, "encrypted": 1, "remaining": 0}

@@ -9,14 +9,14 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue
-from outbox_mail.testing.command import CommandRunner
+from tests.support.commands import InProcessRunner
 
 _NAME = "Ada\x1b]0;title\x07\x1b[8m\x9b2J \u0645\u200c\u06cc"
 
 
 @pytest.mark.parametrize("command", ["read ID --text", "read ID", "preview ID --text", "person ada@example.com"])
 def test_escape_sequences_are_neutralised(
-    command: str, run: CommandRunner, connection: psycopg.Connection[Any], hello: Path
+    command: str, run: InProcessRunner, connection: psycopg.Connection[Any], hello: Path
 ) -> None:
     with connection.transaction():
         id_ = enqueue(connection, to="ada@example.com", template="HELLO", parameters={"name": _NAME})
@@ -32,7 +32,7 @@ def test_escape_sequences_are_neutralised(
         assert "\u0645\u200c\u06cc" in done.out, "Persian needs its zero-width non-joiner"
 
 
-def test_help_keeps_its_colours(run: CommandRunner) -> None:
+def test_help_keeps_its_colours(run: InProcessRunner) -> None:
     done = run("read", "--help", FORCE_COLOR="1", NO_COLOR=None, TERM="xterm")
 
     assert done.code == 0

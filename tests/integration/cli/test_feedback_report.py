@@ -20,7 +20,8 @@ def test_report_is_recorded_once(run, connection, database_url):
     results = [run("feedback", "report", "--json", stdin=report, **role).json for _ in range(2)]
     assert run("feedback", "report", stdin=build_complaint(id_), **role).code == 0
 
-    assert [(result["stored"], result["duplicates"]) for result in results] == [(1, 0), (0, 1)]
+    assert [result["stored"] for result in results] == [1, 0]
+    assert [result["duplicates"] for result in results] == [0, 1]
     assert connection.execute(STORED).fetchall() == [
         (id_, "bob@example.com", "hard_bounce"),
         (id_, "ada@example.com", "complaint"),

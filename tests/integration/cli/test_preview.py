@@ -12,25 +12,13 @@ from typing import Any
 import pytest
 from psycopg.types.json import Jsonb
 
-from outbox_mail.testing.command import CommandResult, CommandRunner
+from outbox_mail.testing.command import CommandResult
 from outbox_mail.testing.sink import Sink
+from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_email
 
 Preview = Callable[..., CommandResult]
 NAME = '{"name": "A<b"}'
-
-
-@pytest.fixture
-def templates(tmp_path: Path) -> Path:
-    """A folder with the HELLO template, whose HTML includes a name."""
-    folder = tmp_path / "templates/HELLO"
-    folder.mkdir(parents=True)
-    (folder / "subject.txt").write_text("Hello {{ name }}")
-    (folder / "body.html").write_text("<p>{{ name }}, {{ 1.5 | decimal }}</p>")
-    (tmp_path / "templates/PLAIN").mkdir()
-    (tmp_path / "templates/PLAIN/subject.txt").write_text("Plain")
-    (tmp_path / "templates/PLAIN/body.txt").write_text("only text")
-    return tmp_path / "templates"
 
 
 MANIFEST = """schema_version = 2
@@ -72,7 +60,7 @@ def sink() -> Iterator[Sink]:
 
 
 @pytest.fixture
-def command(run: CommandRunner, templates: Path, sink: Sink) -> Preview:
+def command(run: InProcessRunner, templates: Path, sink: Sink) -> Preview:
     """Run the CLI with templates and an SMTP server, and by default without a database."""
 
     def run_command(*arguments: str, stdin: str | None = None, **settings: str | None) -> CommandResult:
@@ -115,14 +103,6 @@ def test_unreadable_parameters_are_rejected(command: Preview, tmp_path: Path, co
     assert reason in refused.err
 
 
-def test_unencodable_characters_are_escaped(command: Preview) -> None:
-    shown = command(
-        "preview", "HELLO", "--parameters", "-", "--text", stdin='{"name": "Ayşe"}', PYTHONIOENCODING="ascii"
-    )
-
-    assert shown.out == "Ay\\u015fe, 1.5\n"
-
-
 def test_preview_prints_single_body_with_localised_numbers(command: Preview) -> None:
     def run_preview(*more: str, **settings: str) -> str:
         return command("preview", "HELLO", "--parameters", "-", *more, stdin=NAME, **settings).out
@@ -157,19 +137,6 @@ def test_preview_prints_the_whole_mail(command: Preview) -> None:
     assert mail["Subject"] == "Hello A<b"
     assert mail["To"] == "preview@example.com"
     assert [part.get_content_type() for part in mail.iter_parts()] == ["text/plain", "text/html"]
-
-
-def test_preview_opens_a_browser_on_a_file_with_the_html(command: Preview, tmp_path: Path) -> None:
-    browser = tmp_path / "browser"
-    browser.write_text(f'#!/bin/sh\necho "$1" > {tmp_path}/opened\n')
-    browser.chmod(0o755)
-
-    shown = command("preview", "HELLO", "--parameters", "-", "--open", stdin=NAME, BROWSER=f"{browser} %s")
-
-    file = Path(shown.out.strip())
-    assert file.read_text() == "<p>A&lt;b, 1.5</p>"
-    assert (tmp_path / "opened").read_text().strip() == file.as_uri()
-    file.unlink()
 
 
 @pytest.mark.parametrize("bad", ["[1]", "{", "NaN", "[" * 100_000, '{"a": 1}'])
@@ -243,7 +210,7 @@ def test_send_test_reports_unreachable_server(command: Preview, sink: Sink) -> N
     assert "did not accept" in done.out
 
 
-def test_send_test_without_provider_does_not_report_acceptance(run: CommandRunner, templates: Path) -> None:
+def test_send_test_without_provider_does_not_report_acceptance(run: InProcessRunner, templates: Path) -> None:
     here = {"OUTBOX_MAIL_TEMPLATES": str(templates), "OUTBOX_MAIL_PROVIDER_URL": None}
 
     refused = run("send-test", "PLAIN", "--to", "me@example.com", **here)
@@ -382,21 +349,3 @@ def test_preview_rejects_unknown_id_or_extra_parameters(command: Preview, databa
     assert command("preview", nobody, OUTBOX_MAIL_DATABASE_URL=database_url).code == 1
     assert command("preview", nobody, "--sample", "x", OUTBOX_MAIL_DATABASE_URL=database_url).code == 2
     assert command("preview", nobody).code == 2
-
-
-def test_preview_lists_and_displays_inline_images(command: Preview, templates: Path, tmp_path: Path) -> None:
-    (templates / "PLAIN/logo.png").write_bytes(b"not really a picture")
-    (templates / "PLAIN/body.html").write_text("<img src='logo.png' alt='Logo'>")
-    browser = tmp_path / "browser"
-    browser.write_text("#!/bin/sh\n")
-    browser.chmod(0o755)
-
-    [image] = command("preview", "PLAIN", "--json").json["images"]
-    opened = Path(command("preview", "PLAIN", "--open", BROWSER=f"{browser} %s").out.strip())
-
-    assert image["filename"] == "logo.png"
-    assert image["content_type"] == "image/png"
-    assert image["bytes"] == 20
-    assert command("preview", "PLAIN", "--html").out == f"<img src='cid:{image['content_id']}' alt='Logo'>\n"
-    assert opened.read_text() == "<img src='data:image/png;base64,bm90IHJlYWxseSBhIHBpY3R1cmU=' alt='Logo'>"
-    opened.unlink()

@@ -17,7 +17,8 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates import Templates, snapshots
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import ProviderAcceptance
-from outbox_mail.testing.command import CommandResult, CommandRunner
+from outbox_mail.testing.command import CommandResult
+from tests.support.commands import InProcessRunner
 
 
 @pytest.fixture
@@ -46,7 +47,7 @@ def sent_id(connection: psycopg.Connection[Any], body_file: Path) -> UUID:
 
 
 @pytest.fixture
-def command(run: CommandRunner, body_file: Path) -> Callable[..., CommandResult]:
+def command(run: InProcessRunner, body_file: Path) -> Callable[..., CommandResult]:
     """Run the CLI with the template folder configured."""
     return lambda *arguments: run(*arguments, OUTBOX_MAIL_TEMPLATES=str(body_file.parent.parent))
 

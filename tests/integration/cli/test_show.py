@@ -19,7 +19,7 @@ from outbox_mail.outbox import transitions
 from outbox_mail.outbox.retention import apply_retention
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
-from outbox_mail.testing.command import CommandRunner
+from tests.support.commands import InProcessRunner
 from tests.support.emails import Connection, insert_email
 from tests.support.failed_events import insert_failed_order_event
 from tests.support.sample_emails import insert_email_with_feedback
@@ -32,7 +32,7 @@ def generate_id(age: timedelta) -> UUID:
     return UUID(f"{milliseconds:012x}7{uuid4().hex[13:]}")
 
 
-def show(run: CommandRunner, id_: UUID) -> str:
+def show(run: InProcessRunner, id_: UUID) -> str:
     """Return the output of ``show``, with single spaces between the columns."""
     result = run("show", str(id_))
     assert result.code == 0
@@ -40,7 +40,7 @@ def show(run: CommandRunner, id_: UUID) -> str:
     return re.sub(" +", " ", result.out)
 
 
-def test_either_command_shows_either_channel(connection: Connection, run: CommandRunner) -> None:
+def test_either_command_shows_either_channel(connection: Connection, run: InProcessRunner) -> None:
     email, (event, delivery) = insert_email(connection), insert_failed_order_event(connection)
 
     for id_, shown in ((email, email), (event, event), (delivery, event)):
@@ -49,7 +49,7 @@ def test_either_command_shows_either_channel(connection: Connection, run: Comman
         assert found == run("events", "show", str(id_), "--json").json
 
 
-def test_other_commands_name_the_channel_of_an_id(connection: Connection, run: CommandRunner) -> None:
+def test_other_commands_name_the_channel_of_an_id(connection: Connection, run: InProcessRunner) -> None:
     event, delivery = insert_failed_order_event(connection)
 
     for command, id_, hint in (
@@ -62,7 +62,7 @@ def test_other_commands_name_the_channel_of_an_id(connection: Connection, run: C
         assert "retention" not in result.err
 
 
-def test_retention_is_blamed_only_if_it_can_be_the_cause(connection: Connection, run: CommandRunner) -> None:
+def test_retention_is_blamed_only_if_it_can_be_the_cause(connection: Connection, run: InProcessRunner) -> None:
     assert "retention" not in run("show", str(generate_id(DAY / 24))).err
     insert_email(connection, "SENT", since=-30 * DAY)
     erased = insert_email(connection, "SENT", id=generate_id(70 * DAY))
@@ -74,7 +74,7 @@ def test_retention_is_blamed_only_if_it_can_be_the_cause(connection: Connection,
     assert run("show", str(erased)).err.endswith("An operator erased it\n")
 
 
-def test_bounced_email(connection: Connection, run: CommandRunner) -> None:
+def test_bounced_email(connection: Connection, run: InProcessRunner) -> None:
     id_ = insert_email_with_feedback(connection, claims=1, failure_history={"ses": [7, 1.5, 1.5]})
 
     shown = show(run, id_)
@@ -88,7 +88,7 @@ def test_bounced_email(connection: Connection, run: CommandRunner) -> None:
     assert found["failure_history"] == {"ses": [7, 1.5, 1.5]}
 
 
-def test_pause_is_shown_before_the_relay_links_it(connection: Connection, run: CommandRunner) -> None:
+def test_pause_is_shown_before_the_relay_links_it(connection: Connection, run: InProcessRunner) -> None:
     pause(connection, "all", "", by="ayse", reason="a wrong price")
 
     shown = show(run, insert_email(connection))
@@ -98,7 +98,7 @@ def test_pause_is_shown_before_the_relay_links_it(connection: Connection, run: C
     assert "earliest send time" not in shown
 
 
-def test_cancelled_email_names_the_recipients_that_got_it(connection: Connection, run: CommandRunner) -> None:
+def test_cancelled_email_names_the_recipients_that_got_it(connection: Connection, run: InProcessRunner) -> None:
     outcomes = {"ada@example.com": {"state": "accepted"}, "bob@example.com": {"state": "deferred"}}
     id_ = insert_email(connection, to=list(outcomes), outcomes=outcomes)
     run("cancel", str(id_), "--reason", "sold out")
@@ -109,7 +109,7 @@ def test_cancelled_email_names_the_recipients_that_got_it(connection: Connection
     assert "status FAILED (cancelled)" in shown
 
 
-def test_expired_and_then_requeued_email(connection: Connection, run: CommandRunner) -> None:
+def test_expired_and_then_requeued_email(connection: Connection, run: InProcessRunner) -> None:
     id_ = insert_email(connection, created_at=-2 * DAY, expires_at=-DAY)
     transitions.fail_expired_messages(connection, MAIL)
     assert "expired still waiting at its expiry time" in show(run, id_)
@@ -122,7 +122,7 @@ def test_expired_and_then_requeued_email(connection: Connection, run: CommandRun
     assert not re.search("deferred|9999", shown)
 
 
-def test_discarded_email_keeps_its_failure(connection: Connection, run: CommandRunner) -> None:
+def test_discarded_email_keeps_its_failure(connection: Connection, run: InProcessRunner) -> None:
     id_ = insert_email(connection, "FAILED", error_message="no such user (5.1.1)")
     run("discard", str(id_), "--reason", "a test address")
 
@@ -131,7 +131,7 @@ def test_discarded_email_keeps_its_failure(connection: Connection, run: CommandR
     assert steps[1:] == [("given up", "no such user (5.1.1) (smtp_550)"), ("discarded", "by ayse: a test address")]
 
 
-def test_event_that_is_unrouted_archived_or_erased(connection: Connection, run: CommandRunner) -> None:
+def test_event_that_is_unrouted_archived_or_erased(connection: Connection, run: InProcessRunner) -> None:
     assert "waiting for a relay" in show(run, emit(connection, "user.created", {}, entity=("user", "1")))
     event, _ = insert_failed_order_event(connection)
     connection.execute("UPDATE outbox_events SET routed_at = now()")
@@ -147,7 +147,7 @@ def test_event_that_is_unrouted_archived_or_erased(connection: Connection, run: 
 
 
 @pytest.mark.parametrize("stale", [False, True])
-def test_stale_remote_id_is_marked(connection: Connection, run: CommandRunner, stale: bool) -> None:
+def test_stale_remote_id_is_marked(connection: Connection, run: InProcessRunner, stale: bool) -> None:
     event, _ = insert_failed_order_event(connection)
     connection.execute(
         """INSERT INTO outbox_event_remote_ids (entity_type, entity_id, destination, remote_id, seq, stale)
@@ -158,7 +158,7 @@ def test_stale_remote_id_is_marked(connection: Connection, run: CommandRunner, s
     assert ("Remote id at erp: SO-7 (stale" if stale else "Remote id at erp: SO-7\n") in show(run, event)
 
 
-def test_forget_suggests_the_stored_spelling(connection: Connection, run: CommandRunner) -> None:
+def test_forget_suggests_the_stored_spelling(connection: Connection, run: InProcessRunner) -> None:
     insert_failed_order_event(connection)
     connection.execute("UPDATE outbox_events SET routed_at = now()")
 
@@ -167,7 +167,7 @@ def test_forget_suggests_the_stored_spelling(connection: Connection, run: Comman
 
 @pytest.mark.parametrize("group", [(), ("events",)])
 def test_entities_and_ages_are_understood_or_explained(
-    connection: Connection, run: CommandRunner, group: tuple[str, ...]
+    connection: Connection, run: InProcessRunner, group: tuple[str, ...]
 ) -> None:
     insert_email(connection, entity_type="order", entity_id="42")
     insert_failed_order_event(connection)

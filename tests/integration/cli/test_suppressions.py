@@ -14,8 +14,8 @@ from outbox_mail.operations.feedback.suppressions import SuppressionKind
 from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.runtime.wiring import build_heartbeat_details
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.command import CommandRunner
 from tests.logins import build_role_url
+from tests.support.commands import InProcessRunner
 
 
 def fetch_kinds(connection: psycopg.Connection[Any]) -> dict[str, str]:
@@ -29,7 +29,7 @@ def test_every_kind_is_a_choice() -> None:
 def test_operator_commands_are_audited_without_addresses(
     connection: psycopg.Connection[Any], database_url: str
 ) -> None:
-    run = CommandRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url=database_url), USER="ayse")
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url=database_url), USER="ayse")
 
     assert run("suppressions", "add", "ayse@example.com", "--reason", "Ticket 81").code == 0
     assert run("suppressions", "add", "-", stdin="Ali <ALI@example.com>\ncan@örnek.example\nece@example.org").code == 0
@@ -54,7 +54,7 @@ def test_operator_commands_are_audited_without_addresses(
 
 
 def test_export_has_no_formulas_and_imports_again(connection: psycopg.Connection[Any], database_url: str) -> None:
-    run = CommandRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url=database_url), USER="ayse")
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url=database_url), USER="ayse")
     unusual = [f"{local}@example.com" for local in ("=1+1", "'=1+1", "'a", "-a", '"a;=1,b"', "ayşe")]
     run("suppressions", "add", "--kind", "complaint", "--", *unusual)
     connection.execute(
@@ -71,7 +71,7 @@ def test_export_has_no_formulas_and_imports_again(connection: psycopg.Connection
     assert fetch_kinds(connection) == before
 
 
-def test_invalid_input_adds_nothing(run: CommandRunner, connection: psycopg.Connection[Any]) -> None:
+def test_invalid_input_adds_nothing(run: InProcessRunner, connection: psycopg.Connection[Any]) -> None:
     text = "email\nayse@example.com\nali\n"
 
     added = run("suppressions", "add", "ayse@example.com", "ali")
@@ -85,7 +85,7 @@ def test_invalid_input_adds_nothing(run: CommandRunner, connection: psycopg.Conn
     assert fetch_kinds(connection) == {"ayse@example.com": "manual"}
 
 
-def test_a_complaint_never_replaces_a_stricter_kind(run: CommandRunner, connection: psycopg.Connection[Any]) -> None:
+def test_a_complaint_never_replaces_a_stricter_kind(run: InProcessRunner, connection: psycopg.Connection[Any]) -> None:
     run("suppressions", "import", "-", stdin="email,kind\na@x.com,complaint\nb@x.com,manual\nb@x.com,complaint")
     run("suppressions", "import", "-", stdin="email,kind\na@x.com,hard_bounce\nb@x.com,complaint")
 
@@ -93,7 +93,7 @@ def test_a_complaint_never_replaces_a_stricter_kind(run: CommandRunner, connecti
 
 
 def test_a_plain_list_strengthens_a_complaint_only_on_request(
-    run: CommandRunner, connection: psycopg.Connection[Any]
+    run: InProcessRunner, connection: psycopg.Connection[Any]
 ) -> None:
     run("suppressions", "add", "--kind", "complaint", "a@x.com")
 
@@ -104,7 +104,7 @@ def test_a_plain_list_strengthens_a_complaint_only_on_request(
     assert fetch_kinds(connection) == {"a@x.com": "manual", "b@x.com": "manual"}
 
 
-def test_skipped_rows_are_counted_alike_everywhere(run: CommandRunner, connection: psycopg.Connection[Any]) -> None:
+def test_skipped_rows_are_counted_alike_everywhere(run: InProcessRunner, connection: psycopg.Connection[Any]) -> None:
     values = ["unsubscribed", "subscribed", "subscribed", "5.2.2", "\x1b[2JLead", "\x1b[2JLead"]
     text = "Email,Status\n" + "\n".join(f"{index}@x.com,{value}" for index, value in enumerate(values))
     ignored = {"soft_bounces_skipped": 1, "active_skipped": 2, "unknown_skipped": 2}
@@ -131,7 +131,7 @@ def test_skipped_rows_are_counted_alike_everywhere(run: CommandRunner, connectio
 
 
 def test_undoing_an_import_keeps_a_complaint_that_it_strengthened(
-    run: CommandRunner, connection: psycopg.Connection[Any]
+    run: InProcessRunner, connection: psycopg.Connection[Any]
 ) -> None:
     run("suppressions", "add", "--kind", "complaint", "ayse@example.com")
     run("suppressions", "import", "-", "--kind", "hard_bounce", stdin="ayse@example.com\nbora@example.com")
@@ -142,7 +142,7 @@ def test_undoing_an_import_keeps_a_complaint_that_it_strengthened(
 
 
 def test_a_file_of_unknown_types_fails_with_bounded_output(
-    run: CommandRunner, connection: psycopg.Connection[Any]
+    run: InProcessRunner, connection: psycopg.Connection[Any]
 ) -> None:
     text = "Email,Type\n" + "\n".join(f"{index}@x.com,Tier {index} {'x' * 200}" for index in range(1500))
 
@@ -157,7 +157,7 @@ def test_a_file_of_unknown_types_fails_with_bounded_output(
 
 @pytest.mark.parametrize("command", ["add", "import"])
 def test_adding_warns_if_nothing_enforces_the_list(
-    run: CommandRunner, connection: psycopg.Connection[Any], database_url: str, command: str
+    run: InProcessRunner, connection: psycopg.Connection[Any], database_url: str, command: str
 ) -> None:
     def warns(**environment: str) -> bool:
         result = run("suppressions", command, "-", "--json", stdin="ayse@example.com", **environment)

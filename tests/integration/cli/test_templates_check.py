@@ -12,33 +12,17 @@ from outbox_mail.mail.templates.sources import EMPTY_SOURCE
 from outbox_mail.operations.doctor.configuration import check_templates
 from outbox_mail.operations.doctor.finding import Severity
 from outbox_mail.settings import Settings
-from outbox_mail.testing.command import CommandResult, CommandRunner
+from outbox_mail.testing.command import CommandResult
+from tests.integration.cli.sample_templates import GOOD
+from tests.support.commands import InProcessRunner
 
-GOOD = {
-    "template.toml": '[parameters]\nname = "string"\n[samples.default]\nname = "Ayşe"\n',
-    "subject.txt": "Hello {{ name }}",
-    "body.html": '<p title="{{ name }}" id=a>{{ name }}</p>\n<a href="https://shop.com/">shop</a>',
-}
 Check = Callable[..., CommandResult]
-
-
-@pytest.fixture
-def write(tmp_path: Path) -> Callable[[str, dict[str, str]], None]:
-    """Write a template's files."""
-
-    def write_template(name: str, files: dict[str, str]) -> None:
-        for file, text in files.items():
-            path = tmp_path / name / file
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_text(text)
-
-    return write_template
 
 
 @pytest.fixture
 def check(tmp_path: Path) -> Check:
     """Run ``templates check`` on the test's templates, without a database or settings."""
-    command = CommandRunner(OUTBOX_MAIL_TEMPLATES=str(tmp_path))
+    command = InProcessRunner(OUTBOX_MAIL_TEMPLATES=str(tmp_path))
     return lambda *arguments: command("templates", "check", *arguments)
 
 
@@ -238,7 +222,7 @@ def test_check_selects_templates_by_name(write: Any, check: Check, tmp_path: Pat
 
     assert check("GOOD").code == 0
     assert check().code == 1
-    itself = CommandRunner(OUTBOX_MAIL_TEMPLATES=str(tmp_path / "GOOD"))("templates", "check")
+    itself = InProcessRunner(OUTBOX_MAIL_TEMPLATES=str(tmp_path / "GOOD"))("templates", "check")
     assert itself.code == 2
     assert "Use its parent folder" in itself.err
     refused = check("GOOD", "../GOOD")
@@ -259,20 +243,6 @@ def test_layout_error_is_reported_once_per_template(write: Any, check: Check) ->
     assert parse_findings(check("--json")) == [("link_placeholder", True, "", "_layout/mail.html", 1)]
 
 
-@pytest.mark.bounds(cpu_seconds=8, memory_mb=400)
-def test_hostile_templates_end_as_findings(write: Any, check: Check) -> None:
-    write("LOOP", GOOD | {"body.html": "{% for i in range(10**9) %}{{ name }}{% endfor %}"})
-    write("REACH", GOOD | {"body.html": "{{ name.__class__.__mro__ }}"})
-    write("SELF", GOOD | {"body.html": "{% include 'SELF/body.html' %}{{ name }}"})
-    write("STEER", GOOD | {"body.html": "<a href='\x1b]0;x\x07'>x</a>{{ name }}"})
-
-    ran = check()
-
-    assert ran.code == 1
-    assert "\x1b" not in ran.out
-    assert {"[template_limit]", "[template_forbidden]"} <= {word for word in ran.out.split() if word[0] == "["}
-
-
 @pytest.mark.parametrize(
     ("files", "advice"),
     [
@@ -286,7 +256,7 @@ def test_every_command_explains_a_wrong_layout(
     write: Any, tmp_path: Path, database_url: str, files: list[str], advice: str
 ) -> None:
     write(".", dict.fromkeys(files, "Hello"))
-    command = CommandRunner(OUTBOX_MAIL_TEMPLATES=str(tmp_path), OUTBOX_MAIL_DATABASE_URL=database_url)
+    command = InProcessRunner(OUTBOX_MAIL_TEMPLATES=str(tmp_path), OUTBOX_MAIL_DATABASE_URL=database_url)
 
     for arguments in (
         ["templates", "check"],
@@ -303,7 +273,7 @@ def test_every_command_explains_a_wrong_layout(
 def test_project_without_templates_passes(
     write: Any, tmp_path: Path, database_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert CommandRunner(OUTBOX_MAIL_TEMPLATES=EMPTY_SOURCE)("templates", "check").code == 0
+    assert InProcessRunner(OUTBOX_MAIL_TEMPLATES=EMPTY_SOURCE)("templates", "check").code == 0
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
@@ -324,7 +294,7 @@ def test_translations_without_a_default_locale_are_reported(write: Any, check: C
 
 @pytest.mark.parametrize("places", ["", " , "])
 def test_missing_template_setting_is_reported(places: str) -> None:
-    ran = CommandRunner(OUTBOX_MAIL_TEMPLATES=places)("templates", "check")
+    ran = InProcessRunner(OUTBOX_MAIL_TEMPLATES=places)("templates", "check")
 
     assert ran.code == 2
     assert "OUTBOX_MAIL_TEMPLATES" in ran.err

@@ -8,11 +8,10 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue
-from outbox_mail.testing.command import CommandRunner
+from tests.support.commands import InProcessRunner
 
 
-@pytest.mark.timeout(300)
-def test_push_list_history_and_activate(run: CommandRunner, hello: Path) -> None:
+def test_push_list_history_and_activate(run: InProcessRunner, hello: Path) -> None:
     done = run("templates", "push", str(hello), "--reason", "first", "--json")
     assert done.code == 0
     assert done.json == [{"name": "HELLO", "version": 1, "changed": True}]
@@ -35,7 +34,7 @@ def test_push_list_history_and_activate(run: CommandRunner, hello: Path) -> None
     assert "back" in shown
 
 
-def test_the_stored_template_is_checked_and_previewed(run: CommandRunner, hello: Path) -> None:
+def test_the_stored_template_is_checked_and_previewed(run: InProcessRunner, hello: Path) -> None:
     run("templates", "push", str(hello), "--reason", "first")
     checked = run("templates", "check", "--json", OUTBOX_MAIL_TEMPLATES="database:")
     assert checked.json["templates"] == ["HELLO"]
@@ -51,13 +50,13 @@ def test_the_stored_template_is_checked_and_previewed(run: CommandRunner, hello:
 
 
 @pytest.mark.parametrize("command", [["push", "{folder}"], ["activate", "HELLO", "1"]])
-def test_a_change_without_a_reason_is_refused(run: CommandRunner, hello: Path, command: list[str]) -> None:
+def test_a_change_without_a_reason_is_refused(run: InProcessRunner, hello: Path, command: list[str]) -> None:
     done = run("templates", *(part.format(folder=hello) for part in command))
     assert done.code == 2
     assert "--reason" in done.err
 
 
-def test_syntax_error_is_reported_with_file_and_line(run: CommandRunner, hello: Path) -> None:
+def test_syntax_error_is_reported_with_file_and_line(run: InProcessRunner, hello: Path) -> None:
     (hello / "HELLO/body.txt").write_text("fine\n{% if %}")
     done = run("templates", "push", str(hello), "--reason", "r")
     assert done.code == 1
@@ -66,14 +65,16 @@ def test_syntax_error_is_reported_with_file_and_line(run: CommandRunner, hello: 
     assert run("templates", "list", "--json").json == []
 
 
-def test_unknown_template_or_version_is_reported(run: CommandRunner, hello: Path) -> None:
+def test_unknown_template_or_version_is_reported(run: InProcessRunner, hello: Path) -> None:
     assert run("templates", "history", "NONE").code == 1
     assert run("templates", "activate", "NONE", "1", "--reason", "r").code == 1
     assert run("templates", "push", str(hello / "no"), "--reason", "r").code == 1
     assert run("templates", "push", str(hello), "--name", "NO", "--reason", "r").code == 1
 
 
-def test_show_hides_sensitive_parameters_of_stored_template(run: CommandRunner, hello: Path, database_url: str) -> None:
+def test_show_hides_sensitive_parameters_of_stored_template(
+    run: InProcessRunner, hello: Path, database_url: str
+) -> None:
     (hello / "HELLO/template.toml").write_text('sensitive = ["name"]')
     run("templates", "push", str(hello), "--reason", "r")
     with psycopg.connect(database_url, autocommit=True) as connection:

@@ -2,134 +2,18 @@
 
 from __future__ import annotations
 
-import re
-import socket
-from collections.abc import Iterator
-from contextlib import ExitStack
-from email import message_from_bytes, policy
-from email.utils import getaddresses
-from pathlib import Path
 from typing import Any
 
-import psycopg
 import pytest
-from aiosmtpd.controller import Controller
-from aiosmtpd.smtp import Envelope
-from django.core.mail import EmailMessage
-from django.core.mail.backends import smtp
-from django.db import IntegrityError, connections
+from django.db import IntegrityError
 
 from outbox_mail import enqueue
 from outbox_mail.django import EmailBackend, email_backend
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.templates.names import PRERENDERED
-from outbox_mail.outbox.signals import Signals
-from outbox_mail.runtime.wiring import build_email_delivery
-from outbox_mail.settings import Settings
-from tests.handles import django_connection
 from tests.integration.django import sample_messages as samples
 from tests.integration.django.sample_messages import build_message
-
-
-class Backends:
-    """Sends email to one SMTP server, either directly or through the outbox and a worker."""
-
-    def __init__(self, stack: ExitStack, connection: psycopg.Connection[Any], **settings: Any) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as unused:
-            self.port = unused.getsockname()[1]
-        self.stack, self.connection, self.settings = stack, connection, settings
-        self.received: list[Envelope] = []
-        server = Controller(self, hostname="127.0.0.1", port=self.port, server_hostname="mx.test", ready_timeout=60)
-        server.start()
-        stack.callback(server.stop)
-        self.configure_worker()
-
-    async def handle_DATA(self, _server: object, _session: object, envelope: Envelope) -> str:  # noqa: N802
-        self.received.append(envelope)
-        return "250 OK"
-
-    def configure_worker(self, **changes: Any) -> None:
-        settings = Settings(provider_url=f"smtp://127.0.0.1:{self.port}?tls=none", **self.settings, **changes)
-        self.delivery = build_email_delivery(settings, Signals(), process="test")
-        for resource in (self.delivery.database, *self.delivery.dispatch.providers.values()):
-            self.stack.callback(resource.close)
-
-    def send_directly(self, message: EmailMessage) -> Envelope:
-        assert smtp.EmailBackend(host="127.0.0.1", port=self.port).send_messages([message]) == 1
-        return self.received.pop()
-
-    def deliver_pending(self) -> Any:
-        """Deliver the only pending message, and return its status, error code and error message."""
-        [(id_,)] = self.connection.execute("SELECT id FROM email_messages WHERE status = 'PENDING'")
-        self.delivery.deliver(id_)
-        query = "SELECT status, error_code, error_message FROM email_messages WHERE id = %s"
-        return self.connection.execute(query, [id_]).fetchone()
-
-    def send(self, message: EmailMessage) -> Envelope:
-        assert EmailBackend().send_messages([message]) == 1
-        assert self.deliver_pending() == ("SENT", None, None)
-        return self.received.pop()
-
-    def expect_failure(self, message: EmailMessage, code: str, cause: str) -> None:
-        assert EmailBackend().send_messages([message]) == 1
-        status, error_code, reason = self.deliver_pending()
-        assert status == "FAILED"
-        assert error_code == code
-        assert self.received == []
-        assert cause in reason
-
-
-@pytest.fixture
-def backends(database_url: str, connection: psycopg.Connection[Any], hello: Path) -> Iterator[Backends]:
-    with django_connection(database_url) as own, ExitStack() as stack:
-        own.set_autocommit(True)
-        connections["default"] = own
-        yield Backends(
-            stack, connection, database_url=database_url, templates=str(hello), default_sender="ops@example.com"
-        )
-        del connections["default"]
-
-
-def parse_email(envelope: Envelope) -> Any:
-    return message_from_bytes(envelope.content, policy=policy.default)
-
-
-def describe_email(envelope: Envelope, message: EmailMessage) -> dict[str, Any]:
-    """Return what a recipient can observe, apart from transfer encodings, boundaries and generated values."""
-    mail = parse_email(envelope)
-    described: dict[str, Any] = {"MAIL FROM": envelope.mail_from, "RCPT TO": set(envelope.rcpt_tos)}
-    ignored = {"Date", "Message-ID", "MIME-Version", "Content-Transfer-Encoding"} - set(message.extra_headers)
-    for number, part in enumerate(mail.walk()):
-        for name, raw in part.raw_items():
-            text = str(policy.default.header_fetch_parse(name, raw)).strip()
-            if name in {"From", "To", "Cc", "Reply-To"}:
-                # A comment is displayed as a name, and only this parser keeps it.
-                described[f"{number} {name}"] = getaddresses([raw if "(" in raw else text])
-            elif name not in ignored:
-                described.setdefault(f"{number} {name}", []).append(re.sub(r'boundary=".*?"', "", text))
-        if not part.is_multipart():
-            data = part.get_payload(decode=True)
-            # SMTP ends the last line of an email.
-            described[f"{number} body"] = data.removesuffix(b"\r\n") if part is mail else data
-    return described
-
-
-def test_emails_arrive_as_with_the_smtp_backend(backends: Backends) -> None:
-    differences = []
-    for name, message in samples.build_deliverable_messages().items():
-        expected = describe_email(backends.send_directly(message), message)
-        try:
-            actual = describe_email(backends.send(message), message)
-        except (AssertionError, InvalidRequestError) as error:
-            differences.append(f"{name}: {error}")
-            continue
-        differences += [
-            f"{name}, {key}: {actual.get(key)!r:.200} instead of {expected.get(key)!r:.200}"
-            for key in expected | actual
-            if actual.get(key) != expected.get(key)
-        ]
-
-    assert not differences, "\n".join(differences)
+from tests.integration.django.smtp_backends import Backends, parse_email
 
 
 def test_attachments_and_signed_parts_keep_their_bytes(backends: Backends) -> None:
@@ -173,22 +57,6 @@ def test_undeliverable_emails_are_recorded_as_failed(backends: Backends) -> None
         backends.send_directly(message)
         backends.expect_failure(message, code, cause)
         backends.send(build_message())
-
-
-def test_email_whose_content_cannot_be_kept_is_rejected(backends: Backends, caplog: pytest.LogCaptureFixture) -> None:
-    for attributes, cause in [
-        ({"attachments": [("a.bin", bytes(19_000_000))]}, "send links"),
-        ({"extra_headers": {f"X-{number}": "a" * 60 for number in range(2000)}}, "headers are too large"),
-        ({"kind": samples.RawMessage, "body": samples.SIGNED.replace(b"10", "€".encode())}, "signed"),
-    ]:
-        message = build_message(**attributes)
-        caplog.clear()
-        with pytest.raises(InvalidRequestError, match=cause):
-            EmailBackend().send_messages([build_message(), message])
-        assert EmailBackend(fail_silently=True).send_messages([message]) == 0
-        assert "email_not_enqueued emails=1 error=InvalidRequestError" in caplog.text
-
-    assert backends.connection.execute("SELECT count(*) FROM email_messages").fetchone() == (0,)
 
 
 def test_batch_that_needs_several_statements_is_atomic(backends: Backends, monkeypatch: pytest.MonkeyPatch) -> None:

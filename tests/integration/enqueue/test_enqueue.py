@@ -229,24 +229,25 @@ def test_concurrently_committed_key_returns_existing_message(
     assert answers == [id_]
 
 
-def test_ordering_numbers_follow_commits(database_url: str, connection: Connection) -> None:
+def test_ordering_numbers_follow_commits(
+    database_url: str, connection: Connection, until_blocked: Callable[[], None]
+) -> None:
     with psycopg.connect(database_url) as first:
         one = enqueue(first, to="a@example.com", template="T", ordering_key="k")
-        done = threading.Event()
 
         def produce() -> None:
             with psycopg.connect(database_url) as second:
                 enqueue(second, to="b@example.com", template="T", ordering_key="k")
-            done.set()
 
         thread = threading.Thread(target=produce)
         thread.start()
-        assert not done.wait(0.3)  # the key's lock is held until the first commits
+        # The key's lock is held until the first transaction commits.
+        until_blocked()
         first.commit()
         thread.join(60)
 
-    rows = sorted(fetch_messages(connection), key=lambda row: row["ordering_seq"])
-    assert rows[0]["id"] == one
+    earlier, _later = sorted(fetch_messages(connection), key=lambda row: row["ordering_seq"])
+    assert earlier["id"] == one
 
 
 class Base(DeclarativeBase):

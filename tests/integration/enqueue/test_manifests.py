@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import subprocess
-import sys
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from pathlib import Path
@@ -50,8 +48,10 @@ def fetch_rows(connection: Connection) -> list[dict[str, Any]]:
 
 def test_manifest_supplies_defaults(connection: Connection, folder: Path) -> None:
     manifests = Manifests(folder)
+    before = datetime.now(UTC)
     enqueue(connection, to="a@x.com", template="CODE", parameters={"code": "1"}, manifests=manifests)
-    mine = datetime.now(UTC) + timedelta(days=3)
+    after = datetime.now(UTC)
+    mine = after + timedelta(days=3)
     enqueue(
         connection,
         to="a@x.com",
@@ -67,7 +67,7 @@ def test_manifest_supplies_defaults(connection: Connection, folder: Path) -> Non
     first, given, later, free = fetch_rows(connection)
     assert first["priority"] == Priority.HIGH
     assert first["schema_version"] == 2
-    assert timedelta(seconds=590) < first["expires_at"] - first["created_at"] < timedelta(seconds=610)
+    assert before <= first["expires_at"] - timedelta(seconds=600) <= after
     assert given["priority"] == Priority.BULK
     assert given["expires_at"] == mine
     assert later["expires_at"] == mine + timedelta(seconds=600)
@@ -186,14 +186,6 @@ def test_missing_folder_is_reported(tmp_path: Path) -> None:
     for folders in ((), (tmp_path / "none",)):
         with pytest.raises(ConfigurationError, match="does not exist"):
             Manifests(*folders)
-
-
-def test_validation_needs_no_template_engine() -> None:
-    program = "import sys, outbox_mail.manifests; print({'jinja2', 'lxml', 'babel', 'pydantic'} & set(sys.modules))"
-
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-
-    assert done.stdout.strip() == "set()"
 
 
 def test_typed_parameters_round_trip_through_filters(connection: Connection, folder: Path) -> None:

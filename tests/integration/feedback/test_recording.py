@@ -26,8 +26,8 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.periodic_jobs import PeriodicJobs
 from outbox_mail.runtime.wiring import build_database
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.command import CommandRunner
 from tests.logins import build_role_url
+from tests.support.commands import InProcessRunner
 
 Connection = psycopg.Connection[Any]
 ADA, BOB = "ada@example.com", "bob@example.com"
@@ -132,11 +132,15 @@ def test_any_order_and_repetition_gives_the_same_state(connection: Connection, a
 def test_repeated_report_does_not_undo_a_removal(connection: Connection, api: Connection) -> None:
     id_ = _mark_sent(connection, _enqueue(connection), "one")
     bounce = _build(message_id=id_)
-    assert _record(api, bounce, bounce) == (1, 1, 1, 1)
+    assert _record(api, bounce, bounce) == RecordedFeedback(stored=1, duplicates=1, suppressed=1, events=1)
     connection.execute("DELETE FROM email_suppressions")
 
-    assert _record(api, bounce, _build(provider_message_id="one")) == (1, 1, 0, 0)
-    assert _record(api, _build(provider_message_id="another")) == (1, 0, 1, 1)
+    assert _record(api, bounce, _build(provider_message_id="one")) == RecordedFeedback(
+        stored=1, duplicates=1, suppressed=0, events=0
+    )
+    assert _record(api, _build(provider_message_id="another")) == RecordedFeedback(
+        stored=1, duplicates=0, suppressed=1, events=1
+    )
 
 
 def test_concurrent_reports_emit_one_event(connection: Connection, database_url: str) -> None:
@@ -184,7 +188,9 @@ def test_failure_to_emit_stores_nothing(connection: Connection, api: Connection)
     with pytest.raises(psycopg.errors.InsufficientPrivilege):
         _record(api, bounce)
 
-    assert record_feedback(api, "ses", [bounce], suppress=False, emit_events=False) == (1, 0, 0, 0)
+    assert record_feedback(api, "ses", [bounce], suppress=False, emit_events=False) == RecordedFeedback(
+        stored=1, duplicates=0, suppressed=0, events=0
+    )
     assert _fetch_column(connection, "SELECT address FROM email_suppressions") == []
 
 
@@ -200,7 +206,7 @@ def test_odd_values_do_not_fail_the_batch(connection: Connection, api: Connectio
         healthy,
     )
 
-    assert recorded == (3, 0, 1, 3)
+    assert recorded == RecordedFeedback(stored=3, duplicates=0, suppressed=1, events=3)
     assert "Blocked *** today" in _fetch_column(connection, "SELECT detail FROM email_feedback")
     assert ADA not in _fetch_column(connection, "SELECT event_key FROM email_feedback")
 
@@ -257,7 +263,7 @@ def test_retention_resumes_and_scans_once_a_day(connection: Connection) -> None:
 
 
 def test_export_and_erasure_cover_feedback(connection: Connection, database_url: str) -> None:
-    run = CommandRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url), USER="ayse")
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url), USER="ayse")
     _record(connection, _build("complaint", provider_message_id="one"))
     id_ = _mark_sent(connection, _enqueue(connection), "one")
     _record(connection, _build(recipient=BOB, message_id=id_), _build(recipient=BOB, text=f"Forwarded by {ADA}"))
@@ -284,7 +290,7 @@ def test_unused_tables_need_no_privileges(connection: Connection, api: Connectio
     connection.execute(
         "REVOKE ALL ON email_feedback, email_suppressions FROM outbox_api, outbox_worker, outbox_console"
     )
-    run = CommandRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url), USER="ayse")
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url), USER="ayse")
     id_ = _mark_sent(connection, _enqueue(connection), "one")
 
     _run_retention(database_url)

@@ -91,7 +91,7 @@ def test_out_of_office_reply_changes_nothing(connection: Connection) -> None:
     reply = build_ses_event(FeedbackKind.SOFT_BOUNCE, "p1", ADA, "", {ID_FIELD: str(id_)})
     reply["bounce"] |= {"bounceSubType": "General", "bouncedRecipients": [{"emailAddress": ADA}]}
 
-    assert _receive(connection, "ses", reply) == (0, 0, 0, 0)
+    assert _receive(connection, "ses", reply) == RecordedFeedback(stored=0, duplicates=0, suppressed=0, events=0)
     assert _fetch_states(connection, id_) == ["delivered"]
 
     connection.execute(
@@ -140,7 +140,7 @@ def test_feedback_finds_email_sent_over_smtp(
 
     if not is_early:
         _mark_sent(connection, id_, result.provider_message_id)
-    assert _receive(connection, provider, bounce) == (1, 0, 1, 1)
+    assert _receive(connection, provider, bounce) == RecordedFeedback(stored=1, duplicates=0, suppressed=1, events=1)
     _mark_sent(connection, id_, result.provider_message_id)
 
     assert _fetch_states(connection, id_) == ["hard_bounce"]

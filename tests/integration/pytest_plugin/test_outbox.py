@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import subprocess
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -176,11 +174,3 @@ def test_batch_is_recorded_in_order(connection: psycopg.Connection[Any], outbox:
     enqueue_many(connection, many)  # type: ignore[arg-type]
 
     assert [mail.parameters["name"] for mail in outbox.mails] == [str(n) for n in range(300)]
-
-
-def test_unused_plugin_imports_nothing() -> None:
-    code = "import sys, pytest_outbox_mail; print(*[name for name in sys.modules if name.startswith('outbox_mail')])"
-
-    loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
-
-    assert loaded == "\n"

@@ -1,4 +1,4 @@
-"""Emails and events are delivered when every process uses its least-privilege role."""
+"""The relay, the periodic jobs and the inbox work with their least-privilege roles."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox_mail import Attachment, emit, enqueue, enqueue_many
+from outbox_mail import Attachment, enqueue_many
 from outbox_mail.constants import Priority
+from outbox_mail.embedded.ports import pick_free_port
 from outbox_mail.events.inbox_store import record_event
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
@@ -20,60 +21,9 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.periodic_jobs import PeriodicJobs
 from outbox_mail.runtime.wiring import build_attachment_stores, build_database
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.deployment import Deployment
 from tests.contract.outbox.channels import insert
 from tests.integration.roles.conftest import Login
-
-_DESTINATIONS = """
-[destinations.bus]
-url = "env:BUS_URL"
-stream = "events"
-events = ["*"]
-maintenance = ["Sun 03:00-03:01 Europe/Istanbul"]
-"""
-
-
-def test_service_processes_work_with_their_roles(
-    deployment: Deployment,
-    connection: psycopg.Connection[Any],
-    login: Login,
-    redis_url: str,
-    tmp_path: Path,
-    hello: Path,
-) -> None:
-    (hello / "HELLO/template.toml").write_text('sensitive = ["name"]')
-    (tmp_path / "destinations.toml").write_text(_DESTINATIONS)
-    deployment.environment |= {
-        "OUTBOX_MAIL_DESTINATIONS": str(tmp_path / "destinations.toml"),
-        "OUTBOX_MAIL_REAP_INTERVAL_SECONDS": "1",
-        "BUS_URL": redis_url,
-    }
-    with psycopg.connect(login("producer")) as producer:
-        stuck = enqueue(producer, to="ada@example.com", template="HELLO", parameters={"name": "Ada"})
-        for _ in range(2):
-            enqueue(
-                producer,
-                to="ada@example.com",
-                template="HELLO",
-                parameters={"name": "Ada"},
-                idempotency_key="greeting",
-                ordering_key="ada",
-            )
-            emit(producer, "order.placed", {"order": 42}, entity=("order", "42"), idempotency_key="order-42")
-    connection.execute(
-        "UPDATE email_messages SET status = 'SENDING', claims = 1, locked_at = now() - interval '1 hour' WHERE id = %s",
-        [stuck],
-    )
-
-    for part in ("relay", "worker", "beat"):
-        getattr(deployment, f"start_{part}")()
-
-    deployment.wait_until(deployment.all_sent(2))
-    deployment.wait_until(lambda: deployment.query("SELECT status FROM outbox_event_deliveries") == [("SENT",)])
-    assert "Ada" not in str(deployment.query("SELECT parameters FROM email_messages"))
-    logs = "".join(deployment.log(child) for child in deployment.children)
-    assert "permission denied" not in logs
-    assert "InsufficientPrivilege" not in logs
+from tests.integration.roles.destinations import build_destinations_toml
 
 
 @pytest.mark.parametrize("outbox", [MAIL, EVENTS], ids=lambda outbox: outbox.name)
@@ -88,7 +38,8 @@ def test_relay_admits_backlogs_with_its_role(connection: psycopg.Connection[Any]
         )
         ids = [row.id for row in batch.rows]
 
-        assert (len(ids), len(batch.throttles)) == ((1, 1) if outbox is EVENTS else (2, 0))
+        assert len(ids) == (1 if outbox is EVENTS else 2)
+        assert len(batch.throttles) == (1 if outbox is EVENTS else 0)
         assert find_unclaimed(relay, outbox, ids) == dict.fromkeys(ids, False)
 
 
@@ -96,7 +47,7 @@ def test_relay_admits_backlogs_with_its_role(connection: psycopg.Connection[Any]
 def test_periodic_jobs_work_with_their_role(
     connection: psycopg.Connection[Any], login: Login, tmp_path: Path, mode: str
 ) -> None:
-    (tmp_path / "destinations.toml").write_text(_DESTINATIONS.replace("env:BUS_URL", "redis://127.0.0.1:1"))
+    (tmp_path / "destinations.toml").write_text(build_destinations_toml(f"redis://127.0.0.1:{pick_free_port()}"))
     store = f"file://{tmp_path}"
     with psycopg.connect(login("producer")) as producer:
         file = Attachment.from_bytes(b"x", filename="a.txt", store=store)

@@ -15,18 +15,15 @@ import pytest
 
 from outbox_mail.config.env_file import read_env_file
 from outbox_mail.embedded.ports import pick_free_port
-from outbox_mail.mail.secrets.keys import SETTING, parse_encryption_keys
+from outbox_mail.mail.secrets.keys import SETTING
 from outbox_mail.testing.command import COMMAND, CommandRunner
 from outbox_mail.testing.dev_stack.environment import provide_development_key
 from tests.docs.guides import read_section
 from tests.support.dev_process import FREE_PORTS, start_dev
 
+pytestmark = pytest.mark.usefixtures("empty_project")
+
 cli = CommandRunner()
-
-
-@pytest.fixture(autouse=True)
-def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
 
 
 def read_snippets(page: str, heading: str, language: str) -> list[str]:
@@ -49,27 +46,6 @@ def test_sensitive_parameters_need_no_configuration(tmp_path: Path, database_url
     assert Path(".state/parameter-keys").stat().st_mode & 0o077 == 0
 
 
-def test_development_key_yields_to_the_users_own(monkeypatch: pytest.MonkeyPatch) -> None:
-    Path(".state").mkdir()
-    monkeypatch.setattr(os, "environ", {SETTING: ""})
-    saved = provide_development_key()
-    assert parse_encryption_keys(saved[SETTING])
-
-    for before, provided, after in [
-        (saved, saved, {}),
-        ({SETTING: "mine"}, {}, {SETTING: "mine"}),
-        (saved | {f"{SETTING}_FILE": "mine"}, {}, {f"{SETTING}_FILE": "mine"}),
-    ]:
-        monkeypatch.setattr(os, "environ", dict(before))
-        assert provide_development_key() == provided
-        assert os.environ == after
-
-    monkeypatch.setattr(os, "environ", {})
-    monkeypatch.setitem(sys.modules, "cryptography", None)
-    assert provide_development_key() == {}
-
-
-@pytest.mark.slow
 def test_missing_extension_is_explained_and_the_remedy_works() -> None:
     installed = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
     if not installed:
@@ -101,7 +77,6 @@ def test_missing_extension_is_explained_and_the_remedy_works() -> None:
     assert "lacks the extension" not in system.stderr
 
 
-@pytest.mark.slow
 def test_new_django_project_follows_the_guide(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-m", "django", "startproject", "mysite", "."], check=True)
     with Path("mysite/settings.py").open("a") as settings:

@@ -23,8 +23,9 @@ from outbox_mail.testing.fork_server import start_python
 from outbox_mail.testing.sink import Sink
 from outbox_mail.testing.waiting import wait_until
 from tests.docs.guides import read_section
+from tests.migration.head_revision import read_head_revision
 
-PROJECT = Path(__file__).parent / "project"
+PROJECT = Path(__file__).parents[2] / "integration/django/project"
 HAS_MAILERS = django.VERSION >= (6, 1)
 
 
@@ -270,14 +271,6 @@ assert mail.send_mail("S", "t", None, ["ayse@example.com"], fail_silently=True) 
 
 def test_django_and_cli_share_migration_state(manage: ManageCommand) -> None:
     manage("migrate", "outbox_mail", "0002")
-    assert "0012" in manage("outbox_mail", "migrate")
+    assert read_head_revision() in manage("outbox_mail", "migrate")
     manage("migrate")
     manage("outbox_mail", "migrate", "--check")
-
-
-def test_every_migration_has_django_counterpart(root: Path) -> None:
-    revisions = {path.name[:4] for path in (root / "migrations/versions").glob("0*.py")}
-    code = "".join(path.read_text() for path in (root / "outbox_mail/django/migrations").glob("0*.py"))
-
-    # File names prove nothing, because Django has extra migrations that only change model state.
-    assert set(re.findall(r'build_upgrade_operation\("(\d+)"', code)) == revisions

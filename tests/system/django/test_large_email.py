@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 from email import message_from_bytes
 
-import pytest
 from django.db import connections
 
 from outbox_mail.django import EmailBackend
@@ -14,7 +13,6 @@ from tests.handles import django_connection
 from tests.integration.django.sample_messages import build_message
 
 
-@pytest.mark.slow
 def test_large_emails_need_no_attachment_store(deployment: Deployment, database_url: str) -> None:
     data = random.Random(0).randbytes(18_400_000)
     messages = {
@@ -43,6 +41,5 @@ def test_large_emails_need_no_attachment_store(deployment: Deployment, database_
     assert [part.get_payload(decode=True) for part in received["parts"].get_payload()[1:]] == [
         content for _, content, _ in messages["parts"].attachments
     ]
-    assert deployment.query("SELECT DISTINCT attempt_count, parameters ->> 'content' FROM email_messages") == [
-        (0, "(hidden)")
-    ]
+    assert deployment.query("SELECT DISTINCT attempt_count FROM email_messages") == [(0,)]
+    assert deployment.query("SELECT DISTINCT parameters ->> 'content' FROM email_messages") == [("(hidden)",)]

@@ -1,0 +1,9 @@
+"""The files of a template that passes ``templates check``."""
+
+from __future__ import annotations
+
+GOOD = {
+    "template.toml": '[parameters]\nname = "string"\n[samples.default]\nname = "Ayşe"\n',
+    "subject.txt": "Hello {{ name }}",
+    "body.html": '<p title="{{ name }}" id=a>{{ name }}</p>\n<a href="https://shop.com/">shop</a>',
+}

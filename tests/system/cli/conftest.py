@@ -1,0 +1,16 @@
+"""Fixtures for running the CLI in a process of its own."""
+
+from __future__ import annotations
+
+import pytest
+
+from outbox_mail.testing.command import CommandRunner
+from tests.integration.cli.conftest import emails, empty_project, templates, write
+
+__all__ = ["emails", "empty_project", "templates", "write"]
+
+
+@pytest.fixture
+def run(database_url: str) -> CommandRunner:
+    """Run the CLI as the user ayse, for example ``run("list", "--json")``."""
+    return CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
