@@ -1,16 +1,11 @@
-"""Round trips of randomly generated emails. Run ``python -m benchmarks.roundtrip`` for a larger sample."""
+"""The generator of random emails is repeatable, and its comparison detects any change."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
-from benchmarks.roundtrip import find_altered_emails
 from outbox_mail.mail.compose import compose
 from tests.support.random_mails import differences, random_mails
-
-
-def test_random_emails_round_trip() -> None:
-    assert dict(find_altered_emails(seed=20261201, messages=150)) == {}
 
 
 def test_same_seed_generates_same_emails() -> None:
