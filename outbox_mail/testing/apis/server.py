@@ -175,6 +175,9 @@ class ApiServer:
     def __exit__(self, *_: object) -> None:
         self.stopping.set()
         self.close_connections()
+        # On Linux this wakes the serving thread, which otherwise notices the shutdown only at its next poll.
+        with contextlib.suppress(OSError):
+            self._server.socket.shutdown(socket.SHUT_RDWR)
         self._server.shutdown()
         self._thread.join(10)
         self._server.server_close()
