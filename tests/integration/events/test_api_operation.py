@@ -5,6 +5,9 @@ from __future__ import annotations
 import ssl
 import time
 from datetime import timedelta
+from types import SimpleNamespace
+from unittest.mock import Mock
+from uuid import UUID
 
 import pytest
 import trustme
@@ -17,24 +20,32 @@ from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.holds.pause_resume import pause, resume
+from outbox_mail.outbox.deliver import thread_pool
 from outbox_mail.outbox.deliver.provider import SendResult
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_database, build_event_delivery, build_thread_pool
 from outbox_mail.settings import Settings
 from outbox_mail.testing.apis.server import ApiServer
+from outbox_mail.testing.waiting import wait_until
 from tests.integration.events.api_destination_file import path
 from tests.support.api_destinations import Api, build, catch_failure, deliver, server
 from tests.support.api_functions import send
+from tests.support.thread_pools import BlockingProvider, submit_batch, wait_for_summary
 
 __all__ = ["build", "path", "server"]
+
+
+def insert_delivery(connection, path) -> UUID:
+    emit(connection, "order.placed", {}, entity=("order", 1))
+    route_events(connection, read_destinations(path, {}).configs)
+    [(id_,)] = connection.execute(f"SELECT id FROM {EVENTS.table}")
+    return id_
 
 
 @pytest.fixture
 def attempt(connection, database_url, path):
     """Emit an event. Return a function that attempts its delivery with the given settings and returns the row."""
-    emit(connection, "order.placed", {}, entity=("order", 1))
-    route_events(connection, read_destinations(path, {}).configs)
-    [(id_,)] = connection.execute(f"SELECT id FROM {EVENTS.table}")
+    id_ = insert_delivery(connection, path)
 
     def attempt_with(**options):
         settings = Settings(database_url=database_url, destinations=str(path), **options)
@@ -111,11 +122,26 @@ def test_client_certificate_is_presented(build, tmp_path) -> None:
 
 
 @pytest.mark.parametrize(("busy_seconds", "activity"), [(600, "delivering 1 at once"), (721, None)])
-def test_thread_is_hung_only_after_the_longest_deadline(busy_seconds, activity, path, database_url) -> None:
-    pool = build_thread_pool(Settings(database_url=database_url, destinations=str(path)), 1)
+def test_thread_is_hung_only_after_the_longest_deadline(
+    busy_seconds, activity, path, connection, database_url, monkeypatch
+) -> None:
+    id_ = insert_delivery(connection, path)
+    settings = Settings(database_url=database_url, destinations=str(path))
+    database = build_database(settings, Signals(), process="worker")
+    pipeline = build_event_delivery(settings, Signals(), database)
+    destination = pipeline.dispatch.providers["erp"]
+    blocking = BlockingProvider(destination)
+    clock = Mock(return_value=time.monotonic())
+    monkeypatch.setattr(thread_pool, "time", SimpleNamespace(monotonic=clock))
+    pool = build_thread_pool(settings, 1)
+    batch = submit_batch(pool, pipeline, id_)
     try:
-        pool._schedule.started_at[-1] = time.monotonic() - busy_seconds
+        wait_until(lambda: blocking.asked, what="the send to start")
+        clock.return_value += busy_seconds
         assert pool.describe_activity() == activity
     finally:
-        del pool._schedule.started_at[-1]
+        blocking.places.release()
         pool.shutdown()
+        wait_for_summary(batch)
+        destination.close()
+        database.close()

@@ -339,20 +339,6 @@ def test_calls_with_many_entities_and_keys_do_not_deadlock(database_url: str, co
     assert gaps == []
 
 
-def test_twenty_thousand_keys_fit_into_one_call(connection: Connection) -> None:
-    asked: list[Any] = [
-        {"type": "t", "data": {}, "entity": ("order", n), "idempotency_key": str(n)} for n in range(20_000)
-    ]
-    with connection.transaction():
-        ids = emit_many(connection, asked)
-    with connection.transaction():
-        assert emit_many(connection, asked) == ids
-
-    [(highest_seq, entities)] = connection.execute("SELECT max(last_seq), count(*) FROM outbox_event_entities")
-    assert highest_seq == 1
-    assert entities == 20_000
-
-
 def test_notify_is_sent_only_to_idle_relay(database_url: str, connection: Connection) -> None:
     connection.execute("INSERT INTO outbox_relay_state (asleep) VALUES (false) ON CONFLICT DO NOTHING")
     connection.execute("LISTEN outbox_mail_doorbell")

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
+from outbox_mail.testing.command import CommandRunner
 from tests.integration.events.conftest import DeliveryCounts, EventPipeline
-from tests.support.commands import InProcessRunner
 
 REASON = ("--reason", "fixed", "--yes", "--json")
 
 
 def run_events_command(pipeline: EventPipeline, *arguments: str) -> Any:
     """Run an ``outbox-mail events`` subcommand and return its result."""
-    return InProcessRunner(**pipeline.deployment.environment, USER="ayse")("events", *arguments, *REASON).json
+    return CommandRunner(**pipeline.deployment.environment, USER="ayse")("events", *arguments, *REASON).json
 
 
 def test_requeue_and_skip_preserve_order(pipeline: EventPipeline) -> None:

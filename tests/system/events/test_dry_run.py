@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from outbox_mail.testing.command import CommandRunner
 from tests.integration.events.conftest import EventPipeline
-from tests.support.commands import InProcessRunner
 
 SENT = "SELECT error_code, staging FROM outbox_event_deliveries WHERE status = 'SENT'"
 
@@ -29,7 +29,7 @@ def test_dry_run_sends_no_event(pipeline: EventPipeline, with_broker: bool) -> N
         assert error_code == "dry_run"
         assert staging is not None
     [(event_id,)] = deployment.query("SELECT id::text FROM outbox_events LIMIT 1")
-    assert "dry_run" in InProcessRunner(**deployment.environment)("events", "show", event_id).out
+    assert "dry_run" in CommandRunner(**deployment.environment)("events", "show", event_id).out
 
 
 def test_redirecting_email_does_not_stop_or_mark_events(pipeline: EventPipeline) -> None:

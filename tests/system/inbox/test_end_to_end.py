@@ -10,9 +10,9 @@ import psycopg
 import pytest
 
 from outbox_mail import emit
+from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.deployment import Deployment
 from tests.integration.inbox.receiver_process import SECRET, ReceiverProcess, read_snippet
-from tests.support.commands import InProcessRunner
 
 _FINANCE = """
 import os
@@ -105,7 +105,7 @@ def test_consumer_processes_once_despite_crashes_and_replay(
     once_more = duplicate_counts()
     assert sum(once_more) >= 1
 
-    replay = InProcessRunner(**deployment.environment)
+    replay = CommandRunner(**deployment.environment)
     ran = replay(
         "events", "replay", "finance", "--since", "1d", "--reason", "a test", "--by", "ayse", "--yes", "--json"
     )
@@ -144,7 +144,7 @@ def test_http_receiver_processes_each_event_once(
     once_more = duplicate_counts()
     assert sum(once_more) >= 1
 
-    assert InProcessRunner(**deployment.environment)(*_REPLAY).json["replayed"] == 20
+    assert CommandRunner(**deployment.environment)(*_REPLAY).json["replayed"] == 20
     deployment.wait_until(lambda: deployment.query(_IS_DONE) == [(0,)])
     receiver.stop()
 

@@ -48,10 +48,10 @@ def test_receiver_verifies_signature_and_deduplicates_after_crash(
     # Replay every event.
     assert {receiver.send(event) for event in day} == {204}
     assert refunds() == list(range(1, 21))
-    [(name, events, repeated_events, duplicates)] = finance.execute(read_snippet(root, "rate"))
+    [(name, events, repeated, duplicates)] = finance.execute(read_snippet(root, "rate"))
     assert name == "finance"
     assert events == 20
-    assert repeated_events == 20
+    assert repeated == 20
     assert duplicates == 21
 
     seen, body, now = duplicate_counts(), serialize_cloudevent(make_event(21)), int(time.time())
