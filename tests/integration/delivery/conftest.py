@@ -22,6 +22,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import Provider
 from outbox_mail.mail.providers.capability_check import EmailSender
 from outbox_mail.mail.providers.memory import MemoryProvider
+from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.mail.routes import ProviderRoutes
 from outbox_mail.mail.templates import Templates
 from outbox_mail.outbox import relay_queries
@@ -38,6 +39,7 @@ from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool
 from outbox_mail.outbox.holds import circuit_breaker
 from outbox_mail.outbox.policy.model import ProbePolicy
 from outbox_mail.outbox.signals import Signal, Signals
+from outbox_mail.testing.sink import Sink
 from tests.circuits import age_failures
 from tests.support.holds import release_ended_holds
 
@@ -213,6 +215,17 @@ def harness(database_url: str, connection: psycopg.Connection[Any], folder: Path
     made.write_template("HELLO", body="Hello {{ name | default('you') }}")
     yield made
     made.delivery.database.close()
+
+
+@pytest.fixture
+def smtp_server(harness: DeliveryHarness) -> Iterator[Sink]:
+    """An SMTP server that requires a login, and that the harness delivers to."""
+    with Sink() as sink:
+        sink.behaviour.credentials = ("shop", "secret")
+        provider = provider_from_url(f"smtp://shop:secret@127.0.0.1:{sink.port}?tls=none")
+        harness.use_provider(provider)
+        yield sink
+        provider.close()
 
 
 @pytest.fixture

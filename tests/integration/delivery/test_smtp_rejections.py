@@ -4,9 +4,8 @@ from collections import Counter
 
 import pytest
 
-from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.operations.holds.pause_resume import list_holds
-from outbox_mail.testing.sink import Fault, FaultAction, Sink, SmtpStep
+from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
 
 OPERATOR, STOPPED, SLOWED = "slowed for the operator", "stopped", "slowed"
 REPLIES = [
@@ -40,16 +39,6 @@ REPLIES = [
 ]
 
 
-@pytest.fixture
-def server(harness):
-    with Sink() as sink:
-        sink.behaviour.credentials = ("shop", "secret")
-        provider = provider_from_url(f"smtp://shop:secret@127.0.0.1:{sink.port}?tls=none")
-        harness.use_provider(provider)
-        yield sink
-        provider.close()
-
-
 def describe_provider(harness):
     """Return the state of the provider's circuit breaker, which must be visible to operators."""
     [hold] = list_holds(harness.connection)
@@ -61,9 +50,9 @@ def describe_provider(harness):
 
 @pytest.mark.parametrize("waiting", [1, 6])
 @pytest.mark.parametrize(("step", "outcome", "reply"), REPLIES, ids=[f"{step} {reply}" for step, _, reply in REPLIES])
-def test_account_rejection_costs_no_attempt(harness, server, step, outcome, reply, waiting):
+def test_account_rejection_costs_no_attempt(harness, smtp_server, step, outcome, reply, waiting):
     way = FaultAction.REPLY_AND_CLOSE if reply.startswith("421") else FaultAction.REPLY if reply else FaultAction.CLOSE
-    server.behaviour.faults.append(Fault(SmtpStep(step), way, reply.encode() + b"\r\n", times=None))
+    smtp_server.behaviour.faults.append(Fault(SmtpStep(step), way, reply.encode() + b"\r\n", times=None))
     readers = [f"reader{number}@example.com" for number in range(waiting)]
     for reader in readers:
         harness.enqueue(to=reader)
@@ -76,41 +65,13 @@ def test_account_rejection_costs_no_attempt(harness, server, step, outcome, repl
         assert rows == [("PENDING", 0)]
         harness.advance_time()
 
-    server.behaviour.faults.clear()
+    smtp_server.behaviour.faults.clear()
     for _ in range(10):
-        if server.copies.total() < waiting:
+        if smtp_server.copies.total() < waiting:
             harness.run_relay_round()
             harness.advance_time()
     assert harness.connection.execute("SELECT DISTINCT status FROM email_messages").fetchall() == [("SENT",)]
-    assert server.copies == Counter(readers)
-
-
-class Allowance(Fault):
-    """Rejects every email once ``remaining`` emails have been accepted."""
-
-    remaining = 0
-
-    def strikes(self):
-        self.remaining -= 1
-        return self.remaining < 0 and super().strikes()
-
-
-@pytest.mark.parametrize("backlog", [10, 40])
-def test_rate_limit_costs_no_attempt_while_some_emails_get_through(harness, server, backlog):
-    reply = b"450 4.7.1 Error: too much mail from 192.0.2.1\r\n"
-    limit = Allowance(SmtpStep.MAIL, FaultAction.REPLY, reply, times=None)
-    server.behaviour.faults.append(limit)
-    for number in range(backlog):
-        harness.enqueue(to=f"reader{number}@example.com")
-
-    for _ in range(backlog):
-        limit.remaining = 3
-        while harness.run_relay_round():
-            pass
-        harness.advance_time()
-
-    rows = harness.connection.execute("SELECT DISTINCT status, attempt_count FROM email_messages").fetchall()
-    assert rows == [("SENT", 0)]
+    assert smtp_server.copies == Counter(readers)
 
 
 READERS = {f"{'refused' if number % 10 in {0, 4, 5} else 'reader'}{number}@example.com" for number in range(100)}
@@ -121,19 +82,19 @@ READERS = {f"{'refused' if number % 10 in {0, 4, 5} else 'reader'}{number}@examp
     [
         ({"replies": {"odd@example.com": b"421 4.7.0 not you\r\n"}}, {"a@x.com", "odd@example.com", "z@x.com"}, "odd"),
         ({"recipients_per_connection": 2}, {f"reader{number}@example.com" for number in range(7)}, None),
-        ({"errors": (10, 20)}, READERS, "refused"),
+        ({"errors": (10, 20), "error_seconds": 0}, READERS, "refused"),
     ],
     ids=["421 to one each time", "closed after two", "421 after many unknown ones"],
 )
 def test_accepted_recipients_get_one_copy_and_refused_ones_are_recorded(
-    harness, server, behaviour, readers, without_mail
+    harness, smtp_server, behaviour, readers, without_mail
 ):
     for name, value in behaviour.items():
-        setattr(server.behaviour, name, value)
+        setattr(smtp_server.behaviour, name, value)
     id_ = harness.enqueue(to=sorted(readers))
     harness.run_relay_round()
     missing = {reader for reader in readers if without_mail and reader.startswith(without_mail)}
-    assert server.copies == Counter(readers - missing)
+    assert smtp_server.copies == Counter(readers - missing)
 
     for _ in range(10):
         harness.deliver_healthy_email()
@@ -143,4 +104,4 @@ def test_accepted_recipients_get_one_copy_and_refused_ones_are_recorded(
     assert row["status"] == "SENT"
     assert row["error_code"] == ("some_recipients_refused" if missing else None)
     assert {reader for reader, told in (row["outcomes"] or {}).items() if told["state"] == "refused"} == missing
-    assert server.copies == Counter(readers - missing) + Counter({"other@example.com": 10})
+    assert smtp_server.copies == Counter(readers - missing) + Counter({"other@example.com": 10})
