@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from types import ModuleType
 
-from tests.docs.guides import read_section
+from tests.support.guides import read_section
 
 _PAGE = Path(__file__).parents[2] / "docs/how-to/add-a-provider.md"
 _DESTINATION, _TESTS = re.findall(

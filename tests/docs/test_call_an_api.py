@@ -23,8 +23,8 @@ from outbox_mail.testing.api_functions import run_api_function
 from outbox_mail.testing.apis.server import Fault
 from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.deployment import Deployment
-from tests.docs.guides import read_section
 from tests.support.api_destinations import build, catch_failure, server
+from tests.support.guides import read_section
 from tests.support.mock_apis.erp import MockErp
 from tests.support.mock_apis.example_deployment import SECRETS, count_deliveries, emit_events, redirect_to_mock
 

@@ -15,7 +15,7 @@ from outbox_mail import enqueue
 from outbox_mail.mail.secrets.keys import SETTING, load_producer_keys
 from outbox_mail.mail.secrets.stored_parameters import SECRETS, decrypt_parameters
 from outbox_mail.manifests import Manifests
-from tests.docs.guides import read_section
+from tests.support.guides import read_section
 
 
 def test_the_examples_encrypt_the_code(

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.guides import read_section
+from tests.support.guides import read_section
 
 
 @pytest.mark.parametrize(

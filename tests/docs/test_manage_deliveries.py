@@ -15,8 +15,8 @@ from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import register_routes
-from tests.docs.guides import read_section
 from tests.support.commands import InProcessRunner
+from tests.support.guides import read_section
 
 EVENT = "01902a5e-8c1f-7000-8000-000000000042"
 PRINTED = {

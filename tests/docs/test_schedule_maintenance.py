@@ -11,8 +11,8 @@ import psycopg
 
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds.expiry import process_expired_holds
-from tests.docs.guides import read_section
 from tests.support.commands import InProcessRunner
+from tests.support.guides import read_section
 
 
 def test_documented_maintenance_commands_succeed(database_url: str, connection: psycopg.Connection[Any]) -> None:

@@ -15,8 +15,8 @@ from outbox_mail.config.maintenance_windows import parse_maintenance_window
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events import consumer
 from outbox_mail.events.destinations.config import ConfiguredDestinations, read_destinations
-from tests.docs.guides import read_section
 from tests.support.commands import InProcessRunner
+from tests.support.guides import read_section
 
 SECRET = f"whsec_{b64encode(b's' * 32).decode()}"
 ENVIRONMENT = dict.fromkeys(("ERP_SECRET", "ERP_SECRET_OLD", "STATISTICS_SECRET", "ERP_TOKEN"), SECRET)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from outbox_mail.mail.templates.library import Templates
-from tests.docs.guides import read_section
+from tests.support.guides import read_section
 
 
 @pytest.fixture

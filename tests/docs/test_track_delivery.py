@@ -14,9 +14,9 @@ from sqlalchemy.orm import Session
 
 from outbox_mail.mail.feedback.model import FeedbackKind
 from outbox_mail.testing.conformance import build_email
-from tests.docs.guides import read_section
 from tests.integration.api.client import run_api
 from tests.support.feedback_notifications import build_notification
+from tests.support.guides import read_section
 
 
 def test_webhook_url_matches_the_setting(database_url: str, tmp_path: Path) -> None:

@@ -21,8 +21,6 @@ from psycopg import sql
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.operations.migrate import migrate
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("mutations")]
-
 _COPIED = ("outbox_mail", "relay", "tasks", "migrations", "tests", "docs", "celeryconfig.py", "pyproject.toml")
 _TEMPLATE = "migrated"
 # Preloads third-party modules and forks for each requested test.
@@ -131,7 +129,7 @@ MUTATIONS = (
         "relay/loop.py",
         "                published = self._broker.publish(tasks, batch.at)\n",
         "        if batch.at:\n            published = self._broker.publish(tasks, batch.at)\n",
-        "tests/integration/relay/test_command.py::test_relay_killed_between_publish_and_mark_publishes_again",
+        "tests/system/relay/test_command.py::test_relay_killed_between_publish_and_mark_publishes_again",
         "AssertionError",
     ),
     Mutation(

@@ -20,8 +20,8 @@ import pytest
 from outbox_mail.errors import ProviderError
 from outbox_mail.events.destinations.api_transport import MAX_RESPONSE_BYTES
 from outbox_mail.net.http.client import get_user_agent
-from tests.docs.guides import read_section
 from tests.support.api_destinations import build, deliver
+from tests.support.guides import read_section
 
 __all__ = ["build"]
 

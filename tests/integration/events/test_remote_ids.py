@@ -14,8 +14,8 @@ import pytest
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import ProviderAcceptance
-from tests.docs.guides import read_section
 from tests.support.event_worker import Connection, Worker, accept_order, worker
+from tests.support.guides import read_section
 
 __all__ = ["worker"]
 

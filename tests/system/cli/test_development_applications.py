@@ -18,8 +18,8 @@ from outbox_mail.embedded.ports import pick_free_port
 from outbox_mail.mail.secrets.keys import SETTING
 from outbox_mail.testing.command import COMMAND, CommandRunner
 from outbox_mail.testing.dev_stack.environment import provide_development_key
-from tests.docs.guides import read_section
 from tests.support.dev_process import FREE_PORTS, start_dev
+from tests.support.guides import read_section
 
 pytestmark = pytest.mark.usefixtures("empty_project")
 

@@ -23,8 +23,8 @@ from outbox_mail.events.destinations.registry import build_destination
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase, DestinationConformance, build_sample_event
 from outbox_mail.testing.waiting import wait_until
-from tests.docs.guides import read_section
 from tests.integration.events.conftest import EventPipeline
+from tests.support.guides import read_section
 from tests.support.kafka import INIT_PRODUCER_ID, PARTITIONS, PRODUCE, MockCluster, SecureGateway
 
 

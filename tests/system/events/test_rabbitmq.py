@@ -27,8 +27,8 @@ from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase, DestinationConformance, build_sample_event
 from outbox_mail.testing.rabbitmq import RabbitServer
 from outbox_mail.testing.waiting import wait_until
-from tests.docs.guides import read_section
 from tests.integration.events.conftest import EventPipeline
+from tests.support.guides import read_section
 from tests.support.proxy import Proxy
 
 pytestmark = pytest.mark.skipif(not RabbitServer.is_installed(), reason="RabbitMQ is not installed: see .ci/rabbitmq")
