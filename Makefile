@@ -57,14 +57,14 @@ demo: .venv/.installed-demo
 PYTEST := $(RUN) -m pytest
 TESTS := exec $(PYTEST) --dist=loadfile --no-loadscope-reorder
 # The first tier is `testpaths` in pyproject.toml. A path in ARGS replaces either list.
-SECOND_TIER := $(addprefix tests/,acceptance docs examples fault hostile live plan simulation system)
+SECOND_TIER := $(addprefix tests/,acceptance docs examples extended fault hostile live plan simulation system)
 
 check: lint
 	@$(TESTS) --numprocesses=2 --quiet tests/unit tests/contract $(ARGS)
 
 # Each process has its own servers. Use more processes than cores, because tests also wait.
 test: .venv/.installed-dev
-	@$(TESTS) --numprocesses=3 -m 'not matrix' $(ARGS)
+	@$(TESTS) --numprocesses=4 -m 'not matrix' $(ARGS)
 
 slow: .venv/.installed-dev
 	@$(TESTS) --numprocesses=5 -m 'not matrix' --override-ini 'testpaths=$(SECOND_TIER)' $(ARGS)

@@ -31,7 +31,7 @@ def run_django_tests(python: str | Path, root: Path, **variables: str) -> str:
     # Without cached bytecode, each subprocess would compile Django again.
     environ.pop("PYTHONDONTWRITEBYTECODE", None)
     options = ["-q", "--tb=short", "--strict-skips", "-p", "no:cacheprovider"]
-    folders = ["tests/integration/django", "tests/system/django"]
+    folders = ["tests/integration/django", "tests/extended/django", "tests/system/django"]
     subprocess.run([python, "-m", "pytest", *folders, *options], cwd=root, env=environ, check=True)
     return subprocess.check_output([python, "-c", "import django; print(django.__version__)"], env=environ, text=True)
 

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Final
 from unittest import mock
 
-_PATIENCE_SECONDS: Final = 60.0
+_MAX_WAIT_SECONDS: Final = 60.0
 _read_real_clock = time.monotonic
 _connect = socket.socket.connect
 
@@ -24,7 +24,7 @@ def freeze_clock(elapsed_seconds: Callable[[], float] = lambda: 0) -> Iterator[N
 
     with (
         mock.patch.object(time, "monotonic", read_clock),
-        mock.patch.object(socket.socket, "connect", _connect_patiently),
+        mock.patch.object(socket.socket, "connect", _connect_with_long_timeout),
     ):
         yield
 
@@ -35,18 +35,18 @@ def freeze_clock_until(condition: Callable[[], object]) -> AbstractContextManage
 
     def measure_elapsed_seconds() -> float:
         seconds = _read_real_clock() - began_at
-        if condition() or seconds > _PATIENCE_SECONDS:
+        if condition() or seconds > _MAX_WAIT_SECONDS:
             return seconds
         return 0
 
     return freeze_clock(measure_elapsed_seconds)
 
 
-def _connect_patiently(self: socket.socket, address: Any) -> None:
+def _connect_with_long_timeout(self: socket.socket, address: Any) -> None:
     """Connect with a long timeout, because socket timeouts follow the real clock."""
     timeout_seconds = self.gettimeout()
     if timeout_seconds:
-        self.settimeout(_PATIENCE_SECONDS)
+        self.settimeout(_MAX_WAIT_SECONDS)
     try:
         _connect(self, address)
     finally:

@@ -1,0 +1,5 @@
+"""The fixtures of ``tests/integration/events``."""
+
+from tests.integration.events.conftest import pipeline
+
+__all__ = ["pipeline"]
