@@ -66,8 +66,9 @@ check: lint
 test: .venv/.installed-dev
 	@$(TESTS) --numprocesses=4 -m 'not matrix' $(ARGS)
 
+# With more processes, the fault tests starve each other and miss their deadlines.
 slow: .venv/.installed-dev
-	@$(TESTS) --numprocesses=5 -m 'not matrix' --override-ini 'testpaths=$(SECOND_TIER)' $(ARGS)
+	@$(TESTS) --numprocesses=4 -m 'not matrix' --override-ini 'testpaths=$(SECOND_TIER)' $(ARGS)
 
 # These are not prerequisites, because make --jobs would run them concurrently.
 test-all:
