@@ -178,7 +178,7 @@ MUTATIONS = (
         "m.at_most_once OR {is_poison} AS must_fail",
         "m.at_most_once AS must_fail",
         f"{MATRIX}::test_message_that_crashes_workers_fails",
-        "assert ('PENDING', 'poison', 0) ==",
+        "assert 'PENDING' == <Status.FAILED",
     ),
     Mutation(
         "retention removes what is being sent",
