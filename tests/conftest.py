@@ -51,7 +51,6 @@ _LONGEST = (
     "tests/fault/test_every_fault.py",
     "tests/fault/",
     "tests/acceptance/",
-    "tests/simulation/",
     "tests/docs/",
     "tests/examples/",
     "tests/hostile/",
@@ -112,14 +111,20 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
-    """When distributing by file, keep the query plan tests in one process, which then fills their tables once."""
+    """Distribute by file, except for the query plan tests and the simulation."""
     if config.getoption("dist") != "loadfile":
         return None
     from xdist.scheduler import LoadFileScheduling
 
     class Scheduling(LoadFileScheduling):
         def _split_scope(self, nodeid: str) -> str:
-            return "tests/plan" if nodeid.startswith("tests/plan/") else nodeid.partition("::")[0]
+            if nodeid.startswith("tests/plan/"):
+                # One process fills their tables once.
+                return "tests/plan"
+            if nodeid.startswith("tests/simulation/"):
+                # One file holds hundreds of scenarios, which would take too long in one process.
+                return nodeid
+            return nodeid.partition("::")[0]
 
     return Scheduling(config, log)
 

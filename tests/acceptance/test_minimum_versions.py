@@ -79,9 +79,12 @@ TESTS_BY_EXTRA = {
 }
 # Not the whole dev extra, because some of its packages require newer versions of the runtime dependencies.
 TEST_TOOLS = [
+    "aiosmtpd",
+    "asyncpg",
     "dkimpy[ed25519]",
     "fakeredis[lua]",
     "flask-cors",
+    "greenlet",
     "httpx",
     "hypothesis",
     "moto[s3]",
