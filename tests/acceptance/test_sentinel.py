@@ -69,6 +69,14 @@ def has_discovered_replica(client: redis.Redis) -> bool:
         return False
 
 
+def is_promoted(replica: redis.Redis) -> bool:
+    try:
+        return replica.info("replication")["role"] == "master"
+    except redis.ConnectionError:
+        # Sentinel disconnects the replica's clients when it promotes it, and older redis-py versions do not retry.
+        return False
+
+
 def enqueue_batch(deployment: Deployment) -> None:
     with psycopg.connect(deployment.database_url) as connection:
         enqueue_many(
@@ -130,7 +138,7 @@ def test_delivery_continues_after_master_failover(
     failed_at = time.monotonic()
     enqueue_batch(deployment)
 
-    deployment.wait_until(lambda: replica.info("replication")["role"] == "master")
+    deployment.wait_until(lambda: is_promoted(replica))
     print(f"promoted after {time.monotonic() - failed_at:.1f} s")
     deployment.wait_until(deployment.all_sent(2 * EMAIL_COUNT))
     print(f"delivered after {time.monotonic() - failed_at:.1f} s")
