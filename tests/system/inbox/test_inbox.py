@@ -1,4 +1,4 @@
-"""What a receiver's process imports with the inbox."""
+"""Checks the modules that a receiver's process imports with the inbox."""
 
 from __future__ import annotations
 
