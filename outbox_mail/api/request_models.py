@@ -170,7 +170,7 @@ class Event(_StrictModel):
 
     type: str = Field(description="The event type, such as `order.cancelled`.")
     data: dict[str, Any] = Field(
-        description="The event payload, up to 64 KiB. Use ids instead of personal data such as names and addresses."
+        description="The event payload, up to 1 MB. Use ids instead of personal data such as names and addresses."
     )
     entity: Entity = Field(
         description='The type and id of the business entity that the event is about, such as `["order", 42]`. '

@@ -33,7 +33,7 @@ def emit(
     ``type``, ``version=1``
         The dotted name of the event type, and the schema version of ``data``.
     ``data``
-        A mapping of JSON values or a pydantic model, up to 64 KiB. Dates and similar values become strings, as in
+        A mapping of JSON values or a pydantic model, up to 1 MB. Dates and similar values become strings, as in
         ``enqueue``. Declare a schema with ``event_type``. Receivers store the data, so refer to people by id rather
         than by name or address.
     ``entity``

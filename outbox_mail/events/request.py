@@ -19,10 +19,10 @@ from outbox_mail.outbox.write.options import (
 )
 from outbox_mail.outbox.write.pydantic_values import PydanticModel
 from outbox_mail.outbox.write.table_spec import Row
-from outbox_mail.outbox.write.text_encoding import encode_version
+from outbox_mail.outbox.write.text_encoding import MAX_ROW_BYTES, encode_version
 
-MAX_DATA_BYTES: Final = 64 * 1024
-"""The maximum size of event data. CloudEvents only requires intermediaries to forward events up to 64 KiB."""
+MAX_DATA_BYTES: Final = MAX_ROW_BYTES
+"""The maximum size of event data. A destination with a lower limit rejects the event when it is delivered."""
 
 _MAX_ENTITY_LENGTHS: Final = (60, 150)
 """The maximum lengths of the entity type and entity id.

@@ -82,9 +82,9 @@ def make_circular_data() -> dict[str, Any]:
         ({"data": make_nested_data(60)}, "data" + ".a" * 50),
         ({"data": make_nested_data(100_000)}, "data" + ".a" * 50),
         ({"data": make_circular_data()}, "data" + ".a[0]" * 25),
-        ({"data": {"a": "a" * 65_536}}, "data"),
-        ({"data": {"a": "ş" * 32_768}}, "data"),
-        ({"data": {"a": [0] * 40_000}}, "data"),
+        ({"data": {"a": "a" * 1_000_000}}, "data"),
+        ({"data": {"a": "ş" * 500_000}}, "data"),
+        ({"data": {"a": [0] * 500_001}}, "data"),
     ],
 )
 def test_invalid_event_writes_nothing(wrong: dict[str, Any], field: str, connection: Connection) -> None:
@@ -104,11 +104,11 @@ def test_invalid_event_writes_nothing(wrong: dict[str, Any], field: str, connect
 
 
 def test_values_at_limits_are_accepted(connection: Connection) -> None:
-    largest = {"a": "ş" * 32_764}
+    largest = {"a": "ş" * 499_996}
     emit(connection, "a" * 150, largest, entity=("a" * 60, "ş" * 150), idempotency_key="a" * 255, version=32767)
 
     [(data_bytes, entity_id)] = connection.execute("SELECT octet_length(data::text), entity_id FROM outbox_events")
-    assert data_bytes == 65_536
+    assert data_bytes == 1_000_000
     assert entity_id == "ş" * 150
 
 
