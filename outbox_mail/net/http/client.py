@@ -243,6 +243,8 @@ class HttpClient:
         _send_request(stream, encode_tunnel_request(origin, proxy))
         response = read_response_head(stream.receive)
         response.skip_body()
+        if not response.has_all_headers:
+            raise NoResponseError
         if response.status >= 300:
             busy = response.status in {408, 429} or response.status // 100 == 5
             raise ProviderError(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import http.client
 import socket
 import ssl
 import threading
@@ -10,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from itertools import chain, repeat
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import trustme
@@ -129,9 +131,8 @@ def test_unusual_transfer_encoding_does_not_wait_for_a_disconnect(framing: bytes
         b"HTTP/1.1 099 Low\r\n\r\n",
         b"HTTP/1.1 101 Switching Protocols\r\n\r\n",
         b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: h2c\r\n\r\n",
-        OK + b"Content-Length: 3\r\n" + SIZED,
-        OK + b"Content-Length: -2\r\n\r\n",
-        OK + b"No colon\r\n\r\n",
+        b"HTTP/1.1 2000 OK\r\n\r\n",
+        b"HTTP/1.1 OK\r\n\r\n",
     ],
 )
 def test_invalid_response_is_rejected(data: bytes) -> None:
@@ -141,7 +142,7 @@ def test_invalid_response_is_rejected(data: bytes) -> None:
 
 def test_endless_headers_are_rejected() -> None:
     with pytest.raises(InvalidResponseError, match="larger than 100 KiB"):
-        read_response_head(chain([OK], repeat(b"A: b\r\n" * 1000, 100)).__next__)
+        read_response_head(chain([b"HTTP/1.1 500 Error\r\n"], repeat(b"A: b\r\n" * 1000, 100)).__next__)
 
 
 @pytest.mark.parametrize("start", [b"0\r\nTrailer: ", b"1;extension="])
@@ -183,6 +184,10 @@ def serve(talk: Callable[[socket.socket], None]) -> Iterator[str]:
         ("GET", {}, OK + SIZED + b"HTTP/1.1 500 Unrequested\r\n\r\n", 2),
         ("GET", {}, OK + b"Connection: close\r\n" + SIZED, 2),
         ("GET", {}, b"HTTP/1.0 200 OK\r\n" + SIZED, 2),
+        ("GET", {}, OK + b"X-Frame-Options : DENY\r\n" + SIZED, 2),
+        ("GET", {}, OK + b"Content-Length: 9\r\n" + CHUNKED + b"0\r\n\r\n", 2),
+        ("GET", {}, b"HTTP/1.1 204 No Content\r\nContent-Length: 0\r\n\r\n", 1),
+        ("GET", {}, b"HTTP/1.1 204 No Content\r\nContent-Length: 2\r\n\r\n", 2),
         ("GET", {"Connection": "close"}, OK + SIZED, 2),
     ],
 )
@@ -200,6 +205,96 @@ def test_connection_is_reused_only_after_a_clean_exchange(
         responses = [client.request(method, f"http://{host}", headers, b"", Deadline.after(30)) for _ in range(2)]
     assert all(response.whole and response.status < 500 for response in responses)
     assert len(connections) == connection_count
+
+
+def reply_and_close(data: bytes) -> Callable[[socket.socket], None]:
+    def talk(connection: socket.socket) -> None:
+        connection.recv(65536)
+        connection.sendall(data)
+
+    return talk
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        OK + b"X-Frame-Options : DENY\r\n" + SIZED,
+        OK + b"X Frame Options: DENY\r\n" + SIZED,
+        OK + b"No colon\r\n" + SIZED,
+        OK + b": no name\r\n" + SIZED,
+        OK + b" Indented: first\r\n" + SIZED,
+        OK + b"Caf\xc3\xa9[0]: a\r\n" + SIZED,
+        OK + b"Null: a\0b\r\n" + SIZED,
+        OK + b"Return: a\rb\r\n" + SIZED,
+        OK + b"Doubled: a\r\r\n" + SIZED,
+        OK + OK + SIZED,
+        OK + b"Content-Length : 2\r\n\r\nok",
+        OK + b"Content-Length: +2\r\n\r\nok",
+        OK + b"Content-Length:\r\n 2\r\n\r\nok",
+        OK + b"Connection: close\r\nContent-Length:\r\n\r\nok",
+        OK + b"Connection: close\r\nContent-Length: -1\r\n\r\nok",
+        b"HTTP/1.0 200 OK\r\nContent-Length: unknown\r\n\r\nok",
+        OK + b"Transfer-Encoding: chunked\r\nA : b\r\nContent-Length: 0\r\n\r\n2\r\nok\r\n0\r\n\r\n",
+        b"HTTP/1.1  200  OK\r\n" + SIZED,
+        b"HTTP/1.1\t200\tOK\r\n" + SIZED,
+        b" HTTP/1.1 200 OK\r\n" + SIZED,
+        b"HTTP/1.1 200 Tamamland\xc4\xb1\r\n" + SIZED,
+        b"HTTP/1.1 100 Continue\r\nA : b\r\n\r\n" + OK + SIZED,
+        b"HTTP/1.1 422 Invalid\r\nX-Frame-Options : DENY\r\n" + SIZED,
+    ],
+)
+def test_sloppy_response_is_read_as_the_standard_library_reads_it(data: bytes) -> None:
+    with serve(reply_and_close(data)) as host:
+        with closing(http.client.HTTPConnection(host, timeout=30)) as reference:
+            reference.request("GET", "/")
+            with reference.getresponse() as expected:
+                expected_body = expected.read()
+        with closing(HttpClient(HttpOptions(f"http://{host}"))) as client:
+            response = client.request("GET", f"http://{host}", {}, b"", Deadline.after(30))
+
+    assert response.status == expected.status
+    assert response.body == expected_body
+    assert response.whole
+
+
+def test_headers_around_a_malformed_line_are_kept() -> None:
+    data = b"\r\n" + OK + b"A : b\r\nNo colon\r\n c\r\nFolded: d\r\n e\r\n" + SIZED
+
+    response = read_response_head(iter([data]).__next__)
+
+    assert dict(response.header_pairs) == {"a": "b", "folded": "d e", "content-length": "2"}
+
+
+@pytest.mark.parametrize("length", [b"3\r\nContent-Length: 2", b"-2", b"two", b"9" * 30])
+def test_body_of_unknown_length_is_not_awaited(length: bytes) -> None:
+    receive = iter([OK + b"Content-Length: %b\r\n\r\nok" % length]).__next__  # A second read raises StopIteration.
+    response = read_response_head(receive)
+    response.read_body(receive, 100)
+
+    assert response.status == 200
+    assert not response.is_complete
+    assert not response.keep_alive
+
+
+@pytest.mark.parametrize("ending", [b"", ConnectionResetError(), TimeoutError(), b"A: b\r\n" * 20_000], ids=type)
+@pytest.mark.parametrize("rest", [b"", b"Content-Length: 0\r\n", b"X-Id: 12"])
+def test_success_status_survives_unfinished_headers(rest: bytes, ending: bytes | OSError) -> None:
+    receive = Mock(side_effect=[OK + rest, ending])
+    response = read_response_head(receive)
+    response.read_body(receive, 100)
+
+    assert response.status == 200
+    assert not response.is_complete
+    assert not response.keep_alive
+    assert dict(response.header_pairs).get("x-id") != "12"
+
+
+@pytest.mark.parametrize("data", [b"HTTP/1.1 20", b"HTTP/1.1 100 Continue\r\n", b"HTTP/1.1 500 Error\r\nA: b"])
+def test_other_unfinished_headers_leave_the_outcome_unknown(data: bytes) -> None:
+    with serve(reply_and_close(data)) as host, pytest.raises(ProviderError) as caught:
+        HttpClient(HttpOptions(f"http://{host}")).request("GET", f"http://{host}", {}, b"", Deadline.after(30))
+
+    assert caught.value.error_class is ErrorClass.UNKNOWN
 
 
 def test_response_to_an_interrupted_upload_is_returned() -> None:
@@ -268,8 +363,9 @@ class TestTlsWithProxy:
         assert caught.value.code == "http_tls_certificate"
         assert caught.value.error_class == ErrorClass.OPERATOR
 
-    def test_lost_tunnel_is_a_connection_failure(self) -> None:
-        with serve(lambda connection: connection.recv(65536)) as host:
+    @pytest.mark.parametrize("data", [b"", OK])
+    def test_lost_tunnel_is_a_connection_failure(self, data: bytes) -> None:
+        with serve(reply_and_close(data)) as host:
             client = HttpClient(HttpOptions("https://api.test", proxy=f"http://{host}"))
             with pytest.raises(ProviderError) as caught:
                 client.post("https://api.test/", {}, b"x", Deadline.after(30))
