@@ -221,6 +221,8 @@ class DeliveryError(OutboxMailError):
     """Whether connecting, TLS, the greeting or the login failed. No message can cause that, so the provider stops."""
     may_quote_message = True
     """Whether the text may repeat part of the message. If so, confidential content is masked before it is stored."""
+    may_still_be_running = False
+    """Whether the provider may still be processing a request that it would not deduplicate. If so, the retry waits."""
     _reach: FailureScope | None = None
 
     def __init__(

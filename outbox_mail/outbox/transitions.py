@@ -280,14 +280,26 @@ def retry(
 def _build_fail_sql(outbox: Outbox) -> str:
     return _build_record_attempt_sql(
         outbox,
-        f"""UPDATE {outbox.table} m SET {_build_set_clause(status.FAIL)}, {_build_failure_columns_sql(outbox)}
+        f"""UPDATE {outbox.table} m SET {_build_set_clause(status.FAIL)}, {_build_failure_columns_sql(outbox)},
+            due_at = coalesce(now() + make_interval(secs => %(requeue_delay_seconds)s), m.due_at)
         WHERE m.id = %(id)s AND {_build_guard_sql(status.FAIL)}""",
     )
 
 
-def fail(connection: Connection[Any], outbox: Outbox, id_: UUID, claims: int, failure: AttemptFailure) -> bool:
-    """Mark a claimed message FAILED and store the error. Return False if the worker no longer holds the claim."""
-    parameters = {"id": id_, "claims": claims}
+def fail(
+    connection: Connection[Any],
+    outbox: Outbox,
+    id_: UUID,
+    claims: int,
+    failure: AttemptFailure,
+    *,
+    requeue_delay_seconds: float | None = None,
+) -> bool:
+    """Mark a claimed message FAILED and store the error. Return False if the worker no longer holds the claim.
+
+    An event that is requeued within ``requeue_delay_seconds`` waits for the rest of that time.
+    """
+    parameters = {"id": id_, "claims": claims, "requeue_delay_seconds": requeue_delay_seconds}
     return connection.execute(_build_fail_sql(outbox), failure.to_sql_parameters() | parameters).rowcount == 1
 
 
@@ -429,7 +441,6 @@ def cancel(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: st
 NEVER_EXPIRES: Final = "9999-12-31T00:00:00Z"
 _REQUEUE_COLUMNS: Final = f"""{_build_set_clause(status.REQUEUE)}, attempt_count = 0, reap_count = 0,
             failure_history = NULL, published_at = NULL,
-            due_at = greatest(now(), m.send_at),
             outcomes = (SELECT jsonb_object_agg(o.key, o.value) FROM jsonb_each(m.outcomes) o
                 WHERE o.value ->> 'state' = 'accepted')"""
 
@@ -440,10 +451,16 @@ def requeue(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: s
     The message is due immediately, or at ``send_at`` if that is later, and keeps its position in its ordering key.
     Recipients that were already accepted do not receive it again. If ``expires_at`` is in the future, it still
     applies. Otherwise it is set to ``NEVER_EXPIRES``; see ``deliver/requeue_expiry.py`` for a template's expiry.
+
+    An event that a worker has failed keeps the due time that ``fail()`` set.
     """
+    due_at = "greatest(now(), m.send_at)"
+    if outbox.has_destinations:
+        kept = "CASE WHEN m.error_code NOT IN ('cancelled', 'skipped', 'expired') THEN m.due_at END"
+        due_at = f"greatest({due_at}, {kept})"
     requeued = connection.execute(
         f"""UPDATE {outbox.table} m
-            SET {_REQUEUE_COLUMNS}, error_message = %(reason)s,
+            SET {_REQUEUE_COLUMNS}, due_at = {due_at}, error_message = %(reason)s,
                 expires_at = CASE WHEN m.expires_at > now() THEN m.expires_at ELSE '{NEVER_EXPIRES}' END
             WHERE m.id = %(id)s AND {_build_guard_sql(status.REQUEUE)}""",
         {"id": id_, "reason": sanitize_error_text(reason)},

@@ -48,6 +48,7 @@ _STILL_RUNNING_RETRY_SECONDS: Final = 5.0
 _POSSIBLE_WRITE_NOTE: Final = (
     'A request may have changed data. If it only reads, send it with extensions={"read_only": True}'
 )
+_STILL_RUNNING_NOTE: Final = "The request may still be running, so a retry waits for deadline_seconds"
 
 
 class ApiDestination:
@@ -84,7 +85,11 @@ class ApiDestination:
             try:
                 returned = self._call(event, deadline, transport)
             except BaseException as error:  # A function's sys.exit() must not end the delivery thread.
-                raise self._classify_failure(event, error, deadline, transport) from error
+                failure = self._classify_failure(event, error, deadline, transport)
+                if _may_still_be_running(error, failure, transport):
+                    failure.may_still_be_running = True
+                    failure.add_note(_STILL_RUNNING_NOTE)
+                raise failure from error
         result = replace(SendResult.all_accepted(event.recipients), remote_id=self._parse_remote_id(returned))
         if transport is None or (response := transport.last_response) is None:
             return result
@@ -123,8 +128,8 @@ class ApiDestination:
             except SessionExpiredError:
                 if session.login is None:
                     raise
-                if event.at_most_once and transport.write_count:
-                    # This event cannot be repeated, but later events need a valid session.
+                if transport.has_unanswered_write or (event.at_most_once and transport.write_count):
+                    # This event cannot be repeated now, but later events need a valid session.
                     session.renew(client.login_state, deadline)
                     raise
         session.renew(client.login_state, deadline)
@@ -184,3 +189,16 @@ class ApiDestination:
         if self.session and transport:
             return self.session.redact(text, transport.secrets)
         return mask_credentials(text, self._environment_secrets)
+
+
+def _may_still_be_running(error: BaseException, failure: ProviderError, transport: ApiTransport | None) -> bool:
+    """Return whether the API may still be processing a write of the call that raised ``error``."""
+    if follows_lost_response(error) or (isinstance(error, ProviderError) and error.error_class is ErrorClass.UNKNOWN):
+        return True
+    if transport is not None:
+        return transport.has_unanswered_write
+    # An SDK's requests cannot be observed, so any exception that the function does not explain may be a timeout.
+    is_explained = isinstance(
+        error, ProviderError | EventRefusedError | RetryLater | PostponeEvent | SessionExpiredError
+    )
+    return not is_explained and failure.code != "database_unavailable"

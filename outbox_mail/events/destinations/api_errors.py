@@ -31,7 +31,7 @@ Redactor = Callable[[str], str]
 API_STATUSES: Final = (
     StatusRule("404 405 410", ErrorClass.PERMANENT, "the document or the URL does not exist", FailureScope.PERHAPS_ALL),
     StatusRule("403 3xx", ErrorClass.OPERATOR, "the request was forbidden or redirected", FailureScope.PERHAPS_ALL),
-    StatusRule("412 423", ErrorClass.TRANSIENT, "someone else has changed or locked the document", FailureScope.ONE),
+    StatusRule("409 412 423", ErrorClass.TRANSIENT, "someone else changed or locked the document", FailureScope.ONE),
 )
 """The rules that take precedence over those for webhooks.
 
@@ -88,10 +88,15 @@ def classify_login_exception(name: str, error: BaseException, redact: Redactor) 
 
 
 def follows_lost_response(error: BaseException) -> bool:
-    """Return whether the exception's chain shows that an HTTP library sent a request and got no complete response."""
+    """Return whether the exception's chain shows that an HTTP library sent a request and got no complete response.
+
+    The destination's own client is ignored, because its transport knows whether the request was a write.
+    """
     seen: set[int] = set()
     link: BaseException | None = error
     while link is not None and id(link) not in seen:
+        if isinstance(link, httpx.TransportError) and isinstance(link.__cause__, ProviderError):
+            return False
         if any(kind.__name__ in _LOST_RESPONSE_ERRORS for kind in type(link).__mro__):
             return True
         seen.add(id(link))

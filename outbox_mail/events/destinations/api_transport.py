@@ -13,6 +13,7 @@ import httpx
 from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
 from outbox_mail.events.destinations.api_secrets import iter_field_secrets, iter_header_secrets
 from outbox_mail.events.destinations.http_config import HttpConfig
+from outbox_mail.events.destinations.http_statuses import GATEWAY_FAILURE
 from outbox_mail.net.http.compression import CODINGS
 from outbox_mail.net.http.request import HTTP_TOKEN
 from outbox_mail.net.http.response import HttpResponse
@@ -25,6 +26,8 @@ ALLOW_INCOMPLETE: Final = "outbox_mail.allow_incomplete"
 """The key in ``httpx.Request.extensions`` with which a caller that needs only the status accepts a truncated body."""
 
 _READ_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
+_SLOW_RESPONSE_SECONDS: Final = 5.0
+"""A 503 that takes longer is probably a timeout, which some gateways, such as Varnish, report with that status."""
 _HEADER_VALUE: Final = re.compile(r"(?![ \t])[^\x00-\x08\x0a-\x1f\x7f]*(?<![ \t])")
 _HEADER_NAME: Final = re.compile(rb"\n([^:\s]+):")
 _STATUS_LINE: Final = re.compile(rb"(\S+) +\d+ ?([^\r\n]*)")
@@ -42,6 +45,8 @@ class ApiTransport(httpx.BaseTransport):
         self._origin = _get_origin(httpx.URL(config.url))
         self.write_count = 0
         """The number of write requests that may have taken effect."""
+        self.has_unanswered_write = False
+        """Whether the API may still be processing a write, because its own response never arrived in full."""
         self.last_response: HttpResponse | None = None
         self.secrets: set[str] = set()
         """The credentials that were seen in requests and in response headers."""
@@ -69,6 +74,7 @@ class ApiTransport(httpx.BaseTransport):
             if len(response.body) >= MAX_RESPONSE_BYTES:
                 text = f"the response is larger than {MAX_RESPONSE_BYTES // 2**20} MiB"
             cause = ProviderError("http_response_incomplete", text, error_class=ErrorClass.UNKNOWN)
+            self.has_unanswered_write |= is_write_request(request)
             raise httpx.ReadError(text) from cause
         return _convert_response(response)
 
@@ -89,16 +95,20 @@ class ApiTransport(httpx.BaseTransport):
         is_write = is_write_request(request)
         # Count the write first, so that it stays counted after an unexpected exception.
         self.write_count += is_write
+        started_at = time.monotonic()
         try:
             response = self._perform_request(request, headers, deadline)
         except ProviderError as error:
             was_sent = error.error_class is ErrorClass.UNKNOWN
             self.write_count -= is_write and not was_sent
+            self.has_unanswered_write |= is_write and was_sent
             if deadline.remaining_seconds():
                 raise (httpx.ReadError if was_sent else httpx.ConnectError)(str(error)) from error
             raise (httpx.ReadTimeout if was_sent else httpx.ConnectTimeout)(str(error)) from error
         if httpx.codes.is_client_error(response.status) or response.status == httpx.codes.SERVICE_UNAVAILABLE:
             self.write_count -= is_write
+        if is_write and _is_gateway_failure(response.status, time.monotonic() - started_at):
+            self.has_unanswered_write = True
         return response
 
     def _perform_request(self, request: httpx.Request, headers: Headers, deadline: Deadline) -> HttpResponse:
@@ -114,6 +124,12 @@ class ApiTransport(httpx.BaseTransport):
 def is_write_request(request: httpx.Request) -> bool:
     """Return whether the request may change data in the API."""
     return request.method not in _READ_METHODS and not request.extensions.get("read_only")
+
+
+def _is_gateway_failure(status: int, duration_seconds: float) -> bool:
+    if status == httpx.codes.SERVICE_UNAVAILABLE:
+        return duration_seconds >= _SLOW_RESPONSE_SECONDS
+    return GATEWAY_FAILURE.matches(status)
 
 
 def _get_origin(url: httpx.URL) -> tuple[str, str, int | None]:

@@ -266,11 +266,19 @@ class DeliveryPipeline:
         hold_id: int | None = None,
     ) -> None:
         unknown, seconds = failure.error_class == ErrorClass.UNKNOWN, decision.delay_seconds
-        match decision.action:
+        action, min_delay_seconds = decision.action, None
+        if job.may_still_be_running and isinstance(job.claim, Claim):
+            # The request may have started just before the failure, so it gets a whole deadline from now.
+            min_delay_seconds = self._get_timeouts(job.claim).deadline_seconds
+            seconds = max(seconds, min_delay_seconds)
+            if action is FailureAction.PARK:
+                # A parked message is due, and the circuit breaker could choose it as a probe.
+                action = FailureAction.WAIT
+        match action:
             case FailureAction.FAIL | FailureAction.SKIP:
                 if unknown and failure.code != "outcome_unknown":
                     failure = replace(failure, code="outcome_unknown", message=f"{failure.code}: {failure.message}")
-                self._recorder.record_final_failure(job, message, failure)
+                self._recorder.record_final_failure(job, message, failure, requeue_delay_seconds=min_delay_seconds)
             case FailureAction.RETRY:
                 if unknown and failure.provider and not self.channel.get_policy(message).duplicate_rather_than_late:
                     failure = replace(failure, bound_seconds=self.dispatch.get_failover_delay_seconds(failure.provider))

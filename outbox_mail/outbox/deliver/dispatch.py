@@ -172,6 +172,7 @@ class Dispatcher:
     def note_call(self, job: DeliveryJob, outcome: SendResult | Exception, started_at: float) -> None:
         """Note on the job that a provider was called, and describe the call if the channel keeps a history."""
         job.provider_called = True
+        job.may_still_be_running = isinstance(outcome, DeliveryError) and outcome.may_still_be_running
         if self.tracks_calls:
             job.call = describe_call(outcome, time.monotonic() - started_at)
 

@@ -40,6 +40,8 @@ class DeliveryJob:
     """The result of the claim. A job may already have been claimed when the thread recorded its previous job."""
     at_most_once_kinds: Sequence[str] = ()
     provider_called: bool = False
+    may_still_be_running: bool = False
+    """Whether the provider may still be processing a request of the failed call."""
     call: ProviderCall | None = None
     """The history entry for the call to the provider, if the channel keeps a history."""
     outcome: Signal | None = None

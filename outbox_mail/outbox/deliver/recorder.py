@@ -200,22 +200,28 @@ class DeliveryStateWriter:
         if countdowns and not countdowns.send(message.id, Priority(message.priority), delay_seconds):
             self._write_with_retries(lambda connection: relay_queries.unpublish(connection, self._outbox, [message.id]))
 
-    def record_final_failure(self, job: DeliveryJob, message: ClaimedMessage, failure: AttemptFailure) -> None:
+    def record_final_failure(
+        self,
+        job: DeliveryJob,
+        message: ClaimedMessage,
+        failure: AttemptFailure,
+        *,
+        requeue_delay_seconds: float | None = None,
+    ) -> None:
         """Mark a message FAILED, or SENT if the provider accepted at least one of its recipients."""
         failed = Failed(message.id, message.kind, failure.code, message.attempt_count + 1, failure.provider)
         signal: Accepted | Failed = failed
 
-        def fail_or_mark_partly_sent(connection: Connection[Any], *arguments: Any) -> bool:
+        def fail_or_mark_partly_sent(connection: Connection[Any], *arguments: Any, **options: Any) -> bool:
             nonlocal signal
             with begin_transaction_with_idle_timeout(connection):
-                if moved := transitions.fail(connection, *arguments):
+                if moved := transitions.fail(connection, *arguments, **options):
                     [signal] = finalize_partial_deliveries(connection, self._outbox, [failed], self._remove_secrets)
             return moved
 
         is_partial = has_accepted_recipient(message.outcomes) or has_accepted_recipient(failure.outcomes)
-        if self._apply_transition(
-            "fail", job, message, failure, fail_or_mark_partly_sent if is_partial else transitions.fail
-        ):
+        fail = fail_or_mark_partly_sent if is_partial else transitions.fail
+        if self._apply_transition("fail", job, message, failure, fail, requeue_delay_seconds=requeue_delay_seconds):
             self._emit_outcome(job, signal)
             self._reserve_next_in_order(job, message)
 

@@ -61,7 +61,7 @@ def test_function_makes_several_requests_and_returns_the_remote_id(build, server
         (302, ErrorClass.OPERATOR, FailureScope.PERHAPS_ALL),
         (403, ErrorClass.OPERATOR, FailureScope.PERHAPS_ALL),
         (404, ErrorClass.PERMANENT, FailureScope.PERHAPS_ALL),
-        (409, ErrorClass.PERMANENT, FailureScope.ONE),
+        (409, ErrorClass.TRANSIENT, FailureScope.ONE),
         (412, ErrorClass.TRANSIENT, FailureScope.ONE),
         (429, ErrorClass.UNAVAILABLE, FailureScope.ALL),
         (500, ErrorClass.TRANSIENT, FailureScope.PERHAPS_ALL),

@@ -7,6 +7,7 @@ import pytest
 
 from outbox_mail.errors import ErrorClass
 from outbox_mail.events import PostponeEvent, RetryLater, SessionExpiredError
+from outbox_mail.events.destinations import api_transport
 from outbox_mail.testing.api_functions import run_api_function
 from outbox_mail.testing.apis.server import Fault
 from tests.support.api_destinations import build, catch_failure, server
@@ -82,3 +83,64 @@ def test_login_does_not_repeat_a_write_that_was_redirected(at_most_once: bool, o
     assert [request.method for request in result.requests] == ["POST", "GET"]
     assert result.outcome == outcome
     assert len(logins) == 2
+
+
+@pytest.mark.parametrize(
+    ("answer", "is_unanswered"),
+    [
+        *((httpx.Response(status), True) for status in (502, 504, 524)),
+        *((httpx.Response(status), False) for status in (409, 429, 500, 503, 521)),
+        (httpx.ReadTimeout("lost"), True),
+        (httpx.ConnectError("refused"), False),
+    ],
+    ids=repr,
+)
+@pytest.mark.parametrize("method", ["POST", "GET"])
+def test_only_an_unanswered_write_may_still_be_running(method: str, answer, is_unanswered: bool) -> None:
+    def send(event, client):
+        client.request(method, "orders")
+
+    error = run_api_function(send, **ORDER, responses=[answer]).error
+    assert error.may_still_be_running is (is_unanswered and method == "POST")
+
+
+@pytest.mark.parametrize("fault", [Fault.SILENT, Fault.CUT])
+def test_write_that_is_cut_off_may_still_be_running(fault: Fault, build, server) -> None:
+    def send(event, client):
+        client.post("orders", timeout=0.2 if fault is Fault.SILENT else None)
+
+    server.always = fault
+    assert catch_failure(build(send)).may_still_be_running
+
+
+def test_slow_503_is_treated_as_a_gateway_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(api_transport, "_SLOW_RESPONSE_SECONDS", 0.0)
+    result = run_api_function(lambda _, client: client.post("orders"), **ORDER, responses=[httpx.Response(503)])
+    assert result.error.may_still_be_running
+
+
+def test_login_does_not_repeat_an_unanswered_write() -> None:
+    def send(event, client):
+        client.post("orders", extensions={"accept_statuses": [504]})
+        raise SessionExpiredError
+
+    result = run_api_function(send, **ORDER, login=lambda _: None, responses=[httpx.Response(504)])
+    assert len(result.requests) == 1
+    assert result.error.may_still_be_running
+
+
+@pytest.mark.parametrize(
+    ("raised", "expected"), [(TimeoutError(), True), (RetryLater(1), False), (PostponeEvent(1), False)], ids=repr
+)
+def test_unexplained_sdk_error_may_still_be_running(raised: Exception, expected: bool, build) -> None:
+    def send(event, client):
+        raise raised
+
+    assert catch_failure(build(send, url=None, allow=None)).may_still_be_running is expected
+
+
+def test_sdk_that_is_used_beside_the_client_may_still_be_running() -> None:
+    def send(event, client):
+        raise httpx.ReadTimeout("timed out")
+
+    assert run_api_function(send, **ORDER).error.may_still_be_running

@@ -43,6 +43,8 @@ class LossyAccounting(MockAccounting):
 
 
 def start_services(deployment: Deployment) -> None:
+    # The retry after a lost response waits for the deadline.
+    deployment.environment["OUTBOX_MAIL_SEND_DEADLINE_SECONDS"] = "3"
     deployment.start_relay()
     deployment.start_worker()
 
