@@ -21,6 +21,8 @@ IDLE_SECONDS: Final = 1.0
 """Seconds between checks for waiting messages that can be resumed, when there is no recent activity."""
 BUSY_SECONDS: Final = 0.04
 """Seconds between checks while messages delayed by an ordering key are being resumed."""
+NEXT_PAGE_SECONDS: Final = 0.1
+"""Seconds between two pages of blocked ordering keys, so that many blocked keys barely delay one that is free."""
 KEYS_PER_BATCH: Final = 500
 
 
@@ -79,4 +81,5 @@ class Housekeeping:
         )
         if released:
             self._publish()
-        return BUSY_SECONDS if released else IDLE_SECONDS
+            return BUSY_SECONDS
+        return IDLE_SECONDS if self._key is None else NEXT_PAGE_SECONDS

@@ -45,7 +45,7 @@ GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, o
     reply_to, headers, due_at, ordering_seq) ON email_messages TO outbox_producer;
 GRANT SELECT (id, idempotency_key, template, "to", cc, bcc) ON email_messages TO outbox_producer;
 GRANT INSERT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
-    data) ON outbox_events TO outbox_producer;
+    related_entities, data) ON outbox_events TO outbox_producer;
 GRANT SELECT (id, idempotency_key, type, entity_type, entity_id) ON outbox_events TO outbox_producer;
 GRANT SELECT, INSERT, UPDATE ON outbox_event_entities TO outbox_producer;
 GRANT SELECT ON outbox_relay_state TO outbox_producer;
@@ -58,7 +58,7 @@ GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, o
     reply_to, headers, due_at, ordering_seq) ON email_messages TO outbox_api;
 GRANT SELECT (id, idempotency_key, template, "to", cc, bcc) ON email_messages TO outbox_api;
 GRANT INSERT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
-    data) ON outbox_events TO outbox_api;
+    related_entities, data) ON outbox_events TO outbox_api;
 GRANT SELECT (id, idempotency_key, type, entity_type, entity_id) ON outbox_events TO outbox_api;
 GRANT SELECT, INSERT, UPDATE ON outbox_event_entities TO outbox_api;
 GRANT SELECT ON outbox_relay_state TO outbox_api;
@@ -77,15 +77,15 @@ GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, pub
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, event_id, destination, type,
-    entity_type, entity_id, blocks, idempotency_key, error_message, provider_message_id, outcomes, unsent_claims,
-    lease_seconds) ON outbox_event_deliveries TO outbox_api;
+    entity_type, entity_id, blocks, has_related_entities, idempotency_key, error_message, provider_message_id, outcomes,
+    unsent_claims, lease_seconds) ON outbox_event_deliveries TO outbox_api;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, event_id, destination, type,
-    entity_type, entity_id, blocks, idempotency_key, error_message, provider_message_id, outcomes, unsent_claims,
-    lease_seconds, archived_at) ON outbox_event_deliveries_archive TO outbox_api;
+    entity_type, entity_id, blocks, has_related_entities, idempotency_key, error_message, provider_message_id, outcomes,
+    unsent_claims, lease_seconds, archived_at) ON outbox_event_deliveries_archive TO outbox_api;
 GRANT SELECT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
-    position, created_at, routed_at) ON outbox_events TO outbox_api;
+    related_entities, position, created_at, routed_at) ON outbox_events TO outbox_api;
 GRANT SELECT ON email_attempts, outbox_event_attempts, outbox_holds, outbox_event_holds, email_search,
     email_search_progress, outbox_journal, outbox_minutes, outbox_processes, outbox_relay_state TO outbox_api;
 GRANT SELECT ON outbox_event_routes, outbox_event_remote_ids, outbox_alembic_version TO outbox_api;
@@ -102,16 +102,16 @@ GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, pub
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, event_id, destination, type,
-    entity_type, entity_id, blocks) ON outbox_event_deliveries TO outbox_relay;
+    entity_type, entity_id, blocks, has_related_entities) ON outbox_event_deliveries TO outbox_relay;
 GRANT UPDATE (status, published_at, locked_at, sent_at, failed_at, error_code, error_message, hold_id) ON
     email_messages, outbox_event_deliveries TO outbox_relay;
 GRANT UPDATE (blocks) ON outbox_event_deliveries TO outbox_relay;
 GRANT INSERT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, event_id, destination, type,
-    entity_type, entity_id, blocks) ON outbox_event_deliveries TO outbox_relay;
+    entity_type, entity_id, blocks, has_related_entities) ON outbox_event_deliveries TO outbox_relay;
 GRANT SELECT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
-    position, created_at, routed_at) ON outbox_events TO outbox_relay;
+    related_entities, position, created_at, routed_at) ON outbox_events TO outbox_relay;
 GRANT UPDATE (routed_at) ON outbox_events TO outbox_relay;
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_holds, outbox_event_holds, outbox_processes TO outbox_relay;
 GRANT SELECT, INSERT, UPDATE ON outbox_relay_state TO outbox_relay;
@@ -151,7 +151,7 @@ GRANT SELECT, INSERT ON email_feedback TO outbox_worker;
 GRANT SELECT, INSERT, UPDATE ON email_suppressions TO outbox_worker;
 GRANT DELETE ON email_feedback TO outbox_worker;
 GRANT INSERT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
-    data) ON outbox_events TO outbox_worker;
+    related_entities, data) ON outbox_events TO outbox_worker;
 GRANT SELECT, INSERT, UPDATE ON outbox_event_entities TO outbox_worker;
 GRANT SELECT ON SEQUENCE outbox_turns_seq_seq, email_attempts_id_seq, email_template_activations_id_seq,
     outbox_event_attempts_id_seq, outbox_event_holds_id_seq, outbox_event_routes_id_seq, outbox_events_position_seq,
@@ -174,7 +174,8 @@ GRANT UPDATE (status, due_at, expires_at, published_at, locked_at, sent_at, fail
 GRANT INSERT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, event_id, destination, type,
-    entity_type, entity_id, blocks, error_message, history) ON outbox_event_deliveries TO outbox_console;
+    entity_type, entity_id, blocks, has_related_entities, error_message, history) ON outbox_event_deliveries TO
+    outbox_console;
 GRANT UPDATE (error_message, outcomes, history, provider_message_id) ON outbox_event_deliveries_archive TO
     outbox_console;
 GRANT SELECT ON outbox_events TO outbox_console;
@@ -201,7 +202,7 @@ GRANT UPDATE (error_message) ON email_attempts, outbox_event_attempts TO outbox_
 GRANT UPDATE (words) ON email_search TO outbox_console;
 GRANT UPDATE (entity_id, ordering_key, trace_context) ON outbox_event_deliveries, outbox_event_deliveries_archive TO
     outbox_console;
-GRANT UPDATE (entity_id, idempotency_key) ON outbox_events TO outbox_console;
+GRANT UPDATE (entity_id, idempotency_key, related_entities) ON outbox_events TO outbox_console;
 GRANT SELECT, DELETE ON outbox_event_entities TO outbox_console;
 GRANT UPDATE (entity_id) ON outbox_event_entities TO outbox_console;
 GRANT SELECT ON email_template_versions, email_template_files, email_template_activations, email_sent_templates,
@@ -224,15 +225,15 @@ GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, pub
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, event_id, destination, type,
-    entity_type, entity_id, blocks, idempotency_key, error_message, provider_message_id, outcomes, unsent_claims,
-    lease_seconds) ON outbox_event_deliveries TO outbox_support;
+    entity_type, entity_id, blocks, has_related_entities, idempotency_key, error_message, provider_message_id, outcomes,
+    unsent_claims, lease_seconds) ON outbox_event_deliveries TO outbox_support;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, event_id, destination, type,
-    entity_type, entity_id, blocks, idempotency_key, error_message, provider_message_id, outcomes, unsent_claims,
-    lease_seconds, archived_at) ON outbox_event_deliveries_archive TO outbox_support;
+    entity_type, entity_id, blocks, has_related_entities, idempotency_key, error_message, provider_message_id, outcomes,
+    unsent_claims, lease_seconds, archived_at) ON outbox_event_deliveries_archive TO outbox_support;
 GRANT SELECT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
-    position, created_at, routed_at) ON outbox_events TO outbox_support;
+    related_entities, position, created_at, routed_at) ON outbox_events TO outbox_support;
 GRANT SELECT ON email_attempts, outbox_event_attempts, outbox_holds, outbox_event_holds, email_search,
     email_search_progress, outbox_journal, outbox_minutes, outbox_processes, outbox_relay_state TO outbox_support;
 GRANT SELECT ON outbox_event_routes, outbox_event_remote_ids, outbox_alembic_version TO outbox_support;

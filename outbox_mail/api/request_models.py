@@ -176,6 +176,11 @@ class Event(_StrictModel):
         description='The type and id of the business entity that the event is about, such as `["order", 42]`. '
         "Events for the same entity are delivered in order."
     )
+    after: list[Entity] | None = Field(
+        None,
+        description='Related entities, such as `[["customer", 7]]`. At each destination, the event waits for the '
+        "events that were emitted for them before it.",
+    )
     version: Version | None = Field(None, description="The schema version of the payload. Default: 1.")
     occurred_at: Timestamp | None = Field(None, description="When the event occurred, if earlier than the request.")
     priority: Priority | None = Field(

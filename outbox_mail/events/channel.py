@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, fields
 from datetime import datetime
 from typing import Any, Final
@@ -11,12 +13,14 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.errors import DeliveryError, ErrorClass, HeldError, ProviderError
+from outbox_mail.errors import DatabaseUnavailableError, DeliveryError, ErrorClass, HeldError, ProviderError
 from outbox_mail.events.destinations.base import DestinationCapabilities
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.missing_destinations import ERROR_CODE
 from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
 from outbox_mail.events.remote_ids import StoredRemoteId, choose_remote_id
+from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.deliver.byte_budget import BudgetRequest, ByteBudget
 from outbox_mail.outbox.deliver.channel import DeliveryPolicy, MessageRoute
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.provider import Deadline, Provider, Sender, SendResult
@@ -36,6 +40,8 @@ class EventMessage(ClaimedMessage):
     """The columns read from ``outbox_events``, such as the data and version. ``prepare()`` validates them."""
     may_be_duplicate: bool = False
     stored_id: StoredRemoteId | None = None
+    related_ids: Any = None
+    """The value of ``related_entities.CLAIM_SQL``."""
     url_hash: str | None = None
     """The hash of the destination's URL on this worker."""
 
@@ -58,6 +64,7 @@ class EventMessage(ClaimedMessage):
 
 _COLUMNS: Final = tuple(each.name for each in fields(EventMessage) if each.name not in {"stored_id", "url_hash"})
 _MISSING_RETRY_SECONDS: Final = 1.0
+_DATA_SQL: Final = "SELECT data::text FROM outbox_events WHERE id = %s"
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +77,10 @@ class EventChannel:
     at_most_once_destinations: tuple[str, ...] = ()
     url_hashes: Mapping[str, str | None] = field(default_factory=dict, compare=False)
     """The hash of each API destination's URL, keyed by name."""
+    budget: ByteBudget | None = None
+    """Limits the large events in flight. The delivery pipeline releases what ``prepare()`` reserves."""
+    database: Database | None = None
+    """The source of data that is too large to load with the claim."""
 
     def list_at_most_once_kinds(self) -> Sequence[str]:
         """Return the names of the destinations that must never receive an event twice."""
@@ -91,13 +102,15 @@ class EventChannel:
         """Build the outgoing event.
 
         Raises ``DeliveryError`` if the event is missing, erased or malformed, or must wait for a valid remote id.
+        Raises ``BudgetExceededError`` if it must wait until other large events release their memory.
         """
         stored = message.stored_id
         try:
             event = message.event
-            if event["data"] is None:
+            data = self._load_data(message)
+            if data is None:
                 raise DeliveryError("event_forgotten", "The event data was erased and can no longer be sent")
-            return OutgoingEvent(
+            outgoing = OutgoingEvent(
                 id=message.event_id,
                 source=self.source,
                 type=message.type,
@@ -105,7 +118,7 @@ class EventChannel:
                 entity=(event["entity_type"], event["entity_id"]),
                 sequence=message.ordering_seq,
                 occurred_at=datetime.fromisoformat(event["occurred_at"]),
-                data=event["data"],
+                data=data,
                 destination=message.destination,
                 # A manual INSERT can store any JSON here, and an invalid trace context must not fail the event.
                 trace_context=message.trace_context if isinstance(message.trace_context, dict) else None,
@@ -114,6 +127,7 @@ class EventChannel:
                     stored, sequence=message.ordering_seq, url_hash=message.url_hash, claims=message.claims
                 ),
                 at_most_once=message.at_most_once,
+                related_remote_ids=_choose_related_remote_ids(message),
             )
         except (TypeError, KeyError, ValueError) as error:
             raise DeliveryError(
@@ -121,6 +135,30 @@ class EventChannel:
                 f"The event cannot be sent because its database row is missing or malformed ({type(error).__name__}). "
                 "Emit the event again",
             ) from None
+        if self.budget:
+            self.budget.watch((message.id, message.claims), outgoing)
+        return outgoing
+
+    def _load_data(self, message: EventMessage) -> str | None:
+        """Return the data, or None if it was erased. If the claim left it in the database, first reserve memory."""
+        data: str | None = message.event["data"]
+        if data is not None:
+            return data
+        size_bytes = message.event["data_bytes"]
+        if size_bytes is None:
+            return None
+        if self.budget:
+            occurred_at = datetime.fromisoformat(message.event["occurred_at"])
+            self.budget.reserve(BudgetRequest(message.priority, occurred_at, message.id, message.claims, size_bytes))
+        if self.database:
+            with suppress(DatabaseUnavailableError), self.database.connection() as connection:
+                row = connection.execute(_DATA_SQL, [message.event_id]).fetchone()
+                return row[0] if row else None
+        raise DeliveryError(
+            "content_unreadable",
+            "the event data could not be read from the database. The event will be retried",
+            error_class=ErrorClass.UNAVAILABLE,
+        )
 
     def find_routes(self, connection: Connection[Any], routes: Any, ids: Sequence[UUID]) -> list[MessageRoute]:  # noqa: ARG002
         """Return the destination of each delivery, which its row names."""
@@ -128,6 +166,35 @@ class EventChannel:
             "SELECT id, destination FROM outbox_event_deliveries WHERE id = ANY (%s::uuid[])", [format_uuid_array(ids)]
         )
         return [MessageRoute(id_, (destination,)) for id_, destination in rows]
+
+
+def _choose_related_remote_ids(message: EventMessage) -> dict[tuple[str, str], str]:
+    """Return the remote ids of the related entities. Raise ``DeliveryError`` if one of them is in doubt."""
+    remote_ids = {}
+    for entity, stored in message.related_ids or ():
+        entity_type, colon, entity_id = (entity or "").partition(":")
+        if not (entity_type and colon and entity_id):
+            raise DeliveryError(
+                "event_unreadable",
+                "The event's related_entities must have the form type:id, such as customer:7. Emit the event again",
+            )
+        # If this event or a later one will renew the stale id, this event had no such id the first time either.
+        if stored is None or stored["awaits_this_event"]:
+            continue
+        try:
+            remote_id = choose_remote_id(
+                StoredRemoteId(*stored["id"]), sequence=sys.maxsize, url_hash=message.url_hash, claims=message.claims
+            )
+        except DeliveryError as error:
+            raise DeliveryError(
+                error.code,
+                f"The event waits for its related entity {entity}. {error}",
+                error_class=error.error_class,
+                retry_after_seconds=error.retry_after_seconds,
+            ) from None
+        if remote_id is not None:
+            remote_ids[entity_type, entity_id] = remote_id
+    return remote_ids
 
 
 class EventSender(Sender):

@@ -39,6 +39,9 @@ def emit(
     ``entity``
         The subject of the event, as (type, id). Each destination receives the events of an entity in commit
         order, numbered 1, 2, 3 and so on.
+    ``after``
+        Related entities, such as ``[("customer", 7)]``. At each destination, the event waits for the events that
+        were emitted for those entities before it. An API function also receives their remote ids.
     ``occurred_at``
         An aware datetime, for an event that occurred before this transaction.
     ``idempotency_key``

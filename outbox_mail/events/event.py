@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 from uuid import UUID
@@ -27,7 +27,7 @@ class Event:
     data: Any
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, weakref_slot=True)
 class OutgoingEvent:
     """An event prepared for delivery to one destination."""
 
@@ -48,6 +48,8 @@ class OutgoingEvent:
     """The id that the destination most recently returned for an event of this entity."""
     at_most_once: bool = False
     """Whether the event must fail instead of being sent again when the outcome of an attempt is unknown."""
+    related_remote_ids: Mapping[tuple[str, str], str] = field(default_factory=dict, hash=False)
+    """The destination's ids for those of the entities in ``emit(after=...)`` that have one."""
 
     @property
     def recipients(self) -> Sequence[str]:

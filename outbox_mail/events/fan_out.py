@@ -70,15 +70,17 @@ _ROUTES_UNCHANGED: Final = """
 _ROUTE: Final = f"""
     WITH wanted AS MATERIALIZED ({_SUBSCRIPTIONS}),
     batch AS MATERIALIZED (
-        SELECT e.id, e.position, e.type, e.priority, e.entity_type, e.entity_id, e.seq, e.trace_context, e.created_at
+        SELECT e.id, e.position, e.type, e.priority, e.entity_type, e.entity_id, e.seq, e.trace_context, e.created_at,
+            e.related_entities IS NOT NULL AS has_related_entities
         FROM outbox_events e WHERE e.routed_at IS NULL AND ({_ROUTES_UNCHANGED})
         ORDER BY e.position LIMIT %(limit)s),
     inserted AS (
         INSERT INTO outbox_event_deliveries (id, event_id, destination, type, priority, entity_type, entity_id,
-            ordering_key, ordering_seq, trace_context, blocks, created_at, due_at, hold_id)
+            ordering_key, ordering_seq, trace_context, blocks, created_at, due_at, hold_id, has_related_entities)
         SELECT {build_delivery_id_sql("b")}, b.id, d.name, b.type, b.priority, b.entity_type, b.entity_id,
             {build_ordering_key_sql("d.name", "b")}, b.seq, b.trace_context, d.blocks,
-            greatest('2000-01-01', least(b.created_at, now())), least(b.created_at, now()), d.hold_id
+            greatest('2000-01-01', least(b.created_at, now())), least(b.created_at, now()), d.hold_id,
+            b.has_related_entities
         FROM batch b JOIN wanted d ON b.type LIKE ANY (string_to_array(d.patterns, ' '))
         WHERE d.seq IS NULL OR (b.entity_type, b.entity_id, b.seq) <= (d.entity_type, d.entity_id, d.seq)
         ORDER BY b.position
@@ -92,7 +94,8 @@ _BACKFILL: Final = f"""
     WITH wanted AS MATERIALIZED ({_SUBSCRIPTIONS}),
     batch AS MATERIALIZED (
         SELECT e.* FROM wanted d CROSS JOIN LATERAL (
-            SELECT e.id, e.type, e.priority, e.entity_type, e.entity_id, e.seq, e.trace_context, e.routed_at
+            SELECT e.id, e.type, e.priority, e.entity_type, e.entity_id, e.seq, e.trace_context, e.routed_at,
+                e.related_entities IS NOT NULL AS has_related_entities
             FROM outbox_events e WHERE (e.entity_type, e.entity_id, e.seq) > (d.entity_type, d.entity_id, d.seq)
             ORDER BY e.entity_type, e.entity_id, e.seq LIMIT %(limit)s) e),
     erased AS (
@@ -113,11 +116,12 @@ _BACKFILL: Final = f"""
                 AND c.error_code = 'cancelled' AND c.failed_at >= b.gap_started_at))),
     inserted AS (
         INSERT INTO outbox_event_deliveries (id, event_id, destination, type, priority, entity_type, entity_id,
-            ordering_key, ordering_seq, trace_context, blocks, tags, hold_id)
+            ordering_key, ordering_seq, trace_context, blocks, tags, hold_id, has_related_entities)
         SELECT {build_delivery_id_sql("b")}, b.id, d.name, b.type,
             CASE WHEN b.routed_at < d.registered_at THEN {Priority.BULK.value} ELSE b.priority END,
             b.entity_type, b.entity_id, {build_ordering_key_sql("d.name", "b")}, b.seq, b.trace_context, d.blocks,
-            CASE WHEN b.routed_at < d.registered_at THEN ARRAY['backfill'] ELSE '{{}}' END, d.hold_id
+            CASE WHEN b.routed_at < d.registered_at THEN ARRAY['backfill'] ELSE '{{}}' END, d.hold_id,
+            b.has_related_entities
         FROM candidates b CROSS JOIN wanted d WHERE b.routed_at >= b.gap_started_at
         ON CONFLICT (event_id, destination) DO NOTHING)
     SELECT b.entity_type, b.entity_id, b.seq FROM batch b ORDER BY 1, 2, 3 OFFSET %(limit)s - 1"""

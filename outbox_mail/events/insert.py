@@ -35,6 +35,7 @@ OUTBOX_EVENTS: Final = TableSpec(
         "occurred_at": "timestamptz",
         "idempotency_key": "text",
         "trace_context": "jsonb",
+        "related_entities": "text[]",
     },
     defaults={},
     option_columns={},
@@ -46,6 +47,7 @@ OUTBOX_EVENTS: Final = TableSpec(
         describe=lambda event: f"{event[0]} of {event[1]} {event[2]}",
         list_argument="events",
     ),
+    recent_columns=("related_entities",),
 )
 _NOTIFY: Final = build_notify_sql("outbox_events")
 _ENTITIES: Final = """
@@ -66,25 +68,28 @@ _INCREMENT_SQL: Final = f"""
     ON CONFLICT (entity_type, entity_id) DO UPDATE SET last_seq = e.last_seq + excluded.last_seq
     RETURNING entity_type, entity_id, last_seq"""
 
-_INSERT_MANY_SQL: Final = f"""
-    WITH entities AS ({_INCREMENT_SQL}),
-    raised AS MATERIALIZED (
-        SELECT array_agg(last_seq ORDER BY entity_type COLLATE "C", entity_id COLLATE "C") AS seqs FROM entities)
-    INSERT INTO outbox_events ({", ".join(OUTBOX_EVENTS.types)}, seq)
-    SELECT {", ".join(f"r.{name}" for name in OUTBOX_EVENTS.types)}, raised.seqs[r.entity] - r.later
-    FROM raised, json_to_recordset(CAST(%(rows)s AS json))
-        AS r(n int, entity int, later int, {", ".join(f"{name} {kind}" for name, kind in OUTBOX_EVENTS.types.items())})
-    WHERE {_NOTIFY} >= 0 ORDER BY r.n"""
-"""SQL that inserts a batch of events and assigns their sequence numbers.
+_SKIP_USED_KEYS_SQL: Final = "ON CONFLICT (idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING RETURNING 1"
+"""A clause that skips events whose key is in use. A skipped event leaves a gap, so the caller must then roll back."""
 
-In each input row, ``entity`` is an index into the array of updated sequence counters, and ``later`` is the number of
-later rows for the same entity. An array is used instead of a join, because the planner assumes 100 rows and would
-choose a nested loop even for 20,000.
-"""
 
-_INSERT_UNUSED_KEYS_SQL: Final = f"""{_INSERT_MANY_SQL}
-    ON CONFLICT (idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING RETURNING 1"""
-"""SQL that skips events whose key is in use. A skipped event leaves a gap, so the caller must then roll back."""
+@lru_cache(maxsize=4)
+def _build_insert_many_sql(omitted_columns: frozenset[str]) -> str:
+    """Return the SQL that inserts a batch of events and assigns their sequence numbers.
+
+    In each input row, ``entity`` is an index into the array of updated sequence counters, and ``later`` is the number
+    of later rows for the same entity. An array is used instead of a join, because the planner assumes 100 rows and
+    would choose a nested loop even for 20,000.
+    """
+    types = {name: kind for name, kind in OUTBOX_EVENTS.types.items() if name not in omitted_columns}
+    return f"""
+        WITH entities AS ({_INCREMENT_SQL}),
+        raised AS MATERIALIZED (
+            SELECT array_agg(last_seq ORDER BY entity_type COLLATE "C", entity_id COLLATE "C") AS seqs FROM entities)
+        INSERT INTO outbox_events ({", ".join(types)}, seq)
+        SELECT {", ".join(f"r.{name}" for name in types)}, raised.seqs[r.entity] - r.later
+        FROM raised, json_to_recordset(CAST(%(rows)s AS json))
+            AS r(n int, entity int, later int, {", ".join(f"{name} {kind}" for name, kind in types.items())})
+        WHERE {_NOTIFY} >= 0 ORDER BY r.n"""
 
 
 @lru_cache(maxsize=64)
@@ -122,7 +127,8 @@ def write_events(rows: Sequence[Row], *, use_copy: bool = False, use_savepoint: 
         [(transaction_id,)] = yield Statement(_LOCK_SQL, {"entities": _encode_entity_counts(_count_by_entity(rows)[0])})
         if transaction_id and use_savepoint:
             ids, new_rows = _deduplicate(rows, {})
-            insert = Statement(_INSERT_UNUSED_KEYS_SQL, _build_batch_parameters(new_rows))
+            sql = _build_insert_many_sql(OUTBOX_EVENTS.find_omitted_columns(new_rows))
+            insert = Statement(f"{sql} {_SKIP_USED_KEYS_SQL}", _build_batch_parameters(new_rows))
             if (yield from try_insert_without_lookup(transaction_id, insert, lambda rows: len(rows) == len(new_rows))):
                 return ids
     if len(rows) == 1:
@@ -138,7 +144,8 @@ def write_events(rows: Sequence[Row], *, use_copy: bool = False, use_savepoint: 
     if new_rows and use_copy:
         yield from _insert_rows_with_copy(new_rows)
     elif new_rows:
-        yield Statement(_INSERT_MANY_SQL, _build_batch_parameters(new_rows), returns_rows=False)
+        sql = _build_insert_many_sql(OUTBOX_EVENTS.find_omitted_columns(new_rows))
+        yield Statement(sql, _build_batch_parameters(new_rows), returns_rows=False)
     return ids
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from outbox_mail.events import remote_ids
+from outbox_mail.events import related_entities, remote_ids
+from outbox_mail.outbox.deliver.byte_budget import SMALL_MESSAGE_BYTES
 from outbox_mail.outbox.records import Outbox
 
 REPLAY_TAG: Final = "replay"
@@ -24,17 +25,22 @@ EVENTS: Final = Outbox(
     kind="type",
     claimed=("event_id", "destination", "ordering_seq"),
     claimed_expressions=(
-        """(SELECT json_build_object('version', e.version, 'entity_type', e.entity_type, 'entity_id', e.entity_id,
-            'occurred_at', e.occurred_at, 'data', e.data::text)
+        # A claim leaves large data in the database until the byte budget has room for it.
+        f"""(SELECT json_build_object('version', e.version, 'entity_type', e.entity_type, 'entity_id', e.entity_id,
+            'occurred_at', e.occurred_at, 'data_bytes', octet_length(e.data::text),
+            'data', CASE WHEN octet_length(e.data::text) <= {SMALL_MESSAGE_BYTES} THEN e.data::text END)
           FROM outbox_events e WHERE e.id = m.event_id) AS event""",
         _MAY_BE_DUPLICATE,
         remote_ids.CLAIM_SQL,
+        related_entities.CLAIM_SQL,
     ),
     route="destination",
     blocks=True,
     table_prefixes=("outbox_event",),
     tracks_calls=True,
+    replaced_remote_id_sql=remote_ids.REPLACEMENT_SQL,
     store_remote_ids=remote_ids.STORE_SQL,
+    waits_for_related_sql=related_entities.IS_WAITING_SQL,
     noun="event",
     command_prefix="outbox-mail events",
 )

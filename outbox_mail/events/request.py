@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final, TypedDict
 from uuid import UUID
@@ -19,10 +19,13 @@ from outbox_mail.outbox.write.options import (
 )
 from outbox_mail.outbox.write.pydantic_values import PydanticModel
 from outbox_mail.outbox.write.table_spec import Row
-from outbox_mail.outbox.write.text_encoding import MAX_ROW_BYTES, encode_version
+from outbox_mail.outbox.write.text_encoding import MAX_ROW_BYTES, encode_array, encode_version
 
 MAX_DATA_BYTES: Final = MAX_ROW_BYTES
 """The maximum size of event data. A destination with a lower limit rejects the event when it is delivered."""
+
+MAX_RELATED_ENTITIES: Final = 1000
+"""The maximum number of entities in ``after``, which is enough to name each product of a large order."""
 
 _MAX_ENTITY_LENGTHS: Final = (60, 150)
 """The maximum lengths of the entity type and entity id.
@@ -44,6 +47,7 @@ class EmitOptions(TypedDict, total=False):
     occurred_at: datetime | None
     idempotency_key: str | None
     priority: Priority | str
+    after: Sequence[Entity] | None
 
 
 class EventRequest(EmitOptions):
@@ -67,12 +71,36 @@ def build_event_row(request: Mapping[str, Any]) -> Row:
     row = build_option_columns({name: given[name] for name in ("idempotency_key", "priority") if name in given})
     row["type"] = validate_type_name(request["type"])
     row["version"] = encode_version("version", given["version"]) if "version" in given else "1"
-    row["entity_type"], row["entity_id"] = validate_entity(request["entity"], *_MAX_ENTITY_LENGTHS)
-    if ":" in row["entity_type"]:
-        raise InvalidRequestError("entity[0]", "must not contain a colon", "Use a simple name, such as 'order'")
+    row["entity_type"], row["entity_id"] = _validate_event_entity("entity", request["entity"])
+    if "after" in given and (related := _validate_related_entities(given["after"])):
+        row["related_entities"] = encode_array(related)
     occurred_at = validate_datetime("occurred_at", given.get("occurred_at"))
     # PostgreSQL reads "now" as the transaction's start.
     row["occurred_at"] = "now" if occurred_at is None else occurred_at.isoformat()
     row["data"] = encode_json_object("data", request["data"], MAX_DATA_BYTES)
     validate_event_against_declaration(row["type"], int(row["version"]), row["data"])
     return row
+
+
+def _validate_event_entity(field: str, value: object) -> tuple[str, str]:
+    type_, id_ = validate_entity(value, *_MAX_ENTITY_LENGTHS, field=field)
+    if ":" in type_:
+        raise InvalidRequestError(f"{field}[0]", "must not contain a colon", "Use a simple name, such as 'order'")
+    return type_, id_
+
+
+def _validate_related_entities(value: object) -> list[str]:
+    """Return the distinct entities in ``after``, each as ``type:id``."""
+    if not isinstance(value, (list, tuple)) or (value and isinstance(value[0], str)):
+        raise InvalidRequestError("after", "must be a list of entities", "Pass pairs, as in [('customer', 7)]")
+    entities: dict[str, None] = {}
+    for index, entity in enumerate(value):
+        type_, id_ = _validate_event_entity(f"after[{index}]", entity)
+        entities[f"{type_}:{id_}"] = None
+        if len(entities) > MAX_RELATED_ENTITIES:
+            raise InvalidRequestError(
+                "after",
+                f"has more than {MAX_RELATED_ENTITIES} entities",
+                "Name only the entities that the destination may not know yet",
+            )
+    return list(entities)

@@ -63,6 +63,11 @@ outbox_events: Final = Table(
     Column("idempotency_key", Text, comment="unique while the row lives"),
     Column("trace_context", JSONB, comment="W3C trace context of the producer"),
     Column("routed_at", DateTime(timezone=True), comment="when its deliveries were made; NULL: not yet"),
+    Column(
+        "related_entities",
+        ARRAY(Text),
+        comment="The entities whose earlier events must be delivered first, each as type:id; NULL if none",
+    ),
     CheckConstraint(
         f"priority BETWEEN {min(Priority).value} AND {max(Priority).value}", name="outbox_events_priority_check"
     ),
@@ -149,6 +154,7 @@ outbox_event_deliveries: Final = define_outbox_table(
     Column("history", JSONB, comment="calls to the destination, expired leases and replays"),
     Column("unsent_claims", Integer, comment="claims that ended without calling the destination; NULL: none"),
     Column("lease_seconds", Double, comment="lease of the latest claim; NULL: the reaper's setting"),
+    Column("has_related_entities", Boolean, comment="True if the event has related entities"),
     Index(f"{_DELIVERIES}_event", "event_id", "destination", unique=True),
     # Supports the destination status query: backlog size, oldest waiting delivery and latest success.
     Index(

@@ -105,14 +105,17 @@ def build_seconds_until_maintenance_sql(outbox: Outbox) -> str:
 
 
 def build_predecessors_finished_sql(outbox: Outbox) -> str:
-    """Return a SQL condition that is true if all earlier messages with the same ordering key have finished.
+    """Return a SQL condition that is true if all messages that must precede the message ``m`` have finished.
 
-    The message to check must have the table alias ``m``.
+    These are the earlier messages with the same ordering key, and those of an event's related entities.
     """
-    return f"""(m.ordering_key IS NULL OR NOT EXISTS (
+    is_first = f"""(m.ordering_key IS NULL OR NOT EXISTS (
         SELECT FROM {outbox.table} e
         WHERE e.ordering_key = m.ordering_key AND e.ordering_seq < m.ordering_seq
           AND e.ordering_key IS NOT NULL AND {build_is_unfinished_sql(outbox, "e")}))"""
+    if outbox.waits_for_related_sql is None:
+        return is_first
+    return f"({is_first} AND NOT {outbox.waits_for_related_sql})"
 
 
 def build_first_unfinished_sql(outbox: Outbox, ordering_key: str, columns: str = "e.id") -> str:

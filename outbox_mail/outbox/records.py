@@ -51,6 +51,8 @@ class Outbox:
 
     It runs as part of the statement that marks messages SENT, and reads their rows from ``sent``.
     """
+    replaced_remote_id_sql: str | None = None
+    """A subquery for the JSON fields to add to the history of the message ``m`` if its remote id replaces another."""
     parent_kinds: tuple[tuple[str, str], ...] = ()
     """Pairs of a kind and a broader kind. Pauses, routes and filters that name the broader kind cover both."""
     noun: str = "message"
@@ -61,6 +63,8 @@ class Outbox:
     """Whether providers report deliveries, bounces and complaints after they accept a message."""
     redaction_assignment: str | None = None
     """A SQL assignment that clears what another column says about the secrets that are removed from ``content``."""
+    waits_for_related_sql: str | None = None
+    """The SQL condition that the message ``m`` must wait for messages with other ordering keys, if any can."""
 
     @property
     def plural_noun(self) -> str:

@@ -46,6 +46,8 @@ def test_examples_emit_the_expected_events(
         ("order.cancelled", "42", 1),
         ("stock.moved", "A-1", 1),
         ("stock.moved", "B-2", 1),
+        ("customer.registered", "7", 1),
+        ("order.placed", "43", 1),
         ("order.paid", "42", 2),
     ]
     with pytest.raises(InvalidRequestError, match=r"data\.parcels"):

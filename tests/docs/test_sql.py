@@ -10,11 +10,15 @@ import psycopg
 import pytest
 from alembic import command
 
+from outbox_mail import emit
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.migrate import _build_alembic_config, _open_transaction
 from outbox_mail.outbox.write.insert import build_insert_sql
+from tests.support.event_worker import Worker, worker
 from tests.support.leases import claim_message
+
+__all__ = ["worker"]
 
 
 def read_sql_example(root: Path, name: str, page: str = "use-from-other-languages") -> str:
@@ -32,6 +36,17 @@ def test_row_inserted_with_plain_sql_can_be_claimed(connection: psycopg.Connecti
     row = connection.execute("SELECT id FROM email_messages").fetchone()
     assert row is not None
     assert claim_message(connection, MAIL, row[0], provider="memory") is not None
+
+
+def test_event_inserted_with_plain_sql_waits_for_its_related_entity(worker: Worker, root: Path) -> None:
+    customer = emit(worker.connection, "order.opened", {}, entity=("customer", 7))
+    worker.connection.execute(read_sql_example(root, "event").encode())
+    [(order,)] = worker.connection.execute("SELECT id FROM outbox_events WHERE entity_type = 'order'")
+    worker.emit()
+
+    assert worker.deliver(order) is None
+    worker.deliver(customer, "C-7")
+    assert worker.deliver(order).related_remote_ids == {("customer", "7"): "C-7"}
 
 
 def test_notify_wakes_an_idle_relay(connection: psycopg.Connection[Any], root: Path) -> None:

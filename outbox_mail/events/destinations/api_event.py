@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import Self
+from uuid import UUID
 
 from outbox_mail.events.event import Event, OutgoingEvent
 
@@ -18,6 +20,8 @@ class ApiEvent(Event):
     """Whether an earlier attempt may have taken effect. If so, look for the document before creating it."""
     remote_id: str | None = None
     """The id that the function most recently returned for an event of this entity."""
+    related_remote_ids: Mapping[tuple[str, str], str] = field(default_factory=dict, hash=False)
+    """The remote ids of the entities in ``emit(after=...)``, keyed by type and id as strings."""
     deadline_at: float = field(default=math.inf, repr=False, compare=False)
     """The time by which the function must return, as a ``time.monotonic()`` value."""
 
@@ -29,8 +33,13 @@ class ApiEvent(Event):
             **{each.name: getattr(received, each.name) for each in fields(Event)},
             may_be_duplicate=event.may_be_duplicate,
             remote_id=event.remote_id,
+            related_remote_ids=dict(event.related_remote_ids),
             deadline_at=deadline_at,
         )
+
+    def get_related_remote_id(self, entity_type: str, entity_id: str | int | UUID) -> str | None:
+        """Return the remote id of an entity in ``emit(after=...)``, or None if this destination has returned none."""
+        return self.related_remote_ids.get((entity_type, str(entity_id)))
 
     @property
     def remaining_seconds(self) -> float:

@@ -75,11 +75,11 @@ _CONTINUED_HISTORY_SQL: Final = build_append_entry_sql(
 
 _INSERT_DELIVERIES_SQL: Final = f"""
     INSERT INTO {EVENTS.table} (id, event_id, destination, type, priority, entity_type, entity_id, ordering_key,
-        ordering_seq, trace_context, blocks, tags, history, error_message, due_at)
+        ordering_seq, trace_context, blocks, has_related_entities, tags, history, error_message, due_at)
     SELECT {build_delivery_id_sql("e")}, e.id, %(destination)s, e.type, {Priority.BULK.value},
         e.entity_type, e.entity_id,
         {build_ordering_key_sql("%(destination)s::text", "e")}, e.seq, e.trace_context, %(blocks)s,
-        ARRAY['{REPLAY_TAG}'], {_CONTINUED_HISTORY_SQL},
+        e.related_entities IS NOT NULL, ARRAY['{REPLAY_TAG}'], {_CONTINUED_HISTORY_SQL},
         %(note)s, now() + make_interval(secs => coalesce(
             (%(before)s + row_number() OVER (ORDER BY e.position) - 1) / %(rate)s::float8, 0))
     FROM outbox_events e WHERE e.id = ANY (%(ids)s) AND e.data IS NOT NULL ORDER BY e.position

@@ -51,7 +51,7 @@ class MessageState(StrEnum):
     SCHEDULED = "scheduled", Status.PENDING, Tone.INFO
     RETRYING = "retrying", Status.PENDING, Tone.WARN
     BLOCKED = "blocked", Status.PENDING, Tone.WARN
-    """Waiting for an earlier message with the same ordering key."""
+    """Waiting for an earlier message with the same ordering key, or of a related entity."""
     THROTTLED = "throttled", Status.PENDING, Tone.INFO
     """Waiting for a rate or concurrency limit."""
     PAUSED = "paused", Status.PENDING, Tone.WARN

@@ -16,10 +16,12 @@ from psycopg import Connection, Cursor
 from outbox_mail.constants import ORDERING_HOLD_ID
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.audit_log import AuditEntry, list_audit_entries
+from outbox_mail.operations.events.related_waits import list_related_waits
 from outbox_mail.operations.feedback.delivery_state import fetch_delivery_states
 from outbox_mail.operations.formatting import format_time_with_zone
 from outbox_mail.operations.messages.action_registry import ACTIONS
 from outbox_mail.operations.messages.delivery_report import UNNAMED_RECIPIENT, get_state_label
+from outbox_mail.operations.messages.masked_errors import unmask_errors
 from outbox_mail.operations.messages.missing import build_not_found_error
 from outbox_mail.operations.messages.ordering import find_blocking_message
 from outbox_mail.operations.messages.sent_content import SentContent, reconstruct_content
@@ -143,6 +145,7 @@ def build_timeline(connection: Connection[Any], id_: UUID, outbox: Outbox = MAIL
             attempts = cursor.execute(
                 f"SELECT * FROM {outbox.attempts} WHERE message_id = %s ORDER BY id", [row["id"]], prepare=False
             ).fetchall()
+            unmask_errors(connection, outbox, row, attempts)
             hold = _fetch_current_hold(cursor, row, outbox) if row["status"] == Status.PENDING else None
             entries += _build_message_entries(row, attempts, hold, logged_actions, outbox)
             if hold is None:
@@ -274,6 +277,9 @@ def _describe_past_holds(
 def _describe_ordering_wait(connection: Connection[Any], row: Mapping[str, Any], outbox: Outbox) -> _SortableEntry:
     to = _describe_destination(row, outbox)
     first = find_blocking_message(connection, outbox, row["id"], row["ordering_key"])
+    if first is None and outbox.has_destinations and (waits := list_related_waits(connection, row["id"])):
+        details = _join_details([to, f"blocked by {waits[0].description}"])
+        return _SortableEntry(FAR_FUTURE, TimelineEntry(None, "waiting", details, waits[0].event_id))
     if first is None:
         return _SortableEntry(
             FAR_FUTURE, TimelineEntry(None, "waiting", _join_details([to, "no longer blocked by an earlier message"]))

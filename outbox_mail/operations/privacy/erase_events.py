@@ -51,7 +51,8 @@ IS_ERASABLE: Final = f"""(e.routed_at IS NOT NULL OR coalesce(
 
 _ERASE_SQL: Final = f"""
     WITH forgotten AS (
-        UPDATE outbox_events e SET data = NULL, trace_context = NULL, routed_at = coalesce(e.routed_at, now())
+        UPDATE outbox_events e
+        SET data = NULL, trace_context = NULL, related_entities = NULL, routed_at = coalesce(e.routed_at, now())
         WHERE {{condition}} AND e.data IS NOT NULL AND {{erasable}}
         RETURNING e.id),
     deliveries AS (
@@ -63,9 +64,21 @@ _ERASE_SQL: Final = f"""
         WHERE d.event_id IN (SELECT f.id FROM forgotten f))
     SELECT f.id FROM forgotten f"""
 
-# An undelivered event, such as a cancellation, still needs the remote id.
+# Starting from the few undelivered events avoids a scan of all events.
+_UNDELIVERED_DEPENDENTS_SQL: Final = f"""
+    SELECT NULL AS destination, e.related_entities FROM outbox_events e
+    WHERE e.routed_at IS NULL AND e.related_entities IS NOT NULL
+    UNION ALL SELECT d.destination, e.related_entities FROM {EVENTS.table} d JOIN outbox_events e ON e.id = d.event_id
+    WHERE d.ordering_key IS NOT NULL AND {_UNFINISHED} AND d.has_related_entities"""
+
+_NEEDS_REMOTE_ID: Final = """r.entity_type || ':' || r.entity_id = ANY (dependent.related_entities)
+    AND coalesce(dependent.destination, r.destination) = r.destination"""
+
+# An undelivered event, such as a cancellation or a customer's order, still needs the remote id.
 _ERASE_REMOTE_IDS_SQL: Final = f"""
-    DELETE FROM outbox_event_remote_ids r WHERE {{condition}} AND NOT EXISTS (
+    WITH dependent AS MATERIALIZED ({_UNDELIVERED_DEPENDENTS_SQL})
+    DELETE FROM outbox_event_remote_ids r WHERE {{condition}}
+    AND NOT EXISTS (SELECT FROM dependent WHERE {_NEEDS_REMOTE_ID}) AND NOT EXISTS (
         SELECT FROM outbox_events e
         WHERE e.entity_type = r.entity_type AND e.entity_id = r.entity_id AND e.data IS NOT NULL
             AND (e.routed_at IS NULL OR EXISTS (SELECT FROM {EVENTS.table} d
@@ -73,9 +86,12 @@ _ERASE_REMOTE_IDS_SQL: Final = f"""
     RETURNING r.id"""
 
 _UNDELIVERED_SQL: Final = f"""
-    SELECT coalesce(d.destination, ''), count(*) FROM outbox_events e
-        LEFT JOIN {EVENTS.table} d ON d.event_id = e.id AND {_UNFINISHED}
-    WHERE {_BY_ENTITY.format("e")} AND e.data IS NOT NULL AND NOT ({{erasable}})
+    SELECT coalesce(undelivered.destination, ''), count(*) FROM (
+        SELECT d.destination FROM outbox_events e LEFT JOIN {EVENTS.table} d ON d.event_id = e.id AND {_UNFINISHED}
+        WHERE {_BY_ENTITY.format("e")} AND e.data IS NOT NULL AND NOT ({{erasable}})
+        UNION ALL SELECT dependent.destination FROM ({_UNDELIVERED_DEPENDENTS_SQL}) dependent
+        WHERE EXISTS (SELECT FROM outbox_event_remote_ids r WHERE {_BY_ENTITY.format("r")} AND {_NEEDS_REMOTE_ID})
+    ) undelivered
     GROUP BY 1 ORDER BY 1"""
 
 _DELIVERED_TO_SQL: Final = f"""
@@ -95,7 +111,8 @@ class EventErasureResult:
     waiting: Sequence[tuple[str, int]]
     """``(destination, count)`` pairs for the events that were not erased because they are still undelivered.
 
-    The destination is an empty string for events that have not been routed yet.
+    The destination is an empty string for events that have not been routed yet. The counts include other entities'
+    events that still need this entity's remote id.
     """
     told: Sequence[str]
     """The destinations that have received some of the events, and must erase their own copies."""
@@ -282,5 +299,10 @@ def _rename_erased_entity(connection: Connection[Any], parameters: Mapping[str, 
                 FROM outbox_events e WHERE d.event_id = e.id AND {entity} AND d.ordering_key IS NOT NULL""",
             parameters,
         )
+    connection.execute(
+        """UPDATE outbox_events SET related_entities = array_replace(related_entities, %(old)s, %(new)s)
+            WHERE %(old)s = ANY (related_entities)""",
+        {"old": f"{parameters['type']}:{parameters['id']}", "new": f"{parameters['type']}:{parameters['new_id']}"},
+    )
     for table in ("outbox_events", "outbox_event_entities"):
         connection.execute(f"UPDATE {table} e SET entity_id = %(new_id)s WHERE {entity}", parameters)

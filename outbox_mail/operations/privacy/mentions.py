@@ -34,7 +34,7 @@ SEARCHED_COLUMNS: Final[Mapping[str, tuple[str, ...]]] = {
     MAIL.attempts: ("error_message",),
     "email_search": ("words",),
     **FEEDBACK_COLUMNS,
-    "outbox_events": ("entity_id", "idempotency_key", "trace_context", "data"),
+    "outbox_events": ("entity_id", "idempotency_key", "trace_context", "related_entities", "data"),
     EVENTS.table: (*_SHARED, "history"),
     EVENTS.archive: (*_SHARED, "history"),
     EVENTS.attempts: ("error_message",),

@@ -132,7 +132,8 @@ def _export_message(
 def _export_events(connection: Connection[Any], ids: list[UUID]) -> list[dict[str, Any]]:
     with open_dict_cursor(connection) as cursor:
         return cursor.execute(
-            f"""SELECT id, type, version, entity_type, entity_id, seq, occurred_at, idempotency_key, data, (
+            f"""SELECT id, type, version, entity_type, entity_id, seq, occurred_at, idempotency_key, data,
+                related_entities, (
                     SELECT coalesce(jsonb_agg(d ORDER BY d.destination), '[]') FROM (
                         SELECT destination, history FROM {EVENTS.table} WHERE event_id = e.id
                         UNION ALL SELECT destination, history FROM {EVENTS.archive} WHERE event_id = e.id) d

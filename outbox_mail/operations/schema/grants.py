@@ -95,7 +95,15 @@ _STATE_COLUMNS: Final = (
     "refund_claim",
 )
 _EMAIL_COLUMNS: Final = ("template", "template_version")
-_DELIVERY_COLUMNS: Final = ("event_id", "destination", "type", "entity_type", "entity_id", "blocks")
+_DELIVERY_COLUMNS: Final = (
+    "event_id",
+    "destination",
+    "type",
+    "entity_type",
+    "entity_id",
+    "blocks",
+    "has_related_entities",
+)
 # Recipients and provider responses, but not the email's content.
 _RECIPIENT_COLUMNS: Final = (
     "to",
@@ -126,6 +134,7 @@ _EMIT_COLUMNS: Final = (
     "occurred_at",
     "idempotency_key",
     "trace_context",
+    "related_entities",
 )
 _EVENT_COLUMNS: Final = (*_EMIT_COLUMNS, "position", "created_at", "routed_at")
 
@@ -300,7 +309,7 @@ _CONSOLE: Final = (
     Grant("UPDATE", ("email_search",), ("words",)),
     # Needed to erase an address from the keys of events.
     Grant("UPDATE", (EVENTS.table, EVENTS.archive), ("entity_id", "ordering_key", "trace_context")),
-    Grant("UPDATE", ("outbox_events",), ("entity_id", "idempotency_key")),
+    Grant("UPDATE", ("outbox_events",), ("entity_id", "idempotency_key", "related_entities")),
     Grant("SELECT, DELETE", ("outbox_event_entities",)),
     Grant("UPDATE", ("outbox_event_entities",), ("entity_id",)),
     Grant(

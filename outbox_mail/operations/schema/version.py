@@ -19,6 +19,7 @@ _MARKERS: Final = {
     "0011": ("outbox_event_remote_ids", "url_hash"),
     "0012": ("email_feedback_bounces", "kind"),
     "0013": ("email_messages", "parameter_types"),
+    "0014": ("outbox_events", "related_entities"),
 }
 """Maps each revision to a ``(table or index, column)`` pair whose existence shows that the revision has been applied.
 

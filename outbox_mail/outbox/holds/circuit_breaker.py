@@ -195,7 +195,7 @@ def _build_probe_candidates_sql(outbox: Outbox, *, untried: bool) -> str:
     failed_at, first_failed_at = (f"f.failure_history -> %(provider)s::text -> {index}" for index in (1, 2))
     # In the order of jsonb, only numbers lie between two numbers, so a malformed history cannot fail the cast.
     # A connection failure leaves no history, but parking the message sets its due time to the time of the failure.
-    # Only the first message of an ordering key can be claimed.
+    # Only the first message of an ordering key can be claimed, and only after those of its related entities.
     return f"""
         SELECT DISTINCT f.id::text, f.priority, extract(epoch FROM f.created_at)::float8,
             CASE WHEN {failed_at} BETWEEN '1' AND '1e12' THEN ({failed_at})::float8
@@ -206,7 +206,8 @@ def _build_probe_candidates_sql(outbox: Outbox, *, untried: bool) -> str:
         FROM (VALUES {_PRIORITIES}) each (priority)
         CROSS JOIN LATERAL (({parked.format("DESC")}) UNION ({parked.format("ASC")})) p
         CROSS JOIN LATERAL (
-            SELECT f.id, f.priority, f.created_at, f.due_at, f.provider, f.error_code, f.failure_history
-            FROM {outbox.table} f
-            WHERE f.hold_id IS NOT DISTINCT FROM %(hold_id)s AND f.id = CASE WHEN p.ordering_key IS NULL THEN p.id
-                ELSE ({build_first_unfinished_sql(outbox, "p.ordering_key")}) END LIMIT 1) f"""
+            SELECT m.id, m.priority, m.created_at, m.due_at, m.provider, m.error_code, m.failure_history
+            FROM {outbox.table} m
+            WHERE m.hold_id IS NOT DISTINCT FROM %(hold_id)s AND m.id = CASE WHEN p.ordering_key IS NULL THEN p.id
+                ELSE ({build_first_unfinished_sql(outbox, "p.ordering_key")}) END
+                AND NOT {outbox.waits_for_related_sql or "false"} LIMIT 1) f"""

@@ -96,13 +96,13 @@ def find_backlogs(connection: Connection[Any], outbox: Outbox) -> dict[int, str 
 
 @cache
 def _build_release_unblocked_sql(outbox: Outbox) -> str:
-    first = f"""SELECT m.id, m.ordering_key, m.ordering_seq FROM {outbox.table} m
+    first = f"""SELECT m.id, m.ordering_key FROM {outbox.table} m
         WHERE m.hold_id = {ORDERING_HOLD_ID} AND m.ordering_key > {{after}}
         ORDER BY m.ordering_key, m.ordering_seq LIMIT 1"""
     # With "=", the planner might scan all parked rows instead of using the primary key.
     still_parked = f"{{}}.hold_id IS NOT DISTINCT FROM {ORDERING_HOLD_ID}"
     return f"""
-        WITH RECURSIVE waiting(id, ordering_key, ordering_seq, number) AS (
+        WITH RECURSIVE waiting(id, ordering_key, number) AS (
             SELECT f.*, 1 FROM ({first.format(after="%(after)s")}) f
             UNION ALL
             SELECT f.*, w.number + 1 FROM waiting w CROSS JOIN LATERAL ({first.format(after="w.ordering_key")}) f
@@ -110,10 +110,10 @@ def _build_release_unblocked_sql(outbox: Outbox) -> str:
         freed AS (
             UPDATE {outbox.table} m SET hold_id = NULL
             WHERE {still_parked.format("m")} AND m.status = '{Status.PENDING}' AND m.id = ANY (ARRAY(
-                SELECT c.id FROM waiting m CROSS JOIN LATERAL (
-                    SELECT c.id FROM {outbox.table} c WHERE c.id = m.id AND {still_parked.format("c")}
-                    FOR UPDATE OF c SKIP LOCKED) c
-                WHERE {build_predecessors_finished_sql(outbox)}))
+                SELECT c.id FROM waiting w CROSS JOIN LATERAL (
+                    SELECT m.id FROM {outbox.table} m WHERE m.id = w.id AND {still_parked.format("m")}
+                        AND {build_predecessors_finished_sql(outbox)}
+                    FOR UPDATE OF m SKIP LOCKED) c))
             RETURNING 1)
         SELECT (SELECT count(*) FROM freed), count(*), max(w.ordering_key) FROM waiting w"""
 
@@ -121,7 +121,7 @@ def _build_release_unblocked_sql(outbox: Outbox) -> str:
 def release_unblocked_messages(
     connection: Connection[Any], outbox: Outbox, *, keys: int, after: str | None = None
 ) -> tuple[int, str | None]:
-    """Resume the messages that no longer have to wait for an earlier message with the same ordering key.
+    """Resume the messages that no longer have to wait for an earlier message.
 
     Each call checks one page of ordering keys. ``keys`` is the page size, and ``after`` is the pagination cursor.
     Returns the number of resumed messages and the next cursor, which is None after the last page.

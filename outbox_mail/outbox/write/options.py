@@ -163,27 +163,28 @@ def validate_tags(value: Any) -> list[str]:
     return [validate_single_line(f"tags[{index}]", tag, 100) for index, tag in enumerate(tags)]
 
 
-def validate_entity(value: object, max_type_chars: int, max_id_chars: int) -> tuple[str, str]:
+def validate_entity(value: object, max_type_chars: int, max_id_chars: int, *, field: str = "entity") -> tuple[str, str]:
     """Validate an entity's ``(type, id)`` pair and return both values as strings.
 
     Raises ``InvalidRequestError`` if the pair or either value is invalid.
     """
     if not isinstance(value, (tuple, list)) or len(value) != 2:
         raise InvalidRequestError(
-            "entity", "must be a pair of an entity type and an id", "Pass (type, id), such as ('order', 42)"
+            field, "must be a pair of an entity type and an id", "Pass (type, id), such as ('order', 42)"
         )
     kind, id_ = value
     if id_ is None:
         raise InvalidRequestError(
-            "entity[1]", "must not be None", "If the database assigns the id, call session.flush() first"
+            f"{field}[1]", "must not be None", "If the database assigns the id, call session.flush() first"
         )
     if isinstance(id_, bool) or not isinstance(id_, (str, int, UUID)):
-        raise InvalidRequestError("entity[1]", f"{type(id_).__name__} is not a valid id type", "Pass str, int or UUID")
+        raise InvalidRequestError(
+            f"{field}[1]", f"{type(id_).__name__} is not a valid id type", "Pass str, int or UUID"
+        )
     if isinstance(id_, int) and abs(id_) >= _ID_BOUND:
-        raise InvalidRequestError("entity[1]", "the integer id is too large", "Pass an id with at most 100 digits")
-    return validate_single_line("entity[0]", kind, max_type_chars), validate_single_line(
-        "entity[1]", str(id_), max_id_chars
-    )
+        raise InvalidRequestError(f"{field}[1]", "the integer id is too large", "Pass an id with at most 100 digits")
+    valid_type = validate_single_line(f"{field}[0]", kind, max_type_chars)
+    return valid_type, validate_single_line(f"{field}[1]", str(id_), max_id_chars)
 
 
 def _get_trace_context() -> dict[str, str] | None:

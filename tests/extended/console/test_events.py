@@ -27,6 +27,17 @@ def find_orders(response: Any) -> list[str]:
     return sorted(re.findall(r">order:(\d+)<", response.text))
 
 
+def test_event_page_links_to_the_related_event_that_it_waits_for(worker: Worker, browse) -> None:
+    first = reject_order(worker, 1)
+    second = emit(worker.connection, "order.placed", {}, entity=("order", 2), after=[("order", 1), ("<b>", 3)])
+    worker.emit(entity=("order", "3"))
+
+    page = browse().get(f"/events/{second}").text
+
+    assert f'events/{first}">order:1, whose event {first} failed and must be requeued or skipped</a>' in page
+    assert "order:1, &lt;b&gt;:3" in page
+
+
 def test_list_filters_and_separates_dismissed_events(worker: Worker, browse) -> None:
     accept_order(worker, 1)
     reject_order(worker, 2)

@@ -32,6 +32,16 @@ def test_event_status_shows_each_destination_without_content(api: ApiClient, api
     assert "private" not in answer.text
 
 
+def test_event_names_its_related_entities(api: ApiClient, api_connection) -> None:
+    id_ = api("POST", "/events", EVENT | {"after": [["customer", 7]]}).json["id"]
+    rejected = api("POST", "/events", EVENT | {"after": ["customer", 7]})
+
+    [(related,)] = api_connection.execute("SELECT related_entities FROM outbox_events WHERE id = %s", [id_])
+    assert related == ["customer:7"]
+    assert rejected.status == 422
+    assert rejected.json["field"] == "after[0]"
+
+
 def test_event_status_needs_permission_for_the_type(api: ApiClient, api_connection) -> None:
     own = api("POST", "/events", EVENT).json["id"]
     other = emit(api_connection, "salary.paid", {}, entity=("employee", 1))
