@@ -153,24 +153,30 @@ def _receive_head(data: bytes, receive: Receive) -> tuple[bytes, bytes | None]:
     If the headers of a 2xx response do not end, return their complete lines and None.
     """
     searched_bytes = 0
-    try:
-        while b"HTTP/".startswith(data.lstrip()[:5]):
-            start = len(data) - len(data.lstrip())
-            if end := _END_OF_HEAD.search(data, max(start, searched_bytes)):
-                return data[start : end.end()], data[end.end() :]
-            if len(data) > MAX_HEAD_BYTES:
-                raise InvalidResponseError(f"the headers are larger than {MAX_HEAD_BYTES // 1024} KiB")
-            if not (received := receive()):
-                raise NoResponseError
-            searched_bytes = max(0, len(data) - 2)
-            data += received
-    except (OSError, NoResponseError, InvalidResponseError):
+    error: Exception
+    while True:
         head = data.lstrip()
-        status_line = _STATUS_LINE.match(head)
-        if status_line is None or not status_line["status"].startswith(b"2"):
-            raise
-        return head[: max(status_line.end(), head.rfind(b"\n"))], None
-    raise InvalidResponseError("it does not begin with a status line")
+        if not b"HTTP/".startswith(head[:5]):
+            raise InvalidResponseError("it does not begin with a status line")
+        if end := _END_OF_HEAD.search(head, searched_bytes):
+            return head[: end.end()], head[end.end() :]
+        if len(data) > MAX_HEAD_BYTES:
+            error = InvalidResponseError(f"the headers are larger than {MAX_HEAD_BYTES // 1024} KiB")
+            break
+        try:
+            received = receive()
+        except OSError as lost:
+            error = lost
+            break
+        if not received:
+            error = NoResponseError()
+            break
+        searched_bytes = max(0, len(head) - 2)
+        data += received
+    status_line = _STATUS_LINE.match(head)
+    if status_line is None or not status_line["status"].startswith(b"2"):
+        raise error
+    return head[: max(status_line.end(), head.rfind(b"\n"))], None
 
 
 def _parse(head: bytes, unparsed: bytes) -> IncomingResponse:

@@ -282,7 +282,7 @@ class _Handler(BaseHTTPRequestHandler):
             case Fault.SILENT:
                 self._wait_for_disconnect(stopping)
             case Fault.DRIP:
-                self.wfile.write(b"HTTP/1.1 200 OK\r\nX-Drip: ")
+                self.wfile.write(b"HTTP/1.1 100 Continue\r\nX-Drip: ")
                 while not stopping.wait(_DRIP_SECONDS):
                     self.wfile.write(b"x")
             case Fault.GARBAGE:

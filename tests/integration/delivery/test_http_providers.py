@@ -137,7 +137,7 @@ def test_permanent_rejection_fails_immediately(harness: DeliveryHarness, postmar
 
 def test_lost_response_is_retried_with_same_idempotency_token(harness: DeliveryHarness, resend_api: ApiServer) -> None:
     id_ = harness.enqueue()
-    resend_api.next(Fault.CUT)
+    resend_api.next(Fault.UNANSWERED)
     harness.deliver(id_)
     row = harness.fetch_row(id_)
     assert row["status"] == "PENDING"

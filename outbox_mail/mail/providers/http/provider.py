@@ -152,7 +152,13 @@ class HttpProvider(ABC):
         refusal = self.refusal(answer)
         if refusal is not None:
             raise self._build_error(answer, refusal)
-        result = self.accepted(mail, answer)
+        try:
+            result = self.accepted(mail, answer)
+        except ProviderError as error:
+            if error.error_class is not ErrorClass.UNKNOWN or not _is_cut_off_success(answer):
+                raise
+            # Only the provider's id is lost. A retry could send the email twice.
+            result = SendResult.all_accepted(mail.recipients)
         # Sanitise the id, so that a malformed one cannot prevent the acceptance from being stored.
         return replace(
             result,
@@ -257,3 +263,8 @@ def derive_idempotency_token(mail: ComposedEmail, content: bytes) -> UUID:
     settings, so that turning them on between two attempts cannot cause a duplicate.
     """
     return uuid5(mail.id, sha256(content).hexdigest())
+
+
+def _is_cut_off_success(answer: HttpResponse) -> bool:
+    """Return whether a 2xx response broke off before or within a JSON body, unlike a proxy's long HTML page."""
+    return answer.accepted and not answer.whole and answer.body.lstrip()[:1] in {b"", b"{"}
