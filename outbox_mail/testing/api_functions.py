@@ -62,7 +62,7 @@ def run_api_function(
         remote_id=remote_id,
         at_most_once=at_most_once,
     )
-    session = ApiSession(event.destination, config, login, base_url=url, sender=script.answer)
+    session = ApiSession(event.destination, config, login, base_url=config.url, sender=script.answer)
     result = script.deliver(ApiDestination(event.destination, function, session), event)
     if request := script.unanswered:
         raise AssertionError(f"No response is left for {request.method} {request.url}. Add one to responses")

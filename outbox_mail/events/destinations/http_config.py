@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import base64
+import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import SplitResult, quote, unquote, unquote_plus, urlsplit
+from urllib.parse import SplitResult, quote, unquote, unquote_plus, unquote_to_bytes, urlsplit
 
 from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.config.secret_files import SUFFIX, Secret
@@ -25,6 +27,7 @@ _RESERVED_HEADERS: Final = re.compile(
     "accept-encoding|connection|content-(?!type$).+|expect|host|te|trailer|transfer-encoding|upgrade|webhook-.+"
 )
 _RESERVED_PARAMS: Final = frozenset({"grant_type", "client_id", "client_secret", "refresh_token", "scope"})
+_MAX_DUMMY_PASSWORD_LENGTH: Final = 1
 _MIN_MASKED_LENGTH: Final = 8
 """The minimum length at which a word in a secret is masked in errors.
 
@@ -37,7 +40,7 @@ class HttpConfig:
     """The URL, client and credentials of an HTTP destination."""
 
     url: str = field(repr=False)
-    """The URL exactly as it was configured."""
+    """The URL as it was configured, without its user name and password."""
     client: HttpClient
     """The client for the URL's origin. Its allow list and client certificate must not be used for other origins."""
     headers: Mapping[str, str] = field(default_factory=dict, repr=False)
@@ -59,7 +62,17 @@ def read_http_config(keys: TomlKeys, table: Mapping[str, Any], environment: Mapp
     invalid.
     """
     url, allow, headers = keys.text("url"), keys.texts("allow", ()), _read_headers(keys)
+    hidden = [headers[key] for key, text in table.get("headers", {}).items() if text != headers[key]]
     with prefix_errors("url: "):
+        user_info = _split_url(url).netloc.rpartition("@")[0]
+        if url != table["url"]:
+            hidden += iter_url_secrets(url)
+        if user_info:
+            _reject_other_authentication(table, headers)
+            url = url.replace(f"{user_info}@", "", 1)
+            credentials = _encode_basic_credentials(user_info)
+            headers["Authorization"] = f"Basic {credentials}"
+            hidden += [credentials, *_list_user_info_secrets(user_info)]
         parts = _validate_url(url, allow)
     options = _read_connection_options(keys)
     grant, token_parts = None, parts
@@ -80,15 +93,37 @@ def read_http_config(keys: TomlKeys, table: Mapping[str, Any], environment: Mapp
         return HttpClient(own) if own.proxy else HttpClient(own, allowed.filter_allowed)
 
     client, tokens = create_client(parts), OAuthClient(grant, create_client(token_parts)) if grant else None
-    hidden = [headers[key] for key, text in table.get("headers", {}).items() if text != headers[key]]
-    if url != table["url"]:
-        hidden += iter_url_secrets(url)
     if parts.query and "call" not in table:
         hidden += [parts.query, *iter_url_secrets(f"?{parts.query}")]
     if options.proxy:
         hidden += iter_url_secrets(options.proxy)
         hidden += [value for _, value in parse_proxy(options.proxy).headers]
     return HttpConfig(url, client, headers, tokens, tuple(dict.fromkeys(filter(None, hidden))))
+
+
+def _reject_other_authentication(table: Mapping[str, Any], headers: Mapping[str, str]) -> None:
+    if "oauth" in table:
+        raise ConfigurationError("the user name and password conflict with oauth. Remove one of them")
+    if any(name.lower() == "authorization" for name in headers):
+        raise ConfigurationError("the user name and password conflict with headers.Authorization. Remove one of them")
+
+
+def _encode_basic_credentials(user_info: str) -> str:
+    """Convert the ``user:password`` part of a URL to the credentials of a Basic ``Authorization`` header."""
+    user, _, password = user_info.partition(":")
+    if ":" in unquote(user):
+        raise ConfigurationError("the user name must not contain a colon, which Basic authentication cannot send")
+    return base64.b64encode(unquote_to_bytes(f"{user}:{password}")).decode()
+
+
+def _list_user_info_secrets(user_info: str) -> list[str]:
+    user, _, password = user_info.partition(":")
+    secret = password
+    if len(unquote(password)) <= _MAX_DUMMY_PASSWORD_LENGTH:
+        # Some APIs take the key as the user name, with an empty password or one such as "X".
+        secret = user
+    # Encode the spaces, so that the secret is masked as a whole instead of word by word.
+    return [secret, quote(json.dumps(unquote(secret))[1:-1])]
 
 
 def _read_connection_options(keys: TomlKeys) -> HttpOptions:
@@ -155,7 +190,7 @@ def _split_url(url: str) -> SplitResult:
 def _validate_url(url: str, allow: tuple[str, ...]) -> SplitResult:
     parts = _split_url(url)
     if "@" in parts.netloc:
-        raise ConfigurationError('must not contain credentials. Use headers = { Authorization = "env:NAME" } instead')
+        raise ConfigurationError("must not contain credentials. Remove the @ and everything before it")
     if parts.fragment:
         raise ConfigurationError("must not contain a fragment. Remove the # and everything after it")
     if parts.scheme not in {"http", "https"}:

@@ -102,7 +102,7 @@ def _validate_target(table: Mapping[str, Any]) -> None:
 def _read_url(table: Mapping[str, Any], environment: Mapping[str, str]) -> tuple[str, str]:
     """Return the destination's URL and its scheme in lowercase."""
     url = TomlKeys(table, environment).text("url")
-    if url == table["url"]:
+    if url == table["url"] and not url.lower().startswith(("http:", "https:")):
         _reject_inline_password(url)
     scheme = re.match(r"[A-Za-z][A-Za-z0-9+.-]*(?=:)", url)
     if scheme is None:

@@ -295,7 +295,7 @@ class TestAddresses:
         ({"url": "http://erp.example", "allow": []}, "url: plain http:// is disabled"),
         ({"url": "https://"}, "url: must be a valid URL"),
         ({"url": "https://müşteri.example"}, "url: must be a valid URL"),
-        ({"url": "https://a:b@erp.example"}, "url: must not contain credentials"),
+        ({"url": "https://a%3Ab:c@erp.example"}, "url: the user name must not contain a colon"),
         ({"url": "https://erp.example/#x"}, "url: must not contain a fragment"),
         ({"secrets": ["whsec_abc"]}, "secrets: secrets must not be stored in the file"),
         ({"secrets": ["env:TOKEN"]}, "secrets: must be whsec_"),
