@@ -33,10 +33,10 @@ def exclude_django_templates(names: Iterable[str]) -> tuple[str, ...]:
 def _is_django_folder(folder: Path) -> bool:
     if folder.name.isupper() or (folder / FILE_NAME).is_file():
         return False
-    bodies = [folder / name for name in (TEXT, HTML) if (folder / name).is_file()]
-    if not bodies or not (folder / SUBJECT).is_file():
+    files = [folder / name for name in (SUBJECT, TEXT, HTML) if (folder / name).is_file()]
+    if not files:
         return True
-    return _uses_django_syntax([folder / SUBJECT, *bodies])
+    return _uses_django_syntax(files)
 
 
 def _uses_django_syntax(files: Iterable[Path]) -> bool:

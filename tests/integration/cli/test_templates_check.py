@@ -289,8 +289,8 @@ def django_project(write: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.chdir(tmp_path)
     Path("manage.py").touch()
     write("templates", {"base.html": "{% load static %}{% block content %}{% endblock %}"})
-    write("templates/blog", {"body.html": "<p>{{ post }}</p>"})
-    write("templates/registration", {"subject.txt": "Activate your account"})
+    write("templates/blog", {"body.html": "<p>{{ post|truncatewords:30 }}</p>", "list.html": "{{ posts }}"})
+    write("templates/registration", {"subject.txt": "{% load i18n %}Activate your account"})
     bodies = {
         "tag": "{% url 'home' %}",
         "filter": '{{ day|date:"Y" }}',
@@ -321,6 +321,8 @@ def test_django_templates_are_ignored(write: Any, database_url: str) -> None:
     [
         ("WELCOME", {"body.html": "{% load static %}"}),
         ("welcome", {"template.toml": "", "body.html": "{% load static %}"}),
+        ("welcome", {"subject.txt": "Hello"}),
+        ("welcome", {"body.html": "<p>Welcome</p>"}),
         ("welcome", {"subject.txt": "Hello", "body.html": "{{ name }"}),
         ("welcome", {"subject.txt": "Hello", "body.html": '{% include "welcome/body.html" %}'}),
         ("welcome", {"subject.txt": "Hello", "body.html": '{% extends "misspelled.html" %}'}),
