@@ -9,9 +9,11 @@ from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
 from psycopg import Connection
+from psycopg.rows import namedtuple_row
 
 from outbox_mail.constants import MAX_COUNTED_ROWS, ORDERING_HOLD_ID
 from outbox_mail.events.outbox import EVENTS
+from outbox_mail.events.remote_ids import STALE_CODE, URL_CHANGED_CODE
 from outbox_mail.outbox.audit_log import END, RESUME
 from outbox_mail.outbox.claim_conditions import IS_REPORTED, build_hold_is_active_sql
 from outbox_mail.outbox.status import Status
@@ -59,6 +61,12 @@ class DestinationStatus:
 
     Only the newest 100,001 failures of all destinations are counted.
     """
+    unknown_outcomes: int = 0
+    """The number of those failed events that may have reached the destination."""
+    waiting_for_stale_ids: int = 0
+    """The number of events that wait because a replay has put a remote id in doubt."""
+    waiting_after_url_change: int = 0
+    """The number of events that wait because a remote id was assigned under another URL."""
 
     @property
     def state_description(self) -> str:
@@ -112,21 +120,26 @@ _OLDEST_WAITING: Final = f"""SELECT min(greatest(w.created_at, ({_LAST_HOLD_END}
     WHERE w.hold_id IS NULL OR w.hold_id <> {ORDERING_HOLD_ID} AND w.hold_id NOT IN ({_PARTIAL_PAUSES})"""
 _STATUSES: Final = f"""
     WITH hold_ends AS MATERIALIZED ({_HOLD_ENDS}), failures AS (
-        SELECT m.destination, count(*) AS failed FROM (SELECT m.destination, m.error_code FROM {EVENTS.table} m
+        SELECT m.destination, count(*) AS failed, count(*) FILTER (WHERE m.error_code = 'outcome_unknown') AS unknown
+        FROM (SELECT m.destination, m.error_code FROM {EVENTS.table} m
             WHERE m.status = '{Status.FAILED}' ORDER BY m.failed_at DESC LIMIT {MAX_COUNTED_ROWS + 1}) m
         WHERE m.error_code NOT IN ('cancelled', 'discarded', 'skipped') GROUP BY 1)
-    SELECT n.name,
-        (SELECT count(*) FROM (SELECT FROM {EVENTS.table} m
-            WHERE m.destination = n.name AND {_IS_WAITING} LIMIT {MAX_COUNTED_ROWS + 1}) w),
-        extract(epoch FROM now() - ({_OLDEST_WAITING}))::float8,
+    SELECT n.name, backlog.waiting, backlog.stale, backlog.url_changed,
+        extract(epoch FROM now() - ({_OLDEST_WAITING}))::float8 AS age_seconds,
         (SELECT count(DISTINCT b.ordering_key) FROM (SELECT m.ordering_key FROM {EVENTS.table} m
-            WHERE m.destination = n.name AND {_IS_BLOCKING} LIMIT {MAX_COUNTED_ROWS + 1}) b),
+            WHERE m.destination = n.name AND {_IS_BLOCKING} LIMIT {MAX_COUNTED_ROWS + 1}) b) AS blocked,
         (SELECT m.sent_at FROM {EVENTS.table} m WHERE m.destination = n.name AND m.status <> '{Status.FAILED}'
-            AND m.sent_at IS NOT NULL ORDER BY m.sent_at DESC LIMIT 1),
-        coalesce((SELECT f.failed FROM failures f WHERE f.destination = n.name), 0)
+            AND m.sent_at IS NOT NULL ORDER BY m.sent_at DESC LIMIT 1) AS accepted_at,
+        coalesce(failures.failed, 0) AS failed, coalesce(failures.unknown, 0) AS unknown
     FROM (SELECT * FROM ({_build_distinct_destinations_sql(f"m.status <> '{Status.FAILED}'")}) a
         UNION SELECT * FROM ({_build_distinct_destinations_sql(_IS_BLOCKING)}) b
         UNION SELECT f.destination FROM failures f) n
+    LEFT JOIN failures ON failures.destination = n.name
+    CROSS JOIN LATERAL (
+        SELECT count(*) AS waiting, count(*) FILTER (WHERE w.error_code = '{STALE_CODE}') AS stale,
+            count(*) FILTER (WHERE w.error_code = '{URL_CHANGED_CODE}') AS url_changed
+        FROM (SELECT m.error_code FROM {EVENTS.table} m
+            WHERE m.destination = n.name AND {_IS_WAITING} LIMIT {MAX_COUNTED_ROWS + 1}) w) backlog
     ORDER BY n.name"""
 
 _IS_REQUESTED: Final = "(h.early_probe_at IS NULL AND coalesce(h.error_code, '') IN ('retry_later', 'http_429'))"
@@ -151,14 +164,27 @@ _HOLDS: Final = f"""
 def list_destination_statuses(connection: Connection[Any]) -> Sequence[DestinationStatus]:
     """Return the status of each destination that has queued or sent events, or failed events to resolve."""
     holds = connection.execute(_HOLDS).fetchall()
+    with connection.cursor(row_factory=namedtuple_row) as cursor:
+        rows: list[Any] = cursor.execute(_STATUSES).fetchall()
     found = []
-    for name, waiting, age_seconds, blocked, accepted_at, failed in connection.execute(_STATUSES).fetchall():
+    for row in rows:
         _, state, until, reason = next(
-            (hold for hold in holds if hold[0] in {"", name}), (name, DestinationState.OPEN, None, "")
+            (hold for hold in holds if hold[0] in {"", row.name}), (row.name, DestinationState.OPEN, None, "")
         )
         found.append(
             DestinationStatus(
-                name, DestinationState(state), until, reason, waiting, age_seconds, blocked, accepted_at, failed
+                destination=row.name,
+                state=DestinationState(state),
+                until=until,
+                reason=reason,
+                waiting=row.waiting,
+                oldest_waiting_age_seconds=row.age_seconds,
+                blocked_entities=row.blocked,
+                accepted_at=row.accepted_at,
+                failed=row.failed,
+                unknown_outcomes=row.unknown,
+                waiting_for_stale_ids=row.stale,
+                waiting_after_url_change=row.url_changed,
             )
         )
     return found

@@ -207,13 +207,14 @@ def assess_destinations(
             if configured is None
             else status.destination not in configured
         )
+        decisions = [*_check_remote_ids(status), *_check_unknown_outcomes(status), *_check_blocked_entities(status)]
         if is_missing and status.waiting:
             found.append(_report_missing_destination(status))
         elif not is_all_paused or status.destination in own:
             result = _check_destination_health(status, has_old_pause=status.destination in forgotten)
-            if result.level is not Severity.OK or not (is_missing or status.blocked_entities):
+            if result.level is not Severity.OK or not (is_missing or decisions):
                 found.append(result)
-        found += _check_blocked_entities(status)
+        found += decisions
     return found
 
 
@@ -280,7 +281,50 @@ def _check_destination_health(status: DestinationStatus, *, has_old_pause: bool)
     return report_ok(name, ". ".join(filter(None, (status.state_description, waiting, failed))), failed)
 
 
+def _check_remote_ids(status: DestinationStatus) -> Iterator[CheckResult]:
+    # The console cannot change remote ids, so these commands are part of the advice that it shows.
+    name = status.destination
+    if status.waiting_after_url_change:
+        events = _format_event_count(status.waiting_after_url_change)
+        yield report_problem(
+            f"destination {name}",
+            f"{events} waiting, because remote ids were assigned under another url",
+            f"If it is the same system, run outbox-mail events ids confirm {name} --reason moved. "
+            "Otherwise, replay the entities to the new system, or set or clear their ids",
+            f"{events} waiting for a decision about remote ids, because the url of destination {name} has changed",
+        ).about(Topic.DESTINATION, name)
+    if status.waiting_for_stale_ids:
+        events = _format_event_count(status.waiting_for_stale_ids)
+        yield report_problem(
+            f"destination {name}",
+            f"{events} waiting, because a replay has put remote ids in doubt",
+            f"To see the ids, run outbox-mail events ids list {name} --stale. "
+            f"If they are still correct, run outbox-mail events ids confirm {name} --stale --reason checked. "
+            "Otherwise, replay the events that created the documents, or set or clear the ids",
+            f"{events} waiting for a decision about stale remote ids at destination {name}",
+        ).about(Topic.DESTINATION, name)
+
+
+def _check_unknown_outcomes(status: DestinationStatus) -> Iterator[CheckResult]:
+    if status.unknown_outcomes:
+        name, events = status.destination, _format_event_count(status.unknown_outcomes)
+        yield report_problem(
+            f"destination {name}",
+            f"{events} failed with an unknown outcome",
+            "Look for each event at the destination. Discard it if it arrived, and requeue it if it did not",
+            f"{events} may or may not have reached destination {name}",
+        ).about(
+            Topic.DESTINATION,
+            name,
+            commands=f"Run outbox-mail events list --destination {name} --status failed --error-code outcome_unknown, "
+            f"then outbox-mail events discard ID --destination {name} --reason arrived "
+            f"or outbox-mail events requeue ID --destination {name} --reason lost",
+        )
+
+
 def _check_blocked_entities(status: DestinationStatus) -> Iterator[CheckResult]:
+    if status.unknown_outcomes and status.unknown_outcomes == status.failed:
+        return  # Nothing was rejected, and the advice for unknown outcomes applies instead.
     if status.blocked_entities:
         name, blocked = f"destination {status.destination}", format_capped_count(status.blocked_entities)
         yield report_problem(
@@ -292,7 +336,8 @@ def _check_blocked_entities(status: DestinationStatus) -> Iterator[CheckResult]:
             Topic.DESTINATION,
             status.destination,
             commands=f"Run outbox-mail events list --destination {status.destination} --status failed, "
-            "then outbox-mail events requeue or skip",
+            f"then outbox-mail events requeue ID --destination {status.destination} --reason fixed "
+            f"or outbox-mail events skip ID --destination {status.destination} --reason obsolete",
         )
 
 
