@@ -147,8 +147,8 @@ class Settings(BaseSettings):
     max_in_flight_bytes: int = Field(
         42_000_000,
         ge=1,
-        description="maximum total size of the emails above 250 KB that a worker process sends at once. Sending needs "
-        "up to seven times this amount of memory",
+        description="maximum total size of the emails above 250 KB that a worker process sends at once, and likewise "
+        "of the events. Sending email needs up to seven times this amount of memory",
     )
 
     lease_seconds: float = Field(

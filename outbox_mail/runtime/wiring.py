@@ -172,12 +172,17 @@ def build_event_delivery(
     elif settings.dry_run_remote_events:
         dry_run = DryRunDestination("OUTBOX_MAIL_DRY_RUN_REMOTE_EVENTS")
         instances = DestinationMap({name: instances[name] if configs[name].is_local() else dry_run for name in configs})
+    # Events have their own budget, so that a slow destination cannot delay large email.
+    budget = ByteBudget(settings.max_in_flight_bytes)
     return DeliveryPipeline(
         channel=EventChannel(
             destinations.source,
             at_most_once_destinations=tuple(name for name, each in configs.items() if each.at_most_once),
             url_hashes={name: each.compute_url_hash() for name, each in configs.items()},
+            budget=budget,
+            database=database,
         ),
+        budget=budget,
         database=database,
         dispatch=Dispatcher(
             instances,
