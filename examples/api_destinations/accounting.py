@@ -5,8 +5,8 @@ import httpx
 from outbox_mail.events import ApiEvent, EventRefusedError
 
 
-def send(event: ApiEvent, client: httpx.Client) -> str:
-    """Create or void the invoice, and return its id."""
+def send(event: ApiEvent, client: httpx.Client) -> str | None:
+    """Deliver the event. Only ``invoice.issued`` returns an id, so no other event can replace the invoice's id."""
     # Every attempt sends the same key and body, so the API repeats its first response.
     headers = {"Idempotency-Key": event.id}
     if event.type == "invoice.issued":
@@ -16,12 +16,16 @@ def send(event: ApiEvent, client: httpx.Client) -> str:
             "Date": event.occurred_at.date().isoformat(),
             "Total": event.data["total"],
         }
-        body = client.put("Invoices", json=invoice, headers=headers).json()
-    elif event.remote_id is None:
+        return read_invoice_id(client.put("Invoices", json=invoice, headers=headers))
+    if event.remote_id is None:
         raise EventRefusedError("The invoice was never created in the accounting system.")
-    else:
-        body = client.post(f"Invoices/{event.remote_id}", json={"Status": "VOIDED"}, headers=headers).json()
+    read_invoice_id(client.post(f"Invoices/{event.remote_id}", json={"Status": "VOIDED"}, headers=headers))
+    return None
 
+
+def read_invoice_id(response: httpx.Response) -> str:
+    """Return the id in a response. Raises ``EventRefusedError`` if the API reports a validation error instead."""
+    body = response.json()
     if errors := body.get("ValidationErrors"):
         raise EventRefusedError(errors[0]["Message"])
     return str(body["InvoiceID"])

@@ -13,22 +13,31 @@ def login(client: httpx.Client) -> None:
     client.headers["X-CSRF-Token"] = response.headers["X-CSRF-Token"]
 
 
-def send(event: ApiEvent, client: httpx.Client) -> str:
-    """Create or update the sales order, and return its number."""
+def send(event: ApiEvent, client: httpx.Client) -> str | None:
+    """Deliver the event. Only ``order.placed`` returns an id, so no other event can replace the order's number."""
     if event.type == "order.placed":
-        reference = event.entity[1]
-        if event.may_be_duplicate:
-            condition = "Reference eq '{}'".format(reference.replace("'", "''"))
-            if found := client.get("SalesOrders", params={"$filter": condition}).json()["value"]:
-                return str(found[0]["Number"])
-        items = [{"Product": line["sku"], "Quantity": line["quantity"]} for line in event.data["lines"]]
-        return str(client.post("SalesOrders", json={"Reference": reference, "Items": items}).json()["Number"])
-
+        return create_order(event, client)
     if event.remote_id is None:
         raise EventRefusedError("The order was never created in the ERP.")
+    update_status(event, client)
+    return None
+
+
+def create_order(event: ApiEvent, client: httpx.Client) -> str:
+    """Create the sales order unless an earlier attempt did, and return its number."""
+    reference = event.entity[1]
+    if event.may_be_duplicate:
+        condition = "Reference eq '{}'".format(reference.replace("'", "''"))
+        if found := client.get("SalesOrders", params={"$filter": condition}).json()["value"]:
+            return str(found[0]["Number"])
+    items = [{"Product": line["sku"], "Quantity": line["quantity"]} for line in event.data["lines"]]
+    return str(client.post("SalesOrders", json={"Reference": reference, "Items": items}).json()["Number"])
+
+
+def update_status(event: ApiEvent, client: httpx.Client) -> None:
+    """Release or cancel the sales order."""
     path, status = f"SalesOrders('{event.remote_id}')", STATUSES[event.type]
     order = client.get(path)
     if order.json()["Status"] != status:
         # If another user changes the order first, the ERP returns 412 and the event is retried.
         client.patch(path, json={"Status": status}, headers={"If-Match": order.headers["ETag"]})
-    return event.remote_id

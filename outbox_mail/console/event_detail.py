@@ -21,6 +21,7 @@ from outbox_mail.operations.events.history import (
     fetch_payload_text,
 )
 from outbox_mail.operations.filters import parse_message_id
+from outbox_mail.operations.messages.masked_errors import unmask_errors
 from outbox_mail.operations.messages.missing import find_channel
 from outbox_mail.operations.messages.snapshot import begin_snapshot
 from outbox_mail.operations.messages.state import fetch_message_states
@@ -48,6 +49,10 @@ def _show_event(request: PageRequest) -> Response:
         event = fetch_event(connection, id_)
         states = fetch_message_states(connection, EVENTS, event["deliveries"])
         timeline = build_timeline(connection, event["id"], EVENTS)
+        unmasked_ids = set()
+        for delivery in event["deliveries"]:
+            if unmask_errors(connection, EVENTS, delivery, delivery["attempts"]):
+                unmasked_ids.add(delivery["id"])
         # Unlike template parameters, a payload has no manifest that marks its sensitive fields.
         may_read_payload = request.auth.user.role.includes(Role.OPERATOR)
         payload = fetch_payload_text(connection, event["id"]) if may_read_payload else None
@@ -55,6 +60,7 @@ def _show_event(request: PageRequest) -> Response:
         "event.html",
         event=event,
         states=states,
+        unmasked_ids=unmasked_ids,
         stale_id_note=STALE_ID_NOTE,
         no_deliveries="" if states else describe_missing_deliveries(event),
         timeline=timeline,

@@ -26,8 +26,17 @@ CLAIM_SQL: Final = """(
 _SAME_KEY: Final = "(n.entity_type, n.entity_id, n.destination) = (r.entity_type, r.entity_id, r.destination)"
 
 # A call stores nothing if an operator or a replay has changed the row since its claim. An older event overwrites a
-# newer event's id only if it is a replay, that id is still the one that it saw, and no later event assigned it. Sorting
-# makes concurrent batches lock their rows in the same order. A delivery that was erased has no provider_message_id.
+# newer event's id only if it is a replay, that id is still the one that it saw, and no later event assigned it.
+_MAY_OVERWRITE: Final = """coalesce(n.revision, 0) = r.revision
+        AND (n.seq >= r.seq OR (n.replaces = r.remote_id AND n.seq >= coalesce(r.assigned_seq, r.seq)))"""
+
+REPLACEMENT_SQL: Final = f"""(
+    SELECT jsonb_build_object('replaced_remote_id', r.remote_id) FROM outbox_event_remote_ids r, (
+        SELECT m.entity_type, m.entity_id, m.destination, m.ordering_seq AS seq, c.*
+        FROM jsonb_to_record(%(remote_ids)s::jsonb -> m.id::text) AS c (remote_id text, revision integer, replaces text)
+    ) n WHERE {_SAME_KEY} AND n.remote_id <> r.remote_id AND {_MAY_OVERWRITE})"""
+
+# Sorting makes concurrent batches lock their rows in the same order. An erased delivery has no provider_message_id.
 STORE_SQL: Final = f"""
     WITH returned AS (
         SELECT DISTINCT ON (1, 2, 3) s.entity_type, s.entity_id, s.destination, s.ordering_seq AS seq, c.*
@@ -47,8 +56,7 @@ STORE_SQL: Final = f"""
         first_seq = CASE WHEN r.stale THEN excluded.seq ELSE r.first_seq END,
         assigned_seq = CASE WHEN r.stale OR r.remote_id <> excluded.remote_id THEN excluded.seq ELSE r.assigned_seq END,
         assigned_at = CASE WHEN r.stale OR r.remote_id <> excluded.remote_id THEN now() ELSE r.assigned_at END
-    WHERE EXISTS (SELECT FROM returned n WHERE {_SAME_KEY} AND coalesce(n.revision, 0) = r.revision
-        AND (n.seq >= r.seq OR (n.replaces = r.remote_id AND n.seq >= coalesce(r.assigned_seq, r.seq))))"""
+    WHERE EXISTS (SELECT FROM returned n WHERE {_SAME_KEY} AND {_MAY_OVERWRITE})"""
 
 
 class StoredRemoteId(NamedTuple):

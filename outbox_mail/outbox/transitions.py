@@ -161,7 +161,10 @@ def _build_mark_sent_sql(
     )
     # A late acceptance must not bring back what an erasure has removed.
     unless_erased = f"CASE WHEN NOT {IS_ERASED} THEN {{}} END" if outbox.tracks_calls else "{}"
-    history = build_history_assignment_sql(outbox, unless_erased.format("%(calls)s::jsonb -> m.id::text"))
+    call = "%(calls)s::jsonb -> m.id::text"
+    if with_ids and outbox.replaced_remote_id_sql:
+        call = f"({call}) || coalesce({outbox.replaced_remote_id_sql}, '{{}}')"
+    history = build_history_assignment_sql(outbox, unless_erased.format(call))
     update = f"""
         UPDATE {outbox.table} m
         SET {_build_set_clause(status.ACCEPT)}, provider = a.provider,

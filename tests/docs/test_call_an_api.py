@@ -20,7 +20,7 @@ from outbox_mail.embedded import ports
 from outbox_mail.errors import ErrorClass
 from outbox_mail.events.destinations.api_errors import describe_error
 from outbox_mail.testing.api_functions import run_api_function
-from outbox_mail.testing.apis.server import Fault
+from outbox_mail.testing.apis.server import Fault, Reply
 from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.deployment import Deployment
 from tests.support.api_destinations import build, catch_failure, server
@@ -214,3 +214,36 @@ def test_locked_order_is_postponed() -> None:
     assert locked.error.code == "event_postponed"
     assert locked.error.retry_after_seconds == 60
     assert run_api_function(send, **event, responses=[httpx.Response(204)]).outcome == "sent"
+
+
+def test_only_the_creating_event_returns_an_id() -> None:
+    send, order = load_function("Handle several event types"), ("order", 42)
+
+    def run(type_: str, remote_id: str | None, answer: int):
+        responses = [httpx.Response(200, json={"id": answer})]
+        return run_api_function(send, type=type_, entity=order, data={}, remote_id=remote_id, responses=responses)
+
+    assert run("order.placed", None, 7).remote_id == "7"
+    paid = run("order.paid", "7", 3)
+    assert paid.outcome == "sent"
+    assert paid.remote_id is None
+    assert run("order.cancelled", "7", 7).requests[0].url.path == "/orders/7/cancel"
+    assert run_api_function(send, type="order.paid", entity=order).outcome == "failed"
+
+
+def test_order_gets_its_customers_id(deployment: Deployment, project: Path, connection, server) -> None:
+    section = read_section("call-an-api", "Send a customer before their order")
+    producer, function = re.findall(r"```python\n(.*?)```", section, re.DOTALL)
+    (project / "shop/erp.py").write_text(function)
+    toml = f'[destinations.erp]\nurl = "{server.url}"\nallow = ["127.0.0.1"]\ncall = "shop.erp:send"\nevents = ["*"]'
+    deployment.environment |= write_destinations(project, toml)
+    server.next(Reply(201, {"id": "C-9"}))
+    with connection.transaction():
+        exec(producer, {"connection": connection})
+
+    deployment.start_relay()
+    deployment.start_worker()
+    deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 2})
+
+    assert [request.path for request in server.seen] == ["/customers", "/orders"]
+    assert server.seen[1].json() == {"customer": "C-9"}

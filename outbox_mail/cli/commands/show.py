@@ -150,6 +150,7 @@ def _print_email(connection: Connection[Any], id_: UUID, outbox: Outbox, *, cont
 def _print_event(connection: Connection[Any], id_: UUID, outbox: Outbox, *, content: bool, json: bool) -> None:
     from outbox_mail.cli.message_table import build_state_cell
     from outbox_mail.operations.events.history import describe_missing_deliveries, fetch_event
+    from outbox_mail.operations.messages.masked_errors import unmask_errors
     from outbox_mail.operations.messages.snapshot import begin_snapshot
     from outbox_mail.operations.messages.state import fetch_message_states
     from outbox_mail.operations.messages.timeline import build_timeline
@@ -159,6 +160,8 @@ def _print_event(connection: Connection[Any], id_: UUID, outbox: Outbox, *, cont
         states = fetch_message_states(connection, outbox, found["deliveries"])
         audit_entries = fetch_audit_entries(connection, [found["id"], *states])
         timeline = build_timeline(connection, found["id"], outbox)
+        for item in found["deliveries"]:
+            unmask_errors(connection, outbox, item, item["attempts"])
     for item in found["deliveries"]:
         item["state"] = states[item["id"]]
     if json:
@@ -213,10 +216,12 @@ def _print_event(connection: Connection[Any], id_: UUID, outbox: Outbox, *, cont
 
 
 def _print_history(delivery: dict[str, Any]) -> None:
-    """Print the entity's remote id at the delivery's destination, and the delivery's calls and replays."""
+    """Print what the delivery waits for, the entity's remote id at the destination, and the calls and replays."""
     from outbox_mail.operations.events.history import STALE_ID_NOTE
 
     out, name = create_console(), delivery["destination"]
+    for wait in delivery["waiting_for"]:
+        out.print(build_text(f"At {name}, this event waits for {wait['description']}."), soft_wrap=True)
     if delivery["remote_id"]:
         out.print()
         note = f" ({STALE_ID_NOTE})" if delivery["remote_id_is_stale"] else ""
@@ -238,6 +243,10 @@ def _print_history(delivery: dict[str, Any]) -> None:
         out.print()
         out.print(build_text(f"History at {name}:"))
         out.print(build_table(("#", "time", "outcome", "status", "took", "response"), rows, right=("#", "took")))
+        for entry in delivery["history"]:
+            if old_id := entry["replaced_remote_id"]:
+                line = f"Call {entry['number']} replaced the remote id {old_id} with {entry['remote_id']}."
+                out.print(build_text(line), soft_wrap=True)
 
 
 def _describe_delivery(delivery: dict[str, Any]) -> Iterator[str]:
@@ -246,6 +255,8 @@ def _describe_delivery(delivery: dict[str, Any]) -> Iterator[str]:
         yield delivery["error_code"]
     if hold := delivery["hold"]:
         yield f"held: {hold['reason']}"
+    elif delivery["waiting_for"]:
+        yield f"waiting for {', '.join(wait['entity'] for wait in delivery['waiting_for'])}"
     elif delivery["hold_id"] == ORDERING_HOLD_ID:
         yield "waiting for an earlier event of the same entity"
     if delivery["archived_at"]:

@@ -11,6 +11,7 @@ from psycopg import Connection, Cursor
 
 from outbox_mail.errors import RefusedError
 from outbox_mail.events.outbox import EVENTS
+from outbox_mail.operations.events.related_waits import list_related_waits
 from outbox_mail.operations.messages.missing import build_not_found_error
 from outbox_mail.operations.messages.queries import HIDDEN
 from outbox_mail.operations.row_loading import open_dict_cursor, read_column_privileges
@@ -18,12 +19,22 @@ from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql
 
 _EVENT_SQL: Final = """
     SELECT e.id, e.type, e.version, e.entity_type, e.entity_id, e.seq, e.occurred_at, e.created_at, e.routed_at,
-        e.priority, e.idempotency_key, {data} AS data
+        e.priority, e.idempotency_key, e.related_entities, {data} AS data
     FROM outbox_events e WHERE e.id = %s"""
 
 
 STALE_ID_NOTE: Final = "stale since a replay, and not passed on until it is renewed, set or confirmed"
-_HISTORY_KEYS: Final = ("number", "at", "outcome", "status", "duration_seconds", "code", "text", "remote_id")
+_HISTORY_KEYS: Final = (
+    "number",
+    "at",
+    "outcome",
+    "status",
+    "duration_seconds",
+    "code",
+    "text",
+    "remote_id",
+    "replaced_remote_id",
+)
 
 
 def _build_deliveries_sql(table: str, archived_at: str) -> str:
@@ -69,6 +80,10 @@ def fetch_event(connection: Connection[Any], id_: UUID, *, data: bool = False) -
             delivery["remote_id"] = remote_ids.get(delivery["destination"])
             delivery["remote_id_is_stale"] = delivery["destination"] in stale
             delivery["history"] = delivery["history"] and list(map(_parse_history_entry, delivery["history"]))
+            delivery["waiting_for"] = [
+                {**wait._asdict(), "description": wait.description}
+                for wait in list_related_waits(connection, delivery["id"])
+            ]
             delivery["attempts"] = cursor.execute(
                 f"""SELECT claim, error_class, error_code, error_message, failed_at
                     FROM {EVENTS.attempts} WHERE message_id = %s ORDER BY id""",
