@@ -22,6 +22,7 @@ from outbox_mail.events.destinations.connections import (
     build_trace_headers,
     make_connect_error,
     make_connection_lost_error,
+    make_too_large_error,
 )
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.outbox.deliver.pre_send_errors import translate_pre_send_errors
@@ -29,6 +30,8 @@ from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.text import make_printable
 
 _PERSISTENT: Final = 2
+_NACK_RETRY_SECONDS: Final = 30.0
+"""The shortest wait after a full queue rejects an event. Each retry adds a duplicate to the other matching queues."""
 
 
 class RabbitDestination:
@@ -164,6 +167,7 @@ class _AmqpSession:
                 f"the broker did not confirm the event. A queue for the routing key {routing_key} may be full. "
                 "Check the queue's length limit and consumers",
                 error_class=error_class,
+                retry_after_seconds=_NACK_RETRY_SECONDS,
                 reach=FailureScope.PERHAPS_ALL,
             )
         return not self._returned
@@ -250,11 +254,14 @@ def _classify_connect_error(host: str, error: Exception) -> ProviderError:
 
 def _classify_rejection(error: ChannelError) -> ProviderError:
     """Convert the broker's rejection of a message into a ``ProviderError``."""
-    too_large = isinstance(error, PreconditionFailed | ContentTooLarge)
+    code, reason = f"amqp_{error.reply_code}", _format_error(error)
+    is_permanent = isinstance(error, PreconditionFailed | ContentTooLarge)
+    if is_permanent and "message size" in reason:
+        return make_too_large_error(code, reason, "RabbitMQ's max_message_size")
     return ProviderError(
-        f"amqp_{error.reply_code}",
-        f"the broker rejected the event ({_format_error(error)})",
-        error_class=ErrorClass.PERMANENT if too_large else ErrorClass.OPERATOR,
+        code,
+        f"the broker rejected the event ({reason})",
+        error_class=ErrorClass.PERMANENT if is_permanent else ErrorClass.OPERATOR,
     )
 
 

@@ -169,6 +169,18 @@ def make_connect_error(reason: str, *, operator: bool = False) -> ProviderError:
     return ProviderError("broker_connect_failed", reason, error_class=error_class, reach=FailureScope.ALL)
 
 
+def make_too_large_error(code: str, reason: str, setting: str) -> ProviderError:
+    """Return the error for an event that exceeds the broker's size limit. ``reason`` must not quote the event."""
+    error = ProviderError(
+        code,
+        f"the event is too large for the broker ({reason}). Raise {setting}, then requeue the event",
+        error_class=ErrorClass.PERMANENT,
+    )
+    # Masking would hide the sizes and the name of the setting.
+    error.may_quote_message = False
+    return error
+
+
 def make_connection_lost_error(cause: str) -> ProviderError:
     """Return the ``ProviderError`` for a connection that broke while an event was being written.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from http import HTTPStatus
 from typing import Final
 
 from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
@@ -61,9 +62,13 @@ def classify_response(
     seconds = get_retry_seconds(response)
     busy = rule.error_class is ErrorClass.UNAVAILABLE
     detail = summarize_response(response, redact)
+    status = str(response.status)
+    if response.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+        # These are all diagnostic words, so they stay readable when the response is masked.
+        status += " (the request exceeds the receiver's body size limit)"
     return ProviderError(
         f"http_{response.status}",
-        f"{name} returned {response.status}{': ' if detail else ''}{detail}",
+        f"{name} returned {status}{': ' if detail else ''}{detail}",
         error_class=rule.error_class,
         retry_after_seconds=seconds,
         pause_seconds=(seconds or (1.0 if response.status == 429 else None)) if busy else None,

@@ -12,7 +12,7 @@ from typing import Final
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
 
 from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
-from outbox_mail.events.destinations.connections import CONNECT_SECONDS, make_connect_error
+from outbox_mail.events.destinations.connections import CONNECT_SECONDS, make_connect_error, make_too_large_error
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.text import make_printable
 
@@ -221,6 +221,8 @@ class KafkaProducer:
         if not is_rejection or (at_most_once and may_be_stored):
             return _make_unacknowledged_error(cause, at_most_once=at_most_once)
         code = f"kafka_{name.lstrip('_').lower()}"
+        if name == "MSG_SIZE_TOO_LARGE":
+            return make_too_large_error(code, cause, f"max.message.bytes of the topic {self._topic}")
         if name in _RECORD_ERRORS:
             return ProviderError(code, f"Kafka rejected the event ({cause})", error_class=ErrorClass.PERMANENT)
         return ProviderError(

@@ -20,6 +20,7 @@ from outbox_mail.events.destinations.connections import (
     build_trace_headers,
     make_connect_error,
     make_connection_lost_error,
+    make_too_large_error,
 )
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.outbox.deliver.pre_send_errors import translate_pre_send_errors
@@ -117,9 +118,11 @@ class _RedisSession:
         self.is_idle = False
         with translate_pre_send_errors():
             try:
-                self._connection.send_command(*command)
-            except redis.RedisError as error:
-                raise make_connection_lost_error(str(error)) from None
+                # Unlike send_command(), this leaves the socket open after a failure, so that a response can be read.
+                for chunk in self._connection.pack_command(*command):
+                    self.socket.sendall(chunk)
+            except OSError as error:
+                raise self._classify_write_failure(error) from None
         try:
             response = self._connection.read_response()
         except redis.RedisError as error:
@@ -130,6 +133,15 @@ class _RedisSession:
             ) from None
         self.is_idle = True
         return str(response, "utf-8", "replace")
+
+    def _classify_write_failure(self, error: OSError) -> ProviderError:
+        """Return the server's reason for disconnecting during a command, such as its size limit, if it gave one."""
+        try:
+            self._connection.read_response()
+        except redis.RedisError as response:
+            if server_error := _classify_error(response):
+                return server_error
+        return make_connection_lost_error(str(error))
 
     def is_reusable(self) -> bool:
         """Return whether this idle connection can be reused.
@@ -177,11 +189,13 @@ def _classify_error(error: redis.RedisError) -> ProviderError | None:
         return None
     # The response to an unknown command echoes its arguments, which may include a password or the event.
     reason = make_printable(str(error).partition(", with args")[0])
+    if "invalid bulk length" in reason:
+        return make_too_large_error(f"redis_{code.lower()}", reason, "the server's proto-max-bulk-len")
     is_temporary = code in _TEMPORARY_ERRORS or _CLIENT_LIMIT_MESSAGE in reason
     failure = ProviderError(
         f"redis_{code.lower()}",
         f"the server returned an error: {reason}",
-        # The event is never the cause: an error is either temporary or needs an operator.
+        # The event is not the cause: any other error is either temporary or needs an operator.
         error_class=ErrorClass.UNAVAILABLE if is_temporary else ErrorClass.OPERATOR,
         reach=FailureScope.ALL,
     )

@@ -34,6 +34,7 @@ def classify_error(error: DeliveryError) -> ClassifiedFailure:
         # An event receiver may answer 403 or 404 because of one document.
         needs_operator=error.error_class is ErrorClass.OPERATOR and not _HTTP_STATUS.fullmatch(error.code),
         is_broker_outage=error.error_class is ErrorClass.UNAVAILABLE and error.code.startswith(_BROKER_CODE_PREFIXES),
+        is_partly_delivered=error.code == "amqp_not_confirmed",
     )
 
 

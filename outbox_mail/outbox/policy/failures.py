@@ -175,7 +175,8 @@ class FailurePolicy:
             return circuit._replace(probe_at=resume_at, early_probe_at=None)
         if failure.is_connection_failure and now - record.accepted_at >= _BUSY_SECONDS:
             return circuit._replace(early_probe_at=None)
-        if failure.error_class is ErrorClass.UNKNOWN and attempt.duplicates_matter and circuit.is_slowed:
+        is_risky_unknown = failure.error_class is ErrorClass.UNKNOWN and attempt.duplicates_matter
+        if (is_risky_unknown or failure.is_partly_delivered) and circuit.is_slowed:
             # Every extra probe could be a duplicate.
             return circuit._replace(early_probe_at=now + circuit.probe_seconds)
         return circuit

@@ -55,6 +55,8 @@ class ClassifiedFailure(NamedTuple):
     """Whether the response names a problem with the account or configuration, such as an unverified From address."""
     is_broker_outage: bool = False
     """Whether a broker, or one of its queues or partitions, cannot store messages, whatever their content."""
+    is_partly_delivered: bool = False
+    """Whether some of a broker's queues may have stored the message, so that each retry adds a duplicate to them."""
 
 
 class FailureHistory(NamedTuple):

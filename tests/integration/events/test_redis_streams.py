@@ -14,6 +14,7 @@ from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.events import cloudevents
 from outbox_mail.events.destinations.base import Destination
 from outbox_mail.events.destinations.config import read_destinations
+from outbox_mail.events.request import MAX_DATA_BYTES
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.testing.destinations import build_sample_event
 from tests.integration.events.stream_destination import is_connection_failure, open_stream_destination
@@ -80,6 +81,22 @@ def test_replica_is_retried_until_promoted(redis_server: RedisServer, redis_url:
         finally:
             redis_server.command("REPLICAOF", "NO", "ONE")
         destination.send(build_sample_event(), Deadline.after(60))
+
+
+@pytest.mark.parametrize("size_bytes", [1_100_000, 20_000_000], ids=["written completely", "cut off"])
+def test_event_above_the_servers_limit_fails_alone(size_bytes: int, redis_server: RedisServer, redis_url: str) -> None:
+    with open_stream_destination(redis_url) as destination:
+        # This is the lowest possible limit. Only an upcast or a manual INSERT can exceed it.
+        redis_server.command("CONFIG", "SET", "proto-max-bulk-len", "1mb")
+        try:
+            with pytest.raises(ProviderError) as raised:
+                destination.send(build_sample_event(f'"{"x" * size_bytes}"'), Deadline.after(60))
+            destination.send(build_sample_event(f'"{"x" * (MAX_DATA_BYTES - 2)}"'), Deadline.after(60))
+        finally:
+            redis_server.command("CONFIG", "SET", "proto-max-bulk-len", "512mb")
+
+    assert raised.value.error_class is ErrorClass.PERMANENT
+    assert "proto-max-bulk-len" in str(raised.value)
 
 
 def test_invalid_credentials_are_operator_error(redis_server: RedisServer, redis_url: str) -> None:

@@ -20,6 +20,7 @@ from outbox_mail.events import cloudevents
 from outbox_mail.events.destinations.base import Destination
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.destinations.registry import build_destination
+from outbox_mail.events.request import MAX_DATA_BYTES
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase, DestinationConformance, build_sample_event
 from outbox_mail.testing.waiting import wait_until
@@ -184,6 +185,27 @@ def test_earlier_records_do_not_make_a_rejection_an_unknown_outcome(
     cluster.fail_next(PRODUCE, KafkaError.TOPIC_AUTHORIZATION_FAILED)
 
     assert _capture_failure(destination, at_most_once=True).error_class is ErrorClass.OPERATOR
+
+
+def test_largest_event_is_published(cluster: MockCluster, destination: Destination) -> None:
+    data = f'"{"x" * (MAX_DATA_BYTES - 2)}"'
+
+    _send(destination, data=data)
+
+    [record] = cluster.read_records()
+    assert data.encode() in record.value()
+
+
+def test_oversized_event_fails_alone_and_names_the_limit(cluster: MockCluster, destination: Destination) -> None:
+    cluster.fail_next(PRODUCE, KafkaError.MSG_SIZE_TOO_LARGE)
+
+    error = _capture_failure(destination)
+    _send(destination)
+
+    assert error.error_class is ErrorClass.PERMANENT
+    assert "max.message.bytes of the topic orders" in str(error)
+    assert not error.may_quote_message
+    assert len(cluster.read_records()) == 1
 
 
 def test_missing_topic_is_operator_error(cluster: MockCluster, destination: Destination) -> None:

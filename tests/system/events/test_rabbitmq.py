@@ -14,6 +14,7 @@ import psycopg
 import pytest
 import trustme
 
+from outbox_mail import emit
 from outbox_mail.embedded import ports
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.events import cloudevents
@@ -23,6 +24,7 @@ from outbox_mail.events.destinations.patterns import matches_any_pattern
 from outbox_mail.events.destinations.registry import build_destination
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.inbox_store import build_create_inbox_table_sql
+from outbox_mail.outbox.deliver.classify import classify_error
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase, DestinationConformance, build_sample_event
 from outbox_mail.testing.rabbitmq import RabbitServer
@@ -261,6 +263,51 @@ def test_oversized_event_does_not_affect_others(consumer: Consumer) -> None:
             "amqp_406",
         )
         destination.send(build_sample_event(), Deadline.after(20))
+
+
+def test_oversized_events_are_dead_letters_that_name_the_limit(pipeline: EventPipeline, consumer: Consumer) -> None:
+    pipeline.deployment.environment["RABBIT_URL"] = consumer.server.url
+    pipeline.write_destinations(bus={"url": "env:RABBIT_URL", "exchange": "shop"})
+    with pipeline.connect() as connection:
+        for order in range(100, 108):
+            emit(connection, "order.placed", {"note": "x" * 999_000}, entity=("order", order))
+    pipeline.emit(entities=5)
+    pipeline.deployment.start_relay()
+    pipeline.deployment.start_worker()
+
+    pipeline.deployment.wait_until(lambda: _count_finished(pipeline) == 13)
+
+    failed = pipeline.deployment.query(
+        "SELECT claims, error_message FROM outbox_event_deliveries WHERE status = 'FAILED'"
+    )
+    assert len(failed) == 8
+    for claims, message in failed:
+        assert claims == 1
+        assert "200000" in message
+        assert "max_message_size" in message
+    assert len(consumer.arrived()) == 5
+    assert pipeline.deployment.query("SELECT FROM outbox_event_holds WHERE kind = 'breaker'") == []
+
+
+def _count_finished(pipeline: EventPipeline) -> int:
+    return len(pipeline.deployment.query("SELECT FROM outbox_event_deliveries WHERE status IN ('SENT', 'FAILED')"))
+
+
+def test_event_that_one_full_queue_rejects_is_not_retried_soon(consumer: Consumer) -> None:
+    consumer.channel.queue_declare(
+        "full", exclusive=True, arguments={"x-max-length": 0, "x-overflow": "reject-publish"}
+    )
+    consumer.channel.queue_bind("full", "shop", "#")
+    try:
+        with _open_destination(consumer.server.url) as destination, pytest.raises(ProviderError) as raised:
+            destination.send(build_sample_event(), Deadline.after(20))
+    finally:
+        consumer.channel.queue_delete("full")
+
+    wait_until(consumer.arrived, what="the copy in the other queue")
+    failure = classify_error(raised.value)
+    assert failure.is_partly_delivered
+    assert failure.retry_after_seconds == 30
 
 
 def test_tls_trusts_configured_ca(consumer: Consumer, tls_port: int, authority: Path, tmp_path: Path) -> None:

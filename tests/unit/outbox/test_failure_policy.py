@@ -71,6 +71,19 @@ def test_partial_broker_outage_uses_no_attempts_and_backs_off_until_the_time_lim
     assert delays[-1] == make_attempt().backoff.longest_delay_seconds
 
 
+@pytest.mark.parametrize(("code", "is_admitted"), [("amqp_not_confirmed", False), ("kafka_not_sent", True)])
+def test_backlog_is_probed_slowly_if_each_try_leaves_a_duplicate(code, is_admitted):
+    error = ProviderError(code, "failed", error_class=ErrorClass.UNAVAILABLE, reach=FailureScope.PERHAPS_ALL)
+    policy, record = FailurePolicy(ProbePolicy(), 5), ProviderRecord()
+    attempt = replace(make_attempt(), duplicates_matter=False)
+    for number in range(5):
+        failing = replace(attempt, message_id=str(number))
+        record = policy.evaluate_failure(classify_error(error), failing, record, NOW)[1].record
+
+    assert (policy.try_admit_message(attempt, record, NOW + 9) is not None) is is_admitted
+    assert policy.try_admit_message(replace(attempt, kind="another type"), record, NOW) is not None
+
+
 def test_receiver_that_is_unavailable_for_only_one_event_uses_its_attempts():
     decisions = _fail_beside_healthy_traffic("http_503", max_failing_seconds=86_400)
 
