@@ -13,6 +13,8 @@ from psycopg import Connection
 from outbox_mail.outbox.db.json import from_json
 
 _SAMPLE_SIZE: Final = 1000
+_SCANNED_CHARS: Final = 65_536
+"""The length of data that is searched in each event. Searching 1,000 events of 1 MB would exceed doctor's timeout."""
 _FEEDBACK_TYPES: Final = ("mail.bounced", "mail.complained")
 """The outbox's own event types, whose purpose is to name a recipient."""
 _ADDRESS: Final = r"[\w.+-]@(?!\dx\.)[\w.-]+\.[A-Za-z]{2,}"
@@ -34,10 +36,12 @@ class EventTypeWithEmailAddresses:
 def find_event_types_with_email_addresses(connection: Connection[Any]) -> list[EventTypeWithEmailAddresses]:
     """Return the event types whose data contains email addresses, based on the latest 1,000 events."""
     found = connection.execute(
-        """SELECT DISTINCT ON (type, version) type, version, id, data FROM (
-                SELECT id, type, version, data::text AS data FROM outbox_events ORDER BY id DESC LIMIT %s) latest
-            WHERE data ~ %s AND type <> ALL (%s) ORDER BY type, version, id DESC""",
-        [_SAMPLE_SIZE, _ADDRESS, list(_FEEDBACK_TYPES)],
+        """SELECT type, version, id, data::text FROM (
+                SELECT DISTINCT ON (type, version) type, version, id, data FROM (
+                    SELECT id, type, version, data FROM outbox_events ORDER BY id DESC LIMIT %s) latest
+                WHERE left(data::text, %s) ~ %s AND type <> ALL (%s) ORDER BY type, version, id DESC) examples
+            ORDER BY type, version""",
+        [_SAMPLE_SIZE, _SCANNED_CHARS, _ADDRESS, list(_FEEDBACK_TYPES)],
     ).fetchall()
     return [
         EventTypeWithEmailAddresses(

@@ -144,6 +144,16 @@ def test_invalid_declaration_fails_immediately(
     emit(connection, "order.placed", {}, entity=("order", 1))
 
 
+def test_only_the_start_of_a_large_event_is_searched_for_addresses(connection: Connection) -> None:
+    emit(connection, "order.placed", {"to": "a@shop.example", "note": "x " * 100_000}, entity=("order", 1))
+    emit(connection, "order.paid", {"note": "x " * 100_000, "to": "a@shop.example"}, entity=("order", 1))
+
+    [found] = find_event_types_with_email_addresses(connection)
+
+    assert found.type == "order.placed"
+    assert found.address_path == "data.to"
+
+
 def test_types_whose_data_carry_addresses_are_found(connection: Connection) -> None:
     for n in range(3):
         emit(connection, "order.placed", {"lines": [{"to": [f"a{n}@shop.example"]}]}, entity=("order", n))
