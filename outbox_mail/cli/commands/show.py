@@ -17,6 +17,7 @@ from outbox_mail.cli.output import (
     build_text,
     create_console,
     escape_control_characters,
+    format_json,
     format_time,
     print_json,
 )
@@ -42,6 +43,8 @@ if TYPE_CHECKING:
     from outbox_mail.outbox.records import Outbox
 
 MAX_ATTEMPTS_SHOWN: Final = 10
+_MAX_GRID_DATA_CHARS: Final = 65_536
+"""Larger event data is printed as one line of JSON, because laying out 1 MB in a grid takes over 10 s."""
 
 
 def show(
@@ -170,8 +173,7 @@ def _print_event(connection: Connection[Any], id_: UUID, outbox: Outbox, *, cont
     out = create_console()
     out.print(build_timeline_table(timeline))
     out.print()
-    erased = {"data": "erased or expired"} if found.get("data") is None else {}
-    out.print(build_field_grid(format_columns(found | erased)))
+    _print_event_fields(found)
     out.print()
     if not found["deliveries"]:
         out.print(describe_missing_deliveries(found), soft_wrap=True)
@@ -213,6 +215,18 @@ def _print_event(connection: Connection[Any], id_: UUID, outbox: Outbox, *, cont
         print_omitted_attempt_count(attempts)
     for item in found["deliveries"]:
         _print_history(item)
+
+
+def _print_event_fields(found: dict[str, Any]) -> None:
+    out, data = create_console(), found.get("data")
+    if data is None:
+        out.print(build_field_grid(format_columns(found | {"data": "erased or expired"})))
+    elif len(format_json(data)) > _MAX_GRID_DATA_CHARS:
+        out.print(build_field_grid(format_columns(found | {"data": "printed below"})))
+        out.print()
+        print_json(data)
+    else:
+        out.print(build_field_grid(format_columns(found)))
 
 
 def _print_history(delivery: dict[str, Any]) -> None:
@@ -351,8 +365,6 @@ def _format_nested_value(value: Any) -> RenderableType:
     import json
 
     from rich.text import Text
-
-    from outbox_mail.cli.output import format_json
 
     pretty = json.dumps(json.loads(format_json(value)), indent=2, ensure_ascii=False)
     return Text("\n".join(escape_control_characters(line) for line in pretty.split("\n")))

@@ -86,15 +86,19 @@ def test_data_that_is_erased_after_the_claim_is_not_sent(worker: Worker) -> None
     assert raised.value.code == "event_forgotten"
 
 
-def test_largest_event_can_be_shown_and_replayed(worker: Worker) -> None:  # noqa: F811
+def test_largest_event_can_be_shown_replayed_and_erased(worker: Worker) -> None:  # noqa: F811
     event = emit_largest(worker, 1)
     worker.deliver(event)
 
-    shown = worker.run("show", str(event), "--data", "--json")
+    shown = worker.run("show", str(event), "--data")
     worker.replay("--entity", "order:1")
+    replayed = worker.deliver(event)
+    worker.run("forget", "order:1", "--yes")
 
-    assert json.loads(shown.out)["data"] == LARGEST
-    assert json.loads(worker.deliver(event).data) == LARGEST
+    [line] = [line for line in shown.out.splitlines() if line.startswith("{")]
+    assert json.loads(line) == LARGEST
+    assert json.loads(replayed.data) == LARGEST
+    assert worker.connection.execute("SELECT data FROM outbox_events").fetchall() == [(None,)]
 
 
 class _RefusingHandler(BaseHTTPRequestHandler):
