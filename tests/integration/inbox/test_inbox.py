@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import psycopg
@@ -15,6 +16,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from outbox_mail.errors import ConfigurationError, EventVersionError, InvalidRequestError, UsageError
 from outbox_mail.events import Inbox
 from outbox_mail.events.event import OutgoingEvent
+from outbox_mail.events.request import MAX_DATA_BYTES
 from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.testing.waiting import wait_until
 from tests.handles import ASYNC_HANDLES, HANDLES, Handle, django_connection, driver_url
@@ -58,6 +60,17 @@ def test_an_asynchronous_handle_accepts_an_event_once(
 
     assert asyncio.run(accept()) == [True, True, False]
     assert duplicate_counts() == [1]
+
+
+def test_largest_event_is_accepted(inbox: Inbox, finance: psycopg.Connection[Any], make_event: Any) -> None:
+    text = "x" * (MAX_DATA_BYTES - 2)
+    headers, body = sign_request(replace(make_event(7), data=f'"{text}"', entity=("😀" * 60, "😀" * 150)))
+
+    with finance.transaction():
+        event = inbox.accept(finance, headers, body)
+
+    assert event.data == text
+    assert len(body) < MAX_DATA_BYTES + 10_000
 
 
 def test_autocommit_handle_is_rejected(

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import socket
 
 import pytest
 
+from outbox_mail.events.request import MAX_DATA_BYTES
 from tests.integration.api.client import ApiClient
 
 
@@ -47,3 +49,16 @@ def test_huge_body_is_rejected_before_upload(api: ApiClient) -> None:
         head = "POST /messages HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer of shop\r\nContent-Type: application/json"
         client.sendall(f"{head}\r\nContent-Length: 999999999\r\n\r\n".encode())
         assert client.recv(1000).startswith(b"HTTP/1.1 413 ")
+
+
+def test_event_data_is_accepted_up_to_the_limit_even_if_it_is_escaped(api: ApiClient) -> None:
+    # Each two-byte character takes six bytes in the request.
+    note = "ş" * ((MAX_DATA_BYTES - len('{"note":""}')) // 2)
+    event = {"type": "order.paid", "entity": ["order", 1]}
+
+    accepted = api("POST", "/events", json.dumps(event | {"data": {"note": note}}).encode())
+    refused = api("POST", "/events", json.dumps(event | {"data": {"note": note + "ş"}}).encode())
+
+    assert accepted.status == 202
+    assert refused.status == 422
+    assert refused.json["field"] == "data"
