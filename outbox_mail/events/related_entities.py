@@ -12,8 +12,8 @@ from typing import Final
 
 from outbox_mail.outbox.status import Status
 
-_TYPE: Final = "split_part(related.entity, ':', 1)"
-_ID: Final = "substr(related.entity, strpos(related.entity, ':') + 1)"
+ENTITY_TYPE_SQL: Final = "split_part(related.entity, ':', 1)"
+ENTITY_ID_SQL: Final = "substr(related.entity, strpos(related.entity, ':') + 1)"
 
 # The conditions on the blocker match the partial index on the ordering key.
 BLOCKERS_SQL: Final = f"""
@@ -32,7 +32,8 @@ AWAITING_BACKFILL_SQL: Final = f"""
     SELECT related.entity FROM outbox_events own CROSS JOIN unnest(own.related_entities) AS related (entity)
     WHERE own.id = m.event_id AND EXISTS (
         SELECT FROM outbox_event_routes r WHERE r.destination = m.destination AND r.backfill_cursor IS NOT NULL
-            AND ({_TYPE}, {_ID}) >= (r.backfill_cursor ->> 0, r.backfill_cursor ->> 1) OFFSET 0)"""
+            AND ({ENTITY_TYPE_SQL}, {ENTITY_ID_SQL})
+                >= (r.backfill_cursor ->> 0, r.backfill_cursor ->> 1) OFFSET 0)"""
 """A query for the related entities that the destination's backfill has not passed, and so may lack deliveries."""
 
 IS_WAITING_SQL: Final = f"""CASE WHEN m.has_related_entities
@@ -48,7 +49,7 @@ CLAIM_SQL: Final = f"""CASE WHEN m.has_related_entities THEN (
                 WHERE (creating.entity_type, creating.entity_id, creating.seq)
                     = (r.entity_type, r.entity_id, coalesce(r.first_seq, 1))))
         FROM outbox_event_remote_ids r
-        WHERE (r.entity_type, r.entity_id, r.destination) = ({_TYPE}, {_ID}, m.destination))))
+        WHERE (r.entity_type, r.entity_id, r.destination) = ({ENTITY_TYPE_SQL}, {ENTITY_ID_SQL}, m.destination))))
     FROM outbox_events own CROSS JOIN unnest(own.related_entities) AS related (entity)
     WHERE own.id = m.event_id) END AS related_ids"""
 """The claim's expression for a JSON array that pairs each related entity with its stored remote id, or with null."""

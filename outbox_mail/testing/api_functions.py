@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import urlsplit
@@ -34,6 +34,7 @@ def run_api_function(
     url: str = "https://api.example/",
     version: int = 1,
     remote_id: str | None = None,
+    related_remote_ids: Mapping[tuple[str, Any], str] | None = None,
     may_be_duplicate: bool = False,
     at_most_once: bool = False,
 ) -> ApiFunctionResult:
@@ -42,12 +43,15 @@ def run_api_function(
     The requests, including those of ``login``, receive the ``responses`` in order. Use ``httpx.ConnectError`` for a
     request that never arrives, and ``httpx.ReadTimeout`` for a lost response. Raises ``AssertionError`` unless there is
     exactly one response for each request.
+
+    ``related_remote_ids`` maps the entities in ``emit(after=...)``, such as ``("customer", 7)``, to their remote ids.
     """
     validate_function("call", function)
     if login:
         validate_function("login", login)
     table = {"url": url, "allow": [urlsplit(url).hostname]}
     script, config = ResponseScript(responses), read_http_config(TomlKeys(table, {}), table, {})
+    related = related_remote_ids or {}
     event = OutgoingEvent(
         id=uuid4(),
         source="/outbox-mail",
@@ -60,6 +64,7 @@ def run_api_function(
         destination="api",
         may_be_duplicate=may_be_duplicate,
         remote_id=remote_id,
+        related_remote_ids={(type_, str(id_)): related[type_, id_] for type_, id_ in related},
         at_most_once=at_most_once,
     )
     session = ApiSession(event.destination, config, login, base_url=config.url, sender=script.answer)

@@ -21,11 +21,17 @@ from outbox_mail.events.destinations.api_session import ApiSession
 from outbox_mail.events.destinations.base import Destination
 from outbox_mail.events.destinations.upcasting import UpcastingDestination
 from outbox_mail.events.event import OutgoingEvent
+from outbox_mail.events.related_entities import ENTITY_ID_SQL, ENTITY_TYPE_SQL
 from outbox_mail.operations.events.history import fetch_event, fetch_payload_text, fetch_remote_ids
 from outbox_mail.operations.row_loading import open_dict_cursor
 
 MAX_DEFAULT_RESPONSES: Final = 100
 """The number of requests that get the default response. The limit stops a function that polls for a result."""
+
+_RELATED_IDS_SQL: Final = f"""
+    SELECT r.entity_type, r.entity_id, r.remote_id FROM unnest(%s::text[]) AS related (entity)
+    JOIN outbox_event_remote_ids r ON (r.entity_type, r.entity_id) = ({ENTITY_TYPE_SQL}, {ENTITY_ID_SQL})
+    WHERE r.destination = %s AND NOT r.stale"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +69,7 @@ def fetch_outgoing_event(connection: Connection[Any], id_: UUID, destination: st
     entity = (found["entity_type"], found["entity_id"])
     with open_dict_cursor(connection) as cursor:
         remote_id = fetch_remote_ids(cursor, entity).get(destination)
+    related = connection.execute(_RELATED_IDS_SQL, [found["related_entities"], destination]).fetchall()
     return OutgoingEvent(
         id=found["id"],
         source=source,
@@ -74,6 +81,7 @@ def fetch_outgoing_event(connection: Connection[Any], id_: UUID, destination: st
         data=payload,
         destination=destination,
         remote_id=remote_id,
+        related_remote_ids={(type_, id_): related_id for type_, id_, related_id in related},
     )
 
 

@@ -17,7 +17,9 @@ from outbox_mail.events.destinations.api_event import ApiEvent
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import create_backfill_deliveries, route_events
 from outbox_mail.events.routes import register_routes
+from outbox_mail.operations.events.preview_requests import fetch_outgoing_event
 from outbox_mail.operations.privacy.personal_data import erase_personal_data
+from outbox_mail.testing.api_functions import run_api_function
 from tests.handles import ASYNC_HANDLES, HANDLES
 from tests.logins import build_role_url
 from tests.support.event_worker import Connection, Worker
@@ -137,6 +139,22 @@ def test_order_waits_for_the_earlier_events_and_gets_the_remote_id(worker: Worke
     event = ApiEvent.from_outgoing_event(worker.deliver(order), 0)
     assert event.get_related_remote_id("customer", 7) == "C-7"
     assert event.get_related_remote_id("customer", 8) is None
+
+
+def test_preview_and_test_helper_pass_related_remote_ids(worker: Worker) -> None:
+    customer, order = place_first_order(worker)
+    worker.deliver(customer, "C-7")
+
+    previewed = fetch_outgoing_event(worker.connection, order, "erp", "/shop")
+    tested = run_api_function(
+        lambda event, client: event.get_related_remote_id("customer", 7),
+        type="order.placed",
+        entity=("order", 1),
+        related_remote_ids={CUSTOMER: "C-7"},
+    )
+
+    assert previewed.related_remote_ids == {("customer", "7"): "C-7"}
+    assert tested.remote_id == "C-7"
 
 
 def test_entity_without_events_causes_no_wait(worker: Worker) -> None:
