@@ -1,4 +1,7 @@
-"""Create, update and cancel draft sales in the Tryton ERP, through its JSON-RPC API."""
+"""Create customers, and create, update and cancel draft sales in the Tryton ERP, through its JSON-RPC API.
+
+Emit ``order.placed`` with ``after=[("customer", code)]``, so that an order waits for its customer and gets their id.
+"""
 
 import os
 from typing import Any
@@ -14,18 +17,33 @@ def login(client: httpx.Client) -> None:
     client.post("session/login", json={"params": credentials})
 
 
-def send(event: ApiEvent, client: httpx.Client) -> str:
-    """Create, update or cancel the sale, and return its id."""
+def send(event: ApiEvent, client: httpx.Client) -> str | None:
+    """Apply the event. Only an event that creates a record returns an id, so no later event can replace that id."""
+    if event.type == "customer.registered":
+        return str(create_customer(event, client))
     if event.type == "order.placed":
         return str(create_sale(event, client))
+    update_sale(event, client)
+    return None
 
+
+def create_customer(event: ApiEvent, client: httpx.Client) -> int:
+    """Create the party unless an earlier attempt did, and return its id."""
+    code = event.entity[1]
+    if event.may_be_duplicate and (found := call(client, "party.party.search", [["code", "=", code]])):
+        return int(found[0])
+    return int(call(client, "party.party.create", [{"code": code, "name": event.data["name"]}])[0])
+
+
+def update_sale(event: ApiEvent, client: httpx.Client) -> None:
+    """Cancel the sale, or replace its lines."""
     if event.remote_id is None:
         raise EventRefusedError("The order was never created in Tryton.")
     sale_id = int(event.remote_id)
     [sale] = call(client, "sale.sale.read", [sale_id], ["state", "lines"])
     if sale["state"] == "cancelled":
         # A retry or a replay finds its work done. The shop never reopens an order.
-        return event.remote_id
+        return
     if sale["state"] != "draft":
         # Tryton would ignore the cancellation of a confirmed sale without reporting an error.
         raise EventRefusedError(f"The sale is no longer a draft in Tryton: its state is {sale['state']}.")
@@ -36,7 +54,6 @@ def send(event: ApiEvent, client: httpx.Client) -> str:
         # Replacing all lines in one transaction is safe to repeat.
         lines = [["delete", sale["lines"]], ["create", build_lines(event, client)]]
         call(client, "sale.sale.write", [sale_id], {"lines": lines})
-    return event.remote_id
 
 
 def create_sale(event: ApiEvent, client: httpx.Client) -> int:
@@ -44,10 +61,21 @@ def create_sale(event: ApiEvent, client: httpx.Client) -> int:
     reference = event.entity[1]
     if event.may_be_duplicate and (found := call(client, "sale.sale.search", [["reference", "=", reference]])):
         return int(found[0])
-    [customer] = find_by_code(client, "party.party", [event.data["customer"]], [])
-    sale = {"reference": reference, "party": customer["id"], "lines": [["create", build_lines(event, client)]]}
+    party_id = find_party_id(event, client)
+    sale = {"reference": reference, "party": party_id, "lines": [["create", build_lines(event, client)]]}
     # The user's preferences select the company, and with it the currency.
     return int(call(client, "sale.sale.create", [sale], context=call(client, "res.user.get_preferences", True))[0])
+
+
+def find_party_id(event: ApiEvent, client: httpx.Client) -> int:
+    """Return the id of the order's customer in Tryton."""
+    code = event.data["customer"]
+    remote_id = event.get_related_remote_id("customer", code)
+    if remote_id is not None:
+        return int(remote_id)
+    # This destination did not create the customer, who may have been in Tryton before the shop was connected.
+    [party] = find_by_code(client, "party.party", [code], [])
+    return int(party["id"])
 
 
 def build_lines(event: ApiEvent, client: httpx.Client) -> list[dict[str, Any]]:

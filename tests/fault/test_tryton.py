@@ -6,6 +6,7 @@ import json
 import re
 import shlex
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -62,7 +63,13 @@ class Shop:
         with self._connection.transaction():
             self._connection.execute(sql, {"reference": reference, "lines": Jsonb(lines)})
             data = {"customer": CUSTOMER, "lines": lines}
-            emit(self._connection, type=event_type, entity=("order", reference), data=data)
+            emit(
+                self._connection,
+                type=event_type,
+                entity=("order", reference),
+                data=data,
+                after=[("customer", CUSTOMER)],
+            )
 
 
 class Runbook:
@@ -121,6 +128,14 @@ def shop(deployment: Deployment, connection: psycopg.Connection[Any], tryton: Tr
     return Shop(connection)
 
 
+def place_first_order(database_url: str, customer: str, reference: str) -> None:
+    """Emit a new customer and their first order in one transaction."""
+    order = {"customer": customer, "lines": [{"sku": SKUS[0], "quantity": 1, "price": "19.90"}]}
+    with psycopg.connect(database_url) as connection:
+        emit(connection, type="customer.registered", entity=("customer", customer), data={"name": customer})
+        emit(connection, type="order.placed", entity=("order", reference), data=order, after=[("customer", customer)])
+
+
 def wait_for_deliveries(deployment: Deployment, count: int) -> None:
     """Wait until there are ``count`` deliveries, and all are SENT or FAILED."""
     deployment.wait_until(
@@ -162,7 +177,8 @@ def test_lost_responses_create_no_duplicates(
     deployment: Deployment, tryton: Tryton, proxy: LossyProxy, shop: Shop
 ) -> None:
     proxy.lossy_methods = WRITES
-    deployment.start_worker()
+    # After each lost response, the retry waits for the deadline.
+    deployment.start_worker(OUTBOX_MAIL_SEND_DEADLINE_SECONDS="6")
     for reference in "ABCD":
         shop.place(reference)
         shop.change(reference)
@@ -193,6 +209,52 @@ def test_killed_worker_creates_no_duplicates(
         assert_tryton_matches_shop(deployment, tryton, shop)
 
     assert deployment.query("SELECT reap_count FROM outbox_event_deliveries") == [(1,)] * 3
+
+
+def test_first_orders_follow_their_customers_despite_timeouts_and_a_killed_worker(
+    deployment: Deployment, tryton: Tryton, proxy: LossyProxy, shop: Shop
+) -> None:
+    orders = [(f"new-{number}", f"first-{number}") for number in range(8)]
+    proxy.slow_methods = {"party.party.create", "sale.sale.create"}
+    proxy.hanging_method = "sale.sale.create"
+    # The deadline outlasts a slow call. The lease expires by itself, because an early retry would miss its sale.
+    deployment.environment |= {"OUTBOX_MAIL_SEND_DEADLINE_SECONDS": "10", "OUTBOX_MAIL_LEASE_SECONDS": "12"}
+    deployment.start_beat(OUTBOX_MAIL_REAP_INTERVAL_SECONDS="1")
+    worker = deployment.start_worker()
+
+    with ThreadPoolExecutor(len(orders)) as pool:
+        checkouts = [pool.submit(place_first_order, deployment.database_url, *order) for order in orders]
+    for checkout in checkouts:
+        checkout.result()
+    deployment.wait_until(lambda: proxy.hanging_record or list_errors(deployment))
+    worker.kill()
+    worker.wait()
+    deployment.start_worker()
+    wait_for_deliveries(deployment, 2 * len(orders))
+
+    assert list_errors(deployment) == []
+    customers = tryton.query("SELECT name FROM party_party WHERE name LIKE 'new-%' ORDER BY name")
+    assert customers == [(customer,) for customer, _ in orders]
+    sales = tryton.query(
+        "SELECT party.code, sale.reference FROM sale_sale AS sale JOIN party_party AS party ON party.id = sale.party"
+    )
+    assert sorted(sales) == orders
+    # No order had to look up its customer.
+    assert "party.party.search_read" not in proxy.methods
+
+    timed_out = deployment.query(
+        "SELECT event.entity_id FROM outbox_event_deliveries AS delivery"
+        " JOIN outbox_events AS event ON event.id = delivery.event_id"
+        " WHERE event.type = 'customer.registered' AND delivery.history::text LIKE '%http_504%'"
+    )
+    assert sorted(timed_out) == customers
+    assert set(proxy.late_commits) == proxy.slow_methods
+    interrupted = deployment.query(
+        "SELECT event.entity_id FROM outbox_event_deliveries AS delivery"
+        " JOIN outbox_events AS event ON event.id = delivery.event_id WHERE delivery.reap_count > 0"
+    )
+    assert proxy.hanging_record is not None
+    assert (proxy.hanging_record["reference"],) in interrupted
 
 
 def test_events_that_tryton_cannot_apply_become_dead_letters(

@@ -1,4 +1,4 @@
-"""A real Tryton server, and a proxy that loses its responses."""
+"""A real Tryton server, and a proxy that loses its responses or times out."""
 
 from __future__ import annotations
 
@@ -29,6 +29,9 @@ CUSTOMER = "C-1"
 SKUS = [f"SKU-{number}" for number in range(40)]
 UNSALABLE_SKU = "SAMPLE"
 _TIMEOUT_SECONDS = 120
+_SLOW_CALL_SECONDS = 3
+"""Longer than the first retry delays of a test deployment."""
+_GATEWAY_TIMEOUT = b"HTTP/1.1 504 Gateway Timeout\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
 
 Line = tuple[str, int, Decimal]
 """The SKU, quantity and unit price."""
@@ -126,7 +129,7 @@ class Tryton:
 
 
 class LossyProxy(ThreadingTCPServer):
-    """An HTTP proxy that relays Tryton's responses byte for byte, or loses them after Tryton has committed."""
+    """An HTTP proxy that relays Tryton's responses byte for byte, loses them after the commit, or times out first."""
 
     daemon_threads = True
     request_queue_size = 128
@@ -141,12 +144,40 @@ class LossyProxy(ThreadingTCPServer):
         """Whether a lost response leaves the connection open, instead of closing it."""
         self.lost: set[tuple[str, str]] = set()
         """The method and first argument of each call whose response was lost."""
+        self.slow_methods: set[str] = set()
+        """The methods whose first call for each record gets a 504, and reaches Tryton only some seconds later."""
+        self.hanging_method: str | None = None
+        """One of ``slow_methods``. Its very first call gets no response instead of a 504."""
+        self.hanging_record: dict[str, Any] | None = None
+        """The record that the call without a response creates."""
+        self.late_commits: list[str] = []
+        """The method of each call that Tryton committed after its 504."""
+        self.methods: list[str] = []
+        """The method of every call."""
         self.responses: list[bytes] = []
+        self._slow_calls: set[tuple[str, str]] = set()
+        self._lock = threading.Lock()
         threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
 
-    def should_lose(self, request: dict[str, Any], response: bytes) -> bool:
+    def should_delay(self, method: str, request: dict[str, Any]) -> bool:
+        """Return whether the call is slow, and record it."""
+        if method not in self.slow_methods:
+            return False
+        key = (method, json.dumps(request["params"][0]))
+        is_first = key not in self._slow_calls
+        self._slow_calls.add(key)
+        return is_first
+
+    def should_hang(self, method: str, request: dict[str, Any]) -> bool:
+        """Return whether the slow call gets no response, and record it."""
+        with self._lock:
+            if method != self.hanging_method or self.hanging_record is not None:
+                return False
+            [self.hanging_record] = request["params"][0]
+            return True
+
+    def should_lose(self, method: str, request: dict[str, Any], response: bytes) -> bool:
         """Return whether to lose the response, and record the loss."""
-        method = request.get("method", "").removeprefix("model.")
         if method not in self.lossy_methods or b'"result":' not in response:
             return False
         key = (method, json.dumps(request["params"][0]))
@@ -168,12 +199,34 @@ class _Handler(StreamRequestHandler):
         headers = parse_headers(self.rfile)
         body = self.rfile.read(int(headers["Content-Length"]))
         head = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
-        with socket.create_connection(self.server.target) as upstream, upstream.makefile("rb") as reader:
-            upstream.sendall(request_line + head.encode() + b"\r\n" + body)
-            # Tryton closes the connection after each response.
-            response = reader.read()
-        self.server.responses.append(response)
-        if not self.server.should_lose(json.loads(body), response):
+        message = request_line + head.encode() + b"\r\n" + body
+        request = json.loads(body)
+        method = request.get("method", "").removeprefix("model.")
+        self.server.methods.append(method)
+        if self.server.should_delay(method, request):
+            self._relay_slowly(method, request, message)
+            return
+        response = self._forward(message)
+        if not self.server.should_lose(method, request, response):
             self.wfile.write(response)
         elif self.server.keeps_client_waiting:
             self.rfile.read()
+
+    def _relay_slowly(self, method: str, request: dict[str, Any], message: bytes) -> None:
+        if self.server.should_hang(method, request):
+            time.sleep(_SLOW_CALL_SECONDS)
+            self._forward(message)
+            self.rfile.read()
+            return
+        self.wfile.write(_GATEWAY_TIMEOUT)
+        time.sleep(_SLOW_CALL_SECONDS)
+        if b'"result":' in self._forward(message):
+            self.server.late_commits.append(method)
+
+    def _forward(self, message: bytes) -> bytes:
+        with socket.create_connection(self.server.target) as upstream, upstream.makefile("rb") as reader:
+            upstream.sendall(message)
+            # Tryton closes the connection after each response.
+            response = reader.read()
+        self.server.responses.append(response)
+        return response
