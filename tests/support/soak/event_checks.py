@@ -56,6 +56,8 @@ class EventSummary:
     """Orders whose events are not numbered 1, 2, 3 and so on."""
     wrong_order: int = 0
     """Orders whose events first reached a destination out of sequence, or with gaps."""
+    before_related: int = 0
+    """Deliveries that arrived before an event that one of their related entities had when they were emitted."""
     copies_without_need: int = 0
     """Deliveries with more duplicates than attempts with an unknown outcome."""
     twice_in_effect: int = 0
@@ -69,6 +71,8 @@ class EventSummary:
     committed: int = 0
     rolled_back: int = 0
     orders: int = 0
+    with_prerequisites: int = 0
+    """Committed events whose related entities had events."""
     accepted: int = 0
     """Total over all destinations."""
     copies: int = 0
@@ -104,6 +108,7 @@ def check_events(
         committed=len(committed),
         rolled_back=len(emitted.rolled_back),
         orders=len(orders),
+        with_prerequisites=sum(bool(emitted.prerequisites.get(id_)) for id_ in committed),
         accepted=sum(map(len, counts.values())),
         copies=sum(count.total() - len(count) for count in counts.values()),
     )
@@ -112,6 +117,7 @@ def check_events(
         *_check_deliveries(committed, emitted.poison, rows, logs, counts),
         *_check_numbering(orders),
         *_check_ordering(orders, emitted.poison, logs),
+        *_check_related_entities(emitted.prerequisites, logs),
     ):
         setattr(result, name, getattr(result, name) + 1)
         if len(result.details) < _MAX_DETAILS:
@@ -181,3 +187,30 @@ def _check_ordering(
             first = min([first_required, *received[order]])
             if received[order] != list(range(first, len(events) + 1)):
                 yield "wrong_order", (name, order, received[order], len(events))
+
+
+def _check_related_entities(
+    prerequisites: Mapping[UUID, set[UUID]], logs: Mapping[str, DestinationLog]
+) -> Iterator[_Violation]:
+    for name, log in logs.items():
+        # A destination added during the run need not receive the events that predate it.
+        never_sent = set(log.earlier_events or ()) - {record.id for record in log.requests}
+        # A rejected request does not release the events that wait for it, so check the accepted events too.
+        overtaken = _find_overtaken(log.requests, prerequisites, never_sent)
+        overtaken |= _find_overtaken(log.accepted, prerequisites, never_sent)
+        for id_, missing in overtaken.items():
+            yield "before_related", (name, id_, missing)
+
+
+def _find_overtaken(
+    records: Sequence[EventRecord], prerequisites: Mapping[UUID, set[UUID]], never_sent: set[UUID]
+) -> dict[UUID, set[UUID]]:
+    """Return, for each event that came too early, the prerequisites that had not come yet."""
+    overtaken: dict[UUID, set[UUID]] = {}
+    seen = set(never_sent)
+    for record in records:
+        missing = prerequisites.get(record.id, set()) - seen
+        if missing:
+            overtaken.setdefault(record.id, missing)
+        seen.add(record.id)
+    return overtaken

@@ -1,4 +1,7 @@
-"""Event traffic: concurrent transactions on the same orders, a third of which roll back."""
+"""Event traffic: concurrent transactions on the same orders, a third of which roll back.
+
+Some events name other orders in ``after``. Two orders can name each other, which must not block either.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +21,8 @@ _EVENTS_PER_ORDER: Final = 3
 _MAX_BATCH: Final = 4
 """Maximum number of events in one transaction."""
 _ROLLBACK_SHARE: Final = 1 / 3
+_RELATED_SHARE: Final = 1 / 4
+"""Share of the events that are emitted with ``after``."""
 _MAX_OPEN_SECONDS: Final = 0.1
 """Maximum time a transaction stays open after emitting."""
 
@@ -32,6 +37,8 @@ class EmittedEvents:
     """The connection failed during COMMIT, so only the table shows whether these exist."""
     poison: set[UUID] = field(default_factory=set)
     """Committed events that kill the process running the Python consumer."""
+    prerequisites: dict[UUID, set[UUID]] = field(default_factory=dict)
+    """For each event with ``after``, the events that its related entities are known to have had when it was emitted."""
 
 
 class EventProducer(Producer):
@@ -43,7 +50,7 @@ class EventProducer(Producer):
 
     def _transact(self, connection: psycopg.Connection[Any]) -> int:
         events = [self._build_event() for _ in range(self._random.randint(1, _MAX_BATCH))]
-        ids = emit_many(connection, events)
+        ids = self._emit(connection, events)
         # Hold the locks, so that other producers contend for the same orders.
         self._stopping.wait(self._random.uniform(0, _MAX_OPEN_SECONDS))
         if self._random.random() < _ROLLBACK_SHARE:
@@ -58,6 +65,29 @@ class EventProducer(Producer):
         self._emitted.committed.update(ids)
         return len(ids)
 
+    def _emit(self, connection: psycopg.Connection[Any], events: list[EventRequest]) -> list[UUID]:
+        """Emit the events, and record their prerequisites without relying on what ``emit_many`` stores."""
+        # Read first: an event that another producer commits in between may or may not be waited for.
+        known = {entity: _find_event_ids(connection, entity) for event in events for entity in event.get("after", ())}
+        ids = emit_many(connection, events)
+        for id_, event in zip(ids, events, strict=True):
+            for entity in event.get("after", ()):
+                self._emitted.prerequisites.setdefault(id_, set()).update(known[entity])
+            known.setdefault(event["entity"], set()).add(id_)
+        return ids
+
     def _build_event(self) -> EventRequest:
-        order = len(self._emitted.committed) // _EVENTS_PER_ORDER + self._random.randint(1, _ACTIVE_ORDERS)
-        return {"type": "order.changed", "data": {"order": order}, "entity": ("order", order)}
+        first = len(self._emitted.committed) // _EVENTS_PER_ORDER + 1
+        order, *others = self._random.sample(range(first, first + _ACTIVE_ORDERS), self._random.randint(2, 3))
+        event: EventRequest = {"type": "order.changed", "data": {"order": order}, "entity": ("order", order)}
+        if self._random.random() < _RELATED_SHARE:
+            event["after"] = [("order", other) for other in others]
+        return event
+
+
+def _find_event_ids(connection: psycopg.Connection[Any], entity: tuple[str, object]) -> set[UUID]:
+    entity_type, entity_id = entity
+    rows = connection.execute(
+        "SELECT id FROM outbox_events WHERE entity_type = %s AND entity_id = %s", [entity_type, str(entity_id)]
+    )
+    return {id_ for (id_,) in rows}

@@ -70,6 +70,49 @@ def test_committed_events_must_be_accepted_and_recorded(
     assert find_violations(accepted=accepted, statuses=(status, "SENT", "SENT")) == {found: 1}
 
 
+@pytest.mark.parametrize(
+    ("requests", "accepted", "expected"),
+    [
+        (ALL, ALL, {}),
+        ([FIRST, OTHER, SECOND], [FIRST, OTHER, SECOND], {}),
+        ([FIRST, OTHER, FIRST, SECOND], [FIRST, OTHER, SECOND], {}),
+        ([OTHER, FIRST, SECOND], [OTHER, FIRST, SECOND], {"before_related": 1}),
+        ([OTHER, FIRST, SECOND, OTHER], ALL, {"before_related": 1}),
+        ([FIRST, OTHER, FIRST, SECOND], [OTHER, FIRST, SECOND], {"before_related": 1}),
+    ],
+    ids=[
+        "in order",
+        "before an event emitted later",
+        "before a late duplicate",
+        "too early",
+        "too early, but rejected",
+        "after a rejected request",
+    ],
+)
+def test_event_must_follow_the_events_that_its_related_entity_had(
+    requests: Sequence[EventRecord], accepted: Sequence[EventRecord], expected: dict[str, int]
+) -> None:
+    emitted = EmittedEvents(committed={event.id for event in ALL}, prerequisites={OTHER.id: {FIRST.id}})
+
+    assert find_violations(requests, accepted, emitted=emitted) == expected
+
+
+@pytest.mark.parametrize(
+    ("received", "expected"), [([OTHER, SECOND], {}), ([OTHER, FIRST, SECOND], {"before_related": 1})]
+)
+def test_added_destination_waits_only_for_related_events_that_it_receives(
+    received: Sequence[EventRecord], expected: dict[str, int]
+) -> None:
+    emitted = EmittedEvents(committed={event.id for event in ALL}, prerequisites={OTHER.id: {FIRST.id}})
+    statuses = ["SENT" if event in received else "" for event in ALL]
+
+    found = find_violations(
+        received, received, statuses=statuses, emitted=emitted, earlier_events=frozenset({FIRST.id})
+    )
+
+    assert found == expected
+
+
 def test_duplicates_need_an_unknown_outcome_and_never_pass_an_inbox() -> None:
     assert find_violations(accepted=(*ALL, FIRST)) == {"copies_without_need": 1}
     assert find_violations(accepted=(*ALL, FIRST), unknown=1) == {}
