@@ -145,12 +145,18 @@ def build_lock_sql(condition: str) -> str:
 
 
 def resume_waiting_events(connection: Connection[Any], destination: str, entity: tuple[str, str] | None) -> None:
-    """Make the events that wait because of a remote id due, so that workers check their ids again."""
+    """Make the events that wait because of a remote id due, so that workers check their ids again.
+
+    Their error is cleared, because health checks report it as a decision that is still outstanding.
+    """
     condition, parameters = _build_condition(destination, RemoteIdFilter(entity=entity))
+    # An event of any entity may be waiting for this one as a related entity.
+    condition = f"r.destination = %(destination)s AND ({condition} OR r.has_related_entities)"
     connection.execute(
-        f"""UPDATE {EVENTS.table} SET due_at = now() WHERE id = ANY (ARRAY(
+        f"""UPDATE {EVENTS.table} SET due_at = least(due_at, now()), error_code = NULL, error_message = NULL
+        WHERE id = ANY (ARRAY(
             SELECT r.id FROM {EVENTS.table} r WHERE {condition} AND r.status = '{Status.PENDING}' AND r.sent_at IS NULL
-                AND r.due_at > now() AND r.error_code IN ('{STALE_CODE}', '{URL_CHANGED_CODE}')
+                AND r.error_code IN ('{STALE_CODE}', '{URL_CHANGED_CODE}')
             FOR UPDATE SKIP LOCKED))""",
         parameters,
     )

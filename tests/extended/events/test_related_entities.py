@@ -147,7 +147,7 @@ def test_preview_and_test_helper_pass_related_remote_ids(worker: Worker) -> None
 
     previewed = fetch_outgoing_event(worker.connection, order, "erp", "/shop")
     tested = run_api_function(
-        lambda event, client: event.get_related_remote_id("customer", 7),
+        lambda event, _: event.get_related_remote_id("customer", 7),
         type="order.placed",
         entity=("order", 1),
         related_remote_ids={CUSTOMER: "C-7"},
