@@ -11,9 +11,9 @@ from psycopg import Connection, Cursor
 
 from outbox_mail.errors import RefusedError
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.operations.events.related_waits import list_related_waits
 from outbox_mail.operations.messages.missing import build_not_found_error
 from outbox_mail.operations.messages.queries import HIDDEN
+from outbox_mail.operations.messages.related_waits import list_related_waits
 from outbox_mail.operations.row_loading import open_dict_cursor, read_column_privileges
 from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql
 

@@ -16,7 +16,6 @@ from psycopg import Connection, Cursor
 from outbox_mail.constants import ORDERING_HOLD_ID
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.audit_log import AuditEntry, list_audit_entries
-from outbox_mail.operations.events.related_waits import list_related_waits
 from outbox_mail.operations.feedback.delivery_state import fetch_delivery_states
 from outbox_mail.operations.formatting import format_time_with_zone
 from outbox_mail.operations.messages.action_registry import ACTIONS
@@ -24,6 +23,7 @@ from outbox_mail.operations.messages.delivery_report import UNNAMED_RECIPIENT, g
 from outbox_mail.operations.messages.masked_errors import unmask_errors
 from outbox_mail.operations.messages.missing import build_not_found_error
 from outbox_mail.operations.messages.ordering import find_blocking_message
+from outbox_mail.operations.messages.related_waits import list_related_waits
 from outbox_mail.operations.messages.sent_content import SentContent, reconstruct_content
 from outbox_mail.operations.messages.state import DISMISSED_STATES
 from outbox_mail.operations.row_loading import FAR_FUTURE, open_dict_cursor, read_column_privileges
