@@ -39,6 +39,7 @@ slow = { url = "https://slow.example/", secrets = [], events = ["report.*"], dea
 """
 ORDER = ("order", "1")
 REJECTION = "erp returned 422: <b>unknown currency</b>"
+PRODUCT_REJECTION = "no product with the code AB-12"
 
 
 class Worker:
@@ -113,6 +114,14 @@ def reject_order(worker: Worker, number: int) -> str:
     id_ = worker.emit(entity=("order", str(number)))
     worker.deliver(id_, ProviderError("http_422", REJECTION, error_class=ErrorClass.PERMANENT, reach=FailureScope.ONE))
     return str(id_)
+
+
+def reject_product(worker: Worker, error_class: ErrorClass) -> UUID:
+    """Emit an event whose data the ERP quotes in an error, and return its id."""
+    event = emit(worker.connection, "order.placed", {"sku": "AB-12"}, entity=ORDER)
+    route_events(worker.connection, read_destinations(worker.file, {}).configs)
+    worker.deliver(event, ProviderError("http_422", PRODUCT_REJECTION, error_class=error_class, reach=FailureScope.ONE))
+    return event
 
 
 def accept_order(worker: Worker, number: int) -> str:

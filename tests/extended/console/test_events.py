@@ -11,6 +11,7 @@ import pytest
 from outbox_mail import emit
 from outbox_mail.console.auth import AccessPolicy
 from outbox_mail.constants import ORDERING_HOLD_ID
+from outbox_mail.errors import ErrorClass
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import register_routes
@@ -18,7 +19,15 @@ from outbox_mail.operations.auth.console_users import read_users_file
 from outbox_mail.operations.messages import search
 from tests.contract.outbox.channels import insert_hold
 from tests.support.console_server import PROXY_USERS_FILE
-from tests.support.event_worker import Worker, accept_order, read_delivery_statuses, reject_order, worker
+from tests.support.event_worker import (
+    PRODUCT_REJECTION,
+    Worker,
+    accept_order,
+    read_delivery_statuses,
+    reject_order,
+    reject_product,
+    worker,
+)
 
 __all__ = ["worker"]
 
@@ -156,3 +165,21 @@ def test_event_says_why_it_waits_only_while_that_is_true(worker: Worker, browse)
         assert find_reasons() == [[]] * 2
     worker.connection.execute(f"UPDATE {EVENTS.table} SET hold_id = {ORDERING_HOLD_ID}")
     assert find_reasons() == [["earlier event"]] * 2
+
+
+def test_event_page_shows_a_replaced_remote_id(worker: Worker, browse) -> None:
+    accept_order(worker, 1)
+    worker.deliver(paid := worker.emit("order.paid"), "<INV-9>")
+
+    page = browse().get(f"/events/{paid}").text
+
+    assert "Replaced the remote id <code>SO-1</code> with <code>&lt;INV-9&gt;</code>." in page
+
+
+def test_event_page_does_not_mask_what_its_history_shows(worker: Worker, browse) -> None:
+    event = reject_product(worker, ErrorClass.PERMANENT)
+
+    page = browse().get(f"/events/{event}").text
+
+    assert f"<dt>Details</dt><dd>{PRODUCT_REJECTION}" in page
+    assert "***" not in page

@@ -2,27 +2,13 @@
 
 from __future__ import annotations
 
-from uuid import UUID
-
 import pytest
 
-from outbox_mail import emit
-from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
-from outbox_mail.events.destinations.config import read_destinations
-from outbox_mail.events.fan_out import route_events
+from outbox_mail.errors import ErrorClass
 from outbox_mail.operations.privacy.erase_events import erase_entity_events
-from tests.support.event_worker import ORDER, Worker, worker
+from tests.support.event_worker import ORDER, PRODUCT_REJECTION, Worker, reject_product, worker
 
 __all__ = ["worker"]
-
-ANSWER = "no product with the code AB-12"
-
-
-def reject_product(worker: Worker, error_class: ErrorClass) -> UUID:
-    event = emit(worker.connection, "order.placed", {"sku": "AB-12"}, entity=ORDER)
-    route_events(worker.connection, read_destinations(worker.file, {}).configs)
-    worker.deliver(event, ProviderError("http_422", ANSWER, error_class=error_class, reach=FailureScope.ONE))
-    return event
 
 
 def test_replaced_id_is_shown_until_it_is_erased(worker: Worker) -> None:
@@ -57,7 +43,7 @@ def test_error_is_masked_only_for_a_role_that_may_not_read_the_history(worker: W
     event = reject_product(worker, error_class)
 
     for_console = worker.run("show", str(event), "--json").out
-    assert ANSWER in for_console
+    assert PRODUCT_REJECTION in for_console
     assert "***" not in for_console
     for_support = worker.run("show", str(event), "--json", role="support").out
     assert "no product with the code ***" in for_support
@@ -69,5 +55,5 @@ def test_error_of_a_skipped_event_is_readable(worker: Worker) -> None:
     assert worker.run("skip", str(worker.fetch(event)["id"]), "--reason", "entered by hand").code == 0
 
     shown = worker.run("show", str(event), "--json").out
-    assert ANSWER in shown
+    assert PRODUCT_REJECTION in shown
     assert "***" not in shown
