@@ -68,10 +68,11 @@ class EventProducer(Producer):
     def _emit(self, connection: psycopg.Connection[Any], events: list[EventRequest]) -> list[UUID]:
         """Emit the events, and record their prerequisites without relying on what ``emit_many`` stores."""
         # Read first: an event that another producer commits in between may or may not be waited for.
-        known = {entity: _find_event_ids(connection, entity) for event in events for entity in event.get("after", ())}
+        related = {entity for event in events for entity in event.get("after") or ()}
+        known = {entity: _find_event_ids(connection, entity) for entity in related}
         ids = emit_many(connection, events)
         for id_, event in zip(ids, events, strict=True):
-            for entity in event.get("after", ()):
+            for entity in event.get("after") or ():
                 self._emitted.prerequisites.setdefault(id_, set()).update(known[entity])
             known.setdefault(event["entity"], set()).add(id_)
         return ids
