@@ -13,10 +13,10 @@ import pytest
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.operations.doctor.events import check_destination_status
 from outbox_mail.operations.doctor.finding import Severity
-from tests.extended.events.test_remote_ids import STALE, URL_CHANGED, assert_waits, is_due, start_worker
 from tests.support.commands import InProcessRunner
 from tests.support.console_server import run_console
 from tests.support.event_worker import Worker, accept_order, reject_order, worker
+from tests.support.remote_id_worker import STALE, URL_CHANGED, assert_waits, is_due, start_worker
 
 __all__ = ["start_worker", "worker"]
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 from typing import Any
 from uuid import UUID
 
@@ -14,67 +13,19 @@ import pytest
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import ProviderAcceptance
-from tests.support.event_worker import Connection, Worker, accept_order, worker
+from tests.support.event_worker import Worker, accept_order, worker
 from tests.support.guides import read_section
+from tests.support.remote_id_worker import STALE, URL_CHANGED, assert_waits, is_due, read_time, start_worker
 
-__all__ = ["worker"]
+__all__ = ["start_worker", "worker"]
 
 REASON = ("--reason", "restored")
 OTHER_ORDER = ("order", "2")
-STALE, URL_CHANGED = "remote_id_stale", "remote_id_url_changed"
-API_FILE = """
-[destinations.erp]
-url = "https://erp.example/{company}/"
-call = "tests.support.api_functions:send"
-events = ["order.*"]
-after_failure = "skip"
-"""
-
-
-@pytest.fixture
-def start_worker(connection: Connection, database_url: str, tmp_path: Path) -> Iterator[Callable[[str], Worker]]:
-    """Return a function that starts a worker whose destination is the given company in the ERP."""
-    workers = []
-
-    def start(company: str) -> Worker:
-        (file := tmp_path / f"{company}.toml").write_text(API_FILE.format(company=company))
-        workers.append(Worker(connection, database_url, file))
-        return workers[-1]
-
-    yield start
-    for each in workers:
-        each.database.close()
-
-
-def read_time(worker: Worker) -> str:
-    [(now,)] = worker.connection.execute("SELECT clock_timestamp()")
-    return now.isoformat()
 
 
 def list_ids(worker: Worker, *arguments: str) -> dict[str, tuple[str, str]]:
     found = worker.run("ids", "list", "erp", "--json", *arguments, role="support").json["ids"]
     return {each["entity"][1]: (each["remote_id"], each["state"]) for each in found}
-
-
-def assert_waits(worker: Worker, event: UUID, code: str) -> None:
-    """Assert that the delivery is postponed, and extend its short delay so that only a command can make it due."""
-    started_at = read_time(worker)
-    assert worker.deliver(event) is None
-    postponed = worker.connection.execute(
-        f"""UPDATE {EVENTS.table} SET due_at = due_at + interval '1 hour'
-            WHERE event_id = %s AND due_at >= %s::timestamptz + interval '4 seconds'""",
-        [event, started_at],
-    )
-    assert postponed.rowcount == 1
-    delivery = worker.fetch(event)
-    assert delivery["status"] == "PENDING"
-    assert delivery["error_code"] == code
-    assert delivery["attempt_count"] == 0
-
-
-def is_due(worker: Worker, event: UUID) -> bool:
-    query = f"SELECT FROM {EVENTS.table} WHERE event_id = %s AND due_at <= now()"
-    return bool(worker.connection.execute(query, [event]).rowcount)
 
 
 def place_and_cancel(worker: Worker) -> tuple[UUID, UUID]:

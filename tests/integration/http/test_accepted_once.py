@@ -12,8 +12,8 @@ from outbox_mail.mail.providers.postmark import PostmarkProvider
 from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.outbox.deliver.provider import Deadline, RecipientState
 from outbox_mail.testing.conformance import build_email
-from tests.integration.http.test_wire_format import OK, SIZED, reply_and_close, serve
 from tests.support.http_destinations import EVENT
+from tests.support.raw_http_server import OK, SIZED, reply_and_close, serve
 
 
 def log_in(_client: object) -> None:

@@ -5,10 +5,8 @@ from __future__ import annotations
 import http.client
 import socket
 import ssl
-import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing
 from itertools import chain, repeat
 from pathlib import Path
 from unittest.mock import Mock
@@ -22,9 +20,8 @@ from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.net.http.parser import InvalidResponseError, read_response_head
 from outbox_mail.net.http.request import InvalidRequestError, encode_request, parse_proxy, parse_url
 from outbox_mail.outbox.deliver.provider import Deadline
+from tests.support.raw_http_server import OK, SIZED, reply_and_close, serve
 
-OK = b"HTTP/1.1 200 OK\r\n"
-SIZED = b"Content-Length: 2\r\n\r\nok"
 CHUNKED = b"Transfer-Encoding: chunked\r\n\r\n"
 
 
@@ -153,26 +150,6 @@ def test_endless_chunk_framing_ends_the_body(start: bytes) -> None:
     assert not response.is_complete
 
 
-@contextmanager
-def serve(talk: Callable[[socket.socket], None]) -> Iterator[str]:
-    """Call ``talk`` in a thread for each connection, and yield the server's host and port."""
-
-    def accept() -> None:
-        with suppress(OSError):
-            while True:
-                threading.Thread(target=handle, args=listener.accept()[:1], daemon=True).start()
-
-    def handle(connection: socket.socket) -> None:
-        with connection, suppress(OSError):
-            talk(connection)
-
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        threading.Thread(target=accept, daemon=True).start()
-        yield f"127.0.0.1:{listener.getsockname()[1]}"
-        with suppress(OSError):
-            listener.shutdown(socket.SHUT_RDWR)
-
-
 @pytest.mark.parametrize(
     ("method", "headers", "data", "connection_count"),
     [
@@ -205,14 +182,6 @@ def test_connection_is_reused_only_after_a_clean_exchange(
         responses = [client.request(method, f"http://{host}", headers, b"", Deadline.after(30)) for _ in range(2)]
     assert all(response.whole and response.status < 500 for response in responses)
     assert len(connections) == connection_count
-
-
-def reply_and_close(data: bytes) -> Callable[[socket.socket], None]:
-    def talk(connection: socket.socket) -> None:
-        connection.recv(65536)
-        connection.sendall(data)
-
-    return talk
 
 
 @pytest.mark.parametrize(
