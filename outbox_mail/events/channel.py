@@ -62,7 +62,9 @@ class EventMessage(ClaimedMessage):
         return {"url_hash": self.url_hash, "revision": stored.revision, "replaces": replaces}
 
 
-_COLUMNS: Final = tuple(each.name for each in fields(EventMessage) if each.name not in {"stored_id", "url_hash"})
+_COLUMNS: Final = tuple(
+    each.name for each in fields(EventMessage) if each.name not in {"stored_id", "related_ids", "url_hash"}
+)
 _MISSING_RETRY_SECONDS: Final = 1.0
 _DATA_SQL: Final = "SELECT data::text FROM outbox_events WHERE id = %s"
 
@@ -95,6 +97,7 @@ class EventChannel:
         return EventMessage(
             **{name: row[name] for name in _COLUMNS},
             stored_id=StoredRemoteId(*row["stored_id"]) if row["stored_id"] else None,
+            related_ids=row.get("related_ids"),
             url_hash=self.url_hashes.get(row["destination"]),
         )
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from outbox_mail.events import related_entities, remote_ids
 from outbox_mail.outbox.deliver.byte_budget import SMALL_MESSAGE_BYTES
-from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.records import Outbox, RelatedSql
 
 REPLAY_TAG: Final = "replay"
 """The tag on deliveries created by a replay."""
@@ -32,7 +32,6 @@ EVENTS: Final = Outbox(
           FROM outbox_events e WHERE e.id = m.event_id) AS event""",
         _MAY_BE_DUPLICATE,
         remote_ids.CLAIM_SQL,
-        related_entities.CLAIM_SQL,
     ),
     route="destination",
     blocks=True,
@@ -40,7 +39,11 @@ EVENTS: Final = Outbox(
     tracks_calls=True,
     replaced_remote_id_sql=remote_ids.REPLACEMENT_SQL,
     store_remote_ids=remote_ids.STORE_SQL,
-    waits_for_related_sql=related_entities.IS_WAITING_SQL,
+    related=RelatedSql(
+        has_related="m.has_related_entities IS TRUE",
+        is_waiting=related_entities.IS_WAITING_SQL,
+        claimed_expression=related_entities.CLAIM_SQL,
+    ),
     noun="event",
     command_prefix="outbox-mail events",
 )

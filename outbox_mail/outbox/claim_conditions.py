@@ -113,9 +113,9 @@ def build_predecessors_finished_sql(outbox: Outbox) -> str:
         SELECT FROM {outbox.table} e
         WHERE e.ordering_key = m.ordering_key AND e.ordering_seq < m.ordering_seq
           AND e.ordering_key IS NOT NULL AND {build_is_unfinished_sql(outbox, "e")}))"""
-    if outbox.waits_for_related_sql is None:
+    if outbox.related is None:
         return is_first
-    return f"({is_first} AND NOT {outbox.waits_for_related_sql})"
+    return f"({is_first} AND NOT {outbox.related.is_waiting})"
 
 
 def build_first_unfinished_sql(outbox: Outbox, ordering_key: str, columns: str = "e.id") -> str:

@@ -11,6 +11,17 @@ MAX_ERROR_MESSAGE_CHARS: Final = 1000
 MAX_HISTORY_TEXT_CHARS: Final = 500
 
 
+class RelatedSql(NamedTuple):
+    """The SQL for a message, aliased as ``m``, that must follow messages with other ordering keys."""
+
+    has_related: str
+    """The condition that the message names related messages. It reads no other row."""
+    is_waiting: str
+    """The condition that one of them is unfinished."""
+    claimed_expression: str
+    """An additional expression for the claim's RETURNING clause."""
+
+
 @dataclass(frozen=True, slots=True)
 class Outbox:
     """The tables, columns and traits of a channel. The tables are defined in ``columns.py``.
@@ -63,8 +74,8 @@ class Outbox:
     """Whether providers report deliveries, bounces and complaints after they accept a message."""
     redaction_assignment: str | None = None
     """A SQL assignment that clears what another column says about the secrets that are removed from ``content``."""
-    waits_for_related_sql: str | None = None
-    """The SQL condition that the message ``m`` must wait for messages with other ordering keys, if any can."""
+    related: RelatedSql | None = None
+    """The SQL for messages that wait for those of other ordering keys, if the channel has any."""
 
     @property
     def plural_noun(self) -> str:

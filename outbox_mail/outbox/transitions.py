@@ -1,12 +1,13 @@
 """Runs the SQL for the status transitions defined in ``status.py``. No other module changes a message's status.
 
-Each function runs a single statement, which commits immediately unless the caller has opened a transaction.
+Each change is a single statement, which commits immediately unless the caller has opened a transaction.
 Timestamps come from the database's clock. If no row matches, the return value says so and no error is raised.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import cache
 from typing import Any, Final, cast
 from uuid import UUID
@@ -63,14 +64,19 @@ def _build_claimable_sql(outbox: Outbox) -> str:
 
 
 @cache
-def _build_claim_sql(outbox: Outbox, *, wait_for_lock: bool, isolated: bool = False) -> str:
+def _build_claim_sql(outbox: Outbox, *, wait_for_lock: bool, isolated: bool = False, with_related: bool = False) -> str:
     columns = [f'm."{column}"' for column in (*CLAIMED_COLUMNS, outbox.kind, *outbox.claimed)]
+    claimable = _build_claimable_sql(outbox)
+    if outbox.related and with_related:
+        columns.append(outbox.related.claimed_expression)
+    elif outbox.related:
+        claimable = f"{_build_claimable_sql(replace(outbox, related=None))} AND NOT ({outbox.related.has_related})"
     lease = f", lease_seconds = (%(leases)s::jsonb ->> m.{outbox.route})::float8" if outbox.tracks_calls else ""
     return f"""
         UPDATE {outbox.table} m
         SET {_build_set_clause(status.CLAIM)}, claims = m.claims + 1,
             at_most_once = m.{outbox.route or outbox.kind} = ANY (%(at_most_once)s), staging = %(staging)s{lease}
-        WHERE {build_match_ids_sql(outbox, wait_for_lock=wait_for_lock)} AND {_build_claimable_sql(outbox)}
+        WHERE {build_match_ids_sql(outbox, wait_for_lock=wait_for_lock)} AND {claimable}
           {"" if isolated else f"AND NOT {IS_SUSPECT}"}
         RETURNING {", ".join([*columns, *outbox.claimed_expressions])},
           extract(epoch FROM now() - greatest(m.due_at, m.created_at))::float8 AS waited_seconds,
@@ -109,9 +115,12 @@ def claim_messages(
         "leases": Jsonb(lease_seconds_by_provider or {}),
     }
     with connection.cursor(row_factory=dict_row) as cursor:
-        rows = cursor.execute(
-            _build_claim_sql(outbox, wait_for_lock=wait_for_lock, isolated=isolated), parameters
-        ).fetchall()
+        sql = _build_claim_sql(outbox, wait_for_lock=wait_for_lock, isolated=isolated)
+        rows = cursor.execute(sql, parameters).fetchall()
+        # The lookups for related messages slow a statement down even if no row needs them, so they have their own.
+        if outbox.related and len(rows) < len(ids):
+            sql = _build_claim_sql(outbox, wait_for_lock=wait_for_lock, isolated=isolated, with_related=True)
+            rows += cursor.execute(sql, parameters).fetchall()
     return {row["id"]: row for row in rows}
 
 

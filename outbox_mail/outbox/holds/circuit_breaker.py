@@ -210,4 +210,4 @@ def _build_probe_candidates_sql(outbox: Outbox, *, untried: bool) -> str:
             FROM {outbox.table} m
             WHERE m.hold_id IS NOT DISTINCT FROM %(hold_id)s AND m.id = CASE WHEN p.ordering_key IS NULL THEN p.id
                 ELSE ({build_first_unfinished_sql(outbox, "p.ordering_key")}) END
-                AND NOT {outbox.waits_for_related_sql or "false"} LIMIT 1) f"""
+                AND NOT {outbox.related.is_waiting if outbox.related else "false"} LIMIT 1) f"""
