@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping
 from datetime import datetime
 from typing import Any, Final, TypedDict
 from uuid import UUID
@@ -47,7 +47,7 @@ class EmitOptions(TypedDict, total=False):
     occurred_at: datetime | None
     idempotency_key: str | None
     priority: Priority | str
-    after: Sequence[Entity] | None
+    after: Collection[Entity] | None
 
 
 class EventRequest(EmitOptions):
@@ -91,10 +91,16 @@ def _validate_event_entity(field: str, value: object) -> tuple[str, str]:
 
 def _validate_related_entities(value: object) -> list[str]:
     """Return the distinct entities in ``after``, each as ``type:id``."""
-    if not isinstance(value, (list, tuple)) or (value and isinstance(value[0], str)):
+    if not isinstance(value, (list, tuple, set, frozenset)) or any(isinstance(each, str) for each in value):
         raise InvalidRequestError("after", "must be a list of entities", "Pass pairs, as in [('customer', 7)]")
     entities: dict[str, None] = {}
     for index, entity in enumerate(value):
+        if isinstance(entity, (list, tuple)) and None in entity[1:]:
+            raise InvalidRequestError(
+                f"after[{index}][1]",
+                "must not be None",
+                "Leave out an entity that does not exist. If the database assigns the id, call session.flush() first",
+            )
         type_, id_ = _validate_event_entity(f"after[{index}]", entity)
         entities[f"{type_}:{id_}"] = None
         if len(entities) > MAX_RELATED_ENTITIES:

@@ -311,7 +311,8 @@ def _check_unknown_outcomes(status: DestinationStatus) -> Iterator[CheckResult]:
         yield report_problem(
             f"destination {name}",
             f"{events} failed with an unknown outcome",
-            "Look for each event at the destination. Discard it if it arrived, and requeue it if it did not",
+            "Look for each event at the destination. Discard it if it arrived, and requeue it if it did not. "
+            "If it created a document, first store that document's id with outbox-mail events ids set",
             f"{events} may or may not have reached destination {name}",
         ).about(
             Topic.DESTINATION,

@@ -30,8 +30,9 @@ _BY_ENTITY: Final = "r.entity_type = %(entity_type)s AND r.entity_id = %(entity_
 
 _SET_SQL: Final = f"""
     INSERT INTO {_TABLE} AS r (entity_type, entity_id, destination, remote_id, url_hash, seq, revision)
-    SELECT r.entity_type, r.entity_id, %(destination)s, %(remote_id)s, %(url_hash)s, 0, 1
-    FROM outbox_event_entities r WHERE {_BY_ENTITY}
+    SELECT %(entity_type)s::text, %(entity_id)s::text, %(destination)s, %(remote_id)s, %(url_hash)s, 0, 1
+    WHERE EXISTS (SELECT FROM outbox_event_entities r WHERE {_BY_ENTITY})
+        OR EXISTS (SELECT FROM outbox_events e WHERE %(entity_type)s || ':' || %(entity_id)s = ANY (e.related_entities))
     ON CONFLICT (entity_type, entity_id, destination) DO UPDATE SET remote_id = excluded.remote_id,
         url_hash = excluded.url_hash, assigned_at = now(), stale = false, revision = r.revision + 1
     RETURNING r.id"""
@@ -105,7 +106,7 @@ def set_remote_id(
     by: str,
     reason: str,
 ) -> None:
-    """Store an entity's id at a destination. Raise ``NotFoundError`` if the entity has never had an event."""
+    """Store an entity's id at a destination. Raise ``NotFoundError`` if no event has named the entity."""
     if not (0 < len(remote_id) <= MAX_REMOTE_ID_LENGTH and remote_id.isprintable()):
         raise UsageError("remote_id", "is not valid", f"Use 1 to {MAX_REMOTE_ID_LENGTH} printable characters")
     criteria = RemoteIdFilter(entity=entity)

@@ -24,10 +24,13 @@ from outbox_mail.outbox.status import Status
 _FIND_SQL: Final = f"""
     WITH replayed AS MATERIALIZED (
         SELECT e.entity_type, e.entity_id, array_agg(e.seq) AS seqs FROM outbox_events e
-        WHERE e.id = ANY (%(ids)s::uuid[]) GROUP BY 1, 2)
+        WHERE e.id = ANY (%(ids)s::uuid[]) GROUP BY 1, 2),
+    related AS MATERIALIZED (
+        SELECT DISTINCT unnest(e.related_entities) AS entity FROM outbox_events e WHERE e.id = ANY (%(ids)s::uuid[]))
     SELECT r.id, coalesce(coalesce(r.first_seq, 1) = ANY (p.seqs)
         AND coalesce(r.assigned_seq, first_call.seq, r.seq) = ANY (p.seqs || 0::bigint), false)
     FROM outbox_event_remote_ids r LEFT JOIN replayed p USING (entity_type, entity_id)
+    LEFT JOIN related ON related.entity = r.entity_type || ':' || r.entity_id
     CROSS JOIN LATERAL (
         SELECT min(e.seq) AS seq, min(d.sent_at) AS sent_at FROM outbox_events e CROSS JOIN LATERAL (
             SELECT sent_at, destination, provider_message_id FROM {EVENTS.table} WHERE event_id = e.id
@@ -40,9 +43,10 @@ _FIND_SQL: Final = f"""
             AND e.created_at < coalesce({build_timestamp_sql("until")}, 'infinity')) AS matches
         FROM outbox_events e WHERE e.entity_type = r.entity_type AND e.entity_id = r.entity_id) entity
     WHERE r.destination = %(destination)s AND (p.seqs IS NOT NULL OR r.assigned_at >= {build_timestamp_sql("since")})
-        AND (entity.matches
-            OR NOT entity.is_stored AND %(event_type)s = '%%' AND {build_timestamp_sql("until")} IS NULL)
-        AND (%(type)s::text IS NULL OR (r.entity_type, r.entity_id) = (%(type)s, %(id)s))
+        AND (related.entity IS NOT NULL OR (
+            (entity.matches
+                OR NOT entity.is_stored AND %(event_type)s = '%%' AND {build_timestamp_sql("until")} IS NULL)
+            AND (%(type)s::text IS NULL OR (r.entity_type, r.entity_id) = (%(type)s, %(id)s))))
         AND (coalesce(r.first_seq, first_call.seq, 1) = ANY (p.seqs)
             OR least(r.assigned_at, first_call.sent_at, CASE WHEN NOT entity.is_stored AND r.revision = 0 THEN (
                 SELECT min(sent_at) FROM {EVENTS.table}
@@ -68,8 +72,8 @@ def find_stale_ids(
 ) -> dict[UUID, bool]:
     """Return the rows of the ids that were assigned since ``criteria.since``, or that one of ``events`` first returned.
 
-    Entities that the rest of the filter excludes are left out. Each row's id maps to whether replaying ``events`` can
-    renew the remote id.
+    Entities that the rest of the filter excludes are left out, unless they are related entities of ``events``. Each
+    row's id maps to whether replaying ``events`` can renew the remote id.
     """
     entity_type, entity_id = criteria.entity or (None, None)
     parameters = {

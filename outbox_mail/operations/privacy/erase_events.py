@@ -287,11 +287,15 @@ def _erase_addresses_in_keys(connection: Connection[Any], condition: str, parame
 
 
 def _rename_erased_entity(connection: Connection[Any], parameters: Mapping[str, str]) -> None:
-    """Give an entity a random id, unless one of its events still has data."""
+    """Give an entity a random id, unless one of its events still has data or an undelivered event names it."""
+    names = {"old": f"{parameters['type']}:{parameters['id']}", "new": f"{parameters['type']}:{parameters['new_id']}"}
     entity = _BY_ENTITY.format("e")
     # A producer holds this lock while it emits, so the next statement sees all of the entity's events.
     connection.execute(f"SELECT FROM outbox_event_entities e WHERE {entity} FOR UPDATE", parameters)
     if connection.execute(f"SELECT FROM outbox_events e WHERE {entity} AND e.data IS NOT NULL", parameters).rowcount:
+        return
+    dependents = f"SELECT FROM ({_UNDELIVERED_DEPENDENTS_SQL}) d WHERE %(old)s = ANY (d.related_entities) LIMIT 1"
+    if connection.execute(dependents, names).rowcount:
         return
     for table in (EVENTS.table, EVENTS.archive):
         connection.execute(
@@ -302,7 +306,7 @@ def _rename_erased_entity(connection: Connection[Any], parameters: Mapping[str, 
     connection.execute(
         """UPDATE outbox_events SET related_entities = array_replace(related_entities, %(old)s, %(new)s)
             WHERE %(old)s = ANY (related_entities)""",
-        {"old": f"{parameters['type']}:{parameters['id']}", "new": f"{parameters['type']}:{parameters['new_id']}"},
+        names,
     )
     for table in ("outbox_events", "outbox_event_entities"):
         connection.execute(f"UPDATE {table} e SET entity_id = %(new_id)s WHERE {entity}", parameters)

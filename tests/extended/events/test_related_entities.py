@@ -216,6 +216,28 @@ def test_replayed_order_waits_again_and_gets_the_renewed_id(worker: Worker) -> N
     assert worker.deliver(order).related_remote_ids == {("customer", "7"): "C-9"}
 
 
+def test_replay_of_only_the_orders_doubts_the_recent_id_of_their_customer(worker: Worker) -> None:
+    customer, _ = place_first_order(worker)
+    order = emit(worker.connection, "order.placed", {}, entity=("order", 2), after={CUSTOMER})
+    worker.emit()
+    worker.deliver(customer, "C-7")
+    worker.deliver(order, "SO-2")
+
+    worker.replay("--since", "1h", "--type", "order.*")
+
+    assert worker.deliver(order) is None
+    assert worker.fetch(order)["error_code"] == "remote_id_stale"
+
+
+def test_id_can_be_set_for_a_customer_who_is_known_only_as_a_related_entity(worker: Worker) -> None:
+    order = emit_after(worker, ("order", 1), CUSTOMER)
+
+    assert worker.run("ids", "set", "erp", "customer:8", "C-8", "--reason", "typo").code != 0
+    assert worker.run("ids", "set", "erp", "customer:7", "C-7", "--reason", "older customer").code == 0
+
+    assert worker.deliver(order).related_remote_ids == {("customer", "7"): "C-7"}
+
+
 def test_id_from_another_url_is_not_passed_on_until_it_is_confirmed(start_worker: Callable[..., Worker]) -> None:
     old = start_worker()
     customer, order = place_first_order(old)
@@ -258,14 +280,16 @@ def test_malformed_entity_from_plain_sql_fails_only_its_event(worker: Worker, en
     assert "must have the form type:id" in worker.fetch(order)["error_message"]
 
 
-def test_erasure_keeps_the_remote_id_until_the_order_is_delivered(worker: Worker) -> None:
-    customer, order = place_first_order(worker)
-    worker.deliver(customer, "C-7")
+@pytest.mark.parametrize("id_", ["7", "ada@example.com"])
+def test_erasure_keeps_the_remote_id_until_the_order_is_delivered(worker: Worker, id_: str) -> None:
+    worker.deliver(emit_after(worker, ("customer", id_)), "C-7")
+    order = emit_after(worker, ("order", 1), ("customer", id_))
 
-    assert worker.run("forget", "customer:7", "--yes").code != 0
-    assert worker.deliver(order).related_remote_ids == {("customer", "7"): "C-7"}
+    assert worker.run("forget", f"customer:{id_}", "--yes").code != 0
+    assert worker.deliver(order).related_remote_ids == {("customer", id_): "C-7"}
 
-    assert worker.run("forget", "customer:7", "--yes").code == 0
+    assert worker.run("forget", f"customer:{id_}", "--yes").code == 0
+    assert "ada@" not in str(read_related_entities(worker.connection))
     assert worker.connection.execute("SELECT FROM outbox_event_remote_ids").rowcount == 0
 
 

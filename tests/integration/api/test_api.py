@@ -316,7 +316,7 @@ def test_events_are_emitted(api: ApiClient, api_connection: Connection) -> None:
     assert version == 2
     assert data == {"order": 7}
     assert len(found) == 3
-    assert api("POST", "/events", event | {"data": {"a": "x" * 70_000}}).json["field"] == "data"
+    assert api("POST", "/events", event | {"data": {"a": "x" * 1_000_000}}).json["field"] == "data"
 
 
 def test_attachments_are_stored(api: ApiClient, api_connection: Connection, folder: Path) -> None:
