@@ -247,3 +247,20 @@ def test_order_gets_its_customers_id(deployment: Deployment, project: Path, conn
 
     assert [request.path for request in server.seen] == ["/customers", "/orders"]
     assert server.seen[1].json() == {"customer": "C-9"}
+
+
+def test_order_looks_up_a_customer_who_predates_the_connection() -> None:
+    section = read_section("call-an-api", "Send a customer before their order")
+    _, function = re.findall(r"```python\n(.*?)```", section, re.DOTALL)
+    recipe: dict[str, Any] = {}
+    exec(function, recipe)
+    event = {"type": "order.placed", "entity": ("order", 42), "data": {"customer": 7}}
+
+    responses = [httpx.Response(200, json=[{"id": "C-1"}]), httpx.Response(201, json={"id": "SO-1"})]
+    found = run_api_function(recipe["send"], **event, responses=responses)
+    missing = run_api_function(recipe["send"], **event, responses=[httpx.Response(200, json=[])])
+
+    assert found.outcome == "sent"
+    assert found.requests[0].url.params["reference"] == "7"
+    assert json.loads(found.requests[1].content) == {"customer": "C-1"}
+    assert missing.outcome == "failed"

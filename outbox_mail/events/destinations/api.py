@@ -28,6 +28,7 @@ from outbox_mail.events.destinations.api_errors import (
     copy_error,
     describe_error,
     follows_lost_response,
+    is_raised_by_client,
 )
 from outbox_mail.events.destinations.api_event import ApiEvent
 from outbox_mail.events.destinations.api_functions import UserFunction, call_function, load_function
@@ -150,7 +151,7 @@ class ApiDestination:
             may_have_written = not explained or failure.error_class is ErrorClass.UNKNOWN
         else:
             raised_unknown = isinstance(error, ProviderError) and error.error_class is ErrorClass.UNKNOWN
-            may_have_written = transport.write_count > 0 or raised_unknown
+            may_have_written = transport.write_count > 0 or raised_unknown or follows_lost_response(error)
         if may_have_written and event.at_most_once:
             if transport and failure.error_class is not ErrorClass.UNKNOWN:
                 failure.add_note(_POSSIBLE_WRITE_NOTE)
@@ -195,9 +196,10 @@ def _may_still_be_running(error: BaseException, failure: ProviderError, transpor
     """Return whether the API may still be processing a write of the call that raised ``error``."""
     if follows_lost_response(error) or (isinstance(error, ProviderError) and error.error_class is ErrorClass.UNKNOWN):
         return True
-    if transport is not None:
+    if transport is not None and (transport.has_attempted_write or is_raised_by_client(error)):
         return transport.has_unanswered_write
-    # An SDK's requests cannot be observed, so any exception that the function does not explain may be a timeout.
+    # The function may write through an SDK, even if it has a client. An SDK's requests cannot be observed, so any
+    # exception that the function does not explain may be a timeout.
     is_explained = isinstance(
         error, ProviderError | EventRefusedError | RetryLater | PostponeEvent | SessionExpiredError
     )

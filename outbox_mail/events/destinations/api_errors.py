@@ -45,6 +45,8 @@ _LOST_RESPONSE_ERRORS: Final = frozenset(
     {"ConnectionResetError", "IncompleteRead", "ReadError", "ReadTimeout", "ReadTimeoutError", "RemoteProtocolError"}
 )
 """The exception classes with which http.client, urllib3, requests, botocore and httpx report a lost response."""
+_CONNECT_ERRORS: Final = frozenset({"ConnectError", "ConnectTimeout", "ConnectTimeoutError"})
+"""The exception classes with which the same libraries report that a request was never sent."""
 
 
 def classify_exception(name: str, error: BaseException, redact: Redactor) -> ProviderError:
@@ -90,18 +92,32 @@ def classify_login_exception(name: str, error: BaseException, redact: Redactor) 
 def follows_lost_response(error: BaseException) -> bool:
     """Return whether the exception's chain shows that an HTTP library sent a request and got no complete response.
 
-    The destination's own client is ignored, because its transport knows whether the request was a write.
+    The destination's own client is ignored, because its transport knows whether the request was a write. A
+    ``TimeoutError`` counts, unless the exception that wraps it says what timed out, such as the connection attempt.
     """
     seen: set[int] = set()
+    is_timeout_explained = False
     link: BaseException | None = error
     while link is not None and id(link) not in seen:
         if isinstance(link, httpx.TransportError) and isinstance(link.__cause__, ProviderError):
             return False
-        if any(kind.__name__ in _LOST_RESPONSE_ERRORS for kind in type(link).__mro__):
+        class_names = {kind.__name__ for kind in type(link).__mro__}
+        if class_names & _LOST_RESPONSE_ERRORS:
+            return True
+        if class_names & _CONNECT_ERRORS or isinstance(link, ProviderError):
+            is_timeout_explained = True
+        if isinstance(link, TimeoutError) and not is_timeout_explained:
             return True
         seen.add(id(link))
         link = link.__cause__ or link.__context__
     return False
+
+
+def is_raised_by_client(error: BaseException) -> bool:
+    """Return whether the destination's own client raised the exception for a status or a network failure."""
+    if isinstance(error, httpx.HTTPStatusError):
+        return RAW_RESPONSE in error.response.extensions
+    return isinstance(error, httpx.TransportError) and isinstance(error.__cause__, ProviderError)
 
 
 def describe_error(error: ProviderError) -> str:

@@ -26,8 +26,6 @@ ALLOW_INCOMPLETE: Final = "outbox_mail.allow_incomplete"
 """The key in ``httpx.Request.extensions`` with which a caller that needs only the status accepts a truncated body."""
 
 _READ_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
-_SLOW_RESPONSE_SECONDS: Final = 5.0
-"""A 503 that takes longer is probably a timeout, which some gateways, such as Varnish, report with that status."""
 _HEADER_VALUE: Final = re.compile(r"(?![ \t])[^\x00-\x08\x0a-\x1f\x7f]*(?<![ \t])")
 _HEADER_NAME: Final = re.compile(rb"\n([^:\s]+):")
 _STATUS_LINE: Final = re.compile(rb"(\S+) +\d+ ?([^\r\n]*)")
@@ -45,6 +43,8 @@ class ApiTransport(httpx.BaseTransport):
         self._origin = _get_origin(httpx.URL(config.url))
         self.write_count = 0
         """The number of write requests that may have taken effect."""
+        self.has_attempted_write = False
+        """Whether the client was used for a write, whatever its outcome."""
         self.has_unanswered_write = False
         """Whether the API may still be processing a write, because its own response never arrived in full."""
         self.last_response: HttpResponse | None = None
@@ -93,9 +93,9 @@ class ApiTransport(httpx.BaseTransport):
         if (timeout_seconds := request.extensions.get("timeout", {}).get("read")) is not None:
             deadline = replace(deadline, at=min(deadline.at, time.monotonic() + timeout_seconds))
         is_write = is_write_request(request)
+        self.has_attempted_write |= is_write
         # Count the write first, so that it stays counted after an unexpected exception.
         self.write_count += is_write
-        started_at = time.monotonic()
         try:
             response = self._perform_request(request, headers, deadline)
         except ProviderError as error:
@@ -107,7 +107,7 @@ class ApiTransport(httpx.BaseTransport):
             raise (httpx.ReadTimeout if was_sent else httpx.ConnectTimeout)(str(error)) from error
         if httpx.codes.is_client_error(response.status) or response.status == httpx.codes.SERVICE_UNAVAILABLE:
             self.write_count -= is_write
-        if is_write and _is_gateway_failure(response.status, time.monotonic() - started_at):
+        if is_write and _is_gateway_failure(response):
             self.has_unanswered_write = True
         return response
 
@@ -126,10 +126,11 @@ def is_write_request(request: httpx.Request) -> bool:
     return request.method not in _READ_METHODS and not request.extensions.get("read_only")
 
 
-def _is_gateway_failure(status: int, duration_seconds: float) -> bool:
-    if status == httpx.codes.SERVICE_UNAVAILABLE:
-        return duration_seconds >= _SLOW_RESPONSE_SECONDS
-    return GATEWAY_FAILURE.matches(status)
+def _is_gateway_failure(response: HttpResponse) -> bool:
+    """Return whether a gateway may have stopped waiting for the API. Some report that with 408 or 503."""
+    if response.status == httpx.codes.SERVICE_UNAVAILABLE:
+        return "retry-after" not in response.headers
+    return response.status == httpx.codes.REQUEST_TIMEOUT or GATEWAY_FAILURE.matches(response.status)
 
 
 def _get_origin(url: httpx.URL) -> tuple[str, str, int | None]:

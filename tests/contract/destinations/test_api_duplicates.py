@@ -7,7 +7,6 @@ import pytest
 
 from outbox_mail.errors import ErrorClass
 from outbox_mail.events import PostponeEvent, RetryLater, SessionExpiredError
-from outbox_mail.events.destinations import api_transport
 from outbox_mail.testing.api_functions import run_api_function
 from outbox_mail.testing.apis.server import Fault
 from tests.support.api_destinations import build, catch_failure, server
@@ -88,8 +87,10 @@ def test_login_does_not_repeat_a_write_that_was_redirected(at_most_once: bool, o
 @pytest.mark.parametrize(
     ("answer", "is_unanswered"),
     [
-        *((httpx.Response(status), True) for status in (502, 504, 524)),
-        *((httpx.Response(status), False) for status in (409, 429, 500, 503, 521)),
+        *((httpx.Response(status), True) for status in (408, 502, 503, 504, 524)),
+        *((httpx.Response(status), False) for status in (409, 429, 500, 521)),
+        (httpx.Response(503, headers={"Retry-After": "0"}), False),
+        (httpx.Response(408, headers={"Retry-After": "1"}), True),
         (httpx.ReadTimeout("lost"), True),
         (httpx.ConnectError("refused"), False),
     ],
@@ -113,12 +114,6 @@ def test_write_that_is_cut_off_may_still_be_running(fault: Fault, build, server)
     assert catch_failure(build(send)).may_still_be_running
 
 
-def test_slow_503_is_treated_as_a_gateway_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(api_transport, "_SLOW_RESPONSE_SECONDS", 0.0)
-    result = run_api_function(lambda _, client: client.post("orders"), **ORDER, responses=[httpx.Response(503)])
-    assert result.error.may_still_be_running
-
-
 def test_login_does_not_repeat_an_unanswered_write() -> None:
     def send(event, client):
         client.post("orders", extensions={"accept_statuses": [504]})
@@ -130,13 +125,38 @@ def test_login_does_not_repeat_an_unanswered_write() -> None:
 
 
 @pytest.mark.parametrize(
-    ("raised", "expected"), [(TimeoutError(), True), (RetryLater(1), False), (PostponeEvent(1), False)], ids=repr
+    ("raised", "expected"),
+    [(TimeoutError(), True), (RuntimeError("504"), True), (RetryLater(1), False), (PostponeEvent(1), False)],
+    ids=repr,
 )
-def test_unexplained_sdk_error_may_still_be_running(raised: Exception, expected: bool, build) -> None:
+@pytest.mark.parametrize("keys", [{}, {"url": None, "allow": None}], ids=["url", "no url"])
+def test_unexplained_sdk_error_may_still_be_running(raised: Exception, expected: bool, keys, build) -> None:
     def send(event, client):
+        if client:
+            client.get("customers")
         raise raised
 
-    assert catch_failure(build(send, url=None, allow=None)).may_still_be_running is expected
+    assert catch_failure(build(send, **keys)).may_still_be_running is expected
+
+
+@pytest.mark.parametrize("status", [201, 409])
+def test_error_after_an_answered_write_is_not_attributed_to_an_sdk(status: int) -> None:
+    def send(event, client):
+        client.post("orders", extensions={"accept_statuses": [409]})
+        raise KeyError("id")
+
+    assert not run_api_function(send, **ORDER, responses=[httpx.Response(status)]).error.may_still_be_running
+
+
+@each_signal
+@pytest.mark.parametrize("keys", [{}, {"url": None, "allow": None}], ids=["url", "no url"])
+def test_timeout_behind_a_signal_is_a_lost_response(signal, keys, build) -> None:
+    def send(event, client):
+        raise signal() from TimeoutError()
+
+    destination = build(send, **keys)
+    assert catch_failure(destination).may_still_be_running
+    assert catch_failure(destination, at_most_once=True).error_class is ErrorClass.UNKNOWN
 
 
 def test_sdk_that_is_used_beside_the_client_may_still_be_running() -> None:

@@ -83,8 +83,16 @@ def test_event_waits_for_the_deadline_and_delays_no_other(answer, start, server)
 
 
 def test_refused_request_is_retried_sooner(start, server) -> None:
-    server.next(Reply(503))
+    server.next(Reply(503, headers={"Retry-After": "1"}))
     assert start(create)().wait_seconds < DEFAULT_DEADLINE_SECONDS
+
+
+@pytest.mark.parametrize("status", [408, 503])
+def test_retry_after_an_ambiguous_status_waits_and_may_be_a_duplicate(status, start, server, connection) -> None:
+    server.next(Reply(status))
+
+    assert start(create)().wait_seconds >= DEFAULT_DEADLINE_SECONDS
+    assert connection.execute(f"SELECT coalesce(unsent_claims, 0) FROM {EVENTS.table}").fetchall() == [(0,)]
 
 
 @pytest.mark.parametrize("signal", [PostponeEvent, RetryLater])
