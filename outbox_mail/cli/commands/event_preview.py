@@ -43,6 +43,12 @@ def preview(
     data: Annotated[str | None, typer.Option(metavar="JSON", help="The data of a sample event.")] = None,
     version: Annotated[int | None, typer.Option(min=1, help="The schema version of a sample event.")] = None,
     remote_id: Annotated[str | None, typer.Option(help="The remote id to pass instead of the stored one.")] = None,
+    related: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="TYPE:ID=REMOTE_ID", help="The remote id of a related entity, such as customer:7=C-7. Repeatable."
+        ),
+    ] = None,
     may_be_duplicate: Annotated[
         bool, typer.Option("--may-be-duplicate", help="Act as if an earlier attempt may have taken effect.")
     ] = False,
@@ -69,6 +75,7 @@ def preview(
     sample = (type_, entity, data, version)
     if any(value is not None for value in sample) if id_ else not (type_ and entity):
         raise UsageError("event", "exactly one event is required", "Give either an id, or --type and --entity")
+    related_remote_ids = _parse_related_ids(related or [])
     configured = read_destinations(get_destinations_path(), os.environ)
     if destination not in configured.configs:
         hint = suggest_close_match(destination, configured.configs) or "Run outbox-mail events check to list them"
@@ -95,6 +102,7 @@ def preview(
     event = replace(
         event,
         remote_id=remote_id or event.remote_id,
+        related_remote_ids={**event.related_remote_ids, **related_remote_ids},
         may_be_duplicate=may_be_duplicate,
         at_most_once=config.at_most_once,
     )
@@ -109,6 +117,17 @@ def preview(
         _print_preview(result, scripted_count=len(response or ()))
     if result.outcome != "sent":
         raise typer.Exit(1)
+
+
+def _parse_related_ids(values: list[str]) -> dict[tuple[str, str], str]:
+    remote_ids = {}
+    for value in values:
+        entity, _, remote_id = value.partition("=")
+        entity_type, _, entity_id = entity.partition(":")
+        if not (entity_type and entity_id and remote_id):
+            raise UsageError("related", f"{value[:80]!r} is not valid", "Use TYPE:ID=REMOTE_ID, such as customer:7=C-7")
+        remote_ids[entity_type, entity_id] = remote_id
+    return remote_ids
 
 
 def _build_sample_event(

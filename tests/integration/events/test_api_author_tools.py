@@ -22,6 +22,8 @@ def send(event, client):
     print("debugging output")
     if event.may_be_duplicate:
         client.get("orders", params={"ref": event.remote_id, "api_key": "literal-secret"})
+    for (type_, id_), remote_id in event.related_remote_ids.items():
+        client.get(f"{type_}/{id_}/{remote_id}")
     body = {"total": event.data["total"], "parent": event.remote_id, "pin": os.environ["ERP_PASSWORD"]}
     return client.post("orders", json=body).json()["id"]
 """
@@ -72,6 +74,13 @@ def test_preview_shows_masked_requests(preview, server) -> None:
     assert "secret" not in result.out + result.err
 
 
+def test_preview_of_a_sample_event_takes_related_ids(preview, server) -> None:
+    result = preview("erp", *SAMPLE, "--related", "customer:7=C-7", "--related", "product:a:1=UA==")
+
+    assert f"GET {server.url}/api/customer/7/C-7" in result.out.splitlines()
+    assert f"GET {server.url}/api/product/a:1/UA==" in result.out.splitlines()
+
+
 def test_preview_of_a_stored_event_uses_the_stored_remote_id(preview, connection, database_url) -> None:
     emit(connection, "order.placed", {"total": 9}, entity=("order", 42))
     [(event_id,)] = connection.execute("SELECT id::text FROM outbox_events")
@@ -106,6 +115,8 @@ def test_preview_of_a_stored_event_uses_the_stored_remote_id(preview, connection
         (("erp",), 2, "exactly one event"),
         (("erp", *SAMPLE, "--response", "fine"), 2, "not a valid response"),
         (("erp", *SAMPLE, "--data", "{"), 2, "not valid JSON"),
+        (("erp", *SAMPLE, "--related", "customer:7"), 2, "customer:7=C-7"),
+        (("erp", *SAMPLE, "--related", "customer=C-7"), 2, "customer:7=C-7"),
     ],
 )
 def test_preview_rejects_invalid_arguments(arguments, code, message, preview) -> None:
