@@ -7,11 +7,13 @@ ten console users. The CPU time of search indexing is compared with that of send
 
 from __future__ import annotations
 
+import json
 import statistics
 import sys
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final
 
@@ -27,9 +29,12 @@ from outbox_mail.embedded import ports
 from outbox_mail.mail.feedback.model import FeedbackGroup
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.indexer import update_search_index
+from outbox_mail.mail.search.subject_terms import DIGEST_CHARS, SUBJECT_INDEXED_TERM
 from outbox_mail.mail.search.terms import INDEXED_TERMS_SQL
+from outbox_mail.mail.templates import Templates
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.messages.queries import list_messages
+from outbox_mail.operations.messages.subjects import SubjectRenderer
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import ProviderAcceptance
@@ -68,6 +73,13 @@ _COLUMNS: Final = {
     "entity_id": "n::text",
     "idempotency_key": "'receipt-' || n",
 }
+# Rendering five million subjects would take longer than the rest of the benchmark, so SQL writes their index terms.
+_SUBJECT: Final = """CASE WHEN m.template = 'OLD' THEN 'spring sale ends tonight' ELSE (ARRAY[
+    'your order ' || m.entity_id || ' is confirmed', 'your order ' || m.entity_id || ' has shipped',
+    'invoice inv 2026 ' || m.entity_id, 'your weekly news'])[1 + m.entity_id::int % 4] END"""
+_SUBJECT_TERMS: Final = f"""array_to_tsvector('{SUBJECT_INDEXED_TERM}'::text || ARRAY(
+    SELECT '{SUBJECT_INDEXED_TERM}' || left(encode(sha256(convert_to(word, 'UTF8')), 'base64'), {DIGEST_CHARS})
+    FROM string_to_table({_SUBJECT}, ' ') word))"""
 _FAILED: Final = {
     "status": "'FAILED'",
     "claims": "1",
@@ -103,6 +115,14 @@ SEARCHES: Final = {
     "bounces of an address": MessageFilter(feedback=FeedbackGroup.BOUNCED, recipient=ADDRESS),
     "bounces of a rare domain": MessageFilter(feedback=FeedbackGroup.BOUNCED, recipient="@mail4361.example"),
     "bounces of a rare template": MessageFilter(feedback=FeedbackGroup.BOUNCED, kind="RARE"),
+    "a rare subject": MessageFilter(subject="INV-2026-282"),
+    "a common subject": MessageFilter(subject="order"),
+    "a subject of several words": MessageFilter(subject="Re: Your order 281 has shipped"),
+    "a subject of long ago": MessageFilter(subject="Spring sale"),
+    "an unknown subject": MessageFilter(subject="nothing"),
+    "common words that share no subject": MessageFilter(subject="your invoice"),
+    "a common subject of an address": MessageFilter(subject="order", recipient=ADDRESS),
+    "a rare subject, SENT": MessageFilter(subject="INV-2026-282", status=Status.SENT),
 }
 TERMS: Final = {
     "an address": ADDRESS,
@@ -111,6 +131,9 @@ TERMS: Final = {
     "a provider id": "SINK281",
     "an idempotency key": "receipt-281",
     "an entity": "order:281",
+    "an invoice number": "INV-2026-282",
+    "a quoted subject": "Re: Your order 281 has shipped",
+    "a common word": "order",
     "an unknown term": "nothing",
 }
 """The terms to type into the console's search box."""
@@ -146,13 +169,16 @@ def _make_searchable(url: str, half: str) -> None:
     with psycopg.connect(url) as connection:
         connection.execute(
             f"""INSERT INTO email_search (message_id, created_at, sent_at, words)
-                SELECT m.id, m.created_at, m.sent_at, {INDEXED_TERMS_SQL} FROM email_messages m
+                SELECT m.id, m.created_at, m.sent_at, {INDEXED_TERMS_SQL} || {_SUBJECT_TERMS}
+                FROM email_messages m
                 WHERE m.created_at {half} now() - interval '30 days' ON CONFLICT DO NOTHING""".encode()
         )
 
 
 def time_slowest_search(connection: Connection) -> float:
     """Return the wall time of the slowest filtered list, in seconds."""
+    if not list_messages(connection, SEARCHES["a rare subject"]).messages:
+        raise RuntimeError("The seeded subject terms differ from those that a search looks for")
     return max(_time_search(name, partial(list_messages, connection, wanted)) for name, wanted in SEARCHES.items())
 
 
@@ -220,12 +246,19 @@ def measure_sending_ms(testbed: Testbed) -> float:
 
 
 def measure_indexing_ms(testbed: Testbed) -> float:
-    """Return the CPU time that PostgreSQL and the indexer need to index one new email."""
-    keys = {"idempotency_key": "'new-receipt-' || n"}
+    """Return the CPU time that PostgreSQL and the indexer need to index one sample email, with its subject."""
+    parameters = json.dumps(service.PARAMETERS).replace("%", "%%")
+    sample = {
+        "idempotency_key": "'new-receipt-' || n",
+        "template": f"'{service.TEMPLATE}'",
+        "parameters": f"$json${parameters}$json$::jsonb || jsonb_build_object('order_number', 'B-' || n)",
+    }
+    templates = Templates([service.MAIL])
     with psycopg.connect(testbed.postgres.url, autocommit=True) as connection:
-        seed_data.add(connection, seed_data.Rows(_NEW, "now()", seed_data.SENT | _COLUMNS | keys))
+        seed_data.add(connection, seed_data.Rows(_NEW, "now()", seed_data.SENT | _COLUMNS | sample))
+        subjects = SubjectRenderer(lambda: nullcontext(connection), lambda: templates)
         before = cpu_seconds([testbed.postgres.pid]) + time.process_time()
-        update_search_index(connection, wait=lambda _: False)
+        update_search_index(connection, wait=lambda _: False, render_subjects=subjects.render_for_index)
         return 1000 * (cpu_seconds([testbed.postgres.pid]) + time.process_time() - before) / _NEW
 
 

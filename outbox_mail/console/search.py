@@ -52,6 +52,8 @@ def _submit_search(request: PageRequest) -> Response:
 def _build_path(request: PageRequest, match: SearchMatch) -> str:
     if match.kind == "recipient":
         return f"/messages?{urlencode(encode_search(request, {'to': match.label}))}"
+    if match.kind == "subject":
+        return f"/messages?{urlencode(encode_search(request, {'subject': match.label}))}"
     return f"{_PATHS[match.kind]}/{match.id}"
 
 

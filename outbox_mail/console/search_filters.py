@@ -24,12 +24,12 @@ PERIODS: Final = {
     "7d": ("the last 7 days", timedelta(days=7)),
     "30d": ("the last 30 days", timedelta(days=30)),
 }
-FIELDS: Final = ("to", "template", "status", "error_code", "provider", "tag", "entity", "since", "feedback")
+FIELDS: Final = ("to", "subject", "template", "status", "error_code", "provider", "tag", "entity", "since", "feedback")
 """The fields of the email list."""
 _EVENT_FIELDS: Final = ("destination", "type", "status", "error_code", "entity")
 NO_PROVIDER: Final = "(none)"
 """A special value for the provider filter. It selects messages that were never passed to a provider."""
-_PERSONAL: Final = frozenset({"to", "entity", "tag"})
+_PERSONAL: Final = frozenset({"to", "subject", "entity", "tag"})
 """The search fields that may identify a person, and therefore never appear in a URL."""
 _OVERRIDABLE: Final = ("status", "error_code", "since", "feedback")
 """The fields of a saved search that the query string can replace or, with an empty value, remove."""
@@ -100,6 +100,7 @@ def build_filter(fields: Mapping[str, str], outbox: Outbox = MAIL) -> MessageFil
         status=Status(status) if status else None,
         kind=fields.get(outbox.kind),
         tag=fields.get("tag"),
+        subject=fields.get("subject"),
         recipient=split_addresses(fields.get("to", "")) or None,
         provider=None if lacks_provider else provider,
         has_provider=False if lacks_provider else None,

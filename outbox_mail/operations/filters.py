@@ -14,6 +14,7 @@ from outbox_mail.mail.addresses import MailboxError, parse_mailbox
 from outbox_mail.mail.feedback.conditions import build_latest_report_sql
 from outbox_mail.mail.feedback.model import FeedbackGroup
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.mail.search.subject_terms import build_subject_tsquery
 from outbox_mail.mail.search.terms import ADDRESS_SQL, is_full_address, list_address_variants
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
@@ -74,6 +75,8 @@ class MessageFilter:
     """Select only emails that missed a recipient or drew a complaint, and are not FAILED."""
     feedback_since: Moment | None = None
     """With ``feedback``, select only emails for which it was reported at or after this time."""
+    subject: str | None = field(default=None, kw_only=True)
+    """Select emails whose subject has all of these words. Only subjects that are in the search index can match."""
 
     def __post_init__(self) -> None:
         text_fields = {
@@ -89,6 +92,8 @@ class MessageFilter:
                 validate_text(name, value)
         for address in self.recipients:
             validate_text("recipient", address)
+        if self.subject is not None:
+            self._validate_subject(self.subject)
         if len(self.recipients) > MAX_ADDRESSES:
             raise UsageError(
                 "to", f"too many addresses ({len(self.recipients):,})", f"Pass at most {MAX_ADDRESSES:,} at a time"
@@ -99,6 +104,15 @@ class MessageFilter:
             raise UsageError("feedback", "applies only to emails that are not FAILED", "Remove one of the filters")
         if self.feedback_since is not None and not self.feedback:
             raise UsageError("feedback_since", "requires a feedback filter", "Pass feedback as well")
+
+    def _validate_subject(self, subject: str) -> None:
+        validate_text("subject", subject)
+        if self.outbox is not MAIL:
+            raise UsageError("subject", "applies only to emails", "Remove the filter")
+        if not build_subject_tsquery(subject):
+            raise UsageError(
+                "subject", "must contain a letter or digit", "Use words of the subject, such as order 1042"
+            )
 
     @property
     def recipients(self) -> tuple[str, ...]:
@@ -171,6 +185,11 @@ class MessageFilter:
             yield "%(tag)s = ANY (m.tags)", {"tag": self.tag}
         if self.recipients:
             yield from self._build_recipient_conditions()
+        if self.subject is not None:
+            yield (
+                "(SELECT s.words FROM email_search s WHERE s.message_id = m.id) @@ %(subject)s::tsquery",
+                {"subject": build_subject_tsquery(self.subject)},
+            )
         if self.entity is not None:
             yield (
                 "m.entity_type = %(entity_type)s AND m.entity_id = %(entity_id)s",

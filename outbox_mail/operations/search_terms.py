@@ -8,6 +8,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, overload
 
 from outbox_mail.errors import UsageError
+from outbox_mail.mail.search.subject_terms import build_subject_tsquery
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -46,6 +47,13 @@ def parse_entity(raw: str | None) -> tuple[str, str] | None:
     if len(parts) < 2 or not all(parts):
         raise UsageError("entity", f"{raw[:40]!r} is not a valid entity", "Use TYPE:ID, such as order:42")
     return parts[0], parts[1]
+
+
+def may_be_subject(term: str) -> bool:
+    """Return whether a search term may quote a subject: it has words, and is not only addresses or domains."""
+    if all("@" in part for part in term.split()):
+        return False
+    return bool(build_subject_tsquery(term))
 
 
 def find_entities(cursor: Cursor[dict[str, Any]], term: str, tables: Sequence[str]) -> dict[tuple[str, str], UUID]:

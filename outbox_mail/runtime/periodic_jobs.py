@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from typing import Any, Final
 from uuid import UUID
 
@@ -35,6 +36,7 @@ from outbox_mail.mail.template_usage import retention_needs_templates
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.database_source import DatabaseSource
 from outbox_mail.mail.templates.sources import EMPTY_SOURCE, open_template_sources
+from outbox_mail.operations.messages.subjects import SubjectRenderer
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.process_registry import PRUNE_AFTER_SECONDS, is_recovering_from_outage, list_provider_names
 from outbox_mail.outbox.reaper import process_expired_messages, run_reaper
@@ -256,4 +258,12 @@ class PeriodicJobs:
     @_periodic_job("fill_search")
     def fill_search(self, connection: Connection[Any]) -> JobCounts:
         """Add new emails to the search index."""
-        return {"new_emails_indexed": update_search_index(connection, wait=self.wait)}
+        subjects = SubjectRenderer(
+            lambda: nullcontext(connection), cache(self._open_templates_for_rendering), self.settings.template_hook
+        )
+        added = update_search_index(connection, wait=self.wait, render_subjects=subjects.render_for_index)
+        return {"new_emails_indexed": added}
+
+    def _open_templates_for_rendering(self) -> Templates:
+        sources = open_template_sources(self.settings.templates, DatabaseSource(self.database.connection))
+        return Templates(sources, default_locale=self.settings.default_locale, hook=self.settings.template_hook)

@@ -1,4 +1,5 @@
-"""Search millions of emails by address, partial address, domain or template.
+"""Search millions of emails by address, partial address, domain, template or subject.
 
-``terms.py`` defines a message's search terms, and ``indexer.py`` stores them in ``email_search``.
+``terms.py`` and ``subject_terms.py`` define a message's search terms, and ``indexer.py`` stores them in
+``email_search``.
 """

@@ -15,6 +15,7 @@ from typing import Final
 from outbox_mail.constants import MAX_RECIPIENTS
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.mail.search.subject_terms import build_subject_tsquery
 
 UNINDEXED_SEARCH_LIMIT: Final = 20_000
 """The number of recent emails that a search can find before they are indexed."""
@@ -64,7 +65,11 @@ PROVIDER_ID_TSQUERY_SQL: Final = f"quote_literal(' ' || {_DIGEST_SQL})::tsquery"
 # The leading space sets the term apart from addresses and words, which never start with one.
 INDEXED_TERMS_SQL: Final = f"""{TERMS_SQL} || array_to_tsvector(array_remove(
     ARRAY[' ' || coalesce({_DIGEST_SQL}, CASE WHEN m.sent_at IS NOT NULL THEN '' END)], NULL))"""
-"""SQL that computes the index entry of the message row ``m``. A sent email always has a provider id term."""
+"""SQL that computes the index entry of the message row ``m``. A sent email always has a provider id term.
+
+The subject is left out, because only Python can render it. If erasure replaces an entry with this value, the next full
+scan adds the subject that the email then has.
+"""
 
 ANY_PROVIDER_ID_QUERY: Final = "' ':*"
 """A ``tsquery`` that matches the index entries that have a provider id term."""
@@ -90,12 +95,14 @@ def is_full_address(recipient: str) -> bool:
     return _PART.fullmatch(text) is None and _DOMAIN.fullmatch(text) is None
 
 
-def build_tsquery(recipients: Sequence[str], template: str | None = None) -> str:
-    """Build a ``tsquery`` for the ``words`` column that matches the template and any of the recipients."""
+def build_tsquery(recipients: Sequence[str], template: str | None = None, subject: str | None = None) -> str:
+    """Build a ``tsquery`` for the ``words`` column that matches the template, the subject and any of the recipients."""
     names = MAIL.list_covered_kinds(template) if template is not None else []
     clauses = [_join_terms_with_or([f"/{name}" for name in names])] if names else []
     if recipients:
         clauses.append(f"({' | '.join(map(_build_recipient_query, recipients))})")
+    if subject is not None:
+        clauses.append(build_subject_tsquery(subject))
     return " & ".join(clauses)
 
 

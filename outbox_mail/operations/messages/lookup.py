@@ -1,4 +1,4 @@
-"""Find the emails, events, entities and recipients that one search term identifies."""
+"""Find the emails, events, entities, recipients and subjects that one search term identifies."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from outbox_mail.mail.search.terms import (
 from outbox_mail.operations.filters import MessageFilter, split_addresses, validate_text
 from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS, list_messages
 from outbox_mail.operations.row_loading import open_dict_cursor
-from outbox_mail.operations.search_terms import find_entities
+from outbox_mail.operations.search_terms import find_entities, may_be_subject
 from outbox_mail.outbox.db.timeouts import (
     INDEX_SCAN_SETTINGS,
     begin_read_only_transaction,
@@ -34,18 +34,18 @@ MAX_MATCHES: Final = 50
 """The maximum number of emails that are returned for one provider message id."""
 _MESSAGE_ID_HEADER: Final = re.compile(r"<?([0-9a-fA-F-]{36})@[^<>\s]+>?")
 
-MatchKind = Literal["email", "event", "entity", "recipient"]
+MatchKind = Literal["email", "event", "entity", "recipient", "subject"]
 
 
 @dataclass(frozen=True, slots=True)
 class SearchMatch:
-    """An email, event, entity or recipient that matches a search term."""
+    """An email, event, entity, recipient or subject that matches a search term."""
 
     kind: MatchKind
     matched_by: str
     """The field that matched, such as "idempotency key"."""
     label: str
-    """The template name, event type, entity or recipient."""
+    """The template name, event type or entity, or the search term for a recipient or subject."""
     id: UUID | None = None
     """The id of the email, event or delivery. For an entity, it is the id of one of its emails or events."""
 
@@ -76,8 +76,8 @@ def find_matches(connection: Connection[Any], term: str) -> list[SearchMatch]:
     """Return everything that a search term identifies, with each email or event listed once.
 
     The term can be a message, event or delivery id, a provider's message id, an idempotency key, an entity such as
-    ``order:42`` or ``#42``, or all or part of a recipient. If a term with an ``@`` identifies nothing else, it is
-    returned as a recipient without checking for emails, because the caller lists them next.
+    ``order:42`` or ``#42``, all or part of a recipient, or words of a subject. If a term with an ``@`` identifies
+    nothing else, it is returned as a recipient without checking for emails, because the caller lists them next.
 
     Raises ``UsageError`` if the term is empty or invalid, and ``OutboxMailError`` if the search times out.
     """
@@ -89,6 +89,8 @@ def find_matches(connection: Connection[Any], term: str) -> list[SearchMatch]:
             for match in find(connection, term):
                 matches.setdefault((match.kind, match.id), match)
     found = list(matches.values())
+    if may_be_subject(term) and list_messages(connection, MessageFilter(subject=term), limit=1).messages:
+        found.append(SearchMatch("subject", "words of the subject", term))
     if ("@" in term and not found) or _is_known_recipient(connection, term):
         found.append(SearchMatch("recipient", "address or name", term))
     return found

@@ -14,6 +14,7 @@ from uuid import UUID
 from outbox_mail.errors import RefusedError
 from outbox_mail.mail.feedback.model import FeedbackGroup
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.mail.search.subject_terms import HAS_SUBJECT_SQL
 from outbox_mail.mail.search.terms import (
     LATE_SECONDS,
     TERMS_SQL,
@@ -52,6 +53,12 @@ _INDEX_COMPLETE_SQL: Final = f"""
     SELECT coalesce(bool_and(p.complete_at IS NOT NULL AND p.newest_until >= n.created_at), true) AS complete
     FROM (SELECT created_at FROM {MAIL.table} ORDER BY created_at DESC, id DESC LIMIT 1 OFFSET %s) n
         LEFT JOIN email_search_progress p ON true"""
+# The full scan adds subjects in order of id, so the entries just ahead of it show whether it has work left.
+_SUBJECTS_MISSING_SQL: Final = f"""
+    SELECT FROM (
+        SELECT id FROM {MAIL.table}
+        WHERE id > coalesce((SELECT passed_id FROM email_search_progress), '{UUID(int=0)}') ORDER BY id LIMIT 100) m
+    WHERE (SELECT NOT {HAS_SUBJECT_SQL} FROM email_search s WHERE s.message_id = m.id) LIMIT 1"""
 
 
 def choose_sort_order(criteria: MessageFilter) -> SortOrder:
@@ -87,12 +94,28 @@ def find_rows(
 
     Raises ``RefusedError`` for a feedback filter if the database role cannot read feedback.
     """
+    found = _run_search(cursor, criteria, position, limit, may_stop_early=may_stop_early)
+    if criteria.subject is not None and cursor.execute(_SUBJECTS_MISSING_SQL).fetchall():
+        return found._replace(is_complete=False)
+    return found
+
+
+def _run_search(
+    cursor: Cursor[dict[str, Any]],
+    criteria: MessageFilter,
+    position: Mapping[str, Any],
+    limit: int,
+    *,
+    may_stop_early: bool,
+) -> FoundRows:
     order, is_email = choose_sort_order(criteria), criteria.outbox is MAIL
     if criteria.feedback:
         require_feedback_access(cursor)
     if criteria.feedback and order is BY_REPORT:
         scan_limit = _SCAN_LIMIT // _ROWS_PER_REPORT
         return search_by_feedback(cursor, criteria, FeedbackGroup(criteria.feedback), position, limit, scan_limit)
+    if criteria.subject is not None:
+        return FoundRows(*search_emails(cursor, criteria, order, position, limit))
     lists_failures = is_email and order is BY_STATUS[Status.FAILED] and not criteria.recipients
     if lists_failures and (rare := search_rare_failures(cursor, criteria, order, position, limit)) is not None:
         return FoundRows(rare)
@@ -114,8 +137,9 @@ def search_emails(
     ``position`` is the decoded pagination cursor. ``is_complete`` is False if matches may be missing because the
     search index is still being built.
     """
-    conditions, parameters = replace(criteria, recipient=None).to_sql()
-    parameters |= {**position, "limit": limit, "words": build_tsquery(criteria.recipients, criteria.kind)}
+    conditions, parameters = replace(criteria, recipient=None, subject=None).to_sql()
+    words = build_tsquery(criteria.recipients, criteria.kind, criteria.subject)
+    parameters |= {**position, "limit": limit, "words": words}
     indexed = [*criteria.build_indexed_conditions_sql(order.column), *order.build_after_cursor_sql(position)]
     branches = [" AND ".join([branch, *indexed]) for branch in order.branches]
     rows = cursor.execute(_build_limited_scan_sql(criteria, order, branches, conditions), parameters).fetchall()
@@ -205,7 +229,11 @@ def _build_limited_scan_sql(
 
     For each SQL condition in ``branches``, the query scans at most ``_SCAN_LIMIT`` rows.
     """
-    match = f" AND {WORDS_MATCH_SQL}" if criteria.recipients else ""
+    match = ""
+    if criteria.subject is not None:
+        match = " AND (SELECT s.words FROM email_search s WHERE s.message_id = m.id) @@ %(words)s::tsquery"
+    elif criteria.recipients:
+        match = f" AND {WORDS_MATCH_SQL}"
     parts = (
         f"""(SELECT {build_select_list_sql(MAIL, order)} FROM (
                 SELECT {_SEARCH_COLUMNS} FROM {MAIL.table} m WHERE {branch}
@@ -273,9 +301,11 @@ def _build_index_search_sql(
                 - make_interval(secs => {LATE_SECONDS})
             ORDER BY created_at DESC, id DESC LIMIT {UNINDEXED_SEARCH_LIMIT}) n
         WHERE (SELECT true FROM email_search s WHERE s.message_id = n.id) IS NULL"""
-    parts.append(f"""
-        SELECT {columns} FROM {MAIL.table} m
-        WHERE m.id = ANY (ARRAY({newest})) AND {TERMS_SQL} @@ %(words)s::tsquery AND {where} OFFSET 0""")
+    # SQL cannot render the subject of an email that is not indexed yet.
+    if criteria.subject is None:
+        parts.append(f"""
+            SELECT {columns} FROM {MAIL.table} m
+            WHERE m.id = ANY (ARRAY({newest})) AND {TERMS_SQL} @@ %(words)s::tsquery AND {where} OFFSET 0""")
     return f"""
         WITH found AS (
             SELECT message_id AS id, created_at, sent_at FROM email_search WHERE words @@ %(words)s::tsquery)

@@ -1,4 +1,4 @@
-"""Render the subjects of stored emails for lists, with sensitive parameters masked."""
+"""Render the subjects of stored emails for lists and for the search index, with sensitive parameters masked."""
 
 from __future__ import annotations
 
@@ -12,8 +12,15 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.constants import MAX_SUBJECT_CHARS, PRERENDERED_NAMES
-from outbox_mail.errors import ConfigurationError, ErrorClass, OutboxMailError, TemplateError
+from outbox_mail.errors import (
+    ConfigurationError,
+    DatabaseUnavailableError,
+    ErrorClass,
+    OutboxMailError,
+    TemplateError,
+)
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.mail.secrets.stored_parameters import SECRETS
 from outbox_mail.mail.templates import Templates, snapshots
 from outbox_mail.mail.templates.manifest import Manifest
 from outbox_mail.mail.templates.names import PRERENDERED_READABLE
@@ -24,6 +31,10 @@ from outbox_mail.operations.row_loading import open_dict_cursor
 _MAX_PARAMETERS_BYTES: Final = 256 * 1024
 _MAX_CPU_SECONDS: Final = 1.0
 """The CPU time that one list may spend on subjects. The remaining emails are listed without one."""
+_MAX_INDEXING_CPU_SECONDS: Final = 3.0
+"""The CPU time that one batch of the indexer may spend on subjects. An erasure waits for the batch."""
+_INDEXING_CHUNK_SIZE: Final = 200
+"""The number of emails whose parameters the indexer holds in memory."""
 _VERSION_CACHE_SIZE: Final = 100
 _CONTENT_SQL: Final = f"""
     SELECT id, template, template_version, parameters, parameter_types, locale, schema_version FROM {MAIL.table}
@@ -36,7 +47,11 @@ _PRERENDERED_SQL: Final = f"""
     SELECT id, left(parameters ->> 'subject', {MAX_SUBJECT_CHARS}) AS subject FROM (
         SELECT id, parameters, sum(pg_column_size(parameters)) OVER (ORDER BY pg_column_size(parameters), id) AS bytes
         FROM {MAIL.table} WHERE id = ANY (%s) AND template = '{PRERENDERED_READABLE}') m
-    WHERE bytes <= {_MAX_PRERENDERED_BYTES}"""
+    WHERE CASE WHEN bytes <= {_MAX_PRERENDERED_BYTES} THEN parameters -> '{SECRETS}' -> 'subject' IS NULL END"""
+_ALL_PRERENDERED_SQL: Final = f"""
+    SELECT id, left(parameters ->> 'subject', {MAX_SUBJECT_CHARS}) AS subject FROM {MAIL.table}
+    WHERE id = ANY (%s)
+        AND CASE WHEN template = '{PRERENDERED_READABLE}' THEN parameters -> '{SECRETS}' -> 'subject' IS NULL END"""
 
 
 class SubjectRenderer:
@@ -68,6 +83,45 @@ class SubjectRenderer:
             with suppress(OutboxMailError, LookupError, ValueError, TypeError, RecursionError):
                 subjects[row["id"]] = self._render_row(row)
         return subjects
+
+    def render_for_index(self, ids: Sequence[UUID]) -> dict[UUID, str]:
+        """Return the subjects of the given emails by id, with an empty string if lists show none.
+
+        An email is omitted if a later attempt may succeed, because the templates were unavailable or time ran out.
+        """
+        subjects: dict[UUID, str] = {}
+        deadline = time.thread_time() + _MAX_INDEXING_CPU_SECONDS
+        for start in range(0, len(ids), _INDEXING_CHUNK_SIZE):
+            if time.thread_time() > deadline:
+                break
+            chunk = list(ids[start : start + _INDEXING_CHUNK_SIZE])
+            with self._connect() as connection, open_dict_cursor(connection) as cursor:
+                rows = cursor.execute(_CONTENT_SQL, [chunk]).fetchall()
+                stored = cursor.execute(_ALL_PRERENDERED_SQL, [chunk]).fetchall()
+            subjects |= dict.fromkeys(chunk, "")
+            subjects |= {row["id"]: row["subject"] for row in stored if row["subject"] is not None}
+            for row in rows:
+                subject = None
+                if time.thread_time() <= deadline:
+                    subject = self._render_row_for_index(row)
+                if subject is None:
+                    del subjects[row["id"]]
+                else:
+                    subjects[row["id"]] = subject
+        return subjects
+
+    def _render_row_for_index(self, row: Mapping[str, Any]) -> str | None:
+        """Return the subject, an empty string if it cannot be rendered, or None if the templates are unavailable."""
+        try:
+            return self._render_row(row)
+        except (ConfigurationError, DatabaseUnavailableError):
+            return None
+        except TemplateError as error:
+            if error.error_class is ErrorClass.PERMANENT or error.code == "template_not_found":
+                return ""
+            return None
+        except (OutboxMailError, LookupError, ValueError, TypeError, RecursionError):
+            return ""
 
     def _render_row(self, row: Mapping[str, Any]) -> str:
         templates, manifest = None, None
