@@ -1,11 +1,13 @@
-"""Help pages that list commands in sections, with untruncated summaries."""
+"""The class of every command group: help pages in sections, and the checks that apply to all commands."""
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any, Final
 
 from typer.core import TyperGroup
 
+from outbox_mail.errors import UsageError
 from outbox_mail.operations.messages.action_registry import list_actions
 
 _ACTIONS: Final = [action.name for action in list_actions("mail")]
@@ -23,6 +25,13 @@ SECTIONS: Final = {
 
 class SectionedHelpGroup(TyperGroup):
     """A command group whose help page wraps long summaries and lists the top-level commands in sections."""
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> tuple[str | None, Any, list[str]]:
+        """Find the subcommand, and refuse its arguments if they repeat an option that takes one value."""
+        name, command, arguments = super().resolve_command(ctx, args)
+        if command is not None:
+            _reject_repeated_options(command, arguments, ctx)
+        return name, command, arguments
 
     def invoke(self, ctx: Any) -> Any:
         """Run the subcommand, and reword Typer's less helpful usage errors."""
@@ -50,3 +59,15 @@ class SectionedHelpGroup(TyperGroup):
             if section := [rows.pop(name) for name in names if name in rows]:
                 with formatter.section(title):
                     formatter.write_dl(section)
+
+
+def _reject_repeated_options(command: Any, arguments: list[str], parent: Any) -> None:
+    """Raise ``UsageError`` for a repeated option of which Typer would keep only the last value."""
+    # Resilient parsing leaves every other mistake for the real parse to report.
+    context = command.context_class(command, parent=parent, resilient_parsing=True, **command.context_settings)
+    _values, _extra, occurrences = command.make_parser(context).parse_args(list(arguments))
+    for option, count in Counter(occurrences).items():
+        if count > 1 and not (option.multiple or option.is_flag):
+            raise UsageError(
+                option.opts[0], f"was given {count} times, but takes one value", "Run the command once for each value"
+            )

@@ -1,4 +1,4 @@
-"""Warnings and spelling suggestions for unknown names."""
+"""Warnings, refusals and spelling suggestions for unknown names."""
 
 from __future__ import annotations
 
@@ -25,6 +25,24 @@ def warn_unknown_filter_names(connection: Connection[Any], criteria: MessageFilt
 
     for scope, value in list_filter_values(criteria):
         warn_unknown_name(connection, scope, value, criteria.outbox)
+
+
+def reject_misspelt_filter_names(connection: Connection[Any], criteria: MessageFilter) -> None:
+    """Raise ``UsageError`` if a filter that matched no messages misspells a known name."""
+    from outbox_mail.operations.close_matches import list_filter_values
+
+    for scope, value in list_filter_values(criteria):
+        reject_misspelt_name(connection, scope, value, criteria.outbox)
+
+
+def reject_misspelt_name(connection: Connection[Any], scope: str, value: str, outbox: Outbox) -> None:
+    """Raise ``UsageError`` if a name misspells a known one. The error mentions the command's ``--force`` option."""
+    from outbox_mail.operations import close_matches
+
+    configured = _list_configured_names(scope, outbox)
+    close_matches.reject_misspelt_name(
+        connection, outbox, scope, value, configured, remedy="To use the name as typed, add --force"
+    )
 
 
 def warn_unknown_name(connection: Connection[Any], scope: str, value: str, outbox: Outbox) -> bool:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
+from contextlib import suppress
 from typing import Any, Final
 
 from psycopg import Connection
 
+from outbox_mail.errors import OutboxMailError, UsageError
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.formatting import format_command
 from outbox_mail.operations.holds.pause_resume import ERROR_CODE, describe_hold_target, list_recent_attribute_values
@@ -21,6 +24,94 @@ _MAX_LISTED_NAMES: Final = 20
 _RECENT_ENTRIES: Final = 10_000
 _ENTITY: Final = "entity"
 _TIMEOUT_SECONDS: Final = 15.0
+_SPELLING_CHECK_SECONDS: Final = 2.0
+_MIN_LENGTH_FOR_ONE_TYPO: Final = 3
+_MIN_LENGTH_FOR_TWO_TYPOS: Final = 8
+
+
+def reject_misspelt_name(
+    connection: Connection[Any],
+    outbox: Outbox,
+    scope: str,
+    value: str,
+    configured: Collection[str],
+    *,
+    remedy: str = "",
+) -> None:
+    """Raise ``UsageError`` if a name is unknown, and differs from a known one only in case or by a typo.
+
+    A name is known if it is listed in ``configured`` or used by a recent message. ``remedy`` is a sentence that tells
+    the operator how to use the name anyway.
+    """
+    if scope == HoldScope.ALL or value in configured:
+        return
+    known = set(configured)
+    # A slow query must not hold up a pause during an outage. The configured names are still compared.
+    with suppress(OutboxMailError):
+        known.update(_list_used_names(connection, outbox, scope, value))
+    intended = find_intended_name(value, known)
+    if intended is not None:
+        raise UsageError(
+            describe_hold_target(scope, value, outbox),
+            "unknown name, so nothing was changed",
+            f"Did you mean {intended}? {remedy}".strip(),
+        )
+
+
+def is_misspelt_entity(connection: Connection[Any], outbox: Outbox, entity: str) -> bool:
+    """Return whether no message has the entity, and one has an entity that differs only in case or by a typo."""
+    return find_intended_name(entity, _find_similar_entities(connection, outbox, entity)) is not None
+
+
+def _list_used_names(connection: Connection[Any], outbox: Outbox, scope: str, value: str) -> list[str]:
+    if scope == _ENTITY:
+        return _find_similar_entities(connection, outbox, value)
+    with begin_read_only_transaction(connection, _SPELLING_CHECK_SECONDS, advice="Try again in a moment"):
+        return list_recent_attribute_values(connection, scope, outbox)
+
+
+def find_intended_name(value: str, known: Collection[str]) -> str | None:
+    """Return the known name that ``value`` misspells, or None if ``value`` is known or resembles no known name.
+
+    Names that differ only in their numbers, such as ``sale-2026`` and ``sale-2027``, are different names.
+    """
+    if value in known:
+        return None
+    typed = _normalise_name(value)
+    for typos in range(3):
+        for name in sorted(known):
+            if _is_misspelling(typed, _normalise_name(name), typos):
+                return name
+    return None
+
+
+def _normalise_name(name: str) -> str:
+    return re.sub(r"[\s_.-]", "", name.casefold())
+
+
+def _is_misspelling(typed: str, name: str, typos: int) -> bool:
+    if typed == name:
+        return True
+    length = max(len(typed), len(name))
+    if length < _MIN_LENGTH_FOR_ONE_TYPO or (typos > 1 and length < _MIN_LENGTH_FOR_TWO_TYPOS):
+        return False
+    if re.sub(r"\d", "", typed) == re.sub(r"\d", "", name):
+        return False
+    return _is_within_edits(typed, name, typos)
+
+
+def _is_within_edits(first: str, second: str, edits: int) -> bool:
+    """Return whether at most ``edits`` insertions, deletions, replacements or swaps turn one text into the other."""
+    if first == second:
+        return True
+    if edits == 0 or abs(len(first) - len(second)) > edits:
+        return False
+    while first and second and first[0] == second[0]:
+        first, second = first[1:], second[1:]
+    remainders = [(first[1:], second), (first, second[1:]), (first[1:], second[1:])]
+    if first[:2] == second[:2][::-1]:
+        remainders.append((first[2:], second[2:]))
+    return any(_is_within_edits(left, right, edits - 1) for left, right in remainders)
 
 
 def format_unknown_name_warning(
@@ -42,13 +133,17 @@ def format_unknown_name_warning(
     return f"{describe_hold_target(scope, value, outbox)} does not match any known name. {advice}"
 
 
-def _suggest_entity(connection: Connection[Any], outbox: Outbox, entity: str) -> str:
+def _find_similar_entities(connection: Connection[Any], outbox: Outbox, entity: str) -> list[str]:
     with (
         begin_read_only_transaction(connection, _TIMEOUT_SECONDS, advice="Try again in a moment"),
         open_dict_cursor(connection) as cursor,
     ):
         set_transaction_parameters(connection, INDEX_SCAN_SETTINGS)
-        known = [":".join(found) for found in find_entities(cursor, entity, [outbox.table])]
+        return [":".join(found) for found in find_entities(cursor, entity, [outbox.table])]
+
+
+def _suggest_entity(connection: Connection[Any], outbox: Outbox, entity: str) -> str:
+    known = _find_similar_entities(connection, outbox, entity)
     if not known or entity in known:
         return ""
     return f"no {outbox.noun} has the entity {entity}. Did you mean {' or '.join(known)}?"

@@ -26,9 +26,8 @@ from outbox_mail.cli.parsing import (
     read_setting,
 )
 from outbox_mail.cli.progress import BulkProgressBar
-from outbox_mail.cli.suggestions import warn_unknown_filter_names
+from outbox_mail.cli.suggestions import reject_misspelt_filter_names, warn_unknown_filter_names
 from outbox_mail.errors import OutboxMailError, UsageError
-from outbox_mail.operations.formatting import format_capped_count
 from outbox_mail.operations.messages.action_registry import MessageAction, format_rows
 
 if TYPE_CHECKING:
@@ -48,7 +47,9 @@ Ids = Annotated[
         metavar="[ID]...", help="The ids of the messages to act on. Pass either ids or filter options, not both."
     ),
 ]
-Limit = Annotated[int, typer.Option("--limit", help="Maximum number of matching messages to change, oldest first.")]
+Limit = Annotated[
+    int | None, typer.Option("--limit", help="Change only this many matches, oldest first. Default: all matches.")
+]
 
 
 def erase(
@@ -67,10 +68,13 @@ def erase(
     ] = None,
     by: options.OperatorName = None,
     reason: options.OptionalReason = None,
+    force: options.Force = False,
     yes: options.Yes = False,
     json: options.Json = False,
 ) -> None:
     """Permanently delete SENT and FAILED messages, for example for a GDPR request.
+
+    To erase everything about one person, use person --erase. For an entity's events, use events forget.
 
     Failed attempts and archived copies are deleted too. PENDING and SENDING messages are reported but not deleted, so
     cancel them first. Filtering with --to scans the whole table.
@@ -99,6 +103,8 @@ def erase(
             if criteria
             else [parse_message_id(id_) for id_ in ids or ()]
         )
+        if criteria and not found:
+            _check_filter_names(connection, criteria, force=force)
         if found and criteria and not yes:
             confirm(f"erase {format_message_count(len(found))}?")
         files = find_leftover_files(connection, found, read_owned_attachment_stores())
@@ -194,10 +200,11 @@ def build_filter(
 class BulkOptions:
     """Command options that control a bulk action."""
 
-    limit: int
+    limit: int | None
     rate: float | None = None
     first: bool = False
     dry_run: bool = False
+    force: bool = False
     yes: bool = False
     json: bool = False
 
@@ -227,6 +234,8 @@ def run_action(
     with connect_database() as connection:
         if narrows_ids:
             parsed_ids = resolve_delivery_ids(connection, action.name, parsed_ids, filter_options.provider)
+        if ids and bulk_options.limit is not None and bulk_options.limit < len(set(parsed_ids)):
+            raise UsageError("--limit", "applies only to filters", "Remove --limit, or pass fewer ids")
         if bulk_options.dry_run:
             _print_dry_run(connection, action, parsed_ids, criteria, bulk_options, outbox)
             _report_ineligible_ids(connection, action, parsed_ids, outbox)
@@ -234,10 +243,13 @@ def run_action(
         found = (
             find_eligible_messages(connection, action, criteria, limit=bulk_options.limit) if criteria else parsed_ids
         )
+        beyond_limit: int | None = 0
         if criteria and not found:
-            warn_unknown_filter_names(connection, criteria)
+            _check_filter_names(connection, criteria, force=bulk_options.force)
+        if criteria and len(found) == bulk_options.limit:
+            beyond_limit = _count_beyond_limit(connection, action, criteria, len(found))
         if criteria and found and not bulk_options.yes:
-            confirm(f"{action.name} {_describe_selection(connection, action, found, criteria, bulk_options)}?")
+            confirm(f"{action.name} {_describe_selection(outbox, len(found), beyond_limit)}?")
         with BulkProgressBar(action.done, len(found), shown=not bulk_options.json) as progress:
             result = apply_to_selection(
                 connection,
@@ -251,25 +263,36 @@ def run_action(
                 canary=bulk_options.first,
                 on_progress=progress,
             )
-        # A filter's match is not an error if its status has changed, unless it escaped a cancellation.
         failed = {*result.unstopped, *(result.ineligible if ids else ())}
         refused = {id_: str(build_action_error(connection, action, id_, outbox)) for id_ in found if id_ in failed}
-    _print_action_result(result, refused, by_id=bool(ids), bulk_options=bulk_options)
+    # A match that failed by itself before its cancellation will not be sent, which is what the operator asked for.
+    if criteria and not action.waits_for_workers:
+        refused |= dict.fromkeys(result.ineligible, "it changed after it was selected")
+    _print_action_result(result, refused, by_id=bool(ids), beyond_limit=beyond_limit, json=bulk_options.json)
 
 
 def _print_action_result(
-    result: ActionResult, refused: Mapping[UUID, str], *, by_id: bool, bulk_options: BulkOptions
+    result: ActionResult, refused: Mapping[UUID, str], *, by_id: bool, beyond_limit: int | None, json: bool
 ) -> None:
     """Print the result. Exit with status 1 if a message was refused or the user stopped the action."""
     action, done, out = result.action, result.done, create_console()
-    if bulk_options.json:
-        print_json({"action": action.name, "found": result.total, "done": done, "refused": _list_reasons(refused)})
+    if json:
+        remaining = None if beyond_limit is None else beyond_limit + len(result.remaining)
+        print_json(
+            {
+                "action": action.name,
+                "found": result.total,
+                "done": done,
+                "refused": _list_reasons(refused),
+                "remaining": remaining,
+            }
+        )
     elif not by_id:
         out.print(f"{format_rows(result.outbox, len(done))} {action.done}.")
         if result.ineligible:
             out.print(result.describe_outdated_matches())
-        if result.total == bulk_options.limit and not result.remaining:
-            out.print("There may be more matches. Run the command again or increase --limit.")
+        if beyond_limit != 0:
+            out.print(_describe_matches_beyond_limit(result.outbox, beyond_limit))
     elif done or not refused:
         out.print(f"{done[0] if len(done) == 1 else format_rows(result.outbox, len(done))} {action.done}.")
     if by_id:
@@ -283,24 +306,39 @@ def _print_action_result(
         raise typer.Exit(1)
 
 
-def _describe_selection(
-    connection: Connection[Any],
-    action: MessageAction,
-    found: Sequence[UUID],
-    criteria: MessageFilter,
-    bulk_options: BulkOptions,
-) -> str:
-    """Describe the number of selected messages, and the total number of matches if ``--limit`` was reached."""
+def _check_filter_names(connection: Connection[Any], criteria: MessageFilter, *, force: bool) -> None:
+    """Refuse a misspelt name in a filter that matched nothing, and warn about any other unknown name."""
+    if not force:
+        reject_misspelt_filter_names(connection, criteria)
+    warn_unknown_filter_names(connection, criteria)
+
+
+def _count_beyond_limit(
+    connection: Connection[Any], action: MessageAction, criteria: MessageFilter, limit: int
+) -> int | None:
+    """Count the matches that ``--limit`` leaves out. Return None if counting them times out."""
     from outbox_mail.operations.messages.actions import count_eligible_messages
 
-    selected = format_rows(criteria.outbox, len(found))
-    if len(found) < bulk_options.limit:
-        return selected
     try:
-        total = count_eligible_messages(connection, action, criteria)
+        return max(0, count_eligible_messages(connection, action, criteria) - limit)
     except OutboxMailError:
+        return None
+
+
+def _describe_matches_beyond_limit(outbox: Outbox, count: int | None) -> str:
+    if count is None:
+        return "There may be more matches. To include them, omit --limit."
+    return f"--limit left {format_rows(outbox, count)} unchanged."
+
+
+def _describe_selection(outbox: Outbox, count: int, beyond_limit: int | None) -> str:
+    """Describe the number of selected messages, and the total number of matches if ``--limit`` was reached."""
+    selected = format_rows(outbox, count)
+    if beyond_limit is None:
         return f"{selected} (more may match the filter)"
-    return selected if total <= len(found) else f"{selected}, the oldest of {format_capped_count(total)} (see --limit)"
+    if beyond_limit:
+        return f"{selected}, the oldest of {count + beyond_limit:,} (see --limit)"
+    return selected
 
 
 def _print_dry_run(
@@ -312,18 +350,14 @@ def _print_dry_run(
     outbox: Outbox,
 ) -> None:
     """Print what the action would do without changing anything."""
-    from outbox_mail.operations.messages.actions import (
-        MAX_BULK_MESSAGES,
-        find_eligible_messages,
-        group_eligible_messages,
-    )
+    from outbox_mail.operations.messages.actions import find_eligible_messages, group_eligible_messages
 
-    matching = find_eligible_messages(connection, action, criteria, limit=MAX_BULK_MESSAGES) if criteria else ids
+    matching = find_eligible_messages(connection, action, criteria) if criteria else ids
     parts = group_eligible_messages(connection, action, matching, outbox)
     if criteria and not matching:
-        warn_unknown_filter_names(connection, criteria)
+        _check_filter_names(connection, criteria, force=bulk_options.force)
     total = sum(part.messages for part in parts)
-    found = min(total, bulk_options.limit) if criteria else total
+    found = min(total, bulk_options.limit) if criteria and bulk_options.limit else total
     if bulk_options.json:
         print_json({"action": action.name, "dry_run": True, "found": found, "matching": total, "groups": parts})
         return
@@ -332,7 +366,7 @@ def _print_dry_run(
         create_console().print(
             build_table((outbox.kind, "code", "messages", "oldest message"), rows, right=("messages",))
         )
-    rest = f", oldest first. To include all matches, add --limit {total}" if found < total else ""
+    rest = f", the oldest of {total:,}" if found < total else ""
     create_console().print(f"This would {action.name} {format_rows(outbox, found)}{rest}. Nothing was changed.")
 
 

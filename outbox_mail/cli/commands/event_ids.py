@@ -184,6 +184,10 @@ def _change_ids(
         typer.echo(f"Would {verb} {format_quantity(found, 'remote id')}.")
     else:
         typer.echo(f"{verb.capitalize()}ed {format_quantity(changed, 'remote id')}.")
+    if not dry_run and changed < found:
+        missed = format_quantity(found - changed, "remote id")
+        typer.echo(f"outbox-mail: {missed} changed in the meantime and could not be {verb}ed", err=True)
+        raise typer.Exit(1)
 
 
 def _parse_filter(entity: str | None, since: str | None, *, stale: bool | None) -> RemoteIdFilter:

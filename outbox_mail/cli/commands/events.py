@@ -6,7 +6,7 @@ import os
 import sys
 from contextlib import nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -31,12 +31,14 @@ from outbox_mail.cli.parsing import (
     parse_time,
     read_setting,
 )
-from outbox_mail.cli.suggestions import warn_unknown_name
+from outbox_mail.cli.suggestions import reject_misspelt_name, warn_unknown_name
 from outbox_mail.errors import ConfigurationError, OutboxMailError
 from outbox_mail.text import format_quantity
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+    from psycopg import Connection
 
     from outbox_mail.events.destinations.config import DestinationConfig
     from outbox_mail.operations.events.check_destinations import DestinationReport, DestinationsFileReport
@@ -146,10 +148,13 @@ def replay(
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Count the events by type without replaying them.")
     ] = False,
+    force: options.Force = False,
     yes: options.Yes = False,
     json: options.Json = False,
 ) -> None:
     """Send past events to a destination, whether or not it has received them before.
+
+    For a FAILED delivery, use events requeue. For an email, use resend.
 
     The command warns if an event would arrive out of order. Replayed events keep their ids, so an inbox ignores them
     unless you first delete their entries. Newer events for the same entities wait for the replayed events, even if
@@ -157,7 +162,12 @@ def replay(
 
     Remote ids that were assigned since --since, or by a replayed event, are not passed on until they are renewed.
     """
-    from outbox_mail.operations.events.replay import ReplayFilter, get_destination, plan_replay
+    from outbox_mail.operations.events.replay import (
+        ReplayFilter,
+        describe_unreplayed_events,
+        get_destination,
+        plan_replay,
+    )
     from outbox_mail.operations.events.replay import replay_events as send
 
     audit_reason = "" if dry_run else actions.require_reason(reason)
@@ -169,7 +179,7 @@ def replay(
     with connect_database() as connection:
         found = plan_replay(connection, described, criteria)
         if type_ and not found.ids and "*" not in type_:
-            warn_unknown_name(connection, _load_events_outbox().kind, type_, _load_events_outbox())
+            _check_event_type(connection, type_, force=force)
         if not json:
             rows = [(kind, f"{count:,}") for kind, count in sorted(found.by_type.items())]
             create_console().print(
@@ -221,10 +231,25 @@ def replay(
     elif dry_run:
         typer.echo("Nothing was changed.")
     else:
-        if stale:
-            typer.echo(f"Marked {format_quantity(stale, 'remote id')} as stale.")
-        if found.ids:
-            typer.echo(f"{format_quantity(done, 'event')} will be sent to {escape_control_characters(destination)}.")
+        _print_replay(destination, planned=len(found.ids), done=done, stale=stale)
+    if not dry_run and done < len(found.ids):
+        sys.stderr.write(f"outbox-mail: {describe_unreplayed_events(len(found.ids) - done)}\n")
+        raise typer.Exit(1)
+
+
+def _check_event_type(connection: Connection[Any], type_: str, *, force: bool) -> None:
+    """Refuse an event type that misspells a known one, and warn about any other unknown type."""
+    outbox = _load_events_outbox()
+    if not force:
+        reject_misspelt_name(connection, outbox.kind, type_, outbox)
+    warn_unknown_name(connection, outbox.kind, type_, outbox)
+
+
+def _print_replay(destination: str, *, planned: int, done: int, stale: int) -> None:
+    if stale:
+        typer.echo(f"Marked {format_quantity(stale, 'remote id')} as stale.")
+    if planned:
+        typer.echo(f"{format_quantity(done, 'event')} will be sent to {escape_control_characters(destination)}.")
 
 
 def _load_destinations() -> Mapping[str, DestinationConfig]:
@@ -250,10 +275,13 @@ def forget(
 ) -> None:
     """Erase the payloads of an entity's events, for example for a GDPR request.
 
+    To erase everything about one person, use person --erase. For single emails, use erase.
+
     Each event keeps its type, sequence number and timestamps, so the sequence has no gaps. Undelivered events are
     reported but not erased. Destinations must erase their own copies.
     """
     from outbox_mail.events.outbox import EVENTS
+    from outbox_mail.operations.close_matches import is_misspelt_entity
     from outbox_mail.operations.privacy.erase_events import count_unrouted_events
     from outbox_mail.operations.privacy.erase_events import erase_entity_events as erase
     from outbox_mail.operations.privacy.erasure_reports import UNROUTED_EVENTS_REMEDY, describe_unrouted_events
@@ -269,8 +297,10 @@ def forget(
     erasure_log_path = read_setting("OUTBOX_MAIL_ERASURE_LIST") or ""
     with connect_database() as connection:
         done = [erase(connection, item, by=name, reason=reason, erasure_log_path=erasure_log_path) for item in named]
-        for entity in (item.entity for item in done if not item.events):
-            warn_unknown_name(connection, "entity", ":".join(entity), EVENTS)
+        unmatched = [":".join(item.entity) for item in done if not item.events]
+        for entity in unmatched:
+            warn_unknown_name(connection, "entity", entity, EVENTS)
+        is_misspelt = any(is_misspelt_entity(connection, EVENTS, entity) for entity in unmatched)
     if json:
         print_json({"forgotten": done})
     for item in done:
@@ -285,7 +315,7 @@ def forget(
             sys.stderr.write(
                 f"outbox-mail: {name}: did not erase {format_quantity(count, 'event')} still waiting for {target}\n"
             )
-    if any(item.waiting for item in done):
+    if is_misspelt or any(item.waiting for item in done):
         raise typer.Exit(1)
 
 

@@ -36,10 +36,11 @@ def requeue(
     since: options.Since = None,
     until: options.Until = None,
     failed_since: options.FailedSince = None,
-    limit: Limit = 100,
+    limit: Limit = None,
     rate: options.Rate = None,
     first: options.CanaryFirst = False,
     dry_run: options.DryRun = False,
+    force: options.Force = False,
     yes: options.Yes = False,
     json: options.Json = False,
 ) -> None:
@@ -58,7 +59,7 @@ def requeue(
         until=until,
         failed_since=failed_since,
     )
-    bulk_options = BulkOptions(limit, rate, first=first, dry_run=dry_run, yes=yes, json=json)
+    bulk_options = BulkOptions(limit, rate, first=first, dry_run=dry_run, force=force, yes=yes, json=json)
     run_action(REQUEUE, ids or [], criteria, bulk_options, by=by, reason=reason)
 
 
@@ -75,10 +76,11 @@ def requeue_events(
     since: options.Since = None,
     until: options.Until = None,
     failed_since: options.FailedSince = None,
-    limit: Limit = 100,
+    limit: Limit = None,
     rate: options.Rate = None,
     first: options.CanaryFirst = False,
     dry_run: options.DryRun = False,
+    force: options.Force = False,
     yes: options.Yes = False,
     json: options.Json = False,
 ) -> None:
@@ -96,7 +98,7 @@ def requeue_events(
         until=until,
         failed_since=failed_since,
     )
-    bulk_options = BulkOptions(limit, rate, first=first, dry_run=dry_run, yes=yes, json=json)
+    bulk_options = BulkOptions(limit, rate, first=first, dry_run=dry_run, force=force, yes=yes, json=json)
     run_action(REQUEUE, ids or [], criteria, bulk_options, by=by, reason=reason)
 
 
@@ -113,9 +115,10 @@ def cancel(
     entity_: options.Entity = None,
     since: options.Since = None,
     until: options.Until = None,
-    limit: Limit = 100,
+    limit: Limit = None,
     rate: options.Rate = None,
     dry_run: options.DryRun = False,
+    force: options.Force = False,
     yes: options.Yes = False,
     json: options.Json = False,
 ) -> None:
@@ -133,7 +136,7 @@ def cancel(
         since=since,
         until=until,
     )
-    bulk_options = BulkOptions(limit, rate, dry_run=dry_run, yes=yes, json=json)
+    bulk_options = BulkOptions(limit, rate, dry_run=dry_run, force=force, yes=yes, json=json)
     run_action(CANCEL, ids or [], criteria, bulk_options, by=by, reason=reason)
 
 
@@ -149,9 +152,10 @@ def cancel_events(
     entity_: options.Entity = None,
     since: options.Since = None,
     until: options.Until = None,
-    limit: Limit = 100,
+    limit: Limit = None,
     rate: options.Rate = None,
     dry_run: options.DryRun = False,
+    force: options.Force = False,
     yes: options.Yes = False,
     json: options.Json = False,
 ) -> None:
@@ -168,7 +172,7 @@ def cancel_events(
         since=since,
         until=until,
     )
-    bulk_options = BulkOptions(limit, rate, dry_run=dry_run, yes=yes, json=json)
+    bulk_options = BulkOptions(limit, rate, dry_run=dry_run, force=force, yes=yes, json=json)
     run_action(CANCEL, ids or [], criteria, bulk_options, by=by, reason=reason)
 
 
@@ -186,9 +190,10 @@ def discard(
     since: options.Since = None,
     until: options.Until = None,
     failed_since: options.FailedSince = None,
-    limit: Limit = 100,
+    limit: Limit = None,
     rate: options.Rate = None,
     dry_run: options.DryRun = False,
+    force: options.Force = False,
     yes: options.Yes = False,
     json: options.Json = False,
 ) -> None:
@@ -207,7 +212,7 @@ def discard(
         until=until,
         failed_since=failed_since,
     )
-    bulk_options = BulkOptions(limit, rate, dry_run=dry_run, yes=yes, json=json)
+    bulk_options = BulkOptions(limit, rate, dry_run=dry_run, force=force, yes=yes, json=json)
     run_action(DISCARD, ids or [], criteria, bulk_options, by=by, reason=reason)
 
 
@@ -224,9 +229,10 @@ def discard_events(
     since: options.Since = None,
     until: options.Until = None,
     failed_since: options.FailedSince = None,
-    limit: Limit = 100,
+    limit: Limit = None,
     rate: options.Rate = None,
     dry_run: options.DryRun = False,
+    force: options.Force = False,
     yes: options.Yes = False,
     json: options.Json = False,
 ) -> None:
@@ -244,7 +250,7 @@ def discard_events(
         until=until,
         failed_since=failed_since,
     )
-    bulk_options = BulkOptions(limit, rate, dry_run=dry_run, yes=yes, json=json)
+    bulk_options = BulkOptions(limit, rate, dry_run=dry_run, force=force, yes=yes, json=json)
     run_action(DISCARD, ids or [], criteria, bulk_options, by=by, reason=reason)
 
 
@@ -260,9 +266,10 @@ def skip_events(
     since: options.Since = None,
     until: options.Until = None,
     failed_since: options.FailedSince = None,
-    limit: Limit = 100,
+    limit: Limit = None,
     rate: options.Rate = None,
     dry_run: options.DryRun = False,
+    force: options.Force = False,
     yes: options.Yes = False,
     json: options.Json = False,
 ) -> None:
@@ -279,7 +286,7 @@ def skip_events(
         until=until,
         failed_since=failed_since,
     )
-    bulk_options = BulkOptions(limit, rate, dry_run=dry_run, yes=yes, json=json)
+    bulk_options = BulkOptions(limit, rate, dry_run=dry_run, force=force, yes=yes, json=json)
     run_action(SKIP, ids or [], criteria, bulk_options, by=by, reason=reason)
 
 

@@ -24,7 +24,7 @@ from outbox_mail.cli.parsing import (
     is_local_time_of_day,
     parse_future_time,
 )
-from outbox_mail.cli.suggestions import warn_unknown_name
+from outbox_mail.cli.suggestions import reject_misspelt_name, warn_unknown_name
 from outbox_mail.errors import UsageError
 from outbox_mail.operations.formatting import format_command
 from outbox_mail.operations.holds.scope import HoldScope
@@ -113,6 +113,7 @@ def pause(
     until: Until = None,
     repeat: Repeat = None,
     change: Change = False,
+    force: options.Force = False,
     by: options.OperatorName = None,
     json: options.Json = False,
 ) -> None:
@@ -133,6 +134,7 @@ def pause(
         until=until,
         repeat=repeat,
         change=change,
+        force=force,
         by=by,
         json=json,
     )
@@ -147,6 +149,7 @@ def pause_events(
     until: Until = None,
     repeat: Repeat = None,
     change: Change = False,
+    force: options.Force = False,
     by: options.OperatorName = None,
     json: options.Json = False,
 ) -> None:
@@ -161,7 +164,17 @@ def pause_events(
     from outbox_mail.events.outbox import EVENTS
 
     run_pause(
-        EVENTS, scope, value, reason=reason, starts=starts, until=until, repeat=repeat, change=change, by=by, json=json
+        EVENTS,
+        scope,
+        value,
+        reason=reason,
+        starts=starts,
+        until=until,
+        repeat=repeat,
+        change=change,
+        force=force,
+        by=by,
+        json=json,
     )
 
 
@@ -175,6 +188,7 @@ def run_pause(
     until: str | None,
     repeat: str | None,
     change: bool,
+    force: bool,
     by: str | None,
     json: bool,
 ) -> None:
@@ -208,6 +222,8 @@ def run_pause(
                 outbox=outbox,
             )
         else:
+            if not force:
+                reject_misspelt_name(connection, scope, value, outbox)
             hold = pause_resume.pause(
                 connection,
                 scope,
@@ -219,7 +235,6 @@ def run_pause(
                 repeat=repeat,
                 outbox=outbox,
             )
-        # Check the name afterwards, so that a slow query cannot delay a pause during an outage.
         is_unknown = warn_unknown_name(connection, scope, value, outbox)
         other = read_other_channel(connection, outbox) if scope == HoldScope.ALL else None
     if json:

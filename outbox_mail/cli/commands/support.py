@@ -22,6 +22,8 @@ def retry(
 ) -> None:
     """Retry a PENDING email now instead of waiting for its next attempt.
 
+    For a FAILED email, use requeue. For a SENT email, use resend.
+
     Pauses, rate limits and ordering keys still apply. An email that is scheduled with send_at cannot be sent early.
     """
     from outbox_mail.operations.filters import parse_message_id
@@ -50,6 +52,8 @@ def resend(
     json: options.Json = False,
 ) -> None:
     """Send a SENT email again as a new message, optionally to a corrected address.
+
+    For a FAILED email with the right address, use requeue. For a PENDING email, use retry.
 
     The new message uses the template version that the original was sent with, or prints a warning and uses the current
     one. Email whose sensitive parameters have been removed cannot be resent. Only email with a readable template and no

@@ -175,7 +175,8 @@ def import_file(
     """Suppress the addresses in a file from a spreadsheet, a provider or the export command.
 
     Opt-outs are recorded as complaints. Soft bounces, active addresses and rows of an unknown or contradictory type are
-    skipped and counted by value. The file size limit is 250 MB.
+    skipped and counted by value. Unknown or contradictory types cause exit code 1 unless --skip-invalid is set. The
+    file size limit is 250 MB.
     """
     from outbox_mail.operations.feedback.suppression_csv import parse_suppressions_csv
     from outbox_mail.operations.feedback.suppressions import SuppressionKind, merge_suppressions
@@ -219,6 +220,13 @@ def import_file(
         print_json({**counts, **ignored, "skipped_values": skipped})
     else:
         _print_counts(counts | ignored, json=False)
+    if parsed.unknown and not (skip_invalid or dry_run):
+        typer.echo(
+            f"outbox-mail: did not import {format_quantity(parsed.unknown, 'row')} of an unknown type. "
+            "Correct the type and import the file again, or pass --skip-invalid",
+            err=True,
+        )
+        raise typer.Exit(1)
 
 
 @app.command()

@@ -37,6 +37,7 @@ from outbox_mail.outbox.call_history import build_append_entry_sql
 from outbox_mail.outbox.db.connections import extend_timeout
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_parameters
 from outbox_mail.outbox.status import Status
+from outbox_mail.text import format_quantity
 
 _BATCH_SIZE: Final = 1000
 
@@ -270,6 +271,11 @@ def replay_events(
         with extend_timeout(connection):
             resume_waiting_events(connection, destination.name, criteria.entity)
     return len(done)
+
+
+def describe_unreplayed_events(count: int) -> str:
+    """Return the warning about planned events that ``replay_events()`` did not queue."""
+    return f"{format_quantity(count, 'event')} changed in the meantime and could not be replayed."
 
 
 def fetch_registered_destination(connection: Connection[Any], name: str) -> RegisteredDestination:

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import time
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from datetime import datetime
 from functools import partial
+from operator import itemgetter
 from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection
 from psycopg.pq import TransactionStatus
 
-from outbox_mail.constants import MAX_COUNTED_ROWS
 from outbox_mail.errors import NotFoundError, OutboxMailError, RefusedError, UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
@@ -42,11 +43,14 @@ from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
 MAX_INTERACTIVE_MESSAGES: Final = 10_000
-"""The maximum number of messages that an action may change synchronously, within one request."""
+"""The maximum number of events that the console replays within one request."""
 MAX_BULK_MESSAGES: Final = 100_000
+"""The largest explicit limit. Without a limit, an action covers any number of messages."""
 WORKER_WAIT_SECONDS: Final = 5.0
 """How long a bulk cancellation waits for workers to release the messages that they have claimed."""
 _POLL_SECONDS: Final = 0.2
+_BATCH_SIZE: Final = 10_000
+"""The maximum number of ids in one query."""
 
 
 def apply_action(
@@ -122,15 +126,15 @@ def _explain_missing_message(
 
 
 def find_eligible_messages(
-    connection: Connection[Any], action: MessageAction, criteria: MessageFilter, *, limit: int
+    connection: Connection[Any], action: MessageAction, criteria: MessageFilter, *, limit: int | None = None
 ) -> list[UUID]:
-    """Return the ids of up to ``limit`` matching messages that are eligible for the action, in processing order.
+    """Return the ids of the matching messages that are eligible for the action, in processing order.
 
-    The oldest messages are selected. Raises ``UsageError`` for an invalid filter, and ``OutboxMailError`` on a
-    timeout.
+    With a ``limit``, the oldest messages are selected. One query reads all the ids, because paging would miss messages
+    whose due time changes. Raises ``UsageError`` for an invalid filter, and ``OutboxMailError`` on a timeout.
     """
-    if not 1 <= limit <= MAX_BULK_MESSAGES:
-        raise UsageError("limit", f"{limit} is out of range", f"Use a value from 1 to {MAX_BULK_MESSAGES}")
+    if limit is not None and not 1 <= limit <= MAX_BULK_MESSAGES:
+        raise UsageError("limit", f"{limit} is out of range", f"Use a value from 1 to {MAX_BULK_MESSAGES}, or omit it")
     sql, parameters = _build_matching_ids_sql(action, criteria)
     with begin_read_only_transaction(
         connection, TIMEOUT_SECONDS, advice="Narrow the filter so that it matches fewer messages"
@@ -142,6 +146,13 @@ def find_eligible_messages(
     return ids
 
 
+def _split_into_batches(ids: Sequence[UUID]) -> Iterator[list[UUID]]:
+    """Yield the ids, without duplicates, in lists that are small enough for one query."""
+    distinct = list(dict.fromkeys(ids))
+    for start in range(0, len(distinct), _BATCH_SIZE):
+        yield distinct[start : start + _BATCH_SIZE]
+
+
 def sort_within_ordering_keys(
     connection: Connection[Any], action: MessageAction, ids: Sequence[UUID], outbox: Outbox = MAIL
 ) -> list[UUID]:
@@ -151,20 +162,24 @@ def sort_within_ordering_keys(
     overtakes an earlier one. For other actions they are processed newest first, because cancelling the oldest
     message would allow a worker to send the next one.
     """
-    rows = connection.execute(
-        f"""SELECT id, ordering_key FROM {outbox.table} WHERE id = ANY (%s) AND ordering_key IS NOT NULL
-            ORDER BY ordering_seq {"ASC" if action.resumes_delivery else "DESC"}""",
-        [list(ids)],
-    ).fetchall()
+    rows = []
+    for batch in _split_into_batches(ids):
+        rows += connection.execute(
+            f"""SELECT id, ordering_key, ordering_seq FROM {outbox.table}
+                WHERE id = ANY (%s) AND ordering_key IS NOT NULL""",
+            [batch],
+        ).fetchall()
+    rows.sort(key=itemgetter(2), reverse=not action.resumes_delivery)
     queues: defaultdict[str, deque[UUID]] = defaultdict(deque)
-    for id_, key in rows:
+    keys = {}
+    for id_, key, _sequence in rows:
         queues[key].append(id_)
-    keys = dict(rows)
+        keys[id_] = key
     return [queues[keys[id_]].popleft() if id_ in keys else id_ for id_ in dict.fromkeys(ids)]
 
 
 def count_eligible_messages(connection: Connection[Any], action: MessageAction, criteria: MessageFilter) -> int:
-    """Count the matching messages that are eligible for the action, up to a maximum of 100,001.
+    """Count the matching messages that are eligible for the action.
 
     Raises ``UsageError`` for an invalid filter, and ``OutboxMailError`` on a timeout.
     """
@@ -173,7 +188,7 @@ def count_eligible_messages(connection: Connection[Any], action: MessageAction, 
         connection, TIMEOUT_SECONDS, advice="Narrow the filter so that it matches fewer messages"
     ):
         [(found,)] = connection.execute(
-            f"SELECT count(*) FROM ({sql}) matching", parameters | {"limit": MAX_COUNTED_ROWS + 1}
+            f"SELECT count(*) FROM ({sql}) matching", parameters | {"limit": None}
         ).fetchall()
     return int(found)
 
@@ -196,13 +211,24 @@ def group_eligible_messages(
 
     The messages are grouped by template (or event type) and error code. The largest group is returned first.
     """
-    rows = connection.execute(
-        f"""SELECT m.{outbox.kind}, m.error_code, count(*), (array_agg(m.id ORDER BY m.created_at, m.id))[1]
-            FROM {outbox.table} m WHERE m.id = ANY (%s) AND {_build_eligibility_sql(action, None)}
-            GROUP BY 1, 2 ORDER BY 3 DESC, 1, 2""",
-        [list(ids)],
-    )
-    return [MessageGroup(*row) for row in rows]
+    counts: Counter[tuple[str, str | None]] = Counter()
+    oldest: dict[tuple[str, str | None], tuple[datetime, UUID]] = {}
+    for batch in _split_into_batches(ids):
+        rows = connection.execute(
+            f"""SELECT m.{outbox.kind}, m.error_code, count(*), min(m.created_at),
+                    (array_agg(m.id ORDER BY m.created_at, m.id))[1]
+                FROM {outbox.table} m WHERE m.id = ANY (%s) AND {_build_eligibility_sql(action, None)} GROUP BY 1, 2""",
+            [batch],
+        )
+        for kind, error_code, count, created_at, id_ in rows:
+            key, candidate = (kind, error_code), (created_at, id_)
+            counts[key] += count
+            oldest[key] = min(oldest.get(key, candidate), candidate)
+    groups = [
+        MessageGroup(kind, error_code, counts[kind, error_code], example)
+        for (kind, error_code), (_created_at, example) in oldest.items()
+    ]
+    return sorted(groups, key=lambda group: (-group.messages, group.kind, group.error_code or ""))
 
 
 def get_excluded_error_codes(action: MessageAction, criteria: MessageFilter | None) -> tuple[str, ...]:
@@ -346,10 +372,12 @@ def find_unstopped_messages(
     """
     if not action.waits_for_workers or not (skipped := set(ids).difference(done)):
         return {}
-    rows = connection.execute(
-        f"SELECT id, status FROM {outbox.table} WHERE id = ANY (%s) AND status <> '{Status.FAILED}'", [list(skipped)]
-    )
-    statuses = dict(rows.fetchall())
+    statuses: dict[UUID, str] = {}
+    for batch in _split_into_batches(list(skipped)):
+        rows = connection.execute(
+            f"SELECT id, status FROM {outbox.table} WHERE id = ANY (%s) AND status <> '{Status.FAILED}'", [batch]
+        )
+        statuses.update(rows.fetchall())
     return {id_: Status(statuses[id_]) for id_ in ids if id_ in statuses}
 
 

@@ -42,6 +42,11 @@ class ActionResult:
         return len(self.done) + len(self.ineligible) + len(self.unstopped) + len(self.remaining)
 
     @property
+    def is_complete(self) -> bool:
+        """Whether every selected message was changed."""
+        return len(self.done) == self.total
+
+    @property
     def warning(self) -> str:
         """A warning about the ``unstopped`` messages, or an empty string."""
         return describe_unstopped_messages(self.unstopped, self.outbox)

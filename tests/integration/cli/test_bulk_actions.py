@@ -40,10 +40,7 @@ def test_dry_run_reports_without_changes(run: InProcessRunner, connection: Conne
         ("smtp_550", 2),
     ]
     assert told["groups"][0]["example"] == str(oldest)
-    assert (
-        "This would requeue 2 messages, oldest first. To include all matches, add --limit 5. Nothing was changed."
-        in shown
-    )
+    assert "This would requeue 2 messages, the oldest of 5. Nothing was changed." in shown
     assert str(oldest) in shown
     assert run("requeue", str(oldest), str(uuid4()), "--dry-run", "--json").json["found"] == 1
     assert run("requeue", str(oldest)).code == 2
@@ -118,7 +115,7 @@ def test_pausing_unknown_target_warns_and_creates_hold(
     insert_failed(connection, 1, template="ELSEWHERE")
 
     def pause_and_get_output(scope: str, value: str) -> str:
-        return run("pause", scope, value, "--reason", "r", **settings).err
+        return run("pause", scope, value, "--reason", "r", "--force", **settings).err
 
     assert pause_and_get_output("template", "ORDER_CONFIRMED") == ""
     assert pause_and_get_output("provider", "smtp") == ""
@@ -133,7 +130,9 @@ def test_pausing_unknown_target_warns_and_creates_hold(
     assert "template 'ORDER_CONFIRMED'" in refused.err
 
 
-@pytest.mark.parametrize("command", [("list",), ("requeue", "--reason", "r", "--dry-run"), ("cancel", "--reason", "r")])
+@pytest.mark.parametrize(
+    "command", [("list",), ("requeue", "--force", "--dry-run"), ("cancel", "--force", "--reason", "r")]
+)
 def test_unknown_filter_value_is_reported(
     run: InProcessRunner, connection: Connection, command: tuple[str, ...]
 ) -> None:

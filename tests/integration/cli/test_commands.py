@@ -197,8 +197,8 @@ def test_bulk_action_reports_remaining_messages(run: InProcessRunner, connection
     insert_message(connection)
     cancel = ("cancel", "--error-code", "smtp_451", "--limit", "2", "--reason", "withdrawn", "--yes")
 
-    assert "There may be more" in run(*cancel).out
-    assert "There may be more" not in run(*cancel).out
+    assert "--limit left 1 message unchanged" in run(*cancel).out
+    assert "--limit" not in run(*cancel).out
     assert connection.execute("SELECT count(*) FROM email_messages WHERE status = 'PENDING'").fetchone() == (1,)
 
 
@@ -326,7 +326,7 @@ def test_destination_maintenance_accepts_common_time_formats(run: InProcessRunne
     (tmp_path / "destinations.toml").write_text('[destinations.erp]\nurl = "https://erp.example/"\nevents = "*"\n')
     named = {"OUTBOX_MAIL_DESTINATIONS": str(tmp_path / "destinations.toml")}
     assert (
-        "destination 'epr' does not match any known name. Did you mean erp?"
+        "destination 'epr': unknown name, so nothing was changed. Did you mean erp?"
         in run("pause", "destination", "epr", "--reason", "r", **named).err
     )
 

@@ -31,7 +31,7 @@ def test_interactive_bulk_action_shows_progress_and_can_be_interrupted(
     )
     os.close(follower)
     try:
-        assert "requeue 100 messages, the oldest of 500 (see --limit)? [y/N]" in read_terminal(leader, until_="[y/N]")
+        assert "requeue 500 messages? [y/N]" in read_terminal(leader, until_="[y/N]")
         os.write(leader, b"y\n")
         wait_until(lambda: count_by_status(connection, "PENDING") >= 2)
         process.send_signal(signal.SIGINT)
@@ -41,11 +41,11 @@ def test_interactive_bulk_action_shows_progress_and_can_be_interrupted(
         code = process.wait(30)
 
     done = count_by_status(connection, "PENDING")
-    assert "/100" in written
+    assert "/500" in written
     assert f"{done} messages requeued." in written
-    assert f"stopped early, with {100 - done} messages left unchanged" in written
+    assert f"stopped early, with {500 - done} messages left unchanged" in written
     assert code == 1
-    assert 2 <= done < 100
+    assert 2 <= done < 500
     [entry] = run("history", "--json").json["entries"]
     assert entry["messages"] == done
     assert len(entry["message_ids"]) == done

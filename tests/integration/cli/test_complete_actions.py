@@ -1,0 +1,120 @@
+"""A command does all that it was asked, or says what it left undone."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import typer
+
+from outbox_mail.cli.app import app
+from outbox_mail.cli.commands import actions as action_commands
+from outbox_mail.errors import UsageError
+from outbox_mail.operations.messages import actions
+from tests.integration.cli.stored_emails import count_by_status, insert_failed
+from tests.support.commands import InProcessRunner
+from tests.support.emails import Connection, insert_emails
+
+CONFIRMED = ("--reason", "r", "--yes")
+
+
+def test_cancel_covers_every_match(
+    run: InProcessRunner, connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(actions, "_BATCH_SIZE", 40)
+    insert_emails(connection, 101, tags=["sale"])
+
+    preview = run("cancel", "--tag", "sale", "--dry-run", "--json").json
+    result = run("cancel", "--tag", "sale", *CONFIRMED)
+
+    assert [group["messages"] for group in preview["groups"]] == [101]
+    assert result.out == "101 messages cancelled.\n"
+    assert result.code == 0
+    assert count_by_status(connection, "PENDING") == 0
+
+
+def test_limit_reports_the_remaining_matches(run: InProcessRunner, connection: Connection) -> None:
+    ids = insert_failed(connection, 6)
+    requeue = ("requeue", "--template", "ORDER", "--limit", "2", *CONFIRMED)
+
+    first = run(*requeue)
+
+    assert first.code == 0
+    assert "--limit left 4 messages unchanged." in first.out
+    assert run(*requeue, "--json").json["remaining"] == 2
+    assert run(*requeue).out == "2 messages requeued.\n"
+    assert run("cancel", *map(str, ids), "--limit", "2", *CONFIRMED).code == 2
+
+
+def test_match_that_escapes_the_action_is_a_failure(
+    run: InProcessRunner, connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    escaped, _ = insert_failed(connection, 2)
+
+    def requeue_during_prompt(_question: str) -> None:
+        actions.apply_action(connection, actions.REQUEUE, escaped, by="jo", reason="r")
+
+    monkeypatch.setattr(action_commands, "confirm", requeue_during_prompt)
+
+    result = run("discard", "--template", "ORDER", "--reason", "r", "--json")
+
+    assert result.code == 1
+    assert [each["id"] for each in result.json["refused"]] == [str(escaped)]
+
+
+def list_single_valued_options(command: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
+    for name, subcommand in getattr(command, "commands", {}).items():
+        for option in subcommand.params:
+            if option.param_type_name == "option" and not (option.is_flag or option.multiple):
+                yield (*path, name), option.opts[0]
+        yield from list_single_valued_options(subcommand, (*path, name))
+
+
+def test_every_single_valued_option_refuses_a_repeat() -> None:
+    root = typer.main.get_command(app)
+    found = list(list_single_valued_options(root))
+
+    assert (("events", "ids", "clear"), "--entity") in found
+    for path, option in found:
+        with pytest.raises(UsageError, match=f"{option}: was given 2 times"):
+            # --help keeps the command from running if the repeat is accepted.
+            root.main([*path, option, "1", f"{option}=2", "--help"], standalone_mode=False)
+
+
+def test_only_repeats_that_would_drop_a_value_are_refused(run: InProcessRunner, connection: Connection) -> None:
+    insert_emails(connection, 1, to=["a@example.com"], tags=["a"])
+    insert_emails(connection, 1, to=["b@example.com"], tags=["b"])
+
+    refused = run("cancel", "--tag", "a", "--tag", "b", *CONFIRMED)
+    combined = run("cancel", "--to", "a@example.com", "--to", "b@example.com", "--reason", "--reason", "-y", "--yes")
+
+    assert refused.code == 2
+    assert combined.out == "2 messages cancelled.\n"
+
+
+def test_misspelt_pause_is_refused_unless_forced(run: InProcessRunner, connection: Connection) -> None:
+    insert_emails(connection, 1, template="NEWSLETTER")
+    pause = ("pause", "template", "newsletter", "--reason", "r")
+
+    refused = run(*pause)
+
+    assert refused.code == 2
+    assert "Did you mean NEWSLETTER?" in refused.err
+    assert connection.execute("SELECT FROM outbox_holds").rowcount == 0
+    assert run(*pause, "--force").code == 0
+    assert run(*pause, "--change").code == 0
+    assert run("pause", "template", "NOT_DEPLOYED_YET", "--reason", "r").code == 0
+
+
+def test_misspelt_filter_is_refused_unless_forced(run: InProcessRunner, connection: Connection) -> None:
+    insert_emails(connection, 1, tags=["sale"], entity_type="order", entity_id="42")
+
+    refused = run("cancel", "--tag", "slae", *CONFIRMED)
+
+    assert refused.code == 2
+    assert "Did you mean sale?" in refused.err
+    assert run("cancel", "--tag", "slae", "--force", *CONFIRMED).code == 0
+    assert run("cancel", "--entity", "Order:42", *CONFIRMED).code == 2
+    assert run("erase", "--entity", "Order:42", *CONFIRMED).code == 2
+    assert count_by_status(connection, "PENDING") == 1
