@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import socket
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -28,18 +29,25 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--act-as", default="")
     parser.add_argument("--quiet", action="store_true")
     parser.add_argument("--mail-viewer-url", default="")
+    parser.add_argument("--development", action="store_true")
+    parser.add_argument("--socket-from-stdin", action="store_true")
     options = parser.parse_args(arguments)
     try:
         settings = load_settings()
         load_provider_config(settings)
         load_staging_restrictions(settings)
         access = _load_access_policy(settings, options.host, options.act_as)
-        listener = open_listening_socket(options.host, options.port)
+        if options.socket_from_stdin:
+            listener = socket.socket(fileno=sys.stdin.fileno())
+        else:
+            listener = open_listening_socket(options.host, options.port)
     except OutboxMailError as error:
         print(f"outbox-mail: {error}", file=sys.stderr)  # noqa: T201 - command output
         return 2
     database = build_database(settings, Signals(), process="console")
-    application = create_app(settings, database, access, mail_viewer_url=options.mail_viewer_url)
+    application = create_app(
+        settings, database, access, mail_viewer_url=options.mail_viewer_url, development=options.development
+    )
     serve_application(application, listener, quiet=options.quiet, lifespan="off", log_level="warning")
     return 0
 

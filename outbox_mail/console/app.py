@@ -39,9 +39,21 @@ from outbox_mail.settings import Settings
 _FILES: Final = {"/style.css": "text/css", "/page.js": "text/javascript", "/icon.svg": "image/svg+xml"}
 
 
-def create_app(settings: Settings, database: Database, access: AccessPolicy, *, mail_viewer_url: str = "") -> Starlette:
-    """Create the Starlette application for the web console."""
+def create_app(
+    settings: Settings,
+    database: Database,
+    access: AccessPolicy,
+    *,
+    mail_viewer_url: str = "",
+    development: bool = False,
+) -> Starlette:
+    """Create the Starlette application for the web console.
+
+    With ``development``, template previews follow changes to their files, open links and load hosted images.
+    """
     console = Console(settings, OverviewReader(settings, mail_viewer_url=mail_viewer_url), database)
+    if development:
+        templates.start_template_watcher(console)
     chart_data = charts.ChartDataCache(console)
     app = Starlette(
         routes=[

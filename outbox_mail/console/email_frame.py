@@ -9,6 +9,7 @@ from starlette.responses import HTMLResponse, Response
 
 from outbox_mail.console.pages import PageRequest
 from outbox_mail.errors import NotFoundError
+from outbox_mail.mail import development_frame
 
 # Email bodies are untrusted: block scripts, navigation and external resources.
 _MAIL_POLICY: Final = (
@@ -30,11 +31,15 @@ def store_email_body(request: PageRequest, html: str | None, text: str | None) -
 
 
 def show_stored_body(request: PageRequest) -> Response:
-    """Serve a preview that ``store_email_body()`` has stored."""
+    """Serve a preview that ``store_email_body()`` has stored. Links and images work only under ``dev``."""
     page = request.console.previews.find(request.path["name"])
     if page is None:
         raise NotFoundError("This preview has expired. Reload the page")
-    return build_frame_response(page, None)
+    if request.console.template_watcher is None:
+        return build_frame_response(page, None)
+    return HTMLResponse(
+        development_frame.open_links_in_new_tab(page), headers={"Content-Security-Policy": development_frame.POLICY}
+    )
 
 
 def _build_page(html: str | None, text: str | None) -> str:

@@ -24,6 +24,7 @@ from outbox_mail.console.auth import AuthContext
 from outbox_mail.console.bulk_jobs import BulkJobRunner, BulkSelection
 from outbox_mail.console.errors import describe_error, get_http_status
 from outbox_mail.console.overview import DeliveryMode, OverviewReader
+from outbox_mail.console.template_watcher import TemplateWatcher
 from outbox_mail.console.token_store import TokenStore
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.mail.templates import Templates
@@ -151,6 +152,8 @@ class Console:
         """The bulk selections awaiting confirmation, stored so that an action affects only the messages that were
         shown.
         """
+        self.template_watcher: TemplateWatcher | None = None
+        """Set only under ``outbox-mail dev``."""
         self.runs = BulkJobRunner(settings.database_url.get_secret_value())
         self._navigation = [link for link in NAVIGATION if settings.suppression or link.path != "/suppressions"]
         self._pages = Environment(
@@ -170,6 +173,7 @@ class Console:
             "ago": formatting.format_age,
             "when": formatting.format_time,
             "relative": formatting.format_relative_time,
+            "next_probe": formatting.format_next_probe,
             "dated": formatting.format_time_with_zone,
             "number": formatting.format_row_count,
             "pending": formatting.format_pending_counts,
@@ -184,6 +188,10 @@ class Console:
     @cached_property
     def templates(self) -> Templates:
         """The configured templates. Raises ``ConfigurationError`` if a directory does not exist."""
+        return self.open_templates()
+
+    def open_templates(self) -> Templates:
+        """Return a new template library, which reads every file again."""
         places = open_template_sources(self.settings.template_sources, DatabaseSource(self.database.connection))
         return Templates(places, default_locale=self.settings.default_locale, hook=self.settings.template_hook)
 

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
 
 from psycopg import Connection
-from starlette.responses import Response
+from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
 from outbox_mail.console.email_frame import store_email_body
 from outbox_mail.console.pages import Console, PageRequest
-from outbox_mail.errors import NotFoundError, TemplateError, UsageError
+from outbox_mail.console.template_watcher import TemplateWatcher
+from outbox_mail.errors import ConfigurationError, NotFoundError, TemplateError, UsageError
+from outbox_mail.mail import development_frame
+from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.sent_templates import build_templates_from_snapshot
 from outbox_mail.mail.templates.snapshots import list_recently_used_versions, load_snapshot
@@ -26,11 +31,24 @@ from outbox_mail.operations.templates.versions import (
     load_template_version,
 )
 
+_VIEWS: Final = {"desktop": "Desktop", "phone": "Phone", "text": "Text"}
+
+
+def start_template_watcher(console: Console) -> None:
+    """Make the template pages follow changes to the template folders. Only ``outbox-mail dev`` does this."""
+    folders = []
+    # The template pages and the watcher both report a missing folder.
+    with suppress(ConfigurationError):
+        folders = [source for source in _open_file_sources(console) if isinstance(source, Path)]
+    console.template_watcher = TemplateWatcher(folders, console.open_templates)
+    console.template_watcher.start()
+
 
 def build_routes(console: Console) -> list[Route]:
     """Return the routes for the template pages."""
     return [
         console.build_route("/templates", _list_templates),
+        console.build_route("/template-revision", _show_revision),
         console.build_route("/templates/{name:path}", _show_template),
         console.build_route(
             "/templates/{name:path}", _activate_version, needs=Role.OPERATOR, methods=["POST"], form_view=_show_template
@@ -38,16 +56,44 @@ def build_routes(console: Console) -> list[Route]:
     ]
 
 
+def _show_revision(request: PageRequest) -> Response:
+    revision = _get_revision(request.console)
+    if revision is None:
+        raise NotFoundError("Template files are watched only under outbox-mail dev")
+    return PlainTextResponse(revision)
+
+
+def _get_revision(console: Console) -> str | None:
+    """Return the revision of the template files, or None unless the console runs under ``dev``."""
+    if console.template_watcher is None:
+        return None
+    return console.template_watcher.revision
+
+
+def _get_templates(console: Console) -> Templates:
+    if console.template_watcher is None:
+        return console.templates
+    # The shared library keeps the previous version for a while after a change, which would hide an error.
+    return console.open_templates()
+
+
 def _list_templates(request: PageRequest) -> Response:
+    revision = _get_revision(request.console)
+    names = _get_templates(request.console).list_names()
     with request.console.database.connection() as connection:
         stored = {version.name: version for version in list_active_versions(connection)}
-    return request.render_page("templates.html", names=request.console.templates.list_names(), stored=stored)
+    return request.render_page("templates.html", names=names, stored=stored, revision=revision)
 
 
 def _show_template(request: PageRequest) -> Response:
     """Render a preview of the active or requested version of a template."""
     name, console, version = request.path["name"], request.console, request.query.get("version", "")
-    templates = console.templates
+    view = request.query.get("view") or "desktop"
+    if view not in _VIEWS:
+        raise UsageError("view", "is not a known view", f"Choose one of {', '.join(_VIEWS)}")
+    # Read the revision first, so that the page reloads if a file is saved while it renders.
+    revision = _get_revision(console)
+    templates = _get_templates(console)
     with console.database.connection() as connection:
         try:
             versions = list_template_versions(connection, name)
@@ -63,6 +109,11 @@ def _show_template(request: PageRequest) -> Response:
         content = build_sample_preview(templates, name, sample, locale=locale).render(templates)
     except TemplateError as error:
         problem = error.message_without_requeue_hint
+    except UsageError as error:
+        if revision is None:
+            raise
+        # The author has renamed the chosen sample. An error page would not reload after the next save.
+        problem = str(error)
     return request.render_page(
         "template.html",
         name=name,
@@ -73,9 +124,20 @@ def _show_template(request: PageRequest) -> Response:
         locales=locales,
         chosen={"sample": sample or "", "locale": locale or ""},
         content=content,
-        frame=store_email_body(request, build_standalone_html(content), content.text) if content else None,
+        view=view,
+        views=_VIEWS,
+        query={key: request.query[key] for key in ("version", "sample", "locale") if request.query.get(key)},
+        frame=_store_preview(request, content, view) if content else None,
+        sandbox="" if revision is None else development_frame.SANDBOX,
+        revision=revision,
         problem=problem,
     )
+
+
+def _store_preview(request: PageRequest, content: RenderedContent, view: str) -> str:
+    if view == "text":
+        return store_email_body(request, None, content.text or "This email has no text part.")
+    return store_email_body(request, build_standalone_html(content), content.text)
 
 
 def _load_template_version(request: PageRequest, connection: Connection[Any], name: str, version: str) -> Templates:
@@ -87,7 +149,7 @@ def _load_template_version(request: PageRequest, connection: Connection[Any], na
             _parse_version(version),
             default_locale=request.console.settings.default_locale,
             hook=request.console.settings.template_hook,
-            others=_open_file_sources(request),
+            others=_open_file_sources(request.console),
         )
     snapshot = load_snapshot(connection, parse_message_id(version))
     if snapshot is None or snapshot.template != name:
@@ -109,7 +171,7 @@ def _activate_version(request: PageRequest) -> Response:
             by=request.auth.user.name,
             reason=form.get("reason", ""),
             hook=request.console.settings.template_hook,
-            others=_open_file_sources(request),
+            others=_open_file_sources(request.console),
         )
     outcome = "is now active" if done.changed else "was already active"
     return request.redirect(request.url, f"Version {version} of {name} {outcome}.")
@@ -121,7 +183,7 @@ def _parse_version(text: str) -> int:
     return int(text)
 
 
-def _open_file_sources(request: PageRequest) -> Sequence[AnyPath]:
+def _open_file_sources(console: Console) -> Sequence[AnyPath]:
     """Open the file-based template sources. Templates stored in the database may use layouts from these sources."""
-    folders = [location for location in request.console.settings.template_sources if location != DATABASE]
+    folders = [location for location in console.settings.template_sources if location != DATABASE]
     return open_template_sources(folders) if folders else ()

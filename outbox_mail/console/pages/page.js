@@ -26,6 +26,23 @@ for (const part of document.querySelectorAll("[data-refresh]")) {
   };
   setTimeout(refresh, part.dataset.refresh * 1000);
 }
+// Under `outbox-mail dev`, reload a template page when a file is saved. The URL holds the chosen view.
+const TEMPLATE_POLL_MS = 500;
+for (const revision of document.querySelectorAll("meta[name=template-revision]")) {
+  const warning = document.getElementById("stale");
+  warning.querySelector("span").textContent = new Date().toLocaleString();
+  const poll = async () => {
+    let latest = null;
+    try {
+      const response = await fetch(revision.dataset.url, { signal: AbortSignal.timeout(REFRESH_TIMEOUT_MS) });
+      if (response.ok) latest = await response.text();
+    } catch { /* The page is marked as stale until `dev` runs again. */ }
+    warning.hidden = latest !== null;
+    if (latest !== null && latest !== revision.content) location.reload();
+    else setTimeout(poll, TEMPLATE_POLL_MS);
+  };
+  setTimeout(poll, TEMPLATE_POLL_MS);
+}
 // Tell the server the browser's time zone, for displaying and parsing times.
 const cookie = `zone=${Intl.DateTimeFormat().resolvedOptions().timeZone}`;
 const isSet = () => document.cookie.split("; ").includes(cookie);

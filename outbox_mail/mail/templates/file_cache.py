@@ -204,7 +204,8 @@ class FileBackedCache(Generic[T]):
             now = time.monotonic()
             if self._failing_since is None:
                 self._failing_since = now
-                logger.warning("template_reload_failed", extra={"code": entry.error.code})
+                problem = entry.error.message_without_requeue_hint
+                logger.warning("template_reload_failed", extra={"code": entry.error.code, "error": problem})
             if now - self._failing_since < self._timing.grace_seconds:
                 return
         self._failing_since = None

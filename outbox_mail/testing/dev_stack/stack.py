@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import os
+import selectors
 import shutil
 import signal
 import socket
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from importlib.util import find_spec
-from typing import Final
+from typing import Final, TypeVar
 
 from outbox_mail.config.django_project import is_django_project
 from outbox_mail.config.environment import DEV_SETTINGS_FILE
@@ -29,6 +31,8 @@ from outbox_mail.testing.dev_stack.supervisor import Supervisor, handle_stop_sig
 from outbox_mail.testing.inbox.messages import list_received_emails
 from outbox_mail.testing.inbox.page import MailViewer
 from outbox_mail.testing.sink import Sink
+
+T = TypeVar("T")
 
 _VIEWER_PORT: Final = 8025
 _CONSOLE_PORT: Final = 8900
@@ -81,17 +85,24 @@ def run_stack(options: StackOptions) -> int:
     return 128 + signal.SIGINT if options.exit_with_command else 0
 
 
-def select_port(option: str, requested: int | None, default: int) -> int:
-    """Return the requested or default port, or any free port if the default is in use.
+def listen_on_port(option: str, requested: int | None, default: int, listen: Callable[[int], T]) -> T:
+    """Call ``listen`` with the requested or default port, or with 0, for any free port, if the default is in use.
 
     Raises ``ConfigurationError`` if the port that the user requested is unavailable.
     """
-    port = default if requested is None else requested
-    if port and ports.is_port_free(port):
-        return port
-    if requested:
-        raise ConfigurationError(f"{option}: port {port} is in use or reserved. Choose another, or omit the option")
-    return ports.pick_free_port()
+    try:
+        return listen(default if requested is None else requested)
+    except OSError:
+        if requested:
+            raise ConfigurationError(
+                f"{option}: port {requested} is in use or reserved. Choose another, or omit the option"
+            ) from None
+    return listen(0)
+
+
+def open_listener(port: int) -> socket.socket:
+    """Return a socket that listens on the loopback address."""
+    return socket.create_server((ports.LOOPBACK, port))
 
 
 def _lock_state_folder() -> int:
@@ -125,18 +136,24 @@ def _build_delivery_defaults(settings: Settings, options: StackOptions) -> dict[
 
 def _start_services(options: StackOptions, cleanup: ExitStack) -> Supervisor:
     """Start every service, and wait until all are ready or a stop signal arrives."""
-    viewer_port = select_port("--viewer-port", options.viewer_port, _VIEWER_PORT)
     viewer_url = ""
     if options.send_email:
         variables, summary = {}, ["Email is sent to real recipients."]
     else:
         sink = cleanup.enter_context(Sink())
-        viewer = MailViewer(lambda: list_received_emails(sink), port=viewer_port)
+        mails = partial(list_received_emails, sink)
+        viewer = listen_on_port(
+            "--viewer-port", options.viewer_port, _VIEWER_PORT, lambda port: MailViewer(mails, port=port)
+        )
         cleanup.callback(viewer.close)
         variables = {"OUTBOX_MAIL_PROVIDER_URL": sink.url, "OUTBOX_MAIL_PROVIDERS": ""}
         viewer_url = viewer.url
         summary = [f"Received mail: {viewer_url}"]
-    console_port = select_port("--console-port", options.console_port, _CONSOLE_PORT)
+    console_listener = None
+    if options.console:
+        # Hold the port from now on, because another process could take it while the database starts.
+        console_listener = listen_on_port("--console-port", options.console_port, _CONSOLE_PORT, open_listener)
+        cleanup.enter_context(console_listener)
     url = cleanup.enter_context(open_database(options.database, _report))
     variables |= {"OUTBOX_MAIL_DATABASE_URL": url, **environment.build_libpq_environment(url)}
     variables["OUTBOX_MAIL_DRY_RUN_REMOTE_EVENTS"] = str(not options.send_events).lower()
@@ -152,8 +169,8 @@ def _start_services(options: StackOptions, cleanup: ExitStack) -> Supervisor:
     inherited = {**options.service_defaults, **os.environ, **options.service_overrides}
     defaults = _build_delivery_defaults(settings, options)
     pid = supervisor.start_service("delivery", ["outbox_mail.service.relay.standalone"], defaults | inherited)
-    if options.console:
-        summary.append(f"Console: {_start_console(supervisor, settings, console_port, inherited, viewer_url)}")
+    if console_listener is not None:
+        summary.append(f"Console: {_start_console(supervisor, settings, console_listener, inherited, viewer_url)}")
     with connect(url) as connection:
         supervisor.wait_until(
             lambda: (
@@ -167,27 +184,29 @@ def _start_services(options: StackOptions, cleanup: ExitStack) -> Supervisor:
 
 
 def _start_console(
-    supervisor: Supervisor, settings: Settings, port: int, variables: Mapping[str, str], viewer_url: str
+    supervisor: Supervisor, settings: Settings, listener: socket.socket, variables: Mapping[str, str], viewer_url: str
 ) -> str:
     """Start the console and return its URL, or a hint if it is not installed."""
     if not all(map(find_spec, ("starlette", "uvicorn", "pygal"))):
+        listener.close()
         return "not installed. Install outbox-mail[console]"
     operator = "" if settings.console_users or settings.console_password.get_secret_value() else "developer"
     arguments = [
         "outbox_mail.console",
-        f"--port={port}",
+        "--socket-from-stdin",
         f"--act-as={operator}",
         f"--mail-viewer-url={viewer_url}",
+        "--development",
         "--quiet",
     ]
-    supervisor.start_service("the console", arguments, variables)
-    supervisor.wait_until(lambda: supervisor.interrupted or _is_listening(port))
-    return f"http://{ports.LOOPBACK}:{port}/"
-
-
-def _is_listening(port: int) -> bool:
-    with socket.socket() as client:
-        return client.connect_ex((ports.LOOPBACK, port)) == 0
+    supervisor.start_service("the console", arguments, variables, stdin=listener.fileno())
+    host, port = listener.getsockname()
+    # The socket already accepts connections, so only a response shows that the console is ready.
+    with socket.create_connection((host, port)) as client, selectors.DefaultSelector() as selector:
+        client.sendall(b"HEAD /icon.svg HTTP/1.0\r\n\r\n")
+        selector.register(client, selectors.EVENT_READ)
+        supervisor.wait_until(lambda: supervisor.interrupted or selector.select(timeout=0))
+    return f"http://{host}:{port}/"
 
 
 def _describe_restrictions(settings: Settings) -> list[str]:

@@ -37,7 +37,9 @@ class Supervisor:
         self._services: dict[str, subprocess.Popen[bytes]] = {}
         handle_stop_signals(self._record_signal)
 
-    def start_service(self, name: str, arguments: Sequence[str], environment: Mapping[str, str]) -> int:
+    def start_service(
+        self, name: str, arguments: Sequence[str], environment: Mapping[str, str], *, stdin: int = subprocess.DEVNULL
+    ) -> int:
         """Run a Python module that can import from the current folder, and return its process id."""
         path = os.pathsep.join(filter(None, [environment.get("PYTHONPATH"), str(Path.cwd())]))
         self._services[name] = process = spawn_child_process(
@@ -45,6 +47,7 @@ class Supervisor:
             log=sys.stderr.fileno(),
             death_signal=signal.SIGTERM,
             environ={**environment, "PYTHONPATH": path},
+            stdin=stdin,
         )
         self._cleanup.callback(_stop_process, process)
         return process.pid

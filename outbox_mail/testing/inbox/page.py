@@ -14,13 +14,12 @@ from urllib.parse import quote, urlsplit
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
+from outbox_mail.mail import development_frame
 from outbox_mail.testing.inbox.messages import SHOWN_HEADERS, ReceivedEmail
 
 _PAGE_POLICY: Final = (
     "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; frame-src 'self'; base-uri 'none'"
 )
-# Email content is untrusted: block scripts, network access and forms, and isolate its origin.
-_MAIL_POLICY: Final = "sandbox; default-src 'none'; style-src 'unsafe-inline'; img-src data:; base-uri 'none'"
 _MAX_LISTED_EMAILS: Final = 200
 _HTML: Final = "text/html; charset=utf-8"
 _STATIC: Final = {"/style.css": "text/css", "/list.js": "text/javascript"}
@@ -64,13 +63,16 @@ def build_response(host: str, path: str, mails: Sequence[ReceivedEmail]) -> Resp
 
 def _render_page(template: str, mails: Sequence[ReceivedEmail], mail: ReceivedEmail | None = None) -> Response:
     listed = list(reversed(mails))[:_MAX_LISTED_EMAILS]
-    html = _pages.get_template(template).render(mails=listed, mail=mail, shown=SHOWN_HEADERS)
+    html = _pages.get_template(template).render(
+        mails=listed, mail=mail, shown=SHOWN_HEADERS, sandbox=development_frame.SANDBOX
+    )
     return Response(HTTPStatus.OK, _HTML, html.encode())
 
 
 def _serve_email_part(mail: ReceivedEmail, part: str, index: int) -> Response:
     if part == "html":
-        return Response(HTTPStatus.OK, _HTML, (mail.html or "").encode(), policy=_MAIL_POLICY)
+        html = development_frame.open_links_in_new_tab(mail.html or "")
+        return Response(HTTPStatus.OK, _HTML, html.encode(), policy=development_frame.POLICY)
     if part == "source":
         return Response(HTTPStatus.OK, "text/plain; charset=utf-8", mail.data)
     if index >= len(mail.attachments):

@@ -19,7 +19,7 @@ from outbox_mail.config.env_file import read_env_file
 from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.dev_stack.environment import export_variables
-from outbox_mail.testing.dev_stack.stack import select_port
+from outbox_mail.testing.dev_stack.stack import listen_on_port, open_listener
 from outbox_mail.testing.sink import Sink
 from outbox_mail.testing.waiting import wait_until
 from tests.support.dev_process import FREE_PORTS, start_dev
@@ -202,7 +202,8 @@ def test_empty_local_database_is_accepted_and_remembered(
 def test_busy_port_and_missing_program_are_reported_before_postgresql_starts() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
-        assert select_port("--viewer-port", None, port) != port
+        with listen_on_port("--console-port", None, port, open_listener) as fallback:
+            assert fallback.getsockname()[1] != port
         for option in ("--viewer-port", "--console-port"):
             result = cli("dev", *FREE_PORTS, f"{option}={port}")
             assert result.code == 2

@@ -47,9 +47,9 @@ def test_markup_in_email_fields_is_escaped(field: str) -> None:
     assert "script-src 'self'" in page.policy
 
 
-def test_html_body_cannot_run_scripts_or_load_resources() -> None:
+def test_html_body_cannot_run_scripts_or_submit_forms() -> None:
     part = build_response(HOST, "/mail/1/html", [mail(html="<script>fetch('https://evil.example')</script>")])
-    assert part.policy.startswith("sandbox;")
+    assert part.policy.startswith("sandbox allow-popups allow-popups-to-escape-sandbox;")
     assert "default-src 'none'" in part.policy
     assert "script-src" not in part.policy
 
