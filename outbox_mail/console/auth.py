@@ -153,6 +153,7 @@ class AuthMiddleware:
     async def _attach_auth_context(self, request: Request, user: User) -> Response | None:
         """Validate the form and attach an ``AuthContext``. Return an error response if the request is rejected."""
         csrf, form = self._compute_mac(f"form {user.name}").hex(), {}
+        fields: list[tuple[str, str]] = []
         if request.method not in {"GET", "HEAD"}:
             body = bytearray()
             async for part in request.stream():
@@ -161,16 +162,24 @@ class AuthMiddleware:
                     return PlainTextResponse(
                         "The form is too long. Go back and shorten the text that you entered.\n", 413
                     )
-            form = dict(parse_qsl(body.decode("utf-8", "replace"), keep_blank_values=True))
+            fields = parse_qsl(body.decode("utf-8", "replace"), keep_blank_values=True)
+            form = dict(fields)
             if not _is_same_origin(request) or not hmac.compare_digest(form.pop(CSRF, "").encode(), csrf.encode()):
                 return PlainTextResponse(
                     "The form has expired or came from another site. Go back and reload the page.\n", 403
                 )
+        if _has_conflicting_values(fields) or _has_conflicting_values(request.query_params.multi_items()):
+            return PlainTextResponse("A field was given more than one value. Give each field once.\n", 400)
         request.state.auth = AuthContext(user, form, csrf)
         return None
 
     def _compute_mac(self, text: str) -> bytes:
         return hmac.digest(self._secret, text.encode("utf-8", "surrogateescape"), "sha256")
+
+
+def _has_conflicting_values(fields: list[tuple[str, str]]) -> bool:
+    """Return whether a field has several values, of which a view would see only the last."""
+    return len(set(fields)) > len(dict(fields))
 
 
 def _is_same_origin(request: Request) -> bool:

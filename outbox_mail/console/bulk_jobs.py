@@ -23,6 +23,7 @@ from outbox_mail.outbox.db.connections import open_session
 MAX_CONCURRENT_JOBS: Final = 3
 _MAX_FINISHED_JOBS: Final = 100
 _CONNECT_SECONDS: Final = 5
+_UUID_BYTES: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +33,19 @@ class BulkSelection:
     action: MessageAction
     description: str
     criteria: MessageFilter
-    ids: Sequence[UUID]
+    packed_ids: bytes
+    """The result of ``pack_ids()``. Unconfirmed selections are kept, and UUID objects need six times the memory."""
+
+    @property
+    def ids(self) -> list[UUID]:
+        """The ids of the selected messages."""
+        starts = range(0, len(self.packed_ids), _UUID_BYTES)
+        return [UUID(bytes=self.packed_ids[start : start + _UUID_BYTES]) for start in starts]
+
+
+def pack_ids(ids: Sequence[UUID]) -> bytes:
+    """Return the ids in the compact form that ``BulkSelection`` stores."""
+    return b"".join(id_.bytes for id_ in ids)
 
 
 @dataclass(slots=True)

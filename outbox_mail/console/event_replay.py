@@ -12,14 +12,17 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from outbox_mail.console.events import parse_entity_field
-from outbox_mail.console.pages import Console, PageRequest
+from outbox_mail.console.pages import Console, Notice, PageRequest
 from outbox_mail.console.search_filters import PERIODS
 from outbox_mail.console.token_store import TokenStore
 from outbox_mail.errors import NotFoundError, UsageError
+from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.auth.console_roles import Role
+from outbox_mail.operations.close_matches import reject_misspelt_name
 from outbox_mail.operations.events.replay import (
     ReplayFilter,
     ReplayPlan,
+    describe_unreplayed_events,
     fetch_registered_destination,
     plan_replay,
     replay_events,
@@ -74,6 +77,8 @@ def _submit(previews: TokenStore[_ReplayPreview], request: PageRequest) -> Respo
     with request.console.database.connection() as connection:
         destination = fetch_registered_destination(connection, request.path["name"])
         plan = plan_replay(connection, destination, criteria, event_id=event_id, limit=MAX_INTERACTIVE_MESSAGES)
+        if criteria.type and not plan.ids and "*" not in criteria.type:
+            reject_misspelt_name(connection, EVENTS, EVENTS.kind, criteria.type, ())
     key = previews.put(_ReplayPreview(destination.name, criteria, event_id, plan))
     return request.redirect(f"/destinations/{quote(destination.name)}/replay", preview=key)
 
@@ -95,4 +100,8 @@ def _confirm_replay(previews: TokenStore[_ReplayPreview], request: PageRequest) 
             criteria=preview.criteria,
         )
     path = f"/events/{preview.event_id}" if preview.event_id else f"/destinations/{quote(destination.name)}"
-    return request.redirect(path, f"{format_quantity(count, 'event')} will be sent to {destination.name}.")
+    notice = f"{format_quantity(count, 'event')} will be sent to {destination.name}."
+    missed = len(preview.plan.ids) - count
+    if missed:
+        notice += f" {describe_unreplayed_events(missed)}"
+    return request.redirect(path, Notice(notice, is_warning=missed > 0))

@@ -7,7 +7,8 @@ from datetime import UTC, datetime
 from starlette.responses import Response
 from starlette.routing import Route
 
-from outbox_mail.console.bulk_jobs import BulkJob, BulkSelection
+from outbox_mail.console.bulk_jobs import BulkJob, BulkSelection, pack_ids
+from outbox_mail.console.holds import describe_unknown_names
 from outbox_mail.console.pages import Console, PageRequest
 from outbox_mail.console.search_filters import (
     NO_PROVIDER,
@@ -20,9 +21,9 @@ from outbox_mail.console.search_filters import (
 from outbox_mail.constants import PARTLY_SENT_CODE
 from outbox_mail.errors import NotFoundError, UsageError
 from outbox_mail.operations.auth.console_roles import Role
+from outbox_mail.operations.close_matches import list_filter_values
 from outbox_mail.operations.messages.action_registry import get_action, list_actions
 from outbox_mail.operations.messages.actions import (
-    MAX_INTERACTIVE_MESSAGES,
     find_eligible_messages,
     get_excluded_error_codes,
     group_eligible_messages,
@@ -89,8 +90,11 @@ def _show_confirmation(request: PageRequest) -> Response:
     action = get_action(request.form.get("action") or request.query.get("action", default.name), channel)
     description = describe_search(fields | {"status": action.status.value})
     with request.console.database.connection() as connection:
-        ids = find_eligible_messages(connection, action, listed, limit=MAX_INTERACTIVE_MESSAGES)
+        ids = find_eligible_messages(connection, action, listed)
         found = group_eligible_messages(connection, action, ids)
+        unknown_names = ""
+        if not ids:
+            unknown_names = describe_unknown_names(request, connection, listed.outbox, list_filter_values(listed))
     return request.render_page(
         "act.html",
         action=action,
@@ -103,9 +107,9 @@ def _show_confirmation(request: PageRequest) -> Response:
         words=description,
         periods={name: period[0] for name, period in PERIODS.items()},
         total=len(ids),
-        counted=request.console.counted.put(BulkSelection(action, description, criteria, ids)),
+        counted=request.console.counted.put(BulkSelection(action, description, criteria, pack_ids(ids))),
         groups=found,
-        most=MAX_INTERACTIVE_MESSAGES,
+        unknown_names=unknown_names,
     )
 
 

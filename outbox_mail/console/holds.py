@@ -16,13 +16,13 @@ from starlette.routing import Route
 from outbox_mail.config.maintenance_windows import parse_time_zone
 from outbox_mail.config.timestamps import parse_timestamp
 from outbox_mail.console.overview import redact_holds, redact_provider_responses
-from outbox_mail.console.pages import Console, PageRequest
+from outbox_mail.console.pages import Console, Notice, PageRequest
 from outbox_mail.constants import HELD_BY_DESTINATIONS_FILE
 from outbox_mail.errors import ConfigurationError, NotFoundError, UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.auth.console_roles import Role
-from outbox_mail.operations.close_matches import format_unknown_name_warning
+from outbox_mail.operations.close_matches import format_unknown_name_warning, reject_misspelt_name
 from outbox_mail.operations.formatting import DISPLAY_TIMEZONE, format_time_with_zone
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.other_channel import read_other_channel
@@ -102,13 +102,19 @@ def describe_unknown_names(
 
     The warning includes spelling suggestions. It is empty if every name is known.
     """
-    known = list_configured_names(request)
-    if outbox.has_destinations:
-        known[HoldScope.PROVIDER] = known[HoldScope.DESTINATION]
+    known = _list_channel_names(request, outbox)
     details = [
         format_unknown_name_warning(connection, outbox, scope, value, known.get(scope, ())) for scope, value in named
     ]
     return " ".join(f"{item[0].upper()}{item[1:]}" for item in details if item)
+
+
+def _list_channel_names(request: PageRequest, outbox: Outbox) -> dict[str, Sequence[str]]:
+    """Return a channel's configured names, keyed by the stored scope, in which a destination is a provider."""
+    known = list_configured_names(request)
+    if outbox.has_destinations:
+        known[HoldScope.PROVIDER] = known[HoldScope.DESTINATION]
+    return known
 
 
 def list_configured_names(request: PageRequest) -> dict[str, Sequence[str]]:
@@ -128,7 +134,12 @@ def _submit_pause(request: PageRequest) -> Response:
     form = request.form
     scope, outbox = _parse_scope(form.get("scope", ""))
     value, zone, repeat = (form.get(name, "").strip() for name in ("value", "zone", "repeat"))
+    configured = _list_channel_names(request, outbox).get(scope, ())
     with request.console.database.connection() as connection:
+        if "force" not in form:
+            reject_misspelt_name(
+                connection, outbox, scope, value, configured, remedy="To use the name as typed, tick the box below"
+            )
         hold = pause_resume.pause(
             connection,
             scope,
@@ -141,6 +152,7 @@ def _submit_pause(request: PageRequest) -> Response:
             outbox=outbox,
         )
         warnings = describe_unknown_names(request, connection, outbox, [(scope, hold.value)])
+        is_unknown = bool(warnings)
         if scope == HoldScope.ALL:
             other = read_other_channel(connection, outbox)
             choice = SCOPES[_ALL_EVENTS if other.outbox.has_destinations else HoldScope.ALL]
@@ -150,7 +162,7 @@ def _submit_pause(request: PageRequest) -> Response:
     again = f", repeating {hold.repeats}" if hold.repeats else ""
     notice = f"{_format_hold_target(scope, hold.value, outbox)} {begins}{ends}{again}."
     notice += f"{format_long_maintenance_warning(hold.repeats, hold.until)} {warnings}"
-    return request.redirect("/holds", notice.strip())
+    return request.redirect("/holds", Notice(notice.strip(), is_warning=is_unknown))
 
 
 def _submit_hold_change(request: PageRequest) -> Response:
@@ -206,7 +218,9 @@ def _submit_resume(request: PageRequest) -> Response:
         )
         note = read_other_channel(connection, outbox).after_resume if scope == HoldScope.ALL else ""
     notice = f"{_format_hold_target(scope, value, outbox)} {lifted.describe(outbox)}"
-    return request.redirect("/holds", f"{notice} {note}." if note else notice)
+    if note:
+        notice += f" {note}."
+    return request.redirect("/holds", Notice(notice, is_warning=lifted.still_held))
 
 
 def _format_hold_target(scope: str, value: str, outbox: Outbox) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 from uuid import UUID
 
-from outbox_mail.console.pages import PageRequest
+from outbox_mail.console.pages import Notice, PageRequest
 from outbox_mail.errors import RefusedError, UsageError
 from outbox_mail.operations.filters import MessageFilter, parse_message_id
 from outbox_mail.operations.messages.action_registry import MessageAction, get_action, get_row_noun
@@ -35,7 +35,7 @@ def apply_submitted_action(request: PageRequest, outbox: Outbox, id_: UUID | Non
     return f"The {get_row_noun(outbox)} was {action.done}."
 
 
-def apply_submitted_selection(request: PageRequest, outbox: Outbox) -> str:
+def apply_submitted_selection(request: PageRequest, outbox: Outbox) -> Notice:
     """Apply the form's action to exactly the ticked rows, and return a notice for the user.
 
     Raises ``RefusedError`` if no row was changed.
@@ -57,7 +57,7 @@ def apply_submitted_selection(request: PageRequest, outbox: Outbox) -> str:
         )
     if not result.done:
         raise RefusedError(result.describe().removesuffix("."))
-    return result.describe()
+    return Notice(result.describe(), is_warning=not result.is_complete)
 
 
 def _build_status_guard(action: MessageAction, outbox: Outbox) -> MessageFilter | None:

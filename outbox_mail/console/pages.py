@@ -73,6 +73,15 @@ NAVIGATION: Final = (
 )
 
 
+@dataclass(frozen=True, slots=True)
+class Notice:
+    """The result of a form, shown at the top of the next page."""
+
+    text: str
+    is_warning: bool = False
+    """Whether the form did less than it was asked to, or may have."""
+
+
 @dataclass(slots=True)
 class RejectedForm:
     """A rejected form submission, used to redisplay the form with its values and the error."""
@@ -128,9 +137,11 @@ class PageRequest:
         """Render a template with ``values`` as its context."""
         return self.console.render(self, template, status, **values)
 
-    def redirect(self, path: str, notice: str = "", **query: str) -> Response:
+    def redirect(self, path: str, notice: str | Notice = "", **query: str) -> Response:
         """Redirect to ``path``, which starts with ``/``, and show an optional notice there."""
-        if notice:
+        if isinstance(notice, str):
+            notice = Notice(notice)
+        if notice.text:
             query["told"] = self.console.notices.put(notice)
         location = self.top + path[1:]
         return RedirectResponse(f"{location}?{urlencode(query)}" if query else location, 303)
@@ -144,7 +155,7 @@ class Console:
 
     def __init__(self, settings: Settings, read: OverviewReader, database: Database) -> None:
         self.settings, self.read, self.database = settings, read, database
-        self.notices: TokenStore[str] = TokenStore()
+        self.notices: TokenStore[Notice] = TokenStore()
         self.searches: TokenStore[Mapping[str, str]] = TokenStore()
         self.previews: TokenStore[str] = TokenStore(max_entries=_MAX_PREVIEWS)
         """Email bodies for preview iframes."""

@@ -1,0 +1,50 @@
+"""A form does all that it was asked, or says what it left undone."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+
+from outbox_mail.operations.holds.pause_resume import list_holds
+from tests.integration.console.conftest import Browser
+from tests.support.emails import Connection, insert_email
+
+Browse = Callable[..., Browser]
+
+
+def test_misspelt_pause_is_refused_unless_forced(connection: Connection, browse: Browse) -> None:
+    console = browse()
+    fields = {"scope": "template", "value": "order_shipped", "reason": "r"}
+
+    refused = console.submit("/holds", "/holds", **fields)
+
+    assert refused.status_code == 400
+    assert "Did you mean ORDER_SHIPPED?" in refused.text
+    assert list_holds(connection) == []
+    forced = console.submit("/holds", "/holds", **fields, force="on")
+    assert '<p class="warning" role="status">' in forced.text
+    assert [hold.value for hold in list_holds(connection)] == ["order_shipped"]
+
+
+def test_bulk_confirmation_names_the_intended_template(browse: Browse) -> None:
+    assert "Did you mean ORDER_SHIPPED?" in browse().get("/act?template=order_shipped").text
+
+
+def test_partly_applied_selection_is_a_warning(connection: Connection, browse: Browse) -> None:
+    ticked = {f"id:{insert_email(connection, status)}": "on" for status in ("PENDING", "SENT")}
+
+    page = browse().submit("/holds", "/selection", action="cancel", reason="r", **ticked).text
+
+    assert '<p class="warning" role="status">1 of 2 messages cancelled.' in page
+
+
+def test_field_with_two_values_is_refused(connection: Connection, browse: Browse) -> None:
+    console = browse()
+    [token] = set(re.findall(r'name="csrf" value="([0-9a-f]+)"', console.get("/holds").text))
+
+    posted = console.post("/holds", data={"csrf": token, "scope": "tag", "value": ["a", "b"], "reason": "r"})
+
+    assert posted.status_code == 400
+    assert list_holds(connection) == []
+    assert console.get("/act?tag=a&tag=b").status_code == 400
+    assert console.get("/act?tag=a&tag=a").status_code == 200
