@@ -11,10 +11,10 @@ from tests.support.emails import Connection, insert_emails
 
 
 def test_bulk_job_covers_more_than_one_batch(connection: Connection, browse: Callable[..., Browser]) -> None:
-    insert_emails(connection, 10_001, tags=["sale"])
+    insert_emails(connection, 10_001, template="SALE")
     console = browse()
 
-    page = console.get("/act?tag=sale&action=cancel").text
+    page = console.get("/act?template=SALE&action=cancel").text
 
     assert "Cancel: 10,001 messages" in page
     [counted] = re.findall(r'name="counted" value="([^"]+)"', page)

@@ -46,5 +46,5 @@ def test_field_with_two_values_is_refused(connection: Connection, browse: Browse
 
     assert posted.status_code == 400
     assert list_holds(connection) == []
-    assert console.get("/act?tag=a&tag=b").status_code == 400
-    assert console.get("/act?tag=a&tag=a").status_code == 200
+    assert console.get("/act?template=a&template=b").status_code == 400
+    assert console.get("/act?template=a&template=a").status_code == 200
