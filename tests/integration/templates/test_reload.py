@@ -251,3 +251,18 @@ def test_concurrent_renders_never_see_partial_update(folder: Path) -> None:
             thread.join()
     assert problems == []
     assert latest >= set(range(1, 60))
+
+
+def test_failed_reload_logs_the_file_and_line(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (tmp_path / "NOTE").mkdir()
+    (tmp_path / "NOTE/subject.txt").write_text("Hello")
+    (tmp_path / "NOTE/body.txt").write_text("Hello")
+    templates = Templates([tmp_path], timing=ReloadIntervals(check_seconds=0, settle_seconds=0, grace_seconds=3600))
+    templates.render("NOTE", {})
+
+    (tmp_path / "NOTE/body.txt").write_text("Hello,\n{{ name }")
+    templates.render("NOTE", {})
+
+    (record,) = caplog.records
+    assert record.message == "template_reload_failed"
+    assert "NOTE/body.txt line 2: unexpected '}'" in vars(record)["error"]
