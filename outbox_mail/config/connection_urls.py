@@ -10,6 +10,8 @@ from outbox_mail.config.secret_files import FileSecret
 
 _INTEGER_OPTIONS: Final = re.compile(r"connect_timeout|tcp_user_timeout|keepalives\w*")
 _URL_WITH_QUERY: Final = re.compile(r"((?>(?:[^@/]*@)?)[^?]*)\?(.*)")
+_SLASH_IN_PASSWORD: Final = re.compile(r"[^/]*:[^/]*/[^?@]*(?:#[^?]*@|@[^?]*[/:])")
+"""Matches if the real host follows the first slash. libpq would take part of the password for the host."""
 _RENAMED_OPTIONS: Final = {"ssl": "sslmode", "timeout": "connect_timeout"}
 _ASYNCPG_OPTIONS: Final = frozenset(
     {"async_fallback", "command_timeout", "prepared_statement_cache_size", "statement_cache_size"}
@@ -35,6 +37,8 @@ def normalize_database_url(url: str) -> str:
     scheme, found, rest = url.strip().partition("://")
     if not found or scheme.partition("+")[0] not in {"postgresql", "postgres"}:
         raise ValueError("must start with postgresql://")
+    if _SLASH_IN_PASSWORD.match(rest):
+        raise ValueError(f"seems to have a / in its password. Write the URL {_ENCODING_HINT}")
     plain = f"postgresql://{_translate_options(rest)}"
     try:
         parts = conninfo_to_dict(plain)
@@ -95,6 +99,9 @@ def _validate_redis_url(url: str) -> None:
     try:
         parts = urlsplit(url)
         valid = parts.port != 0 and (parts.scheme == "sentinel" or re.fullmatch(r"/?|/[0-9]{1,5}", parts.path))
+        # An unencoded # or ? in the password ends the address early.
+        if "@" in parts.fragment or "@" in parts.query.partition("=")[0]:
+            valid = False
     except ValueError:
         valid = None
     if not valid:

@@ -85,6 +85,13 @@ def format_relative_time(moment: datetime) -> str:
     return "just now"
 
 
+def format_next_probe(probe_at: datetime | None) -> str:
+    """Say when an open circuit breaker is tested next. A probe stays due until a message has been tried."""
+    if probe_at is None or probe_at <= datetime.now(UTC):
+        return "next probe is due"
+    return f"next probe {format_time(probe_at)}"
+
+
 def format_time_with_zone(moment: datetime) -> str:
     """Format a datetime in the current display time zone, followed by the name of that time zone."""
     return f"{format_time(moment)} {DISPLAY_TIMEZONE.get()}"
@@ -108,7 +115,7 @@ def format_pending_counts(counts: QueueCounts) -> str:
         (counts.out, "queued in the broker"),
         (counts.countdown, "waiting for a Celery retry"),
         (counts.in_line, "waiting on an ordering key"),
-        (counts.limited, "rate-limited"),
+        (counts.limited, "waiting for capacity"),
         (counts.held, "held"),
     )
     return ", ".join(f"{format_row_count(count)} {label}" for count, label in parts if count.rows)

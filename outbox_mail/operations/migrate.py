@@ -331,8 +331,9 @@ def _open_transaction(database_url: str, on_wait: WaitCallback = _ignore_wait_me
             yield connection
     except DBAPIError as error:
         if isinstance(error.orig, psycopg.errors.InsufficientPrivilege):
+            first_line = str(error.orig).strip().partition("\n")[0]
             raise MigrationError(
-                f"database: {str(error.orig).strip()}. Run this as the owner of the tables. If they do not exist yet, "
+                f"database: {first_line}. Run this as the owner of the tables. If they do not exist yet, "
                 "ask the database owner to run: GRANT CREATE ON SCHEMA public TO …"
             ) from error
         raise error.orig or error from None

@@ -23,7 +23,12 @@ from outbox_mail.cli.output import (
 from outbox_mail.cli.parsing import RESPONSE_TIMEOUT_SECONDS, connect_database
 from outbox_mail.constants import PARTLY_SENT_CODE
 from outbox_mail.errors import ConfigurationError, OutboxMailError
-from outbox_mail.operations.formatting import format_capped_count, format_pending_counts, format_row_count
+from outbox_mail.operations.formatting import (
+    format_capped_count,
+    format_next_probe,
+    format_pending_counts,
+    format_row_count,
+)
 from outbox_mail.outbox.status import Status
 
 if TYPE_CHECKING:
@@ -232,7 +237,7 @@ def _render_holds(headings: Sequence[str], found: Sequence[Hold], outbox: Outbox
         if hold.probe_at is None:
             is_over = hold.kind == "pause" and not hold.active
             return f"{format_time(hold.until)}: over" if is_over else format_time(hold.until)
-        return f"an {outbox.noun} is delivered; next probe {format_time(hold.probe_at)}"
+        return f"an {outbox.noun} is delivered; {format_next_probe(hold.probe_at)}"
 
     return build_table(
         headings,

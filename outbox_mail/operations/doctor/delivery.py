@@ -11,6 +11,7 @@ from outbox_mail.constants import (
     NOTIFY_CHANNEL,
     OPERATOR_ACTION_CODES,
     PRODUCER_ERROR_PATTERN,
+    RECENT_MINUTES,
     SHARES_BROKER,
     WAITS_FOR_BROKER,
     Priority,
@@ -33,7 +34,7 @@ from outbox_mail.operations.holds.pause_resume import Hold, list_holds
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.ordering import find_blocking_message
 from outbox_mail.operations.status.processes import PROCESS_KINDS, read_process_health
-from outbox_mail.operations.status.throughput import read_recent_stats
+from outbox_mail.operations.status.throughput import read_latest_send_seconds, read_recent_stats
 from outbox_mail.outbox.claim_conditions import IS_REPORTED, build_hold_is_active_sql
 from outbox_mail.outbox.db.connections import has_session_options
 from outbox_mail.outbox.holds.parking import find_backlogs
@@ -85,11 +86,11 @@ def check_oldest_pending(connection: Connection[Any], settings: Settings) -> Che
     rows = count_overdue(connection, MAIL, seconds=LATE_SECONDS)
     brief = f"{format_email_count(rows, 'is', 'are')} late, the oldest by {format_duration(waited)}"
     if limited := _find_rate_limit_bottleneck(connection, rows):
-        found += f"; most late emails wait for the rate limit of {limited}"
-        brief += f", mostly because of the rate limit of {limited}"
+        found += f"; most late emails wait for capacity at {limited}"
+        brief += f", mostly waiting for capacity at {limited}"
         advice = (
-            f"More workers will not help. If {limited} allows it, raise its rate_per_second or concurrency in "
-            "the providers file (OUTBOX_MAIL_PROVIDERS)"
+            f"If {limited} has a rate_per_second or concurrency in the providers file (OUTBOX_MAIL_PROVIDERS), raise "
+            "it as far as the provider allows. Otherwise, start more workers"
         )
     elif 2 * sum(count_messages_by_hold(connection, MAIL, list(find_backlogs(connection, MAIL))).values()) > rows:
         found += "; most late emails were delayed by a hold or a limit"
@@ -103,7 +104,7 @@ def check_oldest_pending(connection: Connection[Any], settings: Settings) -> Che
 
 
 def _find_rate_limit_bottleneck(connection: Connection[Any], late_rows: int) -> str | None:
-    """Return the provider or recipient domain whose rate limit delays most of the late emails, if any."""
+    """Return the provider or recipient domain for which most of the late emails are waiting, if any."""
     limits = dict(connection.execute(f"SELECT id, value FROM {MAIL.holds} WHERE kind = 'pace'").fetchall())
     waiting = count_messages_by_hold(connection, MAIL, list(limits))
     return next((limits[id_] for id_, rows in waiting.items() if 2 * rows > late_rows), None)
@@ -356,13 +357,18 @@ def check_latency(connection: Connection[Any], settings: Settings) -> list[Check
             or (baseline is not None and latency < _SLOWDOWN_FACTOR * baseline)
         ):
             continue
-        comparison = f", usually {baseline:.1f} s" if baseline is not None else ""
+        speed = f"averaged {latency:.1f} s per email over {RECENT_MINUTES} min"
+        latest = read_latest_send_seconds(connection, stats.provider)
+        if latest is not None and abs(latest - latency) >= 1:
+            speed += f" ({latest:.1f} s most recently)"
+        if baseline is not None:
+            speed += f", usually {baseline:.1f} s"
         found.append(
             report_warning(
                 f"speed of {stats.provider}",
-                f"{latency:.1f} s per email{comparison}",
+                speed,
                 "Check the provider's status page. If a backlog builds up, raise OUTBOX_MAIL_WORKER_CONCURRENCY",
-                f"provider {stats.provider} takes {latency:.1f} s per email{comparison}",
+                f"provider {stats.provider} {speed}",
             ).about(Topic.LATENCY)
         )
     baseline = max((stats.usually_send_seconds or 0.0 for stats in recent), default=0.0)

@@ -63,10 +63,10 @@ def _report_late_email(
         advice = "Start a worker"
     elif email.limited_by is not None and processes.alive["relay"]:
         topic = Topic.LATENCY
-        awaited = f"the limit of {email.limited_by}"
+        awaited = f"capacity at {email.limited_by}"
         advice = (
-            f"More workers will not help. Check whether {email.limited_by} is slow or throttling you. If it allows "
-            "more, raise its rate_per_second or concurrency in the providers file (OUTBOX_MAIL_PROVIDERS)"
+            f"Check whether {email.limited_by} is slow or throttling you. If it has a rate_per_second or concurrency "
+            "in the providers file (OUTBOX_MAIL_PROVIDERS), raise it. Otherwise, start more workers"
         )
     elif not email.is_published:
         awaited = "the relay"

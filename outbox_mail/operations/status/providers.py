@@ -10,7 +10,7 @@ from psycopg import Connection
 
 from outbox_mail.mail.providers.config import load_provider_config
 from outbox_mail.mail.providers.url import redact_url
-from outbox_mail.operations.formatting import format_time
+from outbox_mail.operations.formatting import format_next_probe, format_time
 from outbox_mail.operations.holds.pause_resume import Hold, list_holds
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox import process_registry
@@ -42,8 +42,7 @@ class ProviderStatus:
             f"{'all email ' if hold.scope == HoldScope.ALL else ''}"
             f"{'paused' if hold.kind == 'pause' else 'in maintenance'} by {hold.held_by}: {hold.reason}"
             if hold.kind != "breaker"
-            else f"failing since {format_time(hold.created_at)} ({hold.error_code}); "
-            f"next probe {format_time(hold.probe_at)}"
+            else f"failing since {format_time(hold.created_at)} ({hold.error_code}); {format_next_probe(hold.probe_at)}"
             for hold in self.holds
         )
 

@@ -77,6 +77,18 @@ class RecentProviderStats:
     usually_send_seconds: float | None
 
 
+def read_latest_send_seconds(connection: Connection[Any], provider: str) -> float | None:
+    """Return an email provider's mean latency in the last minute in which it accepted an email, if that was recent."""
+    [(seconds,)] = connection.execute(
+        f"""SELECT (SELECT m.send_seconds / m.sent::float8 FROM outbox_minutes m
+            WHERE m.channel = 'mail' AND m.provider = %s AND m.sent > 0
+                AND m.at > now() - interval '{RECENT_MINUTES} min'
+            ORDER BY m.at DESC LIMIT 1)""",
+        [provider],
+    )
+    return cast("float | None", seconds)
+
+
 def read_recent_stats(connection: Connection[Any], channel: str = "mail") -> Sequence[RecentProviderStats]:
     """Return recent statistics for each provider that was active in the last day, sorted by name."""
     period = f"interval '{RECENT_MINUTES} min'"

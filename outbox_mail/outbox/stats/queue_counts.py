@@ -48,7 +48,7 @@ class QueueCounts:
     - ``out``: published to the broker.
     - ``countdown``: waiting for a retry that is scheduled in Celery.
     - ``in_line``: waiting for an earlier message with the same ordering key.
-    - ``limited``: waiting for a rate or concurrency limit.
+    - ``limited``: waiting for a rate or concurrency limit, or for its turn at a busy provider.
     - ``held``: blocked by a pause, maintenance window or open circuit breaker.
     """
 

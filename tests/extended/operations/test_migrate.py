@@ -122,7 +122,7 @@ def test_missing_create_privilege_gives_remedy(postgres: PostgresServer, empty_u
         connection.execute("REVOKE CREATE ON SCHEMA public FROM PUBLIC")
         connection.execute("CREATE ROLE shop LOGIN PASSWORD 'shop'")
     try:
-        with pytest.raises(MigrationError, match="GRANT CREATE ON SCHEMA"):
+        with pytest.raises(MigrationError, match=r"for schema public\. Run this .*GRANT CREATE ON SCHEMA"):
             migrate(f"postgresql://shop:shop@127.0.0.1:{postgres.port}/{NAME}")
     finally:
         with psycopg.connect(postgres.url, autocommit=True) as connection:

@@ -118,8 +118,8 @@ def test_problems_are_ordered_by_severity(connection: Connection, settings: Sett
         [late],
     )
     (part, *_) = assess_health(connection, settings).parts
-    assert part.found == "3 emails are late, the oldest by 9 min, mostly because of the rate limit of smtp."
-    assert "More workers will not help" in part.advice
+    assert part.found == "3 emails are late, the oldest by 9 min, mostly waiting for capacity at smtp."
+    assert "If smtp has a rate_per_second" in part.advice
 
 
 def test_late_backlog_of_an_ended_hold_is_reported(

@@ -107,7 +107,9 @@ def test_summary_names_slow_provider(connection: Connection, database_url: str) 
     assert smtp.usually_waited_seconds == 0.1
     assert ses.send_seconds == 0.1
     assert ses.usually_send_seconds is None
-    assert "Provider smtp takes 5.0 s per email, usually 0.2 s" in fetch_summary(connection, database_url)
+    assert "Provider smtp averaged 5.0 s per email over 15 min, usually 0.2 s" in fetch_summary(
+        connection, database_url
+    )
 
 
 def test_in_flight_sends_reveal_sudden_slowdown(connection: Connection, database_url: str) -> None:

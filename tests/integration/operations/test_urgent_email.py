@@ -74,8 +74,8 @@ def test_email_behind_a_limit_names_the_provider(connection: Connection, setting
 
     (part,) = assess_health(connection, settings).parts
 
-    assert part.found.endswith(" s for the limit of smtp.")
-    assert "More workers will not help" in part.advice
+    assert part.found.endswith(" s for capacity at smtp.")
+    assert "rate_per_second" in part.advice
 
 
 @pytest.mark.parametrize(
