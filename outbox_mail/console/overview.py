@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final
 from uuid import UUID
@@ -30,6 +30,7 @@ from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.operations.status.overview import FailedMessage, Overview, list_recent_failures, read_overview
 from outbox_mail.operations.status.processes import ProcessRecord
 from outbox_mail.operations.status.providers import ProviderStatus, RouteDescription, describe_providers
+from outbox_mail.operations.status.queue_contents import QueueContents, read_queue_contents
 from outbox_mail.outbox.db.connections import open_session
 from outbox_mail.outbox.process_registry import EVENT_MODE, PROVIDERS
 from outbox_mail.outbox.records import Outbox
@@ -93,6 +94,8 @@ class OverviewState:
     """The most recent FAILED messages, excluding cancelled ones as well."""
     active_holds: Sequence[tuple[str, Hold]] = ()
     """The active holds of email and events, each after a phrase that says what it applies to."""
+    queue: QueueContents = field(default_factory=QueueContents)
+    """Not part of the JSON version, which viewers may read, because a tag may identify a person."""
 
     def as_json(self) -> dict[str, Any]:
         """Return the overview as a dict for ``/status.json``."""
@@ -180,6 +183,7 @@ def _read_overview_state(
             for hold in redact_holds(list_holds(connection, channel), channel)
             if hold.active
         ],
+        queue=read_queue_contents(connection),
     )
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import csv
-import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -26,6 +25,7 @@ from outbox_mail.cli.output import (
 from outbox_mail.cli.parsing import RESPONSE_TIMEOUT_SECONDS, connect_database, parse_time
 from outbox_mail.errors import NotFoundError
 from outbox_mail.operations.formatting import format_audit_target, format_iso_utc
+from outbox_mail.operations.spreadsheets import BYTE_ORDER_MARK, escape_spreadsheet_formula
 from outbox_mail.text import format_quantity
 
 if TYPE_CHECKING:
@@ -39,8 +39,6 @@ if TYPE_CHECKING:
 
 _EXPORT_PAGE_SIZE: Final = 100
 """The number of entries fetched at a time. It is small because each entry may contain thousands of ids."""
-_FORMULA_START: Final = re.compile(r'(?:^|(?<=[;\r\n]))(?="*[=+\-@\t])|^(?=\r)')
-"""Excel splits at semicolons in many locales. It then ignores the quoting, so a cell can also start inside a value."""
 
 
 class ExportFormat(StrEnum):
@@ -174,17 +172,11 @@ def _write_export(format_: ExportFormat, found: Iterator[AuditEntry]) -> None:
             print_json(entry)
         return
     if (sys.stdout.encoding or "").lower().replace("-", "") == "utf8":
-        # Excel needs the byte order mark to detect UTF-8.
-        sys.stdout.write("\ufeff")
+        sys.stdout.write(BYTE_ORDER_MARK)
     writer = csv.writer(sys.stdout)
     writer.writerow(["id", "noted_at", "channel", "action", "done_by", "reason", "about", "messages", "message_ids"])
     for entry in found:
-        who = [entry.channel, entry.action, *map(_escape_spreadsheet_formula, (entry.done_by, entry.reason))]
+        who = [entry.channel, entry.action, *map(escape_spreadsheet_formula, (entry.done_by, entry.reason))]
         about = format_json(entry.about).replace(";", r"\u003b")
         to = [about, entry.messages, " ".join(map(str, entry.message_ids))]
         writer.writerow([entry.id, format_iso_utc(entry.noted_at), *who, *to])
-
-
-def _escape_spreadsheet_formula(value: str) -> str:
-    """Escape text that a spreadsheet would evaluate as a formula."""
-    return _FORMULA_START.sub("'", value)

@@ -16,9 +16,10 @@ for (const part of document.querySelectorAll("[data-refresh]")) {
     part.classList.toggle("stale", !found);
     document.title = found ? page.title : "✗ Out of date · outbox-mail";
     if (found && !String(getSelection())) {
-      const focusedUrl = part.contains(document.activeElement) && document.activeElement.href;
+      const identify = (control) => control.href ?? control.textContent;
+      const focused = part.contains(document.activeElement) && identify(document.activeElement);
       part.innerHTML = found.innerHTML;
-      [...part.querySelectorAll("a")].find((link) => link.href === focusedUrl)?.focus({ preventScroll: true });
+      [...part.querySelectorAll("a, button")].find((control) => identify(control) === focused)?.focus({ preventScroll: true });
       updatedAt = new Date();
       if (!found.hasAttribute("data-refresh")) return;
     }
