@@ -265,5 +265,5 @@ class PeriodicJobs:
         return {"new_emails_indexed": added}
 
     def _open_templates_for_rendering(self) -> Templates:
-        sources = open_template_sources(self.settings.templates, DatabaseSource(self.database.connection))
+        sources = open_template_sources(self.settings.template_sources, DatabaseSource(self.database.connection))
         return Templates(sources, default_locale=self.settings.default_locale, hook=self.settings.template_hook)

@@ -106,6 +106,14 @@ def build_tsquery(recipients: Sequence[str], template: str | None = None, subjec
     return " & ".join(clauses)
 
 
+def build_whole_name_tsquery(text: str) -> str:
+    """Build a ``tsquery`` that matches every word of a name exactly, or return "" unless it has several words."""
+    words = [word for word in _SPLIT.split(text.lower()) if word]
+    if len(words) < 2:
+        return ""
+    return " & ".join(map(_quote_tsquery_term, words))
+
+
 def normalize_provider_id(text: str) -> str:
     """Return a provider's message id in the form that ``PROVIDER_ID_SQL`` gives."""
     return text.strip("<> ")

@@ -17,6 +17,7 @@ from outbox_mail.mail.search.indexer import RECENTLY_SENT_SQL
 from outbox_mail.mail.search.terms import (
     PROVIDER_ID_SQL,
     build_provider_id_tsquery,
+    build_whole_name_tsquery,
     is_full_address,
     normalize_provider_id,
 )
@@ -70,6 +71,9 @@ _PROVIDER_ID_SQL: Final = f"""
     SELECT template, id FROM {MAIL.table} WHERE id = ANY (ARRAY(TABLE found UNION TABLE recent))
     UNION ALL SELECT template, id FROM {MAIL.archive} WHERE id = ANY (ARRAY(TABLE found))
     ORDER BY id DESC LIMIT {MAX_MATCHES}"""
+_ANY_EMAIL_SQL: Final = f"""
+    SELECT FROM (SELECT message_id FROM email_search WHERE words @@ %s::tsquery OFFSET 0) s
+    WHERE (SELECT true FROM {MAIL.table} m WHERE m.id = s.message_id) LIMIT 1"""
 
 
 def find_matches(connection: Connection[Any], term: str) -> list[SearchMatch]:
@@ -132,10 +136,25 @@ def _find_entities(connection: Connection[Any], term: str) -> Iterator[SearchMat
     return (SearchMatch("entity", "entity", ":".join(entity), id_) for entity, id_ in entities.items())
 
 
+def _has_whole_name(connection: Connection[Any], term: str) -> bool:
+    """Return whether an indexed email has exactly these words in its recipients.
+
+    This is a shortcut. A prefix search for a first and last name reads the entries of everyone with that first name.
+    """
+    words = build_whole_name_tsquery(term)
+    if not words:
+        return False
+    with begin_read_only_transaction(connection, TIMEOUT_SECONDS, advice="Try again in a moment"):
+        set_transaction_parameters(connection, INDEX_SCAN_SETTINGS)
+        return connection.execute(_ANY_EMAIL_SQL, [words]).rowcount > 0
+
+
 def _is_known_recipient(connection: Connection[Any], term: str) -> bool:
     """Return whether any email was addressed to this address, domain or name."""
     if "@" not in term and (is_full_address(term) or _parse_id(term)):
         return False
+    if "@" not in term and _has_whole_name(connection, term):
+        return True
     try:
         return bool(list_messages(connection, MessageFilter(recipient=split_addresses(term)), limit=1).messages)
     except UsageError:
