@@ -74,7 +74,7 @@ def erase(
 ) -> None:
     """Permanently delete SENT and FAILED messages, for example for a GDPR request.
 
-    To erase everything about one person, use person --erase. For an entity's events, use events forget.
+    For all of a person's data, use person --erase. For events, use events forget.
 
     Failed attempts and archived copies are deleted too. PENDING and SENDING messages are reported but not deleted, so
     cancel them first. Filtering with --to scans the whole table.

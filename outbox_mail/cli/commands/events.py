@@ -275,7 +275,7 @@ def forget(
 ) -> None:
     """Erase the payloads of an entity's events, for example for a GDPR request.
 
-    To erase everything about one person, use person --erase. For single emails, use erase.
+    For all of a person's data, use person --erase. For single emails, use erase.
 
     Each event keeps its type, sequence number and timestamps, so the sequence has no gaps. Undelivered events are
     reported but not erased. Destinations must erase their own copies.

@@ -53,7 +53,7 @@ def resend(
 ) -> None:
     """Send a SENT email again as a new message, optionally to a corrected address.
 
-    For a FAILED email with the right address, use requeue. For a PENDING email, use retry.
+    For a FAILED email to the same address, use requeue. If PENDING, use retry.
 
     The new message uses the template version that the original was sent with, or prints a warning and uses the current
     one. Email whose sensitive parameters have been removed cannot be resent. Only email with a readable template and no

@@ -164,7 +164,7 @@ REQUEUE: Final = MessageAction(
     codes_excluded_from_filters=DISMISSED_CODES,
     help="""Send FAILED messages again.
 
-    For a PENDING email, use retry. For a SENT email or a corrected address, use resend.
+    For a PENDING email, use retry. For a SENT one or a new address, use resend.
 
     Each message becomes PENDING and its attempt count is reset, but send_at still applies. Recipients that the provider
     already accepted do not get the email again.
@@ -173,7 +173,7 @@ REQUEUE: Final = MessageAction(
     """,
     event_help="""Send FAILED deliveries again.
 
-    For an event that was delivered, or never routed to the destination, use events replay.
+    For an event that was delivered or has no delivery, use events replay.
 
     Each delivery becomes PENDING and its attempt count is reset. If later events of its entity were delivered in the
     meantime, the event arrives out of order.
