@@ -113,6 +113,9 @@ RECENT_MINUTES: Final = 15
 MAX_COUNTED_ROWS: Final = 100_000
 """The maximum number of rows counted for a status display or metrics scrape."""
 
+ERASED_ADDRESS_SUFFIX: Final = "@erased.invalid"
+"""The end of the placeholder for an erased address. In Bcc, it marks a removed recipient and receives no email."""
+
 ORDERING_HOLD_ID: Final = 0
 """The special ``hold_id`` of a message that is waiting for earlier messages with the same ordering key.
 

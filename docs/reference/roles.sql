@@ -195,8 +195,9 @@ GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, o
     trace_context, "to", cc, bcc, template, parameters, parameter_types, schema_version, attachments, locale, sender,
     reply_to, headers, due_at, ordering_seq) ON email_messages TO outbox_console;
 GRANT USAGE ON SEQUENCE outbox_turns_seq_seq TO outbox_console;
-GRANT UPDATE (sender, reply_to, headers, parameters, attachments, tags, idempotency_key, entity_type, entity_id,
-    ordering_key, trace_context, parameter_types) ON email_messages, email_messages_archive TO outbox_console;
+GRANT UPDATE ("to", cc, bcc, sender, reply_to, headers, parameters, attachments, tags, idempotency_key, entity_type,
+    entity_id, ordering_key, trace_context, parameter_types) ON email_messages, email_messages_archive TO
+    outbox_console;
 GRANT UPDATE (error_message, outcomes, provider_message_id) ON email_messages_archive TO outbox_console;
 GRANT UPDATE (error_message) ON email_attempts, outbox_event_attempts TO outbox_console;
 GRANT UPDATE (words) ON email_search TO outbox_console;

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from io import BytesIO
 from typing import Any
+from urllib.parse import urlencode
 from zipfile import ZIP_DEFLATED, ZipFile
 
 from psycopg import Connection
@@ -18,10 +19,11 @@ from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.formatting import format_json
 from outbox_mail.operations.privacy import personal_data
 from outbox_mail.operations.privacy.erasure_plan import apply_erasure, plan_erasure
-from outbox_mail.operations.privacy.erasure_reports import describe_preview, describe_receipt
+from outbox_mail.operations.privacy.erasure_reports import describe_preview, describe_receipt, describe_undecided
 from outbox_mail.operations.privacy.export_files import generate_export_files
 from outbox_mail.operations.privacy.final_check import find_occurrences
 from outbox_mail.operations.privacy.leftover_files import format_leftover_files_notice
+from outbox_mail.operations.privacy.ownership import NONE
 from outbox_mail.outbox.db.connections import open_session
 
 
@@ -50,12 +52,21 @@ def _submit_search(request: PageRequest) -> Response:
     )
 
 
+def _read_choice(request: PageRequest) -> list[str]:
+    """Return the keys of the linked records that the operator assigned to the person, as for ``person --owns``."""
+    keys = [name.removeprefix("owns-") for name in request.query if name.startswith("owns-")]
+    if not keys and "chosen" in request.query:
+        return [NONE]
+    return keys
+
+
 def _show_person(request: PageRequest) -> Response:
     fields = read_search_fields(request)
     plan, has_data = None, False
+    owns = _read_choice(request)
     if fields.get("to"):
         with _open_connection(request) as connection:
-            plan = plan_erasure(connection, fields["to"], build_filter(fields).entity)
+            plan = plan_erasure(connection, fields["to"], build_filter(fields).entity, owns=owns)
             # Text that only resembles the address is not in the plan, but the receipt must report it.
             has_data = bool(
                 plan.preview.ids or plan.preview.mentions or plan.entity or find_occurrences(connection, plan.address)
@@ -66,7 +77,9 @@ def _show_person(request: PageRequest) -> Response:
         plan=plan,
         has_data=has_data,
         notices=list(describe_preview(plan.preview)) if plan else [],
+        question=describe_undecided(len(plan.ownership.candidates)) if plan else "",
         search=request.query.get("search", ""),
+        selection=urlencode({"search": request.query.get("search", ""), **{f"owns-{key}": "1" for key in owns}}),
     )
 
 
@@ -94,8 +107,10 @@ def _download_export(request: PageRequest) -> Response:
     with _open_connection(request) as connection:
         ids = personal_data.find_messages_for_person(connection, fields["to"], entity)
         data: Mapping[str, Any] = personal_data.export_personal_data(
-            connection, fields["to"], ids, request.console.settings, entity=entity
+            connection, fields["to"], ids, request.console.settings, entity=entity, owns=_read_choice(request)
         )
+        if data["undecided"]:
+            raise UsageError("export", describe_undecided(len(data["undecided"])), "Choose the person's records first")
         if request.path["kind"] == "zip":
             return _build_zip_response(request, connection, data)
     as_json = request.path["kind"] == "json"
@@ -110,7 +125,7 @@ def _submit_erasure(request: PageRequest) -> Response:
     fields = _read_required_search(request)
     entity = build_filter(fields).entity
     with _open_connection(request) as connection:
-        plan = plan_erasure(connection, fields["to"], entity)
+        plan = plan_erasure(connection, fields["to"], entity, owns=_read_choice(request))
         if request.form.get("plan", plan.fingerprint) != plan.fingerprint:
             raise UsageError("erasure", "the person's data has changed since the preview", "Review it and try again")
         receipt = apply_erasure(

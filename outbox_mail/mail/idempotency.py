@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
+from outbox_mail.constants import ERASED_ADDRESS_SUFFIX
 from outbox_mail.mail.addresses.mailbox import MailboxError
 from outbox_mail.mail.addresses.parse import parse_mailbox
 from outbox_mail.outbox.write.table_spec import RequestIdentity
@@ -16,11 +17,16 @@ def _find_conflicting_field(earlier: Sequence[Any], requested: Sequence[Any]) ->
     """Return how a new request differs from the earlier request with the same idempotency key.
 
     The result is "template" if the templates differ, "recipient" if the new request adds a recipient, and None
-    otherwise. Display names, case, order and the choice of to, cc or bcc are ignored.
+    otherwise. Display names, case, order and the choice of to, cc or bcc are ignored. Each recipient that was erased
+    from the earlier email may stand for any one address.
     """
     if earlier[0] != requested[0]:
         return "template"
-    return None if _collect_addresses(requested) <= _collect_addresses(earlier) else "recipient"
+    stored = _collect_addresses(earlier)
+    erased = [address for address in stored if address.endswith(ERASED_ADDRESS_SUFFIX)]
+    if len(_collect_addresses(requested) - stored) > len(erased):
+        return "recipient"
+    return None
 
 
 def _collect_addresses(message: Sequence[Any]) -> set[str]:

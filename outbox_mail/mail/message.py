@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Any, Final
 from uuid import UUID
 
+from outbox_mail.constants import ERASED_ADDRESS_SUFFIX
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 
 ESSENTIAL_TAG: Final = "outbox_mail/essential"
@@ -80,7 +81,7 @@ _COLUMNS: Final = tuple(field.name for field in fields(Message) if field.name no
 
 
 def message_from_row(row: Mapping[str, Any]) -> Message:
-    """Convert a database row to a ``Message``. Malformed entries in the ``outcomes`` column are ignored.
+    """Convert a database row to a ``Message``. Erased recipients and malformed ``outcomes`` are ignored.
 
     ``attachments``, ``headers`` and ``parameters`` are passed through. They are validated where they are used, so that
     errors can name the field.
@@ -88,6 +89,8 @@ def message_from_row(row: Mapping[str, Any]) -> Message:
     columns = {name: row[name] for name in _COLUMNS}
     for name in _OPTIONAL_COLUMNS:
         columns[name] = row.get(name)
+    if isinstance(columns["bcc"], list):
+        columns["bcc"] = [mailbox for mailbox in columns["bcc"] if not str(mailbox).endswith(ERASED_ADDRESS_SUFFIX)]
     outcomes = columns["outcomes"]
     if isinstance(outcomes, dict):
         columns["outcomes"] = {address: item for address, item in outcomes.items() if isinstance(item, dict)}

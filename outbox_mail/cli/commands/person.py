@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import textwrap
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from psycopg import Connection
 
     from outbox_mail.operations.privacy.erasure_reports import ErasurePreview, ErasureReceipt
+    from outbox_mail.operations.privacy.ownership import Candidate
     from outbox_mail.settings import Settings
 
 
@@ -34,6 +36,14 @@ def person(
     *,
     entity_: Annotated[
         str | None, typer.Option("--entity", help="Include the emails and events of this entity, such as customer:7.")
+    ] = None,
+    owns: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME",
+            help="Say which of the linked records in the preview are the person's: all, none, or a name such as "
+            "order:42. Can be repeated.",
+        ),
     ] = None,
     export: Annotated[
         Path | None,
@@ -56,10 +66,13 @@ def person(
 ) -> None:
     """Show, export or erase the data stored about a person.
 
+    For single emails, use erase. For an entity's events only, use events forget.
+
     Archived emails are included. Other recipients of the same emails are counted but not named, and sensitive
-    parameters stay hidden. In other people's emails and events, erasure replaces only the address. Erasure also
-    removes any suppression. If one of the person's emails or events is awaiting delivery, nothing is erased. The
-    command exits with 0 only if the address is gone. Encrypted parameters and attachment files are not searched.
+    parameters stay hidden. From other people's emails and events, erasure removes only the address. Erasure also
+    removes any suppression. Nothing is erased while a linked record needs --owns, or while one of the person's emails
+    or events is awaiting delivery. The command exits with 0 only if the address is gone. Encrypted parameters and
+    attachment files are not searched.
     """
     from outbox_mail.operations.privacy import erasure_plan, personal_data
     from outbox_mail.operations.privacy.erasure_reports import describe_preview
@@ -74,14 +87,14 @@ def person(
     related_entity, name, settings = parse_entity(entity_), get_operator_name(by), _load_settings_or_defaults()
     with connect_database() as connection:
         if erase or dry_run:
-            plan = erasure_plan.plan_erasure(connection, address, related_entity)
+            plan = erasure_plan.plan_erasure(connection, address, related_entity, owns=owns or ())
             preview = plan.preview
             # Text that only resembles the address is not in the plan, but the receipt must report it.
             _require_data(preview.ids or preview.mentions or related_entity or find_occurrences(connection, address))
             if dry_run:
                 _print_preview(preview, json=json)
                 return
-            if not yes:
+            if not yes and not preview.undecided:
                 _print_notices(describe_preview(preview))
                 confirm(f"erase {_describe_scope(preview)}?")
             receipt = erasure_plan.apply_erasure(
@@ -96,11 +109,20 @@ def person(
             _print_receipt(receipt, json=json)
             raise typer.Exit(0 if receipt.is_complete else 1)
         ids = personal_data.find_messages_for_person(connection, address, related_entity)
-        data = personal_data.export_personal_data(connection, address, ids, settings, entity=related_entity)
+        data = personal_data.export_personal_data(
+            connection, address, ids, settings, entity=related_entity, owns=owns or ()
+        )
         _require_data(ids or data["mentions"] or related_entity or _report_doubtful_text(connection, address))
+        if export and data["undecided"]:
+            typer.echo("Nothing was exported yet.", err=True)
+            _print_undecided(erasure_plan.plan_erasure(connection, address, related_entity).preview.undecided, err=True)
+            raise typer.Exit(1)
         if export:
             _write_export(connection, export, data, settings)
-            emails, events = format_quantity(len(ids), "email"), format_quantity(len(data["events"]), "event")
+            emails, events = (
+                format_quantity(len(data["messages"]), "email"),
+                format_quantity(len(data["events"]), "event"),
+            )
             typer.echo(f"Exported {emails} and {events} to {export}", err=json)
     if json:
         print_json(data)
@@ -139,7 +161,7 @@ def _describe_scope(preview: ErasurePreview) -> str:
     if preview.events:
         scope += f" and the data of {format_quantity(preview.events, 'event')}"
     if preview.messages_redacted or preview.events_redacted:
-        scope += f", and replace the address in {_describe_redactions(preview)}"
+        scope += f", and remove the address from {_describe_redactions(preview)}"
     return scope
 
 
@@ -153,7 +175,18 @@ def _describe_redactions(counts: ErasurePreview | ErasureReceipt) -> str:
 
 def _print_notices(notices: Iterable[str], *, err: bool = True) -> None:
     for notice in notices:
-        typer.echo(f"{notice}.", err=err)
+        typer.echo(escape_control_characters(f"{notice}."), err=err)
+
+
+def _print_undecided(candidates: Sequence[Candidate], *, err: bool) -> None:
+    from outbox_mail.operations.privacy.erasure_reports import describe_undecided
+
+    typer.echo(f"{describe_undecided(len(candidates))}:", err=err)
+    for candidate in candidates:
+        typer.echo(f"  {escape_control_characters(candidate.name)}", err=err)
+        description = escape_control_characters(candidate.description)
+        typer.echo(textwrap.indent(textwrap.fill(description, 72, break_on_hyphens=False), " " * 6), err=err)
+    typer.echo("Add --owns all, --owns none, or --owns NAME for each one that is the person's.", err=err)
 
 
 def _print_preview(preview: ErasurePreview, *, json: bool) -> None:
@@ -165,6 +198,8 @@ def _print_preview(preview: ErasurePreview, *, json: bool) -> None:
         return
     typer.echo("This would erase nothing yet." if preview.refused else f"This would erase {_describe_scope(preview)}.")
     _print_notices(describe_preview(preview), err=False)
+    if preview.undecided:
+        _print_undecided(preview.undecided, err=False)
 
 
 def _print_receipt(receipt: ErasureReceipt, *, json: bool) -> None:
@@ -177,8 +212,11 @@ def _print_receipt(receipt: ErasureReceipt, *, json: bool) -> None:
         create_console().print("Nothing was erased yet.")
     else:
         _print_erasure_totals(receipt)
+    if receipt.undecided:
+        _print_undecided(receipt.undecided, err=True)
+        return
     if receipt.messages_redacted or receipt.events_redacted:
-        typer.echo(f"The address was replaced in {_describe_redactions(receipt)}.")
+        typer.echo(f"The address was removed from {_describe_redactions(receipt)}.")
     _print_notices(describe_receipt(receipt), err=not receipt.is_complete)
     _print_notices(f"{id_}: {problem}" for id_, problem in receipt.left.items())
 

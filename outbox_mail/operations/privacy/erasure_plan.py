@@ -13,6 +13,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
+from outbox_mail.constants import ERASED_ADDRESS_SUFFIX
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.feedback.matching import is_table_unused
 from outbox_mail.mail.outbox import MAIL
@@ -40,7 +41,13 @@ from outbox_mail.operations.privacy.mentions import (
     find_mentions,
     load_address_matcher,
 )
-from outbox_mail.operations.privacy.redaction import find_finished_ids, redact_address, redact_columns
+from outbox_mail.operations.privacy.ownership import Ownership, find_entity_events, find_ownership
+from outbox_mail.operations.privacy.redaction import (
+    PENDING_COLUMNS,
+    find_redactable_ids,
+    redact_address,
+    redact_columns,
+)
 from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.audit_log import REDACTED_VALUE
 
@@ -67,6 +74,7 @@ class ErasurePlan:
 
     address: str
     entity: tuple[str, str] | None
+    ownership: Ownership
     event_ids: Sequence[UUID]
     """The person's own events."""
     remote_id_rows: Sequence[UUID]
@@ -98,18 +106,8 @@ def find_messages_for_person(
     connection: Connection[Any], address: str, entity: tuple[str, str] | None = None
 ) -> list[UUID]:
     """Return the ids of all messages addressed to ``address`` or belonging to ``entity``, including archived ones."""
-    filters = _build_filters(address, entity)
+    filters = _build_filters(address, [entity] if entity else [])
     return sorted({id_ for each in filters for id_ in erasure.find_messages_to_erase(connection, each)})
-
-
-def find_events_for_person(
-    connection: Connection[Any], mentions: Sequence[Mention], entity: tuple[str, str] | None
-) -> list[UUID]:
-    """Return the ids of the person's own events: those of ``entity`` or of an entity whose id contains the address."""
-    query = "SELECT id FROM outbox_events WHERE entity_type = %s AND entity_id = %s"
-    of_entity = [id_ for (id_,) in connection.execute(query, entity)] if entity else []
-    named = [mention for mention in mentions if "entity_id" in mention.columns]
-    return sorted({*of_entity, *_select_ids(named, ["outbox_events"])})
 
 
 def plan_erasure(
@@ -117,16 +115,23 @@ def plan_erasure(
     address: str,
     entity: tuple[str, str] | None = None,
     ids: Sequence[UUID] | None = None,
+    *,
+    owns: Sequence[str] = (),
 ) -> ErasurePlan:
-    """Decide what to erase, without changing anything. ``ids`` overrides the selection of emails to delete."""
-    ids = find_messages_for_person(connection, address, entity) if ids is None else sorted(set(ids))
+    """Decide what to erase, without changing anything.
+
+    ``ids`` overrides the selection of emails to delete, except that other people's emails only lose the recipient.
+    See ``find_ownership()`` for ``owns``.
+    """
     mentions = find_mentions(connection, address)
-    event_ids = find_events_for_person(connection, mentions, entity)
-    other_emails = _select_ids(mentions, _EMAIL_TABLES) - set(ids)
+    ownership = find_ownership(connection, address, entity, mentions, owns)
+    ids = list(ownership.emails) if ids is None else sorted(set(ids) - set(ownership.received))
+    event_ids = ownership.events
+    other_emails = _select_ids(mentions, _EMAIL_TABLES).union(ownership.received) - set(ids)
     other_events = _select_ids(mentions, _EVENT_TABLES) - set(event_ids)
-    emails_to_redact = find_finished_ids(connection, MAIL, other_emails)
-    events_to_redact = find_finished_ids(connection, EVENTS, other_events)
-    unfinished = erasure.find_unfinished_messages(connection, ids, _build_filters(address, entity))
+    emails_to_redact = _find_emails_to_redact(connection, other_emails, mentions)
+    events_to_redact = find_redactable_ids(connection, EVENTS, other_events)
+    unfinished = _find_unfinished_emails(connection, address, ownership, ids)
     events, events_left = count_erasable_events(connection, event_ids)
     with begin_unlimited_transaction(connection):
         linked = [id_ for (id_,) in connection.execute(_LINKED_SQL, {"ids": ids})]
@@ -135,8 +140,9 @@ def plan_erasure(
     return ErasurePlan(
         address,
         entity,
+        ownership,
         event_ids,
-        remote_id_rows=sorted(_select_ids(mentions, ["outbox_event_remote_ids"])),
+        remote_id_rows=sorted(_select_ids(mentions, ["outbox_event_remote_ids"]).union(ownership.remote_id_rows)),
         search_entries=sorted(_select_ids(mentions, ["email_search"])),
         emails_to_redact=emails_to_redact,
         events_to_redact=events_to_redact,
@@ -154,6 +160,9 @@ def plan_erasure(
             messages_shared=messages_shared,
             events_unrouted=events_unrouted,
             others_left=len(other_emails) + len(other_events) - len(emails_to_redact) - len(events_to_redact),
+            undecided=ownership.undecided,
+            kept=ownership.kept,
+            shared_entities=ownership.shared,
         ),
     )
 
@@ -169,34 +178,44 @@ def apply_erasure(
 ) -> ErasureReceipt:
     """Apply a plan, and then search the database for the address again.
 
-    If any of the person's emails or events is awaiting delivery, the erasure is refused and nothing changes.
+    The erasure is refused, and nothing changes, if the plan has undecided records or if any of the person's emails or
+    events is awaiting delivery.
     ``owned_stores`` lists the folders from which the outbox may delete the application's attachment files.
     """
     number = secrets.token_hex(8)
     by, reason = validate_actor(by), f"{validate_reason(reason)} (receipt {number})".strip()
+    if plan.preview.undecided:
+        return _build_refusal(connection, plan, number, {}, 0)
     files = find_leftover_files(connection, plan.preview.ids, owned_stores)
     try:
         with begin_unlimited_transaction(connection):
             _require_delivered(connection, plan)
             receipt = _erase_records(connection, plan, number, by, reason, erasure_log_path)
     except _UndeliveredError as error:
-        return ErasureReceipt(
-            number,
-            datetime.now(UTC),
-            messages=0,
-            events=0,
-            left=error.messages,
-            events_left=error.events,
-            remaining=plan.preview.mentions,
-            refused=True,
-            suppression=_fetch_suppression_reason(connection, plan.address),
-        )
+        return _build_refusal(connection, plan, number, error.messages, error.events)
     occurrences = find_occurrences(connection, plan.address)
     return replace(
         receipt,
         files_left=count_leftover_files(files, plan.preview.ids),
         remaining=dict(Counter(table for table, _ in sorted({(each.table, str(each.id)) for each in occurrences}))),
         occurrences=[each.describe() for each in occurrences],
+    )
+
+
+def _build_refusal(
+    connection: Connection[Any], plan: ErasurePlan, number: str, left: Mapping[UUID, str], events_left: int
+) -> ErasureReceipt:
+    return ErasureReceipt(
+        number,
+        datetime.now(UTC),
+        messages=0,
+        events=0,
+        left=left,
+        events_left=events_left,
+        remaining=plan.preview.mentions,
+        refused=True,
+        suppression=_fetch_suppression_reason(connection, plan.address),
+        undecided=plan.preview.undecided,
     )
 
 
@@ -210,7 +229,7 @@ def _erase_records(
         audit_log.add_entry(connection, MAIL, ERASE, by=by, reason=reason, messages=0)
     remove_from_index(connection, plan.search_entries)
     # The replacement is an address too, so that the emails can still be displayed.
-    replacement = f"{number[:8]}@erased.invalid"
+    replacement = f"{number[:8]}{ERASED_ADDRESS_SUFFIX}"
     messages_redacted, events_redacted = (
         redact_address(
             connection, outbox, ids, plan.address, replacement=replacement, by=by, reason=reason, erasure_log_path=""
@@ -244,6 +263,8 @@ def _erase_records(
         events_redacted=events_redacted,
         suppression=suppression,
         linked=plan.preview.linked,
+        kept=plan.preview.kept,
+        shared_entities=plan.preview.shared_entities,
         events_unrouted=events_unrouted,
     )
 
@@ -255,8 +276,8 @@ def _require_delivered(
 
     After the records have been ``erased``, those that were skipped count too, even if they have been delivered since.
     """
-    messages = erasure.find_unfinished_messages(connection, plan.preview.ids, _build_filters(plan.address, plan.entity))
-    event_ids = [*plan.event_ids, *find_events_for_person(connection, (), plan.entity)]
+    messages = _find_unfinished_emails(connection, plan.address, plan.ownership, plan.preview.ids)
+    event_ids = [*plan.event_ids, *find_entity_events(connection, plan.ownership.entities)]
     erasable, events = count_erasable_events(connection, event_ids)
     if erased is not None:
         messages, events = {**erased.refused, **messages}, events + erasable
@@ -264,8 +285,25 @@ def _require_delivered(
         raise _UndeliveredError(messages, events)
 
 
-def _build_filters(address: str, entity: tuple[str, str] | None) -> list[MessageFilter]:
-    return [MessageFilter(recipient=address), *([MessageFilter(entity=entity)] if entity else [])]
+def _find_emails_to_redact(connection: Connection[Any], ids: set[UUID], mentions: Sequence[Mention]) -> list[UUID]:
+    """Return those of other people's emails that can lose the address now."""
+    unfinished = erasure.find_unfinished_messages(connection, sorted(ids), [])
+    changeable = {mention.id for mention in mentions if PENDING_COLUMNS.intersection(mention.columns)}
+    return find_redactable_ids(connection, MAIL, ids - (unfinished.keys() - changeable))
+
+
+def _find_unfinished_emails(
+    connection: Connection[Any], address: str, ownership: Ownership, ids: Sequence[UUID]
+) -> dict[UUID, str]:
+    """Return the person's own emails that are awaiting delivery, with advice for each."""
+    unfinished = erasure.find_unfinished_messages(connection, ids, _build_filters(address, ownership.entities))
+    for id_ in ownership.received:
+        unfinished.pop(id_, None)
+    return unfinished
+
+
+def _build_filters(address: str, entities: Sequence[tuple[str, str]]) -> list[MessageFilter]:
+    return [MessageFilter(recipient=address), *(MessageFilter(entity=entity) for entity in entities)]
 
 
 def _fetch_suppression_reason(connection: Connection[Any], address: str) -> str | None:

@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
+from outbox_mail.operations.privacy.ownership import Candidate
 from outbox_mail.text import format_quantity
 
 UNROUTED_EVENTS_REMEDY: Final = (
@@ -50,7 +51,7 @@ class ErasureReceipt:
     events_redacted: int = 0
     """The number of other entities' events in which the address was replaced."""
     refused: bool = False
-    """Whether nothing was changed, because some of the person's emails or events are awaiting delivery."""
+    """Whether nothing was changed, because records are undecided or awaiting delivery."""
     suppression: str | None = None
     """The reason for which the address was suppressed. The suppression was removed, unless the erasure was refused."""
     linked: Sequence[UUID] = ()
@@ -59,6 +60,12 @@ class ErasureReceipt:
     """The table, column and id of each place in which the search after the erasure found the address."""
     events_unrouted: int = 0
     """See ``ErasurePreview.events_unrouted``."""
+    undecided: Sequence[Candidate] = ()
+    """The records that prevented the erasure, because the operator has not said whose they are."""
+    kept: int = 0
+    """See ``ErasurePreview.kept``."""
+    shared_entities: Sequence[str] = ()
+    """See ``ErasurePreview.shared_entities``."""
 
     @property
     def is_complete(self) -> bool:
@@ -71,7 +78,7 @@ class ErasurePreview:
     """The changes that erasing a person's data would make."""
 
     ids: Sequence[UUID]
-    """The emails that were sent to the person or belong to the entity."""
+    """The person's own emails."""
     messages: int
     """The number of those emails that are SENT or FAILED."""
     messages_left: int
@@ -81,7 +88,7 @@ class ErasurePreview:
     mentions: Mapping[str, int]
     """The number of rows that contain the address, by table."""
     messages_redacted: int
-    """The number of other people's finished emails in which the address would be replaced."""
+    """The number of other people's emails from which the address would be removed."""
     events_redacted: int
     """The number of other entities' finished events in which the address would be replaced."""
     suppression: str | None = None
@@ -97,16 +104,22 @@ class ErasurePreview:
     """The number of events to erase that have not been routed, because no destination is registered."""
     others_left: int = 0
     """The number of other people's emails and events that keep the address, because they are awaiting delivery."""
+    undecided: Sequence[Candidate] = ()
+    """The entities and single records for which the operator must say whether they are the person's."""
+    kept: int = 0
+    """The number of linked entities and single records that the operator did not assign to the person."""
+    shared_entities: Sequence[str] = ()
+    """The linked entities that are kept, because they involve other people too."""
 
     @property
     def refused(self) -> bool:
-        """Whether the erasure would be refused, because emails or events are awaiting delivery."""
-        return bool(self.messages_left or self.events_left)
+        """Whether the erasure would be refused, because records are undecided or awaiting delivery."""
+        return bool(self.undecided or self.messages_left or self.events_left)
 
 
 def describe_preview(preview: ErasurePreview) -> Iterator[str]:
     """Yield the sentences that an operator must read before confirming an erasure."""
-    if preview.refused:
+    if preview.messages_left or preview.events_left:
         yield _describe_refusal(preview.messages_left, preview.events_left)
     if preview.suppression:
         yield f"Erasure removes the {_name_suppression(preview.suppression)}, so the address can receive email again"
@@ -119,6 +132,7 @@ def describe_preview(preview: ErasurePreview) -> Iterator[str]:
         others = format_quantity(preview.others_left, "other message")
         yield f"The address will remain in {others} awaiting delivery. Repeat the erasure after delivery"
     yield from _describe_linked_emails(preview.linked)
+    yield from _describe_kept_records(preview)
 
 
 def describe_unrouted_events(count: int) -> str:
@@ -128,6 +142,9 @@ def describe_unrouted_events(count: int) -> str:
 
 def describe_receipt(receipt: ErasureReceipt) -> Iterator[str]:
     """Yield a sentence for the suppression and for everything that the erasure left."""
+    if receipt.undecided:
+        yield describe_undecided(len(receipt.undecided))
+        return
     if receipt.refused:
         yield _describe_refusal(len(receipt.left), receipt.events_left)
         if receipt.suppression:
@@ -138,6 +155,7 @@ def describe_receipt(receipt: ErasureReceipt) -> Iterator[str]:
     if receipt.events_unrouted:
         yield describe_unrouted_events(receipt.events_unrouted)
     yield from _describe_linked_emails(receipt.linked)
+    yield from _describe_kept_records(receipt)
     yield from describe_remaining_rows(receipt.remaining)
     yield from (f"Found in {place}" for place in receipt.occurrences)
 
@@ -148,6 +166,19 @@ def describe_remaining_rows(remaining: Mapping[str, int]) -> list[str]:
         f"The address remains in {format_quantity(count, 'row')} of {table}. {_REMEDIES.get(table, _DEFAULT_REMEDY)}"
         for table, count in remaining.items()
     ]
+
+
+def describe_undecided(count: int) -> str:
+    """Return the sentence that introduces the records that need the operator's choice."""
+    return f"{format_quantity(count, 'linked record')} may belong to this person or to someone else"
+
+
+def _describe_kept_records(report: ErasurePreview | ErasureReceipt) -> Iterator[str]:
+    if report.kept:
+        records = format_quantity(report.kept, "linked record")
+        yield f"As you chose, erasure keeps {records} and removes only the address"
+    if report.shared_entities:
+        yield f"Erasure keeps the rest of these shared entities: {', '.join(report.shared_entities)}"
 
 
 def _describe_refusal(messages: int, events: int) -> str:

@@ -20,13 +20,18 @@ from outbox_mail.operations.messages import queries
 from outbox_mail.operations.messages.sent_content import TemplateCache, reconstruct_content
 from outbox_mail.operations.privacy.erasure_plan import (
     apply_erasure,
-    find_events_for_person,
     find_messages_for_person,
     plan_erasure,
 )
-from outbox_mail.operations.privacy.erasure_reports import ErasurePreview, ErasureReceipt, describe_remaining_rows
+from outbox_mail.operations.privacy.erasure_reports import (
+    ErasurePreview,
+    ErasureReceipt,
+    describe_remaining_rows,
+    describe_undecided,
+)
 from outbox_mail.operations.privacy.feedback_data import export_feedback, export_suppression
 from outbox_mail.operations.privacy.mentions import find_mentions
+from outbox_mail.operations.privacy.ownership import NONE, find_ownership
 from outbox_mail.operations.row_loading import open_dict_cursor
 from outbox_mail.settings import Settings
 from outbox_mail.text import format_quantity
@@ -47,7 +52,7 @@ _RECIPIENTS: Final = ("to", "cc", "bcc")
 
 def preview_erasure(connection: Connection[Any], address: str, entity: tuple[str, str] | None = None) -> ErasurePreview:
     """Return what ``erase_personal_data()`` would erase, without changing anything."""
-    return plan_erasure(connection, address, entity).preview
+    return plan_erasure(connection, address, entity, owns=[NONE]).preview
 
 
 def export_personal_data(
@@ -58,8 +63,11 @@ def export_personal_data(
     *,
     entity: tuple[str, str] | None = None,
     hidden: Callable[[str], Collection[str] | None] | None = None,
+    owns: Sequence[str] = (),
 ) -> dict[str, Any]:
-    """Return a dict of the data stored about a person: the given emails and any events about ``entity``.
+    """Return a dict of the data stored about a person: the given emails and the records that erasure would remove.
+
+    See ``find_ownership()`` for ``owns``. Without it, the records that need a choice are listed under ``undecided``.
 
     Other recipients of an email are counted but not named, to protect their privacy. The ``hidden`` callback
     receives a template name and returns the names of the parameters to redact, such as login codes, or None to
@@ -73,12 +81,19 @@ def export_personal_data(
     templates = TemplateCache(connection, settings)
     hidden = cache(hidden or partial(_get_sensitive_names, templates))
     mentions = find_mentions(connection, address)
+    ownership = find_ownership(connection, address, entity, mentions, owns)
+    ids = list(dict.fromkeys([*ids, *ownership.emails]))
     return {
         "address": address,
         "made_at": datetime.now(UTC),
         "messages": [_export_message(connection, id_, variants, settings, hidden, templates) for id_ in ids],
-        "events": _export_events(connection, find_events_for_person(connection, mentions, entity)),
+        "events": _export_events(connection, list(ownership.events)),
         "remote_ids": _export_remote_ids(connection, entity) if entity else {},
+        "linked_remote_ids": {
+            ":".join(each): _export_remote_ids(connection, each) for each in ownership.entities if each != entity
+        },
+        # Their descriptions would name other people.
+        "undecided": [candidate.name for candidate in ownership.undecided],
         "feedback": export_feedback(connection, address),
         "suppression": export_suppression(connection, address),
         "mentions": [mention._asdict() for mention in mentions],
@@ -176,6 +191,8 @@ def format_personal_data_export(data: Mapping[str, Any]) -> Iterator[str]:
         yield format_json(event["data"])
     for destination, remote_id in data.get("remote_ids", {}).items():
         yield f"Known to {destination} as {remote_id}"
+    for name, remote_ids in data.get("linked_remote_ids", {}).items():
+        yield from (f"{name} is known to {destination} as {id_}" for destination, id_ in remote_ids.items())
     for each in data.get("feedback", ()):
         when = format_time_with_zone(each["occurred_at"])
         yield f"Reported by {each['provider']}, {when}: {each['kind']} {each['code']} {each['detail']}".rstrip()
@@ -187,6 +204,10 @@ def format_personal_data_export(data: Mapping[str, Any]) -> Iterator[str]:
         yield "The address also appears in these records:"
         for mention in others:
             yield f"{mention['table']} ({', '.join(mention['columns'])}) {mention['id'] or ''}".rstrip()
+    if undecided := data.get("undecided"):
+        yield ""
+        yield f"{describe_undecided(len(undecided))}. Choose with --owns (--dry-run describes them):"
+        yield from undecided
 
 
 def erase_personal_data(
@@ -202,9 +223,10 @@ def erase_personal_data(
 ) -> ErasureReceipt:
     """Delete the given emails, erase the data of the person's events, and replace ``address`` everywhere else.
 
-    This plans and applies the erasure in one step. See ``apply_erasure()`` for the arguments and for refusals.
+    This plans and applies the erasure in one step, and treats undecided records as other people's.
+    See ``apply_erasure()`` for the arguments and for refusals.
     """
-    plan = plan_erasure(connection, address, entity, ids)
+    plan = plan_erasure(connection, address, entity, ids, owns=[NONE])
     return apply_erasure(
         connection, plan, by=by, reason=reason, erasure_log_path=erasure_log_path, owned_stores=owned_stores
     )

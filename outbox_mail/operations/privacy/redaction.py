@@ -1,4 +1,4 @@
-"""Replace an address in other people's emails and events, and keep the rest of those records."""
+"""Remove an address from other people's emails and events, and keep the rest of those records."""
 
 from __future__ import annotations
 
@@ -22,10 +22,14 @@ from outbox_mail.operations.privacy.mentions import (
     build_candidates_sql,
     load_address_matcher,
 )
+from outbox_mail.operations.privacy.ownership import is_same_mailbox
 from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.records import Outbox
 
 _RECIPIENTS: Final = ("to", "cc", "bcc")
+_PARAMETERS: Final = ("parameters", "parameter_types")
+PENDING_COLUMNS: Final = frozenset({*_RECIPIENTS, *_PARAMETERS})
+"""The columns that may change in an email that is still to be sent."""
 _BY_ID: Final = "t.id = ANY (%(ids)s)"
 _BY_EVENT: Final = "t.event_id = ANY (%(ids)s)"
 _CONDITIONS: Final = {
@@ -37,16 +41,18 @@ _CONDITIONS: Final = {
         EVENTS.attempts: f"t.message_id IN (SELECT id FROM {EVENTS.table} WHERE event_id = ANY (%(ids)s))",
     },
 }
-_FINISHED_SQL: Final = {
-    MAIL.name: f"""SELECT id FROM {MAIL.table} WHERE id = ANY (%(ids)s) AND status IN ('SENT', 'FAILED')
+# A retry must repeat the earlier request exactly, so a PENDING email can change only before its first attempt.
+_REDACTABLE_SQL: Final = {
+    MAIL.name: f"""SELECT id FROM {MAIL.table} WHERE id = ANY (%(ids)s)
+            AND (status IN ('SENT', 'FAILED') OR status = 'PENDING' AND claims = 0)
         UNION SELECT id FROM {MAIL.archive} WHERE id = ANY (%(ids)s)""",
     EVENTS.name: "SELECT e.id FROM outbox_events e WHERE e.id = ANY (%(ids)s) AND {erasable}",
 }
 
 
-def find_finished_ids(connection: Connection[Any], outbox: Outbox, ids: Iterable[UUID]) -> list[UUID]:
-    """Return the ids of the given emails or events that are not awaiting delivery."""
-    query = _FINISHED_SQL[outbox.name].format(erasable=build_erasable_sql())
+def find_redactable_ids(connection: Connection[Any], outbox: Outbox, ids: Iterable[UUID]) -> list[UUID]:
+    """Return the ids of the given emails or events that can be changed without disturbing their delivery."""
+    query = _REDACTABLE_SQL[outbox.name].format(erasable=build_erasable_sql())
     with begin_unlimited_transaction(connection):
         return sorted(id_ for (id_,) in connection.execute(query, {"ids": list(ids)}))
 
@@ -62,9 +68,10 @@ def redact_address(
     reason: str,
     erasure_log_path: str,
 ) -> int:
-    """Replace ``address`` in the given emails or events, skipping unfinished ones. Return the number redacted.
+    """Replace ``address`` in the given emails or events, remove it as a recipient, and return the number changed.
 
-    Their ids are recorded in the audit log and in the file at ``erasure_log_path``.
+    Records whose delivery is in progress are skipped. The ids of the others are recorded in the audit log and in the
+    file at ``erasure_log_path``.
     """
     if not (batches := split_into_batches(sorted(ids))):
         return 0
@@ -75,25 +82,59 @@ def redact_address(
             # The lock stops an operator from requeuing a message while it is being changed.
             condition = _CONDITIONS[outbox.name][outbox.table]
             connection.execute(f"SELECT FROM {outbox.table} t WHERE {condition} ORDER BY id FOR UPDATE", {"ids": batch})
-            if not (finished := find_finished_ids(connection, outbox, batch)):
+            redactable = find_redactable_ids(connection, outbox, batch)
+            if not redactable:
                 continue
+            finished = redactable
+            if outbox is MAIL:
+                _remove_recipient(connection, redactable, address, replacement)
+                pending = _redact_pending_emails(connection, matcher, redactable, replacement)
+                finished = [id_ for id_ in redactable if id_ not in pending]
             for table, condition in _CONDITIONS[outbox.name].items():
                 columns = [name for name in SEARCHED_COLUMNS[table] if name not in _RECIPIENTS]
                 redact_columns(connection, matcher, table, columns, replacement, condition=condition, ids=finished)
             if outbox is MAIL:
-                _update_search_entries(connection, finished)
+                _update_search_entries(connection, redactable)
             audit_log.add_entry(
                 connection,
                 outbox,
                 erasure_log.REDACT,
                 by=by,
                 reason=reason,
-                messages=len(finished),
-                message_ids=finished,
+                messages=len(redactable),
+                message_ids=redactable,
             )
-            erasure_log.append_erasure_entry(erasure_log_path, outbox.name, erasure_log.REDACT, finished)
-        count += len(finished)
+            erasure_log.append_erasure_entry(erasure_log_path, outbox.name, erasure_log.REDACT, redactable)
+        count += len(redactable)
     return count
+
+
+def _remove_recipient(connection: Connection[Any], ids: Sequence[UUID], address: str, replacement: str) -> None:
+    """Remove the mailbox, with its display name, from those of the emails that have other recipients.
+
+    ``replacement`` is added to Bcc, so that a repeated request still matches the email's idempotency key.
+    """
+    for table in (MAIL.table, MAIL.archive):
+        rows = connection.execute(f'SELECT id, "to", cc, bcc FROM {table} WHERE id = ANY (%s) FOR UPDATE', [list(ids)])
+        for id_, *fields in rows.fetchall():
+            kept = [[mailbox for mailbox in field if not is_same_mailbox(mailbox, address)] for field in fields]
+            if kept != fields and any(kept):
+                to, cc, bcc = kept
+                query = f'UPDATE {table} SET "to" = %s, cc = %s, bcc = %s WHERE id = %s'
+                connection.execute(query, [to, cc, [*bcc, replacement], id_])
+
+
+def _redact_pending_emails(
+    connection: Connection[Any], matcher: AddressMatcher, ids: Sequence[UUID], replacement: str
+) -> list[UUID]:
+    """Replace the address in the content of those emails that are PENDING, and return their ids.
+
+    The other columns, such as the sender and the ordering key, stay as they are because delivery depends on them.
+    """
+    query = f"SELECT id FROM {MAIL.table} WHERE id = ANY (%s) AND status = 'PENDING'"
+    pending = [id_ for (id_,) in connection.execute(query, [list(ids)])]
+    redact_columns(connection, matcher, MAIL.table, _PARAMETERS, replacement, condition=_BY_ID, ids=pending)
+    return pending
 
 
 def redact_columns(

@@ -300,6 +300,7 @@ _CONSOLE: Final = (
         "UPDATE",
         (MAIL.table, MAIL.archive),
         (
+            *("to", "cc", "bcc"),
             *("sender", "reply_to", "headers", "parameters", "attachments", "tags", "idempotency_key"),
             *("entity_type", "entity_id", "ordering_key", "trace_context", "parameter_types"),
         ),

@@ -55,8 +55,8 @@ def test_export_is_complete_and_omits_other_people(
     insert_sent(connection, to="carla@example.com")
     environment = {"OUTBOX_MAIL_TEMPLATES": str(tmp_path / "templates"), "OUTBOX_MAIL_ATTACHMENT_STORES": store}
 
-    shown = run("person", ADA, **environment)
-    done = run("person", ADA, "--export", str(tmp_path / "ada"), **environment)
+    shown = run("person", ADA, "--owns", "all", **environment)
+    done = run("person", ADA, "--owns", "all", "--export", str(tmp_path / "ada"), **environment)
 
     assert shown.code == 0, done.err
     assert done.code == 0, done.err

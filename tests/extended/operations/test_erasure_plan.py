@@ -38,9 +38,9 @@ def run(database_url: str) -> InProcessRunner:
 
 @pytest.fixture(autouse=True)
 def sent(connection: Connection) -> UUID:
-    """An email to Ada, who has complained and is mentioned in an email to Bob."""
+    """An email to Ada, who has complained and was copied on an email to Bob."""
     connection.execute("INSERT INTO email_suppressions VALUES (%s, 'complaint', 'ses')", [ADA])
-    insert_email(connection, "SENT", to=[BOB], parameters={"referrer": ADA})
+    insert_email(connection, "SENT", to=[BOB], cc=[ADA])
     return insert_email(connection, "SENT", template="HELLO", parameters={"name": "Ada"})
 
 
@@ -54,7 +54,7 @@ def configure_erp(**options: Any) -> dict[str, DestinationConfig]:
 
 
 @pytest.mark.parametrize(
-    ("status", "recipients"), [("PENDING", {}), ("SENDING", {}), ("PENDING", {"to": [BOB], "bcc": [f"Ada <{ADA}>"]})]
+    ("status", "recipients"), [("PENDING", {}), ("SENDING", {}), ("PENDING", {"to": [f"Ada <{ADA}>"], "bcc": [BOB]})]
 )
 def test_refused_erasure_changes_nothing(
     connection: Connection, run: InProcessRunner, tmp_path: Path, status: str, recipients: dict[str, Any]
@@ -235,6 +235,6 @@ def test_restored_dead_letter_is_erased_again(connection: Connection, run: InPro
 def test_preview_warns_about_other_recipients(connection: Connection, run: InProcessRunner) -> None:
     command = ("person", ADA, "--erase", "--dry-run")
     assert run(*command).out.count("\n") == 2
-    insert_email(connection, "SENT", to=[BOB], bcc=[ADA])
+    insert_email(connection, "SENT", to=[ADA], bcc=[BOB])
 
     assert "1 email with several recipients" in run(*command).out

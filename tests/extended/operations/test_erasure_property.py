@@ -108,7 +108,7 @@ def _dump_rows(connection: Connection) -> set[str]:
 
 def _erase(database_url: str, address: str) -> Any:
     run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url), USER="ayse")
-    return run("person", address, "--erase", "--yes", "--json")
+    return run("person", address, "--erase", "--yes", "--json", "--owns", "none")
 
 
 @pytest.mark.parametrize("seed", range(len(_PEOPLE)))

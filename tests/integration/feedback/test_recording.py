@@ -280,7 +280,7 @@ def test_export_and_erasure_cover_feedback(connection: Connection, database_url:
 
     # The relay would mark the events as routed, since no destination subscribes to them.
     connection.execute("UPDATE outbox_events SET routed_at = now()")
-    assert run("person", ADA, "--erase", "--yes").code == 0
+    assert run("person", ADA, "--erase", "--yes", "--owns", "all").code == 0
     [detail] = _fetch_column(connection, "SELECT detail FROM email_feedback")
     assert ADA not in detail
     assert _fetch_column(connection, "SELECT address FROM email_suppressions") == [BOB]
@@ -296,7 +296,7 @@ def test_unused_tables_need_no_privileges(connection: Connection, api: Connectio
     _run_retention(database_url)
     assert fetch_delivery_states(api, [id_]) == {}
     assert run("person", ADA).code == 0
-    assert run("person", ADA, "--erase", "--yes").code == 0
+    assert run("person", ADA, "--erase", "--yes", "--owns", "all").code == 0
 
     _record(connection, _build())
-    assert run("person", ADA, "--erase", "--yes").code != 0
+    assert run("person", ADA, "--erase", "--yes", "--owns", "all").code != 0

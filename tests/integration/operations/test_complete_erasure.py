@@ -78,8 +78,8 @@ def test_other_peoples_records_lose_only_the_address(
     log = {"OUTBOX_MAIL_ERASURE_LIST": str(tmp_path / "erased.jsonl")}
 
     assert "today" not in run("person", ADA, "--json").out
-    preview = run("person", ADA, "--erase", "--dry-run", "--json").json
-    done = run("person", ADA, "--erase", "--yes", "--json", **log)
+    preview = run("person", ADA, "--erase", "--dry-run", "--json", "--owns", "none").json
+    done = run("person", ADA, "--erase", "--yes", "--json", "--owns", "none", **log)
 
     emails = {id_: row for id_, *row in connection.execute("SELECT id, reply_to::text, parameters FROM email_messages")}
     assert set(emails) == {other, pending}
@@ -110,7 +110,7 @@ def test_other_peoples_records_lose_only_the_address(
 def test_address_is_erased_from_the_recorded_order_of_keys(connection: Connection, run: InProcessRunner) -> None:
     other = insert_sent_email(connection, parameters={"shares": {ADA: 1, "you": 2}})
 
-    done = run("person", ADA, "--erase", "--yes", "--json")
+    done = run("person", ADA, "--erase", "--yes", "--json", "--owns", "none")
 
     [(types,)] = connection.execute("SELECT parameter_types FROM email_messages WHERE id = %s", [other])
     assert types["shares"]["shape"]["order"] == [f"{done.json['number'][:8]}@erased.invalid", "you"]
@@ -138,11 +138,12 @@ def test_console_and_cli_export_the_same_data(
         "person",
         ADA,
         "--json",
+        "--owns=none",
         OUTBOX_MAIL_PROVIDER_URL="console:",
         OUTBOX_MAIL_TEMPLATES=f"{root}/examples/shop/templates,database:",
     ).json
-    from_console = console.get(f"/person/data.json?{search}").json()
-    archive = zipfile.ZipFile(io.BytesIO(console.get(f"/person/data.zip?{search}").content))
+    from_console = console.get(f"/person/data.json?{search}&owns-none=1").json()
+    archive = zipfile.ZipFile(io.BytesIO(console.get(f"/person/data.zip?{search}&owns-none=1").content))
 
     assert from_console | {"made_at": None} == from_cli | {"made_at": None}
     assert [message["parameters"] for message in from_console["messages"]] == [{"order": 42}]

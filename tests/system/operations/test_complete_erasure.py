@@ -114,17 +114,18 @@ def test_dump_has_no_trace_after_erasure(
     before = _dump(connection, database_url)
 
     exported = run("person", ADA, "--json").json
-    preview = run("person", ADA, "--erase", "--dry-run", "--json").json
+    preview = run("person", ADA, "--erase", "--dry-run", "--json", "--owns", "none").json
     assert {(each["table"], column) for each in exported["mentions"] for column in each["columns"]} == planted
     assert _dump(connection, database_url).count(ADA) == before.count(ADA)
     if interface == "cli":
-        done = run("person", ADA, "--erase", "--yes", "--json", "--reason", f"Request from {ADA}")
+        done = run("person", ADA, "--erase", "--yes", "--json", "--owns", "none", "--reason", f"Request from {ADA}")
         assert done.code == 0, done.out + done.err
         assert done.json["messages"] == preview["messages"]
         assert done.json["events"] == preview["events"]
     else:
         console = browse()
-        found = console.submit("/person", "/person", to=ADA)
+        search = console.submit("/person", "/person", to=ADA).url.query.decode()
+        found = console.get(f"/person?{search}&owns-none=1")
         assert f"<dd>{preview['messages']}</dd>" in found.text
         erased = console.submit("/person", f"/person/erase?{found.url.query.decode()}", reason=f"Request from {ADA}")
         assert f"Erased: {preview['messages']} messages" in erased.text
@@ -135,8 +136,8 @@ def test_dump_has_no_trace_after_erasure(
     assert re.findall(rf".*(?<![n-]){re.escape(ADA)}(?!\.org).*", after) == []
     assert {id_ for (id_,) in connection.execute("SELECT id FROM email_messages")} > others
     assert other_event in {id_ for (id_,) in connection.execute("SELECT id FROM outbox_events WHERE data IS NOT NULL")}
-    # Only the emails with the address in to, cc or bcc, in the outbox and in the archive, are deleted.
-    assert preview["messages"] == 6
+    # Only the emails with the address in To, in the outbox and in the archive, are deleted.
+    assert preview["messages"] == 2
     assert run("person", ADA).code == 1
 
 

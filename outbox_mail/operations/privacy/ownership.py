@@ -1,0 +1,405 @@
+"""Decide which emails and events are a person's own, and which ones only an operator can assign.
+
+A customer and the colleague who packs her order look alike in the database: each receives an email about the order,
+and either may be named in its events. A link like that only makes a record a candidate. It never erases anything.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+from uuid import UUID
+
+from psycopg import Connection
+
+from outbox_mail.constants import ERASED_ADDRESS_SUFFIX
+from outbox_mail.errors import UsageError
+from outbox_mail.mail.feedback.model import normalize_recipient
+from outbox_mail.mail.outbox import MAIL
+from outbox_mail.mail.search.terms import list_address_variants
+from outbox_mail.mail.templates.names import PLAIN, PRERENDERED, PRERENDERED_READABLE
+from outbox_mail.operations.filters import MessageFilter
+from outbox_mail.operations.privacy.erasure import find_messages_to_erase
+from outbox_mail.operations.privacy.mentions import Mention, begin_unlimited_transaction
+from outbox_mail.text import format_quantity
+
+Entity = tuple[str, str]
+
+ALL: Final = "all"
+NONE: Final = "none"
+
+# An entity that reaches any of these limits is shared, like a campaign or a shop.
+_SHARED_PEERS: Final = 2
+_SHARED_PEOPLE: Final = 10
+_SHARED_RECORDS: Final = 1000
+
+# Unrelated emails share these templates.
+_GENERIC_TEMPLATES: Final = frozenset({PLAIN, PRERENDERED, PRERENDERED_READABLE})
+
+_OF_ENTITIES: Final = "(entity_type, entity_id) IN (SELECT * FROM unnest(%(types)s::text[], %(entity_ids)s::text[]))"
+_EMAILS: Final = f"""(
+    SELECT id, entity_type, entity_id, template, "to", cc || bcc AS copied FROM {MAIL.table}
+    UNION ALL SELECT id, entity_type, entity_id, template, "to", cc || bcc FROM {MAIL.archive}) m"""
+_POSITION: Final = "row_number() OVER (PARTITION BY entity_type, entity_id ORDER BY id)"
+_EMAILS_SQL: Final = f"""
+    SELECT id, entity_type, entity_id, template, "to", copied
+    FROM (SELECT *, {_POSITION} AS number FROM {_EMAILS} WHERE {{condition}}) m WHERE number <= %(limit)s"""
+# The outbox's own events about bounces hold nothing personal but the address, which erasure replaces anyway.
+_EVENTS_SQL: Final = rf"""
+    SELECT id, entity_type, entity_id, type, related_entities,
+        ARRAY(SELECT (regexp_matches(left(data::text, 65536), '[\w.+-]+@[\w.-]+\w', 'g'))[1])
+    FROM (SELECT *, {_POSITION} AS number FROM outbox_events
+        WHERE {{condition}} AND data IS NOT NULL AND type NOT IN ('mail.bounced', 'mail.complained')) e
+    WHERE number <= %(limit)s"""
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    """An entity or a single record that is linked to the person, but may be someone else's."""
+
+    name: str
+    """The entity as ``type:id``, or the id of the email or event."""
+    description: str
+
+    @property
+    def key(self) -> str:
+        """An alternative to the name for use in URLs, because an entity's id may be personal data."""
+        return hashlib.sha256(self.name.encode()).hexdigest()[:12]
+
+
+@dataclass(frozen=True, slots=True)
+class Ownership:
+    """The records that are a person's own, based on the evidence and on the operator's choice."""
+
+    entities: Sequence[Entity]
+    emails: Sequence[UUID]
+    events: Sequence[UUID]
+    remote_id_rows: Sequence[UUID]
+    received: Sequence[UUID]
+    """Other people's emails of which the person is one recipient."""
+    candidates: Sequence[Candidate]
+    chosen: Collection[str] | None
+    """The names that the operator assigned to the person, or None if no choice was made."""
+    shared: Sequence[str]
+    """The linked entities that are kept, because they involve other people too."""
+
+    @property
+    def undecided(self) -> Sequence[Candidate]:
+        """The candidates that still need the operator's choice."""
+        if self.chosen is None:
+            return self.candidates
+        return []
+
+    @property
+    def kept(self) -> int:
+        """The number of candidates that the operator did not assign to the person."""
+        if self.chosen is None:
+            return 0
+        return sum(candidate.name not in self.chosen for candidate in self.candidates)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Record:
+    """The parts of an email or event that show whose it is."""
+
+    id: UUID
+    is_email: bool
+    entity: Entity | None
+    kind: str
+    """The template or event type."""
+    others: frozenset[str]
+    """The other people's addresses in an email's To field, or in an event's data."""
+    is_addressee: bool = False
+    """Whether the person is in the To field, or is the only recipient."""
+    related: frozenset[Entity] = frozenset()
+
+    @property
+    def is_own_email(self) -> bool:
+        return self.is_addressee and not self.others
+
+
+def is_same_mailbox(mailbox: str | None, address: str) -> bool:
+    """Return whether a stored recipient, which may have a display name, is ``address``."""
+    return not set(list_address_variants(address)).isdisjoint(list_address_variants(mailbox or ""))
+
+
+def find_ownership(
+    connection: Connection[Any],
+    address: str,
+    entity: Entity | None,
+    mentions: Sequence[Mention],
+    owns: Sequence[str] = (),
+) -> Ownership:
+    """Find the person's records, without changing anything.
+
+    ``owns`` is the operator's choice: ``all``, ``none``, or the names of the candidates that are the person's. Raises
+    ``UsageError`` if it contains anything else.
+    """
+    received = find_messages_to_erase(connection, MessageFilter(recipient=address))
+    with begin_unlimited_transaction(connection):
+        search = _Search(connection, address, entity, mentions, received)
+        search.follow_links()
+        entities, records = search.list_candidates()
+        candidates = [Candidate(name, _describe(search.records[each])) for name, each in entities.items()]
+        candidates += [Candidate(name, _describe([record])) for name, record in records.items()]
+        shared = {_format_entity(each): each for each in sorted(search.shared)}
+        chosen = _resolve_choice(owns, candidates, shared)
+
+        owned = search.owned | {each for name, each in (entities | shared).items() if name in chosen}
+        own_records = [record for name, record in records.items() if name in chosen]
+        own_records += [record for record in search.direct if record.is_own_email]
+        emails = _fetch_ids(connection, _EMAILS, owned) | {each.id for each in own_records if each.is_email}
+        events = _fetch_ids(connection, "outbox_events", owned) | {each.id for each in own_records if not each.is_email}
+        remote_id_rows = _fetch_ids(connection, "outbox_event_remote_ids", owned)
+    return Ownership(
+        entities=sorted(owned),
+        emails=sorted(emails),
+        events=sorted(events),
+        remote_id_rows=sorted(remote_id_rows),
+        received=sorted(set(received) - emails),
+        candidates=candidates,
+        chosen=chosen if owns else None,
+        shared=[name for name in shared if name not in chosen],
+    )
+
+
+def find_entity_events(connection: Connection[Any], entities: Collection[Entity]) -> set[UUID]:
+    """Return the ids of all events of the given entities."""
+    return _fetch_ids(connection, "outbox_events", entities)
+
+
+class _Search:
+    """Follows the links from an address to entities, and sorts those into owned, shared and undecided ones."""
+
+    def __init__(
+        self,
+        connection: Connection[Any],
+        address: str,
+        entity: Entity | None,
+        mentions: Sequence[Mention],
+        received: Sequence[UUID],
+    ) -> None:
+        self._connection = connection
+        self._address = address
+        self.owned: set[Entity] = {entity} if entity else set()
+        self.shared: set[Entity] = set()
+        self.records: dict[Entity, list[_Record]] = {}
+        """The records of each linked entity."""
+
+        in_entity_id = [each.id for each in mentions if each.table == "outbox_events" and "entity_id" in each.columns]
+        query = "SELECT entity_type, entity_id FROM outbox_events WHERE id = ANY (%s)"
+        self.owned.update(connection.execute(query, [in_entity_id]))
+        self._person_types = {type_ for type_, _ in self.owned}
+
+        tables = (MAIL.table, MAIL.archive, "outbox_events")
+        mentioned = {each.id for each in mentions if each.table in tables} - set(received)
+        found = self._load_records("id = ANY (%(ids)s)", {"ids": [*mentioned, *received]})
+        # An email on which the person was only copied is its addressee's.
+        self.direct = [record for record in found if record.is_addressee or record.id in mentioned]
+        """The records that are addressed to the person, contain the address or name one of the person's entities."""
+        self._direct_ids = {record.id for record in self.direct}
+
+    def follow_links(self) -> None:
+        """Find the linked entities and classify them."""
+        self._add_entities(record.entity for record in self.direct)
+        followed: set[Entity] = set()
+        while unfollowed := self.owned - followed:
+            followed |= unfollowed
+            dependents = [each for each in self._load_dependents(unfollowed) if each.id not in self._direct_ids]
+            self.direct += dependents
+            self._direct_ids.update(record.id for record in dependents)
+            self._add_entities(record.entity for record in dependents)
+            self.owned.update([entity for entity in self.records if self._is_evidently_owned(entity)])
+        self.shared = {entity for entity in self.records.keys() - self.owned if self._is_shared(entity)}
+        self._add_dependent_entities()
+        self._add_related_entities()
+
+    def list_candidates(self) -> tuple[dict[str, Entity], dict[str, _Record]]:
+        """Return the entities and the single records that need the operator's choice, by name."""
+        entities = {
+            _format_entity(entity): entity
+            for entity in sorted(self._list_undecided_entities())
+            if not all(record.is_own_email for record in self.records[entity])
+        }
+        records = {
+            str(record.id): record
+            for record in sorted(self.direct, key=lambda record: record.id)
+            if not record.is_own_email and (record.entity is None or record.entity in self.shared)
+        }
+        return entities, records
+
+    def _list_undecided_entities(self) -> set[Entity]:
+        return self.records.keys() - self.owned - self.shared
+
+    def _add_dependent_entities(self) -> None:
+        """Add the entities that name an undecided one, such as an order's parcel, unless someone else got an email."""
+        entities = self._list_undecided_entities()
+        while entities:
+            entities = self._add_entities(record.entity for record in self._load_dependents(entities))
+            for entity in sorted(entities):
+                if self._is_shared(entity) or any(each.is_email and each.others for each in self.records[entity]):
+                    entities.remove(entity)
+                    del self.records[entity]
+
+    def _add_related_entities(self) -> None:
+        """Add the entities that an undecided one names, such as an order's customer, unless others name them too."""
+        undecided = self._list_undecided_entities()
+        related = self._add_entities(
+            each for entity in undecided for record in self.records[entity] for each in record.related
+        )
+        linked = undecided | self.owned
+        for record in self._load_dependents(related):
+            if record.entity not in linked:
+                self.shared |= record.related & related
+        self.shared.update(filter(self._is_shared, related))
+
+    def _is_evidently_owned(self, entity: Entity) -> bool:
+        """Return whether the application tied the entity to the person with ``after``, and nothing contradicts that."""
+        records = self.records[entity]
+        related = {each for record in records for each in record.related}
+        if not related or not related <= self.owned or self._find_peers(entity) or self._is_shared(entity):
+            return False
+        return any(record.is_own_email for record in records) or all(record.related for record in records)
+
+    def _is_shared(self, entity: Entity) -> bool:
+        records = self.records[entity]
+        people = {person for record in records for person in self._list_other_people(record)}
+        return (
+            len(self._find_peers(entity)) >= _SHARED_PEERS
+            or len(people) >= _SHARED_PEOPLE
+            or len(records) >= _SHARED_RECORDS
+        )
+
+    def _find_peers(self, entity: Entity) -> set[str]:
+        """Return the other people for whom the entity has the same kind of record as it has for the person."""
+        records = self.records[entity]
+        kinds = {record.kind for record in records if record.id in self._direct_ids} - _GENERIC_TEMPLATES
+        return {
+            person
+            for record in records
+            if record.kind in kinds and record.id not in self._direct_ids
+            for person in self._list_other_people(record)
+        }
+
+    def _list_other_people(self, record: _Record) -> Collection[str]:
+        entities = [_format_entity(each) for each in record.related - self.owned if each[0] in self._person_types]
+        return entities or record.others
+
+    def _add_entities(self, entities: Iterable[Entity | None]) -> set[Entity]:
+        """Load the records of the entities that are not known yet, and return those entities."""
+        new = {entity for entity in entities if entity} - self.records.keys() - self.owned
+        if not new:
+            return new
+        found = defaultdict(list)
+        for record in self._load_records(_OF_ENTITIES, _build_entity_parameters(new), limit=_SHARED_RECORDS):
+            found[record.entity].append(record)
+        self.records.update({entity: found[entity] for entity in new})
+        return new
+
+    def _load_dependents(self, entities: Collection[Entity]) -> list[_Record]:
+        """Return the events that were emitted with one of the entities in ``after``."""
+        if not entities:
+            return []
+        names = [_format_entity(entity) for entity in entities]
+        condition = "EXISTS (SELECT FROM unnest(related_entities) name WHERE name = ANY (%(names)s))"
+        return self._load_events(f"related_entities IS NOT NULL AND {condition}", {"names": names, "limit": 2**31})
+
+    def _load_records(self, condition: str, parameters: Mapping[str, object], limit: int = 2**31) -> list[_Record]:
+        """Return the emails and events that match ``condition``, up to ``limit`` of either for each entity."""
+        parameters = {**parameters, "limit": limit}
+        return self._load_emails(condition, parameters) + self._load_events(condition, parameters)
+
+    def _load_emails(self, condition: str, parameters: Mapping[str, object]) -> list[_Record]:
+        records = []
+        rows = self._connection.execute(_EMAILS_SQL.format(condition=condition), parameters)
+        for id_, entity_type, entity_id, template, to, copied in rows:
+            others = self._select_others(to)
+            is_addressee = any(is_same_mailbox(mailbox, self._address) for mailbox in to)
+            if not any(to):
+                others = self._select_others(copied)
+                is_addressee = not others
+            entity = (entity_type, entity_id) if entity_type is not None else None
+            records.append(
+                _Record(id=id_, is_email=True, entity=entity, kind=template, others=others, is_addressee=is_addressee)
+            )
+        return records
+
+    def _load_events(self, condition: str, parameters: Mapping[str, object]) -> list[_Record]:
+        rows = self._connection.execute(_EVENTS_SQL.format(condition=condition), parameters)
+        return [
+            _Record(
+                id=id_,
+                is_email=False,
+                entity=(entity_type, entity_id),
+                kind=type_,
+                others=self._select_others(addresses),
+                related=frozenset(name.partition(":")[::2] for name in related or ()),
+            )
+            for id_, entity_type, entity_id, type_, related, addresses in rows
+        ]
+
+    def _select_others(self, mailboxes: Iterable[str | None]) -> frozenset[str]:
+        return frozenset(
+            normalize_recipient(mailbox)
+            for mailbox in mailboxes
+            if mailbox and not mailbox.endswith(ERASED_ADDRESS_SUFFIX) and not is_same_mailbox(mailbox, self._address)
+        )
+
+
+def _resolve_choice(owns: Sequence[str], candidates: Sequence[Candidate], shared: Collection[str]) -> set[str]:
+    """Return the names of the candidates and shared entities that the operator assigned to the person."""
+    if NONE in owns and set(owns) != {NONE}:
+        raise UsageError("--owns", "none cannot be combined with other values", "Use either none or a list of names")
+    names = {name: name for name in shared}
+    for candidate in candidates:
+        names[candidate.name] = names[candidate.key] = candidate.name
+    chosen: set[str] = set()
+    for value in owns:
+        if value == ALL:
+            chosen.update(candidate.name for candidate in candidates)
+        elif value in names:
+            chosen.add(names[value])
+        elif value != NONE:
+            raise UsageError(
+                "--owns", f"{value[:60]!r} is not linked to this person", "Use all, none, or a name from the preview"
+            )
+    return chosen
+
+
+def _describe(records: Sequence[_Record]) -> str:
+    """Summarize the records of a candidate, leaving out the emails that are the person's in any case."""
+    emails = [record for record in records if record.is_email and not record.is_own_email]
+    events = [record for record in records if not record.is_email]
+    parts = []
+    if emails:
+        templates = _abbreviate(email.kind for email in emails)
+        recipients = _abbreviate(address for email in emails for address in email.others)
+        parts.append(f"{format_quantity(len(emails), 'email')} ({templates}) to {recipients}")
+    if events:
+        parts.append(f"{format_quantity(len(events), 'event')} ({_abbreviate(event.kind for event in events)})")
+    return "; ".join(parts)
+
+
+def _abbreviate(values: Iterable[str], limit: int = 3) -> str:
+    distinct = sorted(set(values))
+    if len(distinct) > limit:
+        return f"{', '.join(distinct[:limit])} and {len(distinct) - limit:,} more"
+    return ", ".join(distinct)
+
+
+def _format_entity(entity: Entity) -> str:
+    return ":".join(entity)
+
+
+def _build_entity_parameters(entities: Collection[Entity]) -> dict[str, list[str]]:
+    return {"types": [type_ for type_, _ in entities], "entity_ids": [id_ for _, id_ in entities]}
+
+
+def _fetch_ids(connection: Connection[Any], source: str, entities: Collection[Entity]) -> set[UUID]:
+    if not entities:
+        return set()
+    rows = connection.execute(f"SELECT id FROM {source} WHERE {_OF_ENTITIES}", _build_entity_parameters(entities))
+    return {id_ for (id_,) in rows}
