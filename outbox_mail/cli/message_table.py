@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from outbox_mail.cli.output import build_compactable_text, build_table, format_time
-from outbox_mail.operations.formatting import format_relative_time
 from outbox_mail.operations.messages.state import MessageState, Tone
 from outbox_mail.outbox.status import Status
 
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from outbox_mail.outbox.records import Outbox
 
 _TONE_STYLES: Final = {Tone.GOOD: "green", Tone.INFO: "cyan", Tone.WARN: "yellow", Tone.BAD: "red", Tone.NEUTRAL: ""}
+_MAX_ENTITY_ID_CHARS: Final = 11
 _STATUS_TIMES: Final = {
     Status.PENDING: "due_at",
     Status.SENDING: "locked_at",
@@ -31,19 +32,23 @@ def build_message_table(outbox: Outbox, messages: Sequence[Mapping[str, Any]]) -
     columns = [name for name in rows[0] if name != "staging" or any(row[name] for row in rows)]
     # In a list of failures, the cause says more than the template or type.
     details = ("error", outbox.kind) if all(row["error"] for row in rows) else (outbox.kind, "error")
+    # An event is recognised by its entity, and an email by its recipient and time.
+    optional = [details[1], "staging", "failed", "created (UTC)"]
+    if outbox.has_destinations:
+        optional = [details[0], "when", *optional]
     return build_table(
         columns,
         [[row[name] for name in columns] for row in rows],
         right=("failed",),
         whole=("id", "status", "entity", "created (UTC)", "when", "staging"),
-        shorten=("to", outbox.provider_label, *details),
-        optional=(details[1], "when", "entity", "staging", "failed", "created (UTC)"),
+        shorten=("to", *details),
+        optional=optional,
     )
 
 
 def _build_cells(outbox: Outbox, message: Mapping[str, Any]) -> dict[str, Text | str]:
     target: dict[str, Text | str] = (
-        {outbox.provider_label: message[outbox.provider_column], "entity": _format_entity(message)}
+        {"to": message[outbox.provider_column], "entity": _build_entity_cell(message)}
         if outbox.has_destinations
         else {"to": _build_recipients_cell(message["to"])}
     )
@@ -75,16 +80,33 @@ def _build_recipients_cell(to: Sequence[str]) -> Text | str:
     return build_compactable_text(to[0] + others, to[0].rpartition("<")[2].removesuffix(">") + others)
 
 
-def _format_entity(message: Mapping[str, Any]) -> str:
-    """Format the entity and sequence number of a message, such as ``order:42 #3``."""
-    sequence = "" if message["ordering_seq"] is None else f" #{message['ordering_seq']}"
-    return f"{message['entity_type']}:{message['entity_id']}{sequence}" if message["entity_type"] else "–"
+def _build_entity_cell(message: Mapping[str, Any]) -> Text | str:
+    """Return the entity and sequence number, such as ``order:42 #3``. If space is short, a long id loses its start."""
+    if not message["entity_type"]:
+        return "–"
+    entity_id = message["entity_id"] or ""
+    full = f"{message['entity_type']}:{entity_id}"
+    if message["ordering_seq"] is not None:
+        full += f" #{message['ordering_seq']}"
+    if len(entity_id) > _MAX_ENTITY_ID_CHARS:
+        entity_id = f"...{entity_id[-8:]}"
+    return build_compactable_text(full, f"{message['entity_type']}:{entity_id}")
 
 
-def _build_time_cell(message: Mapping[str, Any]) -> Text | str:
+def _build_time_cell(message: Mapping[str, Any]) -> Text:
+    column = _STATUS_TIMES[Status(message["status"])]
     # The due time of a held message does not tell when it will be sent.
     if message["hold_id"] is not None:
-        return "–"
-    column = _STATUS_TIMES[Status(message["status"])]
+        column = "created_at"
     full = f"{column.removesuffix('_at')} {format_time(message[column])}"
-    return build_compactable_text(full, format_relative_time(message[column]))
+    return build_compactable_text(full, _format_short_age(message[column]))
+
+
+def _format_short_age(moment: datetime) -> str:
+    """Format a past time as an age that ``--since`` accepts, such as ``5m``, and a future time as ``in 2h``."""
+    seconds = (datetime.now(UTC) - moment).total_seconds()
+    prefix = "in " if seconds < 0 else ""
+    for unit, size in (("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1)):
+        if abs(seconds) >= size:
+            return f"{prefix}{abs(seconds) // size:.0f}{unit}"
+    return "now"

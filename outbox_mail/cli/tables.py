@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from rich.table import Column
 
 _GAP: Final = 2
-_MIN_SHORTENED_WIDTH: Final = 12
+_MIN_SHORTENED_WIDTH: Final = 9
 _READABLE_WIDTH: Final = 24
 """An optional column is hidden rather than shorten a more useful one to less than this."""
 _MIN_WRAPPED_WIDTH: Final = 19

@@ -10,7 +10,7 @@ from starlette.routing import Route
 
 from outbox_mail.console.message_lists import MessageList, build_list_routes
 from outbox_mail.console.pages import Console, PageRequest
-from outbox_mail.console.search_filters import build_filter
+from outbox_mail.console.search_filters import build_filter, parse_time_range, read_search_fields
 from outbox_mail.events.destination_status import measure_unrouted_backlog
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.events.list_deliveries import DISMISSED, count_deliveries
@@ -37,8 +37,10 @@ def parse_entity_field(fields: Mapping[str, str]) -> tuple[str, str] | None:
 
 def _build_context(request: PageRequest, criteria: MessageFilter, _page: MessagePage) -> dict[str, Any]:
     any_error = replace(criteria, error_code=None, error_codes=None, excluded_error_codes=None)
+    start, end = parse_time_range(read_search_fields(request, EVENTS))
     with request.console.database.connection() as connection:
-        counts, unrouted = count_deliveries(connection, any_error), measure_unrouted_backlog(connection)
+        counts = count_deliveries(connection, any_error.limit_time_range(None, None), start=start, end=end)
+        unrouted = measure_unrouted_backlog(connection)
     tab_counts = {
         name.capitalize(): f"{found.count:,}{'' if found.is_exact else '+'}"
         for name, found in counts.items()

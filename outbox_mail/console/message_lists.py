@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from starlette.responses import Response
+import psycopg
+from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
+from outbox_mail.console.errors import describe_error
 from outbox_mail.console.holds import describe_unknown_names
 from outbox_mail.console.message_actions import apply_submitted_selection
 from outbox_mail.console.pages import Console, PageRequest
 from outbox_mail.console.search_filters import build_list_filter, describe_search, encode_search, read_search_fields
+from outbox_mail.errors import OutboxMailError
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.close_matches import list_filter_values
 from outbox_mail.operations.filters import MessageFilter
+from outbox_mail.operations.messages.csv_export import export_messages_csv, format_csv_rows
 from outbox_mail.operations.messages.queries import MessagePage, list_messages
 from outbox_mail.outbox.records import Outbox
 
@@ -49,6 +53,7 @@ def build_list_routes(console: Console, listing: MessageList) -> list[Route]:
     return [
         route(listing.path, show, needs=Role.SUPPORT),
         route(listing.path, partial(_submit_filters, listing), needs=Role.SUPPORT, methods=["POST"]),
+        console.build_route(f"{listing.path}.csv", partial(_export_list, listing), needs=Role.SUPPORT),
         route(listing.selection_path, partial(_submit_selection, listing), needs=Role.OPERATOR, methods=["POST"]),
     ]
 
@@ -63,14 +68,39 @@ def _submit_selection(listing: MessageList, request: PageRequest) -> Response:
     return request.redirect(listing.path, apply_submitted_selection(request, listing.outbox), **query)
 
 
+def _export_list(listing: MessageList, request: PageRequest) -> Response:
+    criteria = build_list_filter(read_search_fields(request, listing.outbox), listing.outbox)
+    chunks = export_messages_csv(request.console.database.connection, criteria)
+    # Until the response starts, an error can still be shown as a page.
+    first_chunk = next(chunks)
+    return StreamingResponse(
+        _stream_export(first_chunk, chunks),
+        media_type="text/csv",
+        headers={"Content-Disposition": f'attachment; filename="{listing.path[1:]}.csv"'},
+    )
+
+
+def _stream_export(first_chunk: bytes, chunks: Iterator[bytes]) -> Iterator[bytes]:
+    yield first_chunk
+    try:
+        yield from chunks
+    except (OutboxMailError, psycopg.Error) as error:
+        # The status has been sent, so only the file itself can report the error.
+        yield format_csv_rows([[f"INCOMPLETE EXPORT: {describe_error(error)}"]]).encode()
+
+
 def _show_list(listing: MessageList, request: PageRequest) -> Response:
     fields = read_search_fields(request, listing.outbox)
     criteria = build_list_filter(fields, listing.outbox)
     after = request.query.get("after")
-    with request.console.database.connection() as connection:
-        page = list_messages(connection, criteria, limit=_PAGE_SIZE, after=after, may_stop_early=True)
-        named = () if page.messages else list_filter_values(criteria)
-        unknown_names = describe_unknown_names(request, connection, listing.outbox, named) if named else ""
+    # A rejected search is shown again without its filters, which would otherwise select every message.
+    is_search_rejected = bool(request.refused.problem) and request.url == listing.path
+    page, unknown_names = MessagePage([], None), ""
+    if not is_search_rejected:
+        with request.console.database.connection() as connection:
+            page = list_messages(connection, criteria, limit=_PAGE_SIZE, after=after, may_stop_early=True)
+            named = () if page.messages else list_filter_values(criteria)
+            unknown_names = describe_unknown_names(request, connection, listing.outbox, named) if named else ""
     query = _read_list_query(request, fields)
     current = [title for title, selected in listing.tabs.items() if selected.items() <= fields.items()][-1]
     return request.render_page(
@@ -85,6 +115,7 @@ def _show_list(listing: MessageList, request: PageRequest) -> Response:
         tabs={title: _build_tab_url(request, listing, query, selected) for title, selected in listing.tabs.items()},
         current_tab=current,
         unknown_names=unknown_names,
+        is_search_rejected=is_search_rejected,
         **listing.build_context(request, criteria, page),
     )
 

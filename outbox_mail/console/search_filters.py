@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from datetime import timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from typing import Final
 
 from outbox_mail.console.pages import PageRequest
@@ -12,7 +12,8 @@ from outbox_mail.errors import NotFoundError, UsageError
 from outbox_mail.mail.feedback.model import FeedbackGroup
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.events.list_deliveries import DISMISSED
-from outbox_mail.operations.filters import MessageFilter, split_addresses
+from outbox_mail.operations.filters import MessageFilter, Moment, split_addresses
+from outbox_mail.operations.formatting import DISPLAY_TIMEZONE
 from outbox_mail.operations.messages.state import DISMISSED_STATES
 from outbox_mail.operations.search_terms import parse_entity
 from outbox_mail.outbox.records import Outbox
@@ -24,6 +25,8 @@ PERIODS: Final = {
     "7d": ("the last 7 days", timedelta(days=7)),
     "30d": ("the last 30 days", timedelta(days=30)),
 }
+_DATE_FIELDS: Final = {"from_date": "from", "to_date": "through"}
+"""The fields of a date range, each with the word that introduces it in a summary."""
 FIELDS: Final = ("to", "subject", "template", "status", "error_code", "provider", "tag", "entity", "since", "feedback")
 """The fields of the email list."""
 _EVENT_FIELDS: Final = ("destination", "type", "status", "error_code", "entity")
@@ -36,15 +39,20 @@ _OVERRIDABLE: Final = ("status", "error_code", "since", "feedback")
 
 
 def _get_field_names(outbox: Outbox) -> tuple[str, ...]:
-    return _EVENT_FIELDS if outbox.has_destinations else FIELDS
+    if outbox.has_destinations:
+        return (*_EVENT_FIELDS, *_DATE_FIELDS)
+    return (*FIELDS, *_DATE_FIELDS)
 
 
 def read_search_fields(request: PageRequest, outbox: Outbox = MAIL) -> dict[str, str]:
     """Return the search form values from the query string, or from the saved search whose token is in the URL."""
     name = request.query.get("search", "")
     given = {field: request.query[field] for field in _get_field_names(outbox) if field in request.query}
+    for field, value in given.items():
+        if value and field in _PERSONAL:
+            raise UsageError(field, "this filter cannot be passed in a URL", "Use the search form")
     if not name:
-        return {field: value for field, value in given.items() if value and field not in _PERSONAL}
+        return {field: value for field, value in given.items() if value}
     found = request.console.searches.find(name)
     # Both lists keep their searches in one store, and neither can apply the other's filters.
     if found is None or found.keys() - set(_get_field_names(outbox)):
@@ -83,10 +91,7 @@ def encode_search(request: PageRequest, fields: Mapping[str, str], outbox: Outbo
 
 def build_filter(fields: Mapping[str, str], outbox: Outbox = MAIL) -> MessageFilter:
     """Build a filter from search fields. Raises ``UsageError`` for an invalid value."""
-    since = fields.get("since")
-    if since and since not in PERIODS:
-        raise UsageError("since", "there is no such period", f"Use one of {', '.join(PERIODS)}")
-    period = PERIODS[since][1] if since else None
+    start, end = parse_time_range(fields)
     feedback = fields.get("feedback")
     if feedback and feedback not in list(FeedbackGroup):
         raise UsageError("feedback", "there is no such feedback", f"Use one of {', '.join(FeedbackGroup)}")
@@ -96,7 +101,7 @@ def build_filter(fields: Mapping[str, str], outbox: Outbox = MAIL) -> MessageFil
         raise UsageError("status", "there is no such status", f"Use one of {', '.join(Status)}")
     provider = fields.get(outbox.provider_label)
     lacks_provider = provider == NO_PROVIDER and not outbox.has_destinations
-    return MessageFilter(
+    criteria = MessageFilter(
         status=Status(status) if status else None,
         kind=fields.get(outbox.kind),
         tag=fields.get("tag"),
@@ -108,13 +113,36 @@ def build_filter(fields: Mapping[str, str], outbox: Outbox = MAIL) -> MessageFil
         entity=parse_entity(fields.get("entity") or None),
         error_codes=tuple(DISMISSED_STATES) if is_dismissed else None,
         feedback=FeedbackGroup(feedback) if feedback else None,
-        # The period applies to the time of the report, failure or sending in those lists, and otherwise to creation.
-        feedback_since=period if feedback else None,
-        failed_since=period if status == Status.FAILED else None,
-        sent_since=period if status == Status.SENT and not feedback else None,
-        created_since=None if feedback or status in {Status.FAILED, Status.SENT} else period,
         outbox=outbox,
     )
+    return criteria.limit_time_range(start, end)
+
+
+def parse_time_range(fields: Mapping[str, str]) -> tuple[Moment | None, Moment | None]:
+    """Return the start and the exclusive end of the time that lies within both the period and the dates."""
+    since = fields.get("since")
+    if since and since not in PERIODS:
+        raise UsageError("since", "there is no such period", f"Use one of {', '.join(PERIODS)}")
+    start = _parse_midnight("from date", fields.get("from_date"), days_later=0)
+    end = _parse_midnight("to date", fields.get("to_date"), days_later=1)
+    if start and end and start >= end:
+        raise UsageError("to date", "is before the from date", "Choose a later date")
+    if since:
+        _, period = PERIODS[since]
+        if start is None or start < datetime.now(UTC) - period:
+            return period, end
+    return start, end
+
+
+def _parse_midnight(name: str, text: str | None, *, days_later: int) -> datetime | None:
+    """Return the start of a day in the browser's time zone."""
+    if not text:
+        return None
+    try:
+        day = date.fromisoformat(text) + timedelta(days=days_later)
+        return datetime.combine(day, time(), DISPLAY_TIMEZONE.get()).astimezone(UTC)
+    except (ValueError, OverflowError):
+        raise UsageError(name, "is not a valid date", "Use a date such as 2026-07-01") from None
 
 
 def build_list_filter(fields: Mapping[str, str], outbox: Outbox = MAIL) -> MessageFilter:
@@ -130,8 +158,10 @@ def describe_search(fields: Mapping[str, str], everything: str = "all messages")
     parts = [
         value if name == "feedback" else f"{name.replace('_', ' ')} {value}"
         for name, value in fields.items()
-        if value and name != "since"
+        if value and name != "since" and name not in _DATE_FIELDS
     ]
+    if dates := [f"{word} {fields[name]}" for name, word in _DATE_FIELDS.items() if fields.get(name)]:
+        parts.append(" ".join(dates))
     if since := fields.get("since"):
         parts.append(PERIODS[since][0])
     return ", ".join(parts) or everything

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
@@ -75,6 +75,7 @@ class MessageFilter:
     """Select only emails that missed a recipient or drew a complaint, and are not FAILED."""
     feedback_since: Moment | None = None
     """With ``feedback``, select only emails for which it was reported at or after this time."""
+    feedback_until: Moment | None = None
     subject: str | None = field(default=None, kw_only=True)
     """Select emails whose subject has all of these words. Only subjects that are in the search index can match."""
 
@@ -98,12 +99,14 @@ class MessageFilter:
             raise UsageError(
                 "to", f"too many addresses ({len(self.recipients):,})", f"Pass at most {MAX_ADDRESSES:,} at a time"
             )
-        for name in (*_TIME_BOUNDS, "feedback_since"):
+        for name in (*_TIME_BOUNDS, "feedback_since", "feedback_until"):
             validate_time_or_duration(name, getattr(self, name))
         if self.feedback and (not self.outbox.receives_feedback or self.implied_status is Status.FAILED):
             raise UsageError("feedback", "applies only to emails that are not FAILED", "Remove one of the filters")
         if self.feedback_since is not None and not self.feedback:
             raise UsageError("feedback_since", "requires a feedback filter", "Pass feedback as well")
+        if self.feedback_until is not None and not self.feedback:
+            raise UsageError("feedback_until", "requires a feedback filter", "Pass feedback as well")
 
     def _validate_subject(self, subject: str) -> None:
         validate_text("subject", subject)
@@ -143,6 +146,16 @@ class MessageFilter:
             return Status.FAILED
         return Status.SENT if self.sent_since is not None or self.sent_until is not None else None
 
+    def limit_time_range(self, start: Moment | None, end: Moment | None) -> MessageFilter:
+        """Return a copy that limits the time of the report, failure or sending in those lists, or else of creation."""
+        if self.feedback:
+            return replace(self, feedback_since=start, feedback_until=end)
+        if self.status == Status.FAILED:
+            return replace(self, failed_since=start, failed_until=end)
+        if self.status == Status.SENT:
+            return replace(self, sent_since=start, sent_until=end)
+        return replace(self, created_since=start, created_until=end)
+
     def build_indexed_conditions_sql(self, column: str) -> list[str]:
         """Return the filter's SQL conditions that can use an index when the results are sorted by ``column``."""
         values = MessageFilter(
@@ -175,12 +188,7 @@ class MessageFilter:
         if self.has_provider is not None:
             yield f"m.provider IS {'NOT NULL' if self.has_provider else 'NULL'}", {}
         if self.feedback:
-            yield "m.status <> 'FAILED'", {}
-            yield (
-                f"""({build_latest_report_sql(FeedbackGroup(self.feedback), "received_at")})
-                    >= coalesce({build_timestamp_sql("feedback_since")}, '-infinity')""",
-                build_timestamp_parameters("feedback_since", self.feedback_since),
-            )
+            yield from self._build_feedback_conditions(FeedbackGroup(self.feedback))
         if self.tag is not None:
             yield "%(tag)s = ANY (m.tags)", {"tag": self.tag}
         if self.recipients:
@@ -198,6 +206,19 @@ class MessageFilter:
         for name, (column, sign) in _TIME_BOUNDS.items():
             if (moment := getattr(self, name)) is not None:
                 yield f"m.{column} {sign} {build_timestamp_sql(name)}", build_timestamp_parameters(name, moment)
+
+    def _build_feedback_conditions(self, group: FeedbackGroup) -> Iterator[tuple[str, dict[str, Any]]]:
+        yield "m.status <> 'FAILED'", {}
+        reported_at = f"({build_latest_report_sql(group, 'received_at')})"
+        yield (
+            f"{reported_at} >= coalesce({build_timestamp_sql('feedback_since')}, '-infinity')",
+            build_timestamp_parameters("feedback_since", self.feedback_since),
+        )
+        if self.feedback_until is not None:
+            yield (
+                f"{reported_at} < {build_timestamp_sql('feedback_until')}",
+                build_timestamp_parameters("feedback_until", self.feedback_until),
+            )
 
     def _build_equality_conditions(self) -> Iterator[tuple[str, dict[str, Any]]]:
         if self.kind is not None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -15,20 +17,32 @@ from outbox_mail.cli.parsing import (
     parse_recipients,
     parse_time,
 )
+from outbox_mail.cli.safe_output import write_bytes
 from outbox_mail.cli.suggestions import warn_unknown_filter_names
+from outbox_mail.constants import PARTLY_SENT_CODE
+from outbox_mail.errors import UsageError
 from outbox_mail.mail.feedback.model import FeedbackGroup
 from outbox_mail.outbox.status import Status
 
 if TYPE_CHECKING:
     from outbox_mail.operations.filters import MessageFilter
 
-StatusOption = Annotated[Status | None, typer.Option(case_sensitive=False, help="Filter by status.")]
-Limit = Annotated[int, typer.Option(help="The maximum number of messages to show.")]
+StatusOption = Annotated[
+    str | None,
+    typer.Option(help="Filter by status (pending, sending, sent or failed), or by a final state such as cancelled."),
+]
+Limit = Annotated[int | None, typer.Option(help="The maximum number of messages to show. Default: 50.")]
+Csv = Annotated[bool, typer.Option("--csv", help="Print all matching messages as CSV.")]
+_DEFAULT_LIMIT: Final = 50
 After = Annotated[str | None, typer.Option(help="Continue from the cursor that the previous page printed.")]
 _INCOMPLETE: Final = "Some messages may be missing: the search index is still being built. Try again in a few minutes."
 
 
 def list_(
+    addresses: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[ADDRESS]...", help="Filter by recipient address or @domain, as --to does."),
+    ] = None,
     *,
     status: StatusOption = None,
     feedback: Annotated[
@@ -41,6 +55,9 @@ def list_(
     template: options.Template = None,
     tag: options.Tag = None,
     to: options.Recipients = None,
+    subject: Annotated[
+        str | None, typer.Option(help="Filter by whole words of the subject, such as an invoice number.")
+    ] = None,
     provider: options.Provider = None,
     error_code: options.ErrorCode = None,
     ordering_key: options.OrderingKey = None,
@@ -51,8 +68,9 @@ def list_(
     sent_until: options.SentUntil = None,
     failed_since: options.FailedSince = None,
     failed_until: options.FailedUntil = None,
-    limit: Limit = 50,
+    limit: Limit = None,
     after: After = None,
+    csv: Csv = False,
     json: options.Json = False,
 ) -> None:
     """List and search messages.
@@ -63,12 +81,19 @@ def list_(
     from outbox_mail.mail.outbox import MAIL
     from outbox_mail.operations.filters import MessageFilter
 
+    for address in addresses or ():
+        if "@" not in address:
+            raise UsageError(
+                "address",
+                f"{address[:60]!r} is not an email address",
+                "Use --to for a name, or another filter such as --status or --entity",
+            )
     criteria = MessageFilter(
-        status=status,
         feedback=feedback,
         kind=template,
+        subject=subject,
         tag=tag,
-        recipient=parse_recipients(to) or None,
+        recipient=parse_recipients([*(addresses or ()), *(to or ())]) or None,
         provider=provider,
         error_code=error_code,
         ordering_key=ordering_key,
@@ -81,7 +106,11 @@ def list_(
         failed_until=parse_time("failed-until", failed_until),
         outbox=MAIL,
     )
-    print_message_list(criteria, limit=limit, after=after, json=json)
+    criteria = _filter_by_state(criteria, status)
+    if csv:
+        _print_csv(criteria, limit=limit, after=after, json=json)
+    else:
+        print_message_list(criteria, limit=limit, after=after, json=json)
 
 
 def list_events(
@@ -99,8 +128,9 @@ def list_events(
     sent_until: options.SentUntil = None,
     failed_since: options.FailedSince = None,
     failed_until: options.FailedUntil = None,
-    limit: Limit = 50,
+    limit: Limit = None,
     after: After = None,
+    csv: Csv = False,
     json: options.Json = False,
 ) -> None:
     """List and search messages.
@@ -112,7 +142,6 @@ def list_events(
     from outbox_mail.operations.filters import MessageFilter
 
     criteria = MessageFilter(
-        status=status,
         kind=type_,
         tag=tag,
         provider=destination,
@@ -127,15 +156,69 @@ def list_events(
         failed_until=parse_time("failed-until", failed_until),
         outbox=EVENTS,
     )
-    print_message_list(criteria, limit=limit, after=after, json=json)
+    criteria = _filter_by_state(criteria, status)
+    if csv:
+        _print_csv(criteria, limit=limit, after=after, json=json)
+    else:
+        print_message_list(criteria, limit=limit, after=after, json=json)
 
 
-def print_message_list(criteria: MessageFilter, *, limit: int, after: str | None, json: bool) -> None:
+def _filter_by_state(criteria: MessageFilter, name: str | None) -> MessageFilter:
+    """Add the value of ``--status`` to a filter. The value may be any state that the list displays."""
+    from outbox_mail.operations.messages.state import MessageState
+
+    if name is None:
+        return criteria
+    if name.upper() in list(Status):
+        return replace(criteria, status=Status(name.upper()))
+    try:
+        state = MessageState(name.lower().replace(" ", "_").replace("-", "_"))
+    except ValueError:
+        raise UsageError(
+            "status", f"{name[:60]!r} is not a status", "Use pending, sending, sent, failed, cancelled or discarded"
+        ) from None
+    if state.status is Status.PENDING:
+        raise UsageError("status", f"cannot filter by {state}", "Use --status pending, which includes these messages")
+    if state.is_dismissed or state is MessageState.PARTLY_SENT:
+        code = state.value if state.is_dismissed else PARTLY_SENT_CODE
+        if criteria.error_code not in {None, code}:
+            raise UsageError("status", f"{state} already selects an error code", "Remove --error-code")
+        return replace(criteria, status=state.status, error_code=code)
+    if not criteria.outbox.receives_feedback:
+        raise UsageError("status", f"{state} applies only to emails", "Use outbox-mail list")
+    if state.value not in list(FeedbackGroup):
+        raise UsageError("status", f"cannot filter by {state}", "Use --feedback bounced, which includes these emails")
+    if criteria.feedback not in {None, FeedbackGroup(state.value)}:
+        raise UsageError("status", f"{state} already selects a kind of feedback", "Remove --feedback")
+    return replace(criteria, feedback=FeedbackGroup(state.value))
+
+
+def _print_csv(criteria: MessageFilter, *, limit: int | None, after: str | None, json: bool) -> None:
+    from outbox_mail.operations.messages.csv_export import export_messages_csv
+    from outbox_mail.operations.search_terms import SUBJECT_NOTICE
+
+    if limit is not None or after is not None or json:
+        raise UsageError("csv", "exports every match as CSV", "Remove --limit, --after and --json")
+    with connect_database(response_timeout_seconds=RESPONSE_TIMEOUT_SECONDS) as connection:
+        line_count = 0
+        for chunk in export_messages_csv(lambda: nullcontext(connection), criteria):
+            write_bytes(chunk)
+            line_count += chunk.count(b"\n")
+        if line_count == 1:
+            warn_unknown_filter_names(connection, criteria)
+    if criteria.subject is not None:
+        typer.echo(SUBJECT_NOTICE, err=True)
+
+
+def print_message_list(criteria: MessageFilter, *, limit: int | None, after: str | None, json: bool) -> None:
     """Print one page of the messages that match a filter."""
     from outbox_mail.cli.message_table import build_message_table
     from outbox_mail.operations.messages.queries import CUT_SHORT_NOTICE, list_messages
+    from outbox_mail.operations.search_terms import SUBJECT_NOTICE
 
     outbox = criteria.outbox
+    if limit is None:
+        limit = _DEFAULT_LIMIT
     with connect_database(response_timeout_seconds=RESPONSE_TIMEOUT_SECONDS) as connection:
         page = list_messages(connection, criteria, limit=limit, after=after)
         if not page.messages:
@@ -152,5 +235,7 @@ def print_message_list(criteria: MessageFilter, *, limit: int, after: str | None
         out.print(build_text(CUT_SHORT_NOTICE, "yellow"))
     elif not page.messages:
         out.print("No message matches.")
+    if criteria.subject is not None:
+        out.print(SUBJECT_NOTICE)
     if page.next:
         out.print(f"More: --after {page.next}", soft_wrap=True)

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.operations.filters import MessageFilter
+from outbox_mail.operations.filters import MessageFilter, Moment
 from outbox_mail.operations.messages.pagination import BY_STATUS
 from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS, list_messages
 from outbox_mail.operations.messages.search import build_scan_sql, choose_sort_order
@@ -61,12 +61,19 @@ def list_deliveries(
     return DeliveryPage(page.messages, page.next, page.is_cut_short)
 
 
-def count_deliveries(connection: Connection[Any], criteria: MessageFilter) -> dict[str, DeliveryCount]:
-    """Count the deliveries that match ``criteria`` in each status, and under ``DISMISSED``."""
+def count_deliveries(
+    connection: Connection[Any], criteria: MessageFilter, *, start: Moment | None = None, end: Moment | None = None
+) -> dict[str, DeliveryCount]:
+    """Count the deliveries that match ``criteria`` in each status, and under ``DISMISSED``.
+
+    ``start`` and ``end`` apply to a different time in each status. See ``MessageFilter.limit_time_range()``.
+    """
     counts = {}
     with begin_read_only_transaction(connection, TIMEOUT_SECONDS, advice=_ADVICE):
         for status in BY_STATUS:
             narrowed = replace(criteria, status=status)
+            if start or end:
+                narrowed = narrowed.limit_time_range(start, end)
             conditions, parameters = narrowed.to_sql()
             matches = " AND ".join(conditions)
             [(scanned, matching, dismissed)] = connection.execute(

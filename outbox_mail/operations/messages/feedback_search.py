@@ -96,7 +96,7 @@ def search_by_feedback(
 
 def _build_matches_sql(criteria: MessageFilter, group: FeedbackGroup, position: Mapping[str, Any]) -> str:
     """Return FROM items and a WHERE clause that pair each matching email ``m`` with its newest report ``f``."""
-    conditions = replace(criteria, recipient=None, feedback=None, feedback_since=None).to_sql()[0]
+    conditions = replace(criteria, recipient=None, feedback=None, feedback_since=None, feedback_until=None).to_sql()[0]
     if criteria.recipients:
         conditions.append(WORDS_MATCH_SQL)
     # Without OFFSET 0, the planner may scan all sent emails and look up each one in the reports.
@@ -113,6 +113,8 @@ def _build_reports_sql(criteria: MessageFilter, group: FeedbackGroup, position: 
     earliest = [f"(SELECT min(created_at) FROM {MAIL.table})"]
     earliest += [build_timestamp_sql(name) for name in ("created_since", "feedback_since") if getattr(criteria, name)]
     bounds = [f"m.received_at >= greatest({', '.join(earliest)})", *BY_REPORT.build_after_cursor_sql(position)]
+    if criteria.feedback_until is not None:
+        bounds.append(f"m.received_at < {build_timestamp_sql('feedback_until')}")
     newest = f"ORDER BY {BY_REPORT.order_by_sql} LIMIT %(scan_limit)s"
     parts = [
         f"""(SELECT m.id, m.received_at, m.message_id, m.provider_message_id FROM email_feedback m

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -34,17 +35,19 @@ def test_list_has_one_line_for_each_email(run: CommandRunner, emails: dict[str, 
         assert sorted(row.split()[0] for row in rows) == sorted(emails.values())
         shown = {state: row for state, id_ in emails.items() for row in rows if id_ in row}
         assert all(state in row.upper() for state, row in shown.items())
-        assert "ayse@exampl" in shown["SENT"]
-        assert "ORDER_CONFI" in shown["SENT"]
+        assert "ayse@exam" in shown["SENT"]
+        assert "ORDER_CON" in shown["SENT"]
+        assert re.search(r" (now|\d+[sm]|sent 20\S+ \S+)( |$)", shown["SENT"])
         assert f"{LONG_ADDRESS} +1" in shown["BOUNCED"] or shown["BOUNCED"].count("…") == 1
-        assert "a\\x1b[2J\\r" in shown["WAITING"]
+        assert "a\\x1b[2J" in shown["WAITING"]
 
 
 def test_narrow_list_of_failures_shows_their_cause(run: CommandRunner, emails: dict[str, str]) -> None:
     header, _, row, note = read_screen(run, "list", "--status", "failed", width=80)
 
     assert header.split()[:2] == ["id", "status"]
-    assert "template_not_" in row
+    assert "when" in header.split()
+    assert "template_no" in row
     assert note.startswith("Hidden at this width: template, created (UTC)")
 
 
@@ -58,8 +61,7 @@ def test_events_list_has_one_line_for_each_delivery(run: CommandRunner, connecti
 
         assert sorted(row.split()[0] for row in rows) == sorted(ids)
         assert all({"FAILED", "erp", "http_422"} <= set(row.split()) for row in rows)
-        # An entity is shown in full or not at all.
-        assert ("order:" in "".join(rows)) == (f"order:{entity_id}" in "".join(rows)) == (width >= 140)
+        assert "order:...00000042" in "".join(rows) or f"order:{entity_id}" in "".join(rows)
 
 
 def test_other_tables_fit_and_keep_their_ids_whole(
