@@ -258,8 +258,8 @@ def measure_indexing_ms(testbed: Testbed) -> float:
         seed_data.add(connection, seed_data.Rows(_NEW, "now()", seed_data.SENT | _COLUMNS | sample))
         subjects = SubjectRenderer(lambda: nullcontext(connection), lambda: templates)
         before = cpu_seconds([testbed.postgres.pid]) + time.process_time()
-        update_search_index(connection, wait=lambda _: False, render_subjects=subjects.render_for_index)
-        return 1000 * (cpu_seconds([testbed.postgres.pid]) + time.process_time() - before) / _NEW
+        added = update_search_index(connection, wait=lambda _: False, render_subjects=subjects.render_for_index)
+        return 1000 * (cpu_seconds([testbed.postgres.pid]) + time.process_time() - before) / added
 
 
 def main(arguments: list[str] | None = None) -> int:
