@@ -174,8 +174,9 @@ def _filter_by_state(criteria: MessageFilter, name: str | None) -> MessageFilter
     try:
         state = MessageState(name.lower().replace(" ", "_").replace("-", "_"))
     except ValueError:
-        raise UsageError(
-            "status", f"{name[:60]!r} is not a status", "Use pending, sending, sent, failed, cancelled or discarded"
+        raise typer.BadParameter(
+            f"{name[:60]!r} is not one of pending, sending, sent, failed, or a final state such as cancelled.",
+            param_hint="'--status'",
         ) from None
     if state.status is Status.PENDING:
         raise UsageError("status", f"cannot filter by {state}", "Use --status pending, which includes these messages")

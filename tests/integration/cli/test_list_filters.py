@@ -41,7 +41,7 @@ def test_address_argument_selects_its_email(run: InProcessRunner, emails: dict[s
     ("arguments", "advice"),
     [
         ("failed", "--status"),
-        ("--status lost", "Use pending"),
+        ("--status lost", "is not one of pending"),
         ("--status cancelled --error-code expired", "Remove --error-code"),
         ("--csv --limit 5", "Remove --limit"),
     ],
