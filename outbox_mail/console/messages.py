@@ -18,6 +18,7 @@ from outbox_mail.operations.messages.actions import CANCEL, REQUEUE
 from outbox_mail.operations.messages.queries import MessagePage
 from outbox_mail.operations.messages.state import MessageState
 from outbox_mail.operations.messages.subjects import SubjectRenderer
+from outbox_mail.operations.search_terms import SUBJECT_NOTICE
 from outbox_mail.outbox.status import Status
 
 _TABS: Final[dict[str, dict[str, str]]] = {
@@ -48,10 +49,13 @@ def build_subject_renderer(console: Console) -> SubjectRenderer:
 def _build_context(
     subjects: SubjectRenderer, _request: PageRequest, criteria: MessageFilter, page: MessagePage
 ) -> dict[str, Any]:
-    # A partial address is enough for a search, but not for a bulk action.
-    statuses = {row["status"] for row in page.messages} if all(map(is_full_address, criteria.recipients)) else set()
+    # A partial address or a few words of a subject are enough for a search, but not for a bulk action.
+    statuses = set()
+    if criteria.subject is None and all(map(is_full_address, criteria.recipients)):
+        statuses = {row["status"] for row in page.messages}
     return {
         "bulk_actions": [action for action in (REQUEUE, CANCEL) if action.status in statuses],
         "subjects": subjects.render([row["id"] for row in page.messages]),
+        "subject_notice": SUBJECT_NOTICE,
         "periods": {name: period[0] for name, period in PERIODS.items()},
     }

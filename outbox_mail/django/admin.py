@@ -10,6 +10,7 @@ from typing import Any, Final
 from django import forms
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ActionForm
+from django.contrib.admin.views.main import ERROR_FLAG
 from django.core.paginator import Paginator
 from django.db import connections
 from django.templatetags.static import static
@@ -26,12 +27,13 @@ from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.messages.action_registry import DISMISSED_CODES, MessageAction, list_actions
 from outbox_mail.operations.messages.delivery_report import UNNAMED_RECIPIENT, get_state_label
 from outbox_mail.operations.messages.state import Tone
+from outbox_mail.operations.search_terms import SUBJECT_NOTICE
 from outbox_mail.outbox.status import Status
 
 # The actions require psycopg 3, which a psycopg2 project cannot install without switching drivers.
 _HAS_PSYCOPG: Final = find_spec("psycopg") is not None
 if _HAS_PSYCOPG:
-    from outbox_mail.operations.messages.actions import MAX_INTERACTIVE_MESSAGES, get_excluded_error_codes
+    from outbox_mail.operations.messages.actions import get_excluded_error_codes
     from outbox_mail.operations.messages.selection import apply_to_selection, reject_newly_dismissed
 
 _MAX_COUNT: Final = 10_000
@@ -81,6 +83,15 @@ class FeedbackFilter(admin.SimpleListFilter):
     def queryset(self, _request: Any, queryset: Any) -> Any:
         """Reject an unknown group. ``get_search_results()`` applies a known one, together with the search term."""
         return queryset.none() if self.value() and self.value() not in set(FeedbackGroup) else queryset
+
+
+def _has_invalid_filter(request: Any) -> bool:
+    # Django answers an unknown filter with a redirect to the unfiltered list, and marks that with ERROR_FLAG.
+    if ERROR_FLAG in request.GET:
+        return True
+    if request.GET.get(StatusFilter.parameter_name, "") not in {"", *Status}:
+        return True
+    return request.GET.get(FeedbackFilter.parameter_name, "") not in {"", *FeedbackGroup}
 
 
 def _filter_by_status(queryset: Any, *statuses: Status) -> Any:
@@ -143,7 +154,10 @@ class MessageAdmin(admin.ModelAdmin):
     ordering = ("-id",)
     sortable_by = ()
     search_fields = ("id",)
-    search_help_text = "A recipient (address, name or @domain), an entity such as order:42, or a message id"
+    search_help_text = (
+        "A recipient (address, name or @domain), whole words of a subject, an entity such as order:42, "
+        f"or a message id. {SUBJECT_NOTICE}"
+    )
     show_full_result_count = False
     if hasattr(admin, "ShowFacets"):  # Django 5.0 and later. Facets count every row.
         show_facets = admin.ShowFacets.NEVER
@@ -168,7 +182,10 @@ class MessageAdmin(admin.ModelAdmin):
         return bool(request.user.has_perm("outbox_mail.change_message"))
 
     def get_search_results(self, request: Any, queryset: Any, search_term: str) -> tuple[Any, bool]:
-        """Find messages by recipient, entity or id, and by their feedback."""
+        """Find messages by recipient, subject, entity or id, and by their feedback."""
+        if _has_invalid_filter(request):
+            self.message_user(request, "The link has an invalid filter or page number. Search again.", messages.ERROR)
+            return queryset.none(), False
         term, group = search_term.strip(), request.GET.get(FeedbackFilter.parameter_name)
         feedback = FeedbackGroup(group) if group in set(FeedbackGroup) else None
         if not (term or feedback):
@@ -198,9 +215,10 @@ class MessageAdmin(admin.ModelAdmin):
         return response
 
     def get_changelist_instance(self, request: Any) -> Any:
-        """Load the details of all messages on the page together."""
+        """Load the details of all messages on the page together, and offer no actions if there are none."""
         changelist = super().get_changelist_instance(request)
         add_details(changelist.result_list)
+        changelist.show_admin_actions = changelist.result_count > 0
         return changelist
 
     def get_object(self, request: Any, object_id: str, from_field: str | None = None) -> Any:
@@ -268,7 +286,7 @@ class MessageAdmin(admin.ModelAdmin):
                 queryset = queryset.extra(
                     where=["extract(epoch FROM coalesce(failed_at, created_at)) <= %s"], params=[listed_at]
                 )
-        found = list(queryset.order_by("pk").values_list("pk", flat=True)[: MAX_INTERACTIVE_MESSAGES + 1])
+        found = list(queryset.order_by("pk").values_list("pk", flat=True))
         database = connections[queryset.db]
         database.ensure_connection()
         try:
@@ -279,7 +297,7 @@ class MessageAdmin(admin.ModelAdmin):
         result = apply_to_selection(
             database.connection,
             action,
-            found[:MAX_INTERACTIVE_MESSAGES],
+            found,
             by=request.user.get_username(),
             reason="in Django's admin",
             outbox=MAIL,
@@ -287,11 +305,6 @@ class MessageAdmin(admin.ModelAdmin):
         )
         is_complete = 0 < len(result.done) == result.total
         self.message_user(request, result.describe(), messages.SUCCESS if is_complete else messages.WARNING)
-        if len(found) > MAX_INTERACTIVE_MESSAGES:
-            warning = (
-                f"Only the oldest {MAX_INTERACTIVE_MESSAGES:,} messages were processed. Repeat the action for the rest."
-            )
-            self.message_user(request, warning, messages.WARNING)
 
 
 def _build_admin_action(action: MessageAction) -> Any:

@@ -23,7 +23,7 @@ from outbox_mail.operations.filters import MessageFilter, split_addresses, valid
 from outbox_mail.operations.messages.delivery_report import RecipientDelivery, list_recipient_deliveries
 from outbox_mail.operations.messages.search import find_rows, require_feedback_access
 from outbox_mail.operations.messages.state import MessageState, derive_state, read_message_states
-from outbox_mail.operations.search_terms import find_entities
+from outbox_mail.operations.search_terms import find_entities, may_be_subject
 from outbox_mail.outbox.status import Status
 
 MAX_MATCHES: Final = 1000
@@ -57,7 +57,7 @@ class MessageDetails:
 def find_message_ids(
     term: str, status: Status | None, feedback: FeedbackGroup | None = None
 ) -> tuple[list[UUID], bool]:
-    """Return the ids of the emails that match an id, entity or recipient, and whether every email could be searched.
+    """Return the ids of the emails that match an id, entity, recipient or subject, and whether all were searched.
 
     ``term`` may be empty if ``feedback`` is given. If more than ``MAX_MATCHES`` ids are returned, there may be further
     matches. Raises ``OutboxMailError`` if the arguments are invalid or the search times out.
@@ -71,8 +71,12 @@ def find_message_ids(
     with _open_cursor() as cursor:
         entities = find_entities(cursor, term, [MAIL.table]) if term else ()
         searches = [*(replace(criteria, entity=entity) for entity in entities), by_recipient]
+        if may_be_subject(term):
+            searches.append(replace(criteria, subject=term))
         results = [find_rows(cursor, each, {}, MAX_MATCHES + 1) for each in searches]
     ids = dict.fromkeys(row["id"] for found in results for row in found.rows)
+    if not ids and not may_be_subject(term):
+        by_recipient.validate_recipients(parts=True)
     return list(ids), all(found.is_complete and not found.scan_cursor for found in results)
 
 

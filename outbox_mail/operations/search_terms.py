@@ -1,4 +1,4 @@
-"""Parse the entities that users type, and find the stored entities that they may mean."""
+"""Interpret the search terms that users type, and find the stored entities that they may mean."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
     from psycopg import Cursor
 
+SUBJECT_NOTICE: Final = "Subject search leaves out secret subjects, and may miss email from the last two minutes."
 _MAX_ENTITY_SPLITS: Final = 5
 _MAX_ENTITY_TYPES: Final = 200
 _ENTITY_SEPARATORS: Final = (re.compile(":"), re.compile(r"[:\s]+"), re.compile(r"[:\s]+#?|#"))

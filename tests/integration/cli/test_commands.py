@@ -14,6 +14,7 @@ import pytest
 
 from outbox_mail import enqueue
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.mail.search.indexer import update_search_index
 from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import AttemptFailure
@@ -103,6 +104,16 @@ def test_list_filters_by_status_and_paginates(run: InProcessRunner, connection: 
         run("list", "--to", "-", stdin=pasted),
     ):
         assert all(id_ in several.out for id_ in made)
+
+
+def test_list_finds_a_quoted_subject(run: InProcessRunner, failed_id: UUID, connection: Connection) -> None:
+    update_search_index(connection, render_subjects=lambda ids: dict.fromkeys(ids, "Invoice INV-2026-0042"))
+
+    missed = run("list", "--subject", "INV-2026-0043")
+
+    assert str(failed_id) in run("list", "--subject", "Re: Invoice INV-2026-0042").out
+    assert "No message matches" in missed.out
+    assert "leaves out secret subjects" in missed.out
 
 
 def test_show_lists_the_latest_attempts(run: InProcessRunner, failed_id: UUID, connection: Connection) -> None:

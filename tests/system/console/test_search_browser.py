@@ -1,12 +1,18 @@
-"""Selecting rows of the email list in Chromium, within five clicks of the overview."""
+"""Searching the email list and selecting its rows in Chromium."""
 
 from __future__ import annotations
+
+from contextlib import nullcontext
+from pathlib import Path
 
 import pytest
 from playwright.sync_api import Page, expect
 from psycopg.types.json import Jsonb
 
+from outbox_mail.mail.search.indexer import update_search_index
+from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.names import PLAIN
+from outbox_mail.operations.messages.subjects import SubjectRenderer
 from tests.support.browser import CHROMIUM, assert_accessible, browser, follow_menu_link, page, url
 from tests.support.emails import Connection, insert_email, read_statuses
 from tests.support.failed_events import insert_failed_order_event
@@ -52,4 +58,32 @@ def test_three_selected_failures_are_requeued(page: Page, url: str, connection: 
     assert_accessible(page)
     page.get_by_role("link", name="order:42").click()
     expect(page.get_by_role("link", name="Order 42 has shipped")).to_be_visible()
+    assert_accessible(page)
+
+
+@pytest.mark.parametrize(("page", "url"), [("desk", ""), ("phone", "/mail")], indirect=True)
+def test_a_quoted_subject_is_found_and_a_mistyped_one_lists_nothing(
+    page: Page, url: str, connection: Connection, tmp_path: Path
+) -> None:
+    for number in (42, 43):
+        parameters = Jsonb({"subject": f"Invoice INV-2026-00{number}", "text": "It is attached."})
+        insert_email(connection, "FAILED", template=PLAIN, parameters=parameters)
+    subjects = SubjectRenderer(lambda: nullcontext(connection), lambda: Templates([tmp_path]))
+    update_search_index(connection, render_subjects=subjects.render_for_index)
+    page.goto(f"{url}search")
+
+    page.get_by_label("Search email and events").fill("Re: Invoice INV-2026-0042")
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("link", name="Invoice INV-2026-00")).to_have_count(1)
+    expect(page.get_by_role("link", name="Invoice INV-2026-0042")).to_be_visible()
+    assert_accessible(page)
+
+    page.goto(f"{url}messages?status=FAILD")
+    expect(page.get_by_role("alert")).to_contain_text("there is no such status")
+    expect(page.get_by_role("table")).to_have_count(0)
+
+    page.get_by_label("Subject", exact=True).fill("###")
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("alert")).to_contain_text("must contain a letter or digit")
+    expect(page.get_by_role("table")).to_have_count(0)
     assert_accessible(page)

@@ -12,6 +12,7 @@ from django.db import connection
 from django.test import TestCase
 
 from outbox_mail import enqueue
+from outbox_mail.mail.search.subject_terms import build_subject_terms
 from outbox_mail.mail.search.terms import INDEXED_TERMS_SQL
 
 from .mailers import use_outbox_backend
@@ -54,6 +55,24 @@ class SupportTests(TestCase):
             assert self.search(term) == set(), term
         assert self.search("ada", status="PENDING") == {self.welcome}
         assert self.search("ada", status="SENT") == set()
+
+    def test_search_finds_a_quoted_subject(self) -> None:
+        execute(
+            "INSERT INTO email_search VALUES (%s, now(), array_to_tsvector(%s::text[]))",
+            self.invoice,
+            build_subject_terms("Invoice INV-2026-0042"),
+        )
+
+        assert self.search("Re: Invoice INV-2026-0042") == {self.invoice}
+        assert self.search("INV-2026-0043") == set()
+
+    def test_a_mistyped_search_shows_an_error_and_no_rows_or_actions(self) -> None:
+        for query in ({"status": "FAILD"}, {"feedback": "x"}, {"stauts": "FAILED"}, {"q": "ada@@example.com"}):
+            response = self.client.get(MESSAGES, query, follow=True)
+
+            assert not response.context["cl"].result_list, query
+            assert b'<li class="error">' in response.content, query
+            assert b'name="action"' not in response.content, query
 
     def test_search_reaches_old_email_through_the_index(self) -> None:
         execute(f"INSERT INTO email_search SELECT id, created_at, {INDEXED_TERMS_SQL} FROM email_messages m")
