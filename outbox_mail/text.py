@@ -88,3 +88,15 @@ def describe_exception(error: BaseException) -> str:
     except Exception:  # noqa: BLE001 - a failing __str__ must not hide the original error
         line = ""
     return make_printable(f"{type(error).__name__}: {redact_text(line)}" if line else type(error).__name__)
+
+
+# C0 and C1 controls, line separators, invisible characters and bidirectional overrides.
+_UNSAFE_TO_DISPLAY: Final = re.compile(
+    "[\\x00-\\x1f\\x7f-\\x9f\\u00ad\\u061c\\u200b-\\u200f\\u2028-\\u202e\\u2060-\\u206f\\ufeff\\ufff9-\\ufffb"
+    "\\ud800-\\udfff\\U000e0000-\\U000e007f]"
+)
+
+
+def escape_control_characters(value: object) -> str:
+    """Convert ``value`` to a string, replacing control characters with escape sequences."""
+    return _UNSAFE_TO_DISPLAY.sub(lambda found: ascii(found[0])[1:-1], str(value))

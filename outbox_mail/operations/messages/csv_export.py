@@ -17,7 +17,7 @@ from outbox_mail.operations.formatting import format_iso_utc
 from outbox_mail.operations.messages.queries import MAX_PAGE_SIZE, list_messages
 from outbox_mail.operations.spreadsheets import BYTE_ORDER_MARK, escape_spreadsheet_formula
 from outbox_mail.outbox.records import Outbox
-from outbox_mail.telemetry.escape import escape_control_characters
+from outbox_mail.text import escape_control_characters
 
 _PAGE_SIZE: Final = MAX_PAGE_SIZE
 _COMMON_COLUMNS: Final = (
