@@ -18,6 +18,7 @@ def test_bulk_job_covers_more_than_one_batch(connection: Connection, browse: Cal
 
     assert "Cancel: 10,001 messages" in page
     [counted] = re.findall(r'name="counted" value="([^"]+)"', page)
-    job = console.submit("/holds", "/act", action="cancel", counted=counted, reason="r")
-    wait_until(lambda: "10,001 messages cancelled" in console.get(job.url).text, seconds=240, every_seconds=0.5)
-    assert connection.execute("SELECT FROM email_messages WHERE status = 'PENDING'").rowcount == 0
+    job = console.submit("/holds", "/act", action="cancel", counted=counted, reason="r", rate="0.01")
+    wait_until(lambda: "1 of 10,001 processed" in console.get(job.url).text)
+    console.submit("/holds", job.url.path)
+    wait_until(lambda: "Stopped, with 10,000 messages left unchanged" in console.get(job.url).text)

@@ -308,6 +308,12 @@ def test_test_database_without_migrations_has_the_outbox(manage: ManageCommand) 
     assert "Ran 2 tests" in manage("test", "shop.test_fast")
 
 
+def test_management_command_refuses_a_repeated_option(manage: ManageCommand) -> None:
+    printed = manage("outbox_mail", "cancel", "--tag", "a", "--tag", "b", "--dry-run", exit_code=2)
+
+    assert "--tag: was given 2 times" in printed
+
+
 def test_call_command_returns_output_and_raises_failures(manage: ManageCommand) -> None:
     manage.run_code("""
 import io, json, os, sys
