@@ -129,7 +129,7 @@ def test_python_event_erasure(connection: Connection, is_kept: bool, by_id: bool
 
 @with_caller_destinations
 def test_event_of_another_entity_is_reported_instead_of_redacted(connection: Connection, is_kept: bool) -> None:
-    plan = plan_erasure(connection, ADA)
+    plan = plan_erasure(connection, ADA, owns=["none"])
     receipt = apply_erasure(connection, plan)
 
     assert (read_events(connection) == [UNTOUCHED]) == is_kept
@@ -140,9 +140,9 @@ def test_event_of_another_entity_is_reported_instead_of_redacted(connection: Con
 
 def test_preview_counts_the_pending_email_of_another_person(connection: Connection) -> None:
     for status in ("PENDING", "SENT"):
-        insert_email(connection, status, to=["bob@example.com"], parameters=Jsonb({"friend": ADA}))
+        insert_email(connection, status, to=["bob@example.com"], parameters=Jsonb({"friend": ADA}), claims=1)
 
-    plan = plan_erasure(connection, ADA)
+    plan = plan_erasure(connection, ADA, owns=["none"])
     receipt = apply_erasure(connection, plan)
 
     assert plan.preview.others_left == 1

@@ -227,6 +227,7 @@ def test_support_agent_inspects_emails_and_erases_person(
         expect(page.get_by_text("No data is stored for this address")).to_be_visible()
         page.get_by_label("Address").fill("Ada Lovelace <ada@example.com>")
         page.get_by_role("button", name="Search").click()
+        page.get_by_role("link", name="None are theirs").click()
         with page.expect_download() as download:
             page.get_by_role("link", name="As text").click()
         assert "Thank you, Ada Lovelace!" in download.value.path().read_text()
