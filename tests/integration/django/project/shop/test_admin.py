@@ -104,11 +104,12 @@ class MessageAdminTests(TestCase):
         with patch("outbox_mail.operations.messages.actions.WORKER_WAIT_SECONDS", 0):
             assert "1 message could not be cancelled" in self.act_on_all_pages("cancel")
 
-    def test_the_select_all_limit_counts_eligible_emails_and_is_reported(self) -> None:
-        with patch("outbox_mail.django.admin.MAX_INTERACTIVE_MESSAGES", 1):
+    def test_select_all_covers_every_batch(self) -> None:
+        with patch("outbox_mail.operations.messages.actions._BATCH_SIZE", 1):
             assert 'class="warning"' not in self.act_on_all_pages("requeue")
             assert self.statuses()[self.failed] == "PENDING"
-            assert 'class="warning"' in self.act_on_all_pages("cancel")
+            assert 'class="warning"' not in self.act_on_all_pages("cancel")
+            assert "PENDING" not in self.statuses().values()
 
     def test_an_unknown_status_matches_nothing(self) -> None:
         assert "WELCOME" not in self.client.get(MESSAGES, {"status": "failed"}).content.decode()
