@@ -206,6 +206,36 @@ def test_replay_resends_accepted_events_in_order(connection: Connection, run: Ca
     assert {found["event_id"] for found in tagged} == {str(events[0]), str(events[1])}
 
 
+def test_misspelt_type_or_entity_is_not_a_success(connection: Connection, run: Callable[..., Any]) -> None:
+    event = emit_event(connection, "order.placed")
+    route_to(connection, "erp")
+    finish_delivery(connection, event)
+
+    refused = run("replay", "erp", "--type", "order.palced", *REASON, "--yes")
+
+    assert refused.code == 2
+    assert "Did you mean order.placed?" in refused.err
+    assert run("forget", "Order:42", "--yes").code == 1
+
+
+def test_replay_fails_if_a_counted_event_is_not_queued(
+    connection: Connection, run: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    event = emit_event(connection, "order.placed")
+    route_to(connection, "erp")
+    finish_delivery(connection, event)
+
+    def erase_during_prompt(_question: str) -> None:
+        connection.execute("UPDATE outbox_events SET data = NULL")
+
+    monkeypatch.setattr("outbox_mail.cli.commands.actions.confirm", erase_during_prompt)
+
+    result = run("replay", "erp", *REASON)
+
+    assert result.code == 1
+    assert "1 event changed in the meantime" in result.err
+
+
 def test_replay_respects_rate(connection: Connection, run: Callable[..., Any]) -> None:
     events = [emit_event(connection, order=number) for number in range(3)]
     route_to(connection, "erp")
