@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import subprocess
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, Final
 
@@ -94,6 +94,13 @@ class Runner:
 @contextmanager
 def runner(contender: Contender, mails: int, *, latency_ms: int = 0) -> Iterator[Runner]:
     """Start a contender and suspend it after the first tenth of its backlog. Kill it on exit."""
+    with prepare_runner(contender, mails, latency_ms=latency_ms) as start_contender:
+        yield start_contender()
+
+
+@contextmanager
+def prepare_runner(contender: Contender, mails: int, *, latency_ms: int = 0) -> Iterator[Callable[[], Runner]]:
+    """Fill a contender's backlog, and yield a function that starts the contender as ``runner()`` does."""
     with (
         start_testbed(migrated=not contender.runs_migrations) as testbed,
         service.sink(testbed, contender.sink, latency_ms=latency_ms) as sink,
@@ -112,14 +119,17 @@ def runner(contender: Contender, mails: int, *, latency_ms: int = 0) -> Iterator
                 running.callback(kill, pids[-1])
             return pids
 
-        workers, relay = start(contender.workers), start(contender.more)
-        wait_until(lambda: sink.journal.poll() >= mails // 10, 60, f"{contender.name}: the first tenth")
-        others = [*relay, sink.pid, testbed.postgres.pid, testbed.broker.pid]
-        ready = Runner(contender, mails, producer_seconds, connection, sink, workers, others)
-        running.enter_context(guard(groups=[*workers, *relay], servers=others))
-        running.callback(resume, others)
-        suspend([*workers, *others])
-        yield ready
+        def start_contender() -> Runner:
+            workers, relay = start(contender.workers), start(contender.more)
+            wait_until(lambda: sink.journal.poll() >= mails // 10, 60, f"{contender.name}: the first tenth")
+            others = [*relay, sink.pid, testbed.postgres.pid, testbed.broker.pid]
+            ready = Runner(contender, mails, producer_seconds, connection, sink, workers, others)
+            running.enter_context(guard(groups=[*workers, *relay], servers=others))
+            running.callback(resume, others)
+            suspend([*workers, *others])
+            return ready
+
+        yield start_contender
 
 
 @contextmanager

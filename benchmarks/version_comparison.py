@@ -23,7 +23,7 @@ from typing import Final
 from benchmarks.contenders import Contender, Environment
 from benchmarks.harness import report
 from benchmarks.infrastructure import ROOT, Testbed
-from benchmarks.interleaved_runner import TURN_SECONDS, Runner, race, runner
+from benchmarks.interleaved_runner import TURN_SECONDS, Runner, prepare_runner, race
 from benchmarks.service import WORKER
 
 _SCRIPTS: Final = Path(__file__).with_name("other_version")
@@ -147,7 +147,12 @@ def prepare_versions(commit: str) -> Iterator[tuple[Version, Version]]:
 def measure(workload: Workload, commit: str, print_result: Callable[[Runner], None]) -> dict[str, float]:
     """Run both versions and return the working tree's throughput and CPU time relative to the commit's."""
     with prepare_versions(commit) as versions, ExitStack() as running:
-        runners = [running.enter_context(runner(each.build_contender(workload), workload.count)) for each in versions]
+        # Fill both backlogs first. A relay that is suspended for that long would take its ids for lost, and publish
+        # them again during the measurement.
+        starters = [
+            running.enter_context(prepare_runner(each.build_contender(workload), workload.count)) for each in versions
+        ]
+        runners = [start() for start in starters]
         race(runners, turn_seconds=workload.turn_seconds)
         for version in versions:
             version.check_imports()
