@@ -19,6 +19,7 @@ def encrypt(json: options.Json = False) -> None:
     Run this after first configuring keys, after marking a parameter as sensitive, and before removing an old key. If
     you use database roles, connect with the worker role.
     """
+    from outbox_mail.mail.search.indexer import reset_indexed_subjects
     from outbox_mail.mail.secrets.bulk_update import (
         count_emails_with_other_keys,
         encrypt_or_remove_stored_secrets,
@@ -34,9 +35,9 @@ def encrypt(json: options.Json = False) -> None:
     with connect_database() as connection, extend_timeout(connection):
         is_optional = read_setting(TEMPLATES_VARIABLE) is None and not has_templated_emails(connection)
         templates = Templates([EMPTY_SOURCE] if is_optional else open_template_sources())
-        encrypted, taken_out = encrypt_or_remove_stored_secrets(
-            connection, load_sensitive_manifests(connection, templates), keys
-        )
+        manifests = load_sensitive_manifests(connection, templates)
+        encrypted, taken_out = encrypt_or_remove_stored_secrets(connection, manifests, keys)
+        reset_indexed_subjects(connection, manifests)
         key_id = keys.ids[0] if keys else None
         remaining = count_emails_with_other_keys(connection, key_id) if key_id else 0
     done = (

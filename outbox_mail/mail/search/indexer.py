@@ -11,7 +11,7 @@ that lock before it updates the index, so a batch cannot bring back what was era
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final
 from uuid import UUID
@@ -19,8 +19,9 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.search.subject_terms import HAS_SUBJECT_SQL, build_subject_terms
+from outbox_mail.mail.search.subject_terms import HAS_SUBJECT_SQL, SUBJECT_TERMS_SQL, build_subject_terms
 from outbox_mail.mail.search.terms import ANY_PROVIDER_ID_QUERY, INDEXED_TERMS_SQL, LATE_SECONDS, UNINDEXED_SEARCH_LIMIT
+from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_parameters
 from outbox_mail.outbox.retention import sleep
 from outbox_mail.outbox.status import Status
@@ -87,6 +88,9 @@ _REMOVE_OUTDATED: Final = f"""
 _REMOVE_WITHOUT_SUBJECT: Final = f"""
     DELETE FROM email_search s WHERE s.message_id > %(after)s AND s.message_id <= %(last)s
         AND CASE WHEN NOT {HAS_SUBJECT_SQL} THEN (SELECT true FROM {MAIL.table} m WHERE m.id = s.message_id) END"""
+_REMOVE_SUBJECT_TERMS: Final = f"""
+    UPDATE email_search s SET words = ts_delete(s.words, {SUBJECT_TERMS_SQL})
+    WHERE s.message_id = ANY (%s) AND CASE WHEN {HAS_SUBJECT_SQL} THEN true END"""
 
 
 def update_search_index(
@@ -127,6 +131,25 @@ def remove_from_index(connection: Connection[Any], ids: Sequence[UUID]) -> None:
     with connection.transaction():
         connection.execute("SELECT FROM email_search_progress FOR UPDATE")
         connection.execute(f"DELETE FROM email_search s WHERE s.message_id = ANY (%s) AND {_IS_DELETED}", [list(ids)])
+
+
+def reset_indexed_subjects(connection: Connection[Any], templates: Collection[str]) -> None:
+    """Remove the subjects of the templates' emails from the index, and restart the full scan to render them again."""
+    # The subject of a secret pre-rendered email is never indexed.
+    names = [name for name in templates if name != PRERENDERED]
+    if not names:
+        return
+    removed = 0
+    for table in (MAIL.table, MAIL.archive):
+        next_ids = f"SELECT id FROM {table} WHERE id > %s AND template = ANY (%s) ORDER BY id LIMIT {BATCH_SIZE}"
+        after = _FIRST_ID
+        while ids := [id_ for (id_,) in connection.execute(next_ids, [after, names])]:
+            with connection.transaction():
+                connection.execute("SELECT FROM email_search_progress FOR UPDATE")
+                removed += connection.execute(_REMOVE_SUBJECT_TERMS, [ids]).rowcount
+            after = ids[-1]
+    if removed:
+        connection.execute("UPDATE email_search_progress SET passed_id = %s", [_FIRST_ID])
 
 
 def _add_entries(connection: Connection[Any], ids: Sequence[UUID], render_subjects: RenderSubjects | None) -> int:

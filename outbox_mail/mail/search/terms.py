@@ -67,7 +67,7 @@ INDEXED_TERMS_SQL: Final = f"""{TERMS_SQL} || array_to_tsvector(array_remove(
     ARRAY[' ' || coalesce({_DIGEST_SQL}, CASE WHEN m.sent_at IS NOT NULL THEN '' END)], NULL))"""
 """SQL that computes the index entry of the message row ``m``. A sent email always has a provider id term.
 
-The subject is left out, because only Python can render it. If erasure replaces an entry with this value, the next full
+The subject is left out, because only Python can render it. If erasure changes an email's content, the next full
 scan adds the subject that the email then has.
 """
 

@@ -11,6 +11,7 @@ from psycopg import Connection
 
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.mail.search.subject_terms import SUBJECT_TERMS_SQL
 from outbox_mail.mail.search.terms import INDEXED_TERMS_SQL
 from outbox_mail.operations.privacy import erasure_log
 from outbox_mail.operations.privacy.address_matcher import AddressMatcher
@@ -87,14 +88,17 @@ def redact_address(
                 continue
             finished = redactable
             if outbox is MAIL:
+                digests = _load_content_digests(connection, redactable)
                 _remove_recipient(connection, redactable, address, replacement)
                 pending = _redact_pending_emails(connection, matcher, redactable, replacement)
                 finished = [id_ for id_ in redactable if id_ not in pending]
+                _replace_sender(connection, finished, address, replacement)
             for table, condition in _CONDITIONS[outbox.name].items():
                 columns = [name for name in SEARCHED_COLUMNS[table] if name not in _RECIPIENTS]
                 redact_columns(connection, matcher, table, columns, replacement, condition=condition, ids=finished)
             if outbox is MAIL:
-                _update_search_entries(connection, redactable)
+                unchanged = digests & _load_content_digests(connection, redactable)
+                _update_search_entries(connection, redactable, same_subject_ids=[id_ for id_, _ in unchanged])
             audit_log.add_entry(
                 connection,
                 outbox,
@@ -122,6 +126,22 @@ def _remove_recipient(connection: Connection[Any], ids: Sequence[UUID], address:
                 to, cc, bcc = kept
                 query = f'UPDATE {table} SET "to" = %s, cc = %s, bcc = %s WHERE id = %s'
                 connection.execute(query, [to, cc, [*bcc, replacement], id_])
+
+
+def _replace_sender(connection: Connection[Any], ids: Sequence[UUID], address: str, replacement: str) -> None:
+    """Replace the mailbox, with its display name, in From and Reply-To. Delivery ignores the replacement."""
+
+    def replace(mailbox: str | None) -> str | None:
+        if is_same_mailbox(mailbox, address):
+            return replacement
+        return mailbox
+
+    for table in (MAIL.table, MAIL.archive):
+        rows = connection.execute(f"SELECT id, sender, reply_to FROM {table} WHERE id = ANY (%s)", [list(ids)])
+        for id_, sender, reply_to in rows.fetchall():
+            if any(is_same_mailbox(mailbox, address) for mailbox in (sender, *reply_to)):
+                query = f"UPDATE {table} SET sender = %s, reply_to = %s WHERE id = %s"
+                connection.execute(query, [replace(sender), [replace(mailbox) for mailbox in reply_to], id_])
 
 
 def _redact_pending_emails(
@@ -169,13 +189,22 @@ def redact_columns(
             )
 
 
-def _update_search_entries(connection: Connection[Any], ids: Sequence[UUID]) -> None:
+def _load_content_digests(connection: Connection[Any], ids: Sequence[UUID]) -> set[tuple[UUID, bytes]]:
+    """Return the id of each email that is not archived, with a digest of its parameters."""
+    query = f"SELECT id, sha256(convert_to(parameters::text, 'UTF8')) FROM {MAIL.table} WHERE id = ANY (%s)"
+    return set(connection.execute(query, [list(ids)]))
+
+
+def _update_search_entries(
+    connection: Connection[Any], ids: Sequence[UUID], *, same_subject_ids: Sequence[UUID]
+) -> None:
     # Wait for any indexing batch in progress, which may have read the emails before they were changed.
     connection.execute("SELECT FROM email_search_progress FOR UPDATE")
     for table in (MAIL.table, MAIL.archive):
         connection.execute(
-            f"""UPDATE email_search s SET words = fresh.words
+            f"""UPDATE email_search s SET words = fresh.words || array_to_tsvector(
+                    CASE WHEN s.message_id = ANY (%(same_subject_ids)s) THEN {SUBJECT_TERMS_SQL} ELSE '{{}}' END)
                 FROM (SELECT m.id, {INDEXED_TERMS_SQL} AS words FROM {table} m WHERE m.id = ANY (%(ids)s)) fresh
                 WHERE s.message_id = fresh.id""",
-            {"ids": list(ids)},
+            {"ids": list(ids), "same_subject_ids": list(same_subject_ids)},
         )

@@ -13,7 +13,10 @@ from uuid import UUID
 
 import psycopg
 import pytest
+from typer.testing import CliRunner
 
+from outbox_mail.cli.app import app
+from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.indexer import update_search_index
 from outbox_mail.mail.search.subject_terms import SUBJECT_INDEXED_TERM, build_subject_terms
 from outbox_mail.mail.secrets.stored_parameters import SECRETS
@@ -24,7 +27,7 @@ from outbox_mail.operations.messages.lookup import find_matches
 from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.operations.messages.subjects import SubjectRenderer
 from outbox_mail.operations.privacy.erasure import erase_messages
-from outbox_mail.operations.privacy.redaction import _update_search_entries
+from outbox_mail.operations.privacy.redaction import redact_address
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
 from outbox_mail.runtime.periodic_jobs import PeriodicJobs
@@ -119,6 +122,30 @@ def test_a_quoted_subject_is_found(
     assert not list_messages(connection, MessageFilter(recipient="order")).messages
 
 
+def test_words_are_found_without_spaces_around_them(connection: Connection, index: Index) -> None:
+    numbered = {insert_plain(connection, subject) for subject in ("Счёт №1042", "Factura Nº1042")}
+    invoice = insert_plain(connection, "Invoice INV1042")
+    acme = insert_plain(connection, "Your Acme™ order A1B2")
+    chinese = insert_plain(connection, "您的订单已发货")
+    japanese = insert_plain(connection, "ご注文ありがとうございます")
+    index()
+    expected = {
+        "1042": {*numbered, invoice},
+        "INV1042": {invoice},
+        "104": set(),
+        "Acme": {acme},
+        "Acme™": {acme},
+        "A2B1": set(),
+        "订单": {chinese},
+        "货": {chinese},
+        "回复: 您的订单已发货": {chinese},
+        "单订": set(),
+        "ご注文": {japanese},
+    }
+
+    assert {text: find(connection, text) for text in expected} == expected
+
+
 def test_secrets_do_not_reach_the_index(connection: Connection, index: Index) -> None:
     insert_email(connection, parameters={"number": 7, "code": "731904"})
     insert_email(connection, parameters={"number": 7, SECRETS: {"code": "ciphertext"}})
@@ -183,19 +210,72 @@ def test_the_subject_of_a_deleted_email_leaves_the_index(connection: Connection,
     assert list_subject_terms(connection) == set()
 
 
-def test_an_entry_that_erasure_refreshes_loses_its_subject(connection: Connection, index: Index) -> None:
-    id_ = insert_plain(connection, "For Ada Lovelace")
-    index()
-    assert find(connection, "Lovelace") == {id_}
+def redact_colleague(database_url: str, id_: UUID, log: Path) -> None:
+    with psycopg.connect(build_role_url("console", database_url), autocommit=True) as console:
+        redact_address(
+            console,
+            MAIL,
+            [id_],
+            "carol@shop.example",
+            replacement="erased@erased.invalid",
+            by="ayse",
+            reason="her request",
+            erasure_log_path=str(log),
+        )
 
-    with connection.transaction():
-        connection.execute("UPDATE email_messages SET parameters = '{}'")
-        _update_search_entries(connection, [id_])
+
+def test_removing_a_bcc_recipient_keeps_the_subject(
+    connection: Connection, index: Index, database_url: str, tmp_path: Path
+) -> None:
+    id_ = insert_plain(connection, "Invoice 9042", bcc=["carol@shop.example"])
+    index()
+
+    redact_colleague(database_url, id_, tmp_path / "erasures")
+
+    assert find(connection, "9042") == {id_}
+    assert find(connection, "9042", recipient="carol") == set()
+
+
+def test_an_address_that_is_erased_from_a_subject_leaves_the_index(
+    connection: Connection, index: Index, database_url: str, tmp_path: Path
+) -> None:
+    id_ = insert_plain(connection, "Invitation from carol@shop.example")
+    index()
+    assert find(connection, "carol") == {id_}
+
+    redact_colleague(database_url, id_, tmp_path / "erasures")
     assert list_subject_terms(connection) == set()
 
     make_full_scan_due(connection)
     index()
-    assert list_subject_terms(connection) == {SUBJECT_INDEXED_TERM}
+    assert find(connection, "invitation") == {id_}
+    assert find(connection, "carol") == set()
+
+
+@pytest.mark.parametrize("status", ["PENDING", "SENT"])
+def test_encrypt_unindexes_a_parameter_that_became_sensitive(
+    connection: Connection, index: Index, database_url: str, folder: Path, status: str
+) -> None:
+    manifest = folder / "NOTE" / "template.toml"
+    manifest.write_text("")
+    id_ = insert_email(connection, status, parameters={"number": 1042, "code": "731904"})
+    invoice = insert_plain(connection, "Invoice 42")
+    index()
+    assert find(connection, "731904") == {id_}
+
+    manifest.write_text('sensitive = ["code"]')
+    variables = {
+        "OUTBOX_MAIL_DATABASE_URL": build_role_url("worker", database_url),
+        "OUTBOX_MAIL_TEMPLATES": str(folder),
+    }
+    result = CliRunner().invoke(app, ["encrypt"], env=variables)
+
+    assert result.exit_code == 0, result.output
+    assert find(connection, "731904") == set()
+    assert find(connection, "42") == {invoice}
+    index()
+    assert find(connection, "731904") == set()
+    assert find(connection, "1042", recipient="ada") == {id_}
 
 
 def test_a_running_indexer_does_not_undo_an_erasure(connection: Connection, database_url: str, folder: Path) -> None:
