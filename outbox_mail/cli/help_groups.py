@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+import copy
 from typing import Any, Final
 
 from typer.core import TyperGroup
@@ -62,12 +62,25 @@ class SectionedHelpGroup(TyperGroup):
 
 
 def _reject_repeated_options(command: Any, arguments: list[str], parent: Any) -> None:
-    """Raise ``UsageError`` for a repeated option of which Typer would keep only the last value."""
+    """Raise ``UsageError`` for an option with different values, of which Typer would keep only the last."""
+    # Parse with a copy of the command whose options collect all their values.
+    collector = copy.copy(command)
+    collector.params = [copy.copy(parameter) for parameter in command.params]
+    single_valued = [
+        option
+        for option in collector.params
+        if option.param_type_name == "option" and not (option.multiple or option.is_flag)
+    ]
+    for option in single_valued:
+        option.multiple = True
     # Resilient parsing leaves every other mistake for the real parse to report.
-    context = command.context_class(command, parent=parent, resilient_parsing=True, **command.context_settings)
-    _values, _extra, occurrences = command.make_parser(context).parse_args(list(arguments))
-    for option, count in Counter(occurrences).items():
-        if count > 1 and not (option.multiple or option.is_flag):
+    context = command.context_class(collector, parent=parent, resilient_parsing=True, **command.context_settings)
+    values, _extra, _order = collector.make_parser(context).parse_args(list(arguments))
+    for option in single_valued:
+        given = values.get(option.name, ())
+        if len(set(given)) > 1:
             raise UsageError(
-                option.opts[0], f"was given {count} times, but takes one value", "Run the command once for each value"
+                option.opts[0],
+                f"was given {len(given)} times, but takes one value",
+                "Run the command once for each value",
             )

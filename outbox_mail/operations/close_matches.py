@@ -12,7 +12,13 @@ from psycopg import Connection
 from outbox_mail.errors import OutboxMailError, UsageError
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.formatting import format_command
-from outbox_mail.operations.holds.pause_resume import ERROR_CODE, describe_hold_target, list_recent_attribute_values
+from outbox_mail.operations.holds.pause_resume import (
+    ERROR_CODE,
+    describe_hold_target,
+    has_pending_attribute_value,
+    list_pending_attribute_values,
+    list_recent_attribute_values,
+)
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.row_loading import open_dict_cursor
 from outbox_mail.operations.search_terms import find_entities
@@ -40,8 +46,8 @@ def reject_misspelt_name(
 ) -> None:
     """Raise ``UsageError`` if a name is unknown, and differs from a known one only in case or by a typo.
 
-    A name is known if it is listed in ``configured`` or used by a recent message. ``remedy`` is a sentence that tells
-    the operator how to use the name anyway.
+    A name is known if it is listed in ``configured`` or used by a recent or PENDING message. ``remedy`` is a sentence
+    that tells the operator how to use the name anyway.
     """
     if scope == HoldScope.ALL or value in configured:
         return
@@ -50,7 +56,7 @@ def reject_misspelt_name(
     with suppress(OutboxMailError):
         known.update(_list_used_names(connection, outbox, scope, value))
     intended = find_intended_name(value, known)
-    if intended is not None:
+    if intended is not None and not _is_pending_name(connection, outbox, scope, value):
         raise UsageError(
             describe_hold_target(scope, value, outbox),
             "unknown name, so nothing was changed",
@@ -67,7 +73,26 @@ def _list_used_names(connection: Connection[Any], outbox: Outbox, scope: str, va
     if scope == _ENTITY:
         return _find_similar_entities(connection, outbox, value)
     with begin_read_only_transaction(connection, _SPELLING_CHECK_SECONDS, advice="Try again in a moment"):
-        return list_recent_attribute_values(connection, scope, outbox)
+        recent = list_recent_attribute_values(connection, scope, outbox)
+    return [*recent, *_list_pending_names(connection, outbox, scope)]
+
+
+def _list_pending_names(connection: Connection[Any], outbox: Outbox, scope: str) -> list[str]:
+    """Return the commonest names of PENDING messages, or none if the query times out."""
+    try:
+        with begin_read_only_transaction(connection, _SPELLING_CHECK_SECONDS, advice="Try again in a moment"):
+            return list_pending_attribute_values(connection, scope, outbox)
+    except OutboxMailError:
+        return []
+
+
+def _is_pending_name(connection: Connection[Any], outbox: Outbox, scope: str, value: str) -> bool:
+    """Return whether a PENDING message with exactly this name is found before the query times out."""
+    try:
+        with begin_read_only_transaction(connection, _SPELLING_CHECK_SECONDS, advice="Try again in a moment"):
+            return has_pending_attribute_value(connection, scope, value, outbox)
+    except OutboxMailError:
+        return False
 
 
 def find_intended_name(value: str, known: Collection[str]) -> str | None:
@@ -119,15 +144,15 @@ def format_unknown_name_warning(
 ) -> str:
     """Return a warning with a suggested correction if a template, provider or other name appears to be mistyped.
 
-    A name is known if it is listed in ``configured`` or used by a recent message. Return an empty string if the name
-    is known, or if there are no known names to compare it with.
+    A name is known if it is listed in ``configured`` or used by a recent or PENDING message. Return an empty string if
+    the name is known, or if there are no known names to compare it with.
     """
     if scope == _ENTITY:
         return _suggest_entity(connection, outbox, value)
     if scope == HoldScope.ALL or value in configured:
         return ""
     known = {*configured, *list_recent_attribute_values(connection, scope, outbox)}
-    if not known or value in known:
+    if not known or value in known or _is_pending_name(connection, outbox, scope, value):
         return ""
     advice = suggest_name(value, known) or f"See {format_command(outbox, 'list')}"
     return f"{describe_hold_target(scope, value, outbox)} does not match any known name. {advice}"

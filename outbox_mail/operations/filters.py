@@ -305,6 +305,12 @@ def validate_text(name: str, text: str, *, max_chars: int = MAX_TEXT_CHARS) -> s
     return text
 
 
+def reject_type_pattern(outbox: Outbox, kind: str | None) -> None:
+    """Raise ``UsageError`` if an event type that will be matched literally contains ``*``, as no event's type does."""
+    if outbox.has_destinations and kind is not None and "*" in kind:
+        raise UsageError(outbox.kind, "cannot be a pattern", "Name one event type at a time, such as order.placed")
+
+
 def parse_message_id(text: str) -> UUID:
     """Parse a message id from user input. Raises ``UsageError`` if it is not a UUID."""
     try:

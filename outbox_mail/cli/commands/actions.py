@@ -220,11 +220,12 @@ def run_action(
 ) -> None:
     """Apply ``action`` to the messages selected by id or filter, and print the result."""
     from outbox_mail.operations.events.delivery_ids import resolve_delivery_ids
-    from outbox_mail.operations.filters import parse_message_id
+    from outbox_mail.operations.filters import parse_message_id, reject_type_pattern
     from outbox_mail.operations.messages.actions import build_action_error, find_eligible_messages
     from outbox_mail.operations.messages.selection import apply_to_selection
 
     outbox = filter_options.outbox
+    reject_type_pattern(outbox, filter_options.kind)
     # With ids, the destination chooses among the deliveries of an event.
     narrows_ids = bool(ids) and outbox.has_destinations
     criteria = _require_ids_or_filter(ids, replace(filter_options, provider=None) if narrows_ids else filter_options)

@@ -139,8 +139,9 @@ def list_events(
     Filtering only by tag, destination or ordering key is slow on a large table, so add another filter.
     """
     from outbox_mail.events.outbox import EVENTS
-    from outbox_mail.operations.filters import MessageFilter
+    from outbox_mail.operations.filters import MessageFilter, reject_type_pattern
 
+    reject_type_pattern(EVENTS, type_)
     criteria = MessageFilter(
         kind=type_,
         tag=tag,

@@ -19,6 +19,7 @@ from outbox_mail.operations.filters import (
     Moment,
     build_timestamp_parameters,
     build_timestamp_sql,
+    reject_type_pattern,
     validate_text,
     validate_time_or_duration,
 )
@@ -28,6 +29,7 @@ from outbox_mail.operations.holds.recurrence import find_first_occurrence
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.action_registry import format_rows
 from outbox_mail.operations.messages.actions import validate_actor, validate_reason
+from outbox_mail.operations.messages.pagination import BY_STATUS
 from outbox_mail.operations.row_loading import open_tolerant_cursor
 from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.claim_conditions import IS_REPORTED, ON_HOLD_CONFLICT, build_hold_is_active_sql
@@ -50,6 +52,7 @@ __all__ = [
 
 FREE_BATCH_SIZE: Final = 1000
 _RECENT_MESSAGES: Final = 10_000
+_PENDING_MESSAGES_PER_INDEX: Final = 10_000
 ERROR_CODE: Final = "error code"
 """Pass this as the ``scope`` argument of ``list_recent_attribute_values()`` to list error codes."""
 _LOCKED_ROWS_SECONDS: Final = 10.0
@@ -135,6 +138,8 @@ def pause(
     Raises ``RefusedError`` if the messages are already paused, and ``UsageError`` if the schedule is invalid.
     """
     _validate_scope_and_value(scope, value)
+    if scope == outbox.kind:
+        reject_type_pattern(outbox, value)
     if repeat is not None:
         if starts is not None or until is not None:
             raise UsageError("repeat", "cannot be combined with a start or end time", "Omit --from and --until")
@@ -395,22 +400,65 @@ def release_messages_from_hold(connection: Connection[Any], hold_id: int, outbox
 def list_recent_attribute_values(connection: Connection[Any], scope: str, outbox: Outbox = MAIL) -> list[str]:
     """Return the distinct templates, providers, tags or other values that recent messages have used.
 
-    ``scope`` names the attribute to list. At most 1,000 values from the newest 10,000 messages are returned.
+    ``scope`` names the attribute to list. The commonest 1,000 values of the newest 10,000 messages are returned.
     """
+    names = _build_attribute_array_sql(scope, outbox)
+    if names is None:
+        return []
+    # Ids are time-ordered.
+    newest = f"WHERE status = '{Status.FAILED}' ORDER BY failed_at DESC" if scope == ERROR_CODE else "ORDER BY id DESC"
+    return _list_commonest_values(connection, f"SELECT {names} FROM {outbox.table} {newest} LIMIT {_RECENT_MESSAGES}")
+
+
+def list_pending_attribute_values(connection: Connection[Any], scope: str, outbox: Outbox) -> list[str]:
+    """Return the commonest 1,000 values of an attribute in a bounded sample of the PENDING messages of any age."""
+    names = _build_attribute_array_sql(scope, outbox)
+    if names is None:
+        return []
+    sample = " UNION ALL ".join(
+        f"(SELECT {names} {source} LIMIT {_PENDING_MESSAGES_PER_INDEX})" for source in _list_pending_sources_sql(outbox)
+    )
+    return _list_commonest_values(connection, sample)
+
+
+def has_pending_attribute_value(connection: Connection[Any], scope: str, value: str, outbox: Outbox) -> bool:
+    """Return whether a PENDING message has the value. This may read the whole queue, so set a statement timeout."""
+    names = _build_attribute_array_sql(scope, outbox)
+    if names is None:
+        return False
+    matches = " UNION ALL ".join(
+        f"SELECT 1 {source} AND %(value)s = ANY ({names})" for source in _list_pending_sources_sql(outbox)
+    )
+    return connection.execute(f"{matches} LIMIT 1", {"value": value}).fetchone() is not None
+
+
+def _build_attribute_array_sql(scope: str, outbox: Outbox) -> str | None:
+    """Return SQL for the array of a message's values in ``scope``, or None if messages have no such attribute."""
+    if scope == HoldScope.TAG:
+        return "tags"
     columns = {
         outbox.kind: outbox.kind,
         HoldScope.ORDERING_KEY: "ordering_key",
         HoldScope.PROVIDER: outbox.provider_column,
         ERROR_CODE: "error_code",
     }
-    names = "tags" if scope == HoldScope.TAG else f"ARRAY[{columns[scope]}]" if scope in columns else None
-    if names is None:
-        return []
-    # Ids are time-ordered.
-    newest = f"WHERE status = '{Status.FAILED}' ORDER BY failed_at DESC" if scope == ERROR_CODE else "ORDER BY id DESC"
+    if scope not in columns:
+        return None
+    return f"ARRAY[{columns[scope]}]"
+
+
+def _list_pending_sources_sql(outbox: Outbox) -> list[str]:
+    """Return the FROM and WHERE clauses for each partial index of PENDING messages."""
+    return [
+        f"FROM {outbox.table} m WHERE m.status = '{Status.PENDING}' AND {condition}"
+        for condition in BY_STATUS[Status.PENDING].branches
+    ]
+
+
+def _list_commonest_values(connection: Connection[Any], sample_sql: str) -> list[str]:
     rows = connection.execute(
-        f"""SELECT DISTINCT name FROM (SELECT {names} AS names FROM {outbox.table} {newest} LIMIT {_RECENT_MESSAGES}) m,
-                unnest(m.names) name WHERE name IS NOT NULL LIMIT 1000"""
+        f"""SELECT name FROM ({sample_sql}) sample (names), unnest(sample.names) name WHERE name IS NOT NULL
+            GROUP BY name ORDER BY count(*) DESC, name LIMIT 1000"""
     )
     return [name for (name,) in rows]
 

@@ -11,6 +11,8 @@ import typer
 from outbox_mail.cli.app import app
 from outbox_mail.cli.commands import actions as action_commands
 from outbox_mail.errors import UsageError
+from outbox_mail.operations import close_matches
+from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.messages import actions
 from tests.integration.cli.stored_emails import count_by_status, insert_failed
 from tests.support.commands import InProcessRunner
@@ -118,3 +120,50 @@ def test_misspelt_filter_is_refused_unless_forced(run: InProcessRunner, connecti
     assert run("cancel", "--entity", "Order:42", *CONFIRMED).code == 2
     assert run("erase", "--entity", "Order:42", *CONFIRMED).code == 2
     assert count_by_status(connection, "PENDING") == 1
+
+
+def test_name_check_knows_old_pending_messages(
+    run: InProcessRunner, connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pause_resume, "_RECENT_MESSAGES", 0)
+    insert_emails(connection, 1, tags=["spring-sale"])
+
+    paused = run("pause", "tag", "Spring-Sale", "--reason", "r")
+
+    assert paused.code == 2
+    assert "Did you mean spring-sale?" in paused.err
+    assert run("cancel", "--tag", "Spring-Sale", *CONFIRMED).code == 2
+
+
+def test_name_of_a_pending_message_is_accepted_although_no_sample_has_it(
+    run: InProcessRunner, connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(close_matches, "list_recent_attribute_values", lambda *_: ["spring-sale-b"])
+    monkeypatch.setattr(pause_resume, "_PENDING_MESSAGES_PER_INDEX", 0)
+    insert_emails(connection, 1, tags=["spring-sale"])
+
+    paused = run("pause", "tag", "spring-sale", "--reason", "r")
+
+    assert paused.code == 0
+    assert paused.err == ""
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("pause", "type", "order.*", "--reason", "r", "--force"),
+        ("cancel", "--type", "order.*", *CONFIRMED),
+        ("list", "--type", "order.*"),
+    ],
+)
+def test_pattern_is_refused_where_a_type_is_matched_literally(run: InProcessRunner, command: tuple[str, ...]) -> None:
+    refused = run("events", *command)
+
+    assert refused.code == 2
+    assert "cannot be a pattern" in refused.err
+
+
+def test_identical_repeat_is_accepted(run: InProcessRunner, connection: Connection) -> None:
+    insert_emails(connection, 1, tags=["a"])
+
+    assert run("cancel", "--tag", "a", "--tag=a", *CONFIRMED).out == "1 message cancelled.\n"
