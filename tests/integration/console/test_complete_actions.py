@@ -48,3 +48,11 @@ def test_field_with_two_values_is_refused(connection: Connection, browse: Browse
     assert list_holds(connection) == []
     assert console.get("/act?template=a&template=b").status_code == 400
     assert console.get("/act?template=a&template=a").status_code == 200
+
+
+def test_bulk_confirmation_proposes_a_rate(connection: Connection, browse: Browse) -> None:
+    insert_email(connection, template="NOTE")
+
+    page = browse().get("/act?template=NOTE&action=cancel").text
+
+    assert re.findall(r'name="rate"[^>]* value="(.*?)"', page) == ["20"]
