@@ -80,8 +80,13 @@ _OPTIONAL_COLUMNS: Final = ("parameter_types", "template_version", "deferred_byt
 _COLUMNS: Final = tuple(field.name for field in fields(Message) if field.name not in _OPTIONAL_COLUMNS)
 
 
+def is_erased_mailbox(mailbox: object) -> bool:
+    """Return whether a stored mailbox, which may have a display name, is the placeholder for an erased address."""
+    return str(mailbox).rstrip("> ").endswith(ERASED_ADDRESS_SUFFIX)
+
+
 def message_from_row(row: Mapping[str, Any]) -> Message:
-    """Convert a database row to a ``Message``. Erased recipients and malformed ``outcomes`` are ignored.
+    """Convert a database row to a ``Message``. Erased addresses and malformed ``outcomes`` are ignored.
 
     ``attachments``, ``headers`` and ``parameters`` are passed through. They are validated where they are used, so that
     errors can name the field.
@@ -89,8 +94,11 @@ def message_from_row(row: Mapping[str, Any]) -> Message:
     columns = {name: row[name] for name in _COLUMNS}
     for name in _OPTIONAL_COLUMNS:
         columns[name] = row.get(name)
-    if isinstance(columns["bcc"], list):
-        columns["bcc"] = [mailbox for mailbox in columns["bcc"] if not str(mailbox).endswith(ERASED_ADDRESS_SUFFIX)]
+    for name in ("bcc", "reply_to"):
+        if isinstance(columns[name], list):
+            columns[name] = [mailbox for mailbox in columns[name] if not is_erased_mailbox(mailbox)]
+    if is_erased_mailbox(columns["sender"]):
+        columns["sender"] = None
     outcomes = columns["outcomes"]
     if isinstance(outcomes, dict):
         columns["outcomes"] = {address: item for address, item in outcomes.items() if isinstance(item, dict)}

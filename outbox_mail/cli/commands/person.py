@@ -184,9 +184,10 @@ def _print_undecided(candidates: Sequence[Candidate], *, err: bool) -> None:
     typer.echo(f"{describe_undecided(len(candidates))}:", err=err)
     for candidate in candidates:
         typer.echo(f"  {escape_control_characters(candidate.name)}", err=err)
-        description = escape_control_characters(candidate.description)
-        typer.echo(textwrap.indent(textwrap.fill(description, 72, break_on_hyphens=False), " " * 6), err=err)
-    typer.echo("Add --owns all, --owns none, or --owns NAME for each one that is the person's.", err=err)
+        for text in filter(None, (candidate.description, candidate.warning)):
+            lines = textwrap.fill(escape_control_characters(text), 72, break_on_hyphens=False)
+            typer.echo(textwrap.indent(lines, " " * 6), err=err)
+    typer.echo("Add --owns NAME for each one that is the person's, or --owns none.", err=err)
 
 
 def _print_preview(preview: ErasurePreview, *, json: bool) -> None:

@@ -25,7 +25,7 @@ from outbox_mail.mail.addresses import MailboxError, parse_mailbox
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.feedback.model import FeedbackKind, normalize_recipient
-from outbox_mail.mail.message import ESSENTIAL_TAG
+from outbox_mail.mail.message import ESSENTIAL_TAG, is_erased_mailbox
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.secrets.stored_parameters import get_secret_names
 from outbox_mail.mail.templates.names import PLAIN, PRERENDERED, PRERENDERED_READABLE
@@ -114,7 +114,7 @@ def resend_email(
     _require_attachments(row, settings)
     suppressed = find_suppressed_recipients(connection, {**row, **recipients}, settings, templates)
     changes: dict[str, Any] = {"id": str(new_id), "idempotency_key": key, **recipients}
-    if row["sender"] is None:
+    if row["sender"] is None or is_erased_mailbox(row["sender"]):
         # Routing rules would otherwise match the From address of the current template.
         changes["sender"] = template.sender
     with connection.transaction():

@@ -120,12 +120,15 @@ def plan_erasure(
 ) -> ErasurePlan:
     """Decide what to erase, without changing anything.
 
-    ``ids`` overrides the selection of emails to delete, except that other people's emails only lose the recipient.
+    ``ids`` overrides the selection of emails to delete, except that emails to other people only lose the recipient.
     See ``find_ownership()`` for ``owns``.
     """
     mentions = find_mentions(connection, address)
     ownership = find_ownership(connection, address, entity, mentions, owns)
-    ids = list(ownership.emails) if ids is None else sorted(set(ids) - set(ownership.received))
+    if ids is None:
+        ids = list(ownership.emails)
+    else:
+        ids = sorted(set(ids) - set(ownership.received).difference(ownership.addressed))
     event_ids = ownership.events
     other_emails = _select_ids(mentions, _EMAIL_TABLES).union(ownership.received) - set(ids)
     other_events = _select_ids(mentions, _EVENT_TABLES) - set(event_ids)
@@ -162,7 +165,6 @@ def plan_erasure(
             others_left=len(other_emails) + len(other_events) - len(emails_to_redact) - len(events_to_redact),
             undecided=ownership.undecided,
             kept=ownership.kept,
-            shared_entities=ownership.shared,
         ),
     )
 
@@ -264,7 +266,6 @@ def _erase_records(
         suppression=suppression,
         linked=plan.preview.linked,
         kept=plan.preview.kept,
-        shared_entities=plan.preview.shared_entities,
         events_unrouted=events_unrouted,
     )
 
@@ -297,7 +298,7 @@ def _find_unfinished_emails(
 ) -> dict[UUID, str]:
     """Return the person's own emails that are awaiting delivery, with advice for each."""
     unfinished = erasure.find_unfinished_messages(connection, ids, _build_filters(address, ownership.entities))
-    for id_ in ownership.received:
+    for id_ in set(ownership.received) - set(ids):
         unfinished.pop(id_, None)
     return unfinished
 

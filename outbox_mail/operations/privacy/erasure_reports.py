@@ -64,8 +64,6 @@ class ErasureReceipt:
     """The records that prevented the erasure, because the operator has not said whose they are."""
     kept: int = 0
     """See ``ErasurePreview.kept``."""
-    shared_entities: Sequence[str] = ()
-    """See ``ErasurePreview.shared_entities``."""
 
     @property
     def is_complete(self) -> bool:
@@ -108,8 +106,6 @@ class ErasurePreview:
     """The entities and single records for which the operator must say whether they are the person's."""
     kept: int = 0
     """The number of linked entities and single records that the operator did not assign to the person."""
-    shared_entities: Sequence[str] = ()
-    """The linked entities that are kept, because they involve other people too."""
 
     @property
     def refused(self) -> bool:
@@ -177,8 +173,6 @@ def _describe_kept_records(report: ErasurePreview | ErasureReceipt) -> Iterator[
     if report.kept:
         records = format_quantity(report.kept, "linked record")
         yield f"As you chose, erasure keeps {records} and removes only the address"
-    if report.shared_entities:
-        yield f"Erasure keeps the rest of these shared entities: {', '.join(report.shared_entities)}"
 
 
 def _describe_refusal(messages: int, events: int) -> str:

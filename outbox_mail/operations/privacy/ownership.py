@@ -20,7 +20,6 @@ from outbox_mail.errors import UsageError
 from outbox_mail.mail.feedback.model import normalize_recipient
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.terms import list_address_variants
-from outbox_mail.mail.templates.names import PLAIN, PRERENDERED, PRERENDERED_READABLE
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.privacy.erasure import find_messages_to_erase
 from outbox_mail.operations.privacy.mentions import Mention, begin_unlimited_transaction
@@ -31,13 +30,8 @@ Entity = tuple[str, str]
 ALL: Final = "all"
 NONE: Final = "none"
 
-# An entity that reaches any of these limits is shared, like a campaign or a shop.
-_SHARED_PEERS: Final = 2
-_SHARED_PEOPLE: Final = 10
-_SHARED_RECORDS: Final = 1000
-
-# Unrelated emails share these templates.
-_GENERIC_TEMPLATES: Final = frozenset({PLAIN, PRERENDERED, PRERENDERED_READABLE})
+# Only this many of an entity's emails, and of its events, are read to describe it.
+_MAX_RECORDS: Final = 1000
 
 _OF_ENTITIES: Final = "(entity_type, entity_id) IN (SELECT * FROM unnest(%(types)s::text[], %(entity_ids)s::text[]))"
 _EMAILS: Final = f"""(
@@ -63,6 +57,17 @@ class Candidate:
     name: str
     """The entity as ``type:id``, or the id of the email or event."""
     description: str
+    others: Sequence[str] = ()
+    """The addresses and entities of the other people who are known to be involved."""
+    may_be_shared: bool = False
+    """Whether it is large or involves several other people, like a campaign. It can only be chosen by name."""
+
+    @property
+    def warning(self) -> str:
+        """The text that shows who else is involved, or an empty string."""
+        if not self.others:
+            return ""
+        return f"Also involves {_abbreviate(self.others)}"
 
     @property
     def key(self) -> str:
@@ -80,11 +85,13 @@ class Ownership:
     remote_id_rows: Sequence[UUID]
     received: Sequence[UUID]
     """Other people's emails of which the person is one recipient."""
+    copied: Collection[UUID]
+    """Those of ``received`` that have the person only in Cc or Bcc."""
+    addressed: Collection[UUID]
+    """The emails that have nobody else in To, whoever was copied."""
     candidates: Sequence[Candidate]
     chosen: Collection[str] | None
     """The names that the operator assigned to the person, or None if no choice was made."""
-    shared: Sequence[str]
-    """The linked entities that are kept, because they involve other people too."""
 
     @property
     def undecided(self) -> Sequence[Candidate]:
@@ -112,13 +119,15 @@ class _Record:
     """The template or event type."""
     others: frozenset[str]
     """The other people's addresses in an email's To field, or in an event's data."""
+    copied_others: frozenset[str] = frozenset()
+    """The other people's addresses in an email's Cc and Bcc fields."""
     is_addressee: bool = False
     """Whether the person is in the To field, or is the only recipient."""
     related: frozenset[Entity] = frozenset()
 
     @property
     def is_own_email(self) -> bool:
-        return self.is_addressee and not self.others
+        return self.is_addressee and not self.others and not self.copied_others
 
 
 def is_same_mailbox(mailbox: str | None, address: str) -> bool:
@@ -143,26 +152,27 @@ def find_ownership(
         search = _Search(connection, address, entity, mentions, received)
         search.follow_links()
         entities, records = search.list_candidates()
-        candidates = [Candidate(name, _describe(search.records[each])) for name, each in entities.items()]
-        candidates += [Candidate(name, _describe([record])) for name, record in records.items()]
-        shared = {_format_entity(each): each for each in sorted(search.shared)}
-        chosen = _resolve_choice(owns, candidates, shared)
+        candidates = [search.build_entity_candidate(entity) for entity in entities.values()]
+        candidates += [search.build_record_candidate(record) for record in records.values()]
+        chosen = _resolve_choice(owns, candidates)
 
-        owned = search.owned | {each for name, each in (entities | shared).items() if name in chosen}
+        owned = search.owned | {each for name, each in entities.items() if name in chosen}
         own_records = [record for name, record in records.items() if name in chosen]
         own_records += [record for record in search.direct if record.is_own_email]
         emails = _fetch_ids(connection, _EMAILS, owned) | {each.id for each in own_records if each.is_email}
         events = _fetch_ids(connection, "outbox_events", owned) | {each.id for each in own_records if not each.is_email}
         remote_id_rows = _fetch_ids(connection, "outbox_event_remote_ids", owned)
+    addressees = [record for record in search.direct if record.is_addressee]
     return Ownership(
         entities=sorted(owned),
         emails=sorted(emails),
         events=sorted(events),
         remote_id_rows=sorted(remote_id_rows),
         received=sorted(set(received) - emails),
+        copied=set(received) - emails - {record.id for record in addressees},
+        addressed={record.id for record in addressees if not record.others},
         candidates=candidates,
         chosen=chosen if owns else None,
-        shared=[name for name in shared if name not in chosen],
     )
 
 
@@ -172,7 +182,7 @@ def find_entity_events(connection: Connection[Any], entities: Collection[Entity]
 
 
 class _Search:
-    """Follows the links from an address to entities, and sorts those into owned, shared and undecided ones."""
+    """Follows the links from an address to entities, and lists those that need the operator's choice."""
 
     def __init__(
         self,
@@ -185,9 +195,10 @@ class _Search:
         self._connection = connection
         self._address = address
         self.owned: set[Entity] = {entity} if entity else set()
-        self.shared: set[Entity] = set()
         self.records: dict[Entity, list[_Record]] = {}
         """The records of each linked entity."""
+        self._named_by: dict[Entity, set[str]] = defaultdict(set)
+        """The entities that name a linked one in ``after``, but are not linked to the person themselves."""
 
         in_entity_id = [each.id for each in mentions if each.table == "outbox_events" and "entity_id" in each.columns]
         query = "SELECT entity_type, entity_id FROM outbox_events WHERE id = ANY (%s)"
@@ -200,93 +211,62 @@ class _Search:
         # An email on which the person was only copied is its addressee's.
         self.direct = [record for record in found if record.is_addressee or record.id in mentioned]
         """The records that are addressed to the person, contain the address or name one of the person's entities."""
-        self._direct_ids = {record.id for record in self.direct}
 
     def follow_links(self) -> None:
-        """Find the linked entities and classify them."""
-        self._add_entities(record.entity for record in self.direct)
-        followed: set[Entity] = set()
-        while unfollowed := self.owned - followed:
-            followed |= unfollowed
-            dependents = [each for each in self._load_dependents(unfollowed) if each.id not in self._direct_ids]
-            self.direct += dependents
-            self._direct_ids.update(record.id for record in dependents)
-            self._add_entities(record.entity for record in dependents)
-            self.owned.update([entity for entity in self.records if self._is_evidently_owned(entity)])
-        self.shared = {entity for entity in self.records.keys() - self.owned if self._is_shared(entity)}
-        self._add_dependent_entities()
+        """Find the linked entities."""
+        direct_ids = {record.id for record in self.direct}
+        self.direct += [record for record in self._load_dependents(self.owned) if record.id not in direct_ids]
+        entities = self._add_entities(record.entity for record in self.direct)
+        # Add the entities that name a linked one, such as an order's parcel.
+        while entities:
+            entities = self._add_entities(record.entity for record in self._load_dependents(entities))
         self._add_related_entities()
 
     def list_candidates(self) -> tuple[dict[str, Entity], dict[str, _Record]]:
         """Return the entities and the single records that need the operator's choice, by name."""
         entities = {
             _format_entity(entity): entity
-            for entity in sorted(self._list_undecided_entities())
+            for entity in sorted(self.records)
             if not all(record.is_own_email for record in self.records[entity])
         }
+        # The person's part of a shop or a campaign can be chosen without the rest.
+        shared = {entity for entity in entities.values() if self.build_entity_candidate(entity).may_be_shared}
         records = {
             str(record.id): record
             for record in sorted(self.direct, key=lambda record: record.id)
-            if not record.is_own_email and (record.entity is None or record.entity in self.shared)
+            if not record.is_own_email and (record.entity is None or record.entity in shared)
         }
         return entities, records
 
-    def _list_undecided_entities(self) -> set[Entity]:
-        return self.records.keys() - self.owned - self.shared
+    def build_entity_candidate(self, entity: Entity) -> Candidate:
+        """Describe a linked entity and the other people in it."""
+        name, records = _format_entity(entity), self.records[entity]
+        others = self._named_by[entity].union(*map(self._list_other_people, records))
+        if entity[0] in self._person_types:
+            others.add(name)
+        description = _describe(records)
+        is_large = len(records) >= _MAX_RECORDS
+        if is_large:
+            description = f"at least {description}"
+        return Candidate(name, description, sorted(others), may_be_shared=is_large or len(others) > 1)
 
-    def _add_dependent_entities(self) -> None:
-        """Add the entities that name an undecided one, such as an order's parcel, unless someone else got an email."""
-        entities = self._list_undecided_entities()
-        while entities:
-            entities = self._add_entities(record.entity for record in self._load_dependents(entities))
-            for entity in sorted(entities):
-                if self._is_shared(entity) or any(each.is_email and each.others for each in self.records[entity]):
-                    entities.remove(entity)
-                    del self.records[entity]
+    def build_record_candidate(self, record: _Record) -> Candidate:
+        """Describe a single email or event and the other people in it."""
+        return Candidate(str(record.id), _describe([record]), sorted(self._list_other_people(record)))
 
     def _add_related_entities(self) -> None:
-        """Add the entities that an undecided one names, such as an order's customer, unless others name them too."""
-        undecided = self._list_undecided_entities()
+        """Add the entities that a linked one names, such as an order's customer."""
         related = self._add_entities(
-            each for entity in undecided for record in self.records[entity] for each in record.related
+            each for records in self.records.values() for record in records for each in record.related
         )
-        linked = undecided | self.owned
         for record in self._load_dependents(related):
-            if record.entity not in linked:
-                self.shared |= record.related & related
-        self.shared.update(filter(self._is_shared, related))
+            if record.entity and record.entity not in self.records and record.entity not in self.owned:
+                for entity in record.related & related:
+                    self._named_by[entity].add(_format_entity(record.entity))
 
-    def _is_evidently_owned(self, entity: Entity) -> bool:
-        """Return whether the application tied the entity to the person with ``after``, and nothing contradicts that."""
-        records = self.records[entity]
-        related = {each for record in records for each in record.related}
-        if not related or not related <= self.owned or self._find_peers(entity) or self._is_shared(entity):
-            return False
-        return any(record.is_own_email for record in records) or all(record.related for record in records)
-
-    def _is_shared(self, entity: Entity) -> bool:
-        records = self.records[entity]
-        people = {person for record in records for person in self._list_other_people(record)}
-        return (
-            len(self._find_peers(entity)) >= _SHARED_PEERS
-            or len(people) >= _SHARED_PEOPLE
-            or len(records) >= _SHARED_RECORDS
-        )
-
-    def _find_peers(self, entity: Entity) -> set[str]:
-        """Return the other people for whom the entity has the same kind of record as it has for the person."""
-        records = self.records[entity]
-        kinds = {record.kind for record in records if record.id in self._direct_ids} - _GENERIC_TEMPLATES
-        return {
-            person
-            for record in records
-            if record.kind in kinds and record.id not in self._direct_ids
-            for person in self._list_other_people(record)
-        }
-
-    def _list_other_people(self, record: _Record) -> Collection[str]:
-        entities = [_format_entity(each) for each in record.related - self.owned if each[0] in self._person_types]
-        return entities or record.others
+    def _list_other_people(self, record: _Record) -> set[str]:
+        entities = {_format_entity(each) for each in record.related - self.owned if each[0] in self._person_types}
+        return entities | record.others | record.copied_others
 
     def _add_entities(self, entities: Iterable[Entity | None]) -> set[Entity]:
         """Load the records of the entities that are not known yet, and return those entities."""
@@ -294,7 +274,7 @@ class _Search:
         if not new:
             return new
         found = defaultdict(list)
-        for record in self._load_records(_OF_ENTITIES, _build_entity_parameters(new), limit=_SHARED_RECORDS):
+        for record in self._load_records(_OF_ENTITIES, _build_entity_parameters(new), limit=_MAX_RECORDS):
             found[record.entity].append(record)
         self.records.update({entity: found[entity] for entity in new})
         return new
@@ -323,7 +303,15 @@ class _Search:
                 is_addressee = not others
             entity = (entity_type, entity_id) if entity_type is not None else None
             records.append(
-                _Record(id=id_, is_email=True, entity=entity, kind=template, others=others, is_addressee=is_addressee)
+                _Record(
+                    id=id_,
+                    is_email=True,
+                    entity=entity,
+                    kind=template,
+                    others=others,
+                    copied_others=self._select_others(copied),
+                    is_addressee=is_addressee,
+                )
             )
         return records
 
@@ -349,11 +337,18 @@ class _Search:
         )
 
 
-def _resolve_choice(owns: Sequence[str], candidates: Sequence[Candidate], shared: Collection[str]) -> set[str]:
-    """Return the names of the candidates and shared entities that the operator assigned to the person."""
+def _resolve_choice(owns: Sequence[str], candidates: Sequence[Candidate]) -> set[str]:
+    """Return the names of the candidates that the operator assigned to the person."""
     if NONE in owns and set(owns) != {NONE}:
         raise UsageError("--owns", "none cannot be combined with other values", "Use either none or a list of names")
-    names = {name: name for name in shared}
+    shared = [candidate.name for candidate in candidates if candidate.may_be_shared]
+    if ALL in owns and shared:
+        raise UsageError(
+            "--owns",
+            f"all would include records that may be shared with other people: {_abbreviate(shared)}",
+            "Name each record that is the person's",
+        )
+    names: dict[str, str] = {}
     for candidate in candidates:
         names[candidate.name] = names[candidate.key] = candidate.name
     chosen: set[str] = set()
@@ -376,8 +371,7 @@ def _describe(records: Sequence[_Record]) -> str:
     parts = []
     if emails:
         templates = _abbreviate(email.kind for email in emails)
-        recipients = _abbreviate(address for email in emails for address in email.others)
-        parts.append(f"{format_quantity(len(emails), 'email')} ({templates}) to {recipients}")
+        parts.append(f"{format_quantity(len(emails), 'email')} ({templates})")
     if events:
         parts.append(f"{format_quantity(len(events), 'event')} ({_abbreviate(event.kind for event in events)})")
     return "; ".join(parts)

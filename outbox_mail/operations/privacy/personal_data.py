@@ -74,7 +74,7 @@ def export_personal_data(
     redact them all. By default, the template's manifest decides.
 
     Other rows that contain the address are listed under ``mentions`` without their content, which may be about
-    someone else.
+    someone else. This includes other people's emails on which the person was copied.
     """
     variants = set(list_address_variants(address))
     # Loading a template costs more than rendering an email.
@@ -82,7 +82,7 @@ def export_personal_data(
     hidden = cache(hidden or partial(_get_sensitive_names, templates))
     mentions = find_mentions(connection, address)
     ownership = find_ownership(connection, address, entity, mentions, owns)
-    ids = list(dict.fromkeys([*ids, *ownership.emails]))
+    ids = [id_ for id_ in dict.fromkeys([*ids, *ownership.emails]) if id_ not in ownership.copied]
     return {
         "address": address,
         "made_at": datetime.now(UTC),

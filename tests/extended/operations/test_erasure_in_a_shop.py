@@ -95,6 +95,11 @@ def find_rows(connection: Connection, pattern: str | re.Pattern[str]) -> set[str
     return {row for row in dump(connection) if re.search(pattern, row)}
 
 
+def choose_adas_records(run: InProcessRunner, *person: str) -> list[str]:
+    candidates = run(*person, "--erase", "--dry-run", "--json").json["undecided"]
+    return [f"--owns={each['name']}" for each in candidates if each["name"] not in {"campaign:spring", "shop:1"}]
+
+
 def enqueue_invoice(connection: Connection) -> UUID:
     with connection.transaction():
         return enqueue(
@@ -116,14 +121,15 @@ def test_customer_is_exported_and_erased_completely(connection: Connection, run:
         UNION SELECT id::text FROM outbox_events WHERE data ->> 'name' = %(name)s"""
     hers = {id_ for (id_,) in connection.execute(query, DETAILS[ADA])}
 
-    exported = run(*PERSON, "--owns", "all", "--json").json
-    done = run(*PERSON, "--owns", "all", "--erase", "--yes")
+    owns = choose_adas_records(run, *PERSON)
+    exported = run(*PERSON, *owns, "--json").json
+    done = run(*PERSON, *owns, "--erase", "--yes")
 
     assert {record["id"] for record in exported["messages"] + exported["events"]} == hers
     assert done.code == 0, done.err
     assert find_rows(connection, ADAS_WORDS) == set()
     assert find_rows(connection, "Babbage|Somerville") == others
-    assert "campaign:spring" in done.out
+    assert "keeps 2 linked records" in done.out
 
 
 def test_nothing_changes_without_a_choice(connection: Connection, run: InProcessRunner, tmp_path: Path) -> None:
@@ -134,9 +140,9 @@ def test_nothing_changes_without_a_choice(connection: Connection, run: InProcess
     export = run(*PERSON, "--export", str(tmp_path / "ada"))
 
     names = [each["name"] for each in preview["undecided"]]
-    # The order that names the customer needs no choice. The last two are her review and her request for a call.
-    assert names[:2] == ["order:71", "parcel:7"]
-    assert len(names) == 4
+    assert names[:5] == ["campaign:spring", "order:70", "order:71", "parcel:7", "shop:1"]
+    # The last two are her review and her request for a call.
+    assert len(names) == 7
     assert preview["refused"] is True
     assert done.code == 1
     assert export.code == 1
@@ -149,7 +155,7 @@ def test_nothing_changes_without_a_choice(connection: Connection, run: InProcess
 
 def test_customer_entity_is_offered_if_it_was_not_given(connection: Connection, run: InProcessRunner) -> None:
     assert "customer:7" in run("person", ADA, "--erase", "--dry-run").out
-    assert run("person", ADA, "--erase", "--yes", "--owns", "all").code == 0
+    assert run("person", ADA, "--erase", "--yes", *choose_adas_records(run, "person", ADA)).code == 0
     assert find_rows(connection, ADAS_WORDS) == set()
 
 
@@ -157,12 +163,12 @@ def test_only_the_chosen_records_are_erased(connection: Connection, run: InProce
     assert run(*PERSON, "--erase", "--yes", "--owns", "order:80").code == 2
     assert run(*PERSON, "--erase", "--yes", "--owns", "none", "--owns", "order:71").code == 2
 
-    done = run(*PERSON, "--erase", "--yes", "--owns", "order:71")
+    done = run(*PERSON, "--erase", "--yes", "--owns", "order:70", "--owns", "order:71")
 
     kept = connection.execute("SELECT type FROM outbox_events WHERE data ->> 'name' = 'Ada Lovelace' ORDER BY 1")
     assert kept.fetchall() == [("parcel.sent",), ("review.posted",)]
     assert done.code == 0
-    assert "3 linked records" in done.out
+    assert "5 linked records" in done.out
 
 
 def test_colleague_is_removed_from_customers_email(
@@ -210,7 +216,7 @@ def test_erasures_are_repeated_after_a_restore(connection: Connection, run: InPr
     tables += ["outbox_event_deliveries", "outbox_event_deliveries_archive", "outbox_event_remote_ids"]
     for table in tables:
         connection.execute(f"CREATE TEMPORARY TABLE backup_{table} AS TABLE {table}")
-    assert run(*PERSON, "--erase", "--yes", "--owns", "all", **log).code == 0
+    assert run(*PERSON, "--erase", "--yes", *choose_adas_records(run, *PERSON), **log).code == 0
     assert run("person", COLLEAGUE, "--erase", "--yes", "--owns", "none", **log).code == 0
     for table in tables:
         connection.execute(f"DELETE FROM {table}; INSERT INTO {table} OVERRIDING SYSTEM VALUE TABLE backup_{table}")
@@ -232,7 +238,11 @@ def test_console_asks_for_the_same_choice(connection: Connection, browse: Callab
     assert console.get(f"/person/data.json?{search}").status_code == 400
     assert "Nothing was erased" in console.submit("/person", f"/person/erase?{search}", reason="asked").text
 
-    keys = "".join(f"&{name}=1" for name in re.findall(r'name="(owns-\w+)"', page.text))
+    assert "All are theirs" not in page.text
+    assert f"Also involves {BOB}, {EVE}" in page.text
+
+    boxes = re.findall(r'name="(owns-\w+)".*?<code>(.*?)</code>', page.text)
+    keys = "".join(f"&{key}=1" for key, name in boxes if name not in {"campaign:spring", "shop:1"})
     page = console.get(f"/person?{search}{keys}")
     [action] = re.findall(r'action="[^"]*(person/erase[^"]*)"', page.text)
     console.submit("/person", f"/{html.unescape(action)}", reason="asked")
