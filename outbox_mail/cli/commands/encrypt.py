@@ -14,7 +14,8 @@ def encrypt(json: options.Json = False) -> None:
 
     The parameters of PENDING and FAILED messages are encrypted with the first (newest) configured key. In SENT and
     archived messages, sensitive parameters are deleted instead, which requires no key. Messages that are being sent
-    are skipped. Exits with 1 if an unsent message still needs another key.
+    are skipped. Exits with 1 if a template.toml cannot be read, or if keys are configured and an unsent message is
+    still unencrypted or needs another key.
 
     Run this after first configuring keys, after marking a parameter as sensitive, and before removing an old key. If
     you use database roles, connect with the worker role.
@@ -22,7 +23,9 @@ def encrypt(json: options.Json = False) -> None:
     from outbox_mail.mail.search.indexer import reset_indexed_subjects
     from outbox_mail.mail.secrets.bulk_update import (
         count_emails_with_other_keys,
+        count_unencrypted_emails,
         encrypt_or_remove_stored_secrets,
+        list_unreadable_templates,
         load_sensitive_manifests,
     )
     from outbox_mail.mail.secrets.keys import SETTING, parse_encryption_keys
@@ -40,19 +43,43 @@ def encrypt(json: options.Json = False) -> None:
         reset_indexed_subjects(connection, manifests)
         key_id = keys.ids[0] if keys else None
         remaining = count_emails_with_other_keys(connection, key_id) if key_id else 0
+        unencrypted = count_unencrypted_emails(connection, manifests)
+        unreadable = list_unreadable_templates(templates)
     done = (
         f"{format_message_count(encrypted)} encrypted with key {key_id}"
         if keys
         else f"{SETTING} is not set, so nothing was encrypted"
     )
     if json:
-        print_json({"encrypted": encrypted, "taken_out": taken_out, "key": key_id, "remaining": remaining})
+        print_json(
+            {
+                "encrypted": encrypted,
+                "taken_out": taken_out,
+                "key": key_id,
+                "remaining": remaining,
+                "unencrypted": unencrypted,
+                "unreadable_templates": unreadable,
+            }
+        )
     else:
         typer.echo(f"{done}, secrets removed from {format_message_count(taken_out)}")
+    problems = []
     if remaining:
-        typer.echo(
-            f"outbox-mail: another key is still needed for {format_message_count(remaining)}. Check that {SETTING} "
-            "lists the old keys, and run the command again once no such message is being sent",
-            err=True,
+        problems.append(
+            f"another key is still needed for {format_message_count(remaining)}. Check that {SETTING} "
+            "lists the old keys, and run the command again once no such message is being sent"
         )
+    if keys and unencrypted:
+        problems.append(
+            f"sensitive parameters are still unencrypted in {format_message_count(unencrypted)}. Run the command again "
+            "once no such message is being sent, and check that the application has the keys too"
+        )
+    if unreadable:
+        problems.append(
+            f"cannot read the template.toml of {', '.join(unreadable)}, so secrets may remain. "
+            "Fix what outbox-mail templates check reports, and run the command again"
+        )
+    for problem in problems:
+        typer.echo(f"outbox-mail: {problem}", err=True)
+    if problems:
         raise typer.Exit(1)

@@ -185,6 +185,36 @@ def count_emails_with_other_keys(connection: Connection[Any], key_id: str) -> in
     return int(count)
 
 
+def count_unencrypted_emails(connection: Connection[Any], manifests: Manifests) -> int:
+    """Return the number of unsent emails that have a sensitive parameter in plaintext."""
+    groups = connection.execute(
+        f"""SELECT m.template, m.schema_version, ARRAY(
+                    SELECT name FROM jsonb_object_keys(m.parameters) name
+                    WHERE NOT coalesce(m.parameters -> '{SECRETS}' ? name, false)), count(*)
+            FROM {MAIL.table} m
+            WHERE m.status <> '{Status.SENT}' AND m.template = ANY (%s) AND jsonb_typeof(m.parameters) = 'object'
+            GROUP BY 1, 2, 3""",
+        [list(manifests)],
+    )
+    total = 0
+    for template, schema_version, plaintext_names, count in groups:
+        sensitive = build_sensitive_name_map(manifests[template], schema_version)
+        if any(name in sensitive for name in plaintext_names):
+            total += count
+    return total
+
+
+def list_unreadable_templates(templates: Templates) -> list[str]:
+    """Return the templates whose ``template.toml`` cannot be read, so that their sensitive parameters are uncertain."""
+    unreadable = []
+    for name in templates.list_names():
+        try:
+            templates.get_manifest(name)
+        except TemplateError:
+            unreadable.append(name)
+    return unreadable
+
+
 def _update_all_parameters(
     connection: Connection[Any], table: str, manifests: Manifests, status: Status | None, change: _Change
 ) -> int:

@@ -26,11 +26,13 @@ def test_encrypt_reports_counts_and_removes_secrets_without_key(
     without_key = run("encrypt", **given)
     assert "secrets removed from 1 message" in without_key.out
     assert "OUTBOX_MAIL_PARAMETER_KEYS is not set" in without_key.out
-    assert run("encrypt", "--json", **given).json == {"encrypted": 0, "taken_out": 0, "key": None, "remaining": 0}
+    assert without_key.code == 0
+    unchanged = {"taken_out": 0, "remaining": 0, "unreadable_templates": []}
+    assert run("encrypt", "--json", **given).json == {"encrypted": 0, "key": None, "unencrypted": 1, **unchanged}
     assert str(connection.execute("SELECT parameters FROM email_messages").fetchall()).count("s3cret") == 1
     given["OUTBOX_MAIL_PARAMETER_KEYS"] = f"a:{b64encode(bytes(32)).decode()}"
 
-    assert run("encrypt", "--json", **given).json == {"encrypted": 1, "taken_out": 0, "key": "a", "remaining": 0}
+    assert run("encrypt", "--json", **given).json == {"encrypted": 1, "key": "a", "unencrypted": 0, **unchanged}
     assert "s3cret" not in str(connection.execute("SELECT parameters FROM email_messages").fetchall())
     assert "0 messages encrypted with key a" in run("encrypt", **given).out
 
@@ -58,3 +60,25 @@ def test_encrypt_fails_while_a_message_needs_an_old_key(
     assert encrypt(new, old) == {"code": 1, "encrypted": 1, "remaining": 1}
     connection.execute("UPDATE email_messages SET status = 'PENDING', locked_at = NULL")
     assert encrypt(new, old) == {"code": 0, "encrypted": 1, "remaining": 0}
+
+
+def test_encrypt_fails_if_it_leaves_plaintext(
+    run: InProcessRunner, connection: psycopg.Connection[Any], hello: Path
+) -> None:
+    given = {"OUTBOX_MAIL_TEMPLATES": str(hello), "OUTBOX_MAIL_PARAMETER_KEYS": f"a:{b64encode(bytes(32)).decode()}"}
+    enqueue(connection, to="ayse@example.com", template="HELLO", parameters={"name": "s3cret"})
+    connection.execute("UPDATE email_messages SET status = 'SENDING', claims = 1, locked_at = now()")
+
+    (hello / "HELLO/template.toml").write_text('sensitive = ["name"')
+    invalid = run("encrypt", "--json", **given)
+    assert invalid.code == 1
+    assert invalid.json["unreadable_templates"] == ["HELLO"]
+    assert "HELLO" in invalid.err
+
+    (hello / "HELLO/template.toml").write_text('sensitive = ["name"]')
+    sending = run("encrypt", **given)
+    assert sending.code == 1
+    assert "still unencrypted in 1 message" in sending.err
+
+    connection.execute("UPDATE email_messages SET status = 'PENDING', locked_at = NULL")
+    assert run("encrypt", **given).code == 0
