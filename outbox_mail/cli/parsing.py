@@ -206,6 +206,13 @@ def open_template_sources(*, stored: bool = True, missing: bool = False) -> list
     return sources.open_template_sources(locations, DatabaseSource(connect_database))
 
 
+def read_configured_template_locations() -> list[str]:
+    """Return the entries of ``OUTBOX_MAIL_TEMPLATES``, or an empty list if it is not set."""
+    if read_setting(TEMPLATES_VARIABLE) is None:
+        return []
+    return _read_template_locations()
+
+
 def _read_template_locations() -> list[str]:
     raw = read_setting(TEMPLATES_VARIABLE)
     if raw is None:

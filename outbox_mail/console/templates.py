@@ -12,7 +12,7 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
 from outbox_mail.console.email_frame import store_email_body
-from outbox_mail.console.pages import Console, PageRequest
+from outbox_mail.console.pages import Console, Notice, PageRequest
 from outbox_mail.console.template_watcher import TemplateWatcher
 from outbox_mail.errors import ConfigurationError, NotFoundError, TemplateError, UsageError
 from outbox_mail.mail import development_frame
@@ -26,6 +26,7 @@ from outbox_mail.operations.filters import parse_message_id
 from outbox_mail.operations.preview import build_sample_preview, build_standalone_html
 from outbox_mail.operations.templates.versions import (
     activate_template_version,
+    explain_unused_versions,
     list_active_versions,
     list_template_versions,
     load_template_version,
@@ -82,6 +83,8 @@ def _list_templates(request: PageRequest) -> Response:
     names = _get_templates(request.console).list_names()
     with request.console.database.connection() as connection:
         stored = {version.name: version for version in list_active_versions(connection)}
+    for name in _explain_unused_versions(request.console, list(stored)):
+        del stored[name]
     return request.render_page("templates.html", names=names, stored=stored, revision=revision)
 
 
@@ -118,6 +121,7 @@ def _show_template(request: PageRequest) -> Response:
         "template.html",
         name=name,
         versions=versions,
+        is_unused=bool(versions and _explain_unused_versions(console, [name])),
         used=used,
         version=version,
         samples=samples,
@@ -173,8 +177,19 @@ def _activate_version(request: PageRequest) -> Response:
             hook=request.console.settings.template_hook,
             others=_open_file_sources(request.console),
         )
+    cause = _explain_unused_versions(request.console, [name]).get(name)
+    if cause:
+        warning = Notice(f"Version {version} of {name} is stored, but not in use: {cause}.", is_warning=True)
+        return request.redirect(request.url, warning)
     outcome = "is now active" if done.changed else "was already active"
     return request.redirect(request.url, f"Version {version} of {name} {outcome}.")
+
+
+def _explain_unused_versions(console: Console, names: Sequence[str]) -> dict[str, str]:
+    """Return, by name, why a stored template is not used. The result is empty if no source is configured."""
+    if "templates" not in console.settings.model_fields_set:
+        return {}
+    return explain_unused_versions(names, console.settings.templates)
 
 
 def _parse_version(text: str) -> int:

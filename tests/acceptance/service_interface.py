@@ -290,7 +290,7 @@ def main(database: str, broker: str, folder: str) -> None:
     record_commands(CLI)
     settings = {"DATABASE_URL": database, "BROKER_URL": broker, "PROVIDER_URL": "console:", "TEMPLATES": "templates"}
     if "events" in interface["commands"]:
-        settings |= {"DESTINATIONS": "destinations.toml", "TEMPLATES": "templates,database:"}
+        settings |= {"DESTINATIONS": "destinations.toml", "TEMPLATES": "database:,templates"}
     if "feedback" in interface["commands"]:
         settings["FEEDBACK_SECRETS"] = f"postmark:{FEEDBACK_SECRET}"
     os.environ.update({f"OUTBOX_MAIL_{name}": value for name, value in settings.items()})

@@ -11,12 +11,20 @@ import typer
 
 from outbox_mail.cli import options
 from outbox_mail.cli.help_groups import SectionedHelpGroup
-from outbox_mail.cli.output import build_table, build_text, create_console, format_time, print_json
+from outbox_mail.cli.output import (
+    build_table,
+    build_text,
+    create_console,
+    escape_control_characters,
+    format_time,
+    print_json,
+)
 from outbox_mail.cli.parsing import (
     TEMPLATES_VARIABLE,
     connect_database,
     get_operator_name,
     open_template_sources,
+    read_configured_template_locations,
     read_default_locale,
     read_setting,
 )
@@ -24,7 +32,7 @@ from outbox_mail.config.django_project import is_django_project
 from outbox_mail.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from rich.text import Text
 
@@ -113,8 +121,10 @@ def push(
 ) -> None:
     """Store changed templates in the database and activate them.
 
-    If any template does not compile, nothing is changed.
+    If any template does not compile, nothing is changed. Exits with 1 if OUTBOX_MAIL_TEMPLATES is set and selects
+    other files than the pushed ones.
     """
+    from outbox_mail.mail.templates.sources import DATABASE
     from outbox_mail.operations.templates import versions
 
     others = open_template_sources(stored=False, missing=True)
@@ -122,7 +132,15 @@ def push(
         done = versions.push_templates(
             connection, folder, name or (), by=get_operator_name(by), reason=reason, others=others
         )
-    _print_push_results(done, json=json)
+    locations = read_configured_template_locations()
+    unused = versions.explain_unused_versions([item.name for item in done], locations)
+    _print_push_results(done, unused, json=json)
+    # If the pushed folder is itself a source, its files are in use whether or not the stored copies are.
+    is_source = [Path(location).resolve() == folder.resolve() for location in locations]
+    if any(is_source):
+        locations = [*locations[: is_source.index(True)], DATABASE]
+    if versions.explain_unused_versions(list(unused), locations):
+        raise typer.Exit(1)
 
 
 def activate(
@@ -137,7 +155,8 @@ def activate(
 ) -> None:
     """Activate a stored version of a template.
 
-    Messages that are already pending will also be rendered with this version.
+    Messages that are already pending will also be rendered with this version. Exits with 1 if OUTBOX_MAIL_TEMPLATES is
+    set and does not select the stored template.
     """
     from outbox_mail.operations.templates import versions
 
@@ -146,7 +165,10 @@ def activate(
         done = versions.activate_template_version(
             connection, name, version, by=get_operator_name(by), reason=reason, others=others
         )
-    _print_push_results([done], json=json)
+    unused = versions.explain_unused_versions([name], read_configured_template_locations())
+    _print_push_results([done], unused, json=json)
+    if unused:
+        raise typer.Exit(1)
 
 
 def list_(json: options.Json = False) -> None:
@@ -173,11 +195,18 @@ def history(name: Name, json: options.Json = False) -> None:
     _print_versions(found, json=json)
 
 
-def _print_push_results(done: Sequence[PushResult], *, json: bool) -> None:
+def _print_push_results(done: Sequence[PushResult], unused: Mapping[str, str], *, json: bool) -> None:
+    for name, cause in sorted(unused.items()):
+        typer.echo(escape_control_characters(f"outbox-mail: the stored {name} is not used: {cause}"), err=True)
     if json:
         print_json([{"name": item.name, "version": item.version, "changed": item.changed} for item in done])
         return
     for item in done:
+        if item.name in unused:
+            create_console().print(
+                build_text(f"{item.name}: version {item.version} is stored, but not in use", "yellow")
+            )
+            continue
         line = f"version {item.version} is active" if item.changed else f"version {item.version} is already active"
         create_console().print(build_text(f"{item.name}: {line}", "green" if item.changed else ""))
 

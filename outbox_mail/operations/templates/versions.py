@@ -11,12 +11,20 @@ from typing import Any
 from psycopg import Connection
 from psycopg.rows import class_row
 
-from outbox_mail.errors import NotFoundError, RefusedError, TemplateError
+from outbox_mail.errors import ConfigurationError, NotFoundError, RefusedError, TemplateError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.database_source import Unit, fetch_active_folders, flatten_folders
 from outbox_mail.mail.templates.names import is_template_name
-from outbox_mail.mail.templates.sources import AnyPath, FileTree, InMemoryPath, StaticSource, compute_content_hash
+from outbox_mail.mail.templates.sources import (
+    DATABASE,
+    EMPTY_SOURCE,
+    AnyPath,
+    FileTree,
+    InMemoryPath,
+    StaticSource,
+    compute_content_hash,
+)
 from outbox_mail.operations.filters import validate_text
 from outbox_mail.operations.messages.actions import validate_actor, validate_reason
 from outbox_mail.operations.templates.folder_reader import read_folder
@@ -131,6 +139,31 @@ def activate_template_version(
         _record_activation(connection, name, version, by, reason)
         audit_log.add_entry(connection, MAIL, "activate", by=by, reason=reason, about={"templates": {name: version}})
     return PushResult(name, version, changed=True)
+
+
+def explain_unused_versions(names: Sequence[str], locations: Sequence[str]) -> dict[str, str]:
+    """Return, by name, why the given template sources would not use the stored version of a template.
+
+    ``locations`` are the entries of ``OUTBOX_MAIL_TEMPLATES``. If none is configured, the sources of the workers are
+    unknown, and the result is empty.
+    """
+    if not locations or list(locations) == [EMPTY_SOURCE]:
+        return {}
+    if DATABASE not in locations:
+        return dict.fromkeys(names, f"OUTBOX_MAIL_TEMPLATES does not list {DATABASE!r}. Add it and restart the workers")
+    causes: dict[str, str] = {}
+    for location in locations[: locations.index(DATABASE)]:
+        try:
+            earlier_names = Templates([location]).list_names()
+        except ConfigurationError:
+            continue  # The source may exist only where the workers run.
+        for name in set(names).intersection(earlier_names):
+            causes.setdefault(
+                name,
+                f"{location} has a template of the same name. Remove that template, or list {DATABASE!r} first in "
+                "OUTBOX_MAIL_TEMPLATES and restart the workers",
+            )
+    return causes
 
 
 def load_template_version(

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import psycopg
 import pytest
 
 from outbox_mail import enqueue
+from outbox_mail.mail.templates.sources import EMPTY_SOURCE
 from tests.support.commands import InProcessRunner
 
 
@@ -82,3 +84,28 @@ def test_show_hides_sensitive_parameters_of_stored_template(
     shown = run("show", str(id_), "--parameters", OUTBOX_MAIL_TEMPLATES="/no/such/folder,database:")
     assert shown.code == 0, shown
     assert "Geheim" not in shown.out, shown
+
+
+@pytest.mark.parametrize(
+    ("sources", "cause"), [("{other},database:", "has a template of the same name"), ("{other}", "does not list")]
+)
+def test_version_that_is_not_used_is_not_called_active(
+    run: InProcessRunner, hello: Path, tmp_path_factory: pytest.TempPathFactory, sources: str, cause: str
+) -> None:
+    other = tmp_path_factory.mktemp("other")
+    shutil.copytree(hello / "HELLO", other / "HELLO")
+
+    for command in (("push", str(hello)), ("activate", "HELLO", "1")):
+        done = run("templates", *command, "--reason", "r", OUTBOX_MAIL_TEMPLATES=sources.format(other=other))
+
+        assert done.code == 1
+        assert done.out == "HELLO: version 1 is stored, but not in use\n"
+        assert cause in done.err
+
+
+@pytest.mark.parametrize("sources", ["database:,{folder}", "{folder},database:", "{folder}", EMPTY_SOURCE])
+def test_push_succeeds_unless_other_files_are_used_instead(run: InProcessRunner, hello: Path, sources: str) -> None:
+    done = run("templates", "push", str(hello), "--reason", "r", OUTBOX_MAIL_TEMPLATES=sources.format(folder=hello))
+
+    assert done.code == 0
+    assert ("is active" in done.out) == (not sources.startswith("{folder}"))

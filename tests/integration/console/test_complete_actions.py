@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from pathlib import Path
 
 from outbox_mail.operations.holds.pause_resume import list_holds
+from outbox_mail.operations.templates.versions import push_templates
 from tests.integration.console.conftest import Browser
 from tests.support.emails import Connection, insert_email
 
@@ -56,3 +58,21 @@ def test_bulk_confirmation_proposes_a_rate(connection: Connection, browse: Brows
     page = browse().get("/act?template=NOTE&action=cancel").text
 
     assert re.findall(r'name="rate"[^>]* value="(.*?)"', page) == ["20"]
+
+
+def test_shadowed_version_is_not_called_active(connection: Connection, browse: Browse, tmp_path: Path) -> None:
+    for name in ("ORDER_SHIPPED", "WELCOME"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "subject.txt").write_text("Hello")
+        (tmp_path / name / "body.txt").write_text("Text")
+    push_templates(connection, tmp_path, by="ayse", reason="r")
+    console = browse()
+
+    shadowed = console.submit("/holds", "/templates/ORDER_SHIPPED", version="1", reason="r").text
+    used = console.submit("/holds", "/templates/WELCOME", version="1", reason="r").text
+
+    assert '<p class="warning" role="status">Version 1 of ORDER_SHIPPED is stored, but not in use' in shadowed
+    assert ">active<" not in shadowed
+    assert "Version 1 of WELCOME was already active." in used
+    assert ">active<" in used
+    assert console.get("/templates").text.count("Database, version 1") == 1
