@@ -20,6 +20,7 @@ from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.compose.mime_tree import LeafPart
 from outbox_mail.mail.headers.fields import WORKER_HEADERS, has_encoded_control_character, is_message_id
+from outbox_mail.mail.message import is_erased_mailbox
 
 _FIELD: Final = re.compile(r"([!-9;-~]+):(.*)", re.DOTALL)
 _FIELD_END: Final = re.compile(r"\n(?![ \t])")
@@ -82,7 +83,7 @@ def _parse_field(text: str) -> tuple[str, str]:
 
 
 def _parse_envelope_sender(value: object) -> str | None:
-    if value is None:
+    if value is None or is_erased_mailbox(value):
         return None
     try:
         return "" if value == "" else parse_mailbox(str(value)).envelope

@@ -13,6 +13,7 @@ from outbox_mail import emit, enqueue
 from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.routes import register_routes
+from outbox_mail.mail.compose.prerendered import parse_prerendered_content
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import load_settings
@@ -144,3 +145,9 @@ def test_erased_sender_is_replaced_by_the_default(
     assert mail.sender == "hi@shop.example"
     assert message_from_bytes(mail.data)["Reply-To"] == DORA
     assert connection.execute("SELECT FROM email_messages m WHERE m::text LIKE '%Gauss%'").rowcount == 0
+
+
+def test_erased_envelope_sender_is_ignored() -> None:
+    parameters = {"subject": "Hi", "content": "Content-Type: text/plain\n\nHi", "envelope_sender": "a1@erased.invalid"}
+
+    assert parse_prerendered_content(parameters, []).envelope_sender is None

@@ -61,8 +61,8 @@ def test_refused_erasure_changes_nothing(
 ) -> None:
     newsletter, before = insert_email(connection, status, **recipients), dump(connection)
 
-    preview = run("person", ADA, "--erase", "--dry-run")
-    done = run("person", ADA, "--erase", "--yes", OUTBOX_MAIL_ERASURE_LIST=str(tmp_path / "log"))
+    preview = run("person", ADA, "--erase", "--dry-run", "--owns", "all")
+    done = run("person", ADA, "--erase", "--yes", "--owns", "all", OUTBOX_MAIL_ERASURE_LIST=str(tmp_path / "log"))
 
     assert dump(connection) == before
     assert not (tmp_path / "log").exists()
@@ -233,7 +233,7 @@ def test_restored_dead_letter_is_erased_again(connection: Connection, run: InPro
 
 
 def test_preview_warns_about_other_recipients(connection: Connection, run: InProcessRunner) -> None:
-    command = ("person", ADA, "--erase", "--dry-run")
+    command = ("person", ADA, "--erase", "--dry-run", "--owns", "all")
     assert run(*command).out.count("\n") == 2
     insert_email(connection, "SENT", to=[ADA], bcc=[BOB])
 
