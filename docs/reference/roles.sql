@@ -160,7 +160,7 @@ GRANT SELECT ON SEQUENCE outbox_turns_seq_seq, email_attempts_id_seq, email_temp
 -- outbox_beat cannot read messages.
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_processes TO outbox_beat;
 
--- outbox_console cannot change the recipients of an email, or store templates.
+-- outbox_console cannot change the template of an email, or store templates.
 GRANT SELECT, DELETE ON email_messages, outbox_event_deliveries, email_attempts, outbox_event_attempts,
     email_messages_archive, outbox_event_deliveries_archive, email_search, email_search_progress TO outbox_console;
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_event_remote_ids TO outbox_console;

@@ -86,7 +86,7 @@ def list_(
             raise UsageError(
                 "address",
                 f"{address[:60]!r} is not an email address",
-                "Use --to for a name, or another filter such as --status or --entity",
+                'Use --to for a name, and quote a value with spaces, as in --entity "order 42"',
             )
     criteria = MessageFilter(
         feedback=feedback,

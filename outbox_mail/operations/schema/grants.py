@@ -355,7 +355,7 @@ DATABASE_ROLES: Final[Mapping[str, DatabaseRole]] = {
     ),
     "console": DatabaseRole(
         "`outbox-mail console`, and operators who use the CLI",
-        "cannot change the recipients of an email, or store templates",
+        "cannot change the template of an email, or store templates",
         _CONSOLE,
     ),
     "support": DatabaseRole(

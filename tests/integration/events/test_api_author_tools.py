@@ -114,7 +114,7 @@ def test_preview_of_a_stored_event_uses_the_stored_remote_id(preview, connection
         (("erb", *SAMPLE), 1, "Did you mean erp?"),
         (("erp",), 2, "exactly one event"),
         (("erp", *SAMPLE, "--response", "fine"), 2, "not a valid response"),
-        (("erp", *SAMPLE, "--data", "{"), 2, "not valid JSON"),
+        (("erp", *SAMPLE[:-1], "{"), 2, "not valid JSON"),
         (("erp", *SAMPLE, "--related", "customer:7"), 2, "customer:7=C-7"),
         (("erp", *SAMPLE, "--related", "customer=C-7"), 2, "customer:7=C-7"),
     ],
