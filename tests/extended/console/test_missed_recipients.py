@@ -114,5 +114,5 @@ def test_readable_bounce_is_shown_as_text_and_erased_with_its_email(
     assert "&lt;script&gt;Lovelace" in page
     assert "<script>Lovelace" not in page
     assert "Lovelace" not in caplog.text
-    assert command("person", CUSTOMER, "--erase", "--yes").code == 0
+    assert command("person", CUSTOMER, "--erase", "--yes", "--owns", "all").code == 0
     assert connection.execute("SELECT detail FROM email_feedback").fetchall() == []
