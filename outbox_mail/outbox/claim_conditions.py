@@ -109,13 +109,20 @@ def build_predecessors_finished_sql(outbox: Outbox) -> str:
 
     These are the earlier messages with the same ordering key, and those of an event's related entities.
     """
-    is_first = f"""(m.ordering_key IS NULL OR NOT EXISTS (
+    return f"({build_is_first_of_key_sql(outbox)} AND NOT {build_waits_for_related_sql(outbox)})"
+
+
+def build_is_first_of_key_sql(outbox: Outbox) -> str:
+    """Return a SQL condition that is true if no unfinished message precedes the message ``m`` in its ordering key."""
+    return f"""(m.ordering_key IS NULL OR NOT EXISTS (
         SELECT FROM {outbox.table} e
         WHERE e.ordering_key = m.ordering_key AND e.ordering_seq < m.ordering_seq
           AND e.ordering_key IS NOT NULL AND {build_is_unfinished_sql(outbox, "e")}))"""
-    if outbox.related is None:
-        return is_first
-    return f"({is_first} AND NOT {outbox.related.is_waiting})"
+
+
+def build_waits_for_related_sql(outbox: Outbox) -> str:
+    """Return a SQL condition that is true if the message ``m`` must wait for the events of a related entity."""
+    return outbox.related.is_waiting if outbox.related else "false"
 
 
 def build_first_unfinished_sql(outbox: Outbox, ordering_key: str, columns: str = "e.id") -> str:

@@ -13,6 +13,7 @@ from outbox_mail.outbox.claim_conditions import (
     ON_HOLD_CONFLICT,
     build_first_unfinished_sql,
     build_hold_is_active_sql,
+    build_waits_for_related_sql,
 )
 from outbox_mail.outbox.policy.failures import choose_message_to_retry, choose_probe_message
 from outbox_mail.outbox.policy.model import OpenCircuit, ProbeCandidate
@@ -210,4 +211,4 @@ def _build_probe_candidates_sql(outbox: Outbox, *, untried: bool) -> str:
             FROM {outbox.table} m
             WHERE m.hold_id IS NOT DISTINCT FROM %(hold_id)s AND m.id = CASE WHEN p.ordering_key IS NULL THEN p.id
                 ELSE ({build_first_unfinished_sql(outbox, "p.ordering_key")}) END
-                AND NOT {outbox.related.is_waiting if outbox.related else "false"} LIMIT 1) f"""
+                AND NOT {build_waits_for_related_sql(outbox)} LIMIT 1) f"""

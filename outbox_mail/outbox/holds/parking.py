@@ -19,8 +19,9 @@ from outbox_mail.outbox.claim_conditions import (
     build_active_hold_ids_sql,
     build_first_unfinished_sql,
     build_hold_is_active_sql,
+    build_is_first_of_key_sql,
     build_match_ids_sql,
-    build_predecessors_finished_sql,
+    build_waits_for_related_sql,
 )
 from outbox_mail.outbox.records import Outbox, format_uuid_array
 from outbox_mail.outbox.status import Status
@@ -96,13 +97,16 @@ def find_backlogs(connection: Connection[Any], outbox: Outbox) -> dict[int, str 
 
 @cache
 def _build_release_unblocked_sql(outbox: Outbox) -> str:
-    first = f"""SELECT m.id, m.ordering_key FROM {outbox.table} m
+    first = f"""SELECT m.id, m.ordering_key, m.ordering_seq FROM {outbox.table} m
         WHERE m.hold_id = {ORDERING_HOLD_ID} AND m.ordering_key > {{after}}
         ORDER BY m.ordering_key, m.ordering_seq LIMIT 1"""
     # With "=", the planner might scan all parked rows instead of using the primary key.
     still_parked = f"{{}}.hold_id IS NOT DISTINCT FROM {ORDERING_HOLD_ID}"
+    # Most rows still wait for their own ordering key, which can be checked without reading them again.
+    is_first_of_key = build_is_first_of_key_sql(outbox)
+    waits_for_related = build_waits_for_related_sql(outbox)
     return f"""
-        WITH RECURSIVE waiting(id, ordering_key, number) AS (
+        WITH RECURSIVE waiting(id, ordering_key, ordering_seq, number) AS (
             SELECT f.*, 1 FROM ({first.format(after="%(after)s")}) f
             UNION ALL
             SELECT f.*, w.number + 1 FROM waiting w CROSS JOIN LATERAL ({first.format(after="w.ordering_key")}) f
@@ -110,9 +114,9 @@ def _build_release_unblocked_sql(outbox: Outbox) -> str:
         freed AS (
             UPDATE {outbox.table} m SET hold_id = NULL
             WHERE {still_parked.format("m")} AND m.status = '{Status.PENDING}' AND m.id = ANY (ARRAY(
-                SELECT c.id FROM waiting w CROSS JOIN LATERAL (
+                SELECT c.id FROM (SELECT m.id FROM waiting m WHERE {is_first_of_key}) w CROSS JOIN LATERAL (
                     SELECT m.id FROM {outbox.table} m WHERE m.id = w.id AND {still_parked.format("m")}
-                        AND {build_predecessors_finished_sql(outbox)}
+                        AND NOT {waits_for_related}
                     FOR UPDATE OF m SKIP LOCKED) c))
             RETURNING 1)
         SELECT (SELECT count(*) FROM freed), count(*), max(w.ordering_key) FROM waiting w"""
