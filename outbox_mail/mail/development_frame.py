@@ -1,4 +1,4 @@
-"""How the development tools display an email: links open and images load, but scripts and forms do not work."""
+"""The development tools display email with working links and images, but without scripts or forms."""
 
 from __future__ import annotations
 

@@ -86,7 +86,7 @@ def list_(
             raise UsageError(
                 "address",
                 f"{address[:60]!r} is not an email address",
-                'Use --to for a name, and quote a value with spaces, as in --entity "order 42"',
+                'Use --to for a name or --status for a state. Quote a value with spaces, as in --entity "order 42"',
             )
     criteria = MessageFilter(
         feedback=feedback,

@@ -1,4 +1,4 @@
-"""What ``events show`` says about replaced remote ids and about errors that quote the event's data."""
+"""``events show`` lists replaced remote ids, and errors that quote the event's data."""
 
 from __future__ import annotations
 
