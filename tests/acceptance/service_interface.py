@@ -182,6 +182,15 @@ def record_json(line: str, **values: object) -> None:
         interface["exercised"].add(f"{command}: --json")
 
 
+def record_status_choices() -> None:
+    """Record the values of ``--status`` that the lists accept, because the option need not be declared as an enum."""
+    for command in {"list", "events list"} & interface["commands"]:
+        for status in ("PENDING", "SENDING", "SENT", "FAILED"):
+            page = json.loads(run_command(*command.split(), "--status", status, "--json"))
+            if all(message["status"] == status for message in page["messages"]):
+                interface["options"].add(f"{command}: --status={status}")
+
+
 @contextmanager
 def open_client(service: str, *arguments: str) -> Iterator[TestClient]:
     """Start the API or the console, record its routes and return a client for it."""
@@ -231,6 +240,9 @@ def create_messages(connection: psycopg.Connection[Any]) -> dict[str, Any]:
         "scheduled": outbox_mail.enqueue(connection, to=ADDRESS, template="HELLO", send_at=tomorrow),
         "event": None,
     }
+    # This email prevents its recipient's erasure, so that the keys of a refusal are recorded. 0.2.0 cannot print those.
+    if "feedback" in interface["commands"]:
+        outbox_mail.enqueue(connection, to="copy@example.com", template="HELLO", send_at=tomorrow)
     connection.execute("UPDATE email_messages SET due_at = %s WHERE id = %s", [tomorrow, ids["retrying"]])
     if "events" in interface["commands"]:
         connection.execute(run_command("events", "inbox"))
@@ -306,6 +318,7 @@ def main(database: str, broker: str, folder: str) -> None:
     if "console" in interface["commands"]:
         with open_client("console") as client:
             record_request(client, "/status.json")
+    record_status_choices()
     for line in SCENARIO.strip().splitlines():
         record_json(line, address=ADDRESS, **ids)
     record_tasks()

@@ -59,7 +59,7 @@ ACCEPTED = {
         )
     },
 }
-PARAMETERS = BY_ID | FAILURE | {"countdown": False, "reason": "r", "hold_id": 1}
+PARAMETERS = BY_ID | FAILURE | {"countdown": False, "reason": "r", "hold_id": 1, "requeue_delay_seconds": None}
 
 
 @pytest.mark.parametrize(

@@ -58,6 +58,9 @@ def find_redactable_ids(connection: Connection[Any], outbox: Outbox, ids: Iterab
         return sorted(id_ for (id_,) in connection.execute(query, {"ids": list(ids)}))
 
 
+find_finished_ids = find_redactable_ids  # Alias for compatibility with 0.3.
+
+
 def redact_address(
     connection: Connection[Any],
     outbox: Outbox,
