@@ -88,7 +88,7 @@ class Ownership:
     copied: Collection[UUID]
     """Those of ``received`` that have the person only in Cc or Bcc."""
     addressed: Collection[UUID]
-    """The emails that have nobody else in To, whoever was copied."""
+    """The emails whose only To recipient is the person. They may have other recipients in Cc or Bcc."""
     candidates: Sequence[Candidate]
     chosen: Collection[str] | None
     """The names that the operator assigned to the person, or None if no choice was made."""
