@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import typer
 
 from outbox_mail.cli import options
 from outbox_mail.cli.output import format_message_count, print_json
-from outbox_mail.cli.parsing import TEMPLATES_VARIABLE, connect_database, open_template_sources, read_setting
+from outbox_mail.cli.parsing import (
+    TEMPLATES_VARIABLE,
+    connect_database,
+    open_template_sources,
+    read_default_locale,
+    read_setting,
+)
 
 
 def encrypt(json: options.Json = False) -> None:
@@ -20,7 +28,7 @@ def encrypt(json: options.Json = False) -> None:
     Run this after first configuring keys, after marking a parameter as sensitive, and before removing an old key. If
     you use database roles, connect with the worker role.
     """
-    from outbox_mail.mail.search.indexer import reset_indexed_subjects
+    from outbox_mail.mail.search.indexer import reindex_subjects
     from outbox_mail.mail.secrets.bulk_update import (
         count_emails_with_other_keys,
         count_unencrypted_emails,
@@ -32,15 +40,18 @@ def encrypt(json: options.Json = False) -> None:
     from outbox_mail.mail.template_usage import has_templated_emails
     from outbox_mail.mail.templates import Templates
     from outbox_mail.mail.templates.sources import EMPTY_SOURCE
+    from outbox_mail.operations.messages.subjects import SubjectRenderer
     from outbox_mail.outbox.db.connections import extend_timeout
 
     keys = parse_encryption_keys(read_setting(SETTING) or "")
     with connect_database() as connection, extend_timeout(connection):
         is_optional = read_setting(TEMPLATES_VARIABLE) is None and not has_templated_emails(connection)
-        templates = Templates([EMPTY_SOURCE] if is_optional else open_template_sources())
+        sources = [EMPTY_SOURCE] if is_optional else open_template_sources()
+        templates = Templates(sources, default_locale=read_default_locale())
         manifests = load_sensitive_manifests(connection, templates)
         encrypted, taken_out = encrypt_or_remove_stored_secrets(connection, manifests, keys)
-        reset_indexed_subjects(connection, manifests)
+        subjects = SubjectRenderer(lambda: nullcontext(connection), lambda: templates)
+        reindex_subjects(connection, manifests, subjects.render_for_index)
         key_id = keys.ids[0] if keys else None
         remaining = count_emails_with_other_keys(connection, key_id) if key_id else 0
         unencrypted = count_unencrypted_emails(connection, manifests)

@@ -31,6 +31,8 @@ RenderSubjects = Callable[[Sequence[UUID]], Mapping[UUID, str]]
 
 MAX_SECONDS: Final = 45.0
 BATCH_SIZE: Final = 2000
+_REINDEX_BATCH_SIZE: Final = 500
+"""Few enough emails that the renderer does not run out of time and omit some."""
 _FULL_SCAN_INTERVAL_SECONDS: Final = 3600.0
 """The interval between the end of one full scan and the start of the next."""
 _PAUSE_SHARE: Final = 0.2
@@ -90,7 +92,10 @@ _REMOVE_WITHOUT_SUBJECT: Final = f"""
         AND CASE WHEN NOT {HAS_SUBJECT_SQL} THEN (SELECT true FROM {MAIL.table} m WHERE m.id = s.message_id) END"""
 _REMOVE_SUBJECT_TERMS: Final = f"""
     UPDATE email_search s SET words = ts_delete(s.words, {SUBJECT_TERMS_SQL})
-    WHERE s.message_id = ANY (%s) AND CASE WHEN {HAS_SUBJECT_SQL} THEN true END"""
+    WHERE s.message_id = ANY (%s) AND CASE WHEN {HAS_SUBJECT_SQL} THEN true END RETURNING s.message_id"""
+_ADD_SUBJECT_TERMS: Final = """
+    UPDATE email_search s SET words = s.words || array_to_tsvector(string_to_array(new.terms, ' '))
+    FROM unnest(%b::uuid[], %b::text[]) new (id, terms) WHERE s.message_id = new.id"""
 
 
 def update_search_index(
@@ -133,23 +138,35 @@ def remove_from_index(connection: Connection[Any], ids: Sequence[UUID]) -> None:
         connection.execute(f"DELETE FROM email_search s WHERE s.message_id = ANY (%s) AND {_IS_DELETED}", [list(ids)])
 
 
-def reset_indexed_subjects(connection: Connection[Any], templates: Collection[str]) -> None:
-    """Remove the subjects of the templates' emails from the index, and restart the full scan to render them again."""
+def reindex_subjects(connection: Connection[Any], templates: Collection[str], render_subjects: RenderSubjects) -> None:
+    """Replace the indexed subjects of the templates' emails, so that they stay searchable without their secrets.
+
+    A subject that cannot be rendered here is removed, and the full scan is restarted to try it again.
+    """
     # The subject of a secret pre-rendered email is never indexed.
     names = [name for name in templates if name != PRERENDERED]
     if not names:
         return
-    removed = 0
     for table in (MAIL.table, MAIL.archive):
-        next_ids = f"SELECT id FROM {table} WHERE id > %s AND template = ANY (%s) ORDER BY id LIMIT {BATCH_SIZE}"
+        next_ids = f"SELECT id FROM {table} WHERE id > %s AND template = ANY (%s) ORDER BY id LIMIT %s"
         after = _FIRST_ID
-        while ids := [id_ for (id_,) in connection.execute(next_ids, [after, names])]:
-            with connection.transaction():
-                connection.execute("SELECT FROM email_search_progress FOR UPDATE")
-                removed += connection.execute(_REMOVE_SUBJECT_TERMS, [ids]).rowcount
+        while ids := [id_ for (id_,) in connection.execute(next_ids, [after, names, _REINDEX_BATCH_SIZE])]:
+            _replace_subject_terms(connection, ids, render_subjects)
             after = ids[-1]
-    if removed:
-        connection.execute("UPDATE email_search_progress SET passed_id = %s", [_FIRST_ID])
+
+
+def _replace_subject_terms(connection: Connection[Any], ids: list[UUID], render_subjects: RenderSubjects) -> None:
+    with connection.transaction():
+        connection.execute("SELECT FROM email_search_progress FOR UPDATE")
+        removed = [id_ for (id_,) in connection.execute(_REMOVE_SUBJECT_TERMS, [ids])]
+        terms = {}
+        for id_, subject in render_subjects(removed).items():
+            # An empty subject may only mean that this process lacks the workers' templates or hook.
+            if subject:
+                terms[id_] = " ".join(build_subject_terms(subject))
+        connection.execute(_ADD_SUBJECT_TERMS, [list(terms), list(terms.values())])
+        if len(terms) < len(removed):
+            connection.execute("UPDATE email_search_progress SET passed_id = %s", [_FIRST_ID])
 
 
 def _add_entries(connection: Connection[Any], ids: Sequence[UUID], render_subjects: RenderSubjects | None) -> int:

@@ -273,6 +273,7 @@ def test_encrypt_unindexes_a_parameter_that_became_sensitive(
     assert result.exit_code == 0, result.output
     assert find(connection, "731904") == set()
     assert find(connection, "42") == {invoice}
+    assert find(connection, "1042") == {id_}
     index()
     assert find(connection, "731904") == set()
     assert find(connection, "1042", recipient="ada") == {id_}
