@@ -68,6 +68,28 @@ def parse_time(name: str, raw: str | None) -> datetime | timedelta | None:
     return parsed
 
 
+def parse_time_range(
+    since: str | None, until: str | None, *, prefix: str = ""
+) -> tuple[datetime | timedelta | None, datetime | timedelta | None]:
+    """Parse ``--since`` and ``--until``, whose names may have a prefix. Raises ``UsageError`` if the range is empty."""
+    start = parse_time(f"{prefix}since", since)
+    end = parse_time(f"{prefix}until", until)
+    now = datetime.now(UTC)
+    if start is not None and end is not None and _measure_age(start, now) <= _measure_age(end, now):
+        raise UsageError(
+            f"{prefix}until",
+            f"must be later than --{prefix}since",
+            f"The range ends just before --{prefix}until, and a duration counts back from now",
+        )
+    return start, end
+
+
+def _measure_age(moment: datetime | timedelta, now: datetime) -> timedelta:
+    if isinstance(moment, timedelta):
+        return moment
+    return now - moment
+
+
 def _warn_assumed_utc(name: str, parsed: datetime) -> None:
     """Warn that a timestamp without a time zone was interpreted as UTC. Do nothing if local time is UTC."""
     with suppress(OverflowError):  # 9999-12-31

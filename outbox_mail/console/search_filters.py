@@ -12,7 +12,7 @@ from outbox_mail.errors import NotFoundError, UsageError
 from outbox_mail.mail.feedback.model import FeedbackGroup
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.events.list_deliveries import DISMISSED
-from outbox_mail.operations.filters import MessageFilter, Moment, split_addresses
+from outbox_mail.operations.filters import MessageFilter, Moment, reject_type_pattern, split_addresses
 from outbox_mail.operations.formatting import DISPLAY_TIMEZONE
 from outbox_mail.operations.messages.state import DISMISSED_STATES
 from outbox_mail.operations.search_terms import parse_entity
@@ -92,6 +92,7 @@ def encode_search(request: PageRequest, fields: Mapping[str, str], outbox: Outbo
 def build_filter(fields: Mapping[str, str], outbox: Outbox = MAIL) -> MessageFilter:
     """Build a filter from search fields. Raises ``UsageError`` for an invalid value."""
     start, end = parse_time_range(fields)
+    reject_type_pattern(outbox, fields.get(outbox.kind))
     feedback = fields.get("feedback")
     if feedback and feedback not in list(FeedbackGroup):
         raise UsageError("feedback", "there is no such feedback", f"Use one of {', '.join(FeedbackGroup)}")
@@ -128,8 +129,11 @@ def parse_time_range(fields: Mapping[str, str]) -> tuple[Moment | None, Moment |
     if start and end and start >= end:
         raise UsageError("to date", "is before the from date", "Choose a later date")
     if since:
-        _, period = PERIODS[since]
-        if start is None or start < datetime.now(UTC) - period:
+        label, period = PERIODS[since]
+        period_start = datetime.now(UTC) - period
+        if end and end <= period_start:
+            raise UsageError("to date", f"is before {label}", "Choose a later date or a longer period")
+        if start is None or start < period_start:
             return period, end
     return start, end
 

@@ -23,6 +23,7 @@ from outbox_mail.cli.parsing import (
     parse_entity,
     parse_recipients,
     parse_time,
+    parse_time_range,
     read_setting,
 )
 from outbox_mail.cli.progress import BulkProgressBar
@@ -182,6 +183,7 @@ def build_filter(
     """Build a ``MessageFilter`` from command-line options."""
     from outbox_mail.operations.filters import MessageFilter
 
+    start, end = parse_time_range(since, until)
     return MessageFilter(
         kind=kind,
         tag=tag,
@@ -189,8 +191,8 @@ def build_filter(
         provider=provider,
         error_code=error_code,
         entity=parse_entity(entity_),
-        created_since=parse_time("since", since),
-        created_until=parse_time("until", until),
+        created_since=start,
+        created_until=end,
         failed_since=parse_time("failed-since", failed_since),
         outbox=outbox,
     )

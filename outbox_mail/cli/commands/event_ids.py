@@ -169,9 +169,15 @@ def _change_ids(
     reason, changed = "" if dry_run else actions.require_reason(reason), 0
     with connect_database() as connection:
         found = count_remote_ids(connection, destination, criteria)
+        skipped = 0
+        if criteria.stale is False:
+            skipped = count_remote_ids(connection, destination, replace(criteria, stale=True))
+        if skipped and (found or dry_run):
+            stale_ids = format_quantity(skipped, "stale remote id")
+            typer.echo(f"outbox-mail: skipping {stale_ids}. To {verb} stale ids, add --stale", err=True)
         if not dry_run:
             if not found:
-                if criteria.stale is False and count_remote_ids(connection, destination, replace(criteria, stale=True)):
+                if skipped:
                     raise NotFoundError(f"all matching remote ids are stale. To {verb} them, add --stale")
                 raise NotFoundError(f"no remote id matches. Run outbox-mail events ids list {destination}")
             if not (yes or criteria.entity):

@@ -28,7 +28,7 @@ from outbox_mail.cli.parsing import (
     connect_database,
     get_operator_name,
     parse_entity,
-    parse_time,
+    parse_time_range,
     read_setting,
 )
 from outbox_mail.cli.suggestions import reject_misspelt_name, warn_unknown_name
@@ -171,10 +171,9 @@ def replay(
     from outbox_mail.operations.events.replay import replay_events as send
 
     audit_reason = "" if dry_run else actions.require_reason(reason)
+    start, end = parse_time_range(since, until)
     described = get_destination(_load_destinations(), destination)
-    criteria = ReplayFilter(
-        type=type_, entity=parse_entity(entity_), since=parse_time("since", since), until=parse_time("until", until)
-    )
+    criteria = ReplayFilter(type=type_, entity=parse_entity(entity_), since=start, until=end)
     name = get_operator_name(by)
     with connect_database() as connection:
         found = plan_replay(connection, described, criteria)

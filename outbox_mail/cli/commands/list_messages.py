@@ -15,7 +15,7 @@ from outbox_mail.cli.parsing import (
     connect_database,
     parse_entity,
     parse_recipients,
-    parse_time,
+    parse_time_range,
 )
 from outbox_mail.cli.safe_output import write_bytes
 from outbox_mail.cli.suggestions import warn_unknown_filter_names
@@ -88,6 +88,9 @@ def list_(
                 f"{address[:60]!r} is not an email address",
                 'Use --to for a name or --status for a state. Quote a value with spaces, as in --entity "order 42"',
             )
+    start, end = parse_time_range(since, until)
+    sent_start, sent_end = parse_time_range(sent_since, sent_until, prefix="sent-")
+    failed_start, failed_end = parse_time_range(failed_since, failed_until, prefix="failed-")
     criteria = MessageFilter(
         feedback=feedback,
         kind=template,
@@ -98,12 +101,12 @@ def list_(
         error_code=error_code,
         ordering_key=ordering_key,
         entity=parse_entity(entity_),
-        created_since=parse_time("since", since),
-        created_until=parse_time("until", until),
-        sent_since=parse_time("sent-since", sent_since),
-        sent_until=parse_time("sent-until", sent_until),
-        failed_since=parse_time("failed-since", failed_since),
-        failed_until=parse_time("failed-until", failed_until),
+        created_since=start,
+        created_until=end,
+        sent_since=sent_start,
+        sent_until=sent_end,
+        failed_since=failed_start,
+        failed_until=failed_end,
         outbox=MAIL,
     )
     criteria = _filter_by_state(criteria, status)
@@ -142,6 +145,9 @@ def list_events(
     from outbox_mail.operations.filters import MessageFilter, reject_type_pattern
 
     reject_type_pattern(EVENTS, type_)
+    start, end = parse_time_range(since, until)
+    sent_start, sent_end = parse_time_range(sent_since, sent_until, prefix="sent-")
+    failed_start, failed_end = parse_time_range(failed_since, failed_until, prefix="failed-")
     criteria = MessageFilter(
         kind=type_,
         tag=tag,
@@ -149,12 +155,12 @@ def list_events(
         error_code=error_code,
         ordering_key=ordering_key,
         entity=parse_entity(entity_),
-        created_since=parse_time("since", since),
-        created_until=parse_time("until", until),
-        sent_since=parse_time("sent-since", sent_since),
-        sent_until=parse_time("sent-until", sent_until),
-        failed_since=parse_time("failed-since", failed_since),
-        failed_until=parse_time("failed-until", failed_until),
+        created_since=start,
+        created_until=end,
+        sent_since=sent_start,
+        sent_until=sent_end,
+        failed_since=failed_start,
+        failed_until=failed_end,
         outbox=EVENTS,
     )
     criteria = _filter_by_state(criteria, status)

@@ -15,7 +15,7 @@ import typer
 from outbox_mail.cli import options
 from outbox_mail.cli.commands.actions import confirm
 from outbox_mail.cli.help_groups import SectionedHelpGroup
-from outbox_mail.cli.output import build_table, create_console, format_time, print_json
+from outbox_mail.cli.output import build_table, create_console, escape_control_characters, format_time, print_json
 from outbox_mail.cli.parsing import connect_database, get_operator_name, parse_recipients, parse_time, read_setting
 from outbox_mail.errors import NotFoundError, UsageError
 from outbox_mail.text import format_quantity
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from outbox_mail.operations.feedback.suppression_csv import SuppressionFile
 
 _MAX_REPORTED_LINES: Final = 20
+_MAX_CHECKED_FOR_TYPOS: Final = 100
 _TRUE_VALUES: Final = frozenset({"1", "on", "t", "true", "y", "yes"})
 """The values that turn a Boolean setting on."""
 
@@ -124,9 +125,17 @@ def remove(
 ) -> None:
     """Remove the given addresses, or all that match the filters, from the list.
 
-    Emails that failed as suppressed stay FAILED until you requeue them.
+    Emails that failed as suppressed stay FAILED until you requeue them. Exits with 1 if nothing was removed, or if an
+    address that is not on the list is invalid or one typo away from an address that remains on it. Only the first 100
+    such addresses are checked.
     """
-    from outbox_mail.operations.feedback.suppressions import build_lookup_key, iter_suppressions, remove_suppressions
+    from outbox_mail.operations.feedback.suppressions import (
+        build_lookup_key,
+        explain_typo,
+        find_suppressed,
+        iter_suppressions,
+        remove_suppressions,
+    )
 
     filters, name = _parse_filters(search, kind, source, since), get_operator_name(by)
     if bool(addresses) == bool(filters) or (addresses and dry_run):
@@ -143,10 +152,17 @@ def remove(
             return
         if filters and given and not yes:
             confirm(f"remove {len(given):,} of the suppressed addresses?")
+        missing = []
+        if addresses:
+            missing = sorted(given - find_suppressed(connection, given))
         removed = remove_suppressions(connection, given, by=name, reason=reason)
+        hints = {address: explain_typo(connection, address) for address in missing[:_MAX_CHECKED_FOR_TYPOS]}
+    _report_missing_addresses(hints, len(missing))
     if not removed:
         raise NotFoundError("no suppressed address matches. Run outbox-mail suppressions list")
     _print_counts({"removed": removed, "not_suppressed": len(given) - removed}, json=json)
+    if any(hints.values()):
+        raise typer.Exit(1)
 
 
 @app.command("import")
@@ -264,6 +280,16 @@ def _read_file(path: Path) -> bytes:
         raise UsageError("file", f"{path}: {error.strerror}", "Check the path and permissions") from None
     except ValueError as error:
         raise UsageError("file", str(error), "Split it into several files") from None
+
+
+def _report_missing_addresses(hints: dict[str, str | None], total: int) -> None:
+    for address, hint in hints.items():
+        line = f"outbox-mail: {address} is not on the list"
+        if hint:
+            line += f". {hint}"
+        typer.echo(escape_control_characters(line), err=True)
+    if total > len(hints):
+        typer.echo(f"outbox-mail: more addresses that are not on the list: {total - len(hints):,}", err=True)
 
 
 def _report_skipped_rows(parsed: SuppressionFile) -> list[dict[str, object]]:

@@ -195,9 +195,13 @@ def history(name: Name, json: options.Json = False) -> None:
     _print_versions(found, json=json)
 
 
-def _print_push_results(done: Sequence[PushResult], unused: Mapping[str, str], *, json: bool) -> None:
+def _warn_about_unused(unused: Mapping[str, str]) -> None:
     for name, cause in sorted(unused.items()):
         typer.echo(escape_control_characters(f"outbox-mail: the stored {name} is not used: {cause}"), err=True)
+
+
+def _print_push_results(done: Sequence[PushResult], unused: Mapping[str, str], *, json: bool) -> None:
+    _warn_about_unused(unused)
     if json:
         print_json([{"name": item.name, "version": item.version, "changed": item.changed} for item in done])
         return
@@ -211,7 +215,19 @@ def _print_push_results(done: Sequence[PushResult], unused: Mapping[str, str], *
         create_console().print(build_text(f"{item.name}: {line}", "green" if item.changed else ""))
 
 
+def _format_state(version: StoredVersion, unused: Mapping[str, str]) -> Text:
+    if not version.active:
+        return build_text("")
+    if version.name in unused:
+        return build_text("not in use", "yellow")
+    return build_text("active", "green")
+
+
 def _print_versions(versions: Sequence[StoredVersion], *, json: bool) -> None:
+    from outbox_mail.operations.templates.versions import explain_unused_versions
+
+    unused = explain_unused_versions([item.name for item in versions], read_configured_template_locations())
+    _warn_about_unused(unused)
     if json:
         print_json(versions)
         return
@@ -219,7 +235,7 @@ def _print_versions(versions: Sequence[StoredVersion], *, json: bool) -> None:
         [
             item.name,
             str(item.version),
-            build_text("active", "green") if item.active else "",
+            _format_state(item, unused),
             format_time(item.created_at),
             item.created_by,
             item.reason,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import string
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -187,6 +188,40 @@ def remove_suppressions(
         if removed:
             _add_audit_entry(connection, "unsuppress", actor, note, {"addresses": removed})
     return removed
+
+
+def find_suppressed(connection: Connection[Any], keys: Iterable[str]) -> set[str]:
+    """Return those of the given results of ``build_lookup_key()`` that are on the list."""
+    found: set[str] = set()
+    for batch in _split_into_batches(keys):
+        rows = connection.execute("SELECT address FROM email_suppressions WHERE address = ANY (%b)", [batch])
+        found.update(address for (address,) in rows)
+    return found
+
+
+def explain_typo(connection: Connection[Any], key: str) -> str | None:
+    """Return a hint if an address that is not on the list is invalid, or one typo away from an address on it."""
+    try:
+        parse_suppression_address(key)
+    except MailboxError:
+        return "It is not a valid address."
+    similar = find_suppressed(connection, _list_typo_corrections(key))
+    if similar:
+        return f"Did you mean {min(similar)}?"
+    return None
+
+
+def _list_typo_corrections(text: str) -> set[str]:
+    """Return the texts that result from removing, adding or replacing one character, or swapping two neighbours."""
+    corrections = set()
+    for index in range(len(text) + 1):
+        before, character, after = text[:index], text[index : index + 1], text[index + 1 :]
+        corrections.add(before + after)
+        corrections.add(before + after[:1] + character + after[1:])
+        for other in string.ascii_lowercase + string.digits + ".-_+":
+            corrections.add(before + other + character + after)
+            corrections.add(before + other + after)
+    return corrections
 
 
 def build_lookup_key(text: str) -> str:

@@ -286,7 +286,12 @@ def test_stale_ids_are_confirmed_only_on_request(worker: Worker) -> None:
     worker.replay()
     accept_order(worker, 2)
 
-    assert worker.run("ids", "confirm", "erp", *REASON, "--yes", "--json").json["confirmed"] == 1
+    assert "skipping 1 stale remote id" in worker.run("ids", "confirm", "erp", "--dry-run").err
+    done = worker.run("ids", "confirm", "erp", *REASON, "--yes", "--json")
+
+    assert done.code == 0
+    assert done.json["confirmed"] == 1
+    assert "skipping 1 stale remote id. To confirm stale ids, add --stale" in done.err
     assert list_ids(worker, "--stale") == {"1": ("SO-1", "stale")}
     assert worker.run("ids", "confirm", "erp", "--stale", *REASON, "--yes").out == "Confirmed 1 remote id.\n"
     assert list_ids(worker, "--stale") == {}

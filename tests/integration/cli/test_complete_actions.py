@@ -167,3 +167,43 @@ def test_identical_repeat_is_accepted(run: InProcessRunner, connection: Connecti
     insert_emails(connection, 1, tags=["a"])
 
     assert run("cancel", "--tag", "a", "--tag=a", *CONFIRMED).out == "1 message cancelled.\n"
+
+
+@pytest.mark.parametrize("typo", ["bob@exmaple.com", "bo@example.com", "bobb@example.com", "rob@example.com", "bob"])
+def test_mistyped_address_fails_the_removal(run: InProcessRunner, typo: str) -> None:
+    run("suppressions", "add", "ada@example.com", "bob@example.com")
+
+    done = run("suppressions", "remove", "ada@example.com", typo, "--json")
+
+    assert done.code == 1
+    assert done.json == {"removed": 1, "not_suppressed": 1}
+    assert f"{typo} is not on the list" in done.err
+    assert ("Did you mean bob@example.com?" in done.err) == ("@" in typo)
+
+
+def test_address_that_was_never_suppressed_is_only_named(run: InProcessRunner) -> None:
+    run("suppressions", "add", "ada@example.com", "bob@example.com")
+
+    done = run("suppressions", "remove", "ada@example.com", "carol@example.com")
+
+    assert done.code == 0
+    assert done.err == "outbox-mail: carol@example.com is not on the list\n"
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("list", "--since", "1h", "--until", "2h"),
+        ("list", "--since", "2026-07-01", "--until", "2026-07-01"),
+        ("list", "--sent-since", "1h", "--sent-until", "2020-01-01"),
+        ("list", "--failed-since", "2999-01-01", "--failed-until", "1h"),
+        ("events", "list", "--since", "1h", "--until", "2h"),
+        ("events", "replay", "erp", "--since", "1h", "--until", "2h", *CONFIRMED),
+        ("cancel", "--since", "1h", "--until", "2h", *CONFIRMED),
+    ],
+)
+def test_empty_time_range_is_refused(run: InProcessRunner, command: tuple[str, ...]) -> None:
+    refused = run(*command)
+
+    assert refused.code == 2
+    assert "until: must be later than --" in refused.err

@@ -102,6 +102,14 @@ def test_version_that_is_not_used_is_not_called_active(
         assert done.out == "HELLO: version 1 is stored, but not in use\n"
         assert cause in done.err
 
+    for command in (("list",), ("history", "HELLO")):
+        listed = run("templates", *command, OUTBOX_MAIL_TEMPLATES=sources.format(other=other))
+
+        assert listed.code == 0
+        assert "not in use" in listed.out
+        assert "active" not in listed.out.split()
+        assert cause in listed.err
+
 
 @pytest.mark.parametrize("sources", ["database:,{folder}", "{folder},database:", "{folder}", EMPTY_SOURCE])
 def test_push_succeeds_unless_other_files_are_used_instead(run: InProcessRunner, hello: Path, sources: str) -> None:

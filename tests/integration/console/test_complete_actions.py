@@ -6,6 +6,8 @@ import re
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from outbox_mail.operations.holds.pause_resume import list_holds
 from outbox_mail.operations.templates.versions import push_templates
 from tests.integration.console.conftest import Browser
@@ -76,3 +78,19 @@ def test_shadowed_version_is_not_called_active(connection: Connection, browse: B
     assert "Version 1 of WELCOME was already active." in used
     assert ">active<" in used
     assert console.get("/templates").text.count("Database, version 1") == 1
+
+
+@pytest.mark.parametrize(
+    ("url", "cause"),
+    [
+        ("/messages?from_date=2026-07-02&to_date=2026-07-01", "is before the from date"),
+        ("/events?from_date=2026-07-02&to_date=2026-07-01", "is before the from date"),
+        ("/messages?since=24h&to_date=2020-07-01", "is before the last 24 hours"),
+        ("/events?type=order.*", "cannot be a pattern"),
+    ],
+)
+def test_filter_that_cannot_match_is_refused(browse: Browse, url: str, cause: str) -> None:
+    refused = browse().get(url)
+
+    assert refused.status_code == 400
+    assert cause in refused.text
