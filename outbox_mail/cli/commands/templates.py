@@ -231,7 +231,7 @@ def _print_versions(versions: Sequence[StoredVersion], *, json: bool) -> None:
     if json:
         print_json(versions)
         return
-    rows = [
+    rows: list[list[str | Text]] = [
         [
             item.name,
             str(item.version),
