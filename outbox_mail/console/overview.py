@@ -19,12 +19,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.staging_safeguards import load_staging_restrictions
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.health import HealthSummary, assess_health
-from outbox_mail.operations.holds.pause_resume import (
-    Hold,
-    describe_hold_target,
-    list_holds,
-    redact_personal_data_in_hold,
-)
+from outbox_mail.operations.holds.listing import Hold, describe_hold_target, list_holds, redact_personal_data_in_hold
 from outbox_mail.operations.messages.actions import DISCARDED, DISMISSED_CODES
 from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.operations.status.overview import FailedMessage, Overview, list_recent_failures, read_overview

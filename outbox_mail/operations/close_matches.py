@@ -12,13 +12,13 @@ from psycopg import Connection
 from outbox_mail.errors import OutboxMailError, UsageError
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.formatting import format_command
-from outbox_mail.operations.holds.pause_resume import (
+from outbox_mail.operations.holds.attribute_values import (
     ERROR_CODE,
-    describe_hold_target,
     has_pending_attribute_value,
     list_pending_attribute_values,
     list_recent_attribute_values,
 )
+from outbox_mail.operations.holds.listing import describe_hold_target
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.row_loading import open_dict_cursor
 from outbox_mail.operations.search_terms import find_entities

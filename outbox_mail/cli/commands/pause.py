@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from datetime import datetime, timedelta
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
 import typer
 
@@ -30,7 +30,7 @@ from outbox_mail.operations.formatting import format_command
 from outbox_mail.operations.holds.scope import HoldScope
 
 if TYPE_CHECKING:
-    from outbox_mail.operations.holds.pause_resume import Hold
+    from outbox_mail.operations.holds.listing import Hold
     from outbox_mail.outbox.records import Outbox
 
 ScopeArgument = Annotated[
@@ -104,6 +104,14 @@ Kind = Annotated[
 ]
 
 
+class _Schedule(NamedTuple):
+    """The values of ``--from``, ``--until`` and ``--repeat`` as they were typed."""
+
+    starts: str | None
+    until: str | None
+    repeat: str | None
+
+
 def pause(
     scope: ScopeArgument,
     value: Value = "",
@@ -125,19 +133,9 @@ def pause(
 
     Email and events are paused separately, even with the scope 'all'.
     """
-    run_pause(
-        _select_outbox(scope),
-        scope,
-        value,
-        reason=reason,
-        starts=starts,
-        until=until,
-        repeat=repeat,
-        change=change,
-        force=force,
-        by=by,
-        json=json,
-    )
+    schedule = _Schedule(starts=starts, until=until, repeat=repeat)
+    outbox = _select_outbox(scope)
+    run_pause(outbox, scope, value, schedule, reason=reason, change=change, force=force, by=by, json=json)
 
 
 def pause_events(
@@ -163,30 +161,17 @@ def pause_events(
     """
     from outbox_mail.events.outbox import EVENTS
 
-    run_pause(
-        EVENTS,
-        scope,
-        value,
-        reason=reason,
-        starts=starts,
-        until=until,
-        repeat=repeat,
-        change=change,
-        force=force,
-        by=by,
-        json=json,
-    )
+    schedule = _Schedule(starts=starts, until=until, repeat=repeat)
+    run_pause(EVENTS, scope, value, schedule, reason=reason, change=change, force=force, by=by, json=json)
 
 
 def run_pause(
     outbox: Outbox,
     scope: str,
     value: str,
+    schedule: _Schedule,
     *,
     reason: str,
-    starts: str | None,
-    until: str | None,
-    repeat: str | None,
     change: bool,
     force: bool,
     by: str | None,
@@ -197,6 +182,7 @@ def run_pause(
     from outbox_mail.operations.holds.other_channel import read_other_channel
     from outbox_mail.operations.holds.recurrence import format_long_maintenance_warning
 
+    starts, until, repeat = schedule
     raw, scope = scope, _resolve_hold_scope(scope)
     begins_at = parse_future_time("from", starts)
     if change and repeat is not None:

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     from outbox_mail.events.destination_status import DestinationStatus
     from outbox_mail.operations.health import HealthSummary
-    from outbox_mail.operations.holds.pause_resume import Hold
+    from outbox_mail.operations.holds.listing import Hold
     from outbox_mail.operations.status.overview import Overview
     from outbox_mail.operations.status.throughput import RecentProviderStats
     from outbox_mail.outbox.records import Outbox
@@ -231,7 +231,7 @@ def _render_message_counts(found: Overview, unit: str) -> RenderableType:
 
 
 def _render_holds(headings: Sequence[str], found: Sequence[Hold], outbox: Outbox) -> RenderableType:
-    from outbox_mail.operations.holds.pause_resume import describe_hold_target
+    from outbox_mail.operations.holds.listing import describe_hold_target
 
     def format_hold_end(hold: Hold) -> str:
         if hold.probe_at is None:

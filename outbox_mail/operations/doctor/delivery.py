@@ -30,7 +30,7 @@ from outbox_mail.operations.doctor.pauses import format_waiting_count, is_mainte
 from outbox_mail.operations.doctor.template_rollout import check_waiting_for_templates
 from outbox_mail.operations.doctor.urgent_email import check_urgent_email
 from outbox_mail.operations.formatting import format_capped_count
-from outbox_mail.operations.holds.pause_resume import Hold, list_holds
+from outbox_mail.operations.holds.listing import Hold, list_holds
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.ordering import find_blocking_message
 from outbox_mail.operations.status.processes import PROCESS_KINDS, read_process_health

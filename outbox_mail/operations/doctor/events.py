@@ -37,7 +37,7 @@ from outbox_mail.operations.doctor.pauses import format_waiting_count, get_pause
 from outbox_mail.operations.doctor.sessions import make_connection_factory
 from outbox_mail.operations.events.rename_checks import find_possible_renames
 from outbox_mail.operations.formatting import format_capped_count
-from outbox_mail.operations.holds.pause_resume import list_holds
+from outbox_mail.operations.holds.listing import list_holds
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.status.processes import list_processes, read_process_health
 from outbox_mail.outbox.process_registry import FRESH_SECONDS, LIMIT_KEYS

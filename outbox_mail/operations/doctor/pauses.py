@@ -11,8 +11,8 @@ from psycopg import Connection
 
 from outbox_mail.operations.doctor.finding import CheckResult, Topic, report_problem, report_warning
 from outbox_mail.operations.formatting import format_capped_count, format_command
+from outbox_mail.operations.holds.listing import Hold, describe_hold_target, redact_personal_data_in_hold
 from outbox_mail.operations.holds.other_channel import read_other_channel
-from outbox_mail.operations.holds.pause_resume import Hold, describe_hold_target, redact_personal_data_in_hold
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.action_registry import get_row_noun
 from outbox_mail.outbox.records import Outbox

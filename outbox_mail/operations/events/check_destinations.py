@@ -16,7 +16,7 @@ from outbox_mail.events.destinations.config import DestinationConfig, read_desti
 from outbox_mail.events.destinations.patterns import matches_any_pattern
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.events.rename_checks import find_possible_renames
-from outbox_mail.operations.holds.pause_resume import list_holds
+from outbox_mail.operations.holds.listing import list_holds
 
 RECENT_EVENTS: Final = 10_000
 

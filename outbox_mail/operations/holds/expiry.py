@@ -12,7 +12,7 @@ from psycopg import Connection
 from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import HELD_BY_DESTINATIONS_FILE
-from outbox_mail.operations.holds.pause_resume import redact_hold_target
+from outbox_mail.operations.holds.listing import redact_hold_target
 from outbox_mail.operations.holds.recurrence import find_next_occurrence
 from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.records import Outbox

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -12,9 +11,8 @@ from psycopg import Connection
 from psycopg.rows import class_row
 
 from outbox_mail.constants import HELD_BY_DESTINATIONS_FILE
-from outbox_mail.errors import NotFoundError, OutboxMailError, RefusedError, UsageError
+from outbox_mail.errors import NotFoundError, RefusedError, UsageError
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.audit_log import REDACTED_VALUE, redact_tag
 from outbox_mail.operations.filters import (
     Moment,
     build_timestamp_parameters,
@@ -24,18 +22,26 @@ from outbox_mail.operations.filters import (
     validate_time_or_duration,
 )
 from outbox_mail.operations.formatting import format_command, format_time_with_zone
+from outbox_mail.operations.holds.listing import (
+    CAN_BE_ENDED,
+    HOLD_COLUMNS,
+    IS_EXPIRED,
+    Hold,
+    describe_hold_target,
+    list_holds,
+    redact_hold_target,
+)
 from outbox_mail.operations.holds.other_channel import read_other_channel
 from outbox_mail.operations.holds.recurrence import find_first_occurrence
+from outbox_mail.operations.holds.release import release_messages_from_hold
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.action_registry import format_rows
 from outbox_mail.operations.messages.actions import validate_actor, validate_reason
-from outbox_mail.operations.messages.pagination import BY_STATUS
 from outbox_mail.operations.row_loading import open_tolerant_cursor
 from outbox_mail.outbox import audit_log
-from outbox_mail.outbox.claim_conditions import IS_REPORTED, ON_HOLD_CONFLICT, build_hold_is_active_sql
+from outbox_mail.outbox.claim_conditions import ON_HOLD_CONFLICT, build_hold_is_active_sql
 from outbox_mail.outbox.holds.circuit_breaker import reroute_waiting_messages
 from outbox_mail.outbox.records import Outbox
-from outbox_mail.outbox.status import Status
 from outbox_mail.text import format_quantity
 
 __all__ = [
@@ -50,45 +56,6 @@ __all__ = [
     "resume",
 ]
 
-FREE_BATCH_SIZE: Final = 1000
-_RECENT_MESSAGES: Final = 10_000
-_PENDING_MESSAGES_PER_INDEX: Final = 10_000
-ERROR_CODE: Final = "error code"
-"""Pass this as the ``scope`` argument of ``list_recent_attribute_values()`` to list error codes."""
-_LOCKED_ROWS_SECONDS: Final = 10.0
-_SHARED_SCOPES: Final = (HoldScope.TAG, HoldScope.ORDERING_KEY)
-
-
-@dataclass(frozen=True, slots=True)
-class Hold:
-    """A temporary stop on sending certain messages: a pause, an open circuit breaker or a maintenance window."""
-
-    id: int
-    scope: str
-    value: str
-    reason: str
-    held_by: str
-    created_at: datetime
-    until: datetime | None
-    active: bool
-    """Whether the hold is in effect now. This is False before its start time and after its end time."""
-    kind: str
-    """The type of hold: ``pause`` (set by an operator), ``breaker`` (failing provider) or ``maintenance``."""
-    error_class: str | None
-    """The category of the provider's last error. The category ``operator`` means that a manual fix is needed."""
-    error_code: str | None
-    probe_at: datetime | None
-    """The earliest time at which a trial message may be sent to test whether the provider has recovered."""
-    starts_at: datetime | None
-    """The scheduled start, or None if the hold took effect immediately."""
-    repeats: str | None = None
-    """The recurrence rule, such as ``Sun 22:00-23:00 Europe/Istanbul``."""
-
-
-_HOLD_COLUMNS: Final = f"""h.id, h.scope, h.value, h.reason, h.held_by, h.created_at, h.until,
-    {build_hold_is_active_sql("h")} AS active,
-    h.kind, h.error_class, h.error_code, h.probe_at, h.starts_at, h.repeats"""
-_IS_EXPIRED: Final = "coalesce(h.until <= greatest(now(), h.starts_at), false)"
 _HAS_BEGUN: Final = "coalesce(h.starts_at <= now(), true) AND coalesce(h.until > now(), true)"
 _STARTS_IN_MINUTE: Final = """(%(starts_at)s::timestamptz IS NULL
     OR date_trunc('minute', h.starts_at) = date_trunc('minute', %(starts_at)s::timestamptz))"""
@@ -96,22 +63,6 @@ _IS_CANCELLABLE: Final = f"h.held_by <> '{HELD_BY_DESTINATIONS_FILE}' AND h.star
 # The id alone does not identify a hold over time, because rows are reused and provider holds are renumbered.
 _IS_UNCHANGED: Final = f"""h.created_at = %(created_at)s
     AND h.starts_at IS NOT DISTINCT FROM %(starts_at)s AND ({build_hold_is_active_sql("h")}) = %(active)s"""
-_CAN_BE_ENDED: Final = f"""(h.kind = 'pause' OR h.kind = 'breaker' AND h.until IS NULL
-    OR h.kind = 'maintenance' AND NOT {_IS_EXPIRED})"""
-_IS_LISTED: Final = f"({_CAN_BE_ENDED} AND {IS_REPORTED})"
-
-
-def list_holds(connection: Connection[Any], outbox: Outbox = MAIL) -> list[Hold]:
-    """Return the pauses, the open circuit breakers and the next occurrence of each maintenance window, oldest first."""
-    with open_tolerant_cursor(connection, class_row(Hold)) as cursor:
-        return cursor.execute(
-            f"""SELECT {_HOLD_COLUMNS} FROM {outbox.holds} h WHERE {_IS_LISTED} AND NOT EXISTS (
-                    SELECT FROM {outbox.holds} earlier WHERE h.held_by = '{HELD_BY_DESTINATIONS_FILE}'
-                    AND earlier.starts_at < h.starts_at
-                    AND (earlier.value, earlier.reason, earlier.held_by) = (h.value, h.reason, h.held_by)
-                    AND earlier.until > now())
-                ORDER BY h.created_at, h.starts_at, h.id"""
-        ).fetchall()
 
 
 def pause(
@@ -168,7 +119,7 @@ def pause(
                 {ON_HOLD_CONFLICT} DO UPDATE SET reason = excluded.reason, held_by = excluded.held_by,
                     starts_at = excluded.starts_at, until = excluded.until, created_at = now(), noted_id = NULL,
                     freed_at = NULL, repeats = excluded.repeats WHERE h.until <= now() AND h.repeats IS NULL
-                RETURNING {_HOLD_COLUMNS}""",
+                RETURNING {HOLD_COLUMNS}""",
             parameters,
         ).fetchone()
         if created is not None:
@@ -216,14 +167,14 @@ def change_hold(
             f"""UPDATE {outbox.holds} h
                 SET until = {ends}, reason = coalesce(%(reason)s, h.reason), held_by = %(held_by)s
                 WHERE h.id = ({_build_pause_lookup_sql(outbox)} FOR UPDATE)
-                RETURNING {_HOLD_COLUMNS}""",
+                RETURNING {HOLD_COLUMNS}""",
             parameters,
         ).fetchone()
         if changed is None:
             raise _build_not_found_error(connection, scope, value, outbox)
         _validate_end_time(
             connection.execute(
-                f"SELECT {_IS_EXPIRED}, h.until > now() FROM {outbox.holds} h WHERE h.id = %s", [changed.id]
+                f"SELECT {IS_EXPIRED}, h.until > now() FROM {outbox.holds} h WHERE h.id = %s", [changed.id]
             ).fetchone()
         )
         _add_audit_entry(connection, outbox, "change", changed)
@@ -236,7 +187,7 @@ def get_scheduled_start(
     """Return the start time of the next scheduled pause, or None if there is none or a pause is already active."""
     with open_tolerant_cursor(connection, class_row(Hold)) as cursor:
         row = cursor.execute(
-            f"SELECT {_HOLD_COLUMNS} FROM {outbox.holds} h "
+            f"SELECT {HOLD_COLUMNS} FROM {outbox.holds} h "
             f"WHERE h.id = ({_build_pause_lookup_sql(outbox)}) AND h.starts_at > now()",
             {"scope": scope, "value": value, "starts_at": None},
         ).fetchone()
@@ -247,7 +198,7 @@ def _build_pause_lookup_sql(outbox: Outbox) -> str:
     """Return a query for the id of the active pause, falling back to the next scheduled pause."""
     return f"""SELECT h.id FROM {outbox.holds} h
         WHERE h.scope = %(scope)s AND h.value = %(value)s AND h.kind IN ('pause', 'maintenance')
-            AND h.held_by <> '{HELD_BY_DESTINATIONS_FILE}' AND NOT {_IS_EXPIRED} AND {_STARTS_IN_MINUTE}
+            AND h.held_by <> '{HELD_BY_DESTINATIONS_FILE}' AND NOT {IS_EXPIRED} AND {_STARTS_IN_MINUTE}
         ORDER BY h.starts_at NULLS FIRST, h.id LIMIT 1"""
 
 
@@ -362,114 +313,10 @@ def _end_holds(
     return connection.execute(
         f"""UPDATE {outbox.holds} h SET until = least(h.until, now()),
                 repeats = CASE WHEN h.starts_at > now() THEN NULL ELSE h.repeats END
-            WHERE h.scope = %(scope)s AND h.value = %(value)s AND {_CAN_BE_ENDED} AND {condition}
+            WHERE h.scope = %(scope)s AND h.value = %(value)s AND {CAN_BE_ENDED} AND {condition}
             RETURNING h.id, h.starts_at""",
         parameters,
     ).fetchall()
-
-
-def release_messages_from_hold(connection: Connection[Any], hold_id: int, outbox: Outbox = MAIL) -> int:
-    """Release all messages that are waiting for the given hold, in batches, and return how many were released."""
-    freed = 0
-    deadline = time.monotonic() + _LOCKED_ROWS_SECONDS
-    while True:
-        batch = connection.execute(
-            f"""UPDATE {outbox.table} m SET hold_id = NULL
-                FROM (SELECT id FROM {outbox.table} WHERE hold_id = %(id)s AND hold_id IS NOT NULL
-                    LIMIT {FREE_BATCH_SIZE} FOR UPDATE SKIP LOCKED) parked
-                WHERE m.id = parked.id AND m.status = '{Status.PENDING}'""",
-            {"id": hold_id},
-        ).rowcount
-        freed += batch
-        if batch:
-            deadline = time.monotonic() + _LOCKED_ROWS_SECONDS
-            continue
-        remaining = connection.execute(
-            f"SELECT FROM {outbox.table} WHERE hold_id = %(id)s AND hold_id IS NOT NULL LIMIT 1", {"id": hold_id}
-        ).fetchone()
-        if remaining is None:
-            return freed
-        if time.monotonic() > deadline:
-            raise OutboxMailError(
-                f"hold: released {format_quantity(freed, 'message')}, but the rest are locked by a long-running "
-                "transaction. Run outbox-mail doctor to find it, then resume again"
-            )
-        time.sleep(0.05)
-
-
-def list_recent_attribute_values(connection: Connection[Any], scope: str, outbox: Outbox = MAIL) -> list[str]:
-    """Return the distinct templates, providers, tags or other values that recent messages have used.
-
-    ``scope`` names the attribute to list. The commonest 1,000 values of the newest 10,000 messages are returned.
-    """
-    names = _build_attribute_array_sql(scope, outbox)
-    if names is None:
-        return []
-    # Ids are time-ordered.
-    newest = f"WHERE status = '{Status.FAILED}' ORDER BY failed_at DESC" if scope == ERROR_CODE else "ORDER BY id DESC"
-    return _list_commonest_values(connection, f"SELECT {names} FROM {outbox.table} {newest} LIMIT {_RECENT_MESSAGES}")
-
-
-def list_pending_attribute_values(connection: Connection[Any], scope: str, outbox: Outbox) -> list[str]:
-    """Return the commonest 1,000 values of an attribute in a bounded sample of the PENDING messages of any age."""
-    names = _build_attribute_array_sql(scope, outbox)
-    if names is None:
-        return []
-    sample = " UNION ALL ".join(
-        f"(SELECT {names} {source} LIMIT {_PENDING_MESSAGES_PER_INDEX})" for source in _list_pending_sources_sql(outbox)
-    )
-    return _list_commonest_values(connection, sample)
-
-
-def has_pending_attribute_value(connection: Connection[Any], scope: str, value: str, outbox: Outbox) -> bool:
-    """Return whether a PENDING message has the value. This may read the whole queue, so set a statement timeout."""
-    names = _build_attribute_array_sql(scope, outbox)
-    if names is None:
-        return False
-    matches = " UNION ALL ".join(
-        f"SELECT 1 {source} AND %(value)s = ANY ({names})" for source in _list_pending_sources_sql(outbox)
-    )
-    return connection.execute(f"{matches} LIMIT 1", {"value": value}).fetchone() is not None
-
-
-def _build_attribute_array_sql(scope: str, outbox: Outbox) -> str | None:
-    """Return SQL for the array of a message's values in ``scope``, or None if messages have no such attribute."""
-    if scope == HoldScope.TAG:
-        return "tags"
-    columns = {
-        outbox.kind: outbox.kind,
-        HoldScope.ORDERING_KEY: "ordering_key",
-        HoldScope.PROVIDER: outbox.provider_column,
-        ERROR_CODE: "error_code",
-    }
-    if scope not in columns:
-        return None
-    return f"ARRAY[{columns[scope]}]"
-
-
-def _list_pending_sources_sql(outbox: Outbox) -> list[str]:
-    """Return the FROM and WHERE clauses for each partial index of PENDING messages."""
-    return [
-        f"FROM {outbox.table} m WHERE m.status = '{Status.PENDING}' AND {condition}"
-        for condition in BY_STATUS[Status.PENDING].branches
-    ]
-
-
-def _list_commonest_values(connection: Connection[Any], sample_sql: str) -> list[str]:
-    rows = connection.execute(
-        f"""SELECT name FROM ({sample_sql}) sample (names), unnest(sample.names) name WHERE name IS NOT NULL
-            GROUP BY name ORDER BY count(*) DESC, name LIMIT 1000"""
-    )
-    return [name for (name,) in rows]
-
-
-def describe_hold_target(scope: str, value: str, outbox: Outbox = MAIL, *, quoted: bool = True) -> str:
-    """Return a singular phrase for what a hold applies to, such as "provider 'ses'" or "all email delivery"."""
-    if scope == HoldScope.ALL:
-        return f"all {outbox.noun} delivery"
-    label = f"{outbox.noun} {scope}" if outbox.has_destinations and scope in {outbox.kind, *_SHARED_SCOPES} else scope
-    label = outbox.provider_label if scope == HoldScope.PROVIDER else label.replace("_", " ")
-    return f"{label} {repr(value) if quoted else value}"
 
 
 def _add_audit_entry(connection: Connection[Any], outbox: Outbox, action: str, hold: Hold) -> None:
@@ -485,19 +332,6 @@ def _add_audit_entry(connection: Connection[Any], outbox: Outbox, action: str, h
         | {name: at.astimezone(UTC).isoformat(timespec="seconds") for name, at in times.items() if at}
         | repeats,
     )
-
-
-def redact_hold_target(outbox: Outbox, scope: str, value: str) -> dict[str, str]:
-    """Return a hold's scope and value as a dict for the audit log, redacting a value that may identify a person."""
-    scope_name = outbox.provider_label if scope == HoldScope.PROVIDER else scope
-    if scope == HoldScope.TAG:
-        value = redact_tag(value)
-    return {"scope": str(scope_name), "value": REDACTED_VALUE if scope == HoldScope.ORDERING_KEY else value}
-
-
-def redact_personal_data_in_hold(hold: Hold, outbox: Outbox) -> Hold:
-    """Return a copy of the hold, with its tag or ordering key redacted if that value may identify a person."""
-    return replace(hold, value=redact_hold_target(outbox, hold.scope, hold.value)["value"])
 
 
 def _build_not_found_error(connection: Connection[Any], scope: str, value: str, outbox: Outbox) -> NotFoundError:

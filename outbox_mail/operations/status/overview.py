@@ -17,7 +17,7 @@ from outbox_mail.events.destination_status import DestinationStatus, list_destin
 from outbox_mail.mail.feedback.model import FeedbackGroup
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.filters import MessageFilter
-from outbox_mail.operations.holds.pause_resume import Hold, list_holds
+from outbox_mail.operations.holds.listing import Hold, list_holds
 from outbox_mail.operations.messages.feedback_search import FeedbackCount, count_emails_by_feedback
 from outbox_mail.operations.messages.search import find_ids_by_error_code
 from outbox_mail.operations.row_loading import open_dict_cursor, open_tolerant_cursor

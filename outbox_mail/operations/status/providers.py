@@ -11,7 +11,7 @@ from psycopg import Connection
 from outbox_mail.mail.providers.config import load_provider_config
 from outbox_mail.mail.providers.url import redact_url
 from outbox_mail.operations.formatting import format_next_probe, format_time
-from outbox_mail.operations.holds.pause_resume import Hold, list_holds
+from outbox_mail.operations.holds.listing import Hold, list_holds
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox import process_registry
 from outbox_mail.outbox.deliver.rate_limits import SendLimit

@@ -12,7 +12,7 @@ from outbox_mail.cli.app import app
 from outbox_mail.cli.commands import actions as action_commands
 from outbox_mail.errors import UsageError
 from outbox_mail.operations import close_matches
-from outbox_mail.operations.holds import pause_resume
+from outbox_mail.operations.holds import attribute_values
 from outbox_mail.operations.messages import actions
 from tests.integration.cli.stored_emails import count_by_status, insert_failed
 from tests.support.commands import InProcessRunner
@@ -125,7 +125,7 @@ def test_misspelt_filter_is_refused_unless_forced(run: InProcessRunner, connecti
 def test_name_check_knows_old_pending_messages(
     run: InProcessRunner, connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pause_resume, "_RECENT_MESSAGES", 0)
+    monkeypatch.setattr(attribute_values, "_RECENT_MESSAGES", 0)
     insert_emails(connection, 1, tags=["spring-sale"])
 
     paused = run("pause", "tag", "Spring-Sale", "--reason", "r")
@@ -139,7 +139,7 @@ def test_name_of_a_pending_message_is_accepted_although_no_sample_has_it(
     run: InProcessRunner, connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(close_matches, "list_recent_attribute_values", lambda *_: ["spring-sale-b"])
-    monkeypatch.setattr(pause_resume, "_PENDING_MESSAGES_PER_INDEX", 0)
+    monkeypatch.setattr(attribute_values, "_PENDING_MESSAGES_PER_INDEX", 0)
     insert_emails(connection, 1, tags=["spring-sale"])
 
     paused = run("pause", "tag", "spring-sale", "--reason", "r")

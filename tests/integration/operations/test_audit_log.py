@@ -15,7 +15,8 @@ from outbox_mail.errors import RefusedError, UsageError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.audit_log import REDACTED_VALUE, list_audit_entries, redact_filter
 from outbox_mail.operations.filters import MessageFilter
-from outbox_mail.operations.holds.pause_resume import HoldScope, change_hold, pause, redact_hold_target, resume
+from outbox_mail.operations.holds.listing import redact_hold_target
+from outbox_mail.operations.holds.pause_resume import HoldScope, change_hold, pause, resume
 from outbox_mail.operations.messages import actions
 from outbox_mail.operations.messages.actions import (
     CANCEL,

@@ -16,7 +16,7 @@ from outbox_mail.events.maintenance_holds import schedule_maintenance_holds
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations import formatting
-from outbox_mail.operations.holds import pause_resume
+from outbox_mail.operations.holds import release
 from outbox_mail.operations.holds.pause_resume import HoldScope, change_hold, list_holds, pause, resume
 from outbox_mail.operations.status.overview import read_overview
 from outbox_mail.outbox import transitions
@@ -186,7 +186,7 @@ def test_invalid_target_is_rejected(connection: Connection, scope: HoldScope, va
 
 
 def test_rows_are_freed_in_batches(connection: Connection, make_message: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pause_resume, "FREE_BATCH_SIZE", 2)
+    monkeypatch.setattr(release, "FREE_BATCH_SIZE", 2)
     hold = pause(connection, HoldScope.ALL, by="ayse", reason="r")
     for _ in range(5):
         make_message()
@@ -198,7 +198,7 @@ def test_rows_are_freed_in_batches(connection: Connection, make_message: Make, m
 def test_resume_can_be_repeated_after_row_lock(
     connection: Connection, database_url: str, make_message: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pause_resume, "_LOCKED_ROWS_SECONDS", 0.2)
+    monkeypatch.setattr(release, "_LOCKED_ROWS_SECONDS", 0.2)
     hold = pause(connection, HoldScope.ALL, by="ayse", reason="r")
     locked, free = make_message(), make_message()
     connection.execute("UPDATE email_messages SET hold_id = %s", [hold.id])

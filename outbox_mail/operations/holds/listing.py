@@ -1,0 +1,90 @@
+"""Read holds, and describe what they apply to."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Any, Final
+
+from psycopg import Connection
+from psycopg.rows import class_row
+
+from outbox_mail.constants import HELD_BY_DESTINATIONS_FILE
+from outbox_mail.mail.outbox import MAIL
+from outbox_mail.operations.audit_log import REDACTED_VALUE, redact_tag
+from outbox_mail.operations.holds.scope import HoldScope
+from outbox_mail.operations.row_loading import open_tolerant_cursor
+from outbox_mail.outbox.claim_conditions import IS_REPORTED, build_hold_is_active_sql
+from outbox_mail.outbox.records import Outbox
+
+_SHARED_SCOPES: Final = (HoldScope.TAG, HoldScope.ORDERING_KEY)
+
+
+@dataclass(frozen=True, slots=True)
+class Hold:
+    """A temporary stop on sending certain messages: a pause, an open circuit breaker or a maintenance window."""
+
+    id: int
+    scope: str
+    value: str
+    reason: str
+    held_by: str
+    created_at: datetime
+    until: datetime | None
+    active: bool
+    """Whether the hold is in effect now. This is False before its start time and after its end time."""
+    kind: str
+    """The type of hold: ``pause`` (set by an operator), ``breaker`` (failing provider) or ``maintenance``."""
+    error_class: str | None
+    """The category of the provider's last error. The category ``operator`` means that a manual fix is needed."""
+    error_code: str | None
+    probe_at: datetime | None
+    """The earliest time at which a trial message may be sent to test whether the provider has recovered."""
+    starts_at: datetime | None
+    """The scheduled start, or None if the hold took effect immediately."""
+    repeats: str | None = None
+    """The recurrence rule, such as ``Sun 22:00-23:00 Europe/Istanbul``."""
+
+
+HOLD_COLUMNS: Final = f"""h.id, h.scope, h.value, h.reason, h.held_by, h.created_at, h.until,
+    {build_hold_is_active_sql("h")} AS active,
+    h.kind, h.error_class, h.error_code, h.probe_at, h.starts_at, h.repeats"""
+IS_EXPIRED: Final = "coalesce(h.until <= greatest(now(), h.starts_at), false)"
+CAN_BE_ENDED: Final = f"""(h.kind = 'pause' OR h.kind = 'breaker' AND h.until IS NULL
+    OR h.kind = 'maintenance' AND NOT {IS_EXPIRED})"""
+_IS_LISTED: Final = f"({CAN_BE_ENDED} AND {IS_REPORTED})"
+
+
+def list_holds(connection: Connection[Any], outbox: Outbox = MAIL) -> list[Hold]:
+    """Return the pauses, the open circuit breakers and the next occurrence of each maintenance window, oldest first."""
+    with open_tolerant_cursor(connection, class_row(Hold)) as cursor:
+        return cursor.execute(
+            f"""SELECT {HOLD_COLUMNS} FROM {outbox.holds} h WHERE {_IS_LISTED} AND NOT EXISTS (
+                    SELECT FROM {outbox.holds} earlier WHERE h.held_by = '{HELD_BY_DESTINATIONS_FILE}'
+                    AND earlier.starts_at < h.starts_at
+                    AND (earlier.value, earlier.reason, earlier.held_by) = (h.value, h.reason, h.held_by)
+                    AND earlier.until > now())
+                ORDER BY h.created_at, h.starts_at, h.id"""
+        ).fetchall()
+
+
+def describe_hold_target(scope: str, value: str, outbox: Outbox = MAIL, *, quoted: bool = True) -> str:
+    """Return a singular phrase for what a hold applies to, such as "provider 'ses'" or "all email delivery"."""
+    if scope == HoldScope.ALL:
+        return f"all {outbox.noun} delivery"
+    label = f"{outbox.noun} {scope}" if outbox.has_destinations and scope in {outbox.kind, *_SHARED_SCOPES} else scope
+    label = outbox.provider_label if scope == HoldScope.PROVIDER else label.replace("_", " ")
+    return f"{label} {repr(value) if quoted else value}"
+
+
+def redact_hold_target(outbox: Outbox, scope: str, value: str) -> dict[str, str]:
+    """Return a hold's scope and value as a dict for the audit log, redacting a value that may identify a person."""
+    scope_name = outbox.provider_label if scope == HoldScope.PROVIDER else scope
+    if scope == HoldScope.TAG:
+        value = redact_tag(value)
+    return {"scope": str(scope_name), "value": REDACTED_VALUE if scope == HoldScope.ORDERING_KEY else value}
+
+
+def redact_personal_data_in_hold(hold: Hold, outbox: Outbox) -> Hold:
+    """Return a copy of the hold, with its tag or ordering key redacted if that value may identify a person."""
+    return replace(hold, value=redact_hold_target(outbox, hold.scope, hold.value)["value"])
