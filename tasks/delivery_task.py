@@ -72,15 +72,23 @@ def _wait_for_outcomes(
             batch.wait(_POLL_SECONDS)
             break
         if blocks_other_tasks:
-            if time.monotonic() - started_at > _TIME_SLICE_SECONDS + max_wait_seconds:
-                break
             if delivery.database.is_stalled:
                 pool.return_queued_messages(delivery, batch)
+                if _could_kill_repeat_several(delivery, batch):
+                    continue
+                break
+            if time.monotonic() - started_at > _TIME_SLICE_SECONDS + max_wait_seconds:
                 break
             pool.detach_waiting_messages(delivery, batch)
             if time.monotonic() - started_at > _TIME_SLICE_SECONDS:
                 pool.return_queued_messages(delivery, batch)
     batch.takes_successors = False
+
+
+def _could_kill_repeat_several(delivery: DeliveryPipeline, batch: DeliveryBatch) -> bool:
+    """Return whether the next task's hard time limit could kill several sends that are not recorded yet."""
+    is_concurrent = process.child_email_threads > 1 and delivery is process.get_components().mail
+    return is_concurrent and process.has_time_limits and batch.count_unfinished() > 1
 
 
 def _parse_ids(ids: Any) -> list[UUID]:

@@ -75,6 +75,8 @@ class HeartbeatStep(bootsteps.StartStopStep):
             outbox_heartbeat.register_configuration()
         if (size := process.worker_group.size) > 1:
             details[WORKER_GROUP] = {"supervisor": os.getppid(), "number": process.worker_number, "size": size}
+        if process.child_pool_size:
+            details["pool_size"] = process.child_pool_size
         process.signals.subscribe(monitor := DeliveryThreadMonitor(settings))
         process.health_checks.append(partial(self.check_health, outbox_heartbeat, monitor))
         parts = None if self.children else process.get_components()

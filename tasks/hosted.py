@@ -19,11 +19,15 @@ from outbox_mail import constants
 from outbox_mail.config.broker_versions import find_broker_version_problem
 from outbox_mail.django.service_settings import load_application_settings
 from outbox_mail.errors import ConfigurationError, MigrationError, OutboxMailError
+from outbox_mail.mail.providers.config import load_provider_config
+from outbox_mail.mail.providers.registry import list_builtin_schemes
 from outbox_mail.mail.providers.startup_check import warn_if_email_disabled, warn_if_sender_missing
+from outbox_mail.mail.providers.url import parse_scheme
 from outbox_mail.operations.schema.version_check import require_migrated_schema, wait_for_schema
 from outbox_mail.outbox.heartbeat import Heartbeat, HeartbeatThread
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import find_longest_deadline_seconds
+from outbox_mail.settings import Settings
 from outbox_mail.telemetry.error_reporting import prevent_error_reports
 from outbox_mail.telemetry.log_signals import SignalLogger
 from outbox_mail.telemetry.probes import get_worst_state
@@ -37,6 +41,10 @@ from .results import HOSTED_REQUEST, HOSTED_TASK_OPTIONS
 
 _MAIL_QUEUES: Final = frozenset(constants.QUEUES.values())
 _EVENT_QUEUES: Final = frozenset(constants.EVENT_QUEUES.values())
+_CHILD_EMAIL_THREADS: Final = 16
+"""The emails that a prefork child sends concurrently. Each needs a connection to the provider."""
+_WORKER_CONNECTIONS: Final = 16
+"""The database connections that a worker's prefork children divide among themselves."""
 
 _is_configured: Final = threading.Event()
 
@@ -93,7 +101,7 @@ def start_delivery(worker: Any, queues: list[str]) -> None:
     size = _get_max_concurrency(worker)
     process.thread_count = size if pool == "thread" else 1
     if pool == "prefork":
-        process.extra_wait_seconds = max(0.0, find_longest_deadline_seconds(settings) - _find_shortest_limit(worker))
+        _configure_children(settings, children=size, time_limit_seconds=_find_shortest_limit(worker))
     process.start_shutdown_thread()
     celery_signals.worker_shutting_down.connect(process.request_shutdown)
     warn_if_email_disabled(settings)
@@ -116,6 +124,25 @@ def start_delivery(worker: Any, queues: list[str]) -> None:
     @celery_signals.worker_ready.connect(weak=False)
     def finish_startup(**_: Any) -> None:
         _start_thread(announce_and_start_heartbeat)
+
+
+def _configure_children(settings: Settings, *, children: int, time_limit_seconds: float) -> None:
+    """Set the values that the prefork children inherit."""
+    process.extra_wait_seconds = max(0.0, find_longest_deadline_seconds(settings) - time_limit_seconds)
+    process.has_time_limits = math.isfinite(time_limit_seconds)
+    if _can_send_email_concurrently(settings):
+        process.child_email_threads = min(_CHILD_EMAIL_THREADS, settings.worker_concurrency)
+    if "database_pool_size" not in settings.model_fields_set:
+        # With a connection each, email and events do not wait for a lock on each other's table.
+        channels = 2 if settings.destinations and not settings.only_events else 1
+        process.child_pool_size = max(channels, min(settings.database_pool_size, _WORKER_CONNECTIONS // children))
+
+
+def _can_send_email_concurrently(settings: Settings) -> bool:
+    """Return whether sending runs none of the application's code, which need not be thread-safe in a prefork pool."""
+    if settings.only_events or settings.template_hook:
+        return False
+    return all(parse_scheme(url) in list_builtin_schemes() for url in load_provider_config(settings).urls.values())
 
 
 def _select_configured_queues(queues: list[str]) -> list[str]:

@@ -1,6 +1,7 @@
 """The body of the outbox's tasks in an application's own worker.
 
-A task occupies a slot that the application's tasks need, so it never waits for a database that does not answer.
+A task occupies a slot that the application's tasks need, so it does not wait for a database that does not answer,
+unless leaving could cause several duplicates.
 """
 
 from __future__ import annotations
@@ -118,14 +119,17 @@ def defer_task(task: Task, ids: Any, code: str) -> dict[str, Any]:
 def close_child_process(exitcode: int | None, **_: Any) -> None:
     """Finish the sends of a prefork child that is exiting.
 
-    Celery replaces a recycled child only after it has exited, so such a child does not wait out a database outage.
-    The reaper then recovers its unrecorded message, as after a crash.
+    Celery replaces a recycled child only after it has exited, so such a child does not wait out a database outage
+    for a single message, which the reaper then recovers as after a crash. It does wait for several.
     """
     deliveries = process.list_deliveries()
+    pool = process.get_components().thread_pool if deliveries else None
     closing = threading.Thread(target=process.close_components, name="outbox shutdown", daemon=True)
     closing.start()
     while closing.is_alive():
-        if exitcode == _RECYCLED_EXIT_CODE and any(delivery.database.is_stalled for delivery in deliveries):
+        is_stalled = any(delivery.database.is_stalled for delivery in deliveries)
+        # Each channel may leave one message behind.
+        if exitcode == _RECYCLED_EXIT_CODE and is_stalled and pool and pool.count_busy_threads() <= len(deliveries):
             _log.warning("process_recycled_during_outage")
             return
         closing.join(_POLL_SECONDS)

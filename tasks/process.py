@@ -54,6 +54,12 @@ health_checks: Final[list[HealthCheck]] = []
 """The checks behind the HTTP probes. The worker counts as starting until there is one."""
 thread_count = 1
 """The number of messages that this process sends concurrently through one provider. A prefork child sends one."""
+child_email_threads = 1
+"""If above 1, it replaces ``thread_count`` for email, in the prefork children of an application's worker."""
+child_pool_size: int | None = None
+"""The number of database connections of such a child, if it replaces the setting."""
+has_time_limits = False
+"""Whether the hard time limit of one of the application's tasks can kill such a child."""
 extra_wait_seconds = 0.0
 """The further time for which a task waits for a slow send, so that the next task's hard time limit cannot kill it."""
 stopping: Final = threading.Event()
@@ -108,6 +114,9 @@ def get_components() -> WorkerComponents:
             database, mail, events = _build_delivery_pipelines()
             writer = MinuteStatsWriter(minute_stats, database.shared_connection)
             thread_pool = build_thread_pool(get_settings(), thread_count)
+            if mail and child_email_threads > 1:
+                # Messages that waited for a limit would be sent during the next task, which may be killed.
+                thread_pool.start_channel(mail, threads=child_email_threads, waits_for_limits=not has_time_limits)
             components = _components[pid] = WorkerComponents(database, mail, events, thread_pool, writer)
             writer.start()
             republish_seconds = get_settings().republish_seconds
@@ -134,19 +143,21 @@ def can_take_tasks(queue_name: str) -> bool:
 
 
 def _build_delivery_pipelines() -> tuple[Database, DeliveryPipeline | None, DeliveryPipeline | None]:
-    mail = None
-    if not get_settings().only_events:
+    settings, mail = get_settings(), None
+    if child_pool_size:
+        settings = settings.model_copy(update={"database_pool_size": child_pool_size})
+    if not settings.only_events:
         mail = build_email_delivery(
-            get_settings(),
+            settings,
             signals,
             process="worker",
             countdowns=_build_retry_scheduler(DELIVER_TASK, QUEUES),
             limit_store=partial(_build_rate_limit_store, "outbox_mail:limit", EMAIL_SLOT_LEASE_SECONDS),
-            threads=thread_count,
+            threads=max(thread_count, child_email_threads),
         )
-    database = mail.database if mail else build_database(get_settings(), signals, process="worker")
+    database = mail.database if mail else build_database(settings, signals, process="worker")
     events = build_event_delivery(
-        get_settings(),
+        settings,
         signals,
         database,
         countdowns=_build_retry_scheduler(DELIVER_EVENTS_TASK, EVENT_QUEUES),

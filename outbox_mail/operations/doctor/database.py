@@ -256,8 +256,8 @@ def check_connections(connection: Connection[Any], settings: Settings | None = N
 def _estimate_process_connections(connection: Connection[Any], settings: Settings) -> int:
     """Return how many connections the running relay, worker and beat processes can have open at once.
 
-    Every worker is assumed to use the pool size in ``settings``. If none is running, one of each kind is assumed.
-    The result is 0 before the first migration.
+    A worker that reports no pool size is assumed to use the one in ``settings``. If none is running, one of each
+    kind is assumed. The result is 0 before the first migration.
     """
     if connection.execute("SELECT to_regclass('outbox_processes')").fetchone() == (None,):
         return 0
@@ -266,7 +266,8 @@ def _estimate_process_connections(connection: Connection[Any], settings: Setting
         return settings.database_pool_size + 1 + _CONNECTIONS_PER_RELAY + _CONNECTIONS_PER_BEAT
     # Each prefork child has its own pool, and each worker opens one more connection for its heartbeat.
     workers: int = sum(
-        worker.details.get("processes", 1) * settings.database_pool_size + 1 for worker in alive["worker"]
+        worker.details.get("processes", 1) * worker.details.get("pool_size", settings.database_pool_size) + 1
+        for worker in alive["worker"]
     )
     return workers + len(alive["relay"]) * _CONNECTIONS_PER_RELAY + len(alive["beat"]) * _CONNECTIONS_PER_BEAT
 

@@ -116,6 +116,15 @@ class DeliveryThreadPool:
         """The channels in use, keyed by the ``id()`` of their ``DeliveryPipeline``."""
         self._threads: Final[list[threading.Thread]] = []
 
+    def start_channel(self, delivery: DeliveryPipeline, *, threads: int, waits_for_limits: bool) -> None:
+        """Give a channel a fixed number of threads, before its first use.
+
+        Unless ``waits_for_limits`` is true, messages that meet a limit are parked in the database immediately.
+        """
+        max_wait_seconds = _MAX_WAIT_SECONDS if waits_for_limits else -math.inf
+        with self._lock:
+            self._add_channel(delivery, MessageQueue(QUEUED_PER_THREAD * threads, max_wait_seconds), threads)
+
     def submit(
         self, delivery: DeliveryPipeline, priority: Priority, ids: Sequence[UUID], batch: DeliveryBatch | None = None
     ) -> None:
@@ -198,6 +207,10 @@ class DeliveryThreadPool:
                     _report_deferred([message], "limit_reached")
                     message.batch = None
 
+    def count_busy_threads(self) -> int:
+        """Return the number of threads that are working on a message."""
+        return len(self._schedule.started_at)
+
     def describe_activity(self) -> str | None:
         """Return a short status text for the heartbeat, such as ``idle``, or None if a thread is hung."""
         now = time.monotonic()
@@ -238,12 +251,16 @@ class DeliveryThreadPool:
         channel = self._channels.get(id(pipeline))
         if channel is None:
             queue = MessageQueue(QUEUED_PER_THREAD * self._number, _MAX_WAIT_SECONDS)
-            channel = self._channels[id(pipeline)] = ChannelQueue(pipeline, queue, self._lock)
-            for _ in range(self._count_threads(pipeline)):
-                name = f"sender {len(self._threads) + 1}"
-                thread = threading.Thread(target=self._run_worker_loop, args=(channel,), name=name, daemon=True)
-                thread.start()
-                self._threads.append(thread)
+            channel = self._add_channel(pipeline, queue, self._count_threads(pipeline))
+        return channel
+
+    def _add_channel(self, pipeline: DeliveryPipeline, queue: MessageQueue, threads: int) -> ChannelQueue:
+        channel = self._channels[id(pipeline)] = ChannelQueue(pipeline, queue, self._lock)
+        for _ in range(threads):
+            name = f"sender {len(self._threads) + 1}"
+            thread = threading.Thread(target=self._run_worker_loop, args=(channel,), name=name, daemon=True)
+            thread.start()
+            self._threads.append(thread)
         return channel
 
     def _count_threads(self, pipeline: DeliveryPipeline) -> int:
