@@ -9,6 +9,7 @@ NAMES = (
     "application",
     "backlog",
     "capacity",
+    "ceiling",
     "compose",
     "emit",
     "enqueue",
@@ -21,6 +22,7 @@ NAMES = (
     "retention",
     "send",
     "servers",
+    "snapshot",
     "steady",
     "suppression",
 )
