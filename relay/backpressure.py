@@ -32,6 +32,7 @@ THROTTLED_IDS_PER_TASK: Final = 8
 """The task size while a rate limit holds back a backlog, of which only a few messages are due at a time."""
 MAX_AUTOMATIC_WINDOW: Final = 200_000
 """The upper limit of an automatically sized window. Counting more published rows would delay publishing."""
+_REFILLS_PER_WINDOW: Final = 10
 
 
 class PublishWindow:
@@ -106,10 +107,16 @@ def compute_publish_capacity(
     """Return how many more message ids this relay may publish at each priority.
 
     All relays share one limit but cannot see each other's uncommitted work, so the result leaves room for one batch
-    from every other relay.
+    from every other relay. A full window is refilled only when a tenth of it, or a whole batch, is free. Workers have
+    enough to do until then, and one large poll costs less than many small ones.
     """
     share = max(window - (relays - 1) * batch, window // relays, 1)
-    return {priority: max(0, share - outstanding.get(priority, 0)) for priority in Priority}
+    min_free = min(batch, share // _REFILLS_PER_WINDOW)
+    capacity = {}
+    for priority in Priority:
+        free = share - outstanding.get(priority, 0)
+        capacity[priority] = free if free >= min_free else 0
+    return capacity
 
 
 def compute_ids_per_task(waiting: int, max_ids: int) -> int:

@@ -7,7 +7,7 @@ import math
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
@@ -26,6 +26,7 @@ from .backoff import BACKOFF_SECONDS, ChannelBackoff, compute_backoff_seconds
 from .backpressure import PublishWindow, pack_into_tasks
 from .broker import Broker, BrokerError, ChannelConfig, SharedBrokerError, format_redacted_error
 from .database import build_session_factory
+from .floors import PollFloors, compute_scan_delay_seconds
 from .housekeeping import Housekeeping
 from .recovery import LostMessageRecovery
 from .wakeup import IdleWaiter
@@ -36,6 +37,8 @@ DORMANT_SECONDS: Final = 3.0
 LOST_CHECK_SECONDS: Final = 1.0
 SLOW_JOB_SECONDS: Final = 0.25
 """The duration after which a job's cached query plans are suspected of being made for a much smaller table."""
+_IDLE_JOB_SECONDS: Final = 1.0
+"""A job that waits this long has no more work. If it was slow all the same, it read dead rows and waits longer."""
 _NOTIFIED_IDLE_ROUNDS: Final = 2
 """The number of short polling delays to skip while producers announce their messages, since those polls find little."""
 
@@ -58,6 +61,7 @@ class _ChannelState:
     recovery: LostMessageRecovery
     backoff: ChannelBackoff
     is_active: bool
+    floors: PollFloors = field(default_factory=PollFloors)
     is_counted: bool = False
     """Whether the published rows have been counted since the relay last connected."""
     is_publishing: bool = False
@@ -161,6 +165,7 @@ class Relay:
         """
         for channel in self._channels:
             channel.admission.allow_maximum()
+            channel.floors.disable()
         try:
             while not self._idle.stopping and (pending := self._list_unfinished_publish_jobs()):
                 self._idle.wait(min(map(self._get_next_run_time, pending)) - time.monotonic())
@@ -244,6 +249,8 @@ class Relay:
                 connection.close()
                 self._get_connection()
         else:
+            if channel and job not in self._publish_jobs and seconds >= _IDLE_JOB_SECONDS:
+                seconds = max(seconds, compute_scan_delay_seconds(time.monotonic() - started_at))
             self._due_at[job] = time.monotonic() + seconds if seconds else 0.0
             if channel:
                 channel.backoff.record_success(job)
@@ -286,6 +293,7 @@ class Relay:
         seconds = compute_backoff_seconds(
             idle_rounds, self._settings.relay_busy_poll_seconds, self._settings.relay_poll_seconds
         )
+        seconds = channel.floors.limit_wait(seconds, time.monotonic())
         return min(seconds, BACKLOG_POLL_SECONDS) if channel.admission.backlogs else seconds
 
     def _publish_batch(self, connection: Connection[Any], channel: _ChannelState) -> bool:
@@ -304,9 +312,17 @@ class Relay:
         capacity = window.capacity
         allowances = admission.compute_allowances(connection, capacity, limit)
         with connection.transaction():
+            polled_at = time.monotonic()
             batch = relay_queries.take_due_rows(
-                connection, config.outbox, capacity, limit=limit, provider=provider, allowances=allowances
+                connection,
+                config.outbox,
+                capacity,
+                limit=limit,
+                provider=provider,
+                allowances=allowances,
+                max_ages=channel.floors.start_poll(polled_at),
             )
+            poll_seconds = time.monotonic() - polled_at
             if batch.at:
                 tasks = pack_into_tasks(
                     config,
@@ -318,6 +334,7 @@ class Relay:
                 published = self._broker.publish(tasks, batch.at)
         if published:
             self._report_published_batch(config, published, time.monotonic() - started, batch)
+        channel.floors.finish_poll(batch, polled_at, poll_seconds)
         window.record_published(batch.rows)
         admission.record_published(batch)
         channel.is_full = batch.total >= min(capacity.values())

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import cache
 from operator import itemgetter
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
@@ -38,6 +39,9 @@ _PRIORITIES: Final = {priority.value: priority for priority in Priority}
 _EARLIEST: Final = "0001-01-01T00:00:00Z"
 _PENDING: Final = f"m.status = '{Status.PENDING}'"
 _PUBLISHED: Final = f"{_PENDING} AND m.published_at IS NOT NULL"
+
+IndexRange = tuple[int | None, Priority]
+"""Rows that a poll reads in order of ``due_at``: a hold's id, or None for rows that are not parked, and a priority."""
 
 
 class DueRow(NamedTuple):
@@ -80,6 +84,8 @@ class DueBatch(NamedTuple):
     expired: int
     throttles: Mapping[int, str] = {}
     """The id and provider of each throttle under which rows were parked."""
+    reached_ages: Mapping[IndexRange, float] = {}
+    """The age of the last row selected from each range, or 0 if the poll read the range to its end."""
 
 
 @cache
@@ -119,9 +125,10 @@ def _build_take_due_rows_sql(outbox: Outbox, *, with_backlogs: bool = False) -> 
                 WHEN NOT {build_predecessors_finished_sql(outbox)} THEN 'out_of_turn'
                 ELSE 'published' END AS fate
         FROM {outbox.table} m"""
+    floor = "m.due_at >= coalesce(now() - make_interval(secs => {}.max_age), '-infinity')"
     candidates = f"""{select}
         WHERE {_PENDING} AND m.published_at IS NULL AND m.hold_id IS NULL
-            AND m.priority = r.priority AND m.due_at <= now()
+            AND m.priority = r.priority AND m.due_at <= now() AND {floor.format("r")}
         ORDER BY m.due_at LIMIT r.places FOR UPDATE OF m SKIP LOCKED"""
     fates = {
         "'published'": "published_at = now(), hold_id = NULL",
@@ -131,9 +138,10 @@ def _build_take_due_rows_sql(outbox: Outbox, *, with_backlogs: bool = False) -> 
     if with_backlogs:
         # A hold may have become active again since the caller listed it.
         candidates = f"""
-            (SELECT w.* FROM unnest(%(holds)s::bigint[], %(hold_priorities)s::smallint[], %(hold_places)s::int[])
-                b (hold_id, priority, places)
-            CROSS JOIN LATERAL ({select} WHERE m.hold_id = b.hold_id AND m.priority = b.priority
+            (SELECT w.* FROM unnest(%(holds)s::bigint[], %(hold_priorities)s::smallint[], %(hold_places)s::int[],
+                %(hold_max_ages)s::float8[]) b (hold_id, priority, places, max_age)
+            CROSS JOIN LATERAL ({select}
+                WHERE m.hold_id = b.hold_id AND m.priority = b.priority AND {floor.format("b")}
                 ORDER BY m.due_at LIMIT b.places FOR UPDATE OF m SKIP LOCKED) w
             WHERE b.priority = r.priority AND b.hold_id <> ALL ({build_active_hold_ids_sql(outbox)})
             LIMIT (least(r.places, %(limit)s) + 1) / 2)
@@ -152,8 +160,9 @@ def _build_take_due_rows_sql(outbox: Outbox, *, with_backlogs: bool = False) -> 
     )
     return f"""
         WITH room AS (
-            SELECT set_config('synchronous_commit', 'off', true), r.priority, r.places
-            FROM unnest(%(priorities)s::smallint[], %(places)s::int[]) r(priority, places)),
+            SELECT set_config('synchronous_commit', 'off', true), r.priority, r.places, r.max_age
+            FROM unnest(%(priorities)s::smallint[], %(places)s::int[], %(max_ages)s::float8[])
+                r(priority, places, max_age)),
         decided AS MATERIALIZED (
             SELECT {fate} AS fate, l.id, l.priority, l.age, l.trace_context, l.route, l.hold_id
             FROM (SELECT d.* FROM room r CROSS JOIN LATERAL ({candidates}) d LIMIT %(limit)s) l),
@@ -169,11 +178,13 @@ def take_due_rows(
     limit: int,
     provider: str | None,
     allowances: Allowances = Allowances(),  # noqa: B008 - immutable
+    max_ages: Mapping[IndexRange, float] = MappingProxyType({}),
 ) -> DueBatch:
     """Select up to ``limit`` due messages in priority order, mark them as published and return them.
 
     Call this in a transaction, and send the returned rows to the broker before committing. Messages that cannot be
     delivered yet, for example because of a pause, or that exceed their provider's allowance, are parked instead.
+    The poll skips rows that have been due for more seconds than ``max_ages`` gives for their range.
 
     The transaction turns off ``synchronous_commit`` to reduce latency. At worst, a database crash causes a message
     id to be published twice.
@@ -187,11 +198,13 @@ def take_due_rows(
         {
             "priorities": [priority.value for priority in available],
             "places": list(available.values()),
+            "max_ages": [max_ages.get((None, priority)) for priority in available],
             "limit": limit,
             "only_provider": provider,
             "holds": [hold_id for hold_id, _, _ in backlogs],
             "hold_priorities": [priority.value for _, priority, _ in backlogs],
             "hold_places": [places for _, _, places in backlogs],
+            "hold_max_ages": [max_ages.get((hold_id, priority)) for hold_id, priority, _ in backlogs],
             "routes": Jsonb({f"{priority.value} {name}": room for (name, priority), room in allowances.routes.items()}),
             "other_routes": allowances.other_routes,
         },
@@ -216,7 +229,22 @@ def take_due_rows(
         total=len(found),
         expired=fates["expired"],
         throttles=throttles,
+        reached_ages=_find_reached_ages(found, available, limit),
     )
+
+
+def _find_reached_ages(found: Sequence[Any], capacity: Mapping[Priority, int], limit: int) -> dict[IndexRange, float]:
+    ages: dict[IndexRange, float] = {}
+    for _, _, priority, age, _, _, hold_id, _ in found:
+        key = (hold_id, _PRIORITIES[priority])
+        ages[key] = min(age, ages.get(key, age))
+    counts = Counter(map(itemgetter(2), found))
+    # The priorities are read in order, so those after the one that filled the batch were not read at all.
+    for priority, places in capacity.items():
+        if counts[priority] < min(places, limit):
+            ages[None, priority] = 0.0
+        limit -= counts[priority]
+    return ages
 
 
 def find_unclaimed(connection: Connection[Any], outbox: Outbox, ids: Iterable[str]) -> dict[str, bool]:

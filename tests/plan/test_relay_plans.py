@@ -78,7 +78,8 @@ def rows_read(plan: list[dict[str, Any]], index: str) -> float:
 
 
 def take(limit: int = 20, places: int = 20) -> dict[str, Any]:
-    return {"priorities": PRIORITIES, "places": [places] * 3, "limit": limit, "only_provider": None}
+    ranges = {"priorities": PRIORITIES, "places": [places] * 3, "max_ages": [None] * 3}
+    return ranges | {"limit": limit, "only_provider": None}
 
 
 def test_due_row_query_reads_only_its_batch_in_order(session: Connection) -> None:

@@ -1,0 +1,65 @@
+"""Lets polls skip the dead rows that pile up while a long transaction holds back vacuum.
+
+Every published message leaves a dead entry at the start of the index of due rows. While reading those entries is
+slow, a poll starts at a *floor*, shortly before the point that the previous poll reached. A row can appear behind the
+floor, for example because it commits late, so the relay still makes a full scan whenever it can afford one.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Mapping
+from typing import Final
+
+from outbox_mail.outbox.relay_queries import DueBatch, IndexRange
+
+SCAN_DELAY_FACTOR: Final = 20
+"""The wait after a slow scan, as a multiple of its duration."""
+MAX_SCAN_DELAY_SECONDS: Final = 5.0
+_MARGIN_SECONDS: Final = 1.0
+"""How far a floor trails the previous poll. A row is due from the start of its transaction, not from the commit."""
+_HEALTHY_POLL_SECONDS: Final = 0.002
+_HEALTHY_SECONDS_PER_ROW: Final = 0.0002
+
+
+def compute_scan_delay_seconds(scan_seconds: float) -> float:
+    """Return how long to wait before repeating a scan, so that scanning takes a small share of the time."""
+    return min(SCAN_DELAY_FACTOR * scan_seconds, MAX_SCAN_DELAY_SECONDS)
+
+
+class PollFloors:
+    """Decides how far back each poll of one channel reads. All times are from ``time.monotonic()``."""
+
+    def __init__(self) -> None:
+        self._floors: dict[IndexRange, float] = {}
+        self._is_enabled = self._is_full_scan = True
+        self._full_scan_at = -math.inf
+        # One slow scan may have other causes than dead rows, so the faster of the last two counts.
+        self._excess_seconds = deque([0.0], maxlen=2)
+
+    def disable(self) -> None:
+        """Make every poll a full scan, because the relay will not run long enough to make up for a skipped row."""
+        self._is_enabled = False
+
+    def start_poll(self, now: float) -> Mapping[IndexRange, float]:
+        """Return the age of the oldest row that this poll should read in each range. Other ranges are read in full."""
+        self._is_full_scan = not self._is_enabled or now >= self._full_scan_at
+        if self._is_full_scan:
+            self._floors.clear()
+        return {key: now - floor for key, floor in self._floors.items()}
+
+    def finish_poll(self, batch: DueBatch, started_at: float, seconds: float) -> None:
+        """Move the floors to where a committed poll stopped. After a full scan, schedule the next one."""
+        for key, age_seconds in batch.reached_ages.items():
+            self._floors[key] = started_at - age_seconds - _MARGIN_SECONDS
+        if self._is_full_scan:
+            healthy_seconds = _HEALTHY_POLL_SECONDS + batch.total * _HEALTHY_SECONDS_PER_ROW
+            self._excess_seconds.append(max(0.0, seconds - healthy_seconds))
+            self._full_scan_at = started_at + seconds + compute_scan_delay_seconds(min(self._excess_seconds))
+
+    def limit_wait(self, seconds: float, now: float) -> float:
+        """Shorten the wait for the next poll if the latest one may have skipped a row and a full scan is due sooner."""
+        if self._is_full_scan:
+            return seconds
+        return min(seconds, max(0.0, self._full_scan_at - now))
