@@ -74,8 +74,8 @@ def _wait_for_outcomes(
         if blocks_other_tasks:
             if delivery.database.is_stalled:
                 pool.return_queued_messages(delivery, batch)
-                if _could_kill_repeat_several(delivery, batch):
-                    continue
+                while _could_kill_repeat_several(delivery, batch):
+                    batch.wait(_BLOCKING_POLL_SECONDS)
                 break
             if time.monotonic() - started_at > _TIME_SLICE_SECONDS + max_wait_seconds:
                 break

@@ -34,6 +34,12 @@ def greet(name: str) -> None:
     print(f"hello {name}")
 
 
+@shared_task(name="shop.nap")
+def nap() -> None:
+    time.sleep(0.5)
+    print("woke up")
+
+
 @shared_task(name="shop.hang")
 def hang() -> None:
     time.sleep(600)

@@ -1,0 +1,198 @@
+"""An application's prefork child sends many emails at once, and none of Celery's ways to end it repeats them."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+from celery import Celery
+
+from outbox_mail import constants, emit_many, enqueue_many
+from outbox_mail.testing.deployment import Deployment
+from tests.logins import build_role_url
+from tests.support.doctor_checks import run_connections_check
+from tests.support.proxy import Proxy
+from tests.support.sink_gate import SinkGate
+
+Connection = psycopg.Connection[Any]
+REQUEST: Any = {"to": "a@example.com", "template": "HELLO", "parameters": {"name": "x"}}
+THREADS = 16
+
+
+class Application:
+    """A prefork worker without a relay, so that each test decides which ids a task carries."""
+
+    def __init__(self, deployment: Deployment, connection: Connection) -> None:
+        self.deployment, self._connection = deployment, connection
+        self._broker_url = deployment.environment.pop("OUTBOX_MAIL_BROKER_URL")
+        del deployment.environment["OUTBOX_MAIL_WORKER_CONCURRENCY"]
+
+    def start(self, config: dict[str, Any], *, children: int = 1, **environment: str) -> subprocess.Popen[bytes]:
+        command = ("celery", "-A", "tests.support.host_app", "worker", "-l", "info", "--without-mingle")
+        self.deployment.environment["HOST_CONFIG"] = json.dumps({"broker_url": self._broker_url, **config})
+        self.worker = self.deployment.start(*command, f"--concurrency={children}", **environment)
+        return self.worker
+
+    def start_relay(self) -> None:
+        self.deployment.start("relay", "--app", "tests.support.host_app")
+
+    def send_task(self, name: str, *arguments: object) -> None:
+        # One queue keeps the tasks in order.
+        with Celery(broker=self._broker_url, set_as_current=False) as app:
+            app.send_task(name, arguments, queue=constants.QUEUES[constants.Priority.NORMAL])
+
+    def publish_emails(self, count: int) -> None:
+        enqueue_many(self._connection, [REQUEST] * count)
+        marked = "UPDATE email_messages SET published_at = now() WHERE published_at IS NULL RETURNING id"
+        self.send_task(constants.DELIVER_TASK, [str(id_) for (id_,) in self.deployment.query(marked)])
+
+    def wait_for_log(self, text: str) -> None:
+        self.deployment.wait_until(lambda: text in self.deployment.log(self.worker))
+
+    def assert_sent_once(self, count: int) -> None:
+        assert self.deployment.count_by_status() == {"SENT": count}
+        assert len(self.deployment.sink.accepted) == count
+
+
+@pytest.fixture
+def application(deployment: Deployment, connection: Connection) -> Application:
+    return Application(deployment, connection)
+
+
+@pytest.fixture
+def gate(monkeypatch: pytest.MonkeyPatch) -> SinkGate:
+    return SinkGate(monkeypatch, after=0)
+
+
+def test_time_limits_of_later_tasks_kill_no_send(application: Application, gate: SinkGate) -> None:
+    deployment = application.deployment
+    application.start({"task_annotations": {"shop.hang": {"time_limit": 0.5}, "shop.nap": {"soft_time_limit": 0.1}}})
+    application.publish_emails(THREADS + 4)
+    application.send_task("shop.nap")
+    application.send_task("shop.hang")
+    deployment.wait_until(lambda: gate.held == THREADS)
+
+    # The end of the time slice returns the other four. Without a time limit, the task would end 2 s later.
+    deployment.wait_until(lambda: len(deployment.query("SELECT FROM email_messages WHERE published_at IS NULL")) >= 4)
+    with pytest.raises(subprocess.TimeoutExpired):
+        application.worker.wait(3)
+    gate.open()
+    application.wait_for_log("Hard time limit")
+
+    assert "Soft time limit" in deployment.log(application.worker)
+    assert deployment.count_by_status() == {"SENT": THREADS, "PENDING": 4}
+    assert len(deployment.sink.accepted) == THREADS
+
+
+def test_limited_emails_are_not_left_to_the_next_task(application: Application, tmp_path: Path) -> None:
+    deployment, path = application.deployment, tmp_path / "providers.toml"
+    url = deployment.environment.pop("OUTBOX_MAIL_PROVIDER_URL")
+    path.write_text(f'[providers.smtp]\nurl = "{url}"\nconcurrency = 4\n')
+    deployment.sink.behaviour.latency_seconds = 0.3
+    application.start({"task_time_limit": 0.5}, OUTBOX_MAIL_PROVIDERS=str(path))
+    application.publish_emails(30)
+    application.send_task("shop.hang")
+    application.wait_for_log("Hard time limit")
+
+    assert deployment.count_by_status().keys() == {"SENT", "PENDING"}
+
+    deployment.sink.behaviour.latency_seconds = 0
+    application.start_relay()
+    deployment.wait_until(deployment.all_sent(30))
+    application.assert_sent_once(30)
+
+
+def test_warm_shutdown_finishes_every_send(application: Application, gate: SinkGate) -> None:
+    worker = application.start({})
+    application.publish_emails(THREADS)
+    application.deployment.wait_until(lambda: gate.held == THREADS)
+
+    worker.terminate()
+    application.wait_for_log("Warm shutdown")
+    gate.open()
+
+    assert worker.wait(60) == 0
+    application.assert_sent_once(THREADS)
+
+
+@pytest.mark.parametrize(
+    ("config", "last_line"),
+    [({"worker_max_tasks_per_child": 1}, "woke up"), ({"task_time_limit": 0.2}, "Hard time limit")],
+    ids=["recycled", "killed"],
+)
+def test_child_records_its_sends_after_an_outage_before_it_ends(
+    application: Application, gate: SinkGate, config: dict[str, Any], last_line: str
+) -> None:
+    deployment = application.deployment
+    with Proxy(deployment.database_url) as proxy:
+        worker = application.start(config, OUTBOX_MAIL_DATABASE_URL=proxy.url)
+        application.publish_emails(THREADS)
+        deployment.wait_until(lambda: gate.held == THREADS)
+        proxy.refuse()
+        gate.open()
+        application.send_task("shop.nap")
+
+        # A child notices an outage within 3 s.
+        with pytest.raises(subprocess.TimeoutExpired):
+            worker.wait(4.5)
+        proxy.heal()
+
+        deployment.wait_until(deployment.all_sent(THREADS), 30)
+        application.wait_for_log(last_line)
+        application.assert_sent_once(THREADS)
+
+
+def test_sixteen_children_use_one_connection_each(application: Application, gate: SinkGate) -> None:
+    deployment = application.deployment
+    application.start({}, children=16)
+    for _ in range(2):
+        application.publish_emails(THREADS)
+    deployment.wait_until(lambda: gate.held == 2 * THREADS)
+    gate.open()
+    deployment.wait_until(deployment.all_sent(2 * THREADS))
+    deployment.wait_until(lambda: deployment.query("SELECT FROM outbox_processes"))
+
+    connections = deployment.query(
+        "SELECT FROM pg_stat_activity WHERE application_name = 'outbox-mail worker' AND datname = current_database()"
+    )
+    assert len(connections) == 2
+    check = run_connections_check(build_role_url("worker", database_url=deployment.database_url))
+    assert f"({16 + 1} for the outbox's processes" in check.found
+
+
+@pytest.mark.parametrize("code", ["template hook", "plug-in provider", "function destination"])
+def test_applications_code_never_runs_concurrently(
+    application: Application, connection: Connection, hello: Path, tmp_path: Path, code: str
+) -> None:
+    deployment, module = application.deployment, "tests.support.overlap_probe"
+    if code == "template hook":
+        shutil.copytree(hello, tmp_path / "hooked")
+        (tmp_path / "hooked" / "HELLO" / "body.txt").write_text("{{ name }} {{ record_call() or '' }}")
+        hook = f"{module}:configure_templates"
+        application.start({}, OUTBOX_MAIL_TEMPLATE_HOOK=hook, OUTBOX_MAIL_TEMPLATES=str(tmp_path / "hooked"))
+        application.publish_emails(8)
+    elif code == "plug-in provider":
+        info = tmp_path / "probe-1.0.dist-info"
+        info.mkdir()
+        (info / "METADATA").write_text("Metadata-Version: 2.1\nName: probe\nVersion: 1.0\n")
+        (info / "entry_points.txt").write_text(f"[outbox_mail.providers]\nprobe = {module}:create_provider\n")
+        application.start({}, OUTBOX_MAIL_PROVIDER_URL="probe:", PYTHONPATH=str(tmp_path))
+        application.publish_emails(8)
+    else:
+        path = tmp_path / "destinations.toml"
+        path.write_text(f'[destinations.erp]\ncall = "{module}:record_call"\nevents = ["order.*"]\n')
+        deployment.environment["OUTBOX_MAIL_DESTINATIONS"] = str(path)
+        emit_many(connection, [{"type": "order.paid", "data": {}, "entity": ("order", n)} for n in range(8)])
+        application.start({})
+        application.start_relay()
+
+    deployment.wait_until(
+        lambda: len(re.findall("call (overlapped|ran alone)", deployment.log(application.worker))) >= 8
+    )
+    assert "call overlapped" not in deployment.log(application.worker)
