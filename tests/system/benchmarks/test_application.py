@@ -1,0 +1,21 @@
+"""The ``application`` benchmark measures a task's wait in a worker that is sending."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from benchmarks.application import start_busy_worker
+from benchmarks.infrastructure import ROOT
+from benchmarks.version_comparison import Version
+from outbox_mail.testing.waiting import wait_until
+
+
+def test_busy_worker_records_the_wait_of_a_task(tmp_path: Path) -> None:
+    version = Version("working tree", ROOT, tmp_path / "imports.log")
+
+    with start_busy_worker(version, mails=50, latency_ms=0) as worker:
+        worker.send_task()
+        wait_until(worker.read_waits, 60, "the task")
+
+        assert len(worker.read_waits()) == 1
+    version.check_imports()
