@@ -20,6 +20,10 @@ from importlib import import_module
 from typing import Any, Final, NoReturn
 from uuid import UUID
 
+KILL_PARENT_VARIABLE: Final = "CRASH_KILLS_PARENT"
+"""If this is set, a prefork child that dies takes its worker with it."""
+_FIRST_PID: Final = os.getpid()
+
 
 class Point(StrEnum):
     """Where the process dies."""
@@ -148,6 +152,8 @@ def _half(body: Sequence[bytes]) -> Iterator[bytes]:
 
 
 def _die() -> NoReturn:
+    if os.environ.get(KILL_PARENT_VARIABLE) and os.getpid() != _FIRST_PID:
+        os.kill(_FIRST_PID, signal.SIGKILL)
     os.kill(os.getpid(), signal.SIGKILL)
     raise AssertionError("SIGKILL does not return")
 

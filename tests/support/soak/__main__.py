@@ -11,8 +11,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.support.soak.cluster import Cluster
-from tests.support.soak.faults.base import Fault
+from tests.support.soak.faults.base import Fault, without_urgent_limit
 from tests.support.soak.faults.catalog import FAULTS
+from tests.support.soak.faults.processes import SLOW_CALLS_FAULT
 from tests.support.soak.report import Report
 from tests.support.soak.runner import run_soak
 
@@ -31,6 +32,7 @@ def main(arguments: list[str] | None = None) -> int:
         "--fault", action="append", metavar="TEXT", help="inject only faults whose name contains TEXT (repeatable)"
     )
     parser.add_argument("--single-provider", action="store_true", help="use SMTP only, without a providers file")
+    parser.add_argument("--application", action="store_true", help="deliver in an application's prefork workers")
     parser.add_argument("--json", action="store_true", help="print the report as JSON on the last line")
     parser.add_argument("--table", type=Path, help="write the results as Markdown tables to this file")
     parser.add_argument("--keep", type=Path, help="keep data and logs in this folder, which must not exist")
@@ -41,6 +43,9 @@ def main(arguments: list[str] | None = None) -> int:
         if any(text in fault.name for text in options.fault or [""])
         and not (options.single_provider and fault.needs_api)
     ]
+    if options.application:
+        # These workers make no promise for urgent email, and each child calls one destination at a time.
+        faults = list(without_urgent_limit(*(fault for fault in faults if fault.name != SLOW_CALLS_FAULT.name)))
     if not faults:
         parser.error("--fault matches no available fault. Pass part of a name, such as 'poison' or 'Redis'.")
     seed = secrets.randbelow(1_000_000) if options.seed is None else options.seed
@@ -65,7 +70,14 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 def _run(folder: Path, seed: int, faults: Sequence[Fault], options: argparse.Namespace) -> Report:
-    with Cluster(Path.cwd(), folder, seed=seed, rate=options.rate, single_provider=options.single_provider) as cluster:
+    with Cluster(
+        Path.cwd(),
+        folder,
+        seed=seed,
+        rate=options.rate,
+        single_provider=options.single_provider,
+        application=options.application,
+    ) as cluster:
         return run_soak(cluster, faults, seed=seed, seconds=options.seconds, log=_log)
 
 

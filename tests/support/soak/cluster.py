@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import ssl
 import subprocess
@@ -24,6 +25,7 @@ from outbox_mail.testing.apis.server import ApiServer
 from outbox_mail.testing.deployment import Deployment, build_service_environment
 from outbox_mail.testing.sink import AcceptedEmail, Sink
 from outbox_mail.testing.waiting import wait_until
+from tests.support.crash import KILL_PARENT_VARIABLE
 from tests.support.proxy import Proxy
 from tests.support.soak import consumer, poison
 from tests.support.soak.configuration import (
@@ -41,6 +43,8 @@ from tests.support.soak.event_producer import EmittedEvents, EventProducer
 from tests.support.soak.recipients import RejectingBehaviour
 from tests.support.soak.urgent_producer import UrgentProducer
 
+_APPLICATION: Final = "tests.support.host_app"
+_APPLICATION_CONFIG: Final = {"task_time_limit": 30, "worker_max_tasks_per_child": 200}
 _CREDENTIALS: Final = ("shop", "secret")
 _NOOP_SECONDS: Final = 0.3
 """Chosen so that some SMTP connections idle long enough to need a NOOP and others do not."""
@@ -69,7 +73,16 @@ class Cluster:
     Inject faults from the main thread, as the embedded servers require.
     """
 
-    def __init__(self, root: Path, folder: Path, *, seed: int, rate: float, single_provider: bool = False) -> None:
+    def __init__(
+        self,
+        root: Path,
+        folder: Path,
+        *,
+        seed: int,
+        rate: float,
+        single_provider: bool = False,
+        application: bool = False,
+    ) -> None:
         self.postgres = PostgresServer(folder / "postgres", settings={"max_connections": "60"})
         self.redis = RedisServer(folder / "redis")
         behaviour = RejectingBehaviour(
@@ -92,7 +105,7 @@ class Cluster:
         self.kill_times: list[float] = []
         """The monotonic times at which a process that sends email was found dead."""
         self._root, self._folder, self._seed, self._rate = root, folder, seed, rate
-        self._single_provider = single_provider
+        self._single_provider, self._application = single_provider, application
         self._connection: psycopg.Connection[Any] | None = None
         self._stack = ExitStack()
 
@@ -152,15 +165,25 @@ class Cluster:
             urls = {"smtp": self.proxies[kind, "smtp"].url, "api": f"postmark://{self.api.api.key}@?api={self.api.url}"}
             (self._folder / f"{kind}.toml").write_text(format_providers_file(urls, self.routes), "utf-8")
 
-    def launch(self, kind: str, *crash_options: str) -> _Child:
-        """Start a process. With options for ``tests.support.crash``, it is not added to ``running``."""
-        deployment = self.deployments[kind]
+    def build_arguments(self, kind: str) -> list[str]:
+        """Return the module and arguments that start another process of this kind."""
+        name = f"worker{len(self.deployments[kind].children)}@%h"
         arguments = {
             "relay": ["relay"],
-            "worker": ["tasks.start", "-n", f"worker{len(deployment.children)}@%h"],
+            "worker": ["tasks.start", "-n", name],
             "beat": ["celery", "-A", "tasks", "beat"],
             "run": ["relay.standalone"],
-        }[kind]
+        }
+        if self._application:
+            schedule = self._folder / f"schedule{len(self.deployments[kind].children)}"
+            arguments["relay"] += ["--app", _APPLICATION]
+            arguments["worker"] = ["celery", "-A", _APPLICATION, "worker", "--concurrency=2", "-n", name]
+            arguments["beat"] = ["celery", "-A", _APPLICATION, "beat", f"--schedule={schedule}"]
+        return arguments[kind]
+
+    def launch(self, kind: str, *crash_options: str) -> _Child:
+        """Start a process. With options for ``tests.support.crash``, it is not added to ``running``."""
+        deployment, arguments = self.deployments[kind], self.build_arguments(kind)
         if crash_options:
             return deployment.start("tests.support.crash", *crash_options, *arguments)
         if kind in SENDING_KINDS:
@@ -293,6 +316,10 @@ class Cluster:
         if not self._single_provider:
             del environment["OUTBOX_MAIL_PROVIDER_URL"]
             environment["OUTBOX_MAIL_PROVIDERS"] = str(self._folder / f"{kind}.toml")
+        if self._application and kind != "run":
+            broker_url = environment.pop("OUTBOX_MAIL_BROKER_URL")
+            environment["HOST_CONFIG"] = json.dumps({"broker_url": broker_url, **_APPLICATION_CONFIG})
+            environment[KILL_PARENT_VARIABLE] = "1"
         folder = self._folder / kind
         folder.mkdir()
         return Deployment(self._root, folder, environment, self.postgres.url, self.sink)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import time
@@ -66,7 +67,9 @@ def _kill_during_slow_calls(cluster: Cluster) -> Iterator[None]:
 def _cut_off_from_database(cluster: Cluster) -> Iterator[None]:
     """Add a worker that loses its connection to PostgreSQL, but can still take ids from Redis."""
     with Proxy(cluster.proxies["worker", "postgres"].url) as proxy:
-        child = cluster.deployments["worker"].start_worker("-n", "cut-off@%h", OUTBOX_MAIL_DATABASE_URL=proxy.url)
+        child = cluster.deployments["worker"].start(
+            *cluster.build_arguments("worker"), OUTBOX_MAIL_DATABASE_URL=proxy.url
+        )
         cluster.wait_until(lambda: cluster.has_heartbeat(child), _CRASH_SECONDS, "the extra worker sends a heartbeat")
         proxy.refuse()
         try:
@@ -132,11 +135,12 @@ def _freeze(cluster: Cluster, *, kind: str) -> Iterator[None]:
     """Suspend a process, as if its virtual machine were paused."""
     cluster.wait_for_sending()
     child = cluster.running[kind][0]
-    child.send_signal(signal.SIGSTOP)
+    # The process leads its own group, which includes any prefork children.
+    os.killpg(child.pid, signal.SIGSTOP)
     try:
         yield
     finally:
-        child.send_signal(signal.SIGCONT)
+        os.killpg(child.pid, signal.SIGCONT)
 
 
 @contextmanager
