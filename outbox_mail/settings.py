@@ -215,7 +215,7 @@ class Settings(BaseSettings):
         description="maximum Celery countdowns per worker process. Further retries wait in the database",
     )
     visibility_timeout_seconds: int = Field(
-        3600, ge=60, description="time after which Redis redelivers an unacknowledged task"
+        3600, ge=60, description="time after which Redis redelivers a waiting countdown task"
     )
 
     relay_batch_size: int = Field(

@@ -37,6 +37,10 @@ Redis connections and unacknowledged messages:
 - ``kombu.transport.redis:Channel.pool``
 - ``kombu.transport.redis:Channel.QoS``
 - ``kombu.transport.redis:QoS.restore_by_tag``
+- ``kombu.transport.redis:QoS.restore_unacked``
+- ``kombu.transport.virtual:QoS.append``
+- ``kombu.transport.virtual:QoS.ack``
+- ``kombu.transport.virtual:QoS.reject``
 
 Remote commands from ``celery inspect`` and ``celery control``:
 
@@ -81,6 +85,7 @@ from celery.worker.control import Panel, control_command
 from celery.worker.request import Request
 from kombu import compression
 from kombu.exceptions import KombuError
+from kombu.transport import virtual
 from kombu.transport.redis import Channel, QoS
 from kombu.utils.scheduling import priority_cycle
 
@@ -361,8 +366,53 @@ def _validate_eta(eta: Any, max_delay: timedelta) -> None:
         )
 
 
-class _TolerantQoS(QoS):
-    """A kombu ``QoS`` class that discards malformed unacknowledged messages, which would otherwise block workers."""
+class _OutboxQoS(QoS):
+    """A kombu ``QoS`` class that keeps most unacknowledged messages only in memory, and discards malformed ones.
+
+    kombu copies each message to Redis until it is acknowledged, which costs two round trips. If the worker dies, the
+    relay republishes the ids long before the visibility timeout would restore that copy. Only countdown tasks, which
+    wait in a worker for minutes, and tasks that return to their queue are copied.
+    """
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._in_memory: dict[str, Any] = {}
+
+    def append(self, message: Any, delivery_tag: str) -> None:
+        """Record a received message."""
+        if isinstance(message.headers, dict) and message.headers.get("eta"):
+            super().append(message, delivery_tag)
+        else:
+            virtual.QoS.append(self, message, delivery_tag)
+            self._in_memory[delivery_tag] = message
+
+    def ack(self, delivery_tag: str) -> None:
+        """Forget a message."""
+        if self._in_memory.pop(delivery_tag, None) is None:
+            super().ack(delivery_tag)
+        else:
+            virtual.QoS.ack(self, delivery_tag)
+
+    def reject(self, delivery_tag: str, requeue: bool = False) -> None:
+        """Discard a message, or return it to its queue."""
+        if requeue:
+            self._copy_to_redis(delivery_tag)
+            super().reject(delivery_tag, requeue=True)
+        else:
+            self.ack(delivery_tag)
+
+    def restore_unacked(self, client: Any = None) -> None:
+        """Return all unacknowledged messages to their queues."""
+        for delivery_tag in list(self._in_memory):
+            self._copy_to_redis(delivery_tag)
+        super().restore_unacked(client)
+
+    def _copy_to_redis(self, delivery_tag: str) -> None:
+        message = self._in_memory.pop(delivery_tag, None)
+        if message is not None:
+            # A message that does not name its queue cannot return to it.
+            with suppress(*_MALFORMED_MESSAGE_ERRORS):
+                super().append(message, delivery_tag)
 
     def restore_by_tag(self, tag: Any, client: Any = None, leftmost: bool = False) -> None:
         """Return a message to its queue, or discard it if it is malformed."""
@@ -379,7 +429,7 @@ def restrict_broker_input(*, allow_control: bool) -> None:
     Call this function before the worker starts. If ``allow_control`` is false, the worker still responds to ``celery
     inspect`` and Flower, but rejects commands that would stop it or slow it down.
     """
-    Channel.QoS = _TolerantQoS
+    Channel.QoS = _OutboxQoS
     for kind in compression.encoders():
         # Valid tasks are never compressed, and a decompression bomb could exhaust memory.
         # The encoder stays, because a destination function may publish the application's tasks from this process.
