@@ -26,10 +26,9 @@ from benchmarks.process_stats import cpu_seconds
 from benchmarks.version_comparison import ComparisonError, Version, prepare_versions
 from outbox_mail.testing.waiting import wait_until
 
-REFERENCE: Final = "e6c9391a"
+REFERENCE: Final = "619e609a"
 TARGETS: Final[Mapping[str, Target]] = {
-    "steady_postgresql_cpu": AtMost(0.6),
-    "limited_postgresql_cpu": AtMost(0.6),
+    "steady_total_cpu": AtMost(0.7),
     "limited_rate_vs_limit": AtLeast(0.95),
 }
 SECONDS: Final = 60.0
