@@ -22,6 +22,9 @@ PEERS = Path(__file__).parent / "peers"
 _PEERS_ENVIRONMENT = ROOT / ".venv-bench"
 _EXIT_TIMEOUT_SECONDS = 15
 _LOG_CHARS = 3000
+# A contender may be suspended for minutes in the middle of connecting, and this timeout keeps running. 600 s is the
+# largest value. django-post_office reconnects after each batch, which is just when it is first suspended.
+_POSTGRES_SETTINGS = {"authentication_timeout": "600s"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +73,10 @@ def start_testbed(*, migrated: bool = True) -> Iterator[Testbed]:
     with tempfile.TemporaryDirectory(prefix="outbox-bench-") as name:
         folder = Path(name)
         folder.chmod(0o755)
-        with PostgresServer(folder / "postgres") as postgres, RedisServer(folder / "redis") as broker:
+        with (
+            PostgresServer(folder / "postgres", settings=_POSTGRES_SETTINGS) as postgres,
+            RedisServer(folder / "redis") as broker,
+        ):
             if migrated:
                 migrate(postgres.url)
             yield Testbed(postgres, broker, folder)

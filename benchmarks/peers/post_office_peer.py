@@ -41,6 +41,8 @@ def set_up(**post_office_settings: int) -> None:
                 "PASSWORD": database.password,
                 "HOST": database.hostname,
                 "PORT": database.port,
+                # psycopg's default of 130 s keeps running while the benchmark suspends this process.
+                "OPTIONS": {"connect_timeout": 3600},
             }
         },
         TEMPLATES=[{"BACKEND": "django.template.backends.django.DjangoTemplates"}],
