@@ -34,6 +34,8 @@ from outbox_mail.settings import Settings
 
 MIN_POSTGRESQL_VERSION: Final = 140_000
 LONG_TRANSACTION_SECONDS: Final = 300.0
+_OLD_SNAPSHOT_TRANSACTIONS: Final = 10_000
+"""The age, in transaction ids, at which a snapshot is reported if the time at which it was taken is unknown."""
 _MAX_CLOCK_SKEW_SECONDS: Final = 5.0
 
 _CONNECTION_WARNING_FRACTION: Final = 0.85
@@ -186,32 +188,17 @@ def check_vacuum(connection: Connection[Any]) -> CheckResult:
 
 
 def check_long_transactions(connection: Connection[Any]) -> CheckResult:
-    """Warn about long transactions and inactive replication slots, which stop VACUUM from removing dead rows.
+    """Warn about the sessions, prepared transactions, standbys and replication slots that hold back vacuum.
 
     All databases on the server are checked.
     """
-    blockers: list[str] = []
-    for pid, application, state, seconds in connection.execute(
-        """SELECT pid, coalesce(nullif(application_name, ''), usename, '?'), coalesce(state, '?'),
-                extract(epoch FROM now() - xact_start)::float8
-            FROM pg_stat_activity WHERE pid <> pg_backend_pid() AND backend_type = 'client backend'
-                AND xact_start < now() - make_interval(secs => %s) ORDER BY xact_start LIMIT 5""",
-        [LONG_TRANSACTION_SECONDS],
-    ).fetchall():
-        blockers.append(f"pid {pid} ({application}, {state}) open for {format_duration(seconds)}")
+    blockers = [*_describe_old_sessions(connection), *_describe_old_slots(connection)]
     blockers.extend(
-        f"prepared transaction {gid!r} open for {format_duration(seconds)}"
-        for gid, seconds in connection.execute(
-            "SELECT gid, extract(epoch FROM now() - prepared)::float8 FROM pg_prepared_xacts"
-            " WHERE prepared < now() - make_interval(secs => %s) LIMIT 5",
+        f"prepared transaction {gid!r} of role {owner} open for {format_duration(seconds)}"
+        for gid, owner, seconds in connection.execute(
+            "SELECT gid, owner, extract(epoch FROM now() - prepared)::float8 FROM pg_prepared_xacts"
+            " WHERE prepared < now() - make_interval(secs => %s) ORDER BY prepared LIMIT 5",
             [LONG_TRANSACTION_SECONDS],
-        ).fetchall()
-    )
-    blockers.extend(
-        f"inactive replication slot {name!r}"
-        for (name,) in connection.execute(
-            "SELECT slot_name FROM pg_replication_slots WHERE NOT active"
-            " AND (xmin IS NOT NULL OR catalog_xmin IS NOT NULL) LIMIT 5"
         ).fetchall()
     )
     if blockers:
@@ -220,13 +207,48 @@ def check_long_transactions(connection: Connection[Any]) -> CheckResult:
             "; ".join(blockers),
             "These prevent vacuum from removing dead rows, which slows down scans. End them "
             "(SELECT pg_terminate_backend(pid); ROLLBACK PREPARED; SELECT pg_drop_replication_slot), "
-            "and set idle_in_transaction_session_timeout",
+            "and set idle_in_transaction_session_timeout. For a standby, end its long query",
         )
     if connection.execute("SELECT pg_has_role('pg_read_all_stats', 'USAGE')").fetchone() != (True,):
         return report_ok(
             "long transactions", "none over 5 min for this role; GRANT pg_read_all_stats to check other roles"
         )
     return report_ok("long transactions", "none over 5 min")
+
+
+def _describe_old_sessions(connection: Connection[Any]) -> list[str]:
+    # Every role sees the transaction ids of all sessions, but not their state, type or start time. A standby's
+    # session has no start time at all. Autovacuum has no role, and does not hold back other vacuums.
+    rows = connection.execute(
+        """SELECT pid, coalesce(nullif(application_name, ''), 'no application name'), usename,
+                CASE backend_type WHEN 'walsender' THEN 'replication' ELSE coalesce(state, 'state hidden') END,
+                extract(epoch FROM now() - xact_start)::float8, transactions
+            FROM pg_stat_activity, greatest(age(backend_xmin), age(backend_xid)) transactions
+            WHERE pid <> pg_backend_pid() AND usename IS NOT NULL
+                AND coalesce(backend_type, 'hidden') IN ('client backend', 'walsender', 'hidden')
+                AND coalesce(xact_start < now() - make_interval(secs => %s), transactions >= %s)
+            ORDER BY transactions DESC NULLS LAST, xact_start LIMIT 5""",
+        [LONG_TRANSACTION_SECONDS, _OLD_SNAPSHOT_TRANSACTIONS],
+    )
+    sessions = []
+    for pid, application, role, state, seconds, transactions in rows:
+        age = f"is {transactions} transactions behind" if seconds is None else f"open for {format_duration(seconds)}"
+        sessions.append(f"pid {pid} ({application}, {state}) of role {role} {age}")
+    return sessions
+
+
+def _describe_old_slots(connection: Connection[Any]) -> list[str]:
+    # An active logical slot holds back only the system catalogs. A standby with a slot reports its snapshot there.
+    rows = connection.execute(
+        """SELECT slot_name, active, greatest(age(xmin), age(catalog_xmin)) AS transactions FROM pg_replication_slots
+            WHERE age(xmin) >= %s OR NOT active AND (xmin IS NOT NULL OR catalog_xmin IS NOT NULL)
+            ORDER BY transactions DESC LIMIT 5""",
+        [_OLD_SNAPSHOT_TRANSACTIONS],
+    )
+    return [
+        f"{'active' if is_active else 'inactive'} replication slot {name!r} is {transactions} transactions behind"
+        for name, is_active, transactions in rows
+    ]
 
 
 def check_connections(connection: Connection[Any], settings: Settings | None = None) -> CheckResult:
