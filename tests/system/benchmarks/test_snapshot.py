@@ -1,0 +1,22 @@
+"""The ``snapshot`` benchmark really holds a snapshot open."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+
+import psycopg
+
+from benchmarks import snapshot
+from benchmarks.infrastructure import start_testbed
+
+
+def test_dead_rows_outlive_vacuum() -> None:
+    with start_testbed() as testbed, ExitStack() as connections:
+        snapshot._describe_service_with_snapshot(connections).fill(testbed, {}, 10)
+        notices: list[str] = []
+        with psycopg.connect(testbed.postgres.url, autocommit=True) as connection:
+            connection.add_notice_handler(lambda notice: notices.append(notice.message_primary or ""))
+            connection.execute("DELETE FROM email_messages")
+            connection.execute("VACUUM VERBOSE email_messages")
+
+    assert "10 are dead but not yet removable" in " ".join(notices)
