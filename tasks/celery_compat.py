@@ -100,6 +100,8 @@ __all__ = ("Consumer", "Solo", "detach", "node_format", "worker")
 _MAX_CONNECTIONS: Final = 1000
 _RECONNECT_DELAY_SECONDS: Final = 2.0
 _RECEIVE_PAUSE_SECONDS: Final = 1.0
+_HEARTBEAT_EVENT_SECONDS: Final = 10.0
+"""The interval between the events that show a worker as online in Flower. Each is a Redis command."""
 _PREFETCH_COUNT: Final = 4
 """The number of tasks that a worker prefetches. The rest stay in the broker, available to other workers."""
 _MAX_RUNNING_TASKS: Final = 20_000
@@ -240,6 +242,7 @@ class Consumer(CeleryConsumer):
             raise SystemExit(f"tasks: {problem}")
         # Workers are independent, and discovering the others would add a second to every start.
         kwargs |= {"without_mingle": True, "without_gossip": True}
+        kwargs["heartbeat_interval"] = kwargs.get("heartbeat_interval") or _HEARTBEAT_EVENT_SECONDS
         if isinstance(kwargs["pool"], Threads):
             kwargs["initial_prefetch_count"] = _PREFETCH_COUNT
             kwargs["pool"].executor = ThreadPoolExecutor(_MAX_RUNNING_TASKS, "task")
