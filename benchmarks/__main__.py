@@ -14,6 +14,7 @@ NAMES = (
     "emit",
     "enqueue",
     "events",
+    "idle",
     "isolation",
     "latency",
     "limits",
