@@ -10,6 +10,7 @@ from psycopg import Connection
 from outbox_mail.operations.holds.expiry import process_expired_holds
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.holds import circuit_breaker, parking
+from outbox_mail.outbox.relay_survey import Survey
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings
 
@@ -51,6 +52,16 @@ class Housekeeping:
             self._find_backlogs,
             self._release_due_probes,
         )
+
+    def find_needed_jobs(self, survey: Survey) -> dict[Callable[[Connection[Any]], float], bool]:
+        """Return each job, and whether it may have anything to do."""
+        return {
+            self.process_ended_holds: survey.has_ended_holds,
+            self.fail_expired_messages: survey.has_expired,
+            self._release_unblocked_messages: survey.has_parked,
+            self._find_backlogs: survey.has_parked or bool(self._admission.backlogs),
+            self._release_due_probes: survey.has_open_breakers,
+        }
 
     def fail_expired_messages(self, connection: Connection[Any]) -> float:
         """Mark a batch of expired messages as FAILED. Return the number of seconds until this job should run again."""

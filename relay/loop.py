@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,26 +17,29 @@ from psycopg import Connection
 from outbox_mail.constants import SEEN_MARK, SHARES_BROKER, WAITS_FOR_BROKER
 from outbox_mail.outbox import process_registry, relay_queries, relay_state
 from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.relay_survey import survey_channel
 from outbox_mail.outbox.signals import BrokerLost, DatabaseUnavailable, Published, PublishFailed, Signals
 from outbox_mail.settings import Settings
 from outbox_mail.telemetry.probes import HealthState, compute_stall_limit_seconds
 
+from . import housekeeping
 from .admission import BACKLOG_POLL_SECONDS, Admission
 from .backoff import BACKOFF_SECONDS, ChannelBackoff, compute_backoff_seconds
 from .backpressure import PublishWindow, pack_into_tasks
 from .broker import Broker, BrokerError, ChannelConfig, SharedBrokerError, format_redacted_error
 from .database import build_session_factory
 from .floors import PollFloors, compute_scan_delay_seconds
-from .housekeeping import Housekeeping
 from .recovery import LostMessageRecovery
 from .wakeup import IdleWaiter
 
-BROKER_CHECK_SECONDS: Final = 1.0
-HEARTBEAT_SECONDS: Final = 3.0
+BROKER_CHECK_SECONDS: Final = 5.0
+HEARTBEAT_SECONDS: Final = 5.0
 DORMANT_SECONDS: Final = 3.0
 LOST_CHECK_SECONDS: Final = 1.0
 SLOW_JOB_SECONDS: Final = 0.25
 """The duration after which a job's cached query plans are suspected of being made for a much smaller table."""
+_MAX_SKIP_SECONDS: Final = 60.0
+"""The longest time for which a poll, or the check of an unused channel, is skipped for lack of any sign of work."""
 _IDLE_JOB_SECONDS: Final = 1.0
 """A job that waits this long has no more work. If it was slow all the same, it read dead rows and waits longer."""
 _NOTIFIED_IDLE_ROUNDS: Final = 2
@@ -57,7 +60,7 @@ class _ChannelState:
     config: ChannelConfig
     window: PublishWindow
     admission: Admission
-    housekeeping: Housekeeping
+    housekeeping: housekeeping.Housekeeping
     recovery: LostMessageRecovery
     backoff: ChannelBackoff
     is_active: bool
@@ -86,8 +89,10 @@ class Relay:
         recovery: dict[Job, _ChannelState] = {
             partial(self._requeue_lost_messages, each): each for each in self._channels
         }
-        housekeeping: dict[Job, _ChannelState] = {
-            job: each for each in self._channels for job in each.housekeeping.jobs
+        periodic: dict[Job, _ChannelState] = {job: each for each in self._channels for job in each.housekeeping.jobs}
+        self._survey_jobs: dict[Job, _ChannelState] = {
+            partial(self._survey_channel, each, poll, requeue): each
+            for each, poll, requeue in zip(self._channels, self._publish_jobs, recovery, strict=True)
         }
         self._hold_jobs: dict[Job, _ChannelState] = {
             each.housekeeping.process_ended_holds: each for each in self._channels
@@ -95,11 +100,16 @@ class Relay:
         self._activation_jobs: dict[Job, _ChannelState] = {
             partial(self._activate_channel_if_needed, each): each for each in self._channels if not each.is_active
         }
-        self._channel_jobs = self._publish_jobs | recovery | housekeeping | self._hold_jobs | self._activation_jobs
+        self._channel_jobs = self._publish_jobs | recovery | periodic | self._hold_jobs | self._activation_jobs
+        self._channel_jobs |= self._survey_jobs
         self._broker_jobs: Sequence[Job] = (self._check_broker_marker, *self._publish_jobs, *recovery)
-        self._table_jobs: Sequence[Job] = (self._send_heartbeat, *self._activation_jobs, *housekeeping)
+        self._table_jobs: Sequence[Job] = (self._send_heartbeat, *self._activation_jobs, *periodic)
         self._channel_error: psycopg.Error | None = None
-        self._due_at: dict[Job, float] = dict.fromkeys((*self._hold_jobs, *self._broker_jobs, *self._table_jobs), 0.0)
+        self._due_at: dict[Job, float] = dict.fromkeys(
+            (*self._channel_jobs, *self._broker_jobs, *self._table_jobs), 0.0
+        )
+        self._skip_until: dict[Job, float] = {}
+        """The jobs that have nothing to do. A job is removed at the first sign of work, and then runs when due."""
         self._idle = IdleWaiter(listens=settings.relay_listen and not settings.transaction_pooler)
         self._idle_polls = self._failures = 0
         """The number of consecutive polls that found nothing, and the number of consecutive errors."""
@@ -107,9 +117,11 @@ class Relay:
         self._connection: Connection[Any] | None = None
         self._name: str | None = None
         self._workers_provider: str | None = None
+        self._worker_names: set[str] = set()
         self._activity = "starting"
         self._published = self._lost = 0
         self._marker: str | None = None
+        self._stored_marker: str | None = None
         self._shares_broker = False
         self._progress_at: float | None = None
 
@@ -183,7 +195,7 @@ class Relay:
             config,
             PublishWindow(config, self._broker, settings),
             admission,
-            Housekeeping(config, settings, self._signals, admission, publish),
+            housekeeping.Housekeeping(config, settings, self._signals, admission, publish),
             LostMessageRecovery(config, self._broker, settings),
             ChannelBackoff(settings.relay_backoff_max_seconds),
             is_active=config.is_needed is None,
@@ -194,6 +206,7 @@ class Relay:
         return [job for job, channel in jobs if not self._due_at[job] and not channel.backoff.is_failing(job)]
 
     def _run_iteration(self) -> None:
+        self._run_due_jobs(self._survey_jobs)
         # After downtime, a recurring window holds nothing until it has been moved to its current occurrence.
         self._run_due_jobs(self._hold_jobs)
         try:
@@ -211,7 +224,8 @@ class Relay:
         channel = self._channel_jobs.get(job)
         if channel and not channel.is_active and job not in self._activation_jobs:
             return math.inf
-        return max(self._due_at[job], channel.backoff.get_ready_at(job) if channel else 0.0)
+        ready_at = channel.backoff.get_ready_at(job) if channel else 0.0
+        return max(self._due_at[job], ready_at, self._skip_until.get(job, 0.0))
 
     def _run_due_jobs(self, jobs: Iterable[Job]) -> bool:
         """Run the jobs that are due, and return True if at least one job ran."""
@@ -229,6 +243,7 @@ class Relay:
         was lost or the job belongs to no channel.
         """
         connection, channel, started_at = self._get_connection(), self._channel_jobs.get(job), time.monotonic()
+        self._skip_until.pop(job, None)
         try:
             with self._sessions.apply_timeouts(connection):
                 seconds = job(connection)
@@ -265,7 +280,44 @@ class Relay:
 
     def _activate_channel_if_needed(self, channel: _ChannelState, connection: Connection[Any]) -> float:
         channel.is_active = channel.config.is_needed is None or channel.config.is_needed(connection)
-        return math.inf if channel.is_active else DORMANT_SECONDS
+        if channel.is_active:
+            return math.inf
+        self._skip_jobs(self._activation_jobs, channel)
+        return DORMANT_SECONDS
+
+    def _survey_channel(self, channel: _ChannelState, poll: Job, requeue: Job, connection: Connection[Any]) -> float:
+        """Find out with one read which of the channel's jobs have nothing to do, and skip them until the next read."""
+        try:
+            survey = survey_channel(connection, channel.config.outbox, finds_due=poll in self._skip_until)
+        except psycopg.Error:
+            # Some jobs may still work, and a poll must fail before the relay reports itself as not ready.
+            self._skip_until.clear()
+            raise
+        needed = channel.housekeeping.find_needed_jobs(survey) | {requeue: survey.has_published}
+        for job, is_needed in needed.items():
+            self._skip_until[job] = 0.0 if is_needed else math.inf
+        if survey.has_due:
+            del self._skip_until[poll]
+        self._idle.record_flag(is_asleep=survey.is_asleep)
+        self._stored_marker = survey.broker_marker
+        return housekeeping.IDLE_SECONDS
+
+    def _skip_jobs(self, jobs: Mapping[Job, _ChannelState], channel: _ChannelState) -> None:
+        for job, owner in jobs.items():
+            if owner is channel:
+                self._skip_until[job] = time.monotonic() + _MAX_SKIP_SECONDS
+
+    def _can_survey_replace_polls(self, channel: _ChannelState, idle_rounds: int) -> bool:
+        """Return whether the polls have slowed down to the pace of the survey, and can only find due messages."""
+        settings = self._settings
+        if not self._idle.is_listening or settings.relay_poll_seconds < housekeeping.IDLE_SECONDS:
+            return False
+        if channel.config.fill or channel.admission.backlogs or channel.is_full:
+            return False
+        # Polls also count the published messages, and an outdated count would hold back the next ones.
+        if any(channel.window.outstanding.values()) and self._broker.get_capacity(channel.config) is None:
+            return False
+        return idle_rounds >= math.log2(settings.relay_poll_seconds / settings.relay_busy_poll_seconds)
 
     def _publish_due_messages(self, channel: _ChannelState, connection: Connection[Any]) -> float:
         """Publish a batch of the channel's due messages and return the number of seconds until the next poll.
@@ -288,6 +340,8 @@ class Relay:
         if more:
             return 0.0
         idle_rounds = self._idle_polls // sum(each.is_active for each in self._channels)
+        if self._can_survey_replace_polls(channel, idle_rounds):
+            self._skip_jobs(self._publish_jobs, channel)
         if self._idle.is_notified and not channel.is_full:
             idle_rounds = max(idle_rounds, _NOTIFIED_IDLE_ROUNDS)
         seconds = compute_backoff_seconds(
@@ -358,28 +412,31 @@ class Relay:
 
     def _check_broker_marker(self, connection: Connection[Any]) -> float:
         try:
-            marker = relay_state.read_broker_marker(connection)
-            if self._broker.is_intact(marker):
-                self._marker = marker
-            else:
-                self._replace_broker_marker(connection)
+            if not self._broker.is_intact(self._stored_marker):
+                self._stored_marker = self._replace_broker_marker(connection)
         except SharedBrokerError:
             if not self._shares_broker:
                 _log.error("broker_shared", extra={"advice": _SHARED_BROKER_ADVICE})
             self._shares_broker = True
         else:
             self._shares_broker = False
+            if self._marker != self._stored_marker:
+                # Workers compare the reported marker with the one in their Redis database.
+                self._marker = self._stored_marker
+                self._due_at[self._send_heartbeat] = 0.0
         return BROKER_CHECK_SECONDS
 
-    def _replace_broker_marker(self, connection: Connection[Any]) -> None:
-        """Write a new marker and report the loss of the old one, unless another relay has just done so."""
+    def _replace_broker_marker(self, connection: Connection[Any]) -> str | None:
+        """Return a new marker and report the loss of the old one, unless another relay has just replaced it."""
         with connection.transaction():
             marker = relay_state.lock_broker_marker(connection)
             if self._broker.is_intact(marker):
-                return
-            relay_state.save_broker_marker(connection, self._broker.write_marker())
+                return marker
+            new_marker = self._broker.write_marker()
+            relay_state.save_broker_marker(connection, new_marker)
         if marker is not None:
             self._signals.emit(BrokerLost(sum(sum(each.window.outstanding.values()) for each in self._channels)))
+        return new_marker
 
     def _requeue_lost_messages(self, channel: _ChannelState, connection: Connection[Any]) -> float:
         count = channel.recovery.unpublish_lost_messages(connection)
@@ -400,12 +457,16 @@ class Relay:
         self._name = process_registry.record_heartbeat(
             connection, "relay", self._activity, details, started=self._name is None
         )
-        workers = process_registry.read_worker_details(connection).values()
+        workers = process_registry.read_worker_details(connection)
         for channel in self._channels:
-            channel.window.resize(workers)
-        if any(each.config.workers_know_provider for each in self._channels):
-            names = process_registry.list_provider_names(connection)
-            self._workers_provider = names[0] if len(names) == 1 else None
+            channel.window.resize(workers.values())
+        names = {name for each in workers.values() for name in each.get(process_registry.PROVIDERS, ())}
+        self._workers_provider = names.pop() if len(names) == 1 else None
+        if workers.keys() - self._worker_names:
+            # A new worker may have brought the first destination.
+            for job in self._activation_jobs:
+                self._skip_until.pop(job, None)
+        self._worker_names = set(workers)
         return min(HEARTBEAT_SECONDS, self._settings.health_stale_seconds / 3)
 
     def _schedule_immediate_poll(self, outbox: Outbox | None = None) -> None:
@@ -413,11 +474,16 @@ class Relay:
         for job, channel in self._publish_jobs.items():
             if outbox is None or channel.config.outbox is outbox:
                 self._due_at[job] = self._broker_retry_at
+                self._skip_until.pop(job, None)
+        for job, channel in self._activation_jobs.items():
+            if outbox is None or channel.config.outbox is outbox:
+                self._skip_until.pop(job, None)
 
     def _handle_broker_error(self, error: BrokerError) -> None:
         seconds = self._compute_backoff_seconds()
         self._broker_retry_at = time.monotonic() + seconds
         self._due_at |= dict.fromkeys(self._broker_jobs, self._broker_retry_at)
+        self._skip_until.clear()
         self._activity = WAITS_FOR_BROKER
         self._signals.emit(PublishFailed(str(error), seconds))
 
@@ -437,6 +503,7 @@ class Relay:
         self._progress_at = time.monotonic()
         if self._connection is None or self._connection.closed:
             self._connection = self._sessions.open()
+            self._skip_until.clear()
             self._idle.on_connect(self._connection)
             if self._name is None:
                 self._register_channels(self._connection)

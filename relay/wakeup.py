@@ -23,8 +23,8 @@ MAX_NOTIFICATIONS_PER_SECOND: Final = 100
 """The notification rate at which the relay turns notifications off for one second."""
 STOP_POLL_SECONDS: Final = 0.1
 """The longest delay before a sleeping relay notices a shutdown request."""
-_FLAG_CHECK_SECONDS: Final = 1.0
-"""Seconds between checks that the relay is still marked as asleep, because another relay can clear the flag."""
+_FLAG_CHECK_SECONDS: Final = 2.0
+"""How long the relay trusts that it is still marked as asleep, because another relay can clear the flag."""
 _ALL_TABLES: Final = frozenset({""})
 
 
@@ -47,6 +47,15 @@ class IdleWaiter:
         now = time.monotonic()
         return now >= self._silent_until and bool(self._notified_at) and now - self._notified_at[-1] < 1
 
+    @property
+    def is_listening(self) -> bool:
+        """Whether notifications are on."""
+        return self._listens and time.monotonic() >= self._silent_until
+
+    def record_flag(self, *, is_asleep: bool) -> None:
+        """Take note of the stored flag, so that the next wait sets it only if it has been cleared."""
+        self._flag_check_at = time.monotonic() + _FLAG_CHECK_SECONDS if is_asleep else 0.0
+
     def on_connect(self, connection: Connection[Any]) -> None:
         """Run ``LISTEN`` on a new database connection. If listening is disabled, tell producers not to ``NOTIFY``."""
         self._flag_check_at = 0.0
@@ -62,7 +71,7 @@ class IdleWaiter:
 
         The table names are the payloads of the notifications. An empty name stands for all tables.
         """
-        if not self._listens or time.monotonic() < self._silent_until:
+        if not self.is_listening:
             self.wait(min(seconds, self._silent_until - time.monotonic()) if self._listens else seconds)
             return frozenset()
         if time.monotonic() >= self._flag_check_at:

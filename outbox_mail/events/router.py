@@ -12,7 +12,13 @@ from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.fan_out import BATCH_SIZE, create_backfill_deliveries, route_events
 from outbox_mail.events.maintenance_holds import MaintenancePlanner
 from outbox_mail.events.missing_destinations import pause_unconfigured_destinations
-from outbox_mail.events.routes import list_routes, merge_routes, register_routes, retire_superseded_routes
+from outbox_mail.events.routes import (
+    compute_route_fingerprints,
+    list_routes,
+    merge_routes,
+    register_routes,
+    retire_superseded_routes,
+)
 from outbox_mail.outbox.status import Status
 
 _REFRESH_SECONDS: Final = 1.0
@@ -52,10 +58,14 @@ class EventRouter:
         return routed == BATCH_SIZE or self._backfilling
 
     def _refresh_routes(self, connection: Connection[Any]) -> None:
-        register_routes(connection, self._destinations)
-        retire_superseded_routes(connection)
-        pause_unconfigured_destinations(connection)
         routes = list_routes(connection)
+        active = {(each.destination, each.fingerprint) for each in routes}
+        has_several_versions = len(dict(active)) < len(active)
+        if has_several_versions or not active.issuperset(compute_route_fingerprints(self._destinations).items()):
+            register_routes(connection, self._destinations)
+            retire_superseded_routes(connection)
+            routes = list_routes(connection)
+        pause_unconfigured_destinations(connection)
         self._backfilling = any(each.backfilling for each in routes)
         subscriptions = merge_routes(routes)
         self._planner.sync_holds(connection, {name: each.maintenance for name, each in subscriptions.items()})
