@@ -91,10 +91,10 @@ class Scheduler(CeleryScheduler):
 
         The queue is backed up if it contains at least as many tasks as there are jobs in the schedule.
         """
-        with suppress(Exception):
-            # Celery reports an unavailable broker itself.
-            queue = self.app.amqp.queues[UPKEEP_QUEUE](producer.channel)
-            if queue.queue_declare().message_count >= len(self.schedule):
+        # Celery reports an unavailable broker itself.
+        with suppress(Exception), producer.channel.conn_or_acquire() as client:
+            # One command, where kombu's ``queue_declare()`` sends six. Periodic jobs have no Celery priority.
+            if client.llen(UPKEEP_QUEUE) >= len(self.schedule):
                 return
         super().apply_entry(entry, producer=producer)
 

@@ -24,6 +24,8 @@ _MAX_CHARS: Final = 200
 _GRACE_SECONDS: Final = 8.0
 """The time that a relay gets to report a new marker after Redis has lost its data."""
 _LOG_INTERVAL_SECONDS: Final = 60.0
+_RECHECK_SECONDS: Final = 30.0
+"""The time for which a marker that matched the relays' is reported without being read again."""
 
 _log = logging.getLogger(__name__)
 
@@ -35,9 +37,12 @@ class BrokerMarkerReader:
         self._app = app
         self._client: redis.Redis | None = None
         self._log_at: dict[str, float] = {}
+        self._matched, self._recheck_at = "", 0.0
 
     def read_heartbeat_details(self, connection: Connection[Any]) -> dict[str, str]:
         """Return heartbeat details that name the marker in Redis, and also the relays' marker if it differs."""
+        if time.monotonic() < self._recheck_at:
+            return {SEEN_MARK: self._matched}
         # A relay writes a new marker to Redis before it reports it, so the report must be read first.
         marker = read_reported_broker_marker(connection)
         try:
@@ -45,6 +50,8 @@ class BrokerMarkerReader:
         except (redis.RedisError, KombuError, OSError):
             self._client = None
             return {}
+        if marker == seen:
+            self._matched, self._recheck_at = seen, time.monotonic() + _RECHECK_SECONDS
         if marker is None or marker == seen:
             return {SEEN_MARK: seen}
         now = time.monotonic()

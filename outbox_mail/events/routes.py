@@ -131,7 +131,11 @@ def register_worker_routes(
     destinations: Mapping[str, DestinationConfig], connection: Connection[Any]
 ) -> dict[str, Any]:
     """Register the worker's destinations in the routes table, and return a hash of each one's routing settings."""
-    register_routes(connection, destinations)
+    if destinations:
+        with connection.transaction():
+            # A lock on the table must not delay the worker's heartbeat for long.
+            connection.execute("SET LOCAL lock_timeout = '2s'")
+            register_routes(connection, destinations)
     return {HEARTBEAT_KEY: compute_route_fingerprints(destinations)}
 
 

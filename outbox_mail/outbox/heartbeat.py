@@ -1,17 +1,17 @@
-"""Writes process heartbeats to the database. Each heartbeat uses a new connection."""
+"""Writes process heartbeats to the database."""
 
 from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 import psycopg
 
 from outbox_mail.errors import RUN_MIGRATE, is_missing_migration_error
-from outbox_mail.outbox.db.connections import open_session
+from outbox_mail.outbox.db.connections import is_alive, open_session
 from outbox_mail.outbox.process_registry import deregister_process, get_process_name, record_heartbeat
 
 HEARTBEAT_SECONDS: Final = 5.0
@@ -33,6 +33,8 @@ class Heartbeat:
         """
         self._kind, self._url, self._announce = kind, url, announce
         self._is_first = True
+        self._idle_connections: list[psycopg.Connection[Any]] = []
+        """The connection between two heartbeats. Taking it from a list keeps two threads from sharing it."""
         self.succeeded: bool | None = None
         """Whether the latest heartbeat was stored, or None before the first attempt."""
         self._announced: Mapping[str, Any] = {}
@@ -50,8 +52,7 @@ class Heartbeat:
 
         If a lock blocks the write, the details from the previous call are returned.
         """
-        with suppress(psycopg.errors.LockNotAvailable), connection.transaction():
-            connection.execute("SET LOCAL lock_timeout = '2s'")
+        with suppress(psycopg.errors.LockNotAvailable):
             self._announced = self._announce(connection)
         return self._announced
 
@@ -74,8 +75,27 @@ class Heartbeat:
                 deregister_process(connection, get_process_name(self._kind))
         except psycopg.Error as error:
             _log.warning("heartbeat_failed", extra={"error": type(error).__name__})
+        while self._idle_connections:
+            self._idle_connections.pop().close()
 
-    def _connect(self) -> psycopg.Connection[Any]:
+    @contextmanager
+    def _connect(self) -> Iterator[psycopg.Connection[Any]]:
+        """Reuse the previous connection, because opening one costs PostgreSQL far more than a heartbeat."""
+        connection = self._take_connection()
+        try:
+            yield connection
+        except BaseException:
+            # The session may be the cause, for example if its server has become a standby.
+            connection.close()
+            raise
+        self._idle_connections.append(connection)
+
+    def _take_connection(self) -> psycopg.Connection[Any]:
+        with suppress(IndexError):
+            connection = self._idle_connections.pop()
+            if is_alive(connection):
+                return connection
+            connection.close()
         return open_session(
             self._url,
             part=f"{self._kind} progress",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final
 
 from psycopg import Connection
@@ -15,8 +16,21 @@ from outbox_mail.outbox.partial_delivery import (
 )
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.signals import Failed, Reaped, Signals
+from outbox_mail.outbox.status import Status
 
 _MAX_ROUNDS: Final = 100
+
+
+def has_messages_to_reap(connection: Connection[Any], outboxes: Sequence[Outbox], *, lease_seconds: float) -> bool:
+    """Return whether any lease or any pending message may have expired."""
+    conditions = [
+        f"""(SELECT min(locked_at) FROM {each.table} WHERE status = '{Status.SENDING}')
+                < now() - make_interval(secs => %(seconds)s)
+            OR (SELECT min(expires_at) FROM {each.table} WHERE status = '{Status.PENDING}') <= now()"""
+        for each in outboxes
+    ]
+    query = f"SELECT WHERE {' OR '.join(conditions)}"
+    return bool(connection.execute(query, {"seconds": lease_seconds}, prepare=False).rowcount)
 
 
 def run_reaper(

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import cache, partial, wraps
 from typing import Any, Final
 from uuid import UUID
 
+import psycopg
 from psycopg import Connection
 
 from outbox_mail.errors import ConfigurationError, DatabaseUnavailableError, TemplateError, get_error_class_name
@@ -39,7 +40,7 @@ from outbox_mail.mail.templates.sources import EMPTY_SOURCE, open_template_sourc
 from outbox_mail.operations.messages.subjects import SubjectRenderer
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.process_registry import PRUNE_AFTER_SECONDS, is_recovering_from_outage, list_provider_names
-from outbox_mail.outbox.reaper import process_expired_messages, run_reaper
+from outbox_mail.outbox.reaper import has_messages_to_reap, process_expired_messages, run_reaper
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.signals import Reaped, Signals
 from outbox_mail.outbox.stats import per_minute
@@ -50,6 +51,7 @@ _MARGIN_DAYS: Final = 1 / 24
 """The safety margin between removing a message's sensitive parameters and archiving the message."""
 _RECONNECT_SECONDS: Final = 20.0
 """The time that workers get to record their outcomes after a database outage. It covers their backoff."""
+_REAP_COUNTS: Final = ("emails_released", "emails_failed", "emails_expired", "events_released", "events_failed")
 
 _log = logging.getLogger(__name__)
 
@@ -95,6 +97,10 @@ class PeriodicJobs:
 
         The two tables are processed separately, so a lock on one table does not prevent recovery in the other.
         """
+        # After an error, the jobs themselves find out which table is affected.
+        with suppress(DatabaseUnavailableError, psycopg.Error), self.database.dedicated_connection() as connection:
+            if not has_messages_to_reap(connection, (MAIL, EVENTS), lease_seconds=self.settings.lease_seconds):
+                return dict.fromkeys(_REAP_COUNTS, 0)
         return self.reap_emails() | self.reap_deliveries()
 
     def _recover_stuck_messages(self, connection: Connection[Any], outbox: Outbox) -> Reaped:

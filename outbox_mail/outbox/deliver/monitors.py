@@ -16,6 +16,8 @@ from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool
 
 GRACE_SECONDS: Final = 2.0
 """The time that a call gets to return after its send time has run out."""
+_PROBE_SECONDS: Final = 2.0
+"""The interval between probes while they succeed."""
 
 _log = logging.getLogger(__name__)
 
@@ -38,7 +40,15 @@ def start_monitors(
 def start_claim_probe(pipeline: DeliveryPipeline, wait: Callable[[float], bool]) -> None:
     """Start a thread that claims an empty list of ids, so that a worker needs no task to learn that it cannot claim."""
     claim_nothing = partial(transitions.claim_messages, outbox=pipeline.channel.outbox, ids=[], provider=None)
-    start_monitor(partial(pipeline.database.probe, claim_nothing), wait, "database_probe_failed")
+    has_succeeded = False
+
+    def probe() -> None:
+        nonlocal has_succeeded
+        has_succeeded = False
+        pipeline.database.probe(claim_nothing)
+        has_succeeded = True
+
+    start_monitor(probe, lambda seconds: wait(_PROBE_SECONDS if has_succeeded else seconds), "database_probe_failed")
 
 
 def abandon_hung_calls(pipeline: DeliveryPipeline) -> None:

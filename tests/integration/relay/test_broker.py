@@ -113,7 +113,7 @@ def test_two_installations_on_one_redis_are_reported_and_do_not_flood_it(
 
 @pytest.mark.parametrize("is_first_start", [True, False], ids=["first start", "after a flush"])
 def test_heartbeat_prepared_before_a_new_marker_causes_no_broker_mismatch(
-    relays: Any, redis_server: RedisServer, connection: Connection, is_first_start: bool
+    relays: Any, redis_server: RedisServer, connection: Connection, is_first_start: bool, monkeypatch: Any
 ) -> None:
     reader = BrokerMarkerReader(Celery(broker=redis_server.url, set_as_current=False))
 
@@ -132,6 +132,7 @@ def test_heartbeat_prepared_before_a_new_marker_causes_no_broker_mismatch(
 
     assert check_processes_use_same_broker(connection, relays.settings()) == []
     flush(redis_server)
+    StoppedClock(monkeypatch, "tasks.broker_identity").advance(30)
     record_heartbeat(connection, "worker", "idle", reader.read_heartbeat_details(connection))
     assert len(check_processes_use_same_broker(connection, relays.settings())) == 1
 
