@@ -43,7 +43,7 @@ _CONNECTION_WARNING_FRACTION: Final = 0.85
 _CONNECTIONS_PER_RELAY: Final = 3
 """A relay keeps one connection, and briefly opens others to write statistics and to collect metrics."""
 _CONNECTIONS_PER_BEAT: Final = 5
-"""Beat opens one connection for its heartbeat, and each of the four jobs that it schedules opens another."""
+"""Beat keeps one connection for its heartbeat, and each of the four jobs that it schedules opens another."""
 _LISTED_PRIVILEGES: Final = 5
 
 FEWER_CONNECTIONS_ADVICE: Final = (
