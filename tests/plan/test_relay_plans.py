@@ -12,7 +12,7 @@ from psycopg.sql import SQL
 
 from outbox_mail.constants import Priority
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox import relay_queries
+from outbox_mail.outbox import relay_queries, relay_survey
 from outbox_mail.outbox.db.connections import SessionFactory
 from outbox_mail.outbox.holds import parking
 from outbox_mail.settings import load_settings
@@ -132,3 +132,10 @@ def test_renewal_reads_only_the_given_rows(session: Connection) -> None:
 
     assert indexes(plan) == {"email_messages_pkey"}
     assert rows_read(plan, "email_messages_pkey") == 2 * 20
+
+
+def test_survey_reads_one_row_of_each_partial_index(session: Connection) -> None:
+    plan = explain(session, relay_survey._build_survey_sql(MAIL), {"finds_due": True})
+
+    assert indexes(plan) == {f"{MAIL.table}_{name}" for name in ("due", "out", "held", "expiring")}
+    assert max(rows_read(plan, index) for index in indexes(plan)) <= len(PRIORITIES)
