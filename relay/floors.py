@@ -33,7 +33,9 @@ class PollFloors:
 
     def __init__(self) -> None:
         self._floors: dict[IndexRange, float] = {}
-        self._is_enabled = self._is_full_scan = True
+        self._is_enabled = True
+        self.is_full_scan = True
+        """Whether the latest poll had no floor."""
         self._full_scan_at = -math.inf
         # One slow scan may have other causes than dead rows, so the faster of the last two counts.
         self._excess_seconds = deque([0.0], maxlen=2)
@@ -44,8 +46,8 @@ class PollFloors:
 
     def start_poll(self, now: float) -> Mapping[IndexRange, float]:
         """Return the age of the oldest row that this poll should read in each range. Other ranges are read in full."""
-        self._is_full_scan = not self._is_enabled or now >= self._full_scan_at
-        if self._is_full_scan:
+        self.is_full_scan = not self._is_enabled or now >= self._full_scan_at
+        if self.is_full_scan:
             self._floors.clear()
         return {key: now - floor for key, floor in self._floors.items()}
 
@@ -53,13 +55,13 @@ class PollFloors:
         """Move the floors to where a committed poll stopped. After a full scan, schedule the next one."""
         for key, age_seconds in batch.reached_ages.items():
             self._floors[key] = started_at - age_seconds - _MARGIN_SECONDS
-        if self._is_full_scan:
+        if self.is_full_scan:
             healthy_seconds = _HEALTHY_POLL_SECONDS + batch.total * _HEALTHY_SECONDS_PER_ROW
             self._excess_seconds.append(max(0.0, seconds - healthy_seconds))
             self._full_scan_at = started_at + seconds + compute_scan_delay_seconds(min(self._excess_seconds))
 
     def limit_wait(self, seconds: float, now: float) -> float:
         """Shorten the wait for the next poll if the latest one may have skipped a row and a full scan is due sooner."""
-        if self._is_full_scan:
+        if self.is_full_scan:
             return seconds
         return min(seconds, max(0.0, self._full_scan_at - now))

@@ -340,7 +340,7 @@ class Relay:
         if more:
             return 0.0
         idle_rounds = self._idle_polls // sum(each.is_active for each in self._channels)
-        if self._can_survey_replace_polls(channel, idle_rounds):
+        if channel.floors.is_full_scan and self._can_survey_replace_polls(channel, idle_rounds):
             self._skip_jobs(self._publish_jobs, channel)
         if self._idle.is_notified and not channel.is_full:
             idle_rounds = max(idle_rounds, _NOTIFIED_IDLE_ROUNDS)

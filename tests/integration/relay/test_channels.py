@@ -74,7 +74,9 @@ class InProcessBroker(Broker):
         return dict.fromkeys(config.queues, (self.most - len(self.ids)) // len(config.queues))
 
 
-def test_notification_wakes_only_the_channel_that_it_names(relays, rows, connection):
+def test_notification_wakes_only_the_channel_that_it_names(relays, rows, connection, monkeypatch):
+    # On a busy machine polls are slow, and a poll with a floor is followed by a full scan.
+    monkeypatch.setattr("relay.floors.MAX_SCAN_DELAY_SECONDS", 0.0)
     polls = []
     events = ChannelConfig(EVENTS, "events.deliver", EVENT_QUEUES, fill=lambda _connection: polls.append(1) or False)
     relays.feeds = [MAIL_FEED, events]

@@ -24,15 +24,15 @@ def register_worker(connection, name, details, *, age_seconds=0):
 
 def test_running_relay_publishes_more_when_workers_join(relays, rows, connection, monkeypatch):
     monkeypatch.setattr("relay.loop.HEARTBEAT_SECONDS", 0.1)
-    rows.add(11_500)
+    rows.add(12_500)
     register_worker(connection, "first", {THREADS: 48})
     register_worker(connection, "dead", {THREADS: 1000}, age_seconds=3600)
     relays.start()
     wait_until(lambda: rows.count_published() == 10_000, 60)
 
-    register_worker(connection, "second", {THREADS: 62})
+    register_worker(connection, "second", {THREADS: 72})
 
-    wait_until(lambda: rows.count_published() == 11_000, 60)
+    wait_until(lambda: rows.count_published() == 12_000, 60)
 
 
 @pytest.mark.parametrize(
