@@ -6,6 +6,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime, timedelta
 from operator import attrgetter
 from typing import Any, Final
 
@@ -33,6 +34,10 @@ THROTTLED_IDS_PER_TASK: Final = 8
 MAX_AUTOMATIC_WINDOW: Final = 200_000
 """The upper limit of an automatically sized window. Counting more published rows would delay publishing."""
 _REFILLS_PER_WINDOW: Final = 10
+_FULL_COUNT_DELAY_FACTOR: Final = 200
+"""The interval between counts that read the whole index, dead rows included, as a multiple of their duration."""
+_COUNT_MARGIN: Final = timedelta(seconds=10)
+"""How far before the oldest counted message the next count starts, because another relay may not have committed."""
 
 
 class PublishWindow:
@@ -47,6 +52,8 @@ class PublishWindow:
         self._size, self._batch = settings.relay_window, settings.relay_batch_size
         self._relays, self._uncounted = 1, 0
         self._counted_at, self._count_delay_seconds = -math.inf, 0.0
+        self._count_floor: datetime | None = None
+        self._full_count_at = -math.inf
         self.outstanding: Mapping[Priority, int] = {}
         """An upper bound on the number of published, unclaimed ids per priority."""
 
@@ -85,6 +92,9 @@ class PublishWindow:
 
         The relay counts rarely while its estimate is too low to affect the size of tasks or to fill the window. If
         several relays are running, each also counts whenever it has published a thousandth of the window.
+
+        Most counts start near the oldest message of the previous one, to skip dead rows. They miss a retry that was
+        published earlier and has become due since, so the window may briefly be too full by such messages.
         """
         started_at = time.monotonic()
         is_low = max(self.outstanding.values(), default=0) < min(MIN_TASKS, self._size / 2)
@@ -92,13 +102,18 @@ class PublishWindow:
         may_overfill = self._relays > 1 and self._uncounted >= self._size // 1000
         is_due = may_overfill or started_at >= self._counted_at + delay_seconds
         if is_due and self._broker.get_capacity(self._config) is None:
-            self.outstanding, self._relays = relay_queries.count_published_messages(
-                connection, self._config.outbox, bound=self._size
-            )
-            self._counted_at, self._uncounted = time.monotonic(), 0
-            self._count_delay_seconds = min(
-                RECOUNT_DELAY_FACTOR * (self._counted_at - started_at), MAX_RECOUNT_DELAY_SECONDS
-            )
+            self._count_published(connection, started_at)
+
+    def _count_published(self, connection: Connection[Any], started_at: float) -> None:
+        since = self._count_floor if started_at < self._full_count_at else None
+        counted = relay_queries.count_published_since(connection, self._config.outbox, since, bound=self._size)
+        self.outstanding, self._relays = counted.messages, counted.relays
+        self._count_floor = counted.oldest - _COUNT_MARGIN
+        self._counted_at, self._uncounted = time.monotonic(), 0
+        seconds = self._counted_at - started_at
+        self._count_delay_seconds = min(RECOUNT_DELAY_FACTOR * seconds, MAX_RECOUNT_DELAY_SECONDS)
+        if since is None:
+            self._full_count_at = self._counted_at + _FULL_COUNT_DELAY_FACTOR * seconds
 
 
 def compute_publish_capacity(

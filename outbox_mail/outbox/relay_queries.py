@@ -88,15 +88,27 @@ class DueBatch(NamedTuple):
     """The age of the last row selected from each range, or 0 if the poll read the range to its end."""
 
 
+class PublishedCount(NamedTuple):
+    """The number of due messages that are published but not claimed, and the number of active relays."""
+
+    messages: dict[Priority, int]
+    relays: int
+    oldest: datetime
+    """The earliest publish time of those messages, or the current time if there are none."""
+
+
 @cache
 def _build_count_published_sql(outbox: Outbox) -> str:
     return f"""
-        SELECT r.priority, (SELECT count(*) FROM (
-            SELECT FROM {outbox.table} m
-            WHERE {_PUBLISHED} AND m.priority = r.priority AND m.due_at <= now() LIMIT %(bound)s) counted),
+        SELECT r.priority, c.count, greatest(least(c.oldest, now()), 'epoch'),
             (SELECT count(*) FROM outbox_processes p
             WHERE p.kind = 'relay' AND p.progress_at > now() - make_interval(secs => %(fresh_seconds)s))
-        FROM unnest(%(priorities)s::smallint[]) r(priority)"""
+        FROM unnest(%(priorities)s::smallint[]) r(priority) CROSS JOIN LATERAL (
+            SELECT count(*), min(published_at) AS oldest FROM (
+                SELECT m.published_at FROM {outbox.table} m
+                WHERE {_PUBLISHED} AND m.priority = r.priority AND m.due_at <= now()
+                    AND m.published_at >= coalesce(%(since)s::timestamptz, '-infinity')
+                ORDER BY m.published_at LIMIT %(bound)s) counted) c"""
 
 
 def count_published_messages(
@@ -107,11 +119,23 @@ def count_published_messages(
     Returns the counts by priority and the number of active relays. Each count is capped at ``bound``, and excludes
     changes that another relay has not committed yet.
     """
+    counted = count_published_since(connection, outbox, None, bound=bound)
+    return counted.messages, counted.relays
+
+
+def count_published_since(
+    connection: Connection[Any], outbox: Outbox, since: datetime | None, *, bound: int
+) -> PublishedCount:
+    """Count as ``count_published_messages`` does, but skip the messages that were published before ``since``."""
     rows = connection.execute(
         _build_count_published_sql(outbox),
-        {"bound": bound, "priorities": list(_PRIORITIES), "fresh_seconds": FRESH_SECONDS},
+        {"bound": bound, "since": since, "priorities": list(_PRIORITIES), "fresh_seconds": FRESH_SECONDS},
     ).fetchall()
-    return {_PRIORITIES[priority]: count for priority, count, _ in rows}, max(1, *(row[2] for row in rows))
+    return PublishedCount(
+        messages={_PRIORITIES[priority]: count for priority, count, _, _ in rows},
+        relays=max(1, *(relays for _, _, _, relays in rows)),
+        oldest=min(oldest for _, _, oldest, _ in rows),
+    )
 
 
 @cache

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from datetime import timedelta
 from typing import Any
 
 import psycopg
 import pytest
+from celery import Celery
 
 from outbox_mail.constants import ORDERING_HOLD_ID, Priority
 from outbox_mail.mail.outbox import MAIL
@@ -15,11 +17,13 @@ from outbox_mail.outbox.holds.parking import get_or_create_throttle
 from outbox_mail.outbox.relay_queries import Allowances, DueBatch
 from outbox_mail.testing.waiting import wait_until
 from relay import floors
+from relay.backpressure import PublishWindow
 from relay.database import build_session_factory
+from relay.publisher import Publisher
 from tests.support.emails import insert_email
 
 Connection = psycopg.Connection[Any]
-_COUNT_BUFFERS = """SELECT pg_stat_get_xact_blocks_fetched('email_messages'::regclass)"""
+_COUNT_BUFFERS = "SELECT pg_stat_get_xact_blocks_fetched('email_messages'::regclass)"
 
 
 @pytest.fixture(autouse=True)
@@ -68,6 +72,27 @@ def test_poll_with_a_floor_reads_no_dead_rows(session: Connection, rows: Any, *,
     assert full_buffers > 100
     assert [row.id for batch, _ in polls for row in batch.rows] == [str(id_)]
     assert max(buffers for _, buffers in polls) < 20
+
+
+def test_recount_reads_no_dead_rows(session: Connection, relays: Any, rows: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr("relay.backpressure.MAX_RECOUNT_DELAY_SECONDS", 0.0)
+    monkeypatch.setattr("relay.backpressure._FULL_COUNT_DELAY_FACTOR", 1e9)
+    rows.add(5000, published_at=timedelta(hours=-1))
+    rows.connection.execute("UPDATE email_messages SET status = 'SENT', sent_at = now()")
+    rows.add(3, published_at=timedelta(minutes=-1))
+    window = PublishWindow(
+        relays.feeds[0], Publisher(Celery(set_as_current=False), timeout_seconds=1), relays.settings()
+    )
+    window.recount_published(session)
+    rows.add(2, published_at=timedelta(0))
+
+    with session.transaction():
+        [(before,)] = session.execute(_COUNT_BUFFERS).fetchall()
+        window.recount_published(session)
+        [(after,)] = session.execute(_COUNT_BUFFERS).fetchall()
+
+    assert window.outstanding[Priority.NORMAL] == 5
+    assert after - before < 20
 
 
 @pytest.mark.parametrize(("places", "limit"), [(2, 10), (10, 2)])
