@@ -24,7 +24,7 @@ _log = logging.getLogger(__name__)
 
 
 class Scheduler(CeleryScheduler):
-    """A Celery beat scheduler that writes a heartbeat on every loop iteration, so that a hang can be detected.
+    """A Celery beat scheduler that writes heartbeats from its loop, so that a hang can be detected.
 
     The schedule is kept in memory. Celery's default scheduler uses a pickle file, which would let anyone who can
     write to that file run code as the beat user.
@@ -36,6 +36,7 @@ class Scheduler(CeleryScheduler):
             settings, settings.broker_timeout_seconds + HEARTBEAT_SECONDS
         )
         self._ticked_at: float | None = None
+        self._next_heartbeat_at = 0.0
         super().__init__(*args, **kwargs)
         read_marker = BrokerMarkerReader(self.app).read_heartbeat_details
         self._heartbeat = Heartbeat("beat", settings.database_url.get_secret_value(), read_marker)
@@ -60,7 +61,10 @@ class Scheduler(CeleryScheduler):
             self._heartbeat.write_heartbeat(WAITS_FOR_BROKER)
             return HEARTBEAT_SECONDS
         seconds = super().tick(*args, **kwargs)
-        self._heartbeat.write_heartbeat("scheduling")
+        # Celery ticks several times in a row around each job.
+        if self._ticked_at >= self._next_heartbeat_at:
+            self._heartbeat.write_heartbeat("scheduling")
+            self._next_heartbeat_at = self._ticked_at + 1
         return min(float(seconds), HEARTBEAT_SECONDS)
 
     def check_health(self) -> HealthState:
