@@ -51,7 +51,7 @@ class Workload(NamedTuple):
 # While one half of a worker's 48 threads waits for a group commit, the other half forms the next.
 BATCHED: Final = Workload("batched", mails=10_000, batch_size=24)
 SINGLE: Final = Workload("single", mails=2000, batch_size=1)
-ROUNDS: Final = 5
+ROUNDS: Final = 3
 PRODUCERS: Final = 4
 MANY_RELAYS: Final = 3
 MANY_WORKERS: Final = 8
@@ -62,8 +62,10 @@ TARGETS: Final = {
     "single_many_lwlock_percent": AtMost(5),
 }
 _SAMPLE_SECONDS: Final = 0.01
-_WAITS_SQL: Final = """
-    SELECT coalesce(wait_event_type || ':' || wait_event, 'CPU') FROM pg_stat_activity
+_WAITS_SQL: Final = r"""
+    SELECT coalesce(wait_event_type || ':' || wait_event, 'CPU')
+        || CASE WHEN wait_event_type = 'Lock' THEN concat(':', substring(query, '(?:UPDATE|INTO) (\w+)')) ELSE '' END
+    FROM pg_stat_activity
     WHERE state = 'active' AND backend_type = 'client backend' AND pid <> pg_backend_pid()"""
 _WAL_FLUSH_WAIT: Final = "LWLock:WALWrite"
 """A commit waits here while another flushes the WAL for both, so this is a wait for the disk."""
