@@ -41,6 +41,7 @@ from .results import HOSTED_REQUEST, HOSTED_TASK_OPTIONS
 
 _MAIL_QUEUES: Final = frozenset(constants.QUEUES.values())
 _EVENT_QUEUES: Final = frozenset(constants.EVENT_QUEUES.values())
+_OUTBOX_TASKS: Final = (constants.DELIVER_TASK, constants.DELIVER_EVENTS_TASK, *hosted_task.PERIODIC_JOBS)
 _CHILD_EMAIL_THREADS: Final = 16
 """The emails that a prefork child sends concurrently. Each needs a connection to the provider."""
 _WORKER_CONNECTIONS: Final = 16
@@ -179,13 +180,14 @@ def _describe_work(queues: list[str]) -> str:
 
 def _restore_task_options(app: Celery) -> None:
     """Undo ``task_annotations`` and ``task_default_rate_limit``, which are meant for the application's tasks."""
-    for name in (constants.DELIVER_TASK, constants.DELIVER_EVENTS_TASK, *hosted_task.PERIODIC_JOBS):
+    for name in _OUTBOX_TASKS:
         vars(app.tasks[name]).update(HOSTED_TASK_OPTIONS, Request=HOSTED_REQUEST, rate_limit=None)
 
 
 def _find_shortest_limit(worker: Any) -> float:
     """Return the shortest hard time limit of the app's tasks, in seconds."""
-    limits = [worker.time_limit, *(task.time_limit for task in worker.app.tasks.values())]
+    own_tasks = [task for name, task in worker.app.tasks.items() if name not in _OUTBOX_TASKS]
+    limits = [worker.time_limit, *(task.time_limit for task in own_tasks)]
     return min((float(limit) for limit in limits if limit), default=math.inf)
 
 
