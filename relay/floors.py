@@ -8,7 +8,6 @@ floor, for example because it commits late, so the relay still makes a full scan
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Mapping
 from typing import Final
 
@@ -23,9 +22,18 @@ _HEALTHY_POLL_SECONDS: Final = 0.002
 _HEALTHY_SECONDS_PER_ROW: Final = 0.0002
 
 
-def compute_scan_delay_seconds(scan_seconds: float) -> float:
-    """Return how long to wait before repeating a scan, so that scanning takes a small share of the time."""
-    return min(SCAN_DELAY_FACTOR * scan_seconds, MAX_SCAN_DELAY_SECONDS)
+class ScanThrottle:
+    """Limits a repeated scan to a small share of the time."""
+
+    def __init__(self) -> None:
+        self._previous_seconds = 0.0
+
+    def record_scan(self, seconds: float) -> float:
+        """Record the duration of a scan, and return the number of seconds to wait before the next one."""
+        # One slow scan may have other causes than dead rows, so the faster of the last two counts.
+        faster_seconds = min(seconds, self._previous_seconds)
+        self._previous_seconds = seconds
+        return min(SCAN_DELAY_FACTOR * faster_seconds, MAX_SCAN_DELAY_SECONDS)
 
 
 class PollFloors:
@@ -37,8 +45,7 @@ class PollFloors:
         self.is_full_scan = True
         """Whether the latest poll had no floor."""
         self._full_scan_at = -math.inf
-        # One slow scan may have other causes than dead rows, so the faster of the last two counts.
-        self._excess_seconds = deque([0.0], maxlen=2)
+        self._throttle = ScanThrottle()
 
     def disable(self) -> None:
         """Make every poll a full scan, because the relay will not run long enough to make up for a skipped row."""
@@ -57,8 +64,8 @@ class PollFloors:
             self._floors[key] = started_at - age_seconds - _MARGIN_SECONDS
         if self.is_full_scan:
             healthy_seconds = _HEALTHY_POLL_SECONDS + batch.total * _HEALTHY_SECONDS_PER_ROW
-            self._excess_seconds.append(max(0.0, seconds - healthy_seconds))
-            self._full_scan_at = started_at + seconds + compute_scan_delay_seconds(min(self._excess_seconds))
+            delay_seconds = self._throttle.record_scan(max(0.0, seconds - healthy_seconds))
+            self._full_scan_at = started_at + seconds + delay_seconds
 
     def limit_wait(self, seconds: float, now: float) -> float:
         """Shorten the wait for the next poll if the latest one may have skipped a row and a full scan is due sooner."""

@@ -28,7 +28,7 @@ from .backoff import BACKOFF_SECONDS, ChannelBackoff, compute_backoff_seconds
 from .backpressure import PublishWindow, pack_into_tasks
 from .broker import Broker, BrokerError, ChannelConfig, SharedBrokerError, format_redacted_error
 from .database import build_session_factory
-from .floors import PollFloors, compute_scan_delay_seconds
+from .floors import PollFloors, ScanThrottle
 from .recovery import LostMessageRecovery
 from .wakeup import IdleWaiter
 
@@ -104,6 +104,7 @@ class Relay:
         self._channel_jobs |= self._survey_jobs
         self._broker_jobs: Sequence[Job] = (self._check_broker_marker, *self._publish_jobs, *recovery)
         self._table_jobs: Sequence[Job] = (self._send_heartbeat, *self._activation_jobs, *periodic)
+        self._throttles = {job: ScanThrottle() for job in (*self._survey_jobs, *recovery, *periodic)}
         self._channel_error: psycopg.Error | None = None
         self._due_at: dict[Job, float] = dict.fromkeys(
             (*self._channel_jobs, *self._broker_jobs, *self._table_jobs), 0.0
@@ -264,8 +265,8 @@ class Relay:
                 connection.close()
                 self._get_connection()
         else:
-            if channel and job not in self._publish_jobs and seconds >= _IDLE_JOB_SECONDS:
-                seconds = max(seconds, compute_scan_delay_seconds(time.monotonic() - started_at))
+            if job in self._throttles and seconds >= _IDLE_JOB_SECONDS:
+                seconds = max(seconds, self._throttles[job].record_scan(time.monotonic() - started_at))
             self._due_at[job] = time.monotonic() + seconds if seconds else 0.0
             if channel:
                 channel.backoff.record_success(job)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
@@ -43,7 +44,7 @@ def session(relays: Any) -> Iterator[Connection]:
 @pytest.fixture
 def slow_scans(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make every full scan count as slow, so that the polls of the next second have a floor."""
-    monkeypatch.setattr(floors, "compute_scan_delay_seconds", lambda _: 1.0)
+    monkeypatch.setattr(floors.ScanThrottle, "record_scan", lambda _self, _seconds: 1.0)
 
 
 def poll(session: Connection, *, places: int = 10, limit: int = 10, **options: Any) -> tuple[DueBatch, int]:
@@ -132,3 +133,12 @@ def test_single_run_publishes_a_row_that_it_releases(relays: Any, rows: Any) -> 
     rows.add(due_in=-60, ordering_key="k", ordering_seq=1, hold_id=ORDERING_HOLD_ID)
 
     assert relays.once() == 1
+
+
+def test_slow_periodic_job_waits_longer(relays: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(floors.ScanThrottle, "record_scan", lambda _self, _seconds: 600.0)
+    relay, _ = relays.make()
+
+    relay.run_once()
+
+    assert min(map(relay._get_next_run_time, relay._survey_jobs)) > time.monotonic() + 300
