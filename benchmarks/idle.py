@@ -92,7 +92,9 @@ def start_installation(
 def start_plain_celery() -> Iterator[Installation]:
     """Run a Celery worker and beat without an application."""
     with start_testbed(migrated=False) as testbed, redis.Redis.from_url(testbed.broker.url) as client:
-        celery, environment = [*_CELERY, f"--broker={testbed.broker.url}"], testbed.environment()
+        celery = [*_CELERY, f"--broker={testbed.broker.url}"]
+        # A module without settings, or Celery would load the celeryconfig.py in the current folder.
+        environment = testbed.environment(CELERY_CONFIG_MODULE="benchmarks.peers")
         with (
             testbed.running([*celery, "worker"], environment),
             testbed.running([*celery, "beat", f"--schedule={testbed.folder / 'schedule'}"], environment),
