@@ -38,6 +38,7 @@ _PARSERS: Final[Mapping[str, Callable[[str], Any]]] = {
     "datetime": parse_timestamp,
 }
 _UNCHANGED: Final = frozenset({int, bool, type(None)})
+_UNCHANGED_IF_UNDECLARED: Final = _UNCHANGED | {str}
 
 
 def prepare_parameters(
@@ -54,6 +55,9 @@ def prepare_parameters(
 
 
 def _convert_fields(specs: Mapping[str, ParameterSpec], values: dict[str, Any], depth: int) -> dict[str, Any]:
+    # Most of a large order is flat rows of undeclared strings and integers.
+    if not specs and _UNCHANGED_IF_UNDECLARED.issuperset(map(type, values.values())):
+        return dict(values)
     return {name: _convert_value(specs.get(name), value, depth) for name, value in values.items()}
 
 
