@@ -76,9 +76,9 @@ def start_installation(
     name: str, version: Version, *, celery: Sequence[str] = service.WORKER[:1], **variables: str
 ) -> Iterator[Installation]:
     """Run a version's relay, and the worker and beat of the given command."""
-    with start_testbed(migrated=False) as testbed, service.sink(testbed) as sink, ExitStack() as running:
+    # Both versions get the newest schema, so that one producer can enqueue for both.
+    with start_testbed() as testbed, service.sink(testbed) as sink, ExitStack() as running:
         environment = service.environment(testbed, sink.port, **version.environment, **variables)
-        version.migrate(environment)
         schedule = [f"--schedule={testbed.folder / 'schedule'}"] if len(celery) > 1 else []
         for command in ([*celery, "worker"], [*celery, "beat", *schedule], [sys.executable, "-m", "relay"]):
             running.enter_context(testbed.running(command, environment))
