@@ -22,7 +22,8 @@ from outbox_mail.testing.waiting import wait_until
 
 TURN_SECONDS: Final = 0.5
 _LONGEST_SECONDS: Final = 180
-"""The maximum running time for one backlog."""
+"""The maximum running time for one backlog, unless it is so large that ``_SLOWEST_PER_SECOND`` allows more."""
+_SLOWEST_PER_SECOND: Final = 200
 
 
 class Runner:
@@ -84,7 +85,7 @@ class Runner:
             self.finished = wait_until(self._has_sent_all, seconds)
         suspend(self._pids)
         self.seconds += time.perf_counter() - began
-        if self.seconds > _LONGEST_SECONDS:
+        if self.seconds > max(_LONGEST_SECONDS, self._mails / _SLOWEST_PER_SECOND):
             raise TimeoutError(f"{self.name} sent {self._journal.count} of {self._mails} in {self.seconds:.0f} s")
 
     def _has_sent_all(self) -> bool:

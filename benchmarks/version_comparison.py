@@ -126,7 +126,8 @@ def export_commit(commit: str, folder: Path) -> str:
     short_hash = subprocess.run(resolve, capture_output=True, text=True, check=False).stdout.strip()
     if not short_hash.isalnum():
         raise ComparisonError(f"{commit!r} is not a commit in this repository. Check the name, or fetch the commit.")
-    archive = subprocess.run([*git, "archive", short_hash], stdout=subprocess.PIPE, check=True).stdout
+    # Both versions must run the same benchmark code, such as the application's tasks.
+    archive = subprocess.run([*git, "archive", short_hash, ":!benchmarks"], stdout=subprocess.PIPE, check=True).stdout
     with tarfile.open(fileobj=io.BytesIO(archive)) as files:
         files.extractall(folder, filter="data")
     return short_hash

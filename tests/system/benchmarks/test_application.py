@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from benchmarks.application import start_busy_worker
-from benchmarks.infrastructure import ROOT
-from benchmarks.version_comparison import Version
+from benchmarks.application import BASELINE_COMMIT, start_busy_worker
+from benchmarks.version_comparison import Version, export_commit
 from outbox_mail.testing.waiting import wait_until
 
 
 def test_busy_worker_records_the_wait_of_a_task(tmp_path: Path) -> None:
-    version = Version("working tree", ROOT, tmp_path / "imports.log")
+    export_commit(BASELINE_COMMIT, tmp_path / "source")
+    version = Version("baseline", tmp_path / "source", tmp_path / "imports.log")
 
     with start_busy_worker(version, mails=50, latency_ms=0) as worker:
         worker.send_task()
