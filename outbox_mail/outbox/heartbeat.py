@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Final
@@ -16,6 +17,8 @@ from outbox_mail.outbox.process_registry import deregister_process, get_process_
 
 HEARTBEAT_SECONDS: Final = 5.0
 """The interval between heartbeats."""
+_RECONNECT_SECONDS: Final = 60.0
+"""The age at which a connection is replaced, so that heartbeats stop if the process can open no new connections."""
 
 _log = logging.getLogger(__name__)
 
@@ -35,6 +38,7 @@ class Heartbeat:
         self._is_first = True
         self._idle_connections: list[psycopg.Connection[Any]] = []
         """The connection between two heartbeats. Taking it from a list keeps two threads from sharing it."""
+        self._reconnect_at = 0.0
         self.succeeded: bool | None = None
         """Whether the latest heartbeat was stored, or None before the first attempt."""
         self._announced: Mapping[str, Any] = {}
@@ -93,9 +97,10 @@ class Heartbeat:
     def _take_connection(self) -> psycopg.Connection[Any]:
         with suppress(IndexError):
             connection = self._idle_connections.pop()
-            if is_alive(connection):
+            if time.monotonic() < self._reconnect_at and is_alive(connection):
                 return connection
             connection.close()
+        self._reconnect_at = time.monotonic() + _RECONNECT_SECONDS
         return open_session(
             self._url,
             part=f"{self._kind} progress",

@@ -62,7 +62,7 @@ def merge_url_options(url: str, **defaults: Any) -> dict[str, Any]:
 def open_session(
     url: str, *, part: str, connect_seconds: int, response_timeout_seconds: float | None = None, **options: Any
 ) -> TimeoutConnection:
-    """Open a short-lived autocommit connection. It also works through a transaction pooler such as PgBouncer.
+    """Open an autocommit connection. It also works through a transaction pooler such as PgBouncer.
 
     ``part`` is the component name to show in ``pg_stat_activity``. Extra keyword arguments are passed to libpq.
     Options in the URL take precedence. Raises ``psycopg.OperationalError`` if connecting fails.

@@ -113,3 +113,18 @@ def test_heartbeats_share_a_connection_until_it_is_lost(database_url: str, conne
     assert heartbeat.succeeded
     heartbeat.deregister()
     wait_until(lambda: not connection.execute(sessions).rowcount)
+
+
+def test_heartbeat_fails_once_new_connections_are_refused(database_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object, **__: object) -> None:
+        raise psycopg.OperationalError("too many connections")
+
+    monkeypatch.setattr("outbox_mail.outbox.heartbeat._RECONNECT_SECONDS", 0)
+    heartbeat = Heartbeat("beat", database_url)
+    heartbeat.write_heartbeat("scheduling")
+    assert heartbeat.succeeded
+
+    monkeypatch.setattr("outbox_mail.outbox.heartbeat.open_session", refuse)
+    heartbeat.write_heartbeat("scheduling")
+
+    assert heartbeat.succeeded is False
