@@ -50,7 +50,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             # Without its manifests, the API could not validate or encrypt the parameters of a template.
             needs_templates = isinstance(callers, ApiTokenRegistry) and callers.allows_templates
             sources = settings.templates if needs_templates else settings.template_sources
-            places = open_template_sources(sources, DatabaseSource(database.connection))
+            places = open_template_sources(sources, DatabaseSource(database.reading_connection))
             templates = Templates(places, default_locale=settings.default_locale)
         service = ApiService(
             database, templates, suppression=settings.suppression, feedback_events=settings.feedback_events

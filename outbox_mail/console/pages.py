@@ -203,7 +203,7 @@ class Console:
 
     def open_templates(self) -> Templates:
         """Return a new template library, which reads every file again."""
-        places = open_template_sources(self.settings.template_sources, DatabaseSource(self.database.connection))
+        places = open_template_sources(self.settings.template_sources, DatabaseSource(self.database.reading_connection))
         return Templates(places, default_locale=self.settings.default_locale, hook=self.settings.template_hook)
 
     def build_route(

@@ -189,7 +189,7 @@ class PeriodicJobs:
         """Load the templates. If they cannot be read, log a warning and return None."""
         try:
             templates = Templates(
-                open_template_sources(self.settings.templates, DatabaseSource(self.database.connection))
+                open_template_sources(self.settings.templates, DatabaseSource(self.database.reading_connection))
             )
             templates.list_names()
         except (ConfigurationError, TemplateError) as error:
@@ -271,5 +271,7 @@ class PeriodicJobs:
         return {"new_emails_indexed": added}
 
     def _open_templates_for_rendering(self) -> Templates:
-        sources = open_template_sources(self.settings.template_sources, DatabaseSource(self.database.connection))
+        sources = open_template_sources(
+            self.settings.template_sources, DatabaseSource(self.database.reading_connection)
+        )
         return Templates(sources, default_locale=self.settings.default_locale, hook=self.settings.template_hook)

@@ -93,7 +93,7 @@ def build_email_delivery(
         database = database.create_channel_view()
     if settings.lacks_templates:
         _log.warning("templates_folder_missing")
-    sources = open_template_sources(settings.template_sources, DatabaseSource(database.connection))
+    sources = open_template_sources(settings.template_sources, DatabaseSource(database.reading_connection))
     share = LimitShareCalculator(database, MAIL.name, QUEUES.values())
     dispatch, staging = (
         build_dispatcher(settings, database, signals, limit_store(share), threads),

@@ -8,7 +8,7 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from typing import Any, Final, Self, TypeVar
 
 import psycopg
@@ -53,6 +53,8 @@ class Database:
         self._process = process
         self._stopping = threading.Event()
         self._quota = threading.Semaphore(pool_size)
+        self._borrowed: dict[int, Connection[Any]] = {}
+        """The connection that each thread is using."""
         self._unanswered_since = math.inf
         self.is_probe_rejected = False
         """Whether PostgreSQL answered the latest ``probe()`` with an error, such as a missing privilege."""
@@ -124,7 +126,7 @@ class Database:
             self._pool.open()
             # The pool's context manager would commit, which autocommit does not need. A transaction left open is rolled
             # back when the connection is returned.
-            connection = self._pool.getconn()
+            connection = self._borrowed[threading.get_ident()] = self._pool.getconn()
             try:
                 yield connection
             except psycopg.errors.ReadOnlySqlTransaction:
@@ -132,9 +134,20 @@ class Database:
                 connection.close()
                 raise
             finally:
+                self._borrowed.pop(threading.get_ident(), None)
                 self._pool.putconn(connection)
         except _UNAVAILABLE_ERRORS as error:
             raise _make_unavailable_error(error) from error
+
+    def reading_connection(self) -> AbstractContextManager[Connection[Any]]:
+        """Return the connection that this thread is already using, or else borrow one. Use it only to read.
+
+        A thread that holds the pool's only connection would otherwise wait for itself.
+        """
+        borrowed = self._borrowed.get(threading.get_ident())
+        if borrowed is None:
+            return self.connection()
+        return nullcontext(borrowed)
 
     @contextmanager
     def dedicated_connection(self) -> Iterator[Connection[Any]]:
