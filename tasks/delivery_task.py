@@ -74,8 +74,9 @@ def _wait_for_outcomes(
         if blocks_other_tasks:
             if delivery.database.is_stalled:
                 pool.return_queued_messages(delivery, batch)
-                while _could_kill_repeat_several(delivery, batch):
-                    batch.wait(_BLOCKING_POLL_SECONDS)
+                # The hard time limit of the next task could kill the process, and every unrecorded send would repeat.
+                while process.has_time_limits and pool.count_claimed_messages(delivery) > 1:
+                    time.sleep(_BLOCKING_POLL_SECONDS)
                 break
             if time.monotonic() - started_at > _TIME_SLICE_SECONDS + max_wait_seconds:
                 break
@@ -83,12 +84,6 @@ def _wait_for_outcomes(
             if time.monotonic() - started_at > _TIME_SLICE_SECONDS:
                 pool.return_queued_messages(delivery, batch)
     batch.takes_successors = False
-
-
-def _could_kill_repeat_several(delivery: DeliveryPipeline, batch: DeliveryBatch) -> bool:
-    """Return whether the next task's hard time limit could kill several sends that are not recorded yet."""
-    is_concurrent = process.child_email_threads > 1 and delivery is process.get_components().mail
-    return is_concurrent and process.has_time_limits and batch.count_unfinished() > 1
 
 
 def _parse_ids(ids: Any) -> list[UUID]:

@@ -128,8 +128,8 @@ def close_child_process(exitcode: int | None, **_: Any) -> None:
     closing.start()
     while closing.is_alive():
         is_stalled = any(delivery.database.is_stalled for delivery in deliveries)
-        # Each channel may leave one message behind.
-        if exitcode == _RECYCLED_EXIT_CODE and is_stalled and pool and pool.count_busy_threads() <= len(deliveries):
+        has_several_claims = pool is not None and any(pool.count_claimed_messages(each) > 1 for each in deliveries)
+        if exitcode == _RECYCLED_EXIT_CODE and is_stalled and not has_several_claims:
             _log.warning("process_recycled_during_outage")
             return
         closing.join(_POLL_SECONDS)

@@ -60,11 +60,6 @@ class DeliveryBatch:
         for id_ in ids:
             self.record(id_, Outcome("deferred", code))
 
-    def count_unfinished(self) -> int:
-        """Return the number of messages that have no outcome yet."""
-        with self._lock:
-            return len(self._ids) - len(self._outcomes)
-
     def wait(self, timeout_seconds: float) -> bool:
         """Wait until every message has an outcome. Return False on timeout."""
         return self._finished.wait(timeout_seconds)

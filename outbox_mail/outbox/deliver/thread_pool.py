@@ -20,7 +20,7 @@ from outbox_mail.outbox.deliver import lanes
 from outbox_mail.outbox.deliver.batch import DeliveryBatch, Outcome
 from outbox_mail.outbox.deliver.channel_queue import ChannelQueue, Failure
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
-from outbox_mail.outbox.deliver.job import DeliveryJob
+from outbox_mail.outbox.deliver.job import Claim, DeliveryJob
 from outbox_mail.outbox.deliver.memory_release import limit_malloc_retention
 from outbox_mail.outbox.deliver.message_queue import UNKNOWN_LANE, MessageQueue, QueuedMessage
 from outbox_mail.outbox.deliver.poison_isolation import IsolationSchedule
@@ -115,6 +115,7 @@ class DeliveryThreadPool:
         self._channels: Final[dict[int, ChannelQueue]] = {}
         """The channels in use, keyed by the ``id()`` of their ``DeliveryPipeline``."""
         self._threads: Final[list[threading.Thread]] = []
+        self._workers: Final[list[_Worker]] = []
 
     def start_channel(self, delivery: DeliveryPipeline, *, threads: int, waits_for_limits: bool) -> None:
         """Give a channel a fixed number of threads, before its first use.
@@ -207,9 +208,10 @@ class DeliveryThreadPool:
                     _report_deferred([message], "limit_reached")
                     message.batch = None
 
-    def count_busy_threads(self) -> int:
-        """Return the number of threads that are working on a message."""
-        return len(self._schedule.started_at)
+    def count_claimed_messages(self, delivery: DeliveryPipeline) -> int:
+        """Return the number of the channel's messages that threads have claimed and are still sending or recording."""
+        messages = [worker.message for worker in self._workers if worker.channel.pipeline is delivery]
+        return sum(isinstance(message.job.claim, Claim) for message in messages if message)
 
     def describe_activity(self) -> str | None:
         """Return a short status text for the heartbeat, such as ``idle``, or None if a thread is hung."""
@@ -273,6 +275,7 @@ class DeliveryThreadPool:
 
     def _run_worker_loop(self, channel: ChannelQueue) -> None:
         worker, thread = _Worker(self, channel), threading.get_ident()
+        self._workers.append(worker)
         while message := worker.next_message or self._wait_for_message(channel, thread):
             # The thread is already counted as busy. Replacing a dict value needs no lock.
             self._schedule.started_at[thread] = time.monotonic()

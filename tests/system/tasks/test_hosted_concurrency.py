@@ -196,3 +196,38 @@ def test_applications_code_never_runs_concurrently(
         lambda: len(re.findall("call (overlapped|ran alone)", deployment.log(application.worker))) >= 8
     )
     assert "call overlapped" not in deployment.log(application.worker)
+
+
+def test_child_with_one_connection_routes_by_a_stored_template(application: Application, tmp_path: Path) -> None:
+    deployment, path = application.deployment, tmp_path / "providers.toml"
+    url = deployment.environment.pop("OUTBOX_MAIL_PROVIDER_URL")
+    path.write_text(
+        f'[providers.a]\nurl = "{url}"\n[providers.b]\nurl = "{url}"\n'
+        '[[routes]]\nsender_domains = ["brand.example"]\nproviders = ["b"]\n[[routes]]\nproviders = ["a"]\n'
+    )
+    application.start(
+        {},
+        OUTBOX_MAIL_PROVIDERS=str(path),
+        OUTBOX_MAIL_TEMPLATES=f"database:,{deployment.environment['OUTBOX_MAIL_TEMPLATES']}",
+        OUTBOX_MAIL_DATABASE_POOL_SIZE="1",
+    )
+    application.publish_emails(1)
+
+    deployment.wait_until(deployment.all_sent(1), 20)
+    assert "WARNING" not in deployment.log(application.worker).partition("delivers email")[2]
+
+
+def test_applications_task_does_not_wait_for_unclaimed_emails(application: Application, connection: Connection) -> None:
+    deployment = application.deployment
+    application.start({"task_time_limit": 1800})
+    application.publish_emails(1)
+    deployment.wait_until(deployment.all_sent(1))
+    ids = [str(id_) for id_ in enqueue_many(connection, [REQUEST] * 3)]
+
+    with psycopg.connect(deployment.database_url) as locker:
+        locker.execute("LOCK TABLE email_messages")
+        application.send_task(constants.DELIVER_TASK, ids)
+        application.send_task("shop.nap")
+        deployment.wait_until(lambda: "woke up" in deployment.log(application.worker), 20)
+
+        assert len(deployment.sink.accepted) == 1
