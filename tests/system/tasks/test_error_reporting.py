@@ -62,6 +62,9 @@ def test_refused_error_report_causes_no_further_report(
 def test_failing_periodic_job_is_logged_but_not_reported(
     deployment: Deployment, connection: psycopg.Connection, redis_url: str
 ) -> None:
+    # The reaper uses the broken column only if it finds an expired lease.
+    enqueue(connection, to="a@example.com", template="HELLO", parameters={"name": "x"})
+    connection.execute("UPDATE email_messages SET status = 'SENDING', claims = 1, locked_at = now() - interval '1 day'")
     connection.execute("ALTER TABLE email_messages RENAME COLUMN claims TO renamed")
     connection.execute("ALTER TABLE email_messages ADD COLUMN claims text")
     worker = deployment.start("celery", "-A", APP, "worker", "--pool=solo", "--without-mingle", REPORT_LEVEL="ERROR")
@@ -71,7 +74,7 @@ def test_failing_periodic_job_is_logged_but_not_reported(
 
     assert "task_failed" in deployment.log(worker)
     assert "reported to Sentry" not in deployment.log(worker)
-    assert deployment.count_by_status() == {}
+    assert deployment.count_by_status() == {"SENDING": 1}
 
 
 def test_dedicated_worker_sends_no_report_after_a_function_sets_up_django(
