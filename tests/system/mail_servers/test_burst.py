@@ -49,7 +49,11 @@ def list_recipients(server: MailServer) -> list[str]:
 
 @pytest.mark.parametrize(
     ("kind", "settings"),
-    [("exim", {"smtp_accept_max": 3}), ("postfix", {"smtpd_client_connection_count_limit": 3})],
+    [
+        # On a busy machine, Exim's default backlog of 20 can overflow, and dropped connections time out.
+        ("exim", {"smtp_accept_max": 3, "smtp_connect_backlog": 200}),
+        ("postfix", {"smtpd_client_connection_count_limit": 3}),
+    ],
 )
 def test_connection_limit_costs_no_attempt(
     burst: Burst, deployment: Deployment, serve: Serve, kind: str, settings: dict[str, object]

@@ -58,7 +58,8 @@ def test_burst_of_150_emails_is_delivered(shop: Deployment, mail_server: MailSer
         if promise.end is not FinalState.ROLLED_BACK
     }
     [(claims,)] = shop.query("SELECT sum(claims) FROM email_messages")
-    assert claims <= 1.1 * len(ends)
+    # Exim accepts 20 connections, and the other 40 threads may connect before the worker has learned that limit.
+    assert claims <= len(ends) + 40
     received = Counter(message_id for _, message_id in mail_server.copies().elements())
     assert received == {message_id: 1 for message_id, promise in promised.items() if promise.end is FinalState.SENT}
 
