@@ -37,7 +37,7 @@ _REFILLS_PER_WINDOW: Final = 10
 _FULL_COUNT_DELAY_FACTOR: Final = 200
 """The interval between counts that read the whole index, dead rows included, as a multiple of their duration."""
 _COUNT_MARGIN: Final = timedelta(seconds=10)
-"""How far before the oldest counted message the next count starts, because another relay may not have committed."""
+"""The overlap between consecutive counts. It covers messages that another relay has not committed yet."""
 
 
 class PublishWindow:

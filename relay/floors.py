@@ -17,7 +17,7 @@ SCAN_DELAY_FACTOR: Final = 20
 """The wait after a slow scan, as a multiple of its duration."""
 MAX_SCAN_DELAY_SECONDS: Final = 5.0
 _MARGIN_SECONDS: Final = 1.0
-"""How far a floor trails the previous poll. A row is due from the start of its transaction, not from the commit."""
+"""The overlap between consecutive polls. A row is due from the start of its transaction, not from the commit."""
 _HEALTHY_POLL_SECONDS: Final = 0.002
 _HEALTHY_SECONDS_PER_ROW: Final = 0.0002
 

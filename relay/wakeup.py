@@ -24,7 +24,7 @@ MAX_NOTIFICATIONS_PER_SECOND: Final = 100
 STOP_POLL_SECONDS: Final = 0.1
 """The longest delay before a sleeping relay notices a shutdown request."""
 _FLAG_CHECK_SECONDS: Final = 2.0
-"""How long the relay trusts that it is still marked as asleep, because another relay can clear the flag."""
+"""The maximum interval between checks of the ``asleep`` flag, which another relay can clear."""
 _ALL_TABLES: Final = frozenset({""})
 
 

@@ -138,7 +138,7 @@ def test_child_records_its_sends_after_an_outage_before_it_ends(
         gate.open()
         application.send_task("shop.nap")
 
-        # A child notices an outage within 3 s.
+        # A child notices an outage within 4 s.
         with pytest.raises(subprocess.TimeoutExpired):
             worker.wait(4.5)
         proxy.heal()
