@@ -126,7 +126,7 @@ MUTATIONS = (
     ),
     Mutation(
         "rows are marked before they are published",
-        "relay/loop.py",
+        "relay/polling.py",
         "                published = self._broker.publish(tasks, batch.at)\n",
         "        if batch.at:\n            published = self._broker.publish(tasks, batch.at)\n",
         "tests/system/relay/test_command.py::test_relay_killed_between_publish_and_mark_publishes_again",

@@ -177,7 +177,7 @@ class _Service(Broker):
         self._relay_at = self._changed_at = self._timer_at = self._inspect_at = 0.0
         self._is_notified = False
         self._renew_at, self._cut_off_until, self._turns = math.inf, 0.0, cycle((True, False))
-        self._checksum, self._polls = None, self._relay._publish_jobs
+        self._checksum, self._channels = None, self._relay._channels
         for position, message in enumerate(scenario.messages):
             self._schedule(message.at, self._add_message, position)
             if message.action:
@@ -314,7 +314,8 @@ class _Service(Broker):
         """Run the relay when it asks to while it has backlogs, and otherwise only if it may have something to do."""
         relay, now = self._relay, self._clock.now
         if self._is_notified or not self._has_backlogs():
-            relay._schedule_immediate_poll()
+            for channel in self._channels:
+                channel.poll_now()
         self._is_notified = False
         relay._run_iteration()
         if self._get_seconds_until_poll() <= 0:
@@ -328,10 +329,10 @@ class _Service(Broker):
             self._relay_at = max(now + 0.1, min(self._timer_at, settled_at if settled_at > now else math.inf) + 0.001)
 
     def _has_backlogs(self):
-        return any(channel.admission.backlogs for channel in self._polls.values())
+        return any(channel.poller.admission.backlogs for channel in self._channels)
 
     def _get_seconds_until_poll(self):
-        return min(self._relay._due_at[job] for job in self._polls) - self._clock.monotonic()
+        return min(channel.poll_job.due_at for channel in self._channels) - self._clock.monotonic()
 
     def _inspect_tables(self):
         """Run the reaper if it is needed, and find the next time at which a row or a hold becomes due."""

@@ -82,7 +82,7 @@ _FUNCTIONS: Final[dict[Point, tuple[tuple[str, str, Callable[[Any], Iterable[Any
     Point.HANDED_OVER: (
         ("outbox_mail.outbox.deliver.thread_pool", "DeliveryThreadPool.submit_nowait", lambda _: (True,)),
     ),
-    Point.MARKED: (("relay.loop", "Relay._report_published_batch", lambda _: (True,)),),
+    Point.MARKED: (("relay.polling", "ChannelPoller._report_published_batch", lambda _: (True,)),),
 }
 
 

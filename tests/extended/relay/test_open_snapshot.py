@@ -141,4 +141,4 @@ def test_slow_periodic_job_waits_longer(relays: Any, monkeypatch: pytest.MonkeyP
 
     relay.run_once()
 
-    assert min(map(relay._get_next_run_time, relay._survey_jobs)) > time.monotonic() + 300
+    assert min(channel.survey_job.next_run_at for channel in relay._channels) > time.monotonic() + 300

@@ -32,7 +32,7 @@ Connection = psycopg.Connection[Any]
 
 @pytest.fixture(autouse=True)
 def _check_the_broker_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("relay.loop.BROKER_CHECK_SECONDS", 0.05)
+    monkeypatch.setattr("relay.marker.BROKER_CHECK_SECONDS", 0.05)
 
 
 def flush(redis_server: RedisServer) -> None:
@@ -93,7 +93,7 @@ def test_two_installations_on_one_redis_are_reported_and_do_not_flood_it(
     connection: Connection,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("relay.loop.HEARTBEAT_SECONDS", 0.1)
+    monkeypatch.setattr("relay.heartbeat.HEARTBEAT_SECONDS", 0.1)
     server_owner.connected().execute("CREATE DATABASE another TEMPLATE migrated")
     rows.add(50)
     first = relays.start(relay_ids_per_task=1)

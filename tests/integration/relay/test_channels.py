@@ -138,7 +138,7 @@ def test_in_process_broker_capacity_is_respected(relays: Any, rows: Any, connect
 
 
 def test_slow_job_makes_the_relay_replan_its_statements(relays, connection, monkeypatch):
-    clock = StoppedClock(monkeypatch, "relay.loop")
+    clock = StoppedClock(monkeypatch, "relay.loop", "relay.scheduler")
     # PostgreSQL evaluates an immutable function while planning, so the result identifies the plan.
     connection.execute(
         "CREATE FUNCTION planned_at() RETURNS timestamptz IMMUTABLE LANGUAGE plpgsql "

@@ -23,7 +23,7 @@ def register_worker(connection, name, details, *, age_seconds=0):
 
 
 def test_running_relay_publishes_more_when_workers_join(relays, rows, connection, monkeypatch):
-    monkeypatch.setattr("relay.loop.HEARTBEAT_SECONDS", 0.1)
+    monkeypatch.setattr("relay.heartbeat.HEARTBEAT_SECONDS", 0.1)
     rows.add(12_500)
     register_worker(connection, "first", {THREADS: 48})
     register_worker(connection, "dead", {THREADS: 1000}, age_seconds=3600)

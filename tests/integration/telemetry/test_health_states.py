@@ -39,7 +39,7 @@ def test_separate_worker_must_cover_a_stale_one(
 
 
 def test_relay_blocked_in_a_job_is_hung(database_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = StoppedClock(monkeypatch, "relay.loop")
+    clock = StoppedClock(monkeypatch, "relay.loop", "relay.scheduler")
     states = []
 
     class BlockedBroker(Broker):

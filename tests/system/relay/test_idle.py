@@ -19,7 +19,7 @@ from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.waiting import wait_until
-from relay import loop
+from relay import channel
 from relay.broker import Broker
 from relay.wiring import build_relay
 from tests.support.emails import insert_emails
@@ -38,7 +38,7 @@ class RecordingBroker(Broker):
 
 
 def wait_for_surveys(count: int) -> None:
-    with mock.patch.object(loop, "survey_channel", wraps=loop.survey_channel) as survey:
+    with mock.patch.object(channel, "survey_channel", wraps=channel.survey_channel) as survey:
         wait_until(lambda: survey.call_count >= count)
 
 
@@ -46,9 +46,9 @@ def wait_for_surveys(count: int) -> None:
 def broker(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[RecordingBroker]:
     """The broker of a relay that has stopped polling, and would not poll again for an hour."""
     monkeypatch.setattr("relay.housekeeping.IDLE_SECONDS", 0.05)
-    monkeypatch.setattr("relay.loop._MAX_SKIP_SECONDS", 3600)
-    monkeypatch.setattr("relay.loop.DORMANT_SECONDS", 0.05)
-    monkeypatch.setattr("relay.loop.HEARTBEAT_SECONDS", 0.05)
+    monkeypatch.setattr("relay.channel._MAX_SKIP_SECONDS", 3600)
+    monkeypatch.setattr("relay.channel.DORMANT_SECONDS", 0.05)
+    monkeypatch.setattr("relay.heartbeat.HEARTBEAT_SECONDS", 0.05)
     settings = load_settings(database_url=database_url, relay_poll_seconds=0.05, republish_seconds=0.5)
     broker = RecordingBroker()
     relay = build_relay(settings, Signals(), broker, remote_workers=True)

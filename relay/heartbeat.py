@@ -1,0 +1,53 @@
+"""The job that reports the relay's state to the database, and learns about the workers from their heartbeats."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from psycopg import Connection
+
+from outbox_mail.constants import SEEN_MARK, SHARES_BROKER
+from outbox_mail.outbox import process_registry
+
+from .channel import Channel
+from .polling import RelayContext
+
+HEARTBEAT_SECONDS: Final = 5.0
+
+
+class RelayHeartbeat:
+    """Writes the relay's heartbeat, and adapts its channels to the running workers."""
+
+    def __init__(self, context: RelayContext, channels: Sequence[Channel]) -> None:
+        self._context, self._channels = context, channels
+        self._worker_names: set[str] = set()
+        self.is_registered = False
+        """Whether the first heartbeat has been written."""
+
+    def send(self, connection: Connection[Any]) -> float:
+        """Write a heartbeat, read those of the workers, and return the number of seconds until the next one."""
+        context = self._context
+        details = {key: value for each in self._channels for key, value in each.config.details.items()}
+        details["published"] = context.published
+        if context.seen_marker:
+            details[SEEN_MARK] = context.seen_marker
+        if context.shares_broker:
+            details[SHARES_BROKER] = True
+        process_registry.record_heartbeat(
+            connection, "relay", context.activity, details, started=not self.is_registered
+        )
+        self.is_registered = True
+        self._adapt_to_workers(process_registry.read_worker_details(connection))
+        return min(HEARTBEAT_SECONDS, context.settings.health_stale_seconds / 3)
+
+    def _adapt_to_workers(self, workers: dict[str, dict[str, Any]]) -> None:
+        for channel in self._channels:
+            channel.poller.window.resize(workers.values())
+        names = {name for each in workers.values() for name in each.get(process_registry.PROVIDERS, ())}
+        self._context.workers_provider = names.pop() if len(names) == 1 else None
+        if workers.keys() - self._worker_names:
+            # A new worker may have brought the first destination.
+            for channel in self._channels:
+                channel.activation_job.resume()
+        self._worker_names = set(workers)

@@ -1,0 +1,54 @@
+"""The job that compares a marker in the broker with its copy in the database, to notice a lost or shared broker."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any, Final
+
+from psycopg import Connection
+
+from outbox_mail.outbox import relay_state
+from outbox_mail.outbox.signals import BrokerLost
+
+from .broker import SharedBrokerError
+from .polling import RelayContext
+from .scheduler import ScheduledJob
+
+BROKER_CHECK_SECONDS: Final = 5.0
+_SHARED_BROKER_ADVICE: Final = (
+    "another installation uses this Redis database. Give each installation its own OUTBOX_MAIL_BROKER_URL"
+)
+
+# Operators may filter the relay's log events by the name of the loop's logger.
+_log = logging.getLogger(f"{__package__}.loop")
+
+
+def check_broker_marker(context: RelayContext, heartbeat_job: ScheduledJob, connection: Connection[Any]) -> float:
+    """Replace the marker if the broker has lost it, and return the number of seconds until the next check."""
+    try:
+        if not context.broker.is_intact(context.stored_marker):
+            context.stored_marker = _replace_broker_marker(context, connection)
+    except SharedBrokerError:
+        if not context.shares_broker:
+            _log.error("broker_shared", extra={"advice": _SHARED_BROKER_ADVICE})
+        context.shares_broker = True
+    else:
+        context.shares_broker = False
+        if context.seen_marker != context.stored_marker:
+            # Workers compare the reported marker with the one in their Redis database.
+            context.seen_marker = context.stored_marker
+            heartbeat_job.due_at = 0.0
+    return BROKER_CHECK_SECONDS
+
+
+def _replace_broker_marker(context: RelayContext, connection: Connection[Any]) -> str | None:
+    """Return a new marker and report the loss of the old one, unless another relay has just replaced it."""
+    with connection.transaction():
+        marker = relay_state.lock_broker_marker(connection)
+        if context.broker.is_intact(marker):
+            return marker
+        new_marker = context.broker.write_marker()
+        relay_state.save_broker_marker(connection, new_marker)
+    if marker is not None:
+        context.signals.emit(BrokerLost(sum(sum(each.window.outstanding.values()) for each in context.active_pollers)))
+    return new_marker

@@ -1,0 +1,164 @@
+"""The job that publishes the ids of a channel's due messages to the broker."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from psycopg import Connection
+
+from outbox_mail.outbox import relay_queries
+from outbox_mail.outbox.signals import Published, Signals
+from outbox_mail.settings import Settings
+
+from .admission import BACKLOG_POLL_SECONDS, Admission
+from .backoff import compute_backoff_seconds
+from .backpressure import PublishWindow, pack_into_tasks
+from .broker import Broker, ChannelConfig
+from .floors import PollFloors
+from .housekeeping import Housekeeping
+from .wakeup import IdleWaiter
+
+_NOTIFIED_IDLE_ROUNDS: Final = 2
+"""The number of short polling delays to skip while producers announce their messages, since those polls find little."""
+
+
+@dataclass(slots=True, kw_only=True)
+class RelayContext:
+    """The services and the state that all jobs of one relay share."""
+
+    settings: Settings
+    broker: Broker
+    signals: Signals
+    waiter: IdleWaiter
+    active_pollers: set[ChannelPoller] = field(default_factory=set)
+    activity: str = "starting"
+    published: int = 0
+    lost: int = 0
+    """The number of lost messages that have not been published again."""
+    idle_polls: int = 0
+    """The number of consecutive polls that found nothing."""
+    failures: int = 0
+    """The number of consecutive errors."""
+    broker_retry_at: float = 0.0
+    workers_provider: str | None = None
+    """The only email provider that the workers report, if there is exactly one."""
+    stored_marker: str | None = None
+    """The broker marker in the database."""
+    seen_marker: str | None = None
+    """The latest marker that was also found in the broker."""
+    shares_broker: bool = False
+
+    @property
+    def idle_rounds(self) -> int:
+        """The number of consecutive polls that found nothing, per active channel."""
+        return self.idle_polls // len(self.active_pollers)
+
+
+class ChannelPoller:
+    """Publishes the due messages of one channel, within the limits of its window and its lanes."""
+
+    def __init__(self, config: ChannelConfig, context: RelayContext, poll_now: Callable[[], None]) -> None:
+        self._config, self._context, self._broker = config, context, context.broker
+        self.window = PublishWindow(config, context.broker, context.settings)
+        self.admission = Admission(config.outbox)
+        self.floors = PollFloors()
+        self.housekeeping = Housekeeping(config, context.settings, context.signals, self.admission, poll_now)
+        self.is_counted = False
+        """Whether the published rows have been counted since the relay last connected."""
+        self.is_publishing = False
+        self.is_full = False
+        """Whether the window may have limited the latest poll."""
+
+    def poll(self, connection: Connection[Any]) -> float:
+        """Publish a batch of due messages and return the number of seconds until the next poll."""
+        self.is_publishing = False
+        if not self.is_counted:
+            self.window.recount_published(connection)
+            self.is_counted = True
+        before = self._context.published
+        more = self._publish_batch(connection)
+        self.is_publishing = self._context.published > before
+        self._record_activity()
+        if more:
+            return 0.0
+        return self._compute_wait_seconds()
+
+    def _publish_batch(self, connection: Connection[Any]) -> bool:
+        """Mark a batch of due messages as published, send their ids to the broker, and commit.
+
+        Return True if more messages may be due. If anything fails before the commit, the messages are published
+        again later.
+        """
+        config, context, window, admission = self._config, self._context, self.window, self.admission
+        more = config.fill is not None and config.fill(connection)
+        started = time.monotonic()
+        # A broker that accepts ids but times out receives them again, so shrink the batch to limit duplicates.
+        limit = max(1, context.settings.relay_batch_size >> min(2 * context.failures, 30))
+        published = 0
+        provider = context.workers_provider if config.workers_know_provider else config.provider
+        capacity = window.capacity
+        allowances = admission.compute_allowances(connection, capacity, limit)
+        with connection.transaction():
+            polled_at = time.monotonic()
+            batch = relay_queries.take_due_rows(
+                connection,
+                config.outbox,
+                capacity,
+                limit=limit,
+                provider=provider,
+                allowances=allowances,
+                max_ages=self.floors.start_poll(polled_at),
+            )
+            poll_seconds = time.monotonic() - polled_at
+            if batch.at:
+                tasks = pack_into_tasks(
+                    config,
+                    batch.rows,
+                    context.settings.relay_ids_per_task,
+                    window.outstanding,
+                    is_throttling=bool(admission.backlogs),
+                )
+                published = self._broker.publish(tasks, batch.at)
+        if published:
+            self._report_published_batch(published, time.monotonic() - started, batch)
+        self.floors.finish_poll(batch, polled_at, poll_seconds)
+        window.record_published(batch.rows)
+        admission.record_published(batch)
+        self.is_full = batch.total >= min(capacity.values())
+        if batch.expired:
+            self.housekeeping.fail_expired_messages(connection)
+        window.recount_published(connection)
+        if not allowances.backlogs:
+            return more or batch.total >= limit
+        # Backlogs fill only half of a batch, and rows that were merely moved out of one have not used its allowance.
+        is_half_full = 2 * batch.total >= max(1, min(limit, max(capacity.values())))
+        return more or is_half_full or batch.total > len(batch.rows) + batch.expired
+
+    def _report_published_batch(self, count: int, seconds: float, batch: relay_queries.DueBatch) -> None:
+        context = self._context
+        republished = min(context.lost, count)
+        context.lost -= republished
+        context.published += count
+        age = max(row.age_seconds for row in batch.rows)
+        context.signals.emit(Published(count, seconds, age, republished, channel=self._config.outbox.name))
+
+    def _record_activity(self) -> None:
+        context = self._context
+        if any(each.is_publishing for each in context.active_pollers):
+            context.idle_polls = 0
+            context.activity = "publishing"
+        else:
+            context.idle_polls += 1
+            context.activity = "waiting for workers" if any(each.is_full for each in context.active_pollers) else "idle"
+
+    def _compute_wait_seconds(self) -> float:
+        """Return the delay before the next poll, which grows for as long as all channels are idle."""
+        settings, idle_rounds = self._context.settings, self._context.idle_rounds
+        if self._context.waiter.is_notified and not self.is_full:
+            idle_rounds = max(idle_rounds, _NOTIFIED_IDLE_ROUNDS)
+        seconds = compute_backoff_seconds(idle_rounds, settings.relay_busy_poll_seconds, settings.relay_poll_seconds)
+        seconds = self.floors.limit_wait(seconds, time.monotonic())
+        return min(seconds, BACKLOG_POLL_SECONDS) if self.admission.backlogs else seconds
