@@ -50,6 +50,19 @@ FEWER_CONNECTIONS_ADVICE: Final = (
     "lower OUTBOX_MAIL_DATABASE_POOL_SIZE, run fewer worker processes, or use a transaction pooler such as PgBouncer"
 )
 _POOLED_CONNECTIONS_ADVICE: Final = "or lower the pooler's pool size (default_pool_size in PgBouncer)"
+_SESSION_ADVICE: Final = (
+    "Vacuum cannot remove dead rows until the transaction ends. Let a backup or report finish. End a forgotten "
+    "session with SELECT pg_terminate_backend(pid), and set idle_in_transaction_session_timeout. "
+    "For a standby, end its long query"
+)
+_PREPARED_ADVICE: Final = "Run COMMIT PREPARED or ROLLBACK PREPARED, so that vacuum can remove dead rows"
+_OLD_SLOT_ADVICE: Final = (
+    "The slot keeps vacuum from removing dead rows. End the long query on its standby, or start the standby. "
+    "If the standby no longer exists, run SELECT pg_drop_replication_slot(name)"
+)
+_ABANDONED_SLOT_ADVICE: Final = (
+    "Retained WAL can fill the disk. Start the slot's consumer, or run SELECT pg_drop_replication_slot(name)"
+)
 
 
 def check_server(connection: Connection[Any]) -> CheckResult:
@@ -188,27 +201,20 @@ def check_vacuum(connection: Connection[Any]) -> CheckResult:
 
 
 def check_long_transactions(connection: Connection[Any]) -> CheckResult:
-    """Warn about the sessions, prepared transactions, standbys and replication slots that hold back vacuum.
-
-    All databases on the server are checked.
-    """
-    blockers = [*_describe_old_sessions(connection), *_describe_old_slots(connection)]
-    blockers.extend(
-        f"prepared transaction {gid!r} of role {owner} open for {format_duration(seconds)}"
-        for gid, owner, seconds in connection.execute(
-            "SELECT gid, owner, extract(epoch FROM now() - prepared)::float8 FROM pg_prepared_xacts"
-            " WHERE prepared < now() - make_interval(secs => %s) ORDER BY prepared LIMIT 5",
-            [LONG_TRANSACTION_SECONDS],
-        ).fetchall()
+    """Warn about whatever holds back vacuum in this database, and about abandoned replication slots."""
+    causes = (
+        (_describe_old_sessions(connection), _SESSION_ADVICE),
+        (_describe_prepared_transactions(connection), _PREPARED_ADVICE),
+        (_describe_old_slots(connection), _OLD_SLOT_ADVICE),
+        (_describe_abandoned_slots(connection), _ABANDONED_SLOT_ADVICE),
     )
-    if blockers:
-        return report_warning(
-            "long transactions",
-            "; ".join(blockers),
-            "These prevent vacuum from removing dead rows, which slows down scans. End them "
-            "(SELECT pg_terminate_backend(pid); ROLLBACK PREPARED; SELECT pg_drop_replication_slot), "
-            "and set idle_in_transaction_session_timeout. For a standby, end its long query",
-        )
+    found, remedies = [], []
+    for descriptions, advice in causes:
+        if descriptions:
+            found.extend(descriptions)
+            remedies.append(advice)
+    if found:
+        return report_warning("long transactions", "; ".join(found), ". ".join(remedies))
     if connection.execute("SELECT pg_has_role('pg_read_all_stats', 'USAGE')").fetchone() != (True,):
         return report_ok(
             "long transactions", "none over 5 min for this role; GRANT pg_read_all_stats to check other roles"
@@ -218,13 +224,20 @@ def check_long_transactions(connection: Connection[Any]) -> CheckResult:
 
 def _describe_old_sessions(connection: Connection[Any]) -> list[str]:
     # Every role sees the transaction ids of all sessions, but not their state, type or start time. A standby's
-    # session has no start time at all. Autovacuum has no role, and does not hold back other vacuums.
+    # session has no start time or database. Autovacuum has no role, and does not hold back other vacuums.
+    # Every snapshot inherits the id of the oldest write transaction, in any database, so only the writer is blamed.
     rows = connection.execute(
-        """SELECT pid, coalesce(nullif(application_name, ''), 'no application name'), usename,
+        """WITH writers AS (
+                SELECT backend_xid AS id FROM pg_stat_activity UNION ALL SELECT transaction FROM pg_prepared_xacts)
+            SELECT pid, coalesce(nullif(application_name, ''), 'no application name'), usename,
                 CASE backend_type WHEN 'walsender' THEN 'replication' ELSE coalesce(state, 'state hidden') END,
                 extract(epoch FROM now() - xact_start)::float8, transactions
-            FROM pg_stat_activity, greatest(age(backend_xmin), age(backend_xid)) transactions
+            FROM pg_stat_activity, greatest(
+                age(backend_xid),
+                CASE WHEN NOT EXISTS (SELECT FROM writers WHERE id = backend_xmin) THEN age(backend_xmin) END
+            ) transactions
             WHERE pid <> pg_backend_pid() AND usename IS NOT NULL
+                AND (datname = current_database() OR datname IS NULL OR backend_xid IS NOT NULL)
                 AND coalesce(backend_type, 'hidden') IN ('client backend', 'walsender', 'hidden')
                 AND coalesce(xact_start < now() - make_interval(secs => %s), transactions >= %s)
             ORDER BY transactions DESC NULLS LAST, xact_start LIMIT 5""",
@@ -237,18 +250,38 @@ def _describe_old_sessions(connection: Connection[Any]) -> list[str]:
     return sessions
 
 
-def _describe_old_slots(connection: Connection[Any]) -> list[str]:
-    # An active logical slot holds back only the system catalogs. A standby with a slot reports its snapshot there.
+def _describe_prepared_transactions(connection: Connection[Any]) -> list[str]:
     rows = connection.execute(
-        """SELECT slot_name, active, greatest(age(xmin), age(catalog_xmin)) AS transactions FROM pg_replication_slots
-            WHERE age(xmin) >= %s OR NOT active AND (xmin IS NOT NULL OR catalog_xmin IS NOT NULL)
-            ORDER BY transactions DESC LIMIT 5""",
+        """SELECT gid, owner, extract(epoch FROM now() - prepared)::float8 FROM pg_prepared_xacts
+            WHERE prepared < now() - make_interval(secs => %s) ORDER BY prepared LIMIT 5""",
+        [LONG_TRANSACTION_SECONDS],
+    )
+    return [
+        f"prepared transaction {gid!r} of role {owner} open for {format_duration(seconds)}"
+        for gid, owner, seconds in rows
+    ]
+
+
+def _describe_old_slots(connection: Connection[Any]) -> list[str]:
+    # A standby with a slot reports its snapshot there.
+    rows = connection.execute(
+        """SELECT slot_name, active, age(xmin) AS transactions FROM pg_replication_slots
+            WHERE age(xmin) >= %s OR NOT active AND xmin IS NOT NULL ORDER BY transactions DESC LIMIT 5""",
         [_OLD_SNAPSHOT_TRANSACTIONS],
     )
     return [
         f"{'active' if is_active else 'inactive'} replication slot {name!r} is {transactions} transactions behind"
         for name, is_active, transactions in rows
     ]
+
+
+def _describe_abandoned_slots(connection: Connection[Any]) -> list[str]:
+    # A logical slot holds back the vacuum of the system catalogs only.
+    rows = connection.execute(
+        """SELECT slot_name FROM pg_replication_slots WHERE NOT active AND xmin IS NULL AND catalog_xmin IS NOT NULL
+            ORDER BY age(catalog_xmin) DESC LIMIT 5"""
+    )
+    return [f"inactive replication slot {name!r} retains WAL" for (name,) in rows]
 
 
 def check_connections(connection: Connection[Any], settings: Settings | None = None) -> CheckResult:

@@ -89,6 +89,45 @@ def test_session_of_another_role_is_named_once_it_is_far_behind(doctor: Connecti
     assert found.startswith(f"pid {report.info.backend_pid} (report, state hidden) of role outbox is ")
 
 
+def test_short_query_is_not_blamed_for_an_old_write_transaction(doctor: Connection, url: str) -> None:
+    with psycopg.connect(url, application_name="culprit") as culprit, psycopg.connect(url) as web:
+        culprit.execute("SELECT pg_current_xact_id()")
+        run_many_transactions(doctor)
+        web.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
+        web.execute("SELECT 1")
+        doctor.execute("SET ROLE ordinary")
+
+        found = database.check_long_transactions(doctor).found
+
+        assert f"pid {culprit.info.backend_pid} " in found
+        assert f"pid {web.info.backend_pid} " not in found
+
+
+def test_session_in_another_database_is_named_only_if_it_writes(
+    doctor: Connection, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(database, "LONG_TRANSACTION_SECONDS", 0.0)
+    with psycopg.connect(url, dbname="template1", application_name="other") as other:
+        other.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
+        other.execute("SELECT 1")
+        assert database.check_long_transactions(doctor).level is Severity.OK
+
+        other.execute("SELECT pg_current_xact_id()")
+
+        assert "(other, " in database.check_long_transactions(doctor).found
+
+
+@pytest.mark.usefixtures("report")
+def test_advice_fits_the_cause(doctor: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(database, "LONG_TRANSACTION_SECONDS", 0.0)
+
+    output = str(database.check_long_transactions(doctor))
+
+    assert "Let a backup or report finish" in output
+    assert "PREPARED" not in output
+    assert "slot" not in output
+
+
 def test_prepared_transaction_is_named(doctor: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
     doctor.execute("BEGIN; PREPARE TRANSACTION 'forgotten'")
     recent = database.check_long_transactions(doctor)
@@ -105,7 +144,8 @@ def test_inactive_slot_is_named(doctor: Connection) -> None:
     check = database.check_long_transactions(doctor)
     doctor.execute("SELECT pg_drop_replication_slot('abandoned')")
 
-    assert "inactive replication slot 'abandoned'" in check.found
+    assert check.found == "inactive replication slot 'abandoned' retains WAL"
+    assert "dead rows" not in str(check)
 
 
 @pytest.mark.parametrize(
