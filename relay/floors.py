@@ -11,6 +11,7 @@ import math
 from collections.abc import Mapping
 from typing import Final
 
+from outbox_mail.constants import Priority
 from outbox_mail.outbox.relay_queries import DueBatch, IndexRange
 
 SCAN_DELAY_FACTOR: Final = 20
@@ -60,8 +61,10 @@ class PollFloors:
 
     def finish_poll(self, batch: DueBatch, started_at: float, seconds: float) -> None:
         """Move the floors to where a committed poll stopped. After a full scan, schedule the next one."""
-        for key, age_seconds in batch.reached_ages.items():
-            self._floors[key] = started_at - age_seconds - _MARGIN_SECONDS
+        for (hold_id, priority), age_seconds in batch.reached_ages.items():
+            # An urgent message that commits late must not wait for a full scan.
+            if priority is not Priority.HIGH:
+                self._floors[hold_id, priority] = started_at - age_seconds - _MARGIN_SECONDS
         if self.is_full_scan:
             healthy_seconds = _HEALTHY_POLL_SECONDS + batch.total * _HEALTHY_SECONDS_PER_ROW
             delay_seconds = self._throttle.record_scan(max(0.0, seconds - healthy_seconds))

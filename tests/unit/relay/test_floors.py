@@ -37,6 +37,14 @@ def test_poll_after_slow_scans_starts_shortly_before_the_point_reached() -> None
     assert scan(0.1, 0.1).start_poll(0.4) == {NORMAL: pytest.approx(31.5)}
 
 
+def test_urgent_messages_are_never_skipped() -> None:
+    floors = scan(0.1, 0.1)
+    floors.start_poll(0.1)
+    floors.finish_poll(DueBatch((), None, 0, 0, reached_ages={(None, Priority.HIGH): 0.0}), 0.1, 0.001)
+
+    assert list(floors.start_poll(0.2)) == [NORMAL]
+
+
 def test_relay_wakes_for_the_full_scan_after_a_poll_that_may_have_skipped_a_row() -> None:
     floors = scan(0.052, 0.052)
     floors.start_poll(0.75)
