@@ -49,6 +49,10 @@ class ChannelConfig:
     """An optional function that reports whether the channel is in use. Polling starts once it returns True."""
     register: Callable[[Connection[Any]], None] | None = None
     """An optional function that stores the channel's configuration before the relay's first heartbeat."""
+    fill_state_sql: str | None = None
+    """An optional SQL expression that the survey evaluates while the polls are skipped."""
+    needs_fill: Callable[[Any], bool] | None = None
+    """Given that value, reports whether ``fill`` has work. Without it, a channel with ``fill`` never skips a poll."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -72,8 +72,10 @@ class Channel:
 
     def _survey(self, connection: Connection[Any]) -> float:
         """Find out with one read which jobs have nothing to do, and skip them until the next read."""
+        config, replaces_poll = self.config, self.poll_job.is_skipped
+        extra_sql = config.fill_state_sql if replaces_poll else None
         try:
-            survey = survey_channel(connection, self.config.outbox, finds_due=self.poll_job.is_skipped)
+            survey = survey_channel(connection, config.outbox, finds_due=replaces_poll, extra_sql=extra_sql)
         except psycopg.Error:
             # Some jobs may still work, and a poll must fail before the relay reports itself as not ready.
             self._scheduler.resume_all()
@@ -85,7 +87,8 @@ class Channel:
                 self._jobs[run].resume()
             else:
                 self._jobs[run].skip()
-        if survey.has_due:
+        needs_fill = replaces_poll and config.needs_fill is not None and config.needs_fill(survey.extra)
+        if survey.has_due or needs_fill:
             self.poll_job.resume()
         self._context.waiter.record_flag(is_asleep=survey.is_asleep)
         self._context.stored_marker = survey.broker_marker
@@ -98,11 +101,11 @@ class Channel:
         return seconds
 
     def _can_survey_replace_polls(self) -> bool:
-        """Return whether the polls have slowed down to the pace of the survey, and can only find due messages."""
+        """Return whether the polls have slowed down to the pace of the survey, and the survey sees all their work."""
         context, settings, poller = self._context, self._context.settings, self.poller
         if not context.waiter.is_listening or settings.relay_poll_seconds < housekeeping.IDLE_SECONDS:
             return False
-        if self.config.fill:
+        if self.config.fill and not self.config.needs_fill:
             return False
         if poller.admission.backlogs or poller.is_full or not poller.floors.is_full_scan:
             return False

@@ -9,7 +9,7 @@ from outbox_mail.constants import DELIVER_EVENTS_TASK, DELIVER_TASK, EVENT_QUEUE
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destinations.config import load_destinations
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.router import EventRouter
+from outbox_mail.events.router import ROUTING_STATE_SQL, EventRouter
 from outbox_mail.events.routes import HEARTBEAT_KEY, compute_route_fingerprints, has_routes, register_routes
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.config import load_provider_config
@@ -70,11 +70,14 @@ def build_relay(
     channels = [_build_email_channel(settings)] if mail else []
     destinations = load_destinations(settings).configs
     if destinations or remote_workers:
+        router = EventRouter(destinations)
         events = ChannelConfig(
             EVENTS,
             DELIVER_EVENTS_TASK,
             EVENT_QUEUES,
-            fill=EventRouter(destinations).create_deliveries,
+            fill=router.create_deliveries,
+            fill_state_sql=ROUTING_STATE_SQL,
+            needs_fill=router.check_for_work,
             details={HEARTBEAT_KEY: compute_route_fingerprints(destinations)} if destinations else {},
             is_needed=None if destinations else has_routes,
             register=partial(register_routes, destinations=destinations),

@@ -16,9 +16,8 @@ ERROR_CODE: Final = "destination_missing"
 _REASON: Final = "No running worker has this destination in its destinations file"
 _PROBE_SECONDS: Final = 60
 
-# Workers of earlier releases do not report their destinations, so assume that they have all of them. The hold is an
-# open circuit breaker whose probe is postponed until a worker can send it.
-_UPDATE_HOLDS: Final = f"""
+# Workers of earlier releases do not report their destinations, so assume that they have all of them.
+_WITH_MISSING: Final = f"""
     WITH workers AS MATERIALIZED (
         SELECT p.details -> '{HEARTBEAT_KEY}' AS routes FROM outbox_processes p
         WHERE p.kind = 'worker' AND {IS_RUNNING_SQL} AND p.details -> '{HEARTBEAT_KEY}' IS DISTINCT FROM '{{}}'),
@@ -28,7 +27,14 @@ _UPDATE_HOLDS: Final = f"""
     missing AS MATERIALIZED (
         SELECT u.destination FROM unserved u CROSS JOIN LATERAL (
             SELECT FROM outbox_event_deliveries d
-            WHERE d.destination = u.destination AND d.status <> '{Status.FAILED}' AND d.sent_at IS NULL LIMIT 1) d),
+            WHERE d.destination = u.destination AND d.status <> '{Status.FAILED}' AND d.sent_at IS NULL LIMIT 1) d)"""
+
+HAS_MISSING_SQL: Final = f"""({_WITH_MISSING} SELECT EXISTS (SELECT FROM missing) OR EXISTS (
+    SELECT FROM outbox_event_holds h WHERE h.kind = 'breaker' AND h.until IS NULL AND h.reason = '{_REASON}'))"""
+"""A condition that is false if ``pause_unconfigured_destinations()`` would change nothing."""
+
+# The hold is an open circuit breaker whose probe is postponed until a worker can send it.
+_UPDATE_HOLDS: Final = f"""{_WITH_MISSING},
     lifted AS (
         UPDATE outbox_event_holds h SET until = now()
         WHERE h.kind = 'breaker' AND h.until IS NULL AND h.reason = '{_REASON}'

@@ -11,7 +11,7 @@ from psycopg import Connection
 from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.fan_out import BATCH_SIZE, create_backfill_deliveries, route_events
 from outbox_mail.events.maintenance_holds import MaintenancePlanner
-from outbox_mail.events.missing_destinations import pause_unconfigured_destinations
+from outbox_mail.events.missing_destinations import HAS_MISSING_SQL, pause_unconfigured_destinations
 from outbox_mail.events.routes import (
     compute_route_fingerprints,
     list_routes,
@@ -22,6 +22,8 @@ from outbox_mail.events.routes import (
 from outbox_mail.outbox.status import Status
 
 _REFRESH_SECONDS: Final = 1.0
+_MAX_REFRESH_SECONDS: Final = 60.0
+"""The interval between refreshes while nothing changes. They schedule the next maintenance windows."""
 
 _UNBLOCK_BATCH_SIZE: Final = 1000
 
@@ -31,6 +33,24 @@ _FIND_BLOCKING: Final = f"""
 _UNBLOCK: Final = f"""
     UPDATE outbox_event_deliveries SET blocks = false
     WHERE id = ANY (ARRAY({_FIND_BLOCKING} LIMIT {_UNBLOCK_BATCH_SIZE} FOR NO KEY UPDATE SKIP LOCKED))"""
+
+# Each ORDER BY selects a partial index, whatever the statistics say.
+ROUTING_STATE_SQL: Final = f"""CASE
+    WHEN (SELECT true FROM outbox_events e WHERE e.routed_at IS NULL ORDER BY e.position LIMIT 1) THEN NULL
+    WHEN EXISTS (SELECT FROM outbox_event_routes r JOIN outbox_event_routes b USING (destination)
+        WHERE r.retired_at IS NULL AND b.backfill_cursor IS NOT NULL) THEN NULL
+    WHEN EXISTS (SELECT FROM outbox_event_routes r CROSS JOIN LATERAL (
+            SELECT FROM outbox_event_deliveries d
+            WHERE d.status = '{Status.FAILED}' AND d.blocks AND d.destination = r.destination
+            ORDER BY d.ordering_key LIMIT 1) d
+        WHERE r.retired_at IS NULL AND r.after_failure <> 'wait') THEN NULL
+    WHEN {HAS_MISSING_SQL} THEN NULL
+    ELSE ARRAY(SELECT r.destination || ' ' || r.fingerprint FROM outbox_event_routes r WHERE r.retired_at IS NULL)
+    END"""
+"""An expression that lists the active routes.
+
+It is NULL if there is an event to route, a backfill to continue, a dead letter to unblock, or a missing destination.
+"""
 
 
 class EventRouter:
@@ -42,8 +62,19 @@ class EventRouter:
     def __init__(self, destinations: Mapping[str, DestinationConfig]) -> None:
         self._destinations = destinations
         self._planner = MaintenancePlanner()
-        self._refresh_at = 0.0
+        self._refresh_at = self._refreshed_at = 0.0
         self._backfilling = False
+        self._settled_routes: set[str] | None = None
+        """The routes at the latest refresh, or None if their effect depends on which processes are running."""
+
+    def check_for_work(self, state: Sequence[str] | None) -> bool:
+        """Return whether ``create_deliveries()`` may have anything to do, given the value of ``ROUTING_STATE_SQL``."""
+        if state is None or set(state) != self._settled_routes:
+            self._refresh_at = 0.0
+            return True
+        # A refresh would change nothing, so the next event need not wait for one.
+        self._refresh_at = min(time.monotonic() + _REFRESH_SECONDS, self._refreshed_at + _MAX_REFRESH_SECONDS)
+        return False
 
     def create_deliveries(self, connection: Connection[Any]) -> bool:
         """Create deliveries for one batch of new events, and return whether more events may be waiting.
@@ -52,7 +83,8 @@ class EventRouter:
         """
         if time.monotonic() >= self._refresh_at:
             self._refresh_routes(connection)
-            self._refresh_at = time.monotonic() + _REFRESH_SECONDS
+            self._refreshed_at = time.monotonic()
+            self._refresh_at = self._refreshed_at + _REFRESH_SECONDS
         routed = route_events(connection, self._destinations)
         self._backfilling = self._backfilling and create_backfill_deliveries(connection)
         return routed == BATCH_SIZE or self._backfilling
@@ -70,6 +102,9 @@ class EventRouter:
         subscriptions = merge_routes(routes)
         self._planner.sync_holds(connection, {name: each.maintenance for name, each in subscriptions.items()})
         unblock_dead_letters(connection, [name for name, each in subscriptions.items() if not each.blocks])
+        self._settled_routes = None
+        if len(routes) == len(subscriptions):
+            self._settled_routes = {f"{each.destination} {each.fingerprint}" for each in routes}
 
 
 def unblock_dead_letters(connection: Connection[Any], destinations: Sequence[str]) -> None:

@@ -26,10 +26,12 @@ class Survey(NamedTuple):
     is_asleep: bool
     """Whether producers announce their messages with NOTIFY."""
     broker_marker: str | None
+    extra: Any
+    """The value of the caller's own expression."""
 
 
 @cache
-def _build_survey_sql(outbox: Outbox) -> str:
+def _build_survey_sql(outbox: Outbox, extra_sql: str | None = None) -> str:
     pending = f"SELECT true FROM {outbox.table} m WHERE m.status = '{Status.PENDING}'"
     priorities = f"unnest(ARRAY{[each.value for each in Priority]}::smallint[]) r(priority)"
     # Each ORDER BY selects a partial index, whatever the statistics say. EXISTS would discard it.
@@ -46,10 +48,13 @@ def _build_survey_sql(outbox: Outbox) -> str:
             WHERE h.kind IN ('pause', 'maintenance') AND h.freed_at IS NULL AND h.until <= now()),
         EXISTS (SELECT FROM {outbox.holds} h WHERE h.kind = 'breaker' AND h.until IS NULL),
         (SELECT asleep FROM outbox_relay_state) IS TRUE,
-        (SELECT broker_mark FROM outbox_relay_state)"""
+        (SELECT broker_mark FROM outbox_relay_state),
+        {extra_sql or "NULL"}"""
 
 
-def survey_channel(connection: Connection[Any], outbox: Outbox, *, finds_due: bool) -> Survey:
+def survey_channel(
+    connection: Connection[Any], outbox: Outbox, *, finds_due: bool, extra_sql: str | None = None
+) -> Survey:
     """Look for work without locking any row. ``has_due`` is False unless ``finds_due`` is set."""
-    [row] = connection.execute(_build_survey_sql(outbox), {"finds_due": finds_due}).fetchall()
+    [row] = connection.execute(_build_survey_sql(outbox, extra_sql), {"finds_due": finds_due}).fetchall()
     return Survey(*row)

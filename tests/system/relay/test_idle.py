@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 from unittest import mock
 
@@ -11,6 +12,7 @@ import psycopg
 import pytest
 
 from outbox_mail import emit
+from outbox_mail.config.maintenance_windows import parse_maintenance_window
 from outbox_mail.events.destinations.config import load_destinations
 from outbox_mail.events.routes import register_routes
 from outbox_mail.outbox import relay_queries
@@ -23,6 +25,7 @@ from relay import channel
 from relay.broker import Broker
 from relay.wiring import build_relay
 from tests.support.emails import insert_emails
+from tests.support.event_routes import configure, emit_and_route, set_workers
 
 Connection = psycopg.Connection[Any]
 
@@ -42,9 +45,9 @@ def wait_for_surveys(count: int) -> None:
         wait_until(lambda: survey.call_count >= count)
 
 
-@pytest.fixture
-def broker(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[RecordingBroker]:
-    """The broker of a relay that has stopped polling, and would not poll again for an hour."""
+@contextmanager
+def run_idle_relay(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[RecordingBroker]:
+    """Yield the broker of a relay that has stopped polling, and would not poll again for an hour."""
     monkeypatch.setattr("relay.housekeeping.IDLE_SECONDS", 0.05)
     monkeypatch.setattr("relay.channel._MAX_SKIP_SECONDS", 3600)
     monkeypatch.setattr("relay.channel.DORMANT_SECONDS", 0.05)
@@ -54,10 +57,44 @@ def broker(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Recor
     relay = build_relay(settings, Signals(), broker, remote_workers=True)
     thread = threading.Thread(target=relay.run, daemon=True)
     thread.start()
-    wait_for_surveys(5)
-    yield broker
-    relay.stop()
-    thread.join()
+    try:
+        wait_for_surveys(5)
+        yield broker
+    finally:
+        relay.stop()
+        thread.join()
+
+
+@pytest.fixture
+def broker(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[RecordingBroker]:
+    with run_idle_relay(database_url, monkeypatch) as broker:
+        yield broker
+
+
+@pytest.fixture
+def events_broker(database_url: str, connection: Connection, monkeypatch: Any) -> Iterator[RecordingBroker]:
+    """The same with a destination, which has failed to take the first event of order 1."""
+    set_workers(connection, configure("crm", after_failure="skip"))
+    emit_and_route(connection)
+    connection.execute(
+        "UPDATE outbox_event_deliveries SET status = 'FAILED', failed_at = now(), error_code = 'rejected'"
+    )
+    with run_idle_relay(database_url, monkeypatch) as broker:
+        wait_for_surveys(6)
+        yield broker
+
+
+@contextmanager
+def record_statements() -> Iterator[list[str]]:
+    statements, execute = [], psycopg.Cursor.execute
+
+    def record(cursor, query, *arguments, **options):
+        if threading.current_thread() is not threading.main_thread():
+            statements.append(query)
+        return execute(cursor, query, *arguments, **options)
+
+    with mock.patch.object(psycopg.Cursor, "execute", record):
+        yield statements
 
 
 def test_idle_relay_neither_polls_nor_reads_the_queues(broker: RecordingBroker) -> None:
@@ -96,6 +133,93 @@ def test_first_destination_is_noticed(broker, connection, database_url, tmp_path
 
     wait_until(lambda: broker.ids)
     assert connection.execute("SELECT destination FROM outbox_event_deliveries").fetchall() == [("crm",)]
+
+
+@pytest.mark.usefixtures("events_broker")
+def test_idle_destination_costs_one_statement_per_survey() -> None:
+    with record_statements() as statements:
+        wait_for_surveys(20)
+
+    about_events = [each for each in statements if "outbox_event" in each]
+    assert len(about_events) >= 9
+    assert len(set(about_events)) == 1
+
+
+def test_event_after_a_pause_does_not_wait_for_a_refresh(events_broker, connection):
+    # These surveys take longer than the interval between refreshes.
+    wait_for_surveys(44)
+
+    with record_statements() as statements:
+        emit(connection, "order.paid", {}, entity=("order", 2))
+        wait_until(lambda: events_broker.ids)
+
+    routed_at = next(index for index, each in enumerate(statements) if "SET routed_at" in each)
+    assert not any("INSERT INTO outbox_event_holds" in each for each in statements[:routed_at])
+
+
+def test_unannounced_event_that_commits_late_is_published(events_broker, connection, database_url, monkeypatch):
+    monkeypatch.setattr("relay.channel.Channel.poll_now", lambda _self: None)
+    with psycopg.connect(database_url) as producer:
+        emit(producer, "order.paid", {}, entity=("order", 2))
+        emit(connection, "order.paid", {}, entity=("order", 3))
+        wait_until(lambda: events_broker.ids)
+        connection.execute("DELETE FROM outbox_event_deliveries WHERE entity_id = '3'")
+        wait_until(lambda: is_idle_for(surveys=6))
+
+    wait_until(lambda: len(set(events_broker.ids)) == 2)
+
+
+def is_idle_for(*, surveys: int) -> bool:
+    with mock.patch.object(relay_queries, "take_due_rows", wraps=relay_queries.take_due_rows) as poll:
+        wait_for_surveys(surveys)
+    return poll.call_count == 0
+
+
+@pytest.mark.usefixtures("events_broker")
+def test_idle_relay_schedules_the_maintenance_of_a_new_route(connection: Connection) -> None:
+    register_routes(connection, configure("erp", maintenance=(parse_maintenance_window("2199-01-01 02:00-04:00 UTC"),)))
+
+    wait_until(lambda: connection.execute("SELECT FROM outbox_event_holds WHERE kind = 'maintenance'").rowcount)
+
+
+@pytest.mark.usefixtures("events_broker")
+def test_idle_relay_retires_a_route_when_its_last_worker_stops(connection: Connection) -> None:
+    set_workers(connection, configure("crm", after_failure="skip"), configure("crm", "order.*"))
+    wait_for_surveys(6)
+
+    connection.execute("DELETE FROM outbox_processes WHERE name = 'worker@a:0'")
+
+    wait_until(lambda: connection.execute("SELECT FROM outbox_event_routes WHERE retired_at IS NOT NULL").rowcount)
+
+
+@pytest.mark.usefixtures("events_broker")
+def test_idle_relay_backfills_a_route_that_returns_between_two_surveys(connection: Connection) -> None:
+    with connection.transaction():
+        connection.execute("UPDATE outbox_event_routes SET retired_at = now()")
+        register_routes(connection, configure("crm", after_failure="skip", backfill=True))
+
+    wait_until(lambda: not connection.execute("SELECT FROM outbox_event_routes WHERE backfill_cursor <> '[]'").rowcount)
+
+
+@pytest.mark.usefixtures("events_broker")
+def test_idle_relay_unblocks_a_dead_letter(connection: Connection) -> None:
+    connection.execute("UPDATE outbox_event_deliveries SET blocks = true")
+
+    wait_until(lambda: connection.execute("SELECT FROM outbox_event_deliveries WHERE NOT blocks").rowcount)
+
+
+@pytest.mark.usefixtures("events_broker")
+def test_idle_relay_pauses_and_resumes_a_missing_destination(connection: Connection) -> None:
+    open_holds = "SELECT FROM outbox_event_holds WHERE error_code = 'destination_missing' AND until IS NULL"
+    with connection.transaction():
+        emit_and_route(connection, order=2)
+        connection.execute("UPDATE outbox_event_deliveries SET due_at = now() + interval '1h' WHERE entity_id = '2'")
+
+    connection.execute("""UPDATE outbox_processes SET details = '{"routes": {"erp": "1"}}' WHERE kind = 'worker'""")
+    wait_until(lambda: connection.execute(open_holds).rowcount)
+
+    set_workers(connection, configure("crm", after_failure="skip"))
+    wait_until(lambda: not connection.execute(open_holds).rowcount)
 
 
 def test_heartbeats_share_a_connection_until_it_is_lost(database_url: str, connection: Connection) -> None:
