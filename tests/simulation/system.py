@@ -332,7 +332,8 @@ class _Service(Broker):
         return any(channel.poller.admission.backlogs for channel in self._channels)
 
     def _get_seconds_until_poll(self):
-        return min(channel.poll_job.due_at for channel in self._channels) - self._clock.monotonic()
+        polls = [channel.poll_job for channel in self._channels]
+        return min(max(poll.due_at, poll.skipped_until) for poll in polls) - self._clock.monotonic()
 
     def _inspect_tables(self):
         """Run the reaper if it is needed, and find the next time at which a row or a hold becomes due."""
