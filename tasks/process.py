@@ -116,7 +116,7 @@ def get_components() -> WorkerComponents:
             thread_pool = build_thread_pool(get_settings(), thread_count)
             if mail and child_email_threads > 1:
                 # Messages that waited for a limit would be sent during the next task, which may be killed.
-                thread_pool.start_channel(mail, threads=child_email_threads, waits_for_limits=not has_time_limits)
+                thread_pool.start_channel(mail, threads=child_email_threads)
             components = _components[pid] = WorkerComponents(database, mail, events, thread_pool, writer)
             writer.start()
             republish_seconds = get_settings().republish_seconds

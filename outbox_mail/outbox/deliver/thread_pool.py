@@ -117,14 +117,14 @@ class DeliveryThreadPool:
         self._threads: Final[list[threading.Thread]] = []
         self._workers: Final[list[_Worker]] = []
 
-    def start_channel(self, delivery: DeliveryPipeline, *, threads: int, waits_for_limits: bool) -> None:
+    def start_channel(self, delivery: DeliveryPipeline, *, threads: int) -> None:
         """Give a channel a fixed number of threads, before its first use.
 
-        Unless ``waits_for_limits`` is true, messages that meet a limit are parked in the database immediately.
+        Messages that meet a limit do not wait in this process. They are parked in the database immediately.
         """
-        max_wait_seconds = _MAX_WAIT_SECONDS if waits_for_limits else -math.inf
+        queue = MessageQueue(QUEUED_PER_THREAD * threads, -math.inf)
         with self._lock:
-            self._add_channel(delivery, MessageQueue(QUEUED_PER_THREAD * threads, max_wait_seconds), threads)
+            self._add_channel(delivery, queue, threads)
 
     def submit(
         self, delivery: DeliveryPipeline, priority: Priority, ids: Sequence[UUID], batch: DeliveryBatch | None = None

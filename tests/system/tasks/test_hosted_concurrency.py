@@ -42,10 +42,10 @@ class Application:
     def start_relay(self) -> None:
         self.deployment.start("relay", "--app", "tests.support.host_app")
 
-    def send_task(self, name: str, *arguments: object) -> None:
+    def send_task(self, name: str, *arguments: object, **options: object) -> None:
         # One queue keeps the tasks in order.
         with Celery(broker=self._broker_url, set_as_current=False) as app:
-            app.send_task(name, arguments, queue=constants.QUEUES[constants.Priority.NORMAL])
+            app.send_task(name, arguments, queue=constants.QUEUES[constants.Priority.NORMAL], **options)
 
     def publish_emails(self, count: int) -> None:
         enqueue_many(self._connection, [REQUEST] * count)
@@ -95,9 +95,10 @@ def test_limited_emails_are_not_left_to_the_next_task(application: Application, 
     url = deployment.environment.pop("OUTBOX_MAIL_PROVIDER_URL")
     path.write_text(f'[providers.smtp]\nurl = "{url}"\nconcurrency = 4\n')
     deployment.sink.behaviour.latency_seconds = 0.3
-    application.start({"task_time_limit": 0.5}, OUTBOX_MAIL_PROVIDERS=str(path))
+    application.start({}, OUTBOX_MAIL_PROVIDERS=str(path))
     application.publish_emails(30)
-    application.send_task("shop.hang")
+    # The worker cannot know of this limit in advance.
+    application.send_task("shop.hang", time_limit=0.5)
     application.wait_for_log("Hard time limit")
 
     assert deployment.count_by_status().keys() == {"SENT", "PENDING"}
