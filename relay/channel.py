@@ -38,7 +38,7 @@ class Channel:
         self._backoff = ChannelBackoff(context.settings.relay_backoff_max_seconds)
         self._jobs: dict[Job, ScheduledJob] = {}
         self.activation_job = self._add_job(self._activate_if_needed)
-        self.survey_job = self._add_job(self._survey, ScanThrottle())
+        self.survey_job = self._add_job(self._survey)
         self.hold_job = self._add_job(self.poller.housekeeping.process_ended_holds)
         self.poll_job = self._add_job(self._poll)
         self.recovery_job = self._add_job(self._requeue_lost_messages, ScanThrottle())

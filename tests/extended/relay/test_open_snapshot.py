@@ -135,10 +135,14 @@ def test_single_run_publishes_a_row_that_it_releases(relays: Any, rows: Any) -> 
     assert relays.once() == 1
 
 
-def test_slow_periodic_job_waits_longer(relays: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_periodic_job_waits_longer_but_survey_does_not(relays: Any, rows: Any, monkeypatch: Any) -> None:
+    rows.add(published_at=timedelta(0))
     monkeypatch.setattr(floors.ScanThrottle, "record_scan", lambda _self, _seconds: 600.0)
     relay, _ = relays.make()
 
     relay.run_once()
 
-    assert min(channel.survey_job.next_run_at for channel in relay._channels) > time.monotonic() + 300
+    [channel] = relay._channels
+    assert channel.recovery_job.due_at > time.monotonic() + 300
+    # An idle relay finds rows that came without a notification only through the survey.
+    assert channel.survey_job.next_run_at < time.monotonic() + 300
