@@ -11,6 +11,8 @@ import pytest
 from psycopg.sql import SQL
 
 from outbox_mail.constants import Priority
+from outbox_mail.events.outbox import EVENTS
+from outbox_mail.events.router import ROUTING_STATE_SQL
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import relay_queries, relay_survey
 from outbox_mail.outbox.db.connections import SessionFactory
@@ -139,3 +141,11 @@ def test_survey_reads_one_row_of_each_partial_index(session: Connection) -> None
 
     assert indexes(plan) == {f"{MAIL.table}_{name}" for name in ("due", "out", "held", "expiring")}
     assert max(rows_read(plan, index) for index in indexes(plan)) <= len(PRIORITIES)
+
+
+def test_routing_state_reads_deliveries_only_through_an_index(session: Connection) -> None:
+    plan = explain(session, f"SELECT {ROUTING_STATE_SQL}", {})
+
+    scans = [node for node in plan if node.get("Relation Name") == EVENTS.table]
+    assert scans
+    assert all("Index Name" in node for node in scans)

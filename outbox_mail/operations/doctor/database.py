@@ -276,10 +276,10 @@ def _describe_old_slots(connection: Connection[Any]) -> list[str]:
 
 
 def _describe_abandoned_slots(connection: Connection[Any]) -> list[str]:
-    # A logical slot holds back the vacuum of the system catalogs only.
+    # A slot without an xmin, such as a logical one, does not hold back the vacuum of the outbox's tables.
     rows = connection.execute(
-        """SELECT slot_name FROM pg_replication_slots WHERE NOT active AND xmin IS NULL AND catalog_xmin IS NOT NULL
-            ORDER BY age(catalog_xmin) DESC LIMIT 5"""
+        """SELECT slot_name FROM pg_replication_slots WHERE NOT active AND xmin IS NULL AND restart_lsn IS NOT NULL
+            ORDER BY restart_lsn LIMIT 5"""
     )
     return [f"inactive replication slot {name!r} retains WAL" for (name,) in rows]
 

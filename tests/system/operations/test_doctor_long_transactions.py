@@ -139,8 +139,15 @@ def test_prepared_transaction_is_named(doctor: Connection, monkeypatch: pytest.M
     assert "prepared transaction 'forgotten' of role outbox open for " in old.found
 
 
-def test_inactive_slot_is_named(doctor: Connection) -> None:
-    doctor.execute("SELECT pg_create_logical_replication_slot('abandoned', 'pgoutput')")
+@pytest.mark.parametrize(
+    "create",
+    [
+        "SELECT pg_create_logical_replication_slot('abandoned', 'pgoutput')",
+        "SELECT pg_create_physical_replication_slot('abandoned', true)",
+    ],
+)
+def test_inactive_slot_is_named(doctor: Connection, create: str) -> None:
+    doctor.execute(create)
     check = database.check_long_transactions(doctor)
     doctor.execute("SELECT pg_drop_replication_slot('abandoned')")
 
