@@ -109,6 +109,9 @@ def prepare_runner(contender: Contender, mails: int, *, latency_ms: int = 0) -> 
         ExitStack() as running,
     ):
         environment = service.environment(testbed, sink.port, TMPDIR=str(testbed.folder), **contender.environment)
+        # A contender is suspended while the next one starts. If a claim timed out meanwhile, its messages would wait
+        # for the reaper, which does not run here.
+        environment.setdefault("OUTBOX_MAIL_DATABASE_TIMEOUT_SECONDS", "600")
         producer_seconds = contender.fill(testbed, environment, mails)
         # Flush the writes from filling the backlog, so that they are not measured.
         connection.execute("CHECKPOINT")

@@ -94,13 +94,7 @@ class Version:
             requests = workload.build_requests(count)
             return self.fill_backlog(environment, workload.function_name, workload.table, requests)
 
-        environment = {
-            **workload.contender.environment,
-            **self.environment,
-            # One version is suspended while the other starts. If a claim timed out meanwhile, its messages would wait
-            # for the reaper, which does not run here.
-            "OUTBOX_MAIL_DATABASE_TIMEOUT_SECONDS": "60",
-        }
+        environment = {**workload.contender.environment, **self.environment}
         return replace(workload.contender, name=self.name, fill=fill, environment=environment, runs_migrations=True)
 
     def check_imports(self) -> None:
