@@ -68,6 +68,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, ClassVar, Final
 
 import click
@@ -157,6 +158,10 @@ class ReportingRequest(Request):
     """A Celery request that reports an incomplete task to Flower as FAILURE or RETRY, with its result and runtime."""
 
     _incomplete: IncompleteTaskError | None = None
+
+    def __init__(self, *args: Any, connection_errors: tuple[type[Exception], ...] | None = None, **kwargs: Any) -> None:
+        # kombu raises AttributeError if a task is acknowledged after its connection was lost, and Celery would exit.
+        super().__init__(*args, connection_errors=(*(connection_errors or ()), AttributeError), **kwargs)
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> None:
         """Send the monitoring event of an incomplete task, which Celery only acknowledges."""
@@ -323,11 +328,21 @@ class Consumer(CeleryConsumer):
         """Clean up a lost connection, and log any error instead of raising it."""
         # This warning about long-running tasks would mislead operators during an outage.
         warnings.filterwarnings("ignore", r"\s*In Celery 5\.1 we introduced", CPendingDeprecationWarning)
-        try:
-            super().on_connection_error_after_connected(exc)
-        except Exception as error:  # noqa: BLE001 - cleaning up a dead connection may raise anything
-            _log.warning("broker_connection_cleanup_failed", extra={"error": type(error).__name__})
-            self.connection = None
+        _clean_up_connection(self, super().on_connection_error_after_connected, exc)
+
+
+def protect_connection_cleanup(consumer: Any) -> None:
+    """Let an application's own consumer reconnect if it loses the broker while a delivery task is unacknowledged."""
+    clean_up = consumer.on_connection_error_after_connected
+    consumer.on_connection_error_after_connected = partial(_clean_up_connection, consumer, clean_up)
+
+
+def _clean_up_connection(consumer: Any, clean_up: Callable[[Exception], None], cause: Exception) -> None:
+    try:
+        clean_up(cause)
+    except Exception as error:  # noqa: BLE001 - cleaning up a dead connection may raise anything
+        _log.warning("broker_connection_cleanup_failed", extra={"error": type(error).__name__})
+        consumer.connection = None
 
 
 def _validate_payload(payload: Any) -> None:

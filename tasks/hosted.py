@@ -35,6 +35,7 @@ from outbox_mail.telemetry.setup import start_instrumentation
 
 from . import hosted_task, process
 from .broker_identity import BrokerMarkerReader
+from .celery_compat import protect_connection_cleanup
 from .heartbeat import HeartbeatStep
 from .host_setup import get_pool_name, get_queue, has_fixed_queue_order, print_worker_status
 from .results import HOSTED_REQUEST, HOSTED_TASK_OPTIONS
@@ -91,6 +92,7 @@ def start_delivery(worker: Any, queues: list[str]) -> None:
     if problem := find_broker_version_problem():
         raise ConfigurationError(problem)
     _configure_process(app, serves_metrics=True)
+    protect_connection_cleanup(worker.consumer)
     if has_fixed_queue_order(app):
         # This worker has only the outbox's queues, and a backlog in one must not hold up the others.
         # The options are changed in place, because a setting with a namespace would override an assignment.

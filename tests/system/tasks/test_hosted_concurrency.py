@@ -30,12 +30,12 @@ class Application:
 
     def __init__(self, deployment: Deployment, connection: Connection) -> None:
         self.deployment, self._connection = deployment, connection
-        self._broker_url = deployment.environment.pop("OUTBOX_MAIL_BROKER_URL")
+        self.broker_url = deployment.environment.pop("OUTBOX_MAIL_BROKER_URL")
         del deployment.environment["OUTBOX_MAIL_WORKER_CONCURRENCY"]
 
     def start(self, config: dict[str, Any], *, children: int = 1, **environment: str) -> subprocess.Popen[bytes]:
         command = ("celery", "-A", "tests.support.host_app", "worker", "-l", "info", "--without-mingle")
-        self.deployment.environment["HOST_CONFIG"] = json.dumps({"broker_url": self._broker_url, **config})
+        self.deployment.environment["HOST_CONFIG"] = json.dumps({"broker_url": self.broker_url, **config})
         self.worker = self.deployment.start(*command, f"--concurrency={children}", **environment)
         return self.worker
 
@@ -44,7 +44,7 @@ class Application:
 
     def send_task(self, name: str, *arguments: object, **options: object) -> None:
         # One queue keeps the tasks in order.
-        with Celery(broker=self._broker_url, set_as_current=False) as app:
+        with Celery(broker=self.broker_url, set_as_current=False) as app:
             app.send_task(name, arguments, queue=constants.QUEUES[constants.Priority.NORMAL], **options)
 
     def publish_emails(self, count: int) -> None:
@@ -107,6 +107,30 @@ def test_limited_emails_are_not_left_to_the_next_task(application: Application, 
     application.start_relay()
     deployment.wait_until(deployment.all_sent(30))
     application.assert_sent_once(30)
+
+
+def test_worker_survives_tasks_that_outlive_their_broker_connection(application: Application) -> None:
+    deployment = application.deployment
+    deployment.sink.behaviour.latency_seconds = 1
+
+    def wait_for_log_count(text: str, count: int) -> None:
+        deployment.wait_until(lambda: worker.poll() is not None or deployment.log(worker).count(text) >= count)
+        assert "Unrecoverable error" not in deployment.log(worker)
+
+    with Proxy(application.broker_url) as proxy:
+        worker = application.start({"broker_url": proxy.url})
+        # Celery's cleanup depends on which of its connections fails first.
+        for number in range(1, 4):
+            application.publish_emails(1)
+            deployment.wait_until(lambda: "SENDING" in deployment.count_by_status())
+            proxy.refuse()
+            wait_for_log_count("Connection to broker lost", number)
+            deployment.wait_until(deployment.all_sent(number))
+            proxy.heal()
+            application.send_task("shop.nap")
+            wait_for_log_count("woke up", number)
+
+    application.assert_sent_once(3)
 
 
 def test_warm_shutdown_finishes_every_send(application: Application, gate: SinkGate) -> None:
