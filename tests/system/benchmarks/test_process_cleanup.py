@@ -18,11 +18,9 @@ from benchmarks import contenders
 from benchmarks.process_stats import list_process_tree
 from benchmarks.interleaved_runner import race, runner
 
-# On a busy machine the first is held for longer, while the second starts, than it waits for an answer by default.
-patient = {"database_timeout_seconds": "60"}
 with (
-    runner(contenders.service(workers=1, **patient), 40) as one,
-    runner(contenders.service(workers=2, **patient), 40) as other,
+    runner(contenders.service(workers=1), 40) as one,
+    runner(contenders.service(workers=2), 40) as other,
 ):
     race([one])
     print(json.dumps([each for r in (one, other) for pid in r._pids for each in list_process_tree(pid)]), flush=True)
