@@ -52,6 +52,8 @@ _EVENT_PRODUCERS: Final = 3
 _EVENTS_PER_EMAIL: Final = 0.4
 _START_SECONDS: Final = 60.0
 _SHUTDOWN_SECONDS: Final = 15.0
+_PREFORK_EXIT_SECONDS: Final = 30.0
+"""The time for which any Celery prefork child may wait at shutdown for its parent to read its last result."""
 _POLL_SECONDS: Final = 0.1
 _ATTEMPTS_SQL: Final = """
     SELECT (SELECT count(*) FROM email_attempts a JOIN email_messages m ON m.id = a.message_id
@@ -194,11 +196,14 @@ class Cluster:
 
     def terminate(self, kind: str, child: _Child) -> None:
         """Send SIGTERM. Raise ``AssertionError`` unless the process exits promptly with code 0."""
+        limit_seconds = _SHUTDOWN_SECONDS
+        if self._application and kind == "worker":
+            limit_seconds += _PREFORK_EXIT_SECONDS
         child.send_signal(signal.SIGTERM)
         try:
-            code = child.wait(_SHUTDOWN_SECONDS)
+            code = child.wait(limit_seconds)
         except subprocess.TimeoutExpired:
-            raise AssertionError(f"{kind} did not exit within {_SHUTDOWN_SECONDS:g} s of SIGTERM") from None
+            raise AssertionError(f"{kind} did not exit within {limit_seconds:g} s of SIGTERM") from None
         if code:
             raise AssertionError(f"{kind} exited with {code}: {self.deployments[kind].log(child)[-2000:]}")
 
