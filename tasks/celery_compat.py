@@ -339,6 +339,8 @@ def protect_connection_cleanup(consumer: Any) -> None:
 
 def _clean_up_connection(consumer: Any, clean_up: Callable[[Exception], None], cause: Exception) -> None:
     try:
+        # Otherwise an error in closing the connection would skip the rest, such as cancelling the application's tasks.
+        consumer.connection.connection_errors += (AttributeError,)
         clean_up(cause)
     except Exception as error:  # noqa: BLE001 - cleaning up a dead connection may raise anything
         _log.warning("broker_connection_cleanup_failed", extra={"error": type(error).__name__})

@@ -133,6 +133,22 @@ def test_worker_survives_tasks_that_outlive_their_broker_connection(application:
     application.assert_sent_once(3)
 
 
+def test_cancellation_on_connection_loss_works_and_repeats_no_email(application: Application, gate: SinkGate) -> None:
+    deployment = application.deployment
+    with Proxy(application.broker_url) as proxy:
+        application.start({"broker_url": proxy.url, "worker_cancel_long_running_tasks_on_connection_loss": True})
+        application.publish_emails(THREADS)
+        deployment.wait_until(lambda: gate.held == THREADS)
+        proxy.refuse()
+        application.wait_for_log("Trying again")
+        gate.open()
+        deployment.wait_until(deployment.all_sent(THREADS))
+        proxy.heal()
+
+    assert "Terminating it instead" in deployment.log(application.worker)
+    application.assert_sent_once(THREADS)
+
+
 def test_warm_shutdown_finishes_every_send(application: Application, gate: SinkGate) -> None:
     worker = application.start({})
     application.publish_emails(THREADS)

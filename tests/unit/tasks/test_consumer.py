@@ -21,7 +21,7 @@ def consumer(monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 class DeadConnection:
-    """A connection whose cleanup fails, as kombu's does with unacknowledged messages."""
+    """A connection whose cleanup fails, as kombu's does with a malformed unacknowledged message."""
 
     connection_errors = channel_errors = (OSError,)
 
@@ -29,7 +29,7 @@ class DeadConnection:
         pass
 
     def close(self) -> None:
-        raise AttributeError("'NoneType' object has no attribute 'hostname'")
+        raise KeyError("exchange")
 
     def __getattr__(self, name: str) -> Any:
         raise AttributeError(name)
