@@ -56,8 +56,13 @@ def _build_set_clause(transition: Transition, *, at: str = "now()") -> str:
     return ", ".join([f"status = '{transition.target}'", *stamps, *counted, *freed])
 
 
+# A producer that inserts with SQL may set send_at and leave due_at at its default. A failed claim corrects due_at.
+_DUE_AT_IGNORES_SEND_AT: Final = "coalesce(m.send_at > now() AND m.due_at <= m.created_at, false)"
+
+
 def _build_claimable_sql(outbox: Outbox) -> str:
     return f"""m.hold_id IS NULL AND {_build_guard_sql(status.CLAIM)} AND m.due_at <= now()
+          AND NOT {_DUE_AT_IGNORES_SEND_AT}
           AND (m.expires_at IS NULL OR m.expires_at > now())
           AND {build_predecessors_finished_sql(outbox)}
           AND NOT EXISTS (SELECT FROM {outbox.holds} h WHERE {build_hold_matches_sql(outbox)})"""
@@ -132,7 +137,8 @@ def _build_failed_claim_sql(outbox: Outbox) -> str:
             FROM {outbox.table} m WHERE m.id = %(id)s),
         unpublished AS (
             UPDATE {outbox.table} m
-            SET published_at = NULL, hold_id = coalesce(m.hold_id, ({build_blocking_hold_sql(outbox)}))
+            SET published_at = NULL, hold_id = coalesce(m.hold_id, ({build_blocking_hold_sql(outbox)})),
+                due_at = CASE WHEN {_DUE_AT_IGNORES_SEND_AT} THEN m.send_at ELSE m.due_at END
             WHERE m.id = %(id)s AND m.status = '{Status.PENDING}' AND NOT (SELECT suspect FROM looked)
             RETURNING CASE
                 WHEN m.expires_at <= now() THEN 'expired'

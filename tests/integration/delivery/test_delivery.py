@@ -107,6 +107,21 @@ def test_unclaimable_message_is_skipped(harness: DeliveryHarness) -> None:
     assert [signal.reason for signal in harness.signals] == ["not_due", "gone"]
 
 
+def test_email_inserted_with_send_at_alone_waits_for_it(harness: DeliveryHarness) -> None:
+    [(id_,)] = harness.connection.execute(
+        """INSERT INTO email_messages ("to", template, send_at, published_at)
+           VALUES (ARRAY['ayse@example.com'], 'HELLO', now() + interval '1 hour', now()) RETURNING id"""
+    )
+
+    harness.deliver(id_)
+
+    row = harness.fetch_row(id_)
+    assert row["claims"] == 0
+    assert row["due_at"] == row["send_at"]
+    assert row["published_at"] is None
+    assert [signal.reason for signal in harness.signals] == ["not_due"]
+
+
 def test_second_delivery_of_same_id_is_skipped(harness: DeliveryHarness) -> None:
     id_ = harness.enqueue()
     harness.deliver(id_)
