@@ -34,8 +34,8 @@ from outbox_mail.telemetry.probes import get_worst_state
 from outbox_mail.telemetry.setup import start_instrumentation
 
 from . import hosted_task, process
+from ._consumer import protect_connection_cleanup
 from .broker_identity import BrokerMarkerReader
-from .celery_compat import protect_connection_cleanup
 from .heartbeat import HeartbeatStep
 from .host_setup import get_pool_name, get_queue, has_fixed_queue_order, print_worker_status
 from .results import HOSTED_REQUEST, HOSTED_TASK_OPTIONS
@@ -133,12 +133,28 @@ def _configure_children(settings: Settings, *, children: int, time_limit_seconds
     """Set the values that the prefork children inherit."""
     process.extra_wait_seconds = max(0.0, find_longest_deadline_seconds(settings) - time_limit_seconds)
     process.has_time_limits = math.isfinite(time_limit_seconds)
-    if _can_send_email_concurrently(settings):
-        process.child_email_threads = min(_CHILD_EMAIL_THREADS, settings.worker_concurrency)
+    if settings.worker_concurrency > 1 and _can_send_email_concurrently(settings):
+        process.child_email_threads = _count_child_email_threads(settings, children)
     if "database_pool_size" not in settings.model_fields_set:
         # With a connection each, email and events do not wait for a lock on each other's table.
         channels = 2 if settings.destinations and not settings.only_events else 1
         process.child_pool_size = max(channels, min(settings.database_pool_size, _WORKER_CONNECTIONS // children))
+
+
+def _count_child_email_threads(settings: Settings, children: int) -> int:
+    """Return how many emails each prefork child sends concurrently.
+
+    The children divide the providers' ``concurrency``, because any further thread only returns emails to the relay.
+    """
+    config = load_provider_config(settings)
+    threads = min(_CHILD_EMAIL_THREADS, settings.worker_concurrency)
+    total_concurrency = 0
+    for name in config.urls:
+        limit = config.limits.providers.get(name)
+        if limit is None or limit.concurrency is None:
+            return threads
+        total_concurrency += limit.concurrency
+    return max(1, min(threads, total_concurrency // children))
 
 
 def _can_send_email_concurrently(settings: Settings) -> bool:

@@ -54,8 +54,8 @@ health_checks: Final[list[HealthCheck]] = []
 """The checks behind the HTTP probes. The worker counts as starting until there is one."""
 thread_count = 1
 """The number of messages that this process sends concurrently through one provider. A prefork child sends one."""
-child_email_threads = 1
-"""If above 1, it replaces ``thread_count`` for email, in the prefork children of an application's worker."""
+child_email_threads = 0
+"""If above 0, it replaces ``thread_count`` for email, in the prefork children of an application's worker."""
 child_pool_size: int | None = None
 """The number of database connections of such a child, if it replaces the setting."""
 has_time_limits = False
@@ -114,7 +114,7 @@ def get_components() -> WorkerComponents:
             database, mail, events = _build_delivery_pipelines()
             writer = MinuteStatsWriter(minute_stats, database.shared_connection)
             thread_pool = build_thread_pool(get_settings(), thread_count)
-            if mail and child_email_threads > 1:
+            if mail and child_email_threads > 0:
                 # Messages that waited for a limit would be sent during the next task, which may be killed.
                 thread_pool.start_channel(mail, threads=child_email_threads)
             components = _components[pid] = WorkerComponents(database, mail, events, thread_pool, writer)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from base64 import b64decode
+from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
@@ -14,6 +15,7 @@ from celery import Celery
 from outbox_mail import constants
 from outbox_mail.celery import register_tasks
 from outbox_mail.service.tasks.countdowns import CeleryRetryScheduler
+from outbox_mail.service.tasks.hosted import _count_child_email_threads
 from outbox_mail.settings import Settings
 
 
@@ -48,3 +50,22 @@ def test_tasks_suit_dedicated_workers_whatever_the_apps_compression_and_priority
 def test_beat_entries_have_the_default_intervals_of_the_settings() -> None:
     assert Settings.model_fields["reap_interval_seconds"].default == constants.REAP_SECONDS
     assert Settings.model_fields["retention_interval_seconds"].default == constants.RETAIN_SECONDS
+
+
+@pytest.mark.parametrize(
+    ("limits", "children", "threads"),
+    [([None], 4, 16), ([5], 1, 5), ([5], 2, 2), ([5], 8, 1), ([5, 3], 2, 4), ([5, None], 2, 16), ([200], 2, 16)],
+)
+def test_prefork_children_divide_the_providers_concurrency(
+    limits: list[int | None], children: int, threads: int, tmp_path: Path
+) -> None:
+    lines = []
+    for number, limit in enumerate(limits):
+        lines += [f"[providers.p{number}]", 'url = "memory:"']
+        if limit:
+            lines.append(f"concurrency = {limit}")
+    path = tmp_path / "providers.toml"
+    path.write_text("\n".join(lines))
+    settings = Settings(database_url="postgresql:///unused", providers=str(path))
+
+    assert _count_child_email_threads(settings, children) == threads

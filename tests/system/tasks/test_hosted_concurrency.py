@@ -93,7 +93,7 @@ def test_time_limits_of_later_tasks_kill_no_send(application: Application, gate:
 def test_limited_emails_are_not_left_to_the_next_task(application: Application, tmp_path: Path) -> None:
     deployment, path = application.deployment, tmp_path / "providers.toml"
     url = deployment.environment.pop("OUTBOX_MAIL_PROVIDER_URL")
-    path.write_text(f'[providers.smtp]\nurl = "{url}"\nconcurrency = 4\n')
+    path.write_text(f'[providers.smtp]\nurl = "{url}"\n[recipient_domains."example.com"]\nconcurrency = 4\n')
     deployment.sink.behaviour.latency_seconds = 0.3
     application.start({}, OUTBOX_MAIL_PROVIDERS=str(path))
     application.publish_emails(30)
