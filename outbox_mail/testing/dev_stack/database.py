@@ -71,12 +71,14 @@ def open_database(choice: str, report: Callable[[str], None]) -> Iterator[str]:
     if choice == "auto" and (reason := _find_sign_of_sharing(url)):
         raise ConfigurationError(
             f"{_VARIABLE}: the database may be shared, because {reason}. outbox-mail dev would migrate it and mark "
-            "its messages SENT without delivering them. Pass --database embedded for a private database, or "
-            "--database configured to use this one anyway"
+            "its messages SENT without delivering them, and other workers could send your email to real recipients. "
+            "Pass --database embedded for a private database, or --database configured to use this one anyway"
         )
     if schema := clean_environment_value(os.environ.get("OUTBOX_MAIL_SCHEMA", "")):
         _require_schema_on_search_path(url, schema)
     report(f"Using the database in {_VARIABLE}. Its pending messages will be processed here and marked SENT.")
+    if choice == "configured":
+        report("If other workers use this database, they can send your email to real recipients.")
     _migrate(url, schema, report)
     if choice == "auto":
         with connect(url) as connection:

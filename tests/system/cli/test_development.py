@@ -106,6 +106,7 @@ def test_database_in_use_needs_consent(tmp_path: Path, database_url: str, connec
     for result in (with_worker, with_messages):
         assert result.code == 2
         assert "--database configured" in result.err
+        assert "real recipients" in result.err
     assert connection.execute("SELECT status FROM email_messages").fetchall() == [("PENDING",)]
 
     arguments = ["--database=configured", "--send-email", "--", "sh", "-c", "echo pid=$$; exec sleep 300"]
