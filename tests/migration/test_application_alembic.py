@@ -5,13 +5,18 @@ from __future__ import annotations
 from typing import Any
 
 import psycopg
+import pytest
 from alembic import command
 from alembic.autogenerate import compare_metadata
+from alembic.operations import Operations
 from alembic.runtime.migration import MigrationContext
 from sqlalchemy import Column, MetaData, Table, Text, Uuid, create_engine
+from sqlalchemy.exc import OperationalError
 
-from outbox_mail.alembic import combine_filters, include_name, include_object
+from outbox_mail.alembic import combine_filters, include_name, include_object, upgrade
+from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.operations.migrate import _build_alembic_config, _open_transaction
+from outbox_mail.operations.schema import revisions
 from tests.handles import driver_url
 from tests.support.commands import InProcessRunner
 
@@ -48,6 +53,28 @@ def test_application_filter_is_also_applied(connection: psycopg.Connection[Any],
 
     assert kind == "remove_table"
     assert table.name == "email_preferences"
+
+
+def test_upgrade_does_not_wait_indefinitely_for_a_lock(database_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(revisions, "LOCK_TIMEOUT_SECONDS", 0.01)
+    with psycopg.connect(database_url) as locker, _open_transaction(database_url) as connection:
+        locker.execute(f"LOCK TABLE {VERSION_TABLE}")
+        connection.exec_driver_sql("SET LOCAL lock_timeout = 0; SET LOCAL statement_timeout = '10s'")
+
+        context = MigrationContext.configure(connection)
+        with Operations.context(context), pytest.raises(OperationalError, match="lock timeout"):
+            upgrade("0001")
+
+
+@pytest.mark.parametrize("timeout", ["0", "1min"])
+def test_upgrade_leaves_the_applications_lock_timeout(database_url: str, timeout: str) -> None:
+    with _open_transaction(database_url) as connection:
+        connection.exec_driver_sql(f"SET LOCAL lock_timeout = '{timeout}'")
+
+        with Operations.context(MigrationContext.configure(connection)):
+            upgrade("0001")
+
+        assert connection.exec_driver_sql("SHOW lock_timeout").scalar() == timeout
 
 
 def differences(url: str, models: MetaData, **options: Any) -> list[Any]:

@@ -93,8 +93,14 @@ def upgrade_from_application_migration(version: str, *, since: str | None, schem
             f"migrations: this version of outbox-mail has no revision {version}. "
             "Check the revision number, or upgrade outbox-mail"
         )
-    # Save the search_path, so that the rest of the application's revision is unaffected.
+    # Save these settings, so that the rest of the application's revision is unaffected.
     op.execute("SELECT set_config('outbox_mail.search_path', current_setting('search_path'), true)")
+    op.execute("SELECT set_config('outbox_mail.lock_timeout', current_setting('lock_timeout'), true)")
+    # A migration that waits for a lock blocks the application's inserts.
+    op.execute(
+        f"SELECT set_config('lock_timeout', '{LOCK_TIMEOUT_SECONDS}s', true) "
+        "WHERE current_setting('lock_timeout') = '0'"
+    )
     applied = [since] if since else []
     if not context.as_sql:
         applied = set_schema_and_read_revision(op.get_bind(), schema)
@@ -120,6 +126,7 @@ def upgrade_from_application_migration(version: str, *, since: str | None, schem
     op.execute(f"INSERT INTO {VERSION_TABLE} VALUES ('{applied[0]}')")
     op.execute(f"COMMENT ON TABLE {VERSION_TABLE} IS '{_APPLICATION_MANAGED_COMMENT}'")
     op.execute("SELECT set_config('search_path', current_setting('outbox_mail.search_path'), true)")
+    op.execute("SELECT set_config('lock_timeout', current_setting('outbox_mail.lock_timeout'), true)")
 
 
 def set_schema_and_read_revision(connection: Connection, schema: str = "") -> list[str]:
