@@ -13,7 +13,7 @@ from uuid import UUID
 from django.conf import settings
 from django.core.mail import EmailMessage
 from django.core.mail.backends.base import BaseEmailBackend
-from django.db import Error, connections, transaction
+from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
 
 from outbox_mail.constants import MAX_MAIL_BYTES, Priority
 from outbox_mail.django.addresses import convert_address
@@ -28,6 +28,7 @@ from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.request import build_email_option_columns
 from outbox_mail.mail.secrets.keys import load_producer_keys
 from outbox_mail.mail.secrets.stored_parameters import encrypt_parameters
+from outbox_mail.outbox.write.caller_warnings import warn_caller
 from outbox_mail.outbox.write.rows import write_rows
 from outbox_mail.outbox.write.table_spec import Row
 from outbox_mail.outbox.write.text_encoding import encode_array, encode_json
@@ -120,6 +121,7 @@ class EmailBackend(BaseEmailBackend):
             elif is_error_report() and can_commit_separately(connections[self.using]):
                 self._write_error_report(rows)
             else:
+                self._warn_if_outside_transaction()
                 self._write_rows(rows)
         except (OutboxMailError, Error) as error:
             if not self.fail_silently:
@@ -135,6 +137,14 @@ class EmailBackend(BaseEmailBackend):
                 "the outbox backend does not support this argument, because workers choose the server and log in to it",
                 "Remove the argument. To use another server, such as a tenant's, define a named provider and route to "
                 "it by tag or sender domain (docs/how-to/use-several-providers.md)",
+            )
+
+    def _warn_if_outside_transaction(self) -> None:
+        """Warn if the caller has a transaction on the default database, but none on the outbox's database."""
+        if connections[DEFAULT_DB_ALIAS].in_atomic_block and connections[self.using].get_autocommit():
+            warn_caller(
+                f"The outbox is in the database {self.using!r}, so this email is sent even if the transaction on "
+                f"{DEFAULT_DB_ALIAS!r} rolls back. Wrap that transaction in transaction.atomic(using={self.using!r})"
             )
 
     def _build_rows(self, message: EmailMessage) -> list[Row]:

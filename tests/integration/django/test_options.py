@@ -12,7 +12,7 @@ from uuid import UUID
 import psycopg
 import pytest
 from asgiref.sync import iscoroutinefunction
-from django.db import connections
+from django.db import connections, transaction
 from django.views import View
 
 from outbox_mail.django import EmailBackend, email_options
@@ -95,3 +95,21 @@ def test_the_decorator_applies_to_every_kind_of_view() -> None:
 
     assert decorate(view)() == {"sensitive": True}
     assert asyncio.run(call_concurrently()) == [{"sensitive": True}, {"sensitive": True}, {"sensitive": False}]
+
+
+def test_transaction_on_another_database_is_reported(database_url: str, recwarn: pytest.WarningsRecorder) -> None:
+    with django_connection(database_url) as default, django_connection(database_url) as mail:
+        for alias, own in (("default", default), ("mail", mail)):
+            own.set_autocommit(True)
+            connections[alias] = own
+        backend = EmailBackend(using="mail")
+        try:
+            backend.send_messages([build_message()])
+            with transaction.atomic(), transaction.atomic("mail"):
+                backend.send_messages([build_message()])
+            assert [each for each in recwarn if each.category is UserWarning] == []
+
+            with transaction.atomic(), pytest.warns(UserWarning, match=r"atomic\(using='mail'\)"):
+                backend.send_messages([build_message()])
+        finally:
+            del connections["default"], connections["mail"]
