@@ -5,18 +5,22 @@ The timestamp is the email's ``Date`` and both algorithms are deterministic, so 
 
 from __future__ import annotations
 
+import logging
 import re
 from base64 import b64encode
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from functools import lru_cache
 from hashlib import sha256
 from typing import Final
 
 from outbox_mail.errors import ComposeError
 from outbox_mail.mail.compose.dkim_keys import DkimKey
 from outbox_mail.mail.headers.encoded_words import fold_header
+
+_log = logging.getLogger(__name__)
 
 _OVERSIGNED: Final = (
     "from",
@@ -87,7 +91,18 @@ class DkimKeyRing:
                 "'refuse'. Add a key to OUTBOX_MAIL_DKIM_KEYS, or change the sender of the message or its "
                 "template. Then requeue the message",
             )
+        if not keys:
+            _warn_once_about_missing_key(domain)
         return MessageSigner(keys, head, signed_at)
+
+
+@lru_cache(maxsize=1024)
+def _warn_once_about_missing_key(domain: str) -> None:
+    _log.warning(
+        "email_not_signed: OUTBOX_MAIL_DKIM_KEYS has no key for %s, so receivers may treat its email as spam. "
+        "Add a key, unless your provider signs this email",
+        domain,
+    )
 
 
 class MessageSigner:

@@ -94,6 +94,8 @@ class EmailParts:
     files: tuple[AttachedFile, ...]
     invitation: AttachedFile | None = None
     """The calendar attachment that is a meeting invitation or cancellation, if any. It is also listed in ``files``."""
+    is_signed: bool = False
+    """Whether the email has an S/MIME or PGP signature, which is valid only for the original MIME structure."""
 
 
 def split_email(mail: ComposedEmail) -> EmailParts:
@@ -129,6 +131,7 @@ def split_email(mail: ComposedEmail) -> EmailParts:
         html=html,
         files=files,
         invitation=next((file for file in files if _is_invitation(file.content_type)), None),
+        is_signed=message.get_content_type() == "multipart/signed",
     )
 
 

@@ -181,6 +181,15 @@ def test_domain_of_the_sender_chooses_the_keys() -> None:
         assert b"DKIM-Signature" not in compose_email(signer=signer, sender=sender).data
 
 
+def test_unsigned_domain_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    for sender in ("a@x.test", "a@new-brand.test", "b@new-brand.test"):
+        compose_email(sender=sender)
+
+    [message] = caplog.messages
+    assert message.startswith("email_not_signed")
+    assert "new-brand.test" in message
+
+
 def test_sender_without_key_is_rejected_when_signing_is_required() -> None:
     with pytest.raises(ComposeError) as caught:
         compose_email(signer=DkimKeyRing(KEYS, refuse_others=True), sender="a@other.test")
