@@ -48,21 +48,34 @@ def _define_timestamp_column(name: str) -> Column[Any]:
 outbox_events: Final = Table(
     "outbox_events",
     metadata,
-    Column("id", Uuid, primary_key=True, comment="UUIDv7 from emit; receivers know the event by it"),
-    Column("position", BigInteger, Identity(always=True), nullable=False, comment="of one entity in commit order"),
-    Column("type", Text, nullable=False, comment="what happened, in the words of the business"),
-    Column("version", SmallInteger, nullable=False, server_default="1", comment="of the type's schema"),
+    Column(
+        "id", Uuid, primary_key=True, comment="The event's id, normally a UUIDv7, by which receivers deduplicate it"
+    ),
+    Column(
+        "position",
+        BigInteger,
+        Identity(always=True),
+        nullable=False,
+        comment="The order in which events are routed. For one entity, it follows commit order",
+    ),
+    Column("type", Text, nullable=False, comment="The event's type, such as order.placed"),
+    Column("version", SmallInteger, nullable=False, server_default="1", comment="The schema version of the data"),
     Column("entity_type", Text, nullable=False),
     Column("entity_id", Text, nullable=False),
-    Column("seq", BigInteger, nullable=False, comment="of the entity: 1, 2, 3 … in commit order"),
+    Column(
+        "seq",
+        BigInteger,
+        nullable=False,
+        comment="The event's number within its entity, counted from 1 in commit order",
+    ),
     # Not jsonb, which would expand 1e-3000: the data must be signed and sent exactly as emitted.
-    Column("data", JSON, comment="NULL: erased on a person's word"),
+    Column("data", JSON, comment="The event's data, exactly as emitted; NULL if it was erased"),
     Column("priority", SmallInteger, nullable=False, server_default=str(Priority.NORMAL.value)),
     _define_timestamp_column("occurred_at"),
     _define_timestamp_column("created_at"),
-    Column("idempotency_key", Text, comment="unique while the row lives"),
-    Column("trace_context", JSONB, comment="W3C trace context of the producer"),
-    Column("routed_at", DateTime(timezone=True), comment="when its deliveries were made; NULL: not yet"),
+    Column("idempotency_key", Text, comment="A key that deduplicates requests until the row is deleted"),
+    Column("trace_context", JSONB, comment="The application's W3C trace context"),
+    Column("routed_at", DateTime(timezone=True), comment="When the event's deliveries were created; NULL until then"),
     Column(
         "related_entities",
         ARRAY(Text),
@@ -81,6 +94,7 @@ outbox_events: Final = Table(
         unique=True,
         postgresql_where=text("idempotency_key IS NOT NULL"),
     ),
+    comment="The events that the application has emitted",
     **build_storage_options(**STORAGE_PARAMETERS),
 )
 """The table of emitted events. The relay creates a delivery for each destination that subscribes to an event."""
@@ -91,6 +105,7 @@ outbox_event_entities: Final = Table(
     Column("entity_type", Text, primary_key=True),
     Column("entity_id", Text, primary_key=True),
     Column("last_seq", BigInteger, nullable=False),
+    comment="The number of each entity's latest event",
     **build_storage_options(fillfactor="50"),
 )
 """The table that stores the last sequence number of each entity.
@@ -102,16 +117,31 @@ outbox_event_routes: Final = Table(
     "outbox_event_routes",
     metadata,
     Column("destination", Text, primary_key=True),
-    Column("fingerprint", Text, primary_key=True, comment="hash of events, after_failure and maintenance"),
-    Column("id", BigInteger, Identity(always=True), nullable=False, comment="order of first registration"),
-    Column("events", ARRAY(Text), nullable=False, comment="type patterns"),
+    Column("fingerprint", Text, primary_key=True, comment="A hash of events, after_failure and maintenance"),
+    Column(
+        "id",
+        BigInteger,
+        Identity(always=True),
+        nullable=False,
+        comment="The order in which the routes were first registered",
+    ),
+    Column(
+        "events",
+        ARRAY(Text),
+        nullable=False,
+        comment="The patterns of the event types that the destination subscribes to",
+    ),
     Column("after_failure", Text, nullable=False),
     Column("maintenance", ARRAY(Text), nullable=False),
-    Column("backfill_cursor", JSONB, comment="last scanned [entity_type, entity_id, seq]; NULL: not backfilling"),
+    Column(
+        "backfill_cursor",
+        JSONB,
+        comment="The last event scanned, as [entity_type, entity_id, seq]; NULL if no backfill is running",
+    ),
     _define_timestamp_column("registered_at"),
-    Column("retired_at", DateTime(timezone=True), comment="NULL: active"),
+    Column("retired_at", DateTime(timezone=True), comment="When the route was retired; NULL while it is active"),
+    comment="Each version of a destination's routing settings, without URLs or secrets",
 )
-"""The table that stores each version of a destination's routing settings. URLs and secrets are not stored."""
 
 outbox_event_remote_ids: Final = Table(
     "outbox_event_remote_ids",
@@ -120,28 +150,44 @@ outbox_event_remote_ids: Final = Table(
     Column("entity_id", Text, primary_key=True),
     Column("destination", Text, primary_key=True),
     Column("remote_id", Text, nullable=False),
-    Column("seq", BigInteger, nullable=False, comment="of the event that returned the remote id"),
+    Column("seq", BigInteger, nullable=False, comment="The number of the event that returned the remote id"),
     Column(
         "id",
         Uuid,
         nullable=False,
         server_default=func.gen_random_uuid(),
-        comment="identifies the row in the erasure log",
+        comment="Identifies the row in the erasure log",
     ),
-    Column("first_seq", BigInteger, comment="of the first event that returned an id; NULL: unknown"),
-    Column("assigned_seq", BigInteger, comment="of the event that assigned this value; 0: being renewed"),
+    Column("first_seq", BigInteger, comment="The number of the first event that returned a remote id; NULL if unknown"),
+    Column(
+        "assigned_seq",
+        BigInteger,
+        comment="The number of the event that assigned this remote id; 0 while the id is being renewed",
+    ),
     Column(
         "assigned_at",
         DateTime(timezone=True),
         nullable=False,
         server_default=func.now(),
-        comment="when this value was first stored; for older rows, the time of the migration",
+        comment="When this remote id was first stored, or when a migration added this column",
     ),
-    Column("url_hash", Text, comment="of the url that the id belongs to; NULL: unknown"),
-    Column("stale", Boolean, nullable=False, server_default="false", comment="may have been reassigned"),
-    Column("revision", Integer, nullable=False, server_default="0", comment="fences calls in progress"),
+    Column("url_hash", Text, comment="A hash of the destination URL that the remote id belongs to; NULL if unknown"),
+    Column(
+        "stale",
+        Boolean,
+        nullable=False,
+        server_default="false",
+        comment="Whether the destination may have given the remote id to another record",
+    ),
+    Column(
+        "revision",
+        Integer,
+        nullable=False,
+        server_default="0",
+        comment="A counter that stops a call in progress from overwriting a later change",
+    ),
+    comment="Each destination's own id for an entity. Retention never deletes these rows",
 )
-"""The table that stores each destination's own id for an entity. Retention never deletes its rows."""
 
 _DELIVERIES: Final = "outbox_event_deliveries"
 
@@ -150,10 +196,14 @@ outbox_event_deliveries: Final = define_outbox_table(
     metadata,
     Column("event_id", Uuid, nullable=False),
     Column("destination", Text, nullable=False),
-    Column("type", Text, nullable=False, comment="the event's"),
-    Column("history", JSONB, comment="calls to the destination, expired leases and replays"),
-    Column("unsent_claims", Integer, comment="claims that ended without calling the destination; NULL: none"),
-    Column("lease_seconds", Double, comment="lease of the latest claim; NULL: the reaper's setting"),
+    Column("type", Text, nullable=False, comment="The event's type"),
+    Column("history", JSONB, comment="The calls to the destination, expired leases and replays"),
+    Column(
+        "unsent_claims",
+        Integer,
+        comment="The number of claims that ended without calling the destination; NULL if none did",
+    ),
+    Column("lease_seconds", Double, comment="The lease of the latest claim; NULL to use the reaper's setting"),
     Column("has_related_entities", Boolean, comment="True if the event has related entities"),
     Index(f"{_DELIVERIES}_event", "event_id", "destination", unique=True),
     # Supports the destination status query: backlog size, oldest waiting delivery and latest success.
@@ -171,6 +221,7 @@ outbox_event_deliveries: Final = define_outbox_table(
         postgresql_where=text(f"status = '{Status.FAILED}' AND blocks"),
     ),
     blocks=True,
+    comment="The event outbox, with one row for each event and destination",
 )
 outbox_event_attempts: Final = define_attempts_table("outbox_event_attempts", _DELIVERIES, metadata)
 outbox_event_deliveries_archive: Final = define_archive_table(
@@ -184,10 +235,10 @@ outbox_inbox: Final = Table(
     "outbox_inbox",
     inbox_metadata,
     Column("consumer", Text, primary_key=True),
-    Column("source", Text, primary_key=True, comment="who sent it"),
+    Column("source", Text, primary_key=True, comment="The system that emitted the event"),
     Column("event_id", Text, primary_key=True),
     _define_timestamp_column("received_at"),
-    Column("copies", Integer, nullable=False, server_default="0", comment="how often it came again"),
+    Column("copies", Integer, nullable=False, server_default="0", comment="The number of duplicates received"),
     Index("outbox_inbox_received", "received_at"),
+    comment="The events that each consumer has processed, kept in the receiver's database",
 )
-"""The events that each consumer has processed, stored in the receiver's database."""

@@ -52,18 +52,40 @@ def _build_address_column(name: str, comment: str) -> Column[Any]:
 
 def _build_mail_columns() -> list[Column[Any]]:
     return [
-        _build_address_column("to", "mailboxes as they were at enqueue: name <local@domain>"),
-        _build_address_column("cc", "likewise"),
-        _build_address_column("bcc", "likewise; in the envelope only"),
-        Column("template", Text, nullable=False),
-        Column("parameters", JSONB, nullable=False, server_default=text("'{}'::jsonb")),
-        Column("schema_version", SmallInteger, nullable=False, server_default="1", comment="of the parameters"),
-        Column("attachments", JSONB, nullable=False, server_default=text("'[]'::jsonb"), comment="references"),
-        Column("locale", Text),
-        Column("sender", Text),
-        _build_address_column("reply_to", "mailboxes"),
-        Column("headers", JSONB),
-        Column("template_version", Uuid, comment="what it was made of when it was SENT; NULL: nobody wrote it down"),
+        _build_address_column("to", "The To recipients, each as Name <local@domain>"),
+        _build_address_column("cc", "The Cc recipients"),
+        _build_address_column("bcc", "The Bcc recipients, which appear only in the SMTP envelope"),
+        Column("template", Text, nullable=False, comment="The name of the template"),
+        Column(
+            "parameters",
+            JSONB,
+            nullable=False,
+            server_default=text("'{}'::jsonb"),
+            comment="The template's parameters. Sensitive ones may be encrypted, and are removed after sending",
+        ),
+        Column(
+            "schema_version",
+            SmallInteger,
+            nullable=False,
+            server_default="1",
+            comment="The schema version of the parameters",
+        ),
+        Column(
+            "attachments",
+            JSONB,
+            nullable=False,
+            server_default=text("'[]'::jsonb"),
+            comment="References to the attached files, without their content",
+        ),
+        Column("locale", Text, comment="The recipient's language tag"),
+        Column("sender", Text, comment="The From address; NULL to use the template's or the default one"),
+        _build_address_column("reply_to", "The Reply-To addresses"),
+        Column("headers", JSONB, comment="Additional headers"),
+        Column(
+            "template_version",
+            Uuid,
+            comment="The snapshot in email_sent_templates that rendered the email; NULL if none was recorded",
+        ),
         Column(
             "parameter_types",
             JSONB,
@@ -93,6 +115,7 @@ email_messages: Final = define_outbox_table(
         postgresql_ops={"attachments": "jsonb_path_ops"},
         postgresql_where=text("attachments <> '[]'::jsonb"),
     ),
+    comment="The email outbox, with one row for each email",
 )
 
 email_attempts: Final = define_attempts_table("email_attempts", _TABLE, metadata)
@@ -109,24 +132,38 @@ outbox_turns: Final = define_ordering_sequence_table(metadata)
 outbox_oauth_tokens: Final = Table(
     "outbox_oauth_tokens",
     metadata,
-    Column("id", Text, primary_key=True, comment="a hash of the encryption key"),
-    Column("ciphertext", LargeBinary, comment="NULL: no token was issued yet"),
-    Column("claims", BigInteger, nullable=False, comment="counts the leases"),
-    Column("saved_claim", BigInteger, nullable=False, comment="the lease that wrote the ciphertext"),
-    Column("locked_until", DateTime(timezone=True), comment="the end of the lease for requesting a token"),
-    Column("expires_at", DateTime(timezone=True), comment="NULL: holds a rotated refresh token"),
+    Column("id", Text, primary_key=True, comment="A hash of the encryption key"),
+    Column("ciphertext", LargeBinary, comment="The encrypted token; NULL until one has been issued"),
+    Column("claims", BigInteger, nullable=False, comment="The number of leases taken to request a token"),
+    Column("saved_claim", BigInteger, nullable=False, comment="The number of the lease that wrote the ciphertext"),
+    Column("locked_until", DateTime(timezone=True), comment="When the current lease ends"),
+    Column(
+        "expires_at",
+        DateTime(timezone=True),
+        comment="When the row may be deleted; NULL if it holds a rotated refresh token",
+    ),
+    comment="The encrypted OAuth tokens of email providers and event destinations",
 )
-"""The encrypted OAuth tokens of email providers and event destinations."""
 
 email_search: Final = Table(
     "email_search",
     metadata,
     Column("message_id", Uuid, primary_key=True, autoincrement=False),
-    Column("created_at", DateTime(timezone=True), nullable=False, comment="the message was"),
-    Column("words", TSVECTOR, nullable=False, comment="addresses, their parts and domains, names, the template"),
-    Column("sent_at", DateTime(timezone=True), comment="the message was; NULL: not before upkeep added it here"),
+    Column("created_at", DateTime(timezone=True), nullable=False, comment="When the message was created"),
+    Column(
+        "words",
+        TSVECTOR,
+        nullable=False,
+        comment="The search terms, such as addresses, names, the template and words of the subject",
+    ),
+    Column(
+        "sent_at",
+        DateTime(timezone=True),
+        comment="When the message was sent; NULL if it had not been sent when it was indexed",
+    ),
     # A short GIN pending list makes inserts a third faster and also speeds up searches.
     Index("email_search_words", "words", postgresql_using="gin", postgresql_with={"gin_pending_list_limit": "1024"}),
+    comment="The search index for live and archived emails",
     **build_storage_options(autovacuum_vacuum_scale_factor="0.02", autovacuum_analyze_scale_factor="0.02"),
 )
 """The search index for live and archived messages.
@@ -139,43 +176,49 @@ email_search_progress: Final = Table(
     "email_search_progress",
     metadata,
     Column("id", SmallInteger, primary_key=True, server_default="1"),
-    Column("newest_until", DateTime(timezone=True), comment="messages that were made until then are in"),
-    Column("passed_id", Uuid, comment="up to which message a pass through all has come; NULL: there is none"),
-    Column("complete_at", DateTime(timezone=True), comment="when the last such pass ended; NULL: none has"),
+    Column(
+        "newest_until", DateTime(timezone=True), comment="Messages that were created up to this time have been indexed"
+    ),
+    Column(
+        "passed_id", Uuid, comment="The last message that the current full scan reached; NULL if no scan is running"
+    ),
+    Column("complete_at", DateTime(timezone=True), comment="When the last full scan ended; NULL if none has"),
     CheckConstraint("id = 1", name="email_search_progress_one_row_check"),
+    comment="A single row that tracks the progress of indexing for email_search",
 )
-"""A single row that tracks the indexer's progress through ``email_search``."""
 
 email_files_to_remove: Final = Table(
     "email_files_to_remove",
     metadata,
     Column("storage_ref", Text, primary_key=True),
     Column("recorded_at", DateTime(timezone=True), nullable=False, server_default=func.now()),
-    Column("error_code", Text, comment="why the file was left alone when its turn came"),
+    Column("error_code", Text, comment="The reason why the file was not deleted"),
+    comment="Attachment files that await deletion because their message was deleted",
 )
 """Attachment files queued for removal. A file is added when its message is deleted, and removed after the commit."""
 
 email_template_versions: Final = Table(
     "email_template_versions",
     metadata,
-    Column("name", Text, primary_key=True, comment="of a template, or of a folder of layouts"),
+    Column("name", Text, primary_key=True, comment="The name of a template, or of a folder of layouts"),
     Column("version", Integer, primary_key=True, autoincrement=False),
-    Column("content_hash", Text, nullable=False, comment="SHA-256 over paths and contents"),
+    Column("content_hash", Text, nullable=False, comment="The SHA-256 hash of the files' paths and contents"),
     Column("created_at", DateTime(timezone=True), nullable=False, server_default=func.now()),
     Column("created_by", Text, nullable=False),
     Column("reason", Text, nullable=False),
     CheckConstraint("version > 0", name="email_template_versions_version_check"),
+    comment="Immutable versions of the templates that are stored in the database",
 )
-"""Immutable versions of the templates stored in the database."""
 
 email_template_files: Final = Table(
     "email_template_files",
     metadata,
     Column("name", Text, primary_key=True),
     Column("version", Integer, primary_key=True, autoincrement=False),
-    Column("path", Text, primary_key=True, comment="below the template's folder"),
+    Column("path", Text, primary_key=True, comment="The path relative to the template's folder"),
     Column("content", LargeBinary, nullable=False),
     ForeignKeyConstraint(["name", "version"], ["email_template_versions.name", "email_template_versions.version"]),
+    comment="The files of each version in email_template_versions",
 )
 
 email_template_activations: Final = Table(
@@ -189,18 +232,32 @@ email_template_activations: Final = Table(
     Column("reason", Text, nullable=False),
     ForeignKeyConstraint(["name", "version"], ["email_template_versions.name", "email_template_versions.version"]),
     Index("email_template_activations_name", "name", "id"),
+    comment="The history of activations. The newest row for a template names its active version",
 )
-"""The history of template activations. The newest row for a template identifies its active version."""
 
 email_sent_templates: Final = Table(
     "email_sent_templates",
     metadata,
-    Column("version", Uuid, primary_key=True, comment="from a hash of all that follows but used_at"),
+    Column("version", Uuid, primary_key=True, comment="An id derived from a hash of the other columns, except used_at"),
     Column("template", Text, nullable=False),
     Column("default_locale", Text, nullable=False),
-    Column("made_by", Text, nullable=False, comment="the programs that rendered it, with their versions"),
-    Column("files", JSONB, nullable=False, comment="{path: content_hash}"),
-    Column("used_at", DateTime(timezone=True), nullable=False, server_default=func.now()),
+    Column(
+        "made_by", Text, nullable=False, comment="The names and versions of the libraries that rendered the template"
+    ),
+    Column(
+        "files",
+        JSONB,
+        nullable=False,
+        comment="Maps the path of each file to its content_hash in email_sent_template_files",
+    ),
+    Column(
+        "used_at",
+        DateTime(timezone=True),
+        nullable=False,
+        server_default=func.now(),
+        comment="Roughly when a worker last used the snapshot",
+    ),
+    comment="Snapshots of the templates that sent emails were rendered from",
 )
 """Snapshots of the templates used for sent emails, from any source. Workers refresh ``used_at`` during use."""
 
@@ -208,30 +265,44 @@ email_template_retention: Final = Table(
     "email_template_retention",
     metadata,
     Column("template", Text, primary_key=True),
-    Column("place", Text, primary_key=True, comment="SENT, FAILED or archive"),
-    Column("passed_at", DateTime(timezone=True), nullable=False, comment="what is older was looked through"),
-    Column("passed_id", Uuid, comment="of the archive, which is in no order of time: up to which message"),
+    Column("place", Text, primary_key=True, comment="The messages that are scanned: SENT, FAILED or archive"),
+    Column(
+        "passed_at", DateTime(timezone=True), nullable=False, comment="Messages older than this time have been scanned"
+    ),
+    Column("passed_id", Uuid, comment="The last message scanned in the archive, which is read in order of id"),
+    comment="The progress of retention for templates with their own retention period",
 )
-"""Retention progress for templates with a shorter retention period than the default."""
 
 email_sent_template_files: Final = Table(
     "email_sent_template_files",
     metadata,
-    Column("content_hash", Text, primary_key=True, comment="SHA-256"),
+    Column("content_hash", Text, primary_key=True, comment="The SHA-256 hash of the content"),
     Column("content", LargeBinary, nullable=False),
     Column("used_at", DateTime(timezone=True), nullable=False, server_default=func.now()),
+    comment="The files of template snapshots, deduplicated across versions",
 )
-"""The files of template snapshots, deduplicated across versions."""
 
 email_feedback: Final = Table(
     "email_feedback",
     metadata,
     Column("id", Uuid, primary_key=True, server_default=func.gen_random_uuid()),
     Column("provider", Text, nullable=False),
-    Column("event_key", Text, nullable=False, comment="the provider's id for the notification, or its hash"),
-    Column("message_id", Uuid, comment="NULL: the email was not identified on receipt"),
+    Column(
+        "event_key",
+        Text,
+        nullable=False,
+        comment="The provider's id for the notification, or a hash of the notification",
+    ),
+    Column(
+        "message_id", Uuid, comment="The email's id; NULL if the email was not identified when the notification arrived"
+    ),
     Column("provider_message_id", Text),
-    Column("recipient", Text, nullable=False, comment="lowercase, ASCII domain; empty if not reported"),
+    Column(
+        "recipient",
+        Text,
+        nullable=False,
+        comment="The address in lowercase, with an ASCII domain; empty if the provider reported none",
+    ),
     Column("kind", Text, nullable=False),
     Column("code", Text, nullable=False, server_default=""),
     Column("detail", Text, nullable=False, server_default=""),
@@ -253,16 +324,17 @@ email_feedback: Final = Table(
         "id",
         postgresql_where=text("kind IN ('soft_bounce', 'dropped', 'hard_bounce', 'complaint')"),
     ),
+    comment="Delivery notifications, such as bounces, with one row for each recipient",
 )
 """Delivery notifications. There is no foreign key, because the email may be archived, deleted or another system's."""
 
 email_suppressions: Final = Table(
     "email_suppressions",
     metadata,
-    Column("address", Text, primary_key=True, comment="lowercase, ASCII domain"),
+    Column("address", Text, primary_key=True, comment="The address in lowercase, with an ASCII domain"),
     Column("reason", Text, nullable=False),
-    Column("source", Text, nullable=False, comment="the provider or operation that added the address"),
+    Column("source", Text, nullable=False, comment="The provider or operation that added the address"),
     Column("created_at", DateTime(timezone=True), nullable=False, server_default=func.now()),
     CheckConstraint("reason IN ('hard_bounce', 'complaint', 'manual')", name="email_suppressions_reason_check"),
+    comment="The addresses that receive no email while suppression is turned on",
 )
-"""The addresses that receive no email while the ``suppression`` setting is on."""

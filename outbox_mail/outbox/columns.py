@@ -66,7 +66,9 @@ def _build_valid_date_range_sql(*columns: str) -> str:
     return " AND ".join(f"({column} {bounds} OR {column} IS NULL)" for column in columns)
 
 
-def define_outbox_table(name: str, metadata: MetaData, *channel_items: SchemaItem, blocks: bool = False) -> Table:
+def define_outbox_table(
+    name: str, metadata: MetaData, *channel_items: SchemaItem, blocks: bool = False, comment: str | None = None
+) -> Table:
     """Define the outbox table for emails or events.
 
     ``channel_items`` are extra columns, constraints and indexes, and must include the column that ``Outbox.kind``
@@ -79,12 +81,21 @@ def define_outbox_table(name: str, metadata: MetaData, *channel_items: SchemaIte
         *channel_items,
         *_build_delivery_columns(),
         *(
-            [Column("blocks", Boolean, nullable=False, server_default=true(), comment="the later ones, when it FAILED")]
+            [
+                Column(
+                    "blocks",
+                    Boolean,
+                    nullable=False,
+                    server_default=true(),
+                    comment="Whether this message blocks later messages with the same ordering key while it is FAILED",
+                )
+            ]
             if blocks
             else ()
         ),
         *_build_constraints(name),
         *_build_indexes(name, f"({_UNFINISHED} OR status = '{Status.FAILED}' AND blocks)" if blocks else _UNFINISHED),
+        comment=comment,
         **build_storage_options(**STORAGE_PARAMETERS),
     )
 
@@ -99,6 +110,7 @@ def define_archive_table(name: str, outbox: Table, metadata: MetaData) -> Table:
             for column in outbox.columns
         ),
         _define_timestamp_column("archived_at", nullable=False, server_default=func.now()),
+        comment=f"Finished messages that retention moved from {outbox.name}, which describes the columns",
     )
 
 
@@ -110,51 +122,106 @@ def _build_queue_state_columns() -> list[SchemaItem]:
             Uuid,
             primary_key=True,
             server_default=func.gen_random_uuid(),
-            comment="UUIDv7 from enqueue; the idempotency token downstream",
+            comment="The message's id, normally a UUIDv7. It is also the idempotency token that providers receive",
         ),
-        Column("status", Text, nullable=False, server_default=Status.PENDING.value),
-        Column("priority", SmallInteger, nullable=False, server_default=str(Priority.NORMAL.value)),
-        _define_timestamp_column("created_at", nullable=False, server_default=func.now()),
-        _define_timestamp_column("send_at", comment="what the producer asked for; never changes"),
+        Column(
+            "status",
+            Text,
+            nullable=False,
+            server_default=Status.PENDING.value,
+            comment="PENDING, SENDING, SENT or FAILED",
+        ),
+        Column(
+            "priority",
+            SmallInteger,
+            nullable=False,
+            server_default=str(Priority.NORMAL.value),
+            comment="1 for high, 2 for normal or 3 for bulk",
+        ),
         _define_timestamp_column(
-            "due_at", nullable=False, server_default=func.now(), comment="not before: send_at, then the retry"
+            "created_at", nullable=False, server_default=func.now(), comment="When the message was created"
         ),
-        _define_timestamp_column("expires_at", comment="worthless after"),
-        _define_timestamp_column("published_at", comment="when an id last went out to the broker; NULL: not out"),
-        _define_timestamp_column("locked_at", comment="since when it is claimed"),
-        _define_timestamp_column("sent_at", comment="when the provider accepted it"),
-        _define_timestamp_column("failed_at", comment="when it was given up"),
-        Column("claims", Integer, nullable=False, server_default="0", comment="fencing: rises with each claim"),
-        Column("reap_count", SmallInteger, nullable=False, server_default="0", comment="leases that ran out"),
-        Column("attempt_count", SmallInteger, nullable=False, server_default="0", comment="failed attempts"),
-        Column("at_most_once", Boolean, nullable=False, server_default=false(), comment="set by the claim"),
-        Column("error_code", Text),
-        Column("error_message", Text),
-        Column("hold_id", BigInteger, comment="parked by this hold, 0: until its turn; NULL: free"),
-        Column("ordering_key", Text),
-        Column("ordering_seq", BigInteger, comment="place within the ordering key"),
-        Column("idempotency_key", Text, comment="unique while the row lives"),
-        Column("entity_type", Text, comment="what business entity it belongs to"),
-        Column("entity_id", Text),
-        Column("tags", ARRAY(Text), nullable=False, server_default=text("'{}'::text[]")),
+        _define_timestamp_column("send_at", comment="The earliest send time that the application requested"),
+        _define_timestamp_column(
+            "due_at",
+            nullable=False,
+            server_default=func.now(),
+            comment="The earliest time at which a worker may claim the message: first send_at, then the next retry",
+        ),
+        _define_timestamp_column("expires_at", comment="The message is not sent after this time"),
+        _define_timestamp_column(
+            "published_at",
+            comment="When the id was last published to the broker; NULL if the relay has yet to publish it",
+        ),
+        _define_timestamp_column("locked_at", comment="When a worker claimed the message; NULL unless it is SENDING"),
+        _define_timestamp_column(
+            "sent_at", comment="When the provider or destination accepted the message; NULL unless it is SENT"
+        ),
+        _define_timestamp_column("failed_at", comment="When the message failed; NULL unless it is FAILED"),
+        Column(
+            "claims",
+            Integer,
+            nullable=False,
+            server_default="0",
+            comment="The number of claims so far. A worker's updates must match it, which fences off earlier claims",
+        ),
+        Column(
+            "reap_count", SmallInteger, nullable=False, server_default="0", comment="The number of leases that expired"
+        ),
+        Column(
+            "attempt_count",
+            SmallInteger,
+            nullable=False,
+            server_default="0",
+            comment="The number of failed attempts since the message was created or requeued",
+        ),
+        Column(
+            "at_most_once",
+            Boolean,
+            nullable=False,
+            server_default=false(),
+            comment="Whether the last claim ruled out a retry after an unknown outcome",
+        ),
+        Column("error_code", Text, comment="The code of the last failure"),
+        Column("error_message", Text, comment="A description of the last failure"),
+        Column(
+            "hold_id",
+            BigInteger,
+            comment="The hold that delays the message; 0 if it waits for an earlier message; NULL if nothing delays it",
+        ),
+        Column("ordering_key", Text, comment="Messages with the same key are sent one at a time, in order"),
+        Column("ordering_seq", BigInteger, comment="The message's position among those with the same ordering key"),
+        Column("idempotency_key", Text, comment="A key that deduplicates requests until the row is deleted"),
+        Column("entity_type", Text, comment="The type of the related business entity, such as order"),
+        Column("entity_id", Text, comment="The id of the related business entity"),
+        Column(
+            "tags",
+            ARRAY(Text),
+            nullable=False,
+            server_default=text("'{}'::text[]"),
+            comment="Labels for routing, pausing and searching",
+        ),
         Column(
             "staging",
             Text,
-            comment="by which rules it was claimed last, where mail is kept from its recipients; NULL: in production",
+            comment="The staging rules that were in effect at the last claim; NULL in production",
         ),
-        Column("trace_context", JSONB, comment="W3C trace context of the producer"),
+        Column("trace_context", JSONB, comment="The application's W3C trace context"),
     ]
 
 
 def _build_delivery_columns() -> list[SchemaItem]:
     """Return the columns that store provider results."""
     return [
-        Column("provider", Text, comment="who accepted or refused it last"),
-        _define_timestamp_column("bound_until", comment="until then it goes by no other provider"),
-        Column("provider_message_id", Text),
-        Column("outcomes", JSONB, comment="per address, only when not all were accepted at once"),
-        Column("failure_history", JSONB, comment="per provider, for the failure policy"),
-        Column("refund_claim", Integer, comment="the claim whose failed attempt is to be refunded"),
+        Column("provider", Text, comment="The provider or destination that last accepted or rejected the message"),
+        _define_timestamp_column(
+            "bound_until",
+            comment="Until this time, retries use the same provider, because only it can deduplicate them",
+        ),
+        Column("provider_message_id", Text, comment="The id that the provider assigned to the message"),
+        Column("outcomes", JSONB, comment="The result for each recipient; NULL if all were accepted together"),
+        Column("failure_history", JSONB, comment="The message's failures at each provider, for the failure policy"),
+        Column("refund_claim", Integer, comment="The claim whose failed attempt may be deducted from attempt_count"),
     ]
 
 
@@ -244,13 +311,14 @@ def define_attempts_table(name: str, outbox: str, metadata: MetaData) -> Table:
         metadata,
         Column("id", BigInteger, Identity(always=True), primary_key=True),
         Column("message_id", Uuid, ForeignKey(f"{outbox}.id", ondelete="CASCADE"), nullable=False),
-        Column("claim", Integer, nullable=False, comment="which claim of the message made it"),
-        Column("error_class", Text, nullable=False),
+        Column("claim", Integer, nullable=False, comment="The number of the claim that made the attempt"),
+        Column("error_class", Text, nullable=False, comment="The kind of failure, such as transient or permanent"),
         Column("error_code", Text, nullable=False),
         Column("error_message", Text, nullable=False),
         Column("provider", Text),
         _define_timestamp_column("failed_at", nullable=False, server_default=func.now()),
         Index(f"{name}_message", "message_id", "id"),
+        comment=f"The failed attempts of the messages in {outbox}",
     )
 
 
@@ -262,12 +330,7 @@ def define_holds_table(
     ``kind`` and ``limit_scopes`` are extra values to allow in the ``scope`` column. Pass ``multiple_windows=True``
     to allow more than one maintenance window per destination.
     """
-    kinds = {
-        "pause": "by a person",
-        "breaker": "the provider failed",
-        "pace": "a limit, which blocks no claim",
-        "maintenance": "planned",
-    }
+    kinds = ("pause", "breaker", "pace", "maintenance")
     planned = Index(
         f"{name}_planned",
         "value",
@@ -281,31 +344,52 @@ def define_holds_table(
         name,
         metadata,
         Column("id", BigInteger, Identity(always=True), primary_key=True),
-        Column("scope", Text, nullable=False, comment=f"all, {kind}, provider, tag or ordering_key"),
-        Column("value", Text, nullable=False, server_default="", comment="which one; empty for all"),
+        Column(
+            "scope",
+            Text,
+            nullable=False,
+            comment=f"What the hold applies to: all messages, or those with one {kind}, provider, tag or other value",
+        ),
+        Column(
+            "value",
+            Text,
+            nullable=False,
+            server_default="",
+            comment="The name that the scope must match; empty if the scope is all",
+        ),
         Column("reason", Text, nullable=False),
-        Column("held_by", Text, nullable=False),
+        Column("held_by", Text, nullable=False, comment="The operator or component that created the hold"),
         _define_timestamp_column("created_at", nullable=False, server_default=func.now()),
-        _define_timestamp_column("starts_at", comment="planned for then; NULL: in force since it was made"),
-        _define_timestamp_column("until", comment="lifted by itself then; NULL: until somebody lifts it"),
+        _define_timestamp_column(
+            "starts_at", comment="When a scheduled hold starts; NULL if it started when it was created"
+        ),
+        _define_timestamp_column("until", comment="When the hold ends; NULL if it has no planned end"),
         Column(
             "kind",
             Text,
             nullable=False,
             server_default="pause",
-            comment="; ".join(f"{kind}: {meaning}" for kind, meaning in kinds.items()),
+            comment="pause (by an operator), breaker (an open circuit breaker), pace (a throttle) or maintenance",
         ),
-        Column("error_class", Text, comment="of the provider's last failure"),
-        Column("error_code", Text, comment="likewise"),
-        Column("probe_seconds", Double, comment="between two mails that try whether the provider works again"),
-        _define_timestamp_column("probe_at", comment="when the next one may"),
-        Column("probe_id", Uuid, comment="the message that is trying now: the hold does not cover it"),
-        Column("rows_per_second", Double, comment="what the limit lets pass"),
-        _define_timestamp_column("freed_at", comment="rows were, last"),
-        Column("repeats", Text, comment="when maintenance comes again: Sun 22:00-23:00 Europe/Istanbul"),
-        Column("noted_id", BigInteger, comment="the journal's entry on its end"),
+        Column("error_class", Text, comment="The class of the provider's last failure"),
+        Column("error_code", Text, comment="The code of the provider's last failure"),
+        Column(
+            "probe_seconds",
+            Double,
+            comment="The interval between probes, which are messages that test whether the provider has recovered",
+        ),
+        _define_timestamp_column("probe_at", comment="When the next probe may start"),
+        Column("probe_id", Uuid, comment="The message that is the current probe, and is exempt from the hold"),
+        Column("rows_per_second", Double, comment="The rate of a throttle. Only relays of version 0.2 read it"),
         _define_timestamp_column(
-            "early_probe_at", comment="when the next untried message may test an inferred circuit"
+            "freed_at",
+            comment="When the relay finished processing an ended pause or window, or when a throttle was recorded",
+        ),
+        Column("repeats", Text, comment="The schedule of a recurring hold, such as Sun 22:00-23:00 Europe/Istanbul"),
+        Column("noted_id", BigInteger, comment="The audit log entry that records the end of the hold"),
+        _define_timestamp_column(
+            "early_probe_at",
+            comment="When an untried message may next test a circuit breaker that opened on indirect evidence",
         ),
         CheckConstraint(f"scope IN ({scopes})", name=f"{name}_scope_check"),
         CheckConstraint("(scope = 'all') = (value = '')", name=f"{name}_value_check"),
@@ -319,6 +403,7 @@ def define_holds_table(
             postgresql_where=text("kind <> 'maintenance'") if multiple_windows else None,
         ),
         *([planned] if multiple_windows else ()),
+        comment="Pauses, maintenance windows, open circuit breakers and throttles that delay messages",
     )
 
 
@@ -327,14 +412,23 @@ def define_processes_table(metadata: MetaData) -> Table:
     return Table(
         "outbox_processes",
         metadata,
-        Column("name", Text, primary_key=True, comment="kind@host:pid"),
-        Column("kind", Text, nullable=False, comment="relay, worker or beat"),
+        Column("name", Text, primary_key=True, comment="The process's name, as kind@host:pid"),
+        Column("kind", Text, nullable=False, comment="The kind of process: relay, worker or beat"),
         Column("host", Text, nullable=False),
         Column("pid", Integer, nullable=False),
-        Column("doing", Text, nullable=False, server_default=""),
+        Column("doing", Text, nullable=False, server_default="", comment="The process's current activity"),
         _define_timestamp_column("started_at", nullable=False, server_default=func.now()),
-        _define_timestamp_column("progress_at", nullable=False, server_default=func.now()),
-        Column("details", JSONB, nullable=False, server_default=text("'{}'::jsonb")),
+        _define_timestamp_column(
+            "progress_at", nullable=False, server_default=func.now(), comment="The time of the last heartbeat"
+        ),
+        Column(
+            "details",
+            JSONB,
+            nullable=False,
+            server_default=text("'{}'::jsonb"),
+            comment="Facts that the process reports, such as its queues",
+        ),
+        comment="The last heartbeat of each relay, worker and beat",
     )
 
 
@@ -343,14 +437,25 @@ def define_minute_stats_table(metadata: MetaData) -> Table:
     return Table(
         "outbox_minutes",
         metadata,
-        _define_timestamp_column("at", primary_key=True, comment="the minute's start"),
+        _define_timestamp_column("at", primary_key=True, comment="The start of the minute"),
         Column("channel", Text, primary_key=True),
-        Column("provider", Text, primary_key=True, comment="empty where none was asked"),
-        Column("sent", BigInteger, nullable=False),
-        Column("failed", BigInteger, nullable=False, comment="ended FAILED"),
-        Column("retried", BigInteger, nullable=False, comment="attempts that failed, and will be repeated"),
-        Column("waited_seconds", Double, nullable=False, comment="from due to claimed, of all that were sent"),
-        Column("send_seconds", Double, nullable=False, comment="of the provider's calls, of all that were sent"),
+        Column("provider", Text, primary_key=True, comment="The provider or destination; empty if none was called"),
+        Column("sent", BigInteger, nullable=False, comment="The number of messages that became SENT"),
+        Column("failed", BigInteger, nullable=False, comment="The number of messages that became FAILED"),
+        Column("retried", BigInteger, nullable=False, comment="The number of failed attempts that will be retried"),
+        Column(
+            "waited_seconds",
+            Double,
+            nullable=False,
+            comment="The total time that the sent messages waited between becoming due and being claimed",
+        ),
+        Column(
+            "send_seconds",
+            Double,
+            nullable=False,
+            comment="The total duration of the provider calls for the sent messages",
+        ),
+        comment="Delivery statistics for each minute and provider",
     )
 
 
@@ -361,8 +466,15 @@ def define_provider_records_table(metadata: MetaData) -> Table:
         metadata,
         Column("channel", Text, primary_key=True),
         Column("provider", Text, primary_key=True),
-        _define_timestamp_column("failed_at", comment="the latest failure, until a success follows"),
-        Column("state", JSONB, nullable=False, server_default=text("'{}'::jsonb")),
+        _define_timestamp_column("failed_at", comment="The time of the latest failure; NULL if a success followed it"),
+        Column(
+            "state",
+            JSONB,
+            nullable=False,
+            server_default=text("'{}'::jsonb"),
+            comment="The failure policy's internal state",
+        ),
+        comment="The recent results of each provider and destination, for the failure policy",
     )
 
 
@@ -372,15 +484,24 @@ def define_audit_log_table(metadata: MetaData) -> Table:
         "outbox_journal",
         metadata,
         Column("id", BigInteger, Identity(always=True), primary_key=True),
-        _define_timestamp_column("noted_at", nullable=False, server_default=func.now()),
+        _define_timestamp_column(
+            "noted_at", nullable=False, server_default=func.now(), comment="When the entry was written"
+        ),
         Column("channel", Text, nullable=False),
-        Column("action", Text, nullable=False, comment="pause, resume, requeue, …"),
-        Column("done_by", Text, nullable=False, comment="a person, or outbox-mail"),
+        Column("action", Text, nullable=False, comment="The action, such as pause, resume or requeue"),
+        Column("done_by", Text, nullable=False, comment="The operator's name, or outbox-mail for an automatic action"),
         Column("reason", Text, nullable=False),
-        Column("about", JSONB, nullable=False, server_default=text("'{}'::jsonb"), comment="a target or a filter"),
-        Column("messages", BigInteger, comment="how many; NULL: it is not about messages"),
+        Column(
+            "about", JSONB, nullable=False, server_default=text("'{}'::jsonb"), comment="The action's target or filter"
+        ),
+        Column(
+            "messages",
+            BigInteger,
+            comment="The number of affected messages; NULL if the action does not apply to messages",
+        ),
         Column("message_ids", ARRAY(Uuid), nullable=False, server_default=text("'{}'::uuid[]")),
         Index("outbox_journal_message_ids", "message_ids", postgresql_using="gin"),
+        comment="The audit log of operators' actions. Rows are never deleted",
     )
 
 
@@ -394,9 +515,20 @@ def define_relay_state_table(metadata: MetaData) -> Table:
         "outbox_relay_state",
         metadata,
         Column("id", SmallInteger, primary_key=True, server_default="1"),
-        Column("asleep", Boolean, nullable=False, server_default=false()),
-        Column("broker_mark", Text, comment="the random mark last left in the broker"),
+        Column(
+            "asleep",
+            Boolean,
+            nullable=False,
+            server_default=false(),
+            comment="Whether the relays are idle, so that producers must send NOTIFY",
+        ),
+        Column(
+            "broker_mark",
+            Text,
+            comment="A random value that is also stored in Redis, to detect that Redis has lost its data",
+        ),
         CheckConstraint("id = 1", name="outbox_relay_state_one_row_check"),
+        comment="A single row of state that all relays share",
         **build_storage_options(fillfactor="50"),
     )
 
@@ -406,4 +538,9 @@ def define_ordering_sequence_table(metadata: MetaData) -> Table:
 
     Alembic's autogenerate would miss a standalone sequence in an application's own migrations.
     """
-    return Table("outbox_turns", metadata, Column("seq", BigInteger, Identity(always=True), primary_key=True))
+    return Table(
+        "outbox_turns",
+        metadata,
+        Column("seq", BigInteger, Identity(always=True), primary_key=True),
+        comment="Always empty. Its identity column provides the sequence for ordering_seq",
+    )

@@ -18,6 +18,7 @@ from outbox_mail.embedded import PostgresServer
 from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.events.tables import metadata as events
 from outbox_mail.mail.tables import metadata as mail
+from outbox_mail.operations.schema.revisions import set_schema_and_read_revision
 from tests.migration.head_revision import read_head_revision
 
 NAME = "migration_test"
@@ -47,7 +48,7 @@ def config(root: Path, connection: sa.Connection | None = None, output: io.Strin
 
 
 def describe_schema(connection: sa.Connection) -> list[tuple[str, ...]]:
-    """Columns, constraints, indexes and storage parameters, as PostgreSQL describes them."""
+    """Columns, constraints, indexes, storage parameters and comments, as PostgreSQL describes them."""
     query = """
         SELECT 'column', table_name, column_name, data_type, is_nullable, coalesce(column_default, '')
             FROM information_schema.columns WHERE table_schema = 'public'
@@ -56,6 +57,9 @@ def describe_schema(connection: sa.Connection) -> list[tuple[str, ...]]:
         UNION ALL SELECT 'index', tablename, indexname, indexdef, '', '' FROM pg_indexes WHERE schemaname = 'public'
         UNION ALL SELECT 'storage', relname, coalesce(array_to_string(reloptions, ','), ''), '', '', ''
             FROM pg_class WHERE relnamespace = 'public'::regnamespace AND relkind = 'r'
+        UNION ALL SELECT 'comment', relname, coalesce(attname, ''), description, '', ''
+            FROM pg_description JOIN pg_class ON pg_class.oid = objoid AND relnamespace = 'public'::regnamespace
+            LEFT JOIN pg_attribute ON attrelid = objoid AND attnum = objsubid
         ORDER BY 1, 2, 3"""
     return [tuple(row) for row in connection.execute(sa.text(query)) if "alembic" not in row[1]]
 
@@ -69,6 +73,25 @@ def test_migrations_match_metadata(engine: sa.Engine, root: Path) -> None:
             metadata.drop_all(connection)
         command.upgrade(config(root, connection), "head")
         command.check(config(root, connection))
+        assert describe_schema(connection) == wanted
+
+
+def test_every_table_has_a_comment() -> None:
+    assert [table.name for metadata in EACH for table in metadata.tables.values() if not table.comment] == []
+
+
+def test_tables_from_older_metadata_get_their_comments_without_an_inbox(engine: sa.Engine) -> None:
+    with engine.begin() as connection:
+        mail.create_all(connection)
+        events.create_all(connection)
+        wanted = describe_schema(connection)
+        assert set_schema_and_read_revision(connection) == [read_head_revision()]
+
+        connection.exec_driver_sql("COMMENT ON TABLE outbox_events IS NULL")
+        assert set_schema_and_read_revision(connection) == ["0014"]
+
+        with Operations.context(MigrationContext.configure(connection)):
+            upgrade(read_head_revision())
         assert describe_schema(connection) == wanted
 
 

@@ -27,6 +27,8 @@ Every table has the system column ``ctid``, so a pair with that column only test
 """
 
 REQUIRED_VERSION: Final = max(_MARKERS)
+_COMMENTS_VERSION: Final = "0015"
+"""The revision that changes only comments. No process requires it."""
 
 
 def read_current_revisions(run_query: QueryRunner) -> list[str]:
@@ -42,4 +44,8 @@ def read_current_revisions(run_query: QueryRunner) -> list[str]:
         f"""SELECT m.version FROM (VALUES {markers}) AS m (version, table_name, column_name)
             JOIN pg_attribute ON attrelid = to_regclass(m.table_name) AND attname = m.column_name"""
     )
-    return [max(found)] if min(_MARKERS) in found else []
+    if min(_MARKERS) not in found:
+        return []
+    if max(found) == "0014" and any(run_query("SELECT obj_description(to_regclass('outbox_events'), 'pg_class')")):
+        return [_COMMENTS_VERSION]
+    return [max(found)]

@@ -17,8 +17,8 @@ from tests.logins import build_role_url
 Connection = psycopg.Connection[Any]
 
 
-def test_required_version_is_the_latest_migration() -> None:
-    assert list_revisions_after([])[-1].id == REQUIRED_VERSION
+def test_every_migration_is_required_unless_it_only_changes_comments() -> None:
+    assert {revision.id for revision in list_revisions_after([REQUIRED_VERSION])} <= {"0015"}
 
 
 @pytest.mark.parametrize("role", ["worker", "relay"])
