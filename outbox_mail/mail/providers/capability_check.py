@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
@@ -19,6 +20,8 @@ from outbox_mail.mail.providers.email_parts import EmailParts
 from outbox_mail.mail.providers.quoted_secrets import build_email_redactor
 from outbox_mail.outbox.deliver.provider import Sender
 
+_log = logging.getLogger(__name__)
+
 
 class CapabilityError(ProviderError):
     """Raised when an email needs a feature or exceeds a limit of the provider. The text quotes no content."""
@@ -30,8 +33,21 @@ class EmailSender(Sender):
     """Sends an email within the provider's capabilities."""
 
     def send(self, provider: Provider, prepared: ComposedEmail, deadline: Deadline) -> SendResult:
-        """Check and send the email."""
-        return check_and_send(provider, prepared, deadline)
+        """Check the email, send it to the recipients that the provider supports, and refuse the others."""
+        mail = prepared
+        refused = _refuse_unsupported_addresses(provider, mail)
+        if refused:
+            mail = replace(mail, recipients=tuple(address for address in mail.recipients if address not in refused))
+            if not mail.recipients:
+                raise _build_unsupported_recipients_error(provider)
+        _check_size_and_recipient_limits(provider, mail)
+        result = provider.send(mail, deadline)
+        if refused:
+            result = replace(result, outcomes={**result.outcomes, **refused})
+        codes = {outcome.code for outcome in result.outcomes.values()}
+        if codes == {"smtputf8_not_supported"} and not result.cut_short:
+            raise _build_unsupported_recipients_error(provider)
+        return result
 
     def build_redactor(self, prepared: ComposedEmail) -> Callable[[str], str]:
         """Return a function that masks the email's secrets in a response."""
@@ -48,20 +64,7 @@ def check_and_send(provider: Provider, mail: ComposedEmail, deadline: Deadline) 
     Recipients with unsupported addresses are marked as refused. Raises a permanent ``ProviderError`` if the provider
     cannot send the email at all, for example because it is too large.
     """
-
-    def send(others: ComposedEmail) -> SendResult:
-        _check_size_and_recipient_limits(provider, others)
-        return provider.send(others, deadline)
-
-    result = send_to_remaining_recipients(_refuse_unsupported_addresses(provider, mail), mail, send)
-    if not result.cut_short and {outcome.code for outcome in result.outcomes.values()} == {"smtputf8_not_supported"}:
-        # Raise instead of refusing the recipients, so that the email can fail over to another provider.
-        raise CapabilityError(
-            "smtputf8_not_supported",
-            f"to, cc, bcc: every remaining recipient has non-ASCII characters before the @, which {provider.name} "
-            "does not support. Use other addresses or another provider",
-        )
-    return result
+    return EmailSender().send(provider, mail, deadline)
 
 
 def supports_all_recipients(provider: Provider, mail: ComposedEmail) -> bool:
@@ -103,6 +106,15 @@ def _refuse_unsupported_addresses(provider: Provider, mail: ComposedEmail) -> Ma
     return {address: outcome for address in mail.recipients if not address.isascii()}
 
 
+def _build_unsupported_recipients_error(provider: Provider) -> CapabilityError:
+    """Return the error to raise instead of refusing every recipient, so that the email can fail over."""
+    return CapabilityError(
+        "smtputf8_not_supported",
+        f"to, cc, bcc: every remaining recipient has non-ASCII characters before the @, which {provider.name} "
+        "does not support. Use other addresses or another provider",
+    )
+
+
 def _check_size_and_recipient_limits(provider: Provider, mail: ComposedEmail) -> None:
     can = provider.capabilities
     if can.max_recipients is not None and len(mail.recipients) > can.max_recipients:
@@ -133,6 +145,12 @@ def require_supported_content(name: str, can: ProviderCapabilities, parts: Email
     for field, _ in parts.headers:
         if not can.headers or field.lower() in can.refused_headers:
             raise build_unsupported_error(name, f"headers[{field!r}]", "this header")
+    if parts.is_signed and not can.raw:
+        _log.warning(
+            "email_signature_lost: %s rebuilds each email, which invalidates its S/MIME or PGP signature. "
+            "Route signed email to a provider that accepts raw MIME",
+            name,
+        )
 
 
 def build_unsupported_error(name: str, field: str, feature: str) -> ProviderError:

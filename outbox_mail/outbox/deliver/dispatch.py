@@ -127,11 +127,14 @@ class Dispatcher:
             if hold and not (hold.may_probe and self.breakers.admit_probe_message(name, build_attempt(name))):
                 result = _build_provider_held_result(hold)
             else:
-                share = deadline.limit_transmission(len(order) - index) if index + 1 < len(order) else deadline
+                providers_left = len(order) - index
+                share = deadline.limit_transmission(providers_left) if providers_left > 1 else deadline
                 result = self._try_provider(name, request, share)
             if result.decision is None:
                 has_alternative = any(decision.action is not FailureAction.SKIP for decision in decisions)
-                return _defer_unsupported_recipients(result) if has_alternative else result
+                if has_alternative:
+                    return _defer_unsupported_recipients(result)
+                return result
             results.append(result)
             decisions.append(result.decision)
             if not result.decision.fail_over:
@@ -149,11 +152,14 @@ class Dispatcher:
         Retrying the same provider is safe while it remembers the idempotency token, whereas another provider could
         send a duplicate. Returns None if the provider does not deduplicate.
         """
-        return self.providers[provider].capabilities.idempotency_seconds or None
+        seconds = self.providers[provider].capabilities.idempotency_seconds
+        if not seconds:
+            return None
+        return seconds
 
     def update_circuit_breakers(self, request: SendRequest, sent: DispatchResult) -> None:
         """Update the providers' circuit breakers after the outcome of a message has been stored."""
-        _, message, _, build_attempt = request
+        message, build_attempt = request.message, request.build_attempt
         if sent.result is None or not was_any_recipient_accepted(sent.result):
             return
         # If the other recipients' failure went through the policy, the breaker has already weighed this result.
@@ -187,117 +193,112 @@ class Dispatcher:
         order = self.routes.select_providers(message, prepared.recipients)
         if len(order) == 1:
             return order
-        return [name for name in order if self.sender.supports_all_recipients(self.providers[name], prepared)] or order
+        capable = [name for name in order if self.sender.supports_all_recipients(self.providers[name], prepared)]
+        if not capable:
+            return order
+        return capable
 
     def _try_provider(self, name: str, request: SendRequest, deadline: Deadline) -> DispatchResult:
-        _, message, prepared, build_attempt = request
+        """Wait for a slot, call one provider, and decide what happens to the message if the call fails."""
         result = None
         try:
-            result = self._call_provider(name, request, deadline)
+            with self._wait_for_slot(name, request):
+                _check_time_to_send(name, request.message, deadline)
+                result = self._call_provider(name, request, deadline)
+                if result.cut_short:
+                    self._cap_requested_delays(result.cut_short)
+                else:
+                    self._pause_provider(name, result.pause_seconds)
             error = extract_send_error(result)
         except (BusyError, HeldError) as blocked:
-            action = FailureAction.THROTTLE if isinstance(blocked, BusyError) else FailureAction.WAIT
-            return DispatchResult(
-                name, None, blocked, FailureDecision(action, blocked.retry_after_seconds or 0, fail_over=True)
-            )
+            return _build_blocked_result(name, blocked)
         except ProviderError as raised:
+            self._cap_requested_delays(raised)
+            if _is_due_to_maintenance(request.message, raised, deadline):
+                return _build_blocked_result(name, _build_maintenance_error(name, deadline))
             error = raised
         if error is None:
             return DispatchResult(name, result)
         error.provider = name
-        failure, hold_id = classify_error(error), None
-        stalled = result is None and time.monotonic() > deadline.at + _STALL_SECONDS
-        partial = result is not None and was_any_recipient_accepted(result)
-        if isinstance(error, ConnectionLimitError) and self._limit_connections(name, error):
-            # The relay publishes an urgent message again at once, perhaps to a worker that has a connection.
-            delay_seconds = 0.0 if message.priority == Priority.HIGH else RETRY_SECONDS
-            decision = FailureDecision(FailureAction.THROTTLE, delay_seconds)
-        elif is_message_specific(failure) or (stalled and error.error_class is ErrorClass.UNKNOWN):
-            decision = decide_message_specific_failure(failure, build_attempt(name))
-            if name in message.get_holds() and not stalled and decision.action is not FailureAction.SKIP:
-                self.breakers.record_explicit_rejection(name, build_attempt(name))
-        elif stalled and error.error_class is not ErrorClass.PERMANENT:
-            decision = FailureDecision(FailureAction.THROTTLE, fail_over=True)
-        else:
-            # An archive's Bcc may be accepted throughout an outage, so only the first recipient is evidence.
-            first = result.outcomes.get(prepared.recipients[0]) if result else None
-            works = first is not None and first.state is RecipientState.ACCEPTED
-            decision, hold_id = self.breakers.record_failure(
-                name, build_attempt(name), failure, error, is_partial=works
-            )
-            self._pause_provider(name, decision.pause_seconds)
-        if result is not None and (
-            partial or result.cut_short or decision.action in {FailureAction.RETRY, FailureAction.FAIL}
-        ):
-            # The outcomes per recipient must be stored before another provider sees the message.
-            decision = decision._replace(fail_over=False)
-        return DispatchResult(name, result and defer_unsettled_recipients(result), error, decision, hold_id)
-
-    def _call_provider(self, name: str, request: SendRequest, deadline: Deadline) -> SendResult:
-        with self._wait_for_slot(name, request):
-            # An at-most-once send cannot be repeated if the provider goes down during it.
-            margin_seconds = _MAINTENANCE_GRACE_SECONDS if request.message.at_most_once else _MAINTENANCE_MARGIN_SECONDS
-            if time.monotonic() > deadline.held_at - margin_seconds:
-                raise _build_maintenance_error(name, deadline)
-            if not deadline.remaining_seconds():
-                # An earlier provider or the database used up the time, and the lease may have expired.
-                raise BusyError(name, None, retry_after_seconds=0.0)
-            try:
-                result = self._send_and_redact(name, request, deadline)
-            except ProviderError as error:
-                self._cap_requested_delays(error)
-                if _is_due_to_maintenance(request.message, error, deadline):
-                    raise _build_maintenance_error(name, deadline) from error
-                raise
-            if result.cut_short:
-                self._cap_requested_delays(result.cut_short)
-            else:
-                self._pause_provider(name, result.pause_seconds)
-            return result
+        decision, hold_id = self._evaluate_failure(name, request, deadline, error, result)
+        if result is not None:
+            if _must_store_outcomes_first(result, decision):
+                decision = decision._replace(fail_over=False)
+            result = defer_unsettled_recipients(result)
+        return DispatchResult(name, result=result, error=error, decision=decision, hold_id=hold_id)
 
     def _wait_for_slot(self, name: str, request: SendRequest) -> AbstractContextManager[None]:
-        job, slot = request.job, request.job.slot
-        is_patient = (slot and slot.provider == name) or job.is_isolated or request.message.priority == Priority.HIGH
-        seconds = _RESERVED_SLOT_TIMEOUT_SECONDS if is_patient else _SLOT_TIMEOUT_SECONDS
+        slot = request.job.slot
+        is_reserved = slot is not None and slot.provider == name
+        if is_reserved or request.job.is_isolated or request.message.priority == Priority.HIGH:
+            seconds = _RESERVED_SLOT_TIMEOUT_SECONDS
+        else:
+            seconds = _SLOT_TIMEOUT_SECONDS
         return self.limiter.acquire_slot(name, request.prepared.domains, timeout_seconds=seconds, reserved=slot)
 
-    def _send_and_redact(self, name: str, request: SendRequest, deadline: Deadline) -> SendResult:
-        """Call the provider, and mask the message's confidential content in whatever it returns or raises.
+    def _call_provider(self, name: str, request: SendRequest, deadline: Deadline) -> SendResult:
+        """Call the provider, note the call on the job, and mask the message's confidential content in the response.
 
         Every text that is stored on the row, with an attempt or on a hold passes through here. The provider has
         already classified the response. Only an event's history, which fewer roles can read, keeps the original.
         """
-        try:
-            result = self._send_and_note_call(name, request, deadline)
-        except DeliveryError as error:
-            raise redact_send_error(error, self.sender.build_redactor(request.prepared)) from None
-        except HeldError as held:
-            held.cause = held.cause and redact_send_error(held.cause, self.sender.build_redactor(request.prepared))
-            raise
-        # The text of an acceptance is stored only beside other outcomes.
-        if reports_problem(result) or request.message.outcomes:
-            return redact_send_result(result, self.sender.build_redactor(request.prepared))
-        return result
-
-    def _send_and_note_call(self, name: str, request: SendRequest, deadline: Deadline) -> SendResult:
-        job, started_at = request.job, time.monotonic()
+        job, message, prepared, _ = request
+        started_at = time.monotonic()
         self.calls_in_flight[id(request)] = request
         try:
-            result = self.sender.send(self.providers[name], request.prepared, deadline)
+            try:
+                result = self.sender.send(self.providers[name], prepared, deadline)
+            finally:
+                self.calls_in_flight.pop(id(request), None)
         except Exception as error:
             # The placeholder for a provider that this worker lacks always raises, and sends nothing.
             if name in self.providers:
                 self.note_call(job, error, started_at)
+            if isinstance(error, DeliveryError):
+                raise redact_send_error(error, self.sender.build_redactor(prepared)) from None
+            if isinstance(error, HeldError) and error.cause:
+                error.cause = redact_send_error(error.cause, self.sender.build_redactor(prepared))
             raise
-        finally:
-            self.calls_in_flight.pop(id(request), None)
         self.note_call(job, result, started_at)
+        # The text of a plain acceptance is stored only if the message has outcomes from an earlier attempt.
+        if reports_problem(result) or message.outcomes:
+            return redact_send_result(result, self.sender.build_redactor(prepared))
         return result
 
+    def _evaluate_failure(
+        self, name: str, request: SendRequest, deadline: Deadline, error: ProviderError, result: SendResult | None
+    ) -> tuple[FailureDecision, int | None]:
+        """Decide what happens to the message, and tell the circuit breaker if the provider may be at fault.
+
+        Returns the decision, and the id of the breaker's hold if this failure found or left it open.
+        """
+        _, message, prepared, build_attempt = request
+        failure = classify_error(error)
+        stalled = result is None and time.monotonic() > deadline.at + _STALL_SECONDS
+        if isinstance(error, ConnectionLimitError) and self._limit_connections(name, error):
+            # The relay publishes an urgent message again at once, perhaps to a worker that has a connection.
+            delay_seconds = 0.0 if message.priority == Priority.HIGH else RETRY_SECONDS
+            return FailureDecision(FailureAction.THROTTLE, delay_seconds), None
+        if is_message_specific(failure) or (stalled and error.error_class is ErrorClass.UNKNOWN):
+            decision = decide_message_specific_failure(failure, build_attempt(name))
+            if name in message.get_holds() and not stalled and decision.action is not FailureAction.SKIP:
+                self.breakers.record_explicit_rejection(name, build_attempt(name))
+            return decision, None
+        if stalled and error.error_class is not ErrorClass.PERMANENT:
+            return FailureDecision(FailureAction.THROTTLE, fail_over=True), None
+        # An archive's Bcc may be accepted throughout an outage, so only the first recipient is evidence.
+        is_partial = result is not None and _was_accepted(result, prepared.recipients[0])
+        decision, hold_id = self.breakers.record_failure(
+            name, build_attempt(name), failure, error, is_partial=is_partial
+        )
+        self._pause_provider(name, decision.pause_seconds)
+        return decision, hold_id
+
     def _cap_requested_delays(self, error: ProviderError) -> None:
-        longest = self.max_retry_after_seconds
-        error.retry_after_seconds = error.retry_after_seconds and min(error.retry_after_seconds, longest)
-        error.pause_seconds = error.pause_seconds and min(error.pause_seconds, longest)
+        if error.retry_after_seconds:
+            error.retry_after_seconds = min(error.retry_after_seconds, self.max_retry_after_seconds)
+        if error.pause_seconds:
+            error.pause_seconds = min(error.pause_seconds, self.max_retry_after_seconds)
 
     def _limit_connections(self, name: str, error: ConnectionLimitError) -> bool:
         """Pass a connection limit to the limiter. Return False if the refusal counts as a failure of the provider."""
@@ -308,15 +309,40 @@ class Dispatcher:
             self.limiter.pause(name, min(seconds, self.max_retry_after_seconds))
 
 
+def _check_time_to_send(name: str, message: ClaimedMessage, deadline: Deadline) -> None:
+    """Raise ``HeldError`` if a maintenance window is about to start, or ``BusyError`` if the deadline has passed."""
+    # An at-most-once send cannot be repeated if the provider goes down during it.
+    margin_seconds = _MAINTENANCE_GRACE_SECONDS if message.at_most_once else _MAINTENANCE_MARGIN_SECONDS
+    if time.monotonic() > deadline.held_at - margin_seconds:
+        raise _build_maintenance_error(name, deadline)
+    if not deadline.remaining_seconds():
+        # An earlier provider or the database used up the time, and the lease may have expired.
+        raise BusyError(name, None, retry_after_seconds=0.0)
+
+
+def _was_accepted(result: SendResult, recipient: str) -> bool:
+    outcome = result.outcomes.get(recipient)
+    return outcome is not None and outcome.state is RecipientState.ACCEPTED
+
+
+def _must_store_outcomes_first(result: SendResult, decision: FailureDecision) -> bool:
+    """Return whether the outcome of each recipient must be stored before another provider may see the message."""
+    if result.cut_short or was_any_recipient_accepted(result):
+        return True
+    return decision.action in {FailureAction.RETRY, FailureAction.FAIL}
+
+
 def _defer_unsupported_recipients(sent: DispatchResult) -> DispatchResult:
     """Return the result with a retry scheduled for any recipients that the fallback provider does not support.
 
     Another provider can then try those recipients. This cannot be decided in advance, because an SMTP server reveals
     its capabilities only during the send.
     """
-    outcomes = sent.result.outcomes if sent.result else {}
+    if sent.result is None:
+        return sent
+    outcomes = sent.result.outcomes
     unsupported = next((outcome for outcome in outcomes.values() if outcome.code in UNSUPPORTED_CODES), None)
-    if sent.result is None or unsupported is None:
+    if unsupported is None:
         return sent
     error = ProviderError(unsupported.code, unsupported.text, error_class=ErrorClass.UNAVAILABLE)
     error.provider = sent.provider
@@ -325,12 +351,22 @@ def _defer_unsupported_recipients(sent: DispatchResult) -> DispatchResult:
     return DispatchResult(sent.provider, result, error, FailureDecision(FailureAction.WAIT))
 
 
+def _build_blocked_result(name: str, error: BusyError | HeldError) -> DispatchResult:
+    action = FailureAction.THROTTLE if isinstance(error, BusyError) else FailureAction.WAIT
+    decision = FailureDecision(action, error.retry_after_seconds or 0, fail_over=True)
+    return DispatchResult(name, error=error, decision=decision)
+
+
 def _build_provider_held_result(hold: ProviderHold) -> DispatchResult:
-    seconds = math.inf if hold.probe_in_seconds is None else 0.0 if hold.may_probe else hold.probe_in_seconds
+    if hold.probe_in_seconds is None:
+        seconds = math.inf
+    elif hold.may_probe:
+        seconds = 0.0
+    else:
+        seconds = hold.probe_in_seconds
     error = HeldError(hold.provider, hold_id=hold.id)
-    return DispatchResult(
-        hold.provider, None, error, FailureDecision(FailureAction.PARK, seconds, fail_over=True), hold.id
-    )
+    decision = FailureDecision(FailureAction.PARK, seconds, fail_over=True)
+    return DispatchResult(hold.provider, error=error, decision=decision, hold_id=hold.id)
 
 
 def _is_due_to_maintenance(message: ClaimedMessage, error: ProviderError, deadline: Deadline) -> bool:
