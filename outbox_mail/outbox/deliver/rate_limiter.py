@@ -71,8 +71,11 @@ class RateLimiter:
         self, limits: RateLimits, limit_store: LocalRateLimitStore, thread_limits: Mapping[str, int] | None = None
     ) -> None:
         """Create the limiter. ``thread_limits`` has the most threads of this process that each provider may use."""
-        self._limits, self._store, self._thread_limits = limits, limit_store, thread_limits or {}
-        self._lock, self._threads = threading.Lock(), Counter[str]()
+        self._limits = limits
+        self._store = limit_store
+        self._thread_limits = thread_limits or {}
+        self._lock = threading.Lock()
+        self._threads = Counter[str]()
         self._connection_limits: dict[str, ConnectionLimit] = {}
         self.total_threads: Final = sum(self._thread_limits.values())
         """The number of threads with which every provider can reach its thread limit at the same time."""
@@ -85,8 +88,11 @@ class RateLimiter:
 
     def make_lane(self, providers: Sequence[str], domains: Collection[str]) -> Lane:
         """Return the lane of a message with these providers and recipient domains."""
+        if not self.depends_on_recipients:
+            return Lane(tuple(providers))
+        # A domain without a limit still counts as a recipient, but its name does not matter.
         limited = (name if name in self._limits.domains else "" for name in domains)
-        return Lane(tuple(providers), tuple(sorted(limited)) if self.depends_on_recipients else ())
+        return Lane(tuple(providers), tuple(sorted(limited)))
 
     def reserve_slot(self, lane: Lane, priority: Priority = Priority.NORMAL) -> Slot:
         """Return a slot of the lane's first provider that has one, without waiting.
@@ -142,16 +148,15 @@ class RateLimiter:
         if reserved and reserved.provider != provider:
             self.release_slot(reserved)
         elif reserved and limits and not reserved.is_released:
-            held = {limit.key: limit.interval_seconds for limit in reserved.limits}
-            unreserved = [limit.interval_seconds for limit in limits if held.get(limit.key) == 0]
-            timeout_seconds += min(max(unreserved, default=0.0), _LONGEST_EXTRA_WAIT_SECONDS)
-            limits = [limit._replace(concurrency=None) if limit.key in held else limit for limit in limits]
-            limits = [limit for limit in limits if limit.interval_seconds or limit.concurrency]
+            timeout_seconds += _compute_extra_wait_seconds(limits, reserved)
+            limits = _remove_reserved_concurrency(limits, reserved)
         token = self._make_token() if limits else ""
         # A thread that has given up its slot counts against the fallback, or a hung fallback could take all threads.
-        given_up = reserved if reserved and reserved.is_released else None
-        if given_up and not self._add_thread(provider, given_up.priority):
-            raise _make_thread_limit_error(provider)
+        has_added_thread = False
+        if reserved and reserved.is_released:
+            has_added_thread = self._add_thread(provider, reserved.priority)
+            if not has_added_thread:
+                raise _make_thread_limit_error(provider)
         try:
             self._wait_for_slot(provider, limits, token, timeout_seconds)
             try:
@@ -163,7 +168,7 @@ class RateLimiter:
                     reserved.is_used = True
                     self.release_slot(reserved)
         finally:
-            if given_up:
+            if has_added_thread:
                 self._remove_thread(provider)
 
     def pause(self, provider: str, seconds: float) -> None:
@@ -178,7 +183,8 @@ class RateLimiter:
             return self._connection_limits[provider]
 
     def _reserve(self, provider: str, domains: Collection[str], priority: Priority) -> Slot:
-        lead_seconds, limits = _LEAD_SECONDS[priority], find_applicable_limits(self._limits, provider, domains)
+        lead_seconds = _LEAD_SECONDS[priority]
+        limits = find_applicable_limits(self._limits, provider, domains)
         # The rates of several busy domains are never free at the same moment, so the others are met before the send.
         slowest = max(limits, key=lambda limit: limit.interval_seconds if limit.domain else 0.0, default=None)
         limits = [
@@ -233,13 +239,29 @@ class RateLimiter:
         return f"{self._token_prefix}:{os.getpid()}:{next(self._token_numbers)}"
 
 
+def _compute_extra_wait_seconds(limits: Sequence[AppliedLimit], reserved: Slot) -> float:
+    """Return how much longer a message may wait, because its slot reserved only the slowest of its domains' rates."""
+    unreserved_keys = {limit.key for limit in reserved.limits if limit.interval_seconds == 0}
+    intervals = [limit.interval_seconds for limit in limits if limit.key in unreserved_keys]
+    return min(max(intervals, default=0.0), _LONGEST_EXTRA_WAIT_SECONDS)
+
+
+def _remove_reserved_concurrency(limits: Sequence[AppliedLimit], reserved: Slot) -> list[AppliedLimit]:
+    """Return the limits that a message must still meet, given that its slot already counts against concurrency."""
+    reserved_keys = {limit.key for limit in reserved.limits}
+    limits = [limit._replace(concurrency=None) if limit.key in reserved_keys else limit for limit in limits]
+    return [limit for limit in limits if limit.interval_seconds or limit.concurrency]
+
+
 def _make_thread_limit_error(provider: str) -> BusyError:
-    return _make_busy_error(provider, SlotRequestResult(False, 0.0, AppliedLimit(provider, None, 0.0)))
+    limit = AppliedLimit(provider, domain=None, interval_seconds=0.0)
+    return _make_busy_error(provider, SlotRequestResult(taken=False, wait_seconds=0.0, gate=limit))
 
 
 def _make_busy_error(provider: str, result: SlotRequestResult, lead_seconds: float = 0.0) -> BusyError:
     seconds = result.wait_seconds - lead_seconds if result.wait_seconds else POLL_SECONDS
-    if (limit := result.gate) is None:
+    limit = result.gate
+    if limit is None:
         return BusyError(provider, None, retry_after_seconds=seconds)
     return BusyError(
         provider,
