@@ -10,7 +10,7 @@ import redis
 from kombu import Connection, Queue
 from kombu.transport.redis import Channel
 
-from tasks.celery_compat import _OutboxQoS
+from tasks._redis_qos import OutboxQoS
 
 
 @pytest.fixture
@@ -21,7 +21,7 @@ def client(redis_url: str) -> Iterator[redis.Redis]:
 
 @pytest.fixture
 def channel(redis_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    monkeypatch.setattr(Channel, "QoS", _OutboxQoS)
+    monkeypatch.setattr(Channel, "QoS", OutboxQoS)
     with Connection(redis_url) as connection:
         yield connection.channel()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pkgutil import resolve_name
 from types import SimpleNamespace
 from typing import Any
 
@@ -52,7 +53,7 @@ def test_worker_uses_custom_consumer(consumer: Any) -> None:
     app = Celery(set_as_current=False)
     app.config_from_object("celeryconfig")
 
-    assert app.conf.worker_consumer == f"{consumer.__module__}:{consumer.__name__}"
+    assert resolve_name(app.conf.worker_consumer) is consumer
 
 
 def test_acknowledgement_on_a_lost_connection_does_not_end_the_worker(consumer: Any) -> None:

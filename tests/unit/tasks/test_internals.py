@@ -1,4 +1,4 @@
-"""The Celery and kombu internals that ``tasks`` uses exist and are confined to one module."""
+"""The Celery and kombu internals that ``tasks`` uses exist and are confined to the modules that list them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from pathlib import Path
 import pytest
 
 TASKS = Path(__file__).parents[3] / "tasks"
-PARTS = re.findall(r"``([\w.]+:[\w.]+)``", ast.get_docstring(ast.parse((TASKS / "celery_compat.py").read_text())) or "")
+MODULES = ("celery_compat.py", "_consumer.py", "_redis_qos.py")
+DOCSTRINGS = [ast.get_docstring(ast.parse((TASKS / name).read_text())) for name in MODULES]
+PARTS = re.findall(r"``([\w.]+:[\w.]+)``", "\n".join(DOCSTRINGS))
 DOCUMENTED = {"celery.exceptions", "celery", "celery.beat", "celery.schedules", "kombu", "kombu.exceptions"}
 
 
@@ -22,11 +24,11 @@ def test_celery_internal_still_exists(part: str) -> None:
     assert reduce(getattr, names.split("."), import_module(module))
 
 
-def test_celery_internals_are_confined_to_one_module() -> None:
+def test_celery_internals_are_confined_to_the_modules_that_list_them() -> None:
     found = {
         f"{path.name}: {node.module}"
         for path in TASKS.glob("*.py")
-        if path.name != "celery_compat.py"
+        if path.name not in MODULES
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.ImportFrom) and re.match(r"celery|kombu|billiard", node.module or "")
         if not node.level and node.module not in DOCUMENTED
