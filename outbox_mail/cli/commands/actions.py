@@ -29,7 +29,7 @@ from outbox_mail.cli.parsing import (
 from outbox_mail.cli.progress import BulkProgressBar
 from outbox_mail.cli.suggestions import reject_misspelt_filter_names, warn_unknown_filter_names
 from outbox_mail.errors import OutboxMailError, UsageError
-from outbox_mail.operations.messages.action_registry import MessageAction, format_rows
+from outbox_mail.operations.messages.action_registry import CANCEL, MessageAction, format_rows
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -223,7 +223,7 @@ def run_action(
     """Apply ``action`` to the messages selected by id or filter, and print the result."""
     from outbox_mail.operations.events.delivery_ids import resolve_delivery_ids
     from outbox_mail.operations.filters import parse_message_id, reject_type_pattern
-    from outbox_mail.operations.messages.actions import build_action_error, find_eligible_messages
+    from outbox_mail.operations.messages.actions import build_action_error
     from outbox_mail.operations.messages.selection import apply_to_selection
 
     outbox = filter_options.outbox
@@ -243,16 +243,10 @@ def run_action(
             _print_dry_run(connection, action, parsed_ids, criteria, bulk_options, outbox)
             _report_ineligible_ids(connection, action, parsed_ids, outbox)
             return
-        found = (
-            find_eligible_messages(connection, action, criteria, limit=bulk_options.limit) if criteria else parsed_ids
-        )
-        beyond_limit: int | None = 0
-        if criteria and not found:
-            _check_filter_names(connection, criteria, force=bulk_options.force)
-        if criteria and len(found) == bulk_options.limit:
-            beyond_limit = _count_beyond_limit(connection, action, criteria, len(found))
-        if criteria and found and not bulk_options.yes:
-            confirm(f"{action.name} {_describe_selection(outbox, len(found), beyond_limit)}?")
+        if criteria:
+            found, beyond_limit = _select_and_confirm(connection, action, criteria, bulk_options)
+        else:
+            found, beyond_limit = parsed_ids, 0
         with BulkProgressBar(action.done, len(found), shown=not bulk_options.json) as progress:
             result = apply_to_selection(
                 connection,
@@ -266,12 +260,35 @@ def run_action(
                 canary=bulk_options.first,
                 on_progress=progress,
             )
-        failed = {*result.unstopped, *(result.ineligible if ids else ())}
+        failed = set(result.unstopped)
+        if ids:
+            failed.update(result.ineligible)
         refused = {id_: str(build_action_error(connection, action, id_, outbox)) for id_ in found if id_ in failed}
     # A match that failed by itself before its cancellation will not be sent, which is what the operator asked for.
     if criteria and not action.waits_for_workers:
         refused |= dict.fromkeys(result.ineligible, "it changed after it was selected")
     _print_action_result(result, refused, by_id=bool(ids), beyond_limit=beyond_limit, json=bulk_options.json)
+
+
+def _select_and_confirm(
+    connection: Connection[Any], action: MessageAction, criteria: MessageFilter, bulk_options: BulkOptions
+) -> tuple[list[UUID], int | None]:
+    """Find the messages that match a filter, and prompt for confirmation.
+
+    Return their ids and the number of matches that ``--limit`` leaves out, which is None if it is unknown.
+    """
+    from outbox_mail.operations.messages.actions import find_eligible_messages
+
+    found = find_eligible_messages(connection, action, criteria, limit=bulk_options.limit)
+    if not found:
+        _check_filter_names(connection, criteria, force=bulk_options.force)
+    beyond_limit: int | None = 0
+    if len(found) == bulk_options.limit:
+        beyond_limit = _count_beyond_limit(connection, action, criteria, len(found))
+    _warn_if_cancelling_for_others(connection, action, criteria, found)
+    if found and not bulk_options.yes:
+        confirm(f"{action.name} {_describe_selection(criteria.outbox, len(found), beyond_limit)}?")
+    return found, beyond_limit
 
 
 def _print_action_result(
@@ -314,6 +331,21 @@ def _check_filter_names(connection: Connection[Any], criteria: MessageFilter, *,
     if not force:
         reject_misspelt_filter_names(connection, criteria)
     warn_unknown_filter_names(connection, criteria)
+
+
+def _warn_if_cancelling_for_others(
+    connection: Connection[Any], action: MessageAction, criteria: MessageFilter, ids: Sequence[UUID]
+) -> None:
+    """Warn if ``cancel --to`` matches emails on which the address is only copied."""
+    from outbox_mail.operations.messages.actions import count_emails_to_others
+
+    if action is not CANCEL or not criteria.recipients:
+        return
+    if count := count_emails_to_others(connection, ids, criteria.recipients):
+        sys.stderr.write(
+            f"outbox-mail: --to also matches {format_message_count(count)} to other people, with the address in Cc or "
+            "Bcc. Cancelling stops an email for all its recipients. To choose emails, pass their ids\n"
+        )
 
 
 def _count_beyond_limit(
@@ -359,6 +391,8 @@ def _print_dry_run(
     parts = group_eligible_messages(connection, action, matching, outbox)
     if criteria and not matching:
         _check_filter_names(connection, criteria, force=bulk_options.force)
+    if criteria:
+        _warn_if_cancelling_for_others(connection, action, criteria, matching[: bulk_options.limit])
     total = sum(part.messages for part in parts)
     found = min(total, bulk_options.limit) if criteria and bulk_options.limit else total
     if bulk_options.json:

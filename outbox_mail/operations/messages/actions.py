@@ -19,6 +19,7 @@ from psycopg.pq import TransactionStatus
 from outbox_mail.errors import NotFoundError, OutboxMailError, RefusedError, UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.mail.search.terms import ADDRESS_SQL, list_address_variants
 from outbox_mail.operations.actor_validation import MAX_NOTE_CHARS as MAX_NOTE_CHARS  # noqa: PLC0414 - public here
 from outbox_mail.operations.actor_validation import validate_actor as validate_actor  # noqa: PLC0414 - public here
 from outbox_mail.operations.actor_validation import validate_reason as validate_reason  # noqa: PLC0414 - public here
@@ -144,6 +145,19 @@ def find_eligible_messages(
     if not rows or len(criteria.recipients) > 1:
         criteria.validate_recipients()
     return ids
+
+
+def count_emails_to_others(connection: Connection[Any], ids: Sequence[UUID], addresses: Sequence[str]) -> int:
+    """Count the given emails that have none of the addresses in To."""
+    variants = [variant for address in addresses for variant in list_address_variants(address)]
+    query = f"""SELECT count(*) FROM {MAIL.table} m WHERE m.id = ANY (%(ids)s) AND NOT EXISTS (
+        SELECT FROM unnest(m."to") t, {ADDRESS_SQL} a
+        WHERE lower(a COLLATE "C") = ANY (%(variants)s) OR lower(a) = ANY (%(variants)s))"""
+    total = 0
+    for batch in _split_into_batches(ids):
+        [(count,)] = connection.execute(query, {"ids": batch, "variants": variants})
+        total += count
+    return total
 
 
 def _split_into_batches(ids: Sequence[UUID]) -> Iterator[list[UUID]]:

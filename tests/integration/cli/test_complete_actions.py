@@ -95,6 +95,20 @@ def test_only_repeats_that_would_drop_a_value_are_refused(run: InProcessRunner, 
     assert combined.out == "2 messages cancelled.\n"
 
 
+@pytest.mark.parametrize("options", [("--dry-run",), CONFIRMED])
+def test_cancel_by_address_reports_emails_to_other_people(
+    run: InProcessRunner, connection: Connection, options: tuple[str, ...]
+) -> None:
+    insert_emails(connection, 1, to=["Ayşe <Ayse@example.com>"], cc=["can@example.com"])
+    insert_emails(connection, 2, to=["can@example.com"], bcc=["ayse@example.com"])
+
+    own = run("cancel", "--to", "ayse@example.com", "--limit", "1", "--dry-run")
+    result = run("cancel", "--to", "ayse@example.com", *options)
+
+    assert own.err == ""
+    assert "--to also matches 2 messages to other people" in result.err
+
+
 def test_misspelt_pause_is_refused_unless_forced(run: InProcessRunner, connection: Connection) -> None:
     insert_emails(connection, 1, template="NEWSLETTER")
     pause = ("pause", "template", "newsletter", "--reason", "r")
