@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import threading
 import time
@@ -42,6 +43,8 @@ from outbox_mail.events.destinations.http_statuses import summarize_response
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.remote_ids import MAX_REMOTE_ID_LENGTH
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
+
+_log = logging.getLogger(__name__)
 
 _OVERRUN_SECONDS: Final = 0.5
 """The grace period after the deadline. A later failure is attributed to the function instead of the API."""
@@ -92,6 +95,15 @@ class ApiDestination:
                     failure.add_note(_STILL_RUNNING_NOTE)
                 raise failure from error
         result = replace(SendResult.all_accepted(event.recipients), remote_id=self._parse_remote_id(returned))
+        if event.remote_id and result.remote_id not in {None, event.remote_id}:
+            _log.warning(
+                "remote_id_replaced",
+                extra={
+                    "destination": self.name,
+                    "event_id": str(event.id),
+                    "reason": "later events of the entity get the new id. To keep the old one, return None",
+                },
+            )
         if transport is None or (response := transport.last_response) is None:
             return result
         text = summarize_response(response, lambda text: self._redact(text, transport))

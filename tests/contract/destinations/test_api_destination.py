@@ -31,6 +31,16 @@ def create(event, client):
     return client.post("orders", json=event.data).json()["id"]
 
 
+@pytest.mark.parametrize(
+    ("stored", "returned", "logged"),
+    [("SO-1", "INV-7", ["remote_id_replaced"]), ("7", 7, []), ("SO-1", None, []), (None, "SO-1", [])],
+)
+def test_replacing_a_remote_id_logs_a_warning(stored, returned, logged, build, caplog) -> None:
+    deliver(build(lambda _event, _client: returned), remote_id=stored)
+
+    assert [record.message for record in caplog.records] == logged
+
+
 def test_function_makes_several_requests_and_returns_the_remote_id(build, server) -> None:
     def send(event, client):
         assert isinstance(client, httpx.Client)
