@@ -44,8 +44,10 @@ class Manifests:
         exist.
         """
         self._folders = tuple(Path(folder) for folder in folders)
-        for folder in self._folders or (Path(),):
-            if not self._folders or not folder.is_dir():
+        if not self._folders:
+            raise ConfigurationError("manifests: '.' does not exist. Pass the templates directory")
+        for folder in self._folders:
+            if not folder.is_dir():
                 raise ConfigurationError(f"manifests: {str(folder)!r} does not exist. Pass the templates directory")
         self._cache: dict[Path, tuple[tuple[int, int, int], Manifest]] = {}
         self._lock = threading.Lock()
@@ -56,19 +58,18 @@ class Manifests:
         Raises ``InvalidRequestError`` for the ``template`` field if the template does not exist, or
         ``ConfigurationError`` if its manifest is invalid.
         """
-        for folder in self._folders if is_template_name(template) else ():
-            if any((folder / template / filename).is_file() for filename in _TEMPLATE_FILES):
-                return self._load_manifest(folder / template / FILE_NAME)
+        if is_template_name(template):
+            for folder in self._folders:
+                if any((folder / template / filename).is_file() for filename in _TEMPLATE_FILES):
+                    return self._load_manifest(folder / template / FILE_NAME)
         name = str(template)[:200]
         subjects = (file.relative_to(folder) for folder in self._folders for file in folder.rglob(_TEMPLATE_FILES[0]))
         # A Kubernetes volume keeps its files in a folder that starts with "..", and rglob() does not follow its links.
         names = ("/".join(part for part in file.parent.parts if not part.startswith("..")) for file in subjects)
-        raise InvalidRequestError(
-            "template",
-            f"there is no template {name!r}",
-            suggest_close_match(name, filter(is_template_name, names))
-            or f"Create it in {' or '.join(map(str, self._folders))}, or fix the name",
-        )
+        advice = suggest_close_match(name, filter(is_template_name, names))
+        if not advice:
+            advice = f"Create it in {' or '.join(map(str, self._folders))}, or fix the name"
+        raise InvalidRequestError("template", f"there is no template {name!r}", advice)
 
     of = get_manifest  # Alias for compatibility with 0.2.
 
@@ -94,9 +95,10 @@ class Manifests:
                 f"{path}: cannot read the file ({error.strerror}). Check its permissions"
             ) from None
         signature = (status.st_mtime_ns, status.st_size, status.st_ino)
-        cached = self._cache.get(path)
-        if cached is not None and cached[0] == signature:
-            return cached[1]
+        if path in self._cache:
+            cached_signature, cached_manifest = self._cache[path]
+            if cached_signature == signature:
+                return cached_manifest
         try:
             manifest = parse_manifest(decode_text(read_file(path, _MAX_BYTES)))
         except (OSError, ValueError) as problem:
@@ -122,20 +124,31 @@ def apply_manifest(message: MessageRequest, manifest: Manifest) -> MessageReques
         _require_allowed_sender(manifest.sender)
     completed["schema_version"] = version
     if manifest.sensitive and isinstance(parameters, Mapping) and version in _VERSIONS and load_producer_keys():
-        marked = dict.fromkeys(message.get("sensitive") or ())
-        hidden = [name for name in build_sensitive_name_map(manifest, version) if name in parameters]
-        completed["sensitive"] = list(marked | dict.fromkeys(hidden))
+        completed["sensitive"] = _list_sensitive_names(message, manifest, parameters, version)
     if message.get("priority") is None and manifest.priority is not None:
         completed["priority"] = manifest.priority
     if message.get("expires_at") is None and manifest.expires_after_seconds is not None:
-        send_at: object = message.get("send_at")
-        now = datetime.now(UTC)
-        if send_at is None:
-            completed["expires_at"] = now + timedelta(seconds=manifest.expires_after_seconds)
-        elif isinstance(send_at, datetime) and send_at.tzinfo is not None and send_at.year < _LAST_YEAR:
-            # An invalid send_at is left for enqueue to reject.
-            completed["expires_at"] = max(send_at, now) + timedelta(seconds=manifest.expires_after_seconds)
+        _set_expiry(completed, manifest.expires_after_seconds)
     return completed
+
+
+def _list_sensitive_names(
+    message: MessageRequest, manifest: Manifest, parameters: Mapping[str, Any], version: int
+) -> list[str]:
+    """Return the names of the parameters that the caller or the manifest marks as sensitive."""
+    marked = message.get("sensitive") or ()
+    declared = [name for name in build_sensitive_name_map(manifest, version) if name in parameters]
+    return list(dict.fromkeys([*marked, *declared]))
+
+
+def _set_expiry(message: MessageRequest, seconds: float) -> None:
+    """Make the message expire this long after it becomes due. An invalid ``send_at`` is left for enqueue to reject."""
+    send_at: object = message.get("send_at")
+    now = datetime.now(UTC)
+    if send_at is None:
+        message["expires_at"] = now + timedelta(seconds=seconds)
+    elif isinstance(send_at, datetime) and send_at.tzinfo is not None and send_at.year < _LAST_YEAR:
+        message["expires_at"] = max(send_at, now) + timedelta(seconds=seconds)
 
 
 def _require_allowed_sender(sender: str) -> None:
@@ -170,7 +183,8 @@ def _validate_parameters(manifest: Manifest, parameters: object, version: object
         raise InvalidRequestError(
             problem.path, problem.problem, f"Pass the parameters declared in the template's {FILE_NAME}"
         )
-    if unknown := sorted(str(name) for name in values.keys() - manifest.parameters.keys()):
+    unknown = sorted(str(name) for name in values.keys() - manifest.parameters.keys())
+    if unknown:
         raise InvalidRequestError(
             f"parameters.{unknown[0][:100]}",
             "the template declares no such parameter",

@@ -107,14 +107,12 @@ class ResponsiveTable(Table):
         columns = [column for column in columns if any(column.cells)]
         shown = _select_columns(columns, self.optional, width)
         if self.show_header and _add_widths([column.min_width for column in shown]) > width:
-            for number, row in enumerate(zip(*(column.cells for column in columns), strict=True)):
-                if number:
-                    yield ""
-                yield build_grid((Text(column.header), cell) for column, cell in zip(columns, row, strict=True) if cell)
+            yield from _render_one_value_per_line(columns)
             return
         _distribute_width(shown, width)
         yield from self._render_rows(shown, console)
-        if hidden := [column.header for column in columns if column not in shown]:
+        hidden = [column.header for column in columns if column not in shown]
+        if hidden:
             yield Text(f"Hidden at this width: {', '.join(hidden)}", style="dim")
 
     def _render_rows(self, columns: Sequence[_ColumnLayout], console: Console) -> Iterator[Text]:
@@ -132,6 +130,14 @@ def build_grid(pairs: Iterable[tuple[Text, RenderableType]]) -> ResponsiveTable:
     for name, value in pairs:
         grid.add_row(Text.assemble(name, style="bold"), value)
     return grid
+
+
+def _render_one_value_per_line(columns: Sequence[_ColumnLayout]) -> RenderResult:
+    """Render each row as a grid of names and values, with an empty line between rows."""
+    for number, row in enumerate(zip(*(column.cells for column in columns), strict=True)):
+        if number:
+            yield ""
+        yield build_grid((Text(column.header), cell) for column, cell in zip(columns, row, strict=True) if cell)
 
 
 def _measure(texts: Iterable[str]) -> int:

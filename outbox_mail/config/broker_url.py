@@ -116,15 +116,9 @@ def parse_broker_url(url: str) -> BrokerUrl:
     warnings: list[str] = []
     uses_tls = url.lower().startswith("rediss://")
     for part in url.split(";"):
-        address, _, query = part.partition("?")
-        pairs = [
-            (name, text) for name, text in parse_qsl(query, keep_blank_values=True) if text or name not in _PARSERS
-        ]
-        kept = urlencode([pair for pair in pairs if pair[0] in _KOMBU_OPTIONS])
-        addresses.append(f"{address}?{kept}" if kept else address)
+        address, pairs = _split_options(part)
+        addresses.append(address)
         for name, text in pairs:
-            if name in _KOMBU_OPTIONS:
-                continue
             # A mistyped TLS option must not cause the password to be sent unencrypted.
             if text and (name.startswith("ssl_") or (name == "ssl" and text.lower() not in _FALSE_VALUES)):
                 uses_tls = True
@@ -142,6 +136,20 @@ def parse_broker_url(url: str) -> BrokerUrl:
         verifies = tls.setdefault("ssl_cert_reqs", "required") != "none"
         tls["ssl_check_hostname"] = verifies and tls.get("ssl_check_hostname", True)
     return BrokerUrl(";".join(addresses), options, tls, tuple(warnings))
+
+
+def _split_options(url: str) -> tuple[str, list[tuple[str, str]]]:
+    """Return one address with only the options that kombu reads, and the names and values of the other options."""
+    address, _, query = url.partition("?")
+    kombu_options, other_options = [], []
+    for name, text in parse_qsl(query, keep_blank_values=True):
+        if name in _KOMBU_OPTIONS:
+            kombu_options.append((name, text))
+        elif text or name not in _PARSERS:
+            other_options.append((name, text))
+    if kombu_options:
+        address += f"?{urlencode(kombu_options)}"
+    return address, other_options
 
 
 def find_connection_advice(error: BaseException) -> str:

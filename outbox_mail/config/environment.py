@@ -52,29 +52,49 @@ def check_setting_names(
     short_names = {name: name[len(PREFIX) :].upper() for name in environment if name.upper().startswith(PREFIX)}
     file_variables = {name.upper() for name in others}
     read = known | file_variables
-    unread = [
-        name
+    unknown_variables = {
+        name: short
         for name, short in short_names.items()
         if short not in read and not _is_known_non_setting_variable(short, environment[name])
-    ]
-    # Names with a leading underscore, such as _env_file, belong to pydantic-settings.
-    wrong = [name for name in given if name not in settings and not name.startswith("_")]
-    if not unread and not wrong:
-        return
-    chosen = {name.upper(): value for name, value in given.items() if name in settings}
-    is_set = {short: environment[name] for name, short in short_names.items() if short in known} | chosen
-    if file := is_set.get("PROVIDERS"):
-        named = _read_words_in_file(Path(clean_environment_value(str(file))))
-        unread = [name for name in unread if name.removesuffix("_FILE") not in named]
-    # A typo is harmless if the setting is overridden, or if a providers file replaces provider_url.
-    candidates = known - chosen.keys() - ({"PROVIDER_URL"} if file else set())
-    suggestions = {
-        name: _suggest_file_variables(short_names[name], file_variables)
-        or _suggest_setting_names(short_names[name], candidates, is_set)
-        for name in unread
     }
-    suggestions |= {name: _suggest_setting_names(name.upper(), candidates, is_set) for name in wrong}
-    if misspelt := {name: close for name, close in suggestions.items() if close}:
+    # Names with a leading underscore, such as _env_file, belong to pydantic-settings.
+    unknown_keywords = [name for name in given if name not in settings and not name.startswith("_")]
+    if not unknown_variables and not unknown_keywords:
+        return
+    overrides = {name.upper(): value for name, value in given.items() if name in settings}
+    values = {short: environment[name] for name, short in short_names.items() if short in known} | overrides
+    # A typo is harmless if the setting is overridden.
+    candidates = known - overrides.keys()
+    _report_unknown_names(unknown_variables, unknown_keywords, candidates, values, file_variables=file_variables)
+
+
+def _report_unknown_names(
+    variables: Mapping[str, str],
+    keywords: Iterable[str],
+    candidates: set[str],
+    values: Mapping[str, Any],
+    *,
+    file_variables: Collection[str],
+) -> None:
+    """Raise an error for the names that resemble one of ``candidates``. If none does, log a warning.
+
+    ``variables`` maps each unknown variable to its name without the prefix. ``values`` holds the settings that are set.
+    """
+    providers_file = values.get("PROVIDERS")
+    if providers_file:
+        words = _read_words_in_file(Path(clean_environment_value(str(providers_file))))
+        variables = {name: short for name, short in variables.items() if name.removesuffix("_FILE") not in words}
+        # The file replaces provider_url, so a typo in that name is harmless.
+        candidates = candidates - {"PROVIDER_URL"}
+    suggestions = {}
+    for name, short in variables.items():
+        suggestions[name] = _suggest_file_variables(short, file_variables)
+        if not suggestions[name]:
+            suggestions[name] = _suggest_setting_names(short, candidates, values)
+    for name in keywords:
+        suggestions[name] = _suggest_setting_names(name.upper(), candidates, values)
+    misspelt = {name: close for name, close in suggestions.items() if close}
+    if misspelt:
         raise ConfigurationError(_format_typo_error(misspelt))
     if suggestions:
         _warn_about_unknown_names(", ".join(sorted(suggestions)))
@@ -126,9 +146,10 @@ def _suggest_setting_names(short: str, candidates: Collection[str], is_set: Coll
     if _PROVIDER_URL_VARIABLE.fullmatch(short):
         return []
     likely = [name for name in candidates if name not in is_set and name not in _PROVIDER_SETTINGS]
-    return difflib.get_close_matches(
-        short, likely, _MAX_SUGGESTIONS, cutoff=_SIMILAR_CUTOFF
-    ) or difflib.get_close_matches(short, candidates, cutoff=_TYPO_CUTOFF)
+    similar = difflib.get_close_matches(short, likely, _MAX_SUGGESTIONS, cutoff=_SIMILAR_CUTOFF)
+    if similar:
+        return similar
+    return difflib.get_close_matches(short, candidates, cutoff=_TYPO_CUTOFF)
 
 
 def _format_typo_error(misspelt: Mapping[str, Iterable[str]]) -> str:

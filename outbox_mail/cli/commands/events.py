@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 
     from outbox_mail.events.destinations.config import DestinationConfig
     from outbox_mail.operations.events.check_destinations import DestinationReport, DestinationsFileReport
+    from outbox_mail.operations.events.replay import ReplayPlan
     from outbox_mail.outbox.records import Outbox
 
 _NOTHING_TO_REPLAY: Final = "No event matches. A replay leaves out erased events, and pending or failed deliveries."
@@ -167,8 +168,8 @@ def replay(
         describe_unreplayed_events,
         get_destination,
         plan_replay,
+        replay_events,
     )
-    from outbox_mail.operations.events.replay import replay_events as send
 
     audit_reason = "" if dry_run else actions.require_reason(reason)
     start, end = parse_time_range(since, until)
@@ -180,33 +181,14 @@ def replay(
         if type_ and not found.ids and "*" not in type_:
             _check_event_type(connection, type_, force=force)
         if not json:
-            rows = [(kind, f"{count:,}") for kind, count in sorted(found.by_type.items())]
-            create_console().print(
-                build_table(("type", "events"), rows, right=("events",)) if rows else _NOTHING_TO_REPLAY
-            )
-        if found.out_of_order:
-            sys.stderr.write(
-                f"outbox-mail: warning: {found.out_of_order:,} of these events would arrive out of order, because "
-                f"{destination} has already received a later event of the same entity. "
-                "Check that the receiver compares sequence numbers.\n"
-            )
-        stale, unrenewed = (0, 0) if keep_ids else (found.stale_ids, found.unrenewed_ids)
-        if stale:
-            shortfall = f", and cannot renew {unrenewed:,} of them" if unrenewed else ""
-            sys.stderr.write(
-                f"outbox-mail: warning: the replay marks {format_quantity(stale, 'remote id')} as stale{shortfall}. "
-                "Events wait for a stale id until it is renewed, set, cleared or "
-                f"confirmed. If {destination} has lost no documents, add --keep-ids, or a function that does not look "
-                "for a document first will create it again.\n"
-            )
-        if (found.ids or stale) and not (yes or dry_run):
-            minutes = f" in {max(1, round(len(found.ids) / rate / 60)):,} min" if rate else ""
-            events = f"{format_quantity(len(found.ids), 'event')} to {escape_control_characters(destination)}"
-            actions.confirm(f"send {events}{minutes}, ahead of pending events of the same entities?")
-        done = (
-            0
-            if dry_run
-            else send(
+            _print_replay_plan(found)
+        _warn_about_replay(destination, found, keep_ids=keep_ids)
+        stale = 0 if keep_ids else found.stale_ids
+        done = 0
+        if not dry_run:
+            if (found.ids or stale) and not yes:
+                _confirm_replay(destination, len(found.ids), rate)
+            done = replay_events(
                 connection,
                 described,
                 found.ids,
@@ -216,7 +198,6 @@ def replay(
                 rate=rate,
                 keep_ids=keep_ids,
             )
-        )
     if json:
         print_json(
             {
@@ -234,6 +215,41 @@ def replay(
     if not dry_run and done < len(found.ids):
         sys.stderr.write(f"outbox-mail: {describe_unreplayed_events(len(found.ids) - done)}\n")
         raise typer.Exit(1)
+
+
+def _print_replay_plan(plan: ReplayPlan) -> None:
+    rows = [(kind, f"{count:,}") for kind, count in sorted(plan.by_type.items())]
+    if rows:
+        create_console().print(build_table(("type", "events"), rows, right=("events",)))
+    else:
+        create_console().print(_NOTHING_TO_REPLAY)
+
+
+def _warn_about_replay(destination: str, plan: ReplayPlan, *, keep_ids: bool) -> None:
+    """Warn about events that would arrive out of order, and about remote ids that would become stale."""
+    if plan.out_of_order:
+        sys.stderr.write(
+            f"outbox-mail: warning: {plan.out_of_order:,} of these events would arrive out of order, because "
+            f"{destination} has already received a later event of the same entity. "
+            "Check that the receiver compares sequence numbers.\n"
+        )
+    if plan.stale_ids and not keep_ids:
+        stale = format_quantity(plan.stale_ids, "remote id")
+        shortfall = f", and cannot renew {plan.unrenewed_ids:,} of them" if plan.unrenewed_ids else ""
+        sys.stderr.write(
+            f"outbox-mail: warning: the replay marks {stale} as stale{shortfall}. "
+            "Events wait for a stale id until it is renewed, set, cleared or "
+            f"confirmed. If {destination} has lost no documents, add --keep-ids, or a function that does not look "
+            "for a document first will create it again.\n"
+        )
+
+
+def _confirm_replay(destination: str, count: int, rate: float | None) -> None:
+    action = f"send {format_quantity(count, 'event')} to {escape_control_characters(destination)}"
+    if rate:
+        minutes = max(1, round(count / rate / 60))
+        action += f" in {minutes:,} min"
+    actions.confirm(f"{action}, ahead of pending events of the same entities?")
 
 
 def _check_event_type(connection: Connection[Any], type_: str, *, force: bool) -> None:

@@ -26,6 +26,7 @@ from outbox_mail.text import format_quantity
 if TYPE_CHECKING:
     from psycopg import Connection
 
+    from outbox_mail.operations.privacy.erasure_plan import ErasurePlan
     from outbox_mail.operations.privacy.erasure_reports import ErasurePreview, ErasureReceipt
     from outbox_mail.operations.privacy.ownership import Candidate
     from outbox_mail.settings import Settings
@@ -74,8 +75,7 @@ def person(
     or events is awaiting delivery. The command exits with 0 only if the address is gone. Encrypted parameters and
     attachment files are not searched.
     """
-    from outbox_mail.operations.privacy import erasure_plan, personal_data
-    from outbox_mail.operations.privacy.erasure_reports import describe_preview
+    from outbox_mail.operations.privacy import erasure_plan
     from outbox_mail.operations.privacy.final_check import find_occurrences
 
     if export and (erase or dry_run):
@@ -84,45 +84,69 @@ def person(
             "cannot be combined with --export",
             "Export and review the data first, then erase it",
         )
-    related_entity, name, settings = parse_entity(entity_), get_operator_name(by), _load_settings_or_defaults()
+    related_entity = parse_entity(entity_)
+    name = get_operator_name(by)
+    settings = _load_settings_or_defaults()
+    if not erase and not dry_run:
+        _show_or_export(address, related_entity, settings, owns=owns or (), export=export, json=json)
+        return
     with connect_database() as connection:
-        if erase or dry_run:
-            plan = erasure_plan.plan_erasure(connection, address, related_entity, owns=owns or ())
-            preview = plan.preview
-            # Text that only resembles the address is not in the plan, but the receipt must report it.
-            _require_data(preview.ids or preview.mentions or related_entity or find_occurrences(connection, address))
-            if dry_run:
-                _print_preview(preview, json=json)
-                return
-            if not yes and not preview.undecided:
-                _print_notices(describe_preview(preview))
-                confirm(f"erase {_describe_scope(preview)}?")
-            receipt = erasure_plan.apply_erasure(
-                connection,
-                plan,
-                by=name,
-                reason=reason,
-                erasure_log_path=read_setting("OUTBOX_MAIL_ERASURE_LIST") or "",
-                owned_stores=read_owned_attachment_stores(),
-            )
-            warn_leftover_files(receipt.files_left)
-            _print_receipt(receipt, json=json)
-            raise typer.Exit(0 if receipt.is_complete else 1)
-        ids = personal_data.find_messages_for_person(connection, address, related_entity)
-        data = personal_data.export_personal_data(
-            connection, address, ids, settings, entity=related_entity, owns=owns or ()
-        )
-        _require_data(ids or data["mentions"] or related_entity or _report_doubtful_text(connection, address))
+        plan = erasure_plan.plan_erasure(connection, address, related_entity, owns=owns or ())
+        preview = plan.preview
+        # Text that only resembles the address is not in the plan, but the receipt must report it.
+        _require_data(preview.ids or preview.mentions or related_entity or find_occurrences(connection, address))
+        if dry_run:
+            _print_preview(preview, json=json)
+        else:
+            _confirm_and_erase(connection, plan, by=name, reason=reason, yes=yes, json=json)
+
+
+def _confirm_and_erase(
+    connection: Connection[Any], plan: ErasurePlan, *, by: str, reason: str | None, yes: bool, json: bool
+) -> None:
+    """Apply the plan, print the receipt and exit. The status is 0 only if the erasure is complete."""
+    from outbox_mail.operations.privacy import erasure_plan
+    from outbox_mail.operations.privacy.erasure_reports import describe_preview
+
+    if not yes and not plan.preview.undecided:
+        _print_notices(describe_preview(plan.preview))
+        confirm(f"erase {_describe_scope(plan.preview)}?")
+    receipt = erasure_plan.apply_erasure(
+        connection,
+        plan,
+        by=by,
+        reason=reason,
+        erasure_log_path=read_setting("OUTBOX_MAIL_ERASURE_LIST") or "",
+        owned_stores=read_owned_attachment_stores(),
+    )
+    warn_leftover_files(receipt.files_left)
+    _print_receipt(receipt, json=json)
+    raise typer.Exit(0 if receipt.is_complete else 1)
+
+
+def _show_or_export(
+    address: str,
+    entity: tuple[str, str] | None,
+    settings: Settings,
+    *,
+    owns: Sequence[str],
+    export: Path | None,
+    json: bool,
+) -> None:
+    from outbox_mail.operations.privacy import erasure_plan, personal_data
+
+    with connect_database() as connection:
+        ids = personal_data.find_messages_for_person(connection, address, entity)
+        data = personal_data.export_personal_data(connection, address, ids, settings, entity=entity, owns=owns)
+        _require_data(ids or data["mentions"] or entity or _report_doubtful_text(connection, address))
         if export and data["undecided"]:
             typer.echo("Nothing was exported yet.", err=True)
-            _print_undecided(erasure_plan.plan_erasure(connection, address, related_entity).preview.undecided, err=True)
+            _print_undecided(erasure_plan.plan_erasure(connection, address, entity).preview.undecided, err=True)
             raise typer.Exit(1)
         if export:
             _write_export(connection, export, data, settings)
-            emails, events = (
-                format_quantity(len(data["messages"]), "email"),
-                format_quantity(len(data["events"]), "event"),
-            )
+            emails = format_quantity(len(data["messages"]), "email")
+            events = format_quantity(len(data["events"]), "event")
             typer.echo(f"Exported {emails} and {events} to {export}", err=json)
     if json:
         print_json(data)

@@ -169,11 +169,20 @@ def _render_sections(snapshot: _StatusSnapshot) -> Iterator[RenderableType]:
         yield _render_recent_stats(recent)
     if found.destinations:
         yield _render_destinations(found.destinations, snapshot.verdict.troubled_destinations)
-    if waiting := found.unrouted_events:
-        yield build_text(
-            f"{format_capped_count(waiting)} {'event is' if waiting == 1 else 'events are'} waiting for a relay.",
-            "yellow",
-        )
+    if found.unrouted_events:
+        subject = "event is" if found.unrouted_events == 1 else "events are"
+        yield build_text(f"{format_capped_count(found.unrouted_events)} {subject} waiting for a relay.", "yellow")
+    yield from _render_failures(found, outbox, unit)
+    planned = [hold for hold in found.holds if hold.kind == "maintenance" and not hold.active]
+    held = [hold for hold in found.holds if hold not in planned]
+    if held:
+        yield _render_holds(("held", "by", "since", "until", "reason"), held, outbox)
+    if planned:
+        yield _render_holds(("planned", "by", "from", "until", "reason"), planned, outbox)
+    yield _render_processes(found)
+
+
+def _render_failures(found: Overview, outbox: Outbox, unit: str) -> Iterator[RenderableType]:
     if found.failed_groups and outbox.has_destinations:
         groups = [(item.provider, item.kind, item.error_code, f"{item.messages:,}") for item in found.failed_groups]
         yield build_table(
@@ -186,15 +195,12 @@ def _render_sections(snapshot: _StatusSnapshot) -> Iterator[RenderableType]:
         partly_sent = [(group.kind, group.provider, f"{group.messages:,}") for group in found.partly_sent_groups]
         yield build_table((f"newest partly sent by {outbox.kind}", "provider", unit), partly_sent, right=(unit,))
         yield build_text(f"See outbox-mail list --error-code {PARTLY_SENT_CODE}")
-    planned = [hold for hold in found.holds if hold.kind == "maintenance" and not hold.active]
-    if held := [hold for hold in found.holds if hold not in planned]:
-        yield _render_holds(("held", "by", "since", "until", "reason"), held, outbox)
-    if planned:
-        yield _render_holds(("planned", "by", "from", "until", "reason"), planned, outbox)
+
+
+def _render_processes(found: Overview) -> RenderableType:
     if not found.processes:
-        yield build_text("No relay, worker or beat has reported.", "red")
-        return
-    yield build_table(
+        return build_text("No relay, worker or beat has reported.", "red")
+    return build_table(
         ("process", "activity", "last heartbeat", "up since"),
         [
             (process.name, process.activity, f"{format_age(process.idle_seconds)} ago", format_time(process.started_at))

@@ -100,6 +100,16 @@ class Report:
         ]
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _ReportParts:
+    content_type: str
+    """The type of the machine-readable part, or an empty string if there is none."""
+    field_groups: list[Message]
+    """The fields of the machine-readable part. There is always at least one group, which may be empty."""
+    returned_headers: Message
+    texts: list[str]
+
+
 def parse_report(data: bytes, envelope_recipient: str = "") -> Report | None:
     """Parse a bounce or an ARF complaint. Return None for any other email, such as an automatic reply.
 
@@ -114,37 +124,51 @@ def parse_report(data: bytes, envelope_recipient: str = "") -> Report | None:
     headers, body = _split_entity(data.lstrip())
     if "From" not in headers and "Content-Type" not in headers:
         raise InvalidReportError("the input is not an email. Pass one complete email, including its headers")
-    content_type, fields, returned, texts = _read_parts(headers, body)
+    parts = _read_parts(headers, body)
+    ids = _find_message_ids(headers, parts, envelope_recipient)
+    entries = _parse_entries(headers, parts, names_an_email=bool(ids))
+    if entries is None:
+        return None
+    date = _get_value(headers, "Date")
+    identity = _get_value(headers, "Message-ID") or repr((date, entries))
+    key = sha256(identity.encode(errors="replace")).hexdigest()[:32]
+    return Report(key=key, message_ids=ids, entries=entries, occurred_at=_parse_date(date))
+
+
+def _find_message_ids(headers: Message, parts: _ReportParts, envelope_recipient: str) -> tuple[UUID, ...]:
+    """Return the possible ids of the email that the report is about, with the most reliable one first."""
     references = [
         envelope_recipient,
         *(_get_value(headers, name) for name in ("X-Original-To", "Envelope-To", "Delivered-To", "To")),
-        _get_value(fields[0], "Original-Mail-From"),
-        *(_get_value(returned, name) for name in ("Return-Path", "Message-ID")),
+        _get_value(parts.field_groups[0], "Original-Mail-From"),
+        *(_get_value(parts.returned_headers, name) for name in ("Return-Path", "Message-ID")),
         _get_value(headers, "In-Reply-To"),
-        *(value for text in texts for value in _ID_HEADER.findall(text)),
+        *(value for text in parts.texts for value in _ID_HEADER.findall(text)),
     ]
     ids = dict.fromkeys(UUID(found) for text in references for found in _ID.findall(text))
-    notice = notices.remove_returned_email(texts[0] if texts else "")
+    return tuple(ids)[:_MAX_IDS]
+
+
+def _parse_entries(headers: Message, parts: _ReportParts, *, names_an_email: bool) -> tuple[ReportEntry, ...] | None:
+    """Return the result for each recipient, or None if the email is neither a bounce nor a complaint."""
+    if parts.content_type == _COMPLAINT_TYPE:
+        return tuple(_parse_complaint(parts.field_groups[0], parts.returned_headers))
+    notice = notices.remove_returned_email(parts.texts[0] if parts.texts else "")
+    groups = [group for group in parts.field_groups if "Action" in group]
+    if groups:
+        return tuple(_parse_dsn(groups, notice))
     report_type = str(headers.get_param("report-type", "")).lower()
-    is_dsn = content_type in _STATUS_TYPES or report_type.endswith("delivery-status")
-    sender, subject = _get_value(headers, "From"), _get_value(headers, "Subject")
-    if content_type == _COMPLAINT_TYPE:
-        entries = tuple(_parse_complaint(fields[0], returned))
-    elif groups := [group for group in fields if "Action" in group]:
-        entries = tuple(_parse_dsn(groups, notice))
-    elif report_type == "feedback-report" or (is_dsn and not ids):
+    is_dsn = parts.content_type in _STATUS_TYPES or report_type.endswith("delivery-status")
+    if report_type == "feedback-report" or (is_dsn and not names_an_email):
         raise InvalidReportError("the report has no machine-readable result. Pass the complete, unmodified email")
-    elif (is_dsn or (not report_type and notices.is_bounce(sender, subject))) and not notices.is_reply(subject):
-        entries = tuple(_parse_notice(headers, notice))
-    else:
-        return None
-    identity = _get_value(headers, "Message-ID") or repr((_get_value(headers, "Date"), entries))
-    key = sha256(identity.encode(errors="replace")).hexdigest()[:32]
-    return Report(key, tuple(ids)[:_MAX_IDS], entries, _parse_date(_get_value(headers, "Date")))
+    subject = _get_value(headers, "Subject")
+    is_bounce = is_dsn or (not report_type and notices.is_bounce(_get_value(headers, "From"), subject))
+    if is_bounce and not notices.is_reply(subject):
+        return tuple(_parse_notice(headers, notice))
+    return None
 
 
-def _read_parts(headers: Message, body: bytes) -> tuple[str, list[Message], Message, list[str]]:
-    """Return the type and fields of the machine-readable part, the returned email's headers, and the text parts."""
+def _read_parts(headers: Message, body: bytes) -> _ReportParts:
     fields, texts = [Message()], []
     content_type, returned = "", Message()
     for part, content in _iterate_parts(headers, body):
@@ -154,7 +178,7 @@ def _read_parts(headers: Message, body: bytes) -> tuple[str, list[Message], Mess
             returned, _ = _split_entity(_decode_body(part, content[:_MAX_HEADER_BYTES]).lstrip())
         elif part.get_content_type() == "text/plain":
             texts.append(_decode_body(part, content[:_MAX_TEXT_BYTES]).decode(errors="replace"))
-    return content_type, fields, returned, texts
+    return _ReportParts(content_type=content_type, field_groups=fields, returned_headers=returned, texts=texts)
 
 
 def _split_entity(data: bytes) -> tuple[Message, bytes]:

@@ -72,7 +72,7 @@ def analyze_template(environment: Environment, loader: LocaleLoader) -> Template
     done: set[str] = set()
     names = TemplateVariableResolver()
     translated: set[str] = set()
-    functions: list[object] = []
+    uses_hook = False
     # Jinja2 does not report uses of globals, but a parameter may override those that were added for this template.
     parser = environment.overlay()
     parser.globals = (environment.linked_to or environment).globals
@@ -83,8 +83,8 @@ def analyze_template(environment: Environment, loader: LocaleLoader) -> Template
         for file in pending:
             done.add(file)
             tree = parser.parse(loader.sources[file])
-            functions += (environment.filters.get(node.name) for node in tree.find_all(nodes.Filter))
-            functions += (environment.tests.get(node.name) for node in tree.find_all(nodes.Test))
+            if _uses_hook_filter_or_test(environment, tree):
+                uses_hook = True
             for call, _ in find_gettext_calls(environment, tree):
                 translated.add(file)
                 names.collect_message_variables(call)
@@ -95,35 +95,49 @@ def analyze_template(environment: Environment, loader: LocaleLoader) -> Template
                 try:
                     includes.setdefault(file, set()).add(str(loader.load(environment, name).filename))
                 except (TemplateNotFound, DisallowedFileError) as error:
-                    absent.append(
-                        MissingFile(name, file, line, has_disallowed_type=isinstance(error, DisallowedFileError))
-                    )
+                    is_disallowed = isinstance(error, DisallowedFileError)
+                    absent.append(MissingFile(name, file, line, has_disallowed_type=is_disallowed))
         if len(done) > _MAX_FILES:
             break
-    found_in = {
-        file: list(find_unsafe_attributes(environment, file, loader.sources[file]))
-        for file in _find_html_files(done, includes)
-    }
+    html_sources = {file: loader.sources[file] for file in _find_html_files(done, includes)}
+    unsafe, links = _inspect_html(environment, html_sources, names)
     return TemplateAnalysis(
-        dict(loader.sources),
-        tuple(used.values()),
-        tuple(absent),
-        unsafe=tuple(
-            finding for found in found_in.values() for finding in found if isinstance(finding, UnsafeAttribute)
-        ),
-        links=tuple(
-            ParameterUse(path, file, finding.line)
-            for file, found in found_in.items()
-            for finding in found
-            if isinstance(finding, DynamicLink)
-            and (path := names.find_leading_parameter(environment, finding.expression))
-        ),
+        files=dict(loader.sources),
+        used=tuple(used.values()),
+        absent=tuple(absent),
+        unsafe=tuple(unsafe),
+        links=tuple(links),
         shared_variables=frozenset(names.shared_variables),
         global_names=frozenset(added),
         translated_files=frozenset(translated),
-        uses_hook=any(isinstance(function, TemplateHookFunction) for function in functions)
-        or any((name,) in used and not isinstance(added[name], GettextFunction) for name in added.keys() - {"locale"}),
+        uses_hook=uses_hook or _uses_hook_global(added, used),
     )
+
+
+def _uses_hook_filter_or_test(environment: Environment, tree: nodes.Template) -> bool:
+    functions: list[object] = [environment.filters.get(node.name) for node in tree.find_all(nodes.Filter)]
+    functions += [environment.tests.get(node.name) for node in tree.find_all(nodes.Test)]
+    return any(isinstance(function, TemplateHookFunction) for function in functions)
+
+
+def _uses_hook_global(added: Mapping[str, object], used: Collection[tuple[str, ...]]) -> bool:
+    return any((name,) in used and not isinstance(added[name], GettextFunction) for name in added.keys() - {"locale"})
+
+
+def _inspect_html(
+    environment: Environment, sources: Mapping[str, str], names: TemplateVariableResolver
+) -> tuple[list[UnsafeAttribute], list[ParameterUse]]:
+    """Return the unsafe attributes in the given files, and the parameters that start a link's URL."""
+    unsafe, links = [], []
+    for file, source in sources.items():
+        for finding in find_unsafe_attributes(environment, file, source):
+            if isinstance(finding, UnsafeAttribute):
+                unsafe.append(finding)
+            elif isinstance(finding, DynamicLink):
+                path = names.find_leading_parameter(environment, finding.expression)
+                if path:
+                    links.append(ParameterUse(path, file, finding.line))
+    return unsafe, links
 
 
 def _find_html_files(files: Collection[str], includes: Mapping[str, Collection[str]]) -> list[str]:

@@ -70,12 +70,14 @@ def parse_url(url: str) -> Url:
     host, default_port = parts.hostname or "", _DEFAULT_PORTS[parts.scheme]
     name = _format_host(host)
     authority = name if parts.port is None else f"{name}:{parts.port}"
-    target = (parts.path or "/") + (f"?{parts.query}" if "?" in url.partition("#")[0] else "")
+    target = parts.path or "/"
+    if "?" in url.partition("#")[0]:
+        target += f"?{parts.query}"
     return Url(
-        Origin(parts.scheme, host, parts.port or default_port),
-        name if parts.port == default_port else authority,
-        target,
-        f"{parts.scheme}://{authority}{target}",
+        origin=Origin(parts.scheme, host, parts.port or default_port),
+        host_header=name if parts.port == default_port else authority,
+        target=target,
+        absolute_target=f"{parts.scheme}://{authority}{target}",
     )
 
 
@@ -99,7 +101,8 @@ def encode_request(
     """Encode a request and add the client's own headers. Raises ``InvalidRequestError`` if it is malformed."""
     hosts: list[str] = []
     lines: list[str] = []
-    target, names, keep_alive = url.target, set(), True
+    names: set[str] = set()
+    keep_alive = True
     for name, value in headers:
         lowered = name.lower()
         names.add(lowered)
@@ -107,15 +110,27 @@ def encode_request(
             continue
         if not (HTTP_TOKEN.fullmatch(name) and _HEADER_VALUE.fullmatch(value)):
             raise InvalidRequestError
-        (hosts if lowered == "host" else lines).append(f"{name}: {value}")
+        if lowered == "host":
+            hosts.append(f"{name}: {value}")
+        else:
+            lines.append(f"{name}: {value}")
         if lowered == "connection" and "close" in value.lower():
             keep_alive = False
+    target = url.target
     # An https:// request goes through a tunnel, so the proxy does not see it.
     if proxy and url.origin.scheme == "http":
         target = url.absolute_target
         lines[:0] = [f"{name}: {value}" for name, value in proxy.headers if name.lower() not in names]
     if len(hosts) > 1 or not (HTTP_TOKEN.fullmatch(method) and _TARGET.fullmatch(url.absolute_target)):
         raise InvalidRequestError
+    lines += _build_client_headers(method, body, user_agent, names)
+    host = hosts[0] if hosts else f"Host: {url.host_header}"
+    return Request(method, _encode_head(method, target, [host, *lines]), body, keep_alive)
+
+
+def _build_client_headers(method: str, body: bytes, user_agent: str, names: set[str]) -> list[str]:
+    """Return the header lines that the client adds. ``names`` holds the lowercase names of the caller's headers."""
+    lines = []
     if "user-agent" not in names:
         lines.append(f"User-Agent: {user_agent}")
     if "accept-encoding" not in names:
@@ -123,8 +138,7 @@ def encode_request(
     # A GET or DELETE request without a body has no Content-Length header, unless the caller set one.
     if body or method in {"POST", "PUT", "PATCH"} or "content-length" in names:
         lines.append(f"Content-Length: {len(body)}")
-    host = hosts[0] if hosts else f"Host: {url.host_header}"
-    return Request(method, _encode_head(method, target, [host, *lines]), body, keep_alive)
+    return lines
 
 
 def encode_tunnel_request(origin: Origin, proxy: Proxy) -> Request:

@@ -202,20 +202,32 @@ def assess_destinations(
     configured = _find_configured_destinations(connection, settings) if statuses else None
     found = report_pauses(connection, EVENTS, "event holds", others)
     for status in statuses:
-        is_missing = (
-            (status.state, status.reason) == (DestinationState.HELD, DESTINATION_MISSING)
-            if configured is None
-            else status.destination not in configured
+        found += _assess_destination(
+            status,
+            configured,
+            check_health=not is_all_paused or status.destination in own,
+            has_old_pause=status.destination in forgotten,
         )
-        decisions = [*_check_remote_ids(status), *_check_unknown_outcomes(status), *_check_blocked_entities(status)]
-        if is_missing and status.waiting:
-            found.append(_report_missing_destination(status))
-        elif not is_all_paused or status.destination in own:
-            result = _check_destination_health(status, has_old_pause=status.destination in forgotten)
-            if result.level is not Severity.OK or not (is_missing or decisions):
-                found.append(result)
-        found += decisions
     return found
+
+
+def _assess_destination(
+    status: DestinationStatus, configured: Collection[str] | None, *, check_health: bool, has_old_pause: bool
+) -> list[CheckResult]:
+    """Report the state of one destination, followed by the problems that need an operator's decision."""
+    if configured is None:
+        is_missing = status.state == DestinationState.HELD and status.reason == DESTINATION_MISSING
+    else:
+        is_missing = status.destination not in configured
+    decisions = [*_check_remote_ids(status), *_check_unknown_outcomes(status), *_check_blocked_entities(status)]
+    if is_missing and status.waiting:
+        return [_report_missing_destination(status), *decisions]
+    if not check_health:
+        return decisions
+    health = _check_destination_health(status, has_old_pause=has_old_pause)
+    if health.level is Severity.OK and (is_missing or decisions):
+        return decisions
+    return [health, *decisions]
 
 
 def _find_configured_destinations(connection: Connection[Any], settings: Settings) -> Collection[str] | None:

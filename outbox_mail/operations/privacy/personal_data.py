@@ -168,22 +168,9 @@ def format_personal_data_export(data: Mapping[str, Any]) -> Iterator[str]:
     yield f"Data stored about {data['address']}, {format_time_with_zone(data['made_at'])}"
     yield f"{format_quantity(len(data['messages']), 'email')}, {format_quantity(len(data['events']), 'event')}"
     for message in data["messages"]:
-        mail = message["mail"]
-        fields = {
-            "Enqueued": f"{format_time_with_zone(message['created_at'])}",
-            "Sent": f"{format_time_with_zone(message['sent_at'])}"
-            if "sent_at" in message
-            else f"no (status: {message['status']})",
-            **{name.capitalize(): ", ".join(message[name]) for name in _RECIPIENTS if name in message},
-            "Others": f"{message['other_recipients']} more" if "other_recipients" in message else None,
-            "Template": message["template"],
-            "Subject": mail["subject"],
-            "Attached": ", ".join(str(each.get("filename")) for each in message.get("attachments", ())),
-        }
         yield ""
         yield "-" * 72
-        yield from (f"{name + ':':<11}{value}" for name, value in fields.items() if value)
-        yield from (f"\n{part}" for part in ((mail["text"] or "").strip(), mail["doubt"]) if part)
+        yield from _format_email(message)
     for event in data["events"]:
         yield ""
         yield "-" * 72
@@ -196,18 +183,51 @@ def format_personal_data_export(data: Mapping[str, Any]) -> Iterator[str]:
     for each in data.get("feedback", ()):
         when = format_time_with_zone(each["occurred_at"])
         yield f"Reported by {each['provider']}, {when}: {each['kind']} {each['code']} {each['detail']}".rstrip()
-    if suppression := data.get("suppression"):
+    suppression = data.get("suppression")
+    if suppression:
         yield f"Suppressed since {format_time_with_zone(suppression['created_at'])}: {suppression['reason']}"
+    yield from _format_other_mentions(data)
+    undecided = data.get("undecided")
+    if undecided:
+        yield ""
+        yield f"{describe_undecided(len(undecided))}. Choose with --owns (--dry-run describes them):"
+        yield from undecided
+
+
+def _format_email(message: Mapping[str, Any]) -> Iterator[str]:
+    mail = message["mail"]
+    fields = {"Enqueued": format_time_with_zone(message["created_at"])}
+    if "sent_at" in message:
+        fields["Sent"] = format_time_with_zone(message["sent_at"])
+    else:
+        fields["Sent"] = f"no (status: {message['status']})"
+    for name in _RECIPIENTS:
+        if name in message:
+            fields[name.capitalize()] = ", ".join(message[name])
+    if "other_recipients" in message:
+        fields["Others"] = f"{message['other_recipients']} more"
+    fields["Template"] = message["template"]
+    fields["Subject"] = mail["subject"]
+    fields["Attached"] = ", ".join(str(each.get("filename")) for each in message.get("attachments", ()))
+    for name, value in fields.items():
+        if value:
+            yield f"{name + ':':<11}{value}"
+    text = (mail["text"] or "").strip()
+    if text:
+        yield f"\n{text}"
+    if mail["doubt"]:
+        yield f"\n{mail['doubt']}"
+
+
+def _format_other_mentions(data: Mapping[str, Any]) -> Iterator[str]:
+    """List the records that contain the address but are not among the exported emails and events."""
     exported = {each["id"] for each in (*data["messages"], *data["events"])}
-    if others := [mention for mention in data.get("mentions", ()) if mention["id"] not in exported]:
+    others = [mention for mention in data.get("mentions", ()) if mention["id"] not in exported]
+    if others:
         yield ""
         yield "The address also appears in these records:"
         for mention in others:
             yield f"{mention['table']} ({', '.join(mention['columns'])}) {mention['id'] or ''}".rstrip()
-    if undecided := data.get("undecided"):
-        yield ""
-        yield f"{describe_undecided(len(undecided))}. Choose with --owns (--dry-run describes them):"
-        yield from undecided
 
 
 def erase_personal_data(

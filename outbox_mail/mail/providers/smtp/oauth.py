@@ -80,35 +80,39 @@ def parse_oauth_options(query: UrlOptions, service_name: str, mailbox: str, ca_f
     """
     service = SERVICES[service_name]
     token_url = query.text("token_url")
-    tenant = query.text("tenant", pattern=r"[A-Za-z0-9][A-Za-z0-9.-]*") if service_name == "microsoft" else None
-    key = query.secret("service_account_key") if service_name == "google" else None
+    tenant = None
+    key = None
+    if service_name == "microsoft":
+        tenant = query.text("tenant", pattern=r"[A-Za-z0-9][A-Za-z0-9.-]*")
+    elif service_name == "google":
+        key = query.secret("service_account_key")
     client_id = query.text("client_id", pattern=r"[!-~]+")
-    secret, refresh_token = query.secret("client_secret"), query.secret("refresh_token")
-    scope, proxy = query.text("scope"), parse_proxy(query)
-    client_auth = query.choice("client_auth", ("body", "basic"), "body") if service_name == "generic" else "body"
+    secret = query.secret("client_secret")
+    refresh_token = query.secret("refresh_token")
+    scope = query.text("scope")
+    proxy = parse_proxy(query)
+    client_auth = "body"
+    if service_name == "generic":
+        client_auth = query.choice("client_auth", ("body", "basic"), "body")
     query.reject_unknown()
+
     if token_url is None and service_name == "microsoft" and tenant is None:
         raise _build_missing_option_error("tenant=… (the Microsoft Entra tenant id or domain)")
     if token_url is None and not service.token_url:
         raise _build_missing_option_error("token_url=https://…")
-    if key is None and client_id is None:
-        raise _build_missing_option_error(
-            "client_id=…" if service_name != "google" else "service_account_key_file=…, or client_id=…"
-        )
-    if key is None and refresh_token is None and (service_name == "google" or secret is None):
-        raise _build_missing_option_error(
-            "refresh_token_file=…" if service_name == "google" else "client_secret_file=…"
-        )
-    if key is not None and (client_id or secret or refresh_token):
+    if key is None:
+        _require_client_credentials(service_name, client_id, secret, refresh_token)
+    elif client_id or secret or refresh_token:
         raise ConfigurationError(
             "provider URL: a service account needs only its key. Remove client_id, client_secret and refresh_token"
         )
     url = token_url or service.token_url.format(tenant=tenant)
     validate_api_url(url, "token_url")
+    default_scope = service.mailbox_scope if refresh_token else service.application_scope
     return OAuthOptions(
         token_url=url,
         mailbox=mailbox,
-        scope=scope or (service.mailbox_scope if refresh_token else service.application_scope),
+        scope=scope or default_scope,
         client_id=client_id,
         client_secret=secret,
         refresh_token=refresh_token,
@@ -118,6 +122,21 @@ def parse_oauth_options(query: UrlOptions, service_name: str, mailbox: str, ca_f
         client_auth=client_auth,
         keeps_earlier_tokens=service_name != "generic",
     )
+
+
+def _require_client_credentials(
+    service_name: str, client_id: str | None, secret: Secret | None, refresh_token: Secret | None
+) -> None:
+    """Check that a URL without a service account key has the options that the service needs instead."""
+    if service_name == "google":
+        if client_id is None:
+            raise _build_missing_option_error("service_account_key_file=…, or client_id=…")
+        if refresh_token is None:
+            raise _build_missing_option_error("refresh_token_file=…")
+    elif client_id is None:
+        raise _build_missing_option_error("client_id=…")
+    elif refresh_token is None and secret is None:
+        raise _build_missing_option_error("client_secret_file=…")
 
 
 def _build_missing_option_error(option: str) -> ConfigurationError:
