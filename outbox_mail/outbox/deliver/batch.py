@@ -33,7 +33,8 @@ class DeliveryBatch:
     def __init__(self, ids: Sequence[UUID]) -> None:
         self._ids = list(ids)
         self._outcomes: list[tuple[UUID, Signal | Outcome]] = []
-        self._lock, self._finished = threading.Lock(), threading.Event()
+        self._lock = threading.Lock()
+        self._finished = threading.Event()
         self.takes_successors = True
         if not ids:
             self._finished.set()
@@ -44,9 +45,10 @@ class DeliveryBatch:
         Call this before recording the outcome of the preceding message, or the batch may finish too early.
         """
         with self._lock:
-            if added := self.takes_successors and len(self._ids) < MAX_BATCH_SIZE:
-                self._ids.append(id_)
-            return added
+            if not self.takes_successors or len(self._ids) >= MAX_BATCH_SIZE:
+                return False
+            self._ids.append(id_)
+            return True
 
     def record(self, id_: UUID, outcome: Signal | Outcome) -> None:
         """Store the outcome of one message."""
@@ -70,6 +72,19 @@ class DeliveryBatch:
         Failures come first, and empty groups are omitted. The ``sent`` group is a plain list of ids. If a sent message
         has a code, such as ``some_recipients_refused``, it is also listed in the ``remarks`` group.
         """
+        groups: dict[str, Any] = {group: {} for group in _GROUPS}
+        groups["sent"] = []
+        for key, outcome in self._collect_latest_outcomes().items():
+            group, code = _classify(outcome)
+            if group == "sent":
+                groups["sent"].append(key)
+                if code:
+                    groups["remarks"].setdefault(code, []).append(key)
+            else:
+                groups[group].setdefault(code, []).append(key)
+        return {group: messages for group, messages in groups.items() if messages}
+
+    def _collect_latest_outcomes(self) -> dict[str, Signal | Outcome]:
         with self._lock:
             outcomes = list(self._outcomes)
             if len(outcomes) < len(self._ids):
@@ -77,31 +92,31 @@ class DeliveryBatch:
                 outcomes += [(id_, Outcome("unfinished", "in_progress")) for id_ in unfinished]
         latest: dict[str, Signal | Outcome] = {}
         for id_, outcome in outcomes:
+            key = str(id_)
             # A failed claim on a second copy of an id must not hide the attempt.
-            if (key := str(id_)) not in latest or not isinstance(outcome, Withdrawn):
+            if key not in latest or not isinstance(outcome, Withdrawn):
                 latest[key] = outcome
-        groups: dict[str, Any] = {group: {} for group in _GROUPS}
-        groups["sent"] = []
-        for key, outcome in latest.items():
-            group, code = _classify(outcome)
-            if group == "sent":
-                groups["sent"].append(key)
-            if code or group != "sent":
-                groups["remarks" if group == "sent" else group].setdefault(code, []).append(key)
-        return {group: messages for group, messages in groups.items() if messages}
+        return latest
 
 
 def _classify(outcome: Signal | Outcome) -> tuple[str, str | None]:
     match outcome:
         case Accepted():
-            return "sent", outcome.remark_code
+            group, code = "sent", outcome.remark_code
         case AcceptedAgain():
-            return "sent", "duplicate"
-        case Failed() | Retried() | Released():
-            return {Failed: "failed", Retried: "retry", Released: "deferred"}[type(outcome)], outcome.error_code
+            group, code = "sent", "duplicate"
+        case Failed():
+            group, code = "failed", outcome.error_code
+        case Retried():
+            group, code = "retry", outcome.error_code
+        case Released():
+            group, code = "deferred", outcome.error_code
+        case Withdrawn(reason="finished" | "taken" | "gone" | "expired"):
+            group, code = "skipped", outcome.reason
         case Withdrawn():
-            is_settled = outcome.reason in {"finished", "taken", "gone", "expired"}
-            return "skipped" if is_settled else "deferred", outcome.reason
+            group, code = "deferred", outcome.reason
         case Outcome():
-            return outcome
-    return "unknown", "claim_lost"
+            group, code = outcome
+        case _:
+            group, code = "unknown", "claim_lost"
+    return group, code

@@ -91,7 +91,8 @@ class ByteBudget:
 
     def release(self, key: ClaimKey) -> None:
         """End a claim's reservation, if it has one."""
-        if size_bytes := self._reserved_bytes.get(key):
+        size_bytes = self._reserved_bytes.get(key)
+        if size_bytes:
             self._collector.collect_if_retained(key, size_bytes)
             with self._lock:
                 del self._reserved_bytes[key]
@@ -117,7 +118,10 @@ class ByteBudget:
         The ``make_due`` callback must make the postponed message due immediately. If the callback returns False, the
         message is no longer waiting and its request is dropped.
         """
-        while self._waiting and (request := self._mark_next_resumed()):
+        while self._waiting:
+            request = self._mark_next_resumed()
+            if request is None:
+                return
             if make_due(request):
                 yield request
             else:
@@ -142,7 +146,8 @@ class ByteBudget:
 
     def _remove_overdue(self) -> None:
         cutoff = self._clock() - _RESUME_TIMEOUT_SECONDS
-        for id_ in [id_ for id_, resumed_at in self._resumed_at.items() if resumed_at < cutoff]:
+        overdue = [id_ for id_, resumed_at in self._resumed_at.items() if resumed_at < cutoff]
+        for id_ in overdue:
             self._remove(id_)
 
     def _remove(self, id_: UUID) -> None:

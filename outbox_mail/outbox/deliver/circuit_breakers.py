@@ -44,7 +44,9 @@ class CircuitBreakers:
     def __init__(
         self, database: Database, outbox: Outbox, signals: Signals, policy: ProbePolicy, *, failures: int
     ) -> None:
-        self._database, self._outbox, self._signals = database, outbox, signals.for_channel(outbox.name)
+        self._database = database
+        self._outbox = outbox
+        self._signals = signals.for_channel(outbox.name)
         self._policy = FailurePolicy(policy, failures)
         self._groups: dict[str, GroupCommit[_Change, _Result]] = {}
         self._reported: dict[str, str | None] = {}
@@ -60,11 +62,12 @@ class CircuitBreakers:
             return admitted is not None
 
         try:
-            return self._update_provider_record(provider, try_admit_probe)[0]
+            is_admitted, _ = self._update_provider_record(provider, try_admit_probe)
         except Exception as error:
             # Nothing has been sent, so this must not be reported as an unknown outcome.
             text = f"could not check the circuit breaker of {provider} ({type(error).__name__}). Run outbox-mail doctor"
             raise DeliveryError("internal_error", text, error_class=ErrorClass.UNAVAILABLE) from error
+        return is_admitted
 
     def record_failure(
         self,
@@ -138,7 +141,8 @@ class CircuitBreakers:
     def _update_provider_record(
         self, provider: str, change: Callable[[LockedProviderRecord], T]
     ) -> tuple[T, int | None]:
-        return self._groups.setdefault(provider, GroupCommit(partial(self._write_changes, provider))).submit(change)
+        group = self._groups.setdefault(provider, GroupCommit(partial(self._write_changes, provider)))
+        return group.submit(change)
 
     def _write_changes(self, provider: str, changes: Sequence[_Change]) -> list[_Result]:
         def apply_changes(connection: Connection[Any]) -> tuple[LockedProviderRecord, list[_Result]]:

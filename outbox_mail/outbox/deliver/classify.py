@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import zlib
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -20,22 +21,29 @@ _BROKER_CODE_PREFIXES: Final = ("amqp_", "kafka_", "redis_")
 
 def classify_error(error: DeliveryError) -> ClassifiedFailure:
     """Convert a delivery error to the ``ClassifiedFailure`` that the failure policy evaluates."""
-    # The rest of the text differs between two rejections for the same reason, and may name a person.
-    is_smtp = error.code.startswith(("smtp_", "recipients_"))
-    codes = _SMTP_CODES.findall(str(error)[:200])[:2] if is_smtp else ()
     return ClassifiedFailure(
-        error.error_class,
-        error.reach,
-        error.code,
-        " ".join([error.error_class.value, error.code[:100], *codes, *(["pause"] if error.pause_seconds else ())]),
-        error.retry_after_seconds or 0.0,
-        error.pause_seconds or 0.0,
+        error_class=error.error_class,
+        reach=error.reach,
+        code=error.code,
+        signature=_build_signature(error),
+        retry_after_seconds=error.retry_after_seconds or 0.0,
+        pause_seconds=error.pause_seconds or 0.0,
         is_connection_failure=error.is_connection_failure or error.code.endswith(_CONNECTION_CODES),
         # An event receiver may answer 403 or 404 because of one document.
         needs_operator=error.error_class is ErrorClass.OPERATOR and not _HTTP_STATUS.fullmatch(error.code),
         is_broker_outage=error.error_class is ErrorClass.UNAVAILABLE and error.code.startswith(_BROKER_CODE_PREFIXES),
         is_partly_delivered=error.code == "amqp_not_confirmed",
     )
+
+
+def _build_signature(error: DeliveryError) -> str:
+    parts = [error.error_class.value, error.code[:100]]
+    if error.code.startswith(("smtp_", "recipients_")):
+        # Only the codes are used. The rest of the text varies between equal rejections, and may name a person.
+        parts += _SMTP_CODES.findall(str(error)[:200])[:2]
+    if error.pause_seconds:
+        parts.append("pause")
+    return " ".join(parts)
 
 
 def extract_send_error(result: SendResult) -> ProviderError | None:
@@ -46,27 +54,29 @@ def extract_send_error(result: SendResult) -> ProviderError | None:
     if result.cut_short is not None:
         return result.cut_short
     unsettled = [outcome for outcome in result.outcomes.values() if not _is_settled(outcome)]
-    if not unsettled and (was_any_recipient_accepted(result) or not result.outcomes):
+    if unsettled:
+        return _summarize_rejections(unsettled, result.retry_after_seconds)
+    if was_any_recipient_accepted(result) or not result.outcomes:
         return None
-    outcomes = unsettled or list(result.outcomes.values())
+    return _summarize_rejections(list(result.outcomes.values()), result.retry_after_seconds)
+
+
+def _summarize_rejections(outcomes: Sequence[RecipientOutcome], retry_after_seconds: float | None) -> ProviderError:
     reach = max((outcome.reach for outcome in outcomes), key=list(FailureScope).index)
     text = "; ".join(f"{outcome.code} {outcome.text}" for outcome in outcomes if outcome.reach is reach)
-    is_deferred = any(outcome.state is RecipientState.DEFERRED for outcome in outcomes)
-    code = "recipients_deferred" if is_deferred else "recipients_refused"
+    if any(outcome.state is RecipientState.DEFERRED for outcome in outcomes):
+        code, error_class = "recipients_deferred", ErrorClass.TRANSIENT
+    else:
+        code, error_class = "recipients_refused", ErrorClass.PERMANENT
     if all(outcome.code in UNSUPPORTED_CODES for outcome in outcomes):
         code = outcomes[0].code
-    error_class = ErrorClass.TRANSIENT if is_deferred else ErrorClass.PERMANENT
-    return ProviderError(
-        code,
-        text,
-        error_class=ErrorClass.OPERATOR if reach is FailureScope.ALL else error_class,
-        retry_after_seconds=result.retry_after_seconds,
-        reach=reach,
-    )
+    if reach is FailureScope.ALL:
+        error_class = ErrorClass.OPERATOR
+    return ProviderError(code, text, error_class=error_class, retry_after_seconds=retry_after_seconds, reach=reach)
 
 
 def defer_unsettled_recipients(result: SendResult) -> SendResult:
-    """Return the result with the refusals that the provider may be to blame for changed to deferrals."""
+    """Return the result with a refusal changed to a deferral if the provider, not the recipient, may be at fault."""
     outcomes = {
         address: outcome if _is_settled(outcome) else replace(outcome, state=RecipientState.DEFERRED)
         for address, outcome in result.outcomes.items()

@@ -90,6 +90,7 @@ class DeliveryPipeline:
     screen: RecipientScreen | None = None
     """Applies the channel's suppression list, if it has one."""
     _recorder: DeliveryStateWriter = field(init=False, repr=False, compare=False)
+    _default_timeouts: SendTimeouts = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         recorder = DeliveryStateWriter(
@@ -104,10 +105,14 @@ class DeliveryPipeline:
             lease_seconds_by_provider={name: each.lease_seconds for name, each in self.timeouts_by_provider.items()},
         )
         object.__setattr__(self, "_recorder", recorder)
+        # The reaper applies the default lease, so the pipeline does not need to know it.
+        default_timeouts = SendTimeouts(self.deadline_seconds, self.send_within_seconds, lease_seconds=math.inf)
+        object.__setattr__(self, "_default_timeouts", default_timeouts)
 
     def deliver(self, id_: UUID) -> DeliveryJob:
         """Deliver one message while nothing else is being delivered in the process, and return the finished job."""
-        self.run_job(job := DeliveryJob(id_, is_isolated=True))
+        job = DeliveryJob(id_, is_isolated=True)
+        self.run_job(job)
         return job
 
     def run_job(self, job: DeliveryJob, source: JobSource | None = None) -> None:
@@ -132,20 +137,26 @@ class DeliveryPipeline:
 
     def list_calls(self) -> list[tuple[float, SendRequest]]:
         """Return each call to a provider that is in flight, with the time by which it must have returned."""
-        return [
-            (claim.claimed_at + self._get_timeouts(claim).send_within_seconds, request)
-            for request in self.dispatch.calls_in_flight.copy().values()
-            if isinstance(claim := request.job.claim, Claim)
-        ]
+        calls = []
+        for request in self.dispatch.calls_in_flight.copy().values():
+            claim = request.job.claim
+            if isinstance(claim, Claim):
+                return_by = claim.claimed_at + self._get_timeouts(claim).send_within_seconds
+                calls.append((return_by, request))
+        return calls
 
     def abandon_call(self, request: SendRequest, error: DeliveryError) -> None:
         """Retry or fail the message of a call that is still in flight. If it succeeds later, the message is SENT."""
-        if self.dispatch.calls_in_flight.pop(id(request), None) and isinstance(claim := request.job.claim, Claim):
-            job = DeliveryJob(request.job.id)
-            self.dispatch.note_call(job, error, claim.claimed_at)
-            self._handle_error(job, request.message, error, sending=True)
-            if job.next_in_order:
-                self.unpublish([job.next_in_order[1]])
+        was_in_flight = self.dispatch.calls_in_flight.pop(id(request), None) is not None
+        claim = request.job.claim
+        if not was_in_flight or not isinstance(claim, Claim):
+            return
+        job = DeliveryJob(request.job.id)
+        self.dispatch.note_call(job, error, claim.claimed_at)
+        self._handle_error(job, request.message, error, sending=True)
+        if job.next_in_order:
+            _, next_id = job.next_in_order
+            self.unpublish([next_id])
 
     def unpublish(self, ids: Sequence[UUID]) -> None:
         """Mark unclaimed messages as unpublished, so that the relay publishes them again when they are due.
@@ -172,17 +183,22 @@ class DeliveryPipeline:
             message, prepared, suppressed = self._prepare(claim, message)
             request = SendRequest(job, message, prepared, partial(self._build_delivery_attempt, message, prepared))
             started_at = time.monotonic()
-            is_suppressed = suppressed and not prepared.recipients
-            sent = None if is_suppressed else self.dispatch.send(request, self._get_deadline(claim, message))
+            if suppressed and not prepared.recipients:
+                sent = None
+            else:
+                sent = self.dispatch.send(request, self._get_deadline(claim, message))
         except BudgetExceededError as exceeded:
-            return self._postpone_large_message(job, message, exceeded)
+            self._postpone_large_message(job, message, exceeded)
+            return
         except Exception as error:  # noqa: BLE001 - the row must not stay SENDING, whatever a component raises
-            return self._handle_error(job, message, error, sending=started_at is not None)
+            self._handle_error(job, message, error, sending=started_at is not None)
+            return
         if sent is None:
             failure = build_rejection_failure(ErrorClass.PERMANENT, "suppressed", None, suppressed)
-            return self._recorder.record_final_failure(job, message, failure)
+            self._recorder.record_final_failure(job, message, failure)
+            return
         self._record(request, sent, suppressed, time.monotonic() - started_at, source)
-        return self.dispatch.update_circuit_breakers(request, sent)
+        self.dispatch.update_circuit_breakers(request, sent)
 
     def _prepare(
         self, claim: Claim, message: ClaimedMessage
@@ -218,42 +234,30 @@ class DeliveryPipeline:
         elif sent.decision and not _are_all_outcomes_final(sent):
             failure = _add_refusals(_build_attempt_failure(sent), suppressed)
             self._retry_or_fail(job, message, sent.decision, failure, sent.hold_id)
-        elif result := sent.result:
-            result = replace(result, outcomes={**result.outcomes, **suppressed}) if suppressed else result
+        elif sent.result:
+            result = sent.result
+            if suppressed:
+                result = replace(result, outcomes={**result.outcomes, **suppressed})
             self._record_final_result(request, sent.provider, result, send_seconds, source)
 
     def _record_final_result(
         self, request: SendRequest, provider: str, result: SendResult, send_seconds: float, source: JobSource | None
     ) -> None:
-        job, message, prepared, _ = request
-        # No attempts remain, so deferred recipients are recorded as refused.
-        outcomes = {
-            address: replace(outcome, state=RecipientState.REFUSED)
-            if outcome.state is RecipientState.DEFERRED
-            else outcome
-            for address, outcome in result.outcomes.items()
-        }
+        job, message = request.job, request.message
+        outcomes = dict(result.outcomes)
+        for address, outcome in result.outcomes.items():
+            # No attempts remain, so deferred recipients are recorded as refused.
+            if outcome.state is RecipientState.DEFERRED:
+                outcomes[address] = replace(outcome, state=RecipientState.REFUSED)
         states = merge_recipient_states(message, outcomes)
         if RecipientState.ACCEPTED not in states:
-            return self._recorder.record_final_failure(
-                job, message, build_rejection_failure(ErrorClass.PERMANENT, "recipients_refused", provider, outcomes)
-            )
+            failure = build_rejection_failure(ErrorClass.PERMANENT, "recipients_refused", provider, outcomes)
+            self._recorder.record_final_failure(job, message, failure)
+            return
         refused = states.count(RecipientState.REFUSED)
-        note = "; ".join(filter(None, (format_rejections(outcomes), result.remark)))
-        acceptance = ProviderAcceptance(
-            message.id,
-            provider,
-            result.provider_message_id,
-            serialize_outcomes(outcomes) if refused or message.outcomes else None,
-            ("some_recipients_refused" if refused else result.remark_code, note) if refused or note else None,
-            prepared.template_snapshot_id,
-            prepared.redacted_parameters,
-            None if result.remote_id is None else str(result.remote_id),
-            job.call,
-            None if result.remote_id is None else message.get_remote_id_context(),
-        )
+        acceptance = _build_acceptance(request, provider, result, outcomes, has_refusals=refused > 0)
         next_job = source.reserve_next_job() if source else None
-        return self._recorder.mark_sent(
+        self._recorder.mark_sent(
             job, message, acceptance, send_seconds=send_seconds, refused_recipients=refused, next_job=next_job
         )
 
@@ -265,8 +269,9 @@ class DeliveryPipeline:
         failure: AttemptFailure,
         hold_id: int | None = None,
     ) -> None:
-        unknown, seconds = failure.error_class == ErrorClass.UNKNOWN, decision.delay_seconds
-        action, min_delay_seconds = decision.action, None
+        unknown = failure.error_class == ErrorClass.UNKNOWN
+        action, seconds = decision.action, decision.delay_seconds
+        min_delay_seconds = None
         if job.may_still_be_running and isinstance(job.claim, Claim):
             # The request may have started just before the failure, so it gets a whole deadline from now.
             min_delay_seconds = self._get_timeouts(job.claim).deadline_seconds
@@ -305,11 +310,12 @@ class DeliveryPipeline:
         """Release a message that met a limit only after its claim, such as the limit of its fallback provider."""
         failure = AttemptFailure(ErrorClass.TRANSIENT, "limit_reached", str(busy), busy.provider)
         if busy.pace_per_second is None:
-            return self._recorder.release_claim(job, message, failure, busy.retry_after_seconds)
+            self._recorder.release_claim(job, message, failure, busy.retry_after_seconds)
+            return
         hold_id = self.database.write_with_retries(
             lambda connection: get_or_create_throttle(connection, self.channel.outbox, busy.provider, busy.domain)
         )
-        return self._recorder.release_claim(job, message, failure, None, hold_id)
+        self._recorder.release_claim(job, message, failure, delay_seconds=None, hold_id=hold_id)
 
     def _postpone_large_message(self, job: DeliveryJob, message: ClaimedMessage, exceeded: BudgetExceededError) -> None:
         failure = AttemptFailure(ErrorClass.TRANSIENT, "limit_reached", str(exceeded))
@@ -352,9 +358,9 @@ class DeliveryPipeline:
         self, message: ClaimedMessage, prepared: PreparedMessage | None, provider: str
     ) -> DeliveryAttempt:
         policy = self.channel.get_policy(message)
-        traits = message.get_failure_attributes() | {
-            "domain": ",".join(sorted(set(prepared.domains if prepared else ())))
-        }
+        recipients = prepared.recipients if prepared else ()
+        domains = prepared.domains if prepared else ()
+        traits = message.get_failure_attributes() | {"domain": ",".join(sorted(set(domains)))}
         return DeliveryAttempt(
             message_id=str(message.id),
             claim=message.claims,
@@ -363,7 +369,7 @@ class DeliveryPipeline:
             backoff=self.retry_policy,
             max_failing_seconds=self.retry_policy.max_failing_seconds,
             kind=compute_fingerprint(message.kind),
-            subject=compute_fingerprint(message.get_failure_grouping_key(prepared.recipients if prepared else ())),
+            subject=compute_fingerprint(message.get_failure_grouping_key(recipients)),
             traits=frozenset(compute_fingerprint(f"{name} {value}") for name, value in traits.items()),
             urgent=message.priority == Priority.HIGH,
             at_most_once=message.at_most_once,
@@ -371,13 +377,16 @@ class DeliveryPipeline:
             history=parse_failure_history(message.failure_history, provider),
         )
 
-    def _get_timeouts(self, claim: Claim) -> SendTimeouts | DeliveryPipeline:
+    def _get_timeouts(self, claim: Claim) -> SendTimeouts:
         route = self.channel.outbox.route
-        return (route and self.timeouts_by_provider.get(claim.row[route])) or self
+        if route and claim.row[route] in self.timeouts_by_provider:
+            return self.timeouts_by_provider[claim.row[route]]
+        return self._default_timeouts
 
     def _get_deadline(self, claim: Claim, message: ClaimedMessage) -> Deadline:
         timeouts = self._get_timeouts(claim)
-        now, until = time.monotonic(), claim.claimed_at + timeouts.send_within_seconds
+        now = time.monotonic()
+        until = claim.claimed_at + timeouts.send_within_seconds
         held_in_seconds = claim.row["held_in_seconds"]
         held_at = math.inf if held_in_seconds is None else claim.claimed_at + held_in_seconds
         if now >= until:
@@ -398,14 +407,52 @@ def _are_all_outcomes_final(sent: DispatchResult) -> bool:
     return final and sent.result is not None and sent.result.cut_short is None
 
 
+def _build_acceptance(
+    request: SendRequest,
+    provider: str,
+    result: SendResult,
+    outcomes: Mapping[str, RecipientOutcome],
+    *,
+    has_refusals: bool,
+) -> ProviderAcceptance:
+    job, message, prepared, _ = request
+    stored_outcomes = None
+    if has_refusals or message.outcomes:
+        stored_outcomes = serialize_outcomes(outcomes)
+    note = None
+    note_text = "; ".join(filter(None, (format_rejections(outcomes), result.remark)))
+    if has_refusals:
+        note = ("some_recipients_refused", note_text)
+    elif note_text:
+        note = (result.remark_code, note_text)
+    remote_id = remote_id_context = None
+    if result.remote_id is not None:
+        remote_id = str(result.remote_id)
+        remote_id_context = message.get_remote_id_context()
+    return ProviderAcceptance(
+        id=message.id,
+        provider=provider,
+        provider_message_id=result.provider_message_id,
+        outcomes=stored_outcomes,
+        note=note,
+        template_snapshot_id=prepared.template_snapshot_id,
+        redacted_parameters=prepared.redacted_parameters,
+        remote_id=remote_id,
+        call=job.call,
+        remote_id_context=remote_id_context,
+    )
+
+
 def _build_attempt_failure(sent: DispatchResult) -> AttemptFailure:
     error, result = sent.error, sent.result
     if isinstance(error, HeldError) and error.cause:
         return build_attempt_failure(error.cause)
     if not isinstance(error, DeliveryError):
         return AttemptFailure(ErrorClass.TRANSIENT, "provider_held", str(error), sent.provider)
-    if result is None or result.cut_short:
-        return build_attempt_failure(error, result.outcomes if result else None)
+    if result is None:
+        return build_attempt_failure(error)
+    if result.cut_short:
+        return build_attempt_failure(error, result.outcomes)
     return build_rejection_failure(error.error_class, error.code, sent.provider, result.outcomes)
 
 

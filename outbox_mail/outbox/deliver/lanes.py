@@ -29,7 +29,9 @@ def get_common_lane(pipeline: DeliveryPipeline) -> Lane | None:
     limiter, only_provider = pipeline.dispatch.limiter, pipeline.dispatch.only_provider_name
     if only_provider and not pipeline.channel.outbox.has_destinations and not limiter.depends_on_recipients:
         return Lane((only_provider,))
-    return UNKNOWN_LANE if limiter.has_limits else None
+    if limiter.has_limits:
+        return UNKNOWN_LANE
+    return None
 
 
 def find_lanes(pipeline: DeliveryPipeline, ids: Sequence[UUID]) -> Mapping[UUID, Lane]:
@@ -40,25 +42,30 @@ def find_lanes(pipeline: DeliveryPipeline, ids: Sequence[UUID]) -> Mapping[UUID,
         # A provider on hold has free slots, which would let its messages bypass the limits of their fallback.
         can_fail_over = not outbox.has_destinations and dispatch.only_provider_name is None
         held = parking.list_held_providers(connection, outbox) if can_fail_over else ()
-        # If all are on hold, a message may still be let through as a probe, or because its provider is only slowed.
-        return {
-            id_: dispatch.limiter.make_lane([name for name in providers if name not in held] or providers, domains)
-            for id_, providers, domains in pipeline.channel.find_routes(connection, dispatch.routes, ids)
-            if providers
-        }
+        found = {}
+        for id_, providers, domains in pipeline.channel.find_routes(connection, dispatch.routes, ids):
+            available = [name for name in providers if name not in held]
+            if available:
+                found[id_] = dispatch.limiter.make_lane(available, domains)
+            elif providers:
+                # All are on hold, but the message may still be sent as a probe, or if its provider is only slowed.
+                found[id_] = dispatch.limiter.make_lane(providers, domains)
+        return found
 
     try:
-        return pipeline.database.run_with_retries(read_lanes, timeout_seconds=_TIMEOUT_SECONDS)[0]
+        lanes, _ = pipeline.database.run_with_retries(read_lanes, timeout_seconds=_TIMEOUT_SECONDS)
     except Exception as error:  # noqa: BLE001 - a malformed row must not keep the others from being claimed
         _log.warning("limit_lookup_failed", extra={"channel": outbox.name, "exception": type(error).__name__})
         return {}
+    return lanes
 
 
 def park_behind_limit(pipeline: DeliveryPipeline, ids: Sequence[UUID], lane: Lane) -> None:
     """Park unclaimed messages under the throttle of their lane. The relay publishes them as fast as the lane moves."""
     outbox = pipeline.channel.outbox
     # Lanes must not share a throttle, or the faster would move at the speed of the slower.
-    providers, domains = ", ".join(lane.providers), ", ".join(sorted(set(filter(None, lane.domains))))
+    providers = ", ".join(lane.providers)
+    domains = ", ".join(sorted({domain for domain in lane.domains if domain}))
     if domains and pipeline.dispatch.only_provider_name is None:
         domains += f" through {providers}"
 
@@ -66,7 +73,8 @@ def park_behind_limit(pipeline: DeliveryPipeline, ids: Sequence[UUID], lane: Lan
         hold_id = parking.get_or_create_throttle(connection, outbox, providers, domains[:_MAX_NAME_CHARS])
         parked = parking.put_messages_on_hold(connection, outbox, ids, hold_id, wait_for_lock=True)
         # A message that is not due yet cannot be parked.
-        if others := set(ids).difference(parked):
+        others = set(ids).difference(parked)
+        if others:
             relay_queries.unpublish(connection, outbox, list(others))
 
     try:

@@ -108,7 +108,10 @@ class MessageQueue:
 
     def peek(self, now: float, *, after: QueuedMessage | None = None) -> QueuedMessage | None:
         """Return the message to try next. ``after`` is the message that the caller has just sent."""
-        best, freed, own_line = None, after and after.job.slot, after and self._lines.get(_get_key(after))
+        best = freed = own_line = None
+        if after:
+            freed = after.job.slot
+            own_line = self._lines.get(_get_key(after))
         for line in self._lines.values():
             if line.retry_at <= now or line is own_line or (freed and freed.covers(line.waits_for)):
                 head = line.messages[0]
@@ -118,7 +121,8 @@ class MessageQueue:
 
     def pop(self, message: QueuedMessage, now: float) -> None:
         """Remove the message that ``peek()`` returned."""
-        line = self._lines[key := _get_key(message)]
+        key = _get_key(message)
+        line = self._lines[key]
         line.messages.popleft()
         self._started[key].add(1, now)
         if line.interval_seconds:
@@ -134,12 +138,15 @@ class MessageQueue:
         key, line = _get_key(message), self._get_line(message)
         line.messages.appendleft(message)
         self._started[key].add(-1, now)
-        line.denied_at, line.retry_at = now, now + min(busy.retry_after_seconds, _LONGEST_RETRY_SECONDS)
-        line.waits_for = (busy.domain or busy.provider) if busy.guessed else None
-        has_one_rate = not busy.guessed and message.lane is not None and len(message.lane.providers) == 1
-        pace = busy.pace_per_second if has_one_rate else None
-        # Trying faster than the limit allows keeps the line marked as limited.
-        line.interval_seconds = min(0.8 / pace, _LONGEST_RETRY_SECONDS) if pace else 0.0
+        line.denied_at = now
+        line.retry_at = now + min(busy.retry_after_seconds, _LONGEST_RETRY_SECONDS)
+        line.waits_for = None
+        line.interval_seconds = 0.0
+        if busy.guessed:
+            line.waits_for = busy.domain or busy.provider
+        elif busy.pace_per_second and message.lane is not None and len(message.lane.providers) == 1:
+            # Trying faster than the limit allows keeps the line marked as limited.
+            line.interval_seconds = min(0.8 / busy.pace_per_second, _LONGEST_RETRY_SECONDS)
         if now - self._denied_at > _LIMITED_SECONDS:
             # The process was stalled, or its threads were busy. That time was not spent waiting for a limit.
             self._limited_since = now
@@ -152,9 +159,8 @@ class MessageQueue:
     def retry_now(self, freed: Slot) -> None:
         """Let the lines that may be able to use a released slot try again. An unused slot also frees its rate."""
         for key, line in self._lines.items():
-            if freed.covers(line.waits_for) or (
-                not freed.is_used and key.lane and freed.provider in key.lane.providers
-            ):
+            has_freed_rate = not freed.is_used and key.lane is not None and freed.provider in key.lane.providers
+            if has_freed_rate or freed.covers(line.waits_for):
                 line.retry_at = 0.0
 
     def remove(self, matches: Callable[[QueuedMessage], bool]) -> list[QueuedMessage]:
@@ -170,9 +176,13 @@ class MessageQueue:
     def remove_line(self, message: QueuedMessage) -> list[QueuedMessage]:
         """Remove and return the other messages of the line that ``message`` came from."""
         line = self._lines.pop(_get_key(message), None)
-        return list(line.messages) if line else []
+        if line is None:
+            return []
+        return list(line.messages)
 
     def _get_line(self, message: QueuedMessage) -> _Line:
-        if (line := self._lines.get(key := _get_key(message))) is None:
+        key = _get_key(message)
+        line = self._lines.get(key)
+        if line is None:
             line = self._lines[key] = _Line()
         return line

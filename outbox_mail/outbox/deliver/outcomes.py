@@ -58,16 +58,22 @@ def describe_call(outcome: SendResult | Exception, duration_seconds: float) -> P
     The notes of a ``DeliveryError`` are included. Unlike the error message, they are stored nowhere else.
     """
     if isinstance(outcome, SendResult):
-        if (error := extract_send_error(outcome)) is None:
-            code, text = outcome.remark_code if outcome.remark else None, outcome.response_text or outcome.remark
-            return ProviderCall("accepted", duration_seconds, outcome.response_status, code, text, outcome.remote_id)
+        error = extract_send_error(outcome)
+        if error is None:
+            return ProviderCall(
+                "accepted",
+                duration_seconds,
+                status=outcome.response_status,
+                code=outcome.remark_code if outcome.remark else None,
+                text=outcome.response_text or outcome.remark,
+                remote_id=outcome.remote_id,
+            )
         outcome = error
     if isinstance(outcome, DeliveryError):
-        status = _HTTP_STATUS_CODE.fullmatch(outcome.code)
+        match = _HTTP_STATUS_CODE.fullmatch(outcome.code)
+        status = int(match[1]) if match else None
         text = ". ".join([str(outcome), *getattr(outcome, "__notes__", ())])
-        return ProviderCall(
-            outcome.error_class, duration_seconds, int(status[1]) if status else None, outcome.code, text
-        )
+        return ProviderCall(outcome.error_class, duration_seconds, status=status, code=outcome.code, text=text)
     if isinstance(outcome, BusyError | HeldError):
         return ProviderCall(ErrorClass.UNAVAILABLE, duration_seconds, text=str(outcome))
     # The text of an unexpected exception may contain the provider's credentials.

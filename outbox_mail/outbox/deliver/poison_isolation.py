@@ -58,7 +58,8 @@ class IsolationSchedule:
         turn = self._turn
         if turn and turn.ends_at is not None and (not has_suspects or now >= turn.ends_at):
             # Ordinary messages get as much time as the suspects had.
-            self._turn, self._next_turn_at = None, now + (now - turn.started_at)
+            self._turn = None
+            self._next_turn_at = now + (now - turn.started_at)
         if has_suspects and not self._turn:
             is_idle = not has_waiting and not self._list_delivery_start_times(now)
             if is_idle or now > self._next_turn_at:
@@ -74,7 +75,8 @@ class IsolationSchedule:
         if self._turn.ends_at is None:
             # Suspects run for as long as draining took, so a slow destination is not drained once per suspect.
             self._turn.ends_at = now + (now - self._turn.started_at)
-        self.started_at[thread], self._isolated_thread = now, thread
+        self.started_at[thread] = now
+        self._isolated_thread = thread
         return True
 
     def try_start_normal_delivery(self, thread: Hashable, now: float, priority: Priority) -> bool:

@@ -37,7 +37,8 @@ def report_pre_send_error(error: Exception, *, connecting: bool = False) -> Prov
         error_class, reach = ErrorClass.TRANSIENT, FailureScope.PERHAPS_ALL
     text = f"{type(error).__name__} was raised before the message was sent. See the worker's log for the traceback"
     failure = ProviderError("internal_error", text, error_class=error_class, reach=reach)
-    failure.is_connection_failure, failure.may_quote_message = connecting, False
+    failure.is_connection_failure = connecting
+    failure.may_quote_message = False
     return failure
 
 

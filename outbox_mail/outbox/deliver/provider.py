@@ -104,7 +104,9 @@ class Deadline:
 
     def get_transmission_deadline(self) -> Deadline:
         """Return the deadline for connecting and for writing the message."""
-        return Deadline(self.transmit_by_at, self.held_at) if self.transmit_by_at < self.at else self
+        if self.transmit_by_at < self.at:
+            return Deadline(self.transmit_by_at, self.held_at)
+        return self
 
     def check_remaining(self, doing: str) -> float:
         """Return the seconds left until the deadline, or raise a transient ``ProviderError`` if it has passed.

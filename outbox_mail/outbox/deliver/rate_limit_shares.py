@@ -66,4 +66,6 @@ def compute_limit_share(users: Mapping[str, int], worker: str) -> LimitShare:
     """
     earlier = sum(processes for name, processes in users.items() if name < worker)
     total = sum(users.values())
-    return LimitShare(earlier, total) if worker in users else LimitShare(total, total + 1)
+    if worker not in users:
+        return LimitShare(rank=total, of=total + 1)
+    return LimitShare(rank=earlier, of=total)

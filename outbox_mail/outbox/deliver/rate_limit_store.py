@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Final, NamedTuple
 
 from outbox_mail.constants import Priority
-from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
+from outbox_mail.outbox.deliver.rate_limits import RateLimits
 
 BURST_SECONDS: Final = 0.01
 """How long unused rate-limit slots stay available, so that a brief gap in traffic does not reduce throughput."""
@@ -50,18 +50,18 @@ def make_domain_key(domain: str) -> str:
 
 def find_applicable_limits(limits: RateLimits, provider: str, domains: Collection[str]) -> list[AppliedLimit]:
     """Return the limits that apply to a message sent through ``provider`` to recipients in ``domains``."""
-    found: list[tuple[str, str | None, SendLimit | None, int]] = [
-        (provider, None, limits.providers.get(provider), max(1, len(domains)))
-    ]
+    found = []
+    limit = limits.providers.get(provider)
+    if limit is not None:
+        interval_seconds = limit.compute_interval_seconds(max(1, len(domains)))
+        found.append(AppliedLimit(provider, None, interval_seconds, limit.concurrency))
     if limits.domains:
-        found += [
-            (make_domain_key(name), name, limits.domains.get(name), count) for name, count in Counter(domains).items()
-        ]
-    return [
-        AppliedLimit(key, domain, limit.compute_interval_seconds(recipients), limit.concurrency)
-        for key, domain, limit, recipients in found
-        if limit is not None
-    ]
+        for domain, recipients in Counter(domains).items():
+            limit = limits.domains.get(domain)
+            if limit is not None:
+                interval_seconds = limit.compute_interval_seconds(recipients)
+                found.append(AppliedLimit(make_domain_key(domain), domain, interval_seconds, limit.concurrency))
+    return found
 
 
 class SlotRequestResult(NamedTuple):
@@ -132,41 +132,41 @@ class LocalRateLimitStore:
         """
         if not applied_limits and provider not in self._paused_until:
             return SlotRequestResult(True, 0.0)
-        shares = {gate.key: self._share(gate.key) for gate in applied_limits}
+        shares = {limit.key: self._share(limit.key) for limit in applied_limits}
         with self._lock:
             now = time.monotonic()
-            for gate in applied_limits:
-                if gate.concurrency and self._in_flight[gate.key] >= shares[gate.key].compute_local_concurrency(
-                    gate.concurrency
-                ):
-                    return SlotRequestResult(False, 0.0, gate)
+            for limit in applied_limits:
+                if limit.concurrency:
+                    allowed = shares[limit.key].compute_local_concurrency(limit.concurrency)
+                    if self._in_flight[limit.key] >= allowed:
+                        return SlotRequestResult(False, 0.0, limit)
             start = max(now, self._paused_until.get(provider, 0.0))
-            at, last, free_at = start, None, {}
-            for gate in applied_limits:
-                if gate.interval_seconds:
-                    sendable_at = self._free_at.get(gate.send_rate_key, 0.0) - MAX_SEND_LAG_SECONDS
-                    slot, free_at[gate.rate_key] = compute_next_slot(
-                        start,
-                        max(self._free_at.get(gate.rate_key, 0.0), sendable_at),
-                        gate.interval_seconds * shares[gate.key].of,
-                    )
-                    if slot > at:
-                        at, last = slot, gate
-            if at - now > timeout_seconds:
-                return SlotRequestResult(False, at - now, last)
-            self._free_at.update(free_at)
-            self._in_flight.update(gate.key for gate in applied_limits if gate.concurrency)
-            return SlotRequestResult(True, at - now, last)
+            send_at = start
+            slowest = None
+            new_free_at = {}
+            for limit in applied_limits:
+                if limit.interval_seconds:
+                    sendable_at = self._free_at.get(limit.send_rate_key, 0.0) - MAX_SEND_LAG_SECONDS
+                    free_at = max(self._free_at.get(limit.rate_key, 0.0), sendable_at)
+                    interval_seconds = limit.interval_seconds * shares[limit.key].of
+                    slot_at, new_free_at[limit.rate_key] = compute_next_slot(start, free_at, interval_seconds)
+                    if slot_at > send_at:
+                        send_at, slowest = slot_at, limit
+            if send_at - now > timeout_seconds:
+                return SlotRequestResult(False, send_at - now, slowest)
+            self._free_at.update(new_free_at)
+            self._in_flight.update(limit.key for limit in applied_limits if limit.concurrency)
+            return SlotRequestResult(True, send_at - now, slowest)
 
     def release(self, applied_limits: Sequence[AppliedLimit], token: str, *, refund: bool = False) -> None:  # noqa: ARG002
         """Release the concurrency slots of a send. ``refund`` also returns its share of the rate."""
         refunds = {
-            gate.rate_key: gate.interval_seconds * self._share(gate.key).of
-            for gate in applied_limits
-            if refund and gate.rate_key in self._free_at
+            limit.rate_key: limit.interval_seconds * self._share(limit.key).of
+            for limit in applied_limits
+            if refund and limit.rate_key in self._free_at
         }
         with self._lock:
-            self._in_flight.subtract(gate.key for gate in applied_limits if gate.concurrency)
+            self._in_flight.subtract(limit.key for limit in applied_limits if limit.concurrency)
             for key, seconds in refunds.items():
                 self._free_at[key] -= seconds
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -30,8 +29,10 @@ class SendLimit:
 
     def compute_interval_seconds(self, recipients: int) -> float:
         """Return the delay required after a message with this many recipients, or 0 if the rate is unlimited."""
+        if not self.rate_per_second:
+            return 0.0
         count = recipients if self.rate_counts == "recipients" else 1
-        return (1 + _SAFETY_MARGIN) * count / (self.rate_per_second or math.inf)
+        return (1 + _SAFETY_MARGIN) * count / self.rate_per_second
 
 
 RatePerSecond = Annotated[StrictFloat, build_range_validator(0.001, 100_000)]

@@ -98,9 +98,14 @@ class DeliveryStateWriter:
         remove_secrets: SecretRemover | None = None,
         lease_seconds_by_provider: Mapping[str, float] | None = None,
     ) -> None:
-        self._remove_secrets, self._lease_seconds_by_provider = remove_secrets, lease_seconds_by_provider
-        self._database, self._outbox, self._signals = database, outbox, signals.for_channel(outbox.name)
-        self._only_provider, self._staging, self._countdowns = only_provider, staging, countdowns
+        self._database = database
+        self._outbox = outbox
+        self._signals = signals.for_channel(outbox.name)
+        self._only_provider = only_provider
+        self._staging = staging
+        self._countdowns = countdowns
+        self._remove_secrets = remove_secrets
+        self._lease_seconds_by_provider = lease_seconds_by_provider
         self._add_jitter = add_jitter
         self._group_commit: GroupCommit[_WriteRequest, _WriteResult] = GroupCommit(self._write_batch)
 
@@ -109,17 +114,25 @@ class DeliveryStateWriter:
 
         Raises ``DatabaseUnavailableError`` if the database stays unavailable.
         """
-        # An error here must not lose a message that is already claimed.
-        with suppress(*[DatabaseUnavailableError] if job.claim else []):
+        try:
             job.at_most_once_kinds = list_at_most_once()
+        except DatabaseUnavailableError:
+            # The error must not lose a message that is already claimed.
+            if job.claim is None:
+                raise
         if job.claim is None:
             written = self._submit_to_group_commit(_WriteRequest(None, job))
-            job.claim = written.claim if written and written.claim else self._claim_without_batching(job)
+            if written and written.claim:
+                job.claim = written.claim
+            else:
+                job.claim = self._claim_without_batching(job)
         if isinstance(job.claim, NotClaimed):
-            self._signals.emit(withdrawn := Withdrawn(job.id, job.claim.reason))
+            withdrawn = Withdrawn(job.id, job.claim.reason)
+            self._signals.emit(withdrawn)
             if job.claim.reason == "expired":
                 self._expire_message(job)
-            job.outcome = job.outcome or withdrawn
+            if job.outcome is None:
+                job.outcome = withdrawn
             return job.claim
         row = job.claim.row
         first_try_seconds = row["age_seconds"] if row["claims"] == 1 else None
@@ -147,7 +160,8 @@ class DeliveryStateWriter:
         if written and next_job:
             next_job.claim = written.claim
         if written and written.accepted:
-            recorded, job.next_in_order = True, written.next_in_order
+            recorded = True
+            job.next_in_order = written.next_in_order
         else:
             moved, tries = self._write_with_retries(
                 lambda connection: transitions.mark_messages_sent(
@@ -158,18 +172,19 @@ class DeliveryStateWriter:
             recorded = bool(moved) or tries > 1 or written is None
             self._reserve_next_in_order(job, message)
         if recorded:
-            self._emit_outcome(
-                job,
-                Accepted(
-                    message.id,
-                    message.kind,
-                    acceptance.provider,
-                    send_seconds,
-                    message.attempt_count,
-                    refused_recipients,
-                    acceptance.note and acceptance.note[0],
-                ),
+            remark_code = None
+            if acceptance.note:
+                remark_code, _ = acceptance.note
+            accepted = Accepted(
+                message.id,
+                message.kind,
+                provider=acceptance.provider,
+                send_seconds=send_seconds,
+                attempts=message.attempt_count,
+                refused_recipients=refused_recipients,
+                remark_code=remark_code,
             )
+            self._emit_outcome(job, accepted)
         else:
             self._emit_outcome(job, AcceptedAgain(message.id, message.kind, acceptance.provider))
             self._record_late_call(job)
@@ -179,25 +194,24 @@ class DeliveryStateWriter:
     ) -> None:
         """Count a failed attempt and set the message back to PENDING, to be retried after ``delay_seconds``."""
         delay_seconds = self._add_jitter(delay_seconds)
-        countdowns = self._countdowns if self._countdowns and self._countdowns.reserve(delay_seconds) else None
-        if not self._apply_transition(
-            "retry",
-            job,
-            message,
-            failure,
-            transitions.retry,
-            delay_seconds=delay_seconds,
-            countdown=countdowns is not None,
-        ):
-            return
-        attempts = message.attempt_count + 1
-        self._emit_outcome(
-            job,
-            Retried(
-                message.id, message.kind, failure.code, failure.error_class, attempts, delay_seconds, failure.provider
-            ),
+        countdowns = self._countdowns
+        has_countdown = countdowns is not None and countdowns.reserve(delay_seconds)
+        moved = self._apply_transition(
+            "retry", job, message, failure, transitions.retry, delay_seconds=delay_seconds, countdown=has_countdown
         )
-        if countdowns and not countdowns.send(message.id, Priority(message.priority), delay_seconds):
+        if not moved:
+            return
+        retried = Retried(
+            message.id,
+            message.kind,
+            error_code=failure.code,
+            error_class=failure.error_class,
+            attempts=message.attempt_count + 1,
+            delay_seconds=delay_seconds,
+            provider=failure.provider,
+        )
+        self._emit_outcome(job, retried)
+        if countdowns and has_countdown and not countdowns.send(message.id, Priority(message.priority), delay_seconds):
             self._write_with_retries(lambda connection: relay_queries.unpublish(connection, self._outbox, [message.id]))
 
     def record_final_failure(
@@ -215,7 +229,8 @@ class DeliveryStateWriter:
         def fail_or_mark_partly_sent(connection: Connection[Any], *arguments: Any, **options: Any) -> bool:
             nonlocal signal
             with begin_transaction_with_idle_timeout(connection):
-                if moved := transitions.fail(connection, *arguments, **options):
+                moved = transitions.fail(connection, *arguments, **options)
+                if moved:
                     [signal] = finalize_partial_deliveries(connection, self._outbox, [failed], self._remove_secrets)
             return moved
 
@@ -234,18 +249,27 @@ class DeliveryStateWriter:
         hold_id: int | None = None,
     ) -> None:
         """Release this worker's claim and set the message back to PENDING, without counting a failed attempt."""
-        delay_seconds = delay_seconds and self._add_jitter(delay_seconds)
-        if self._apply_transition(
+        if delay_seconds:
+            delay_seconds = self._add_jitter(delay_seconds)
+        moved = self._apply_transition(
             "release", job, message, failure, transitions.release, delay_seconds=delay_seconds, hold_id=hold_id
-        ):
-            seconds = delay_seconds or 0.0
-            self._emit_outcome(
-                job, Released(message.id, message.kind, failure.code, failure.error_class, seconds, failure.provider)
-            )
+        )
+        if not moved:
+            return
+        released = Released(
+            message.id,
+            message.kind,
+            error_code=failure.code,
+            error_class=failure.error_class,
+            delay_seconds=delay_seconds or 0.0,
+            provider=failure.provider,
+        )
+        self._emit_outcome(job, released)
 
     def _reserve_next_in_order(self, job: DeliveryJob, message: ClaimedMessage) -> None:
         """Reserve the next message with the same ordering key, so that it is sent without waiting for the relay."""
-        if (key := message.ordering_key) is not None:
+        key = message.ordering_key
+        if key is not None:
             with suppress(DatabaseUnavailableError), self._database.connection() as connection:
                 job.next_in_order = reserve_next_in_order(connection, self._outbox, [key]).get(key)
 
@@ -275,7 +299,8 @@ class DeliveryStateWriter:
         return moved
 
     def _record_late_call(self, job: DeliveryJob) -> None:
-        if call := job.call:
+        call = job.call
+        if call:
             self._write_with_retries(lambda connection: record_late_call(connection, self._outbox, job.id, call))
 
     def _submit_to_group_commit(self, request: _WriteRequest) -> _WriteResult | None:
@@ -297,27 +322,29 @@ class DeliveryStateWriter:
             successors = reserve_next_in_order(connection, self._outbox, keys) if keys else {}
             claims = self._claim_messages(connection, jobs) if jobs else {}
         # A successor that was just claimed need not be queued again.
-        successors = {key: successor for key, successor in successors.items() if successor[1] not in claims}
+        successors = {key: (priority, id_) for key, (priority, id_) in successors.items() if id_ not in claims}
         written = []
         for acceptance, job, key in requests:
             # If two threads accept or claim the same message, only one of them gets the result.
-            written.append(
-                _WriteResult(
-                    acceptance is not None and acceptance.id in accepted,
-                    claims.pop(job.id, None) if job else None,
-                    successors.pop(key, None) if key is not None else None,
-                )
-            )
-            accepted -= {acceptance.id} if acceptance else set()
+            is_accepted = False
+            if acceptance and acceptance.id in accepted:
+                accepted.remove(acceptance.id)
+                is_accepted = True
+            claim = claims.pop(job.id, None) if job else None
+            successor = successors.pop(key, None) if key is not None else None
+            written.append(_WriteResult(is_accepted, claim, successor))
         return written
 
     def _claim_without_batching(self, job: DeliveryJob) -> Claim | NotClaimed:
         def try_claim(connection: Connection[Any]) -> Claim | NotClaimed:
-            return self._claim_messages(connection, [job], wait_for_lock=True).get(job.id) or NotClaimed(
-                transitions.resolve_failed_claim(connection, self._outbox, job.id, provider=self._only_provider)
-            )
+            claims = self._claim_messages(connection, [job], wait_for_lock=True)
+            if job.id in claims:
+                return claims[job.id]
+            reason = transitions.resolve_failed_claim(connection, self._outbox, job.id, provider=self._only_provider)
+            return NotClaimed(reason)
 
-        return self._database.run_with_retries(try_claim, timeout_seconds=_CLAIM_TIMEOUT_SECONDS)[0]
+        claim, _ = self._database.run_with_retries(try_claim, timeout_seconds=_CLAIM_TIMEOUT_SECONDS)
+        return claim
 
     def _claim_messages(
         self, connection: Connection[Any], jobs: Sequence[DeliveryJob], *, wait_for_lock: bool = False

@@ -20,10 +20,14 @@ def reports_problem(result: SendResult) -> bool:
 
 def redact_send_error(error: E, redact: Redactor) -> E:
     """Return the error, or a copy of it if its message had to be masked."""
-    if error.is_connection_failure or not error.may_quote_message or (text := redact(str(error))) == str(error):
+    if error.is_connection_failure or not error.may_quote_message:
+        return error
+    text = redact(str(error))
+    if text == str(error):
         return error
     # A plug-in's subclass may build its message from other attributes, so changing ``args`` is not enough.
-    copy = (ProviderError if isinstance(error, ProviderError) else DeliveryError)(
+    error_type = ProviderError if isinstance(error, ProviderError) else DeliveryError
+    copy = error_type(
         error.code,
         text,
         error_class=error.error_class,
@@ -37,16 +41,19 @@ def redact_send_error(error: E, redact: Redactor) -> E:
 
 def redact_send_result(result: SendResult, redact: Redactor) -> SendResult:
     """Return the result with its outcomes, remark and error masked."""
-    texts = {text: text and redact(text) for text in {outcome.text for outcome in result.outcomes.values()}}
-    return replace(
-        result,
-        outcomes={
-            address: replace(outcome, text=texts[outcome.text], unredacted_text=outcome.text)
-            for address, outcome in result.outcomes.items()
-        },
-        remark=result.remark and redact(result.remark),
-        cut_short=result.cut_short and redact_send_error(result.cut_short, redact),
-    )
+    # Recipients often share one response, which is masked only once.
+    texts = {outcome.text for outcome in result.outcomes.values()}
+    masked = {text: redact(text) for text in texts if text}
+    outcomes = {
+        address: replace(outcome, text=masked.get(outcome.text, outcome.text), unredacted_text=outcome.text)
+        for address, outcome in result.outcomes.items()
+    }
+    remark, cut_short = result.remark, result.cut_short
+    if remark:
+        remark = redact(remark)
+    if cut_short:
+        cut_short = redact_send_error(cut_short, redact)
+    return replace(result, outcomes=outcomes, remark=remark, cut_short=cut_short)
 
 
 def restore_outcome_texts(result: SendResult) -> SendResult:

@@ -70,7 +70,9 @@ def _make_messages(
     batch: DeliveryBatch | None,
     lane: Lane | None = None,
 ) -> list[QueuedMessage]:
-    lane, now = lane or lanes.get_common_lane(pipeline), time.monotonic()
+    if lane is None:
+        lane = lanes.get_common_lane(pipeline)
+    now = time.monotonic()
     return [QueuedMessage(pipeline, DeliveryJob(id_), priority, batch, lane, now) for id_ in ids]
 
 
@@ -88,7 +90,9 @@ class _Worker:
 
     def reserve_next_job(self) -> DeliveryJob | None:
         self.next_message = self.pool._reserve_next_message(self)  # noqa: SLF001 - part of the pool
-        return self.next_message.job if self.next_message else None
+        if self.next_message is None:
+            return None
+        return self.next_message.job
 
 
 class DeliveryThreadPool:
@@ -175,9 +179,12 @@ class DeliveryThreadPool:
         """Keep the relay from republishing the messages that have been queued for at least ``min_wait_seconds``."""
         with self._lock:
             channel = self._channels.get(id(delivery))
-            messages = [*channel.queue, *channel.suspects.values()] if channel else []
+            if channel is None:
+                return
+            messages = [*channel.queue, *channel.suspects.values()]
         queued_before = time.monotonic() - min_wait_seconds
-        if ids := [message.id for message in messages if message.queued_at <= queued_before]:
+        ids = [message.id for message in messages if message.queued_at <= queued_before]
+        if ids:
             with delivery.database.connection() as connection:
                 relay_queries.renew_published(connection, delivery.channel.outbox, ids)
 
@@ -219,7 +226,9 @@ class DeliveryThreadPool:
         busy_seconds = [now - since for since in self._schedule.started_at.copy().values()]
         if max(busy_seconds, default=0) > self._hangs_after_seconds:
             return None
-        return f"delivering {len(busy_seconds)} at once" if busy_seconds else "idle"
+        if not busy_seconds:
+            return "idle"
+        return f"delivering {len(busy_seconds)} at once"
 
     def is_failing(self, within_seconds: float, *, include_outages: bool = True) -> bool:
         """Return whether any channel's latest delivery raised an exception in the last ``within_seconds`` seconds."""
@@ -276,7 +285,12 @@ class DeliveryThreadPool:
     def _run_worker_loop(self, channel: ChannelQueue) -> None:
         worker, thread = _Worker(self, channel), threading.get_ident()
         self._workers.append(worker)
-        while message := worker.next_message or self._wait_for_message(channel, thread):
+        while True:
+            message = worker.next_message
+            if message is None:
+                message = self._wait_for_message(channel, thread)
+            if message is None:
+                return
             # The thread is already counted as busy. Replacing a dict value needs no lock.
             self._schedule.started_at[thread] = time.monotonic()
             worker.message, worker.next_message = message, None
@@ -295,7 +309,8 @@ class DeliveryThreadPool:
     def _deliver_message(self, message: QueuedMessage, worker: _Worker) -> None:
         """Run a message's job, queue the follow-up work, and report the outcome to the message's batch."""
         pipeline, job = message.pipeline, message.job
-        fallback, failure = Outcome("unknown", "not_recorded"), None
+        fallback = Outcome("unknown", "not_recorded")
+        failure = None
         try:
             pipeline.run_job(job, None if job.is_isolated else worker)
             if job.needs_isolation and self._queue_for_isolation(worker.channel, message):
@@ -303,7 +318,8 @@ class DeliveryThreadPool:
             if job.next_in_order:
                 # An ordering key stays with one destination.
                 lane = message.lane if pipeline.channel.outbox.has_destinations else None
-                self._queue_successor(message, *job.next_in_order, lane)
+                priority, id_ = job.next_in_order
+                self._queue_successor(message, priority, id_, lane)
             for priority, id_ in job.resumed:
                 self._queue_successor(message, priority, id_)
         except DatabaseUnavailableError as error:
@@ -326,7 +342,8 @@ class DeliveryThreadPool:
         with self._lock:
             self._schedule.finish_delivery(thread)
             while not self._stopping:
-                if message := self._start_next_message(channel, thread):
+                message = self._start_next_message(channel, thread)
+                if message:
                     channel.wake_idle_thread()
                     return message
                 if self._is_isolating_poison_messages():
@@ -365,7 +382,9 @@ class DeliveryThreadPool:
             if head is None or head.lane is UNKNOWN_LANE:
                 return None
             worker.channel.pop_message(head, now)
-        return head if self._reserve_slot(head, worker) else None
+        if not self._reserve_slot(head, worker):
+            return None
+        return head
 
     def _assign_lanes(self, channel: ChannelQueue, message: QueuedMessage) -> None:
         """Look up the lanes of a message and of those that are waiting behind it, and queue them again."""
@@ -392,7 +411,8 @@ class DeliveryThreadPool:
             with self._lock:
                 is_stopping = self._stopping
                 if not is_stopping:
-                    if overflow := channel.queue.put_back(message, busy, time.monotonic()):
+                    overflow = channel.queue.put_back(message, busy, time.monotonic())
+                    if overflow:
                         worker.overflow.append((overflow, message.lane))
                     channel.not_full.notify_all()
                     channel.wake_idle_thread()
@@ -437,7 +457,9 @@ class DeliveryThreadPool:
         if batch is None or batch.add_successor(id_):
             # Queue it last, so that one busy ordering key cannot starve the others.
             self._queue_or_refuse(pipeline, _make_messages(pipeline, priority, [id_], batch, lane))
-        elif not (pipeline.countdowns and pipeline.countdowns.send(id_, priority, 0)):
+            return
+        is_published = pipeline.countdowns is not None and pipeline.countdowns.send(id_, priority, 0)
+        if not is_published:
             pipeline.unpublish([id_])
 
     def _queue_or_refuse(
