@@ -73,7 +73,9 @@ class Scheduler(CeleryScheduler):
             return HealthState.STARTING
         if time.monotonic() - self._ticked_at > self._stall_limit_seconds:
             return HealthState.HUNG
-        return get_heartbeat_health(self._heartbeat) if self._is_connected else HealthState.BROKER_UNAVAILABLE
+        if not self._is_connected:
+            return HealthState.BROKER_UNAVAILABLE
+        return get_heartbeat_health(self._heartbeat)
 
     def _connect_to_broker(self) -> bool:
         """Connect to the broker if necessary, and return whether the connection is established.

@@ -37,7 +37,8 @@ class BrokerMarkerReader:
         self._app = app
         self._client: redis.Redis | None = None
         self._log_at: dict[str, float] = {}
-        self._matched, self._recheck_at = "", 0.0
+        self._matched = ""
+        self._recheck_at = 0.0
 
     def read_heartbeat_details(self, connection: Connection[Any]) -> dict[str, str]:
         """Return heartbeat details that name the marker in Redis, and also the relays' marker if it differs."""
@@ -64,8 +65,12 @@ class BrokerMarkerReader:
         return {SEEN_MARK: seen, MISSING_MARK: marker}
 
     def _read_marker(self) -> str:
-        self._client = client = self._client or create_redis_client(self._app, _TIMEOUT_SECONDS)
+        client = self._client
+        if client is None:
+            client = self._client = create_redis_client(self._app, _TIMEOUT_SECONDS)
         found = client.get(self._app.conf.broker_transport_options.get("global_keyprefix", "") + BROKER_MARK_KEY)
+        if not isinstance(found, bytes):
+            return ""
         # The value is untrusted and may contain characters that PostgreSQL rejects.
-        marker = found.decode("ascii", "replace")[:_MAX_CHARS] if isinstance(found, bytes) else ""
+        marker = found.decode("ascii", "replace")[:_MAX_CHARS]
         return marker if marker.isprintable() else ""

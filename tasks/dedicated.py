@@ -42,7 +42,8 @@ def _set_up_logging(logfile: str | None = None, **_: Any) -> None:
 
 
 def _check_pool(worker: Any) -> None:
-    if problem := find_pool_problem(worker.pool_cls, worker.options):
+    problem = find_pool_problem(worker.pool_cls, worker.options)
+    if problem:
         raise SystemExit(f"tasks: {problem}")
 
 
@@ -63,7 +64,8 @@ def _initialize_worker(sender: Any, **_: Any) -> None:
         _check_pool(sender)
         process.check_configuration()
     except SystemExit as error:
-        if logfile := getattr(sender, "logfile", None):
+        logfile = getattr(sender, "logfile", None)
+        if logfile:
             # A background worker, such as one started by `celery multi`, can only report errors in its log file.
             with Path(node_format(logfile, sender.hostname)).open("a", encoding="utf-8") as file:
                 file.write(f"{error}\n")
@@ -75,14 +77,14 @@ def _initialize_worker(sender: Any, **_: Any) -> None:
     sender.app.steps["consumer"].add(HeartbeatStep)
     restrict_broker_input(allow_control=process.get_settings().remote_control == "all")
     port = process.get_settings().worker_metrics_port
+    if port:
+        port += process.worker_number - 1
     health = process.worker_group.share_health(
         process.worker_number,
         lambda: get_worst_state(check() for check in process.health_checks),
         stale_seconds=process.get_settings().health_stale_seconds,
     )
-    configure_telemetry(
-        process.get_settings(), process.signals, port=port and port + process.worker_number - 1, health=health
-    )
+    configure_telemetry(process.get_settings(), process.signals, port=port, health=health)
     process.signals.subscribe(process.minute_stats)
     optimize_python_for_threads()
     process.start_shutdown_thread()

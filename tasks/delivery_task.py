@@ -24,7 +24,7 @@ _PRIORITIES: Final = {queue: priority for queues in (QUEUES, EVENT_QUEUES) for p
 _POLL_SECONDS: Final = 2.0
 """The interval at which a waiting task checks whether it should end early."""
 _BLOCKING_POLL_SECONDS: Final = 0.01
-"""The same in a prefork or solo pool, where a task must not wait for a rate limit."""
+"""The polling interval in a prefork or solo pool, where a task must not wait for a rate limit."""
 _TIME_SLICE_SECONDS: Final = 5.0
 """The time for which a task starts deliveries in a prefork or solo pool, where it occupies a whole process."""
 
@@ -42,7 +42,8 @@ def deliver_messages(task: Any, ids: Any, *, max_wait_seconds: float = math.inf)
     batch = DeliveryBatch(parsed)
     if parsed:
         components.thread_pool.submit(delivery, _get_priority(task.request), parsed, batch)
-        # Any earlier, Celery would fetch faster than the threads deliver. Any later, slow sends would fill the slots.
+        # If the task were acknowledged earlier, Celery would fetch tasks faster than the threads deliver them.
+        # If it were acknowledged later, slow sends would occupy every prefetch slot.
         released = release_prefetch_slot()
         _wait_for_outcomes(delivery, batch, max_wait_seconds, blocks_other_tasks=not released)
     return _report_outcomes(batch, ids, parsed)
@@ -57,15 +58,19 @@ def defer_messages(ids: Any, code: str) -> dict[str, Any]:
 
 
 def _report_outcomes(batch: DeliveryBatch, ids: Any, parsed: list[UUID]) -> dict[str, Any]:
-    dropped = (len(ids) if isinstance(ids, list) else 1) - len(parsed)
-    return finish_task(({"dropped": dropped} if dropped else {}) | batch.summarize())
+    received = len(ids) if isinstance(ids, list) else 1
+    summary = batch.summarize()
+    if received > len(parsed):
+        summary = {"dropped": received - len(parsed), **summary}
+    return finish_task(summary)
 
 
 def _wait_for_outcomes(
     delivery: DeliveryPipeline, batch: DeliveryBatch, max_wait_seconds: float, *, blocks_other_tasks: bool
 ) -> None:
     pool, started_at = process.get_components().thread_pool, time.monotonic()
-    while not batch.wait(_BLOCKING_POLL_SECONDS if blocks_other_tasks else _POLL_SECONDS):
+    poll_seconds = _BLOCKING_POLL_SECONDS if blocks_other_tasks else _POLL_SECONDS
+    while not batch.wait(poll_seconds):
         if process.stopping.is_set():
             # Celery returns its countdown and prefetched tasks to the broker only after all running tasks have ended.
             # The process still waits for a slower send before it exits.

@@ -63,7 +63,8 @@ class HeartbeatStep(bootsteps.StartStopStep):
         """Start the heartbeat thread."""
         self.children, self._is_solo = children, is_solo
         settings = process.get_settings()
-        details, marker_reader = build_heartbeat_details(settings), BrokerMarkerReader(process.get_celery_app())
+        details = build_heartbeat_details(settings)
+        marker_reader = BrokerMarkerReader(process.get_celery_app())
         inventory = build_template_inventory(settings)
         destinations = load_destinations(settings).configs
 
@@ -73,27 +74,32 @@ class HeartbeatStep(bootsteps.StartStopStep):
         outbox_heartbeat = Heartbeat("worker", settings.database_url.get_secret_value(), announce)
         if settings.destinations:
             outbox_heartbeat.register_configuration()
-        if (size := process.worker_group.size) > 1:
+        size = process.worker_group.size
+        if size > 1:
             details[WORKER_GROUP] = {"supervisor": os.getppid(), "number": process.worker_number, "size": size}
         if process.child_pool_size:
             details["pool_size"] = process.child_pool_size
-        process.signals.subscribe(monitor := DeliveryThreadMonitor(settings))
+        monitor = DeliveryThreadMonitor(settings)
+        process.signals.subscribe(monitor)
         process.health_checks.append(partial(self.check_health, outbox_heartbeat, monitor))
         parts = None if self.children else process.get_components()
         if parts:
             process.health_checks.append(partial(get_delivery_health, settings, parts.thread_pool, parts.deliveries))
-        self._thread = HeartbeatThread(
-            outbox_heartbeat,
-            self.describe_activity,
-            lambda: (
-                details
-                | {"processes": self.children or 1, CONSUMED_QUEUES: list_queues()}
-                | {DEDICATED_WORKER: process.get_celery_app().main == "outbox_mail"}
-                | {THREADS: (self.children or 1) * process.thread_count}
-                | (build_failure_details(settings, parts.thread_pool, parts.deliveries) if parts else {})
-                | inventory.read_heartbeat_details()
-            ),
-        )
+
+        def read_details() -> dict[str, Any]:
+            processes = max(1, self.children)
+            current = {
+                **details,
+                "processes": processes,
+                CONSUMED_QUEUES: list_queues(),
+                DEDICATED_WORKER: process.get_celery_app().main == "outbox_mail",
+                THREADS: processes * process.thread_count,
+            }
+            if parts:
+                current |= build_failure_details(settings, parts.thread_pool, parts.deliveries)
+            return current | inventory.read_heartbeat_details()
+
+        self._thread = HeartbeatThread(outbox_heartbeat, self.describe_activity, read_details)
         self._thread.start()
 
     def start(self, parent: Any) -> None:
@@ -141,9 +147,12 @@ class HeartbeatStep(bootsteps.StartStopStep):
         limit_seconds = compute_stall_limit_seconds(settings, settings.broker_timeout_seconds)
         if stall_seconds > limit_seconds or self._has_receive_failed():
             return HealthState.HUNG
-        if (state := monitor.get_state(self._describe_pool_activity())) is not HealthState.OK:
+        state = monitor.get_state(self._describe_pool_activity())
+        if state is not HealthState.OK:
             return state
-        return HealthState.UNRESPONSIVE if stall_seconds > _LOOP_TIMEOUT_SECONDS else get_heartbeat_health(heartbeat)
+        if stall_seconds > _LOOP_TIMEOUT_SECONDS:
+            return HealthState.UNRESPONSIVE
+        return get_heartbeat_health(heartbeat)
 
     def _get_loop_stall_seconds(self) -> float:
         ticked_at = self._ticked_at

@@ -81,7 +81,10 @@ def get_queue(app: Celery, name: str) -> Queue:
 
 def get_pool_name(worker: Any) -> str | None:
     """Return ``prefork``, ``thread`` or ``solo``, or None for any other pool."""
-    return next((_POOLS[each.__module__] for each in worker.pool_cls.__mro__ if each.__module__ in _POOLS), None)
+    for pool_class in worker.pool_cls.__mro__:
+        if pool_class.__module__ in _POOLS:
+            return _POOLS[pool_class.__module__]
+    return None
 
 
 def has_fixed_queue_order(app: Celery) -> bool:
@@ -102,7 +105,9 @@ def _choose_queues(app: Celery, options: Mapping[str, Any]) -> list[str]:
 
 
 def _parse_queue_names(option: Any) -> list[str]:
-    return option.split(",") if isinstance(option, str) else list(option or ())
+    if isinstance(option, str):
+        return option.split(",")
+    return list(option or ())
 
 
 def _decline_delivery(worker: Any, reason: str) -> None:

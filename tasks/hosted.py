@@ -89,7 +89,8 @@ def prepare_worker(app: Celery) -> None:
 def start_delivery(worker: Any, queues: list[str]) -> None:
     """Make a worker consume the outbox's queues. Raises ``OutboxMailError`` if it cannot deliver."""
     app, pool = worker.app, get_pool_name(worker)
-    if problem := find_broker_version_problem():
+    problem = find_broker_version_problem()
+    if problem:
         raise ConfigurationError(problem)
     _configure_process(app, serves_metrics=True)
     protect_connection_cleanup(worker.consumer)
@@ -117,7 +118,8 @@ def start_delivery(worker: Any, queues: list[str]) -> None:
     )
 
     def announce_and_start_heartbeat() -> None:
-        if problem := _describe_database_problem():
+        problem = _describe_database_problem()
+        if problem:
             print_worker_status(worker, f"delivers nothing yet: {problem}")
             if not wait_for_schema(settings, process.signals, process="worker", wait=process.stopping.wait):
                 return
@@ -213,7 +215,9 @@ def _get_max_concurrency(worker: Any) -> int:
     autoscale = worker.options.get("autoscale")
     if isinstance(autoscale, str):
         autoscale = autoscale.split(",")
-    return int(autoscale[0] if autoscale else worker.concurrency)
+    if autoscale:
+        return int(autoscale[0])
+    return int(worker.concurrency)
 
 
 def prepare_beat(app: Celery) -> None:

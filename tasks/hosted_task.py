@@ -96,10 +96,11 @@ def run_task(task: Task, ids: Any) -> dict[str, Any]:
     """Run a delivery task or periodic job. If the database cannot be used, leave the work to a later task."""
     with _monitor_lock:
         monitor = _get_monitor(os.getpid())
-    if problem := monitor.find_problem():
+    problem = monitor.find_problem()
+    if problem:
         return defer_task(task, ids, problem)
-    if job := PERIODIC_JOBS.get(task.name):
-        return finish_task(_run_job(job, monitor))
+    if task.name in PERIODIC_JOBS:
+        return finish_task(_run_job(PERIODIC_JOBS[task.name], monitor))
     try:
         max_wait_seconds = _SEND_WAIT_SECONDS + process.extra_wait_seconds
         return delivery_task.deliver_messages(task, ids, max_wait_seconds=max_wait_seconds)

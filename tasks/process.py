@@ -101,7 +101,10 @@ def get_settings() -> Settings:
 
 def get_celery_app() -> Celery:
     """Return the app of the running worker, or the dedicated app if no worker has started."""
-    return celery_app or import_module(f"{__package__}.dedicated_app").app
+    if celery_app is not None:
+        return celery_app
+    dedicated_app: Celery = import_module(f"{__package__}.dedicated_app").app
+    return dedicated_app
 
 
 def get_components() -> WorkerComponents:
@@ -110,7 +113,8 @@ def get_components() -> WorkerComponents:
     A forked child process gets new components, so that it does not share connections with its parent.
     """
     with _lock:
-        if (pid := os.getpid()) not in _components:
+        pid = os.getpid()
+        if pid not in _components:
             database, mail, events = _build_delivery_pipelines()
             writer = MinuteStatsWriter(minute_stats, database.shared_connection)
             thread_pool = build_thread_pool(get_settings(), thread_count)
@@ -143,7 +147,8 @@ def can_take_tasks(queue_name: str) -> bool:
 
 
 def _build_delivery_pipelines() -> tuple[Database, DeliveryPipeline | None, DeliveryPipeline | None]:
-    settings, mail = get_settings(), None
+    settings = get_settings()
+    mail = None
     if child_pool_size:
         settings = settings.model_copy(update={"database_pool_size": child_pool_size})
     if not settings.only_events:
@@ -171,13 +176,10 @@ def _build_retry_scheduler(task: str, queues: Mapping[Priority, str]) -> CeleryR
     app, ceiling_seconds = get_celery_app(), get_settings().countdown_ceiling_seconds
     # Redis redelivers a task that is still waiting after the visibility timeout, which an application may have lowered.
     timeout_seconds = app.conf.broker_transport_options.get("visibility_timeout", _DEFAULT_VISIBILITY_SECONDS)
-    return CeleryRetryScheduler(
-        app,
-        task,
-        queues,
-        ceiling_seconds=ceiling_seconds if ceiling_seconds < timeout_seconds else timeout_seconds / 2,
-        outstanding=get_settings().countdowns_outstanding,
-    )
+    if ceiling_seconds >= timeout_seconds:
+        ceiling_seconds = timeout_seconds / 2
+    outstanding = get_settings().countdowns_outstanding
+    return CeleryRetryScheduler(app, task, queues, ceiling_seconds=ceiling_seconds, outstanding=outstanding)
 
 
 def build_periodic_jobs() -> PeriodicJobs:
@@ -249,7 +251,8 @@ def request_shutdown(**_: Any) -> None:
 
 def close_components(**_: Any) -> None:
     """Finish the sends in flight, and close the connections of this process."""
-    if components := _components.pop(os.getpid(), None):
+    components = _components.pop(os.getpid(), None)
+    if components:
         components.database.stop()
         components.thread_pool.shutdown()
         # Wait until the outcomes of sends in flight are recorded.

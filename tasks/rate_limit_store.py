@@ -171,7 +171,10 @@ class RedisRateLimitStore(LocalRateLimitStore):
         elif result.taken:
             with self._lock:
                 self._in_flight.update(limit.key for limit in applied_limits if limit.concurrency)
-        if result.taken and (slots := self._list_slots(applied_limits, token)):
+        if not result.taken:
+            return result
+        slots = self._list_slots(applied_limits, token)
+        if slots:
             with self._lock:
                 self._held.update(slots)
                 was_renewing, self._is_renewing = self._is_renewing, True
@@ -182,14 +185,18 @@ class RedisRateLimitStore(LocalRateLimitStore):
     def release(self, applied_limits: Sequence[AppliedLimit], token: str, *, refund: bool = False) -> None:
         """Release the concurrency slots of a send, from a background thread. ``refund`` also returns its rate."""
         super().release(applied_limits, token, refund=refund)
-        if slots := self._list_slots(applied_limits, token):
+        slots = self._list_slots(applied_limits, token)
+        if slots:
             with self._lock:
                 self._held.difference_update(slots)
                 is_first = not self._released
                 self._released += slots
             if is_first:
                 self._executor.submit(self._remove_released_slots)
-        if refund and (rates := [limit for limit in applied_limits if limit.interval_seconds]):
+        if not refund:
+            return
+        rates = [limit for limit in applied_limits if limit.interval_seconds]
+        if rates:
             keys = [f"{self._prefix}:{limit.rate_key}" for limit in rates]
             intervals = [limit.interval_seconds for limit in rates]
             self._call_redis(lambda client: client.register_script(_REFUND_SCRIPT)(keys, intervals))
@@ -200,13 +207,17 @@ class RedisRateLimitStore(LocalRateLimitStore):
         The pause applies to this process immediately. A background thread writes it to Redis for the other workers.
         """
         super().pause(provider, seconds)
-        key, max_ms = self._make_key(provider, "pause"), int(1000 * self._longest_seconds)
+        key = self._make_key(provider, "pause")
+        max_ms = int(1000 * self._longest_seconds)
         duration_ms = min(int(1000 * seconds), max_ms)
-        # Also overwrite a pause that exceeds the maximum, because workers ignore it.
-        self._executor.submit(
-            self._call_redis,
-            lambda client: duration_ms <= client.pttl(key) <= max_ms or client.set(key, 1, px=duration_ms),
-        )
+
+        def extend_pause(client: redis.Redis) -> None:
+            remaining_ms = client.pttl(key)
+            # Also overwrite a pause that exceeds the maximum, because workers ignore it.
+            if not duration_ms <= remaining_ms <= max_ms:
+                client.set(key, 1, px=duration_ms)
+
+        self._executor.submit(self._call_redis, extend_pause)
 
     def _run_acquire_script(
         self, client: redis.Redis, provider: str, limits: Sequence[AppliedLimit], token: str, timeout_seconds: float
@@ -218,10 +229,14 @@ class RedisRateLimitStore(LocalRateLimitStore):
             keys += [f"{self._prefix}:{limit.rate_key}", self._make_key(limit.key, "sends")]
             arguments += [limit.interval_seconds, limit.concurrency or 0]
         keys += [f"{self._prefix}:{limit.send_rate_key}" for limit in limits]
-        arguments += [int(limits[0].priority), " ".join([released for _, released in self._released[:]])]
+        released_tokens = [released for _, released in self._released[:]]
+        arguments += [int(limits[0].priority), " ".join(released_tokens)]
         taken, number, wait_seconds = client.register_script(_ACQUIRE_SCRIPT)(keys, arguments)
-        wait_seconds = _clamp_wait_seconds(float(wait_seconds), timeout_seconds if taken else self._longest_seconds)
-        return SlotRequestResult(taken == 1, wait_seconds, limits[number - 1] if number else None)
+        longest_seconds = timeout_seconds if taken else self._longest_seconds
+        wait_seconds = _clamp_wait_seconds(float(wait_seconds), longest_seconds)
+        # The script numbers the limits from 1, and returns 0 if none of them causes the wait.
+        gate = limits[number - 1] if number else None
+        return SlotRequestResult(taken == 1, wait_seconds, gate)
 
     def _list_slots(self, limits: Sequence[AppliedLimit], token: str) -> list[tuple[str, str]]:
         return [(self._make_key(limit.key, "sends"), token) for limit in limits if limit.concurrency]
@@ -246,7 +261,8 @@ class RedisRateLimitStore(LocalRateLimitStore):
 
     def _renew_slots(self) -> None:
         with self._lock:
-            slots, self._is_renewing = list(self._held), bool(self._held)
+            slots = list(self._held)
+            self._is_renewing = bool(slots)
         if slots:
             keys, tokens = zip(*slots, strict=True)
             self._call_redis(lambda client: client.register_script(_RENEW_SCRIPT)(keys, [self._lease_seconds, *tokens]))

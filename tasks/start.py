@@ -67,13 +67,23 @@ def main() -> None:
         # Celery uses sys.argv to restart the worker on SIGHUP.
         sys.argv = ["-P", "-m", "outbox_mail.service.tasks.start", *options]
         _run_worker(context)
+    _run_worker_group(context, internal, options)
+
+
+def _run_worker_group(context: click.Context, internal: argparse.Namespace, options: Sequence[str]) -> NoReturn:
+    """Fork the workers and become their supervisor, or run the one worker that the supervisor is replacing."""
+    settings = process.get_settings()
     signal.pthread_sigmask(signal.SIG_BLOCK, HANDLED_SIGNALS)
     configure_logging(settings.log_level, settings.log_format)
     _preload_before_fork()
     # The last worker handles urgent messages, unless the operator selected queues explicitly.
     has_urgent_worker = not (context.params["queues"] or context.params["exclude_queues"])
     count = settings.worker_processes + has_urgent_worker
-    replaced, *pipe_fds = internal.replace or (None, *os.pipe())
+    if internal.replace:
+        replaced, *pipe_fds = internal.replace
+    else:
+        replaced = None
+        pipe_fds = list(os.pipe())
     if settings.worker_metrics_port and not replaced:
         internal.state_fd = create_state_file(count)
         options = [f"--state-fd={internal.state_fd}", *options]
@@ -96,7 +106,16 @@ def main() -> None:
     if replaced:
         _log.warning("worker_replaced", extra={"worker": replaced, "signal": internal.killed_by})
         run_child_worker(replaced)
-    pids = [os.fork() or run_child_worker(number) for number in range(1, count + 1)]
+    pids = []
+    for number in range(1, count + 1):
+        pid = os.fork()
+        if pid == 0:
+            run_child_worker(number)
+        pids.append(pid)
+    _become_supervisor(pids, pipe_fds, options)
+
+
+def _become_supervisor(pids: Sequence[int], pipe_fds: Sequence[int], options: Sequence[str]) -> NoReturn:
     for end in pipe_fds:
         os.set_inheritable(end, True)
     command = [sys.executable, "-I", "-S", str(_SUPERVISOR), ",".join(map(str, pids)), *map(str, pipe_fds), *options]
@@ -107,7 +126,8 @@ def main() -> None:
 def _parse_options(options: Sequence[str]) -> click.Context:
     """Parse and validate the ``celery worker`` options."""
     context = celery_compat.parse_worker_options(app, [f"--hostname={NODE_NAME}", *options])
-    if problem := celery_compat.find_pool_problem(context.params["pool"], context.params):
+    problem = celery_compat.find_pool_problem(context.params["pool"], context.params)
+    if problem:
         raise click.UsageError(problem, context)
     for name, advice in _SINGLE_WORKER_OPTIONS.items():
         if context.params[name] and process.get_settings().worker_processes > 1:
@@ -122,7 +142,8 @@ def _parse_options(options: Sequence[str]) -> click.Context:
             context,
         )
     for name in ("queues", "exclude_queues"):
-        if unknown := set(context.params[name] or ()) - set(app.amqp.queues):
+        unknown = set(context.params[name] or ()) - set(app.amqp.queues)
+        if unknown:
             known = ", ".join(sorted(app.amqp.queues))
             raise click.UsageError(f"Unknown queue {min(unknown)!r}. Use one of {known}", context)
     return context
@@ -180,7 +201,10 @@ def _pin_to_cpu(number: int, processes: int) -> None:
     The GIL lets only one of the threads run at a time, and passing it between CPUs is slow. With any other number of
     processes, pinning could leave one CPU idle while another is overloaded.
     """
-    if sys.platform == "linux" and len(cpus := sorted(os.sched_getaffinity(0))) == processes:
+    if sys.platform != "linux":
+        return
+    cpus = sorted(os.sched_getaffinity(0))
+    if len(cpus) == processes:
         # A sandbox may forbid the call, which only costs speed.
         with suppress(OSError):
             os.sched_setaffinity(0, {cpus[number - 1]})

@@ -37,7 +37,8 @@ def main() -> None:
     while running:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if not pid:
-            if (signum := signal.sigwait(HANDLED_SIGNALS)) != signal.SIGCHLD:
+            signum = signal.sigwait(HANDLED_SIGNALS)
+            if signum != signal.SIGCHLD:
                 stopping = True
                 # SIGHUP would make Celery restart.
                 signal_workers(signal.SIGTERM if signum == signal.SIGHUP else signum)

@@ -56,7 +56,8 @@ class WorkerGroup:
 
         Return a health check that reports the worst state of all workers in the group.
         """
-        if (fd := self.state_fd) is None:
+        fd = self.state_fd
+        if fd is None:
             return check
 
         def report_state() -> None:
@@ -68,7 +69,9 @@ class WorkerGroup:
             overdue_seconds = time.monotonic() - reported_at - _REPORT_SECONDS
             if overdue_seconds > stale_seconds:
                 return HealthState.HUNG
-            return HealthState.UNRESPONSIVE if overdue_seconds > _UNRESPONSIVE_SECONDS else _STATES[index]
+            if overdue_seconds > _UNRESPONSIVE_SECONDS:
+                return HealthState.UNRESPONSIVE
+            return _STATES[index]
 
         def check_group() -> HealthState:
             records = _RECORD.iter_unpack(os.pread(fd, self.size * _RECORD.size, 0))
