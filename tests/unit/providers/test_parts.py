@@ -15,7 +15,8 @@ from outbox_mail.mail.addresses import parse_mailbox
 from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose import compose
 from outbox_mail.mail.compose.content import RenderedContent
-from outbox_mail.mail.providers.base import ComposedEmail
+from outbox_mail.mail.providers.base import ComposedEmail, ProviderCapabilities
+from outbox_mail.mail.providers.capability_check import require_supported_content
 from outbox_mail.mail.providers.email_parts import Contact, split_email
 from outbox_mail.testing.sample_emails import build_composed_email
 from outbox_mail.testing.sample_rows import build_claimed_message
@@ -194,3 +195,21 @@ def test_exactly_one_sender_is_required() -> None:
     with pytest.raises(ProviderError, match="sender") as caught:
         split_email(replace(build_composed_email(), data=b"Subject: x\r\n\r\nHello.\r\n"))
     assert caught.value.code == "mail_unreadable"
+
+
+@pytest.mark.parametrize(
+    ("content_type", "expected"), [("signed", ["email_signature_lost"]), ("mixed", [])], ids=["signed", "unsigned"]
+)
+def test_rebuilding_a_signed_email_is_logged(
+    content_type: str, expected: list[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    data = (
+        f'From: shop@x.test\r\nContent-Type: multipart/{content_type}; boundary="b"\r\n\r\n'
+        "--b\r\nContent-Type: text/plain\r\n\r\nPay 10\r\n"
+        "--b\r\nContent-Type: application/pgp-signature\r\n\r\nsignature\r\n--b--\r\n"
+    )
+    parts = split_email(replace(build_composed_email(), data=data.encode()))
+
+    require_supported_content("pigeon", ProviderCapabilities(raw=False), parts)
+
+    assert [message.partition(":")[0] for message in caplog.messages] == expected
