@@ -58,6 +58,7 @@ def test_documented_error_codes_match_the_code(page: str, root: Path) -> None:
     pattern = r'(?:ProviderError|CapabilityError|_Refusal)\(\s*"(\w+)"(?:\s+if [^"]+ else\s+"(\w+)")?'
     for one, other in re.findall(pattern, sources):
         raised |= {one, other} - {""}
+    raised.update(re.findall(r'code, error_class = "(\w+)"', sources))
     section = page.partition("## Error codes")[2].partition("\n### ")[0]
     assert _read_first_column(section) - {"smtp_NNN"} == raised
 
