@@ -255,7 +255,9 @@ def find_rejection_cause(code: int, text: str, stage: SmtpStage) -> RejectionCau
         return RejectionCause.OPERATOR
     if code == 421:
         return RejectionCause.OPERATOR if found is RejectionCause.OPERATOR else RejectionCause.SERVER
-    return found if has_recipient else _classify_before_rcpt(code, found, stage)
+    if has_recipient:
+        return found
+    return _classify_before_rcpt(code, found, stage)
 
 
 def is_explicit_rejection(code: int, text: str) -> bool:
@@ -273,11 +275,16 @@ def _classify_before_rcpt(code: int, found: RejectionCause | None, stage: SmtpSt
         return None
     if stage is SmtpStage.MAIL and (found is RejectionCause.MESSAGE or code in _SYNTAX_ERROR_CODES):
         return RejectionCause.MESSAGE
-    return RejectionCause.SERVER if code < 500 and found is not RejectionCause.OPERATOR else RejectionCause.OPERATOR
+    if code >= 500 or found is RejectionCause.OPERATOR:
+        return RejectionCause.OPERATOR
+    return RejectionCause.SERVER
 
 
 def _is_sender_rejected(text: str) -> bool:
-    """Return whether a reply rejects the sender. It may quote another server's reply, so its first subject counts."""
+    """Return whether a reply rejects the sender.
+
+    A reply that rejects the recipient first does not count, because the rest of it may quote another server.
+    """
     sender = _SENDER_REJECTED.search(text)
     return sender is not None and _RECIPIENT_REJECTED.search(text, 0, sender.start()) is None
 

@@ -42,18 +42,19 @@ class RejectionHistory:
 
     def record_rejection(self, reply: SmtpReply, stage: SmtpStage, *, fresh: bool, reconnects: int) -> Rejection:
         """Return a ``Rejection`` for an SMTP error reply, and remember the reply if the connection is new."""
-        now, fault = time.monotonic(), find_rejection_cause(reply.code, reply.sanitized_text, stage)
+        now = time.monotonic()
+        cause = find_rejection_cause(reply.code, reply.sanitized_text, stage)
         # Words with digits are queue ids, counters and timestamps, which differ between otherwise equal replies.
         words = [word for word in reply.sanitized_text.split() if not any(map(str.isdigit, word))]
         key = " ".join([stage, str(reply.code), parse_enhanced_code(reply), *words])
         seen = any(key == other and now < expires_at for expires_at, other in self._recent.copy())
         if fresh and not seen:
             self._recent.append((now + _REMEMBER_SECONDS, key))
-        names_limit = fault is RejectionCause.CONNECTIONS
+        names_limit = cause is RejectionCause.CONNECTIONS
         return Rejection(
             ConnectionState.FRESH if fresh else ConnectionState.REUSED,
             names_connection_limit=names_limit,
-            has_other_cause=fault in _UNRELATED_TO_SESSION or (not names_limit and bool(parse_wait_seconds(reply))),
+            has_other_cause=cause in _UNRELATED_TO_SESSION or (not names_limit and bool(parse_wait_seconds(reply))),
             seen_on_fresh_connection=seen,
             reconnects=reconnects,
         )

@@ -65,8 +65,10 @@ class ConnectionPool:
         Raises ``ConnectionLimitError`` if the server allows no more connections, and ``ProviderError`` if connecting
         fails otherwise. Telling the two apart may take until the monotonic time ``until``.
         """
-        if not fresh and (session := self._take_reusable_session(deadline)):
-            return session
+        if not fresh:
+            session = self._take_reusable_session(deadline)
+            if session is not None:
+                return session
         token = object()
         with self._lock:
             self._open += 1
@@ -168,7 +170,8 @@ class ConnectionPool:
 
         The caller must hold the pool's lock.
         """
-        concurrent, completed = set(self._handshakes), self._completed_handshakes
+        concurrent = set(self._handshakes)
+        completed = self._completed_handshakes
 
         def is_limit_reached() -> bool:
             connected = self._open > len(self._handshakes) or self._completed_handshakes > completed
@@ -220,7 +223,8 @@ class ConnectionPool:
         """Wait for an idle connection to expire, then remove and return it. Return None if no connections are idle."""
         with self._lock:
             while self._idle:
-                now, oldest = time.monotonic(), self._idle[0]
+                now = time.monotonic()
+                oldest = self._idle[0]
                 wait_seconds = _IDLE_CHECK_SECONDS
                 if now < self._contended_until:
                     wait_seconds = oldest.released_at + _CONTENDED_KEEP_SECONDS - now

@@ -71,8 +71,12 @@ def encode_body(data: bytes) -> Sequence[bytes]:
     if _LEADING_DOT.search(data):
         data = data.replace(b"\r\n.", b"\r\n..")
     end = b".\r\n" if data.endswith(b"\r\n") else b"\r\n.\r\n"
-    pieces = [b".", data, end] if data.startswith(b".") else [data, end]
-    return [b"".join(pieces)] if len(data) < _MAX_JOIN_BYTES else pieces
+    pieces = [data, end]
+    if data.startswith(b"."):
+        pieces.insert(0, b".")
+    if len(data) < _MAX_JOIN_BYTES:
+        return [b"".join(pieces)]
+    return pieces
 
 
 def build_mail_command(mail: ComposedEmail, extensions: Mapping[str, str]) -> bytes:
@@ -96,14 +100,13 @@ def build_mail_command(mail: ComposedEmail, extensions: Mapping[str, str]) -> by
                 "attachments or a link",
             )
         command += b" SIZE=%d" % len(mail.data)
-    utf8 = mail.needs_smtputf8 or not sender.isascii()
-    if utf8 and "SMTPUTF8" not in extensions:
+    needs_utf8 = mail.needs_smtputf8 or not sender.isascii()
+    if needs_utf8 and "SMTPUTF8" not in extensions:
         raise ProviderError(
             "smtputf8_not_supported",
             "the sender, a reply_to address or every recipient has non-ASCII characters before the @, but the server "
             "does not offer SMTPUTF8. Use other addresses or another server",
         )
-    utf8 = "SMTPUTF8" in extensions and (utf8 or not all(map(str.isascii, mail.recipients)))
     if not mail.data.isascii():
         if "8BITMIME" not in extensions:
             raise ProviderError(
@@ -111,7 +114,7 @@ def build_mail_command(mail: ComposedEmail, extensions: Mapping[str, str]) -> by
                 "the email has 8-bit data, but the server does not offer 8BITMIME. Encode the data as base64",
             )
         command += b" BODY=8BITMIME"
-    if utf8:
+    if "SMTPUTF8" in extensions and (needs_utf8 or not all(map(str.isascii, mail.recipients))):
         command += b" SMTPUTF8"
     return command + b"\r\n"
 

@@ -27,14 +27,17 @@ def build_reply_error(options: SmtpOptions, reply: SmtpReply, stage: SmtpStage) 
     message = f"{options.host} answered {reply.code} to {stage}: {options.redact_secrets(reply.text)}"
     if not reply.is_negative:
         return ProviderError(TransportFailure.PROTOCOL_ERROR.value, message, error_class=ErrorClass.UNAVAILABLE)
-    cause, error_class = find_rejection_cause(reply.code, reply.sanitized_text, stage), classify_reply(reply, stage)
-    hint = parse_wait_seconds(reply) if error_class in {ErrorClass.TRANSIENT, ErrorClass.UNAVAILABLE} else None
+    cause = find_rejection_cause(reply.code, reply.sanitized_text, stage)
+    error_class = classify_reply(reply, stage)
+    wait_seconds = None
+    if error_class in {ErrorClass.TRANSIENT, ErrorClass.UNAVAILABLE}:
+        wait_seconds = parse_wait_seconds(reply)
     error_type = TooManyConnectionsError if cause is RejectionCause.CONNECTIONS else ProviderError
     return error_type(
         f"smtp_{reply.code}",
         message,
         error_class=error_class,
-        retry_after_seconds=hint,
+        retry_after_seconds=wait_seconds,
         reach=get_failure_scope(reply, stage),
     )
 
@@ -44,6 +47,7 @@ def get_failure_scope(reply: SmtpReply, stage: SmtpStage) -> FailureScope:
     cause = find_rejection_cause(reply.code, reply.sanitized_text, stage)
     if stage in {SmtpStage.CONNECT, SmtpStage.AUTH} or cause in {RejectionCause.RELAY, *PROVIDER_WIDE_CAUSES}:
         return FailureScope.ALL
-    if cause in {RejectionCause.RECIPIENT, RejectionCause.MESSAGE}:
-        return FailureScope.ONE if is_explicit_rejection(reply.code, reply.sanitized_text) else FailureScope.PERHAPS_ALL
+    is_about_one_email = cause in {RejectionCause.RECIPIENT, RejectionCause.MESSAGE}
+    if is_about_one_email and is_explicit_rejection(reply.code, reply.sanitized_text):
+        return FailureScope.ONE
     return FailureScope.PERHAPS_ALL

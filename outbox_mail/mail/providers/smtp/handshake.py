@@ -45,9 +45,8 @@ def open_connection(options: SmtpOptions, context: ssl.SSLContext | None, deadli
         if error.code != "smtp_535":
             raise
     # The token may have been revoked before it expired.
-    return _connect_and_handshake(
-        replace(options, password=tokens.replace_rejected_token(token, deadline)), context, deadline
-    )
+    token = tokens.replace_rejected_token(token, deadline)
+    return _connect_and_handshake(replace(options, password=token), context, deadline)
 
 
 def _connect_and_handshake(
@@ -134,7 +133,8 @@ def _parse_extensions(reply: SmtpReply) -> dict[str, str]:
 def _get_local_hostname() -> str:
     # Avoid getfqdn(), which queries DNS without a timeout.
     name = socket.gethostname()
-    return name if "." in name and name.isascii() and name.replace(".", "").replace("-", "").isalnum() else ""
+    is_qualified = "." in name and name.isascii() and name.replace(".", "").replace("-", "").isalnum()
+    return name if is_qualified else ""
 
 
 def _authenticate(transport: Transport, options: SmtpOptions, extensions: dict[str, str], *, encrypted: bool) -> None:
@@ -176,17 +176,15 @@ def _build_auth_lines(mechanism: AuthMechanism, options: SmtpOptions) -> list[by
     if mechanism is AuthMechanism.LOGIN:
         parts = (options.username, options.password)
         return [b"AUTH LOGIN", *(base64.b64encode((part or "").encode()) for part in parts)]
-    message = (
-        options.build_plain_message() if mechanism is AuthMechanism.PLAIN else options.build_bearer_message(mechanism)
-    )
-    command, encoded = f"AUTH {mechanism.name}".encode(), base64.b64encode(message)
+    if mechanism is AuthMechanism.PLAIN:
+        return [b"AUTH PLAIN " + base64.b64encode(options.build_plain_message())]
+    command = f"AUTH {mechanism.name}".encode()
+    encoded = base64.b64encode(options.build_bearer_message(mechanism))
     full_command = command + b" " + encoded
-    # A token that exceeds the command length is sent in response to an empty challenge (RFC 4954 §4).
-    return (
-        [full_command]
-        if len(full_command) <= _MAX_COMMAND_BYTES or mechanism is AuthMechanism.PLAIN
-        else [command, encoded]
-    )
+    if len(full_command) > _MAX_COMMAND_BYTES:
+        # A token that exceeds the command length is sent in response to an empty challenge (RFC 4954 §4).
+        return [command, encoded]
+    return [full_command]
 
 
 def cap_deadline(deadline: Deadline, seconds: float) -> Deadline:

@@ -95,18 +95,19 @@ class SmtpOptions:
             return replace(self, password=self.tokens.latest_token).redact_secrets(text)
         if self.username is None or not self.password:
             return text
-        messages = (
-            [self.build_bearer_message(mechanism) for mechanism in TOKEN_MECHANISMS]
-            if self.tokens
-            else [self.build_plain_message()]
-        )
+        if self.tokens:
+            messages = [self.build_bearer_message(mechanism) for mechanism in TOKEN_MECHANISMS]
+        else:
+            messages = [self.build_plain_message()]
         encoded = [base64.b64encode(secret).decode() for secret in (*messages, self.password.encode())]
         return mask_secrets(text, [*encoded, self.password])
 
     @property
     def mechanisms(self) -> tuple[AuthMechanism, ...]:
         """The SMTP authentication mechanisms that may be used, in order of preference."""
-        return (self.auth,) if self.auth else TOKEN_MECHANISMS if self.tokens else PASSWORD_MECHANISMS
+        if self.auth:
+            return (self.auth,)
+        return TOKEN_MECHANISMS if self.tokens else PASSWORD_MECHANISMS
 
     def build_plain_message(self) -> bytes:
         """Build the SASL PLAIN message (RFC 4616)."""
@@ -143,8 +144,9 @@ def parse_smtp_options(url: SplitResult) -> SmtpOptions:
     reject_path(url)
     host, port = parse_host_and_port(url, _PORTS[url.scheme])
     query = UrlOptions(url)
-    explicit = url.scheme == "smtp"
-    modes = (TlsMode.REQUIRED, TlsMode.OPTIONAL, TlsMode.NONE) if explicit else (TlsMode.IMPLICIT,)
+    modes = [TlsMode.IMPLICIT]
+    if url.scheme == "smtp":
+        modes = [TlsMode.REQUIRED, TlsMode.OPTIONAL, TlsMode.NONE]
     options = SmtpOptions(
         host=host,
         port=port,

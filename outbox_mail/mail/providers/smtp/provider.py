@@ -45,7 +45,8 @@ class SmtpProvider:
 
     def __init__(self, options: SmtpOptions) -> None:
         """Create the provider without connecting. Raises ``ConfigurationError`` if ``ca_file`` is unreadable."""
-        self._options, self.oauth_client = options, options.tokens
+        self._options = options
+        self.oauth_client = options.tokens
         self._context = None if options.tls is TlsMode.NONE else options.create_ssl_context()
         self._pid = os.getpid()
         self._pool = ConnectionPool(self._connect)
@@ -66,33 +67,35 @@ class SmtpProvider:
         split across several SMTP transactions and a later transaction fails, a partial result is returned with the
         error in its ``cut_short`` attribute.
         """
-        mail = add_metadata_header(apply_bounce_address(mail, self._options.bounces_to), self._options.host)
+        mail = apply_bounce_address(mail, self._options.bounces_to)
+        mail = add_metadata_header(mail, self._options.host)
         recipients = RecipientTracker(mail.recipients, self._options)
-        early = deadline.get_transmission_deadline()
-        cutoff_at = early.at - early.remaining_seconds() * _RESERVED_TIME_FRACTION
+        transmit_by = deadline.get_transmission_deadline()
+        cutoff_at = transmit_by.at - transmit_by.remaining_seconds() * _RESERVED_TIME_FRACTION
         connections = self._get_pool()
-        session, disconnected, reconnects = None, False, 0
+        session = None
+        disconnected = False
+        reconnects = 0
         while group := recipients.select_next_recipients():
             if (recipients.outcomes or reconnects) and time.monotonic() > cutoff_at:
-                recipients.stop(
-                    self._build_error(
-                        TransportError(TransportFailure.TIMEOUT, "too little time remains before the send deadline")
-                    )
-                )
+                timeout = TransportError(TransportFailure.TIMEOUT, "too little time remains before the send deadline")
+                recipients.stop(self._build_error(timeout))
                 break
             try:
                 with translate_pre_send_errors(connecting=True):
                     if session is None:
-                        session = connections.acquire(early, until=cutoff_at, fresh=disconnected)
+                        session = connections.acquire(transmit_by, until=cutoff_at, fresh=disconnected)
                     elif not session.usable:
+                        # reconnect() closes the old session, which must not be released below if it raises.
                         exhausted, session = session, None
-                        session = connections.reconnect(exhausted, early, until=cutoff_at)
+                        session = connections.reconnect(exhausted, transmit_by, until=cutoff_at)
             except ProviderError as error:
                 recipients.stop(error)
                 break
             transaction = SmtpTransaction(group, reconnects=reconnects)
             if not self._run_transaction(session, mail, recipients, transaction, deadline):
-                session, disconnected = None, True
+                session = None
+                disconnected = True
             elif session.usable:
                 reconnects = 0
             else:

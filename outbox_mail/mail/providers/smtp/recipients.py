@@ -70,7 +70,8 @@ class RecipientTracker:
 
     def __init__(self, addresses: Sequence[str], options: SmtpOptions) -> None:
         self.outcomes: dict[str, RecipientOutcome] = {}
-        self._addresses, self._options = addresses, options
+        self._addresses = addresses
+        self._options = options
         self._waiting: Sequence[str] = addresses
         self._accepted: Sequence[str] = ()
         """Pending recipients that the server had accepted before the connection dropped."""
@@ -90,10 +91,13 @@ class RecipientTracker:
         """Return the recipients for the next SMTP transaction, or an empty sequence if none are left to try."""
         if self._stopped:
             return ()
-        group = self._accepted or self._waiting
-        if self._suspects and not self._accepted:
-            group = [address for address in group if address not in self._suspects] or group
-        return group[: self._group_limit]
+        if self._accepted:
+            return self._accepted[: self._group_limit]
+        if self._suspects:
+            others = [address for address in self._waiting if address not in self._suspects]
+            if others:
+                return others[: self._group_limit]
+        return self._waiting[: self._group_limit]
 
     def record_transaction_result(self, transaction: SmtpTransaction, final: SmtpReply | None) -> None:
         """Record the recipient outcomes of a completed SMTP transaction.
@@ -103,15 +107,18 @@ class RecipientTracker:
         """
         accepted = self._record_rcpt_replies(transaction)
         if final is not None:
-            self._delivered_any, self._early_disconnects = True, 0
+            self._delivered_any = True
+            self._early_disconnects = 0
             self.outcomes.update(dict.fromkeys(accepted, _ACCEPTED))
-            if name := parse_queue_id(final):
-                self._queue_ids.append(name)
+            queue_id = parse_queue_id(final)
+            if queue_id:
+                self._queue_ids.append(queue_id)
         self._remove_finished_recipients()
 
     def record_rejection(self, transaction: SmtpTransaction, error: ProviderError) -> None:
         """Record that the server rejected the email for all of the transaction's recipients."""
-        accepted, stage = self._record_rcpt_replies(transaction), transaction.stage
+        accepted = self._record_rcpt_replies(transaction)
+        stage = transaction.stage
         if (
             len(accepted) > 1
             and transaction.rejection
@@ -136,7 +143,8 @@ class RecipientTracker:
         if transaction.body_sent:
             # The outcome is unknown for these recipients, but the others can still be tried.
             self._unknown = error
-            self._waiting, self._accepted = [address for address in self._waiting if address not in accepted], ()
+            self._waiting = [address for address in self._waiting if address not in accepted]
+            self._accepted = ()
         elif failure.kind is not TransportFailure.LOST or (
             transaction.fresh and _is_account_wide_error(failure, transaction.stage)
         ):
@@ -148,7 +156,8 @@ class RecipientTracker:
 
     def stop(self, error: ProviderError) -> None:
         """Record the error that ends this send, so that the remaining recipients are not tried."""
-        self._stopped = self._stopped or error
+        if self._stopped is None:
+            self._stopped = error
 
     def build_result(self) -> SendResult:
         """Return a ``SendResult`` with each recipient's outcome.
@@ -157,7 +166,9 @@ class RecipientTracker:
         permanent and no recipient received the email.
         """
         # An unknown outcome takes precedence, because some recipients may already have the email.
-        error = self._unknown or (self._stopped if self._waiting else None)
+        error = self._unknown
+        if error is None and self._waiting:
+            error = self._stopped
         outcomes = self.outcomes
         if len(outcomes) > 1:
             outcomes = {address: outcomes[address] for address in self._addresses if address in outcomes}
@@ -195,16 +206,20 @@ class RecipientTracker:
             ):
                 self.stop(build_reply_error(self._options, reply, SmtpStage.RCPT))
                 continue
-            refused = reply.code >= 500 and error_class is not ErrorClass.TRANSIENT
-            if not refused and (hint := parse_wait_seconds(reply)):
-                self._hints.append(hint)
-            self.outcomes[address] = RecipientOutcome(
-                RecipientState.REFUSED if refused else RecipientState.DEFERRED,
-                str(reply.code),
-                self._options.redact_secrets(reply.text),
-                FailureScope.ALL if error_class is ErrorClass.OPERATOR else get_failure_scope(reply, SmtpStage.RCPT),
-            )
+            self._record_rejected_recipient(address, reply, error_class)
         return accepted
+
+    def _record_rejected_recipient(self, address: str, reply: SmtpReply, error_class: ErrorClass) -> None:
+        if reply.code >= 500 and error_class is not ErrorClass.TRANSIENT:
+            state = RecipientState.REFUSED
+        else:
+            state = RecipientState.DEFERRED
+            wait_seconds = parse_wait_seconds(reply)
+            if wait_seconds:
+                self._hints.append(wait_seconds)
+        text = self._options.redact_secrets(reply.text)
+        scope = FailureScope.ALL if error_class is ErrorClass.OPERATOR else get_failure_scope(reply, SmtpStage.RCPT)
+        self.outcomes[address] = RecipientOutcome(state, str(reply.code), text, scope)
 
     def _plan_retry_after_disconnect(
         self, transaction: SmtpTransaction, failure: TransportError, error: ProviderError
@@ -259,5 +274,7 @@ class RecipientTracker:
 
 def _is_account_wide_error(failure: TransportError, stage: SmtpStage) -> bool:
     """Return whether the server's last reply before it disconnected names a problem with the SMTP account."""
-    cause = failure.reply and find_rejection_cause(failure.reply.code, failure.reply.sanitized_text, stage)
+    if failure.reply is None:
+        return False
+    cause = find_rejection_cause(failure.reply.code, failure.reply.sanitized_text, stage)
     return cause in {RejectionCause.OPERATOR, RejectionCause.QUOTA, RejectionCause.PACE}

@@ -118,10 +118,16 @@ def parse_wait_seconds(reply: SmtpReply) -> float | None:
         hint = int(found.group(1)) * _UNIT_SECONDS[found.group(2).lower()]
     else:
         return None
-    return min(hint, _MAX_HINT_SECONDS) or None
+    if hint == 0:
+        return None
+    return min(hint, _MAX_HINT_SECONDS)
 
 
 def parse_queue_id(reply: SmtpReply) -> str | None:
     """Return the queue id from a Postfix, Exim, Sendmail, Exchange, SES, Brevo or Resend reply, or None."""
     text = reply.text
-    return next((found.group(1) for pattern in _QUEUE_ID_PATTERNS if (found := pattern.search(text))), None)
+    for pattern in _QUEUE_ID_PATTERNS:
+        found = pattern.search(text)
+        if found:
+            return found.group(1)
+    return None

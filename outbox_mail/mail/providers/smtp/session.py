@@ -91,7 +91,8 @@ class SmtpSession:
         extensions = self._ready.extensions
         mail_from = build_mail_command(mail, extensions)
         body = encode_body(mail.data)
-        if unsupported := find_unsupported_recipients(transaction.recipients, extensions):
+        unsupported = find_unsupported_recipients(transaction.recipients, extensions)
+        if unsupported:
             transaction.unsupported = unsupported
             transaction.recipients = [address for address in transaction.recipients if address not in unsupported]
             if not transaction.recipients:
@@ -101,7 +102,9 @@ class SmtpSession:
             self._send_envelope_pipelined(mail_from, transaction)
         else:
             self._send_envelope_sequentially(mail_from, transaction)
-        final = self._send_body(body, transaction, deadline) if transaction.accepted_any else None
+        final = None
+        if transaction.accepted_any:
+            final = self._send_body(body, transaction, deadline)
         self._used_at = time.monotonic()
         return final
 
@@ -167,7 +170,7 @@ class SmtpSession:
                 group.append(b"DATA\r\n")
             self._write_commands(b"".join(group))
             group = []
-            if not start:
+            if start == 0:
                 self._read_rset_reply()
                 reply = self._read_reply()
                 if not reply.is_positive:
@@ -240,10 +243,13 @@ class SmtpSession:
             for piece in body:
                 transport.write(piece)
         except TransportError as error:
-            if error.kind is TransportFailure.LOST and (early := self._read_reply_after_disconnect()):
-                raise self._record_rejection(transaction, early) from None
+            if error.kind is TransportFailure.LOST:
+                rejection = self._read_reply_after_disconnect()
+                if rejection is not None:
+                    raise self._record_rejection(transaction, rejection) from None
             raise
-        transaction.body_sent, transport.deadline = True, deadline
+        transaction.body_sent = True
+        transport.deadline = deadline
         reply = transport.read_reply()
         if not reply.is_positive and not reply.is_negative:
             raise TransportError(
@@ -305,6 +311,7 @@ class SmtpSession:
 
     def _read_rcpt_reply(self, address: str, transaction: SmtpTransaction) -> None:
         transaction.stage = SmtpStage.RCPT
-        reply = transaction.replies[address] = self._read_reply(SmtpStage.RCPT)
+        reply = self._read_reply(SmtpStage.RCPT)
+        transaction.replies[address] = reply
         if reply.is_negative:
             self._refusals += 1

@@ -60,7 +60,7 @@ class Transport:
     def read_reply(self) -> SmtpReply:
         """Read and return one SMTP reply. Raises ``TransportError`` if the reply is malformed or too long."""
         lines: list[bytes] = []
-        first = b""
+        first_code = b""
         while True:
             line = self._read_line()
             code, separator = line[:3], line[3:4]
@@ -69,8 +69,9 @@ class Transport:
                     TransportFailure.PROTOCOL_ERROR,
                     "the server sent an invalid SMTP reply. Check that the host and port belong to an SMTP server",
                 )
-            first = first or code
-            if code != first or len(lines) == _MAX_LINES:
+            if not lines:
+                first_code = code
+            if code != first_code or len(lines) == _MAX_LINES:
                 raise TransportError(
                     TransportFailure.PROTOCOL_ERROR, "the server's reply has too many lines or inconsistent codes"
                 )
@@ -181,9 +182,8 @@ def connect(host: str, port: int, deadline: Deadline) -> Transport:
     try:
         return Transport(open_tcp_connection(host, port, deadline), deadline)
     except TcpConnectError as error:
-        raise ProviderError(
-            "smtp_host_unknown" if error.host_unknown else "smtp_connect_failed",
-            str(error),
-            error_class=ErrorClass.OPERATOR if error.host_unknown else ErrorClass.UNAVAILABLE,
-            reach=FailureScope.ALL,
-        ) from None
+        if error.host_unknown:
+            code, error_class = "smtp_host_unknown", ErrorClass.OPERATOR
+        else:
+            code, error_class = "smtp_connect_failed", ErrorClass.UNAVAILABLE
+        raise ProviderError(code, str(error), error_class=error_class, reach=FailureScope.ALL) from None
