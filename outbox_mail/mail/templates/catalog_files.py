@@ -112,7 +112,8 @@ def _parse_mo(data: bytes) -> dict[str, tuple[str, ...]]:
 
 
 def _find_charset(data: bytes) -> str:
-    if found := _CHARSET.search(data):
+    found = _CHARSET.search(data)
+    if found:
         with suppress(LookupError):
             return codecs.lookup(found[1].decode()).name
     return "utf-8"

@@ -43,10 +43,15 @@ class LocaleCatalogs:
     def find_translation(self, key: str, count: int | None) -> str | None:
         """Return the translation from the most specific catalogue that has one, in the plural form for ``count``."""
         for catalog in self.load():
-            if forms := catalog.messages.get(key):
-                index = 0 if count is None else (catalog.plural_rule or _build_plural_rule(self.locale))(count)
-                if 0 <= index < len(forms) and forms[index]:
-                    return forms[index]
+            forms = catalog.messages.get(key)
+            if not forms:
+                continue
+            index = 0
+            if count is not None:
+                plural_rule = catalog.plural_rule or _build_plural_rule(self.locale)
+                index = plural_rule(count)
+            if 0 <= index < len(forms) and forms[index]:
+                return forms[index]
         return None
 
     def load(self) -> list[ParsedCatalog]:
@@ -69,7 +74,8 @@ class LocaleCatalogs:
             for _, root, name in _find_catalog_files(self._folders.roots, self._watch, tag):
                 path = root / name
                 self._folders.require_inside_template_folders(path)
-                if (data := self._watch.read_bytes(path, MAX_CATALOG_BYTES)) is not None:
+                data = self._watch.read_bytes(path, MAX_CATALOG_BYTES)
+                if data is not None:
                     parsed = _parse_cached(data, path.name)
                     if isinstance(parsed, str):
                         raise UnreadableFileError(name, parsed)

@@ -106,7 +106,8 @@ def _flatten_rules(nodes: Sequence[Any], *, is_conditional: bool, is_nested: boo
         else:
             continue
         children = tinycss2.parse_blocks_contents(node.content)
-        if declarations := tuple(_read_declarations(children)):
+        declarations = tuple(_read_declarations(children))
+        if declarations:
             yield Rule(tuple(selector for selector in selectors if selector.text), declarations)
         yield from _flatten_rules(children, is_conditional=True, is_nested=nests)
 
@@ -190,8 +191,8 @@ def _parse_pseudo_selector(text: str, node: Any) -> Selector:
         inner = _parse_selectors(node.arguments)
         return Selector(
             text,
-            0 if name == "where" else max(selector.specificity for selector in inner),
-            any(selector.is_conditional or not selector.is_recognized for selector in inner),
-            all(selector.is_recognized for selector in inner),
+            specificity=0 if name == "where" else max(selector.specificity for selector in inner),
+            is_conditional=any(selector.is_conditional or not selector.is_recognized for selector in inner),
+            is_recognized=all(selector.is_recognized for selector in inner),
         )
     return Selector(text, _UNKNOWN_SPECIFICITY, is_conditional=True, is_recognized=False)

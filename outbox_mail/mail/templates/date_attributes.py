@@ -73,7 +73,8 @@ def read_date_attribute(text: str, attribute: str) -> object:
 
 
 def _format_date(text: str, pattern: str) -> str:
-    if (moment := _parse_date(text)) is None:
+    moment = _parse_date(text)
+    if moment is None:
         raise FilterValueError("strftime: the value must be an ISO 8601 date, such as 2026-07-01", text)
     return _call_strftime(moment, pattern)
 

@@ -29,7 +29,8 @@ def decode_template_file(data: bytes, name: str) -> str:
     try:
         text = decode_text(data)
     except ValueError:
-        if (code_page := _find_declared_charset(data)) is None:
+        code_page = _find_declared_charset(data)
+        if code_page is None:
             raise
         try:
             text = data.decode(code_page)

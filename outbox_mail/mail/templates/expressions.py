@@ -36,13 +36,15 @@ class TemplateVariableResolver:
             if isinstance(node, (nodes.Assign, nodes.AssignBlock)):
                 self.shared_variables.update(find_defined_names(nodes.Template([node])))
         for loop in tree.find_all(nodes.For):
-            if isinstance(loop.target, nodes.Name) and (path := extract_attribute_path(loop.iter)):
+            path = extract_attribute_path(loop.iter)
+            if path and isinstance(loop.target, nodes.Name):
                 self._loops[loop.target.name] = (*path, ITEM)
 
     def collect_message_variables(self, call: nodes.Call) -> None:
         """Record the variables of a translated message, such as ``url`` in ``{% trans url=order.link %}``."""
         for keyword in call.kwargs:
-            if not (path := extract_attribute_path(keyword.value)):
+            path = extract_attribute_path(keyword.value)
+            if not path:
                 self._defined.add(keyword.key)
             elif path != (keyword.key,):
                 self._loops.setdefault(keyword.key, path)

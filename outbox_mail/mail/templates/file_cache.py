@@ -119,7 +119,9 @@ def read_file_fingerprint(path: AnyPath) -> Signature | None:
         return None
     except OSError as error:
         raise build_unreadable_error(path, error) from None
-    return None if stat.S_ISDIR(status.st_mode) else (status.st_mtime_ns, status.st_size, status.st_ino)
+    if stat.S_ISDIR(status.st_mode):
+        return None
+    return status.st_mtime_ns, status.st_size, status.st_ino
 
 
 def build_unreadable_error(path: AnyPath, error: OSError) -> TemplateError:
@@ -181,8 +183,9 @@ class FileBackedCache(Generic[T]):
         # After an idle period, wait for the refresh. Otherwise a requeued email could fail on an already fixed
         # template.
         timeout_seconds = 0 if late_seconds < self._timing.check_seconds else REFRESH_TIMEOUT_SECONDS
-        if not self._lock.acquire(timeout=-1 if entry is None else timeout_seconds):
-            assert entry is not None  # noqa: S101 - otherwise acquire() has no timeout
+        if entry is None:
+            self._lock.acquire()
+        elif not self._lock.acquire(timeout=timeout_seconds):
             return entry.result()
         try:
             if time.monotonic() >= self._check_at or self._entry is None:

@@ -93,7 +93,11 @@ def _wrap_test_with_limits(environment: ResourceLimitedEnvironment, function: Ca
 
 
 def _check_argument_size(parameter: str, value: Any, limit: int) -> None:
-    size = abs(value) if isinstance(value, (int, float)) else len(value) if isinstance(value, (str, list)) else 0
+    size: float = 0
+    if isinstance(value, (int, float)):
+        size = abs(value)
+    elif isinstance(value, (str, list)):
+        size = len(value)
     if size > limit:
         raise RenderLimitError(f"the filter argument {parameter!r} is larger than {limit}. Pass a smaller value")
 
@@ -130,7 +134,8 @@ def _check_sum_is_numeric(_env: ResourceLimitedEnvironment, arguments: Arguments
 
 def _check_wordwrap_word_length(_env: ResourceLimitedEnvironment, arguments: Arguments) -> None:
     # The running time is quadratic in the length of the longest word.
-    if isinstance(text := arguments.get("s"), str) and max(map(len, text.split()), default=0) > 2000:
+    text = arguments.get("s")
+    if isinstance(text, str) and max(map(len, text.split()), default=0) > 2000:
         raise RenderLimitError(
             "the wordwrap filter received a word longer than 2000 characters. Shorten the word or remove the filter"
         )
@@ -138,9 +143,15 @@ def _check_wordwrap_word_length(_env: ResourceLimitedEnvironment, arguments: Arg
 
 def _check_indent_output_size(env: ResourceLimitedEnvironment, arguments: Arguments) -> None:
     width = arguments.get("width", 4)
-    if isinstance(text := arguments.get("s"), str):
-        each = len(width) if isinstance(width, str) else width if isinstance(width, int) else 0
-        env.meter.reserve_output_size(len(text) + (text.count("\n") + 1) * max(each, 0))
+    text = arguments.get("s")
+    if not isinstance(text, str):
+        return
+    indent_chars = 0
+    if isinstance(width, str):
+        indent_chars = len(width)
+    elif isinstance(width, int):
+        indent_chars = max(width, 0)
+    env.meter.reserve_output_size(len(text) + (text.count("\n") + 1) * indent_chars)
 
 
 def _check_replace_output_size(env: ResourceLimitedEnvironment, arguments: Arguments) -> None:

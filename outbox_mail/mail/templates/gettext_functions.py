@@ -56,7 +56,10 @@ class GettextFunction:
             return ""
         count = _parse_count(given["num"]) if "num" in given else None
         source = str(given["message" if count in (None, 1) else "plural"])
-        key = f"{given['context']}{CONTEXT_SEPARATOR}{given['message']}" if "context" in given else str(args[0])
+        if "context" in given:
+            key = f"{given['context']}{CONTEXT_SEPARATOR}{given['message']}"
+        else:
+            key = str(given["message"])
         text = environment.find_translation(key, count)
         if text is None and "%%" in key:
             # Old-style extraction does not double the percent signs of a trans block without variables.
@@ -112,7 +115,9 @@ def _parse_count(value: Any) -> int:
 def find_gettext_calls(environment: Environment, tree: nodes.Template) -> Iterator[tuple[nodes.Call, bool]]:
     """Yield each call of a gettext function, and whether its message is a literal."""
     for call in tree.find_all(nodes.Call):
-        function: object = environment.globals.get(call.node.name) if isinstance(call.node, nodes.Name) else None
+        if not isinstance(call.node, nodes.Name):
+            continue
+        function: object = environment.globals.get(call.node.name)
         if isinstance(function, GettextFunction):
             texts = [node for name, node in zip(function.arguments, call.args, strict=False) if name != "num"]
             yield call, call.dyn_args is None and all(isinstance(text, nodes.Const) for text in texts)

@@ -48,13 +48,16 @@ def load_template_hook(path: str) -> EnvironmentOptions:
     raises an exception or sets an invalid option.
     """
     options = EnvironmentOptions()
-    if not (path := path.strip()):
+    path = path.strip()
+    if not path:
         return options
     module, _, name = path.rpartition(":" if ":" in path else ".")
-    try:
-        hook = getattr(load_module(module), name, None) if module and "/" not in module else None
-    except ConfigurationError as error:
-        raise ConfigurationError(f"{HOOK_VARIABLE}: {error}") from error
+    hook = None
+    if module and "/" not in module:
+        try:
+            hook = getattr(load_module(module), name, None)
+        except ConfigurationError as error:
+            raise ConfigurationError(f"{HOOK_VARIABLE}: {error}") from error
     if not callable(hook):
         raise ConfigurationError(
             f"{HOOK_VARIABLE}: {path!r} is not a function. Use module:function, such as shop.mail:configure_templates"
@@ -113,7 +116,8 @@ def _wrap_value(environment: ResourceLimitedEnvironment, name: str, value: Any) 
 
     def call_with_limits(*args: Any, **kwargs: Any) -> Any:
         environment.slow()
-        for argument in (*args[1 if pass_arg else 0 :], *kwargs.values()):
+        template_args = args[1:] if pass_arg else args
+        for argument in (*template_args, *kwargs.values()):
             environment.require_plain_data(argument)
         try:
             result = value(*args, **kwargs)

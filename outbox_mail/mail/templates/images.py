@@ -90,18 +90,21 @@ class ImageEmbedder:
         spans = list(_find_path_spans(html, last))
         found: dict[str, LoadedAttachment | None] = {}
         for start, end, required in sorted(spans, key=lambda span: not span.required):
-            if (source := html[start:end]) in found:
+            source = html[start:end]
+            if source in found:
                 continue
             if required:
                 found[source] = self._load_image(source, folders)
-                if problem := _describe_exceeded_limit(found.values()):
+                problem = _describe_exceeded_limit(found.values())
+                if problem:
                     raise ImageEmbeddingError(problem)
             elif len(found) < _MAX_LOOKUPS:
                 found[source] = self._load_optional_image(source, folders, others=found.values())
         output: list[str] = []
         end = 0
         for span in sorted(spans):
-            if (image := found.get(html[span.start : span.end])) is not None:
+            image = found.get(html[span.start : span.end])
+            if image is not None:
                 output += [html[end : span.start], f"cid:{image.content_id}"]
                 end = span.end
         embedded = {_normalize_path(source): image for source, image in found.items() if image is not None}
@@ -130,7 +133,8 @@ class ImageEmbedder:
         # Filenames from macOS may be in decomposed form (NFD).
         forms = dict.fromkeys((path, unicodedata.normalize("NFD", path)))
         for file in [folder / form for folder in folders for form in forms]:
-            if (data := self._read_cached_file(file)) is not None:
+            data = self._read_cached_file(file)
+            if data is not None:
                 if len(data) > MAX_IMAGE_BYTES:
                     raise ImageEmbeddingError(
                         f"the image {source[:100]!r} is too large (more than {MAX_IMAGE_BYTES} bytes)"
@@ -216,4 +220,6 @@ def _describe_exceeded_limit(images: Iterable[LoadedAttachment | None]) -> str |
     sizes = [len(image.data) for image in images if image is not None]
     if len(sizes) > MAX_IMAGES:
         return f"the template embeds more than {MAX_IMAGES} images"
-    return f"the images total more than {MAX_TOTAL_BYTES} bytes" if sum(sizes) > MAX_TOTAL_BYTES else None
+    if sum(sizes) > MAX_TOTAL_BYTES:
+        return f"the images total more than {MAX_TOTAL_BYTES} bytes"
+    return None

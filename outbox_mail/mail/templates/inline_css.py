@@ -88,7 +88,8 @@ def apply_style_sheets(html: str, *, max_chars: int) -> StyledHtml:
     try:
         matcher, rules = _compile_matcher(sheets)
         matched = _MASKED.sub(r"<\1>", matcher.inline(masked))
-        if (doctype := _DOCTYPE.search(html)) is not None:
+        doctype = _DOCTYPE.search(html)
+        if doctype is not None:
             matched = matched.replace("<!DOCTYPE html>", doctype[0], 1)
         return _write_styles(html, matched, rules, max_chars) or unchanged
     except (InlineError, RecursionError, ValueError):
@@ -211,7 +212,9 @@ def get_inlining_skip_reason(html: str) -> str | None:
         )
     if ":has" in _ESCAPED.sub(_decode_css_escape, styles):
         return "the CSS uses the ':has' selector, which is too slow to inline"
-    return f"the tags are nested deeper than {MAX_DEPTH} levels" if _is_nested_too_deeply(lowered) else None
+    if _is_nested_too_deeply(lowered):
+        return f"the tags are nested deeper than {MAX_DEPTH} levels"
+    return None
 
 
 def _decode_css_escape(escape: re.Match[str]) -> str:

@@ -28,7 +28,8 @@ def find_layout_problem(roots: Sequence[AnyPath], names: Collection[str]) -> tup
     if names:
         return None
     advice = f"Put each template in its own subfolder, such as WELCOME, with {SUBJECT} and {HTML} or {TEXT}"
-    if name := _find_flat_template(roots):
+    name = _find_flat_template(roots)
+    if name:
         advice += f". For example, move {name}.html to {name}/{HTML} and add {name}/{SUBJECT}"
     else:
         advice += ". Check that the path is correct and any volume is mounted"
@@ -44,6 +45,7 @@ def _find_flat_template(roots: Sequence[AnyPath]) -> str | None:
     for root in roots:
         with suppress(OSError):
             for name in sorted(entry.name for entry in root.iterdir()):
-                if found := _FLAT_TEMPLATE.fullmatch(name):
+                found = _FLAT_TEMPLATE.fullmatch(name)
+                if found:
                     return found[1]
     return None

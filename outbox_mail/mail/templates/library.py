@@ -7,8 +7,9 @@ import re
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -70,7 +71,7 @@ class TemplatePolicy(DeliveryPolicy):
     """The parameters that are masked when a message is viewed."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, kw_only=True)
 class _LoadedTemplate:
     name: str
     loader: LocaleLoader
@@ -182,20 +183,28 @@ class Templates:
         if text is not None and is_blank(text) and not loaded.is_subject_only:
             text = None
         if html is not None:
-            with nullcontext() if is_urgent or len(html) < _LARGE_HTML_CHARS else self._large_html_lock:
+            if is_urgent or len(html) < _LARGE_HTML_CHARS:
                 text, html, images = self._postprocess_html(loaded, text, html)
+            else:
+                with self._large_html_lock:
+                    text, html, images = self._postprocess_html(loaded, text, html)
+        unique_images: Sequence[LoadedAttachment] = ()
+        if images:
+            # Several paths may refer to the same image.
+            unique_images = list({image.content_id: image for image in images.values()}.values())
+        snapshot = self._get_snapshot(loaded, images)
+        placeholders = {}
+        if loaded.manifest.sensitive:
+            placeholders = build_placeholders(loaded.manifest, schema_version, parameters)
         return RenderedContent(
             subject=subject,
             text=text,
             html=html,
             sender=loaded.manifest.sender,
             reply_to=loaded.manifest.reply_to,
-            # Deduplicate, since several paths may refer to the same image.
-            images=list({image.content_id: image for image in images.values()}.values()) if images else (),
-            template_snapshot=self._get_snapshot(loaded, images),
-            placeholders=build_placeholders(loaded.manifest, schema_version, parameters)
-            if loaded.manifest.sensitive
-            else {},
+            images=unique_images,
+            template_snapshot=snapshot,
+            placeholders=placeholders,
         )
 
     def render_subject(
@@ -204,7 +213,8 @@ class Templates:
         """Render only the subject of a template. Raises ``TemplateError`` as ``render`` does."""
         if name == PLAIN:
             return build_plain_content(parameters).subject
-        return self._render_subject(*self._prepare_render(name, parameters, locale, schema_version))
+        loaded, values = self._prepare_render(name, parameters, locale, schema_version)
+        return self._render_subject(loaded, values)
 
     def _prepare_render(
         self, name: str, parameters: Mapping[str, Any], locale: str | None, schema_version: int
@@ -231,14 +241,14 @@ class Templates:
                 f"template {name!r}: the parameters must be a JSON object. "
                 "Correct the parameters column in email_messages and requeue the message",
             )
-        read, problem = prepare_parameters(loaded.manifest, parameters, schema_version)
+        values, problem = prepare_parameters(loaded.manifest, parameters, schema_version)
         if problem is not None:
             raise TemplateError(
                 "parameter_missing" if problem.missing else "parameter_invalid",
                 f"template {name!r}: {problem.path} {problem.problem}. Fix the parameter or its declaration in "
                 f"{FILE_NAME}, and requeue the message",
             )
-        return loaded, {"schema_version": schema_version, **read}
+        return loaded, {"schema_version": schema_version, **values}
 
     def _render_subject(self, loaded: _LoadedTemplate, values: dict[str, Any]) -> str:
         self._environment.meter.reset_budget()
@@ -252,9 +262,10 @@ class Templates:
     def get_policy(self, name: str) -> TemplatePolicy:
         """Return the template's delivery policy. Raise ``TemplateError`` if the template is missing or invalid."""
         manifest = self._get_manifest(name)
-        known = self._policies.get(name)
-        if known is not None and known[0] is manifest:
-            return known[1]
+        if name in self._policies:
+            cached_manifest, cached_policy = self._policies[name]
+            if cached_manifest is manifest:
+                return cached_policy
         policy = TemplatePolicy(
             at_most_once=manifest.at_most_once,
             max_attempts=manifest.max_attempts,
@@ -310,8 +321,9 @@ class Templates:
         self._validate_template_name(name)
         locales = set(list_locales(self._folders.find_template_folder(name, FileChangeTracker())))
         with suppress(TemplateError):  # A broken template is reported when it is analyzed or rendered.
-            if (more := list_catalog_locales(self._folders.roots)) and self.analyze(name).translated_files:
-                locales |= more
+            catalog_locales = list_catalog_locales(self._folders.roots)
+            if catalog_locales and self.analyze(name).translated_files:
+                locales |= catalog_locales
         return tuple(sorted(locales))
 
     locales = list_locales  # Alias for compatibility with 0.2.
@@ -324,12 +336,14 @@ class Templates:
         """
         self._validate_template_name(name)
         found = list_content_folders(self._folders.find_template_folder(name, FileChangeTracker()))
-        expected = {
-            folder: build_locale_chain(folder)[0] if is_known_locale(folder) else ""
-            for folder in found
-            if folder[0] != "_"
-        }
-        return {folder: locale for folder, locale in expected.items() if folder != locale}
+        misnamed = {}
+        for folder in found:
+            if folder.startswith("_"):
+                continue
+            expected = build_locale_chain(folder)[0] if is_known_locale(folder) else ""
+            if folder != expected:
+                misnamed[folder] = expected
+        return misnamed
 
     unread_languages = find_misnamed_locale_folders  # Alias for compatibility with 0.2.
 
@@ -364,7 +378,8 @@ class Templates:
     def _get_or_load(
         self, cache: dict[K, FileBackedCache[V]], key: K, make: Callable[[FileChangeTracker], V]
     ) -> FileBackedCache[V]:
-        if (found := cache.get(key)) is not None:
+        found = cache.get(key)
+        if found is not None:
             return found
         reloading = FileBackedCache(make, self._timing)
         # Cache only after a successful load, because rows can name any number of nonexistent templates.
@@ -375,14 +390,17 @@ class Templates:
             return cache.setdefault(key, reloading)
 
     def _get_manifest(self, name: str) -> Manifest:
-        if (reloading := self._manifests.get(name)) is not None:
+        reloading = self._manifests.get(name)
+        if reloading is not None:
             return reloading.get()
         if name in RESERVED_MANIFESTS:
             return RESERVED_MANIFESTS[name]
         self._validate_template_name(name)
-        return self._get_or_load(
-            self._manifests, name, lambda watch: self._read_manifest(name, watch, self._folders.pin(watch))[0]
-        ).get()
+        return self._get_or_load(self._manifests, name, partial(self._load_manifest, name)).get()
+
+    def _load_manifest(self, name: str, watch: FileChangeTracker) -> Manifest:
+        manifest, _text = self._read_manifest(name, watch, self._folders.pin(watch))
+        return manifest
 
     def _read_manifest(self, name: str, watch: FileChangeTracker, folders: TemplateSearchPath) -> tuple[Manifest, str]:
         path = folders.find_template_folder(name, watch) / FILE_NAME
@@ -405,12 +423,7 @@ class Templates:
         # Also watch the files that are included lazily during rendering.
         loader.watch = watch
         loader.own = root
-        is_known = bool(chain) and is_known_locale(chain[0])
-        if chain and not is_known:
-            # For example "Turkish". Sending in the default language is better than failing, but deserves a warning.
-            logger.warning("template_locale_unknown", extra={"template": name, "locale": chain[0]})
-        tags = chain if is_known else build_locale_chain(self._default_locale or DEFAULT_LOCALE)
-        catalogs = LocaleCatalogs(folders, tags[0], watch, self._environment.meter)
+        catalogs = LocaleCatalogs(folders, self._choose_locale(name, chain), watch, self._environment.meter)
         environment = build_locale_environment(self._environment, loader, catalogs, self._hook)
         subject = text = html = None
         try:
@@ -433,7 +446,26 @@ class Templates:
                 "template_error", f"template {name!r}: there is no {HTML} and no {TEXT}. Add one of these files"
             )
         image_folders = (*(root / f"{name}/{locale}" for locale in chain), root / name, root)
-        return _LoadedTemplate(name, loader, manifest, subject, text, html, image_folders, manifest_text, catalogs)
+        return _LoadedTemplate(
+            name=name,
+            loader=loader,
+            manifest=manifest,
+            subject=subject,
+            text=text,
+            html=html,
+            image_folders=image_folders,
+            manifest_text=manifest_text,
+            catalogs=catalogs,
+        )
+
+    def _choose_locale(self, name: str, chain: tuple[str, ...]) -> str:
+        """Return the locale for translations and formatting: the message's if it is known, or else the default."""
+        if chain:
+            if is_known_locale(chain[0]):
+                return chain[0]
+            # For example "Turkish". Sending in the default language is better than failing, but deserves a warning.
+            logger.warning("template_locale_unknown", extra={"template": name, "locale": chain[0]})
+        return build_locale_chain(self._default_locale or DEFAULT_LOCALE)[0]
 
     def _render_file(self, loaded: _LoadedTemplate, template: Template, values: dict[str, Any]) -> str:
         try:
@@ -458,7 +490,8 @@ class Templates:
         try:
             if text is None:
                 generated, is_empty = extract_visible_content(styled)
-                text = None if is_empty or is_blank(generated) else generated
+                if not is_empty and not is_blank(generated):
+                    text = generated
             else:
                 is_empty = is_blank_html(styled)
             if is_empty:
@@ -482,7 +515,8 @@ class Templates:
         key: object = len(sources) + len(loaded.catalogs.files)
         if images:
             key = (key, *((path, image.content_id) for path, image in images.items()))
-        if (known := loaded.versions.get(key)) is not None:
+        known = loaded.versions.get(key)
+        if known is not None:
             return known
         if len(loaded.versions) >= _MAX_SNAPSHOTS:
             return None

@@ -232,7 +232,10 @@ def _build_value_error(name: str, problem: str, given: object) -> FilterValueErr
 
 def _parse_number(name: str, value: object) -> Decimal:
     """Convert a number or numeric string to ``Decimal``, or raise ``FilterValueError`` if it is invalid."""
-    if isinstance(value, bool) or not isinstance(value, (str, int, float)) or len(text := str(value)) > _MAX_CHARS:
+    if isinstance(value, bool) or not isinstance(value, (str, int, float)):
+        raise _build_value_error(name, _NO_NUMBER, value)
+    text = str(value)
+    if len(text) > _MAX_CHARS:
         raise _build_value_error(name, _NO_NUMBER, value)
     reject_joined_digits(value)
     try:

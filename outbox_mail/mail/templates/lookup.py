@@ -78,11 +78,7 @@ class TemplateSearchPath:
         """
         for root in self.roots:
             if any(watch.track(root / name / marker) for marker in _MARKER_FILES):
-                if any(
-                    (root / parent / marker).is_file()
-                    for parent in _iter_parent_paths(name)
-                    for marker in _MARKER_FILES
-                ):
+                if _is_inside_another_template(root, name):
                     break
                 return root / name
         for root in self.roots:
@@ -104,15 +100,16 @@ class TemplateSearchPath:
     def _describe_missing_template(self, name: str) -> str:
         """Return the text of the error. Raise a transient ``TemplateError`` if there are no templates at all."""
         names = list(self.list_names())
-        if problem := find_layout_problem(self.roots, names):
+        problem = find_layout_problem(self.roots, names)
+        if problem:
             # The mount point of an unmounted volume exists but is empty.
             raise TemplateError("template_unreadable", ". ".join(problem), error_class=ErrorClass.UNAVAILABLE)
         suggestion = suggest_close_match(name, names)
+        create = f"{suggestion} If not, create" if suggestion else "Create"
+        roots = " or ".join(str(root) for root in self.roots)
         return (
-            f"there is no template {name!r}. {f'{suggestion} If not, create' if suggestion else 'Create'} "
-            "a folder of that name "
-            f"in {' or '.join(str(root) for root in self.roots)}, containing {SUBJECT} and {HTML} or {TEXT}, and "
-            "requeue the message"
+            f"there is no template {name!r}. {create} a folder of that name in {roots}, containing {SUBJECT} and "
+            f"{HTML} or {TEXT}, and requeue the message"
         )
 
     def require_inside_template_folders(self, path: AnyPath) -> None:
@@ -144,10 +141,10 @@ class TemplateSearchPath:
                     yield name
 
 
-def _iter_parent_paths(name: str) -> Iterator[str]:
+def _is_inside_another_template(root: AnyPath, name: str) -> bool:
     parts = name.split("/")
-    for depth in range(1, len(parts)):
-        yield "/".join(parts[:depth])
+    parents = ["/".join(parts[:depth]) for depth in range(1, len(parts))]
+    return any((root / parent / marker).is_file() for parent in parents for marker in _MARKER_FILES)
 
 
 def _iter_template_names(folder: AnyPath, prefix: str) -> Iterator[str]:
@@ -201,7 +198,9 @@ class CompiledTemplateCache:
     def get(self, path: AnyPath, signature: Signature | None, *, escapes: bool) -> CompiledFile | None:
         """Return the cached compiled file, or None if it is not cached or the file has changed since."""
         found = self._entries.get((path, escapes))
-        return found if found is not None and found.signature == signature else None
+        if found is None or found.signature != signature:
+            return None
+        return found
 
     def put(self, path: AnyPath, compiled: CompiledFile, *, escapes: bool) -> None:
         """Cache the compiled file."""
@@ -252,7 +251,9 @@ class LocaleLoader(BaseLoader):
             ):
                 raise DisallowedFileError(file)
             raise TemplateNotFound(file)
-        for root in roots if self.own is None else (self.own, *(root for root in roots if root != self.own)):
+        if self.own is not None:
+            roots = (self.own, *(root for root in roots if root != self.own))
+        for root in roots:
             for locale in (*self._locales, ""):
                 found = self.load_from_root(environment, root, name, locale, missed, globals)
                 if found is not None:
@@ -281,7 +282,8 @@ class LocaleLoader(BaseLoader):
             return True
         # Files are only ever added.
         key = len(self.sources), words
-        if (known := self._may_write.get(key)) is None:
+        known = self._may_write.get(key)
+        if known is None:
             known = any(
                 _UNESCAPED.search(source) or any(word in source.lower() for word in words)
                 for source in list(self.sources.values())
@@ -316,17 +318,7 @@ class LocaleLoader(BaseLoader):
             if source is None:
                 return None
             self.sources[relative_path] = source
-            try:
-                code = environment.compile(source, name, relative_path)
-            except NESTING_ERRORS as error:
-                if isinstance(error, SyntaxError) and error.msg.startswith(("'break'", "'continue'")):
-                    raise UnreadableFileError(relative_path, "break and continue must be inside a for loop") from None
-                raise TemplateTooComplexError(
-                    relative_path,
-                    "the template is nested too deeply to compile. Reduce the nesting of its blocks and expressions",
-                ) from None
-            except RenderLimitError as error:
-                raise TemplateTooComplexError(relative_path, str(error)) from None
+            code = _compile_file(environment, source, name, relative_path)
             found = CompiledFile(watch.seen[path], code, source)
             self._code_cache.put(path, found, escapes=is_html_filename(name))
         self.sources[relative_path] = found.source
@@ -334,6 +326,20 @@ class LocaleLoader(BaseLoader):
             # A plain dict, as it is copied for each render.
             globals = dict(environment.globals)  # noqa: A001 - as in Jinja2
         return environment.template_class.from_code(environment, found.code, globals, None)
+
+
+def _compile_file(environment: Environment, source: str, name: str, relative_path: str) -> CodeType:
+    try:
+        return environment.compile(source, name, relative_path)
+    except NESTING_ERRORS as error:
+        if isinstance(error, SyntaxError) and error.msg.startswith(("'break'", "'continue'")):
+            raise UnreadableFileError(relative_path, "break and continue must be inside a for loop") from None
+        raise TemplateTooComplexError(
+            relative_path,
+            "the template is nested too deeply to compile. Reduce the nesting of its blocks and expressions",
+        ) from None
+    except RenderLimitError as error:
+        raise TemplateTooComplexError(relative_path, str(error)) from None
 
 
 def _localize_path(name: str, locale: str) -> str:

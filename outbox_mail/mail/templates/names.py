@@ -56,7 +56,9 @@ def resolve_include_name(name: str, including: str) -> str:
 
     A non-HTML file that is included from an HTML file gets a suffix that turns on HTML escaping.
     """
-    return name + IN_HTML if is_html_filename(including) and not is_html_filename(name) else name
+    if is_html_filename(including) and not is_html_filename(name):
+        return name + IN_HTML
+    return name
 
 
 def has_includable_extension(name: str) -> bool:
@@ -89,17 +91,22 @@ def build_locale_chain(locale: str | None) -> tuple[str, ...]:
     For example, both ``tr_tr`` and ``tr_TR.UTF-8`` give ``("tr-TR", "tr")``. Case follows BCP 47 (RFC 5646, 2.1.1).
     An invalid locale gives an empty tuple, because sending in the default language is better than failing.
     """
-    if not isinstance(locale, str) or len(locale) > _LOCALE_LENGTH or not (found := _LOCALE.fullmatch(locale)):
+    if not isinstance(locale, str) or len(locale) > _LOCALE_LENGTH:
+        return ()
+    found = _LOCALE.fullmatch(locale)
+    if found is None:
         return ()
     tag, modifier = found.groups()
     language, *rest = re.split("[-_]", tag)
     if modifier in _SCRIPTS:
         rest.insert(0, _SCRIPTS[modifier])
-    parts = [
-        language.lower(),
-        *(
-            part.title() if len(part) == 4 and part.isalpha() else part.upper() if len(part) == 2 else part.lower()
-            for part in rest[:3]
-        ),
-    ]
+    parts = [language.lower(), *(_normalize_subtag(part) for part in rest[:3])]
     return tuple("-".join(parts[:length]) for length in range(len(parts), 0, -1))
+
+
+def _normalize_subtag(subtag: str) -> str:
+    if len(subtag) == 4 and subtag.isalpha():
+        return subtag.title()  # A script, such as Latn.
+    if len(subtag) == 2:
+        return subtag.upper()  # A region, such as TR.
+    return subtag.lower()

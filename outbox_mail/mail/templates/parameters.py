@@ -108,8 +108,10 @@ def _parse_spec(declared: object, path: str, depth: int) -> ParameterSpec:
         raise ValueError(
             f"{path}: defaults are allowed only at the top level. Set optional = true and use the default() filter"
         )
-    if spec.has_default and (problem := next(_find_value_problems(spec, spec.default, path), None)):
-        raise ValueError(f"{problem.path}: the default {problem.problem}")
+    if spec.has_default:
+        problem = next(_find_value_problems(spec, spec.default, path), None)
+        if problem:
+            raise ValueError(f"{problem.path}: the default {problem.problem}")
     return spec
 
 

@@ -54,7 +54,7 @@ def build_placeholder(value: Any, spec: ParameterSpec | None = None) -> Any:
         return HIDDEN
     if isinstance(value, Mapping):
         # Mask undeclared keys too, since they may themselves be secrets such as codes.
-        fields = spec.fields or {} if spec is not None else {}
+        fields = spec.fields if spec is not None and spec.fields else {}
         return {
             name if name in fields else HIDDEN: build_placeholder(item, fields.get(name))
             for name, item in value.items()

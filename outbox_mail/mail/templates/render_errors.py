@@ -43,8 +43,9 @@ def convert_render_error(error: Exception, template: str, sources: Mapping[str, 
     if line is not None:
         location += f" line {line}"
     if isinstance(error, UndefinedError):
-        name = error.name if isinstance(error, UndefinedNameError) else None
-        shown = _find_dotted_name_in_source(name, source, line) if isinstance(name, str) and name else None
+        shown = None
+        if isinstance(error, UndefinedNameError) and isinstance(error.name, str) and error.name:
+            shown = _find_dotted_name_in_source(error.name, source, line)
         missing = f"{shown!r} is missing" if shown else "a value that the template looks up is missing"
         return TemplateError(
             "parameter_missing",
@@ -89,7 +90,9 @@ def suggest_fix(problem: str) -> str:
     if problem.startswith(("No filter named", "No test named")):
         return "Correct the name or register it with OUTBOX_MAIL_TEMPLATE_HOOK"
     # Word processors and chat apps insert curly quotes.
-    return "Replace the curly quotes with straight quotes" if _CURLY_QUOTE.search(problem) else "Fix the template"
+    if _CURLY_QUOTE.search(problem):
+        return "Replace the curly quotes with straight quotes"
+    return "Fix the template"
 
 
 def _get_error_code(error: Exception) -> str:
@@ -99,21 +102,21 @@ def _get_error_code(error: Exception) -> str:
 
 
 def _describe_problem(error: Exception, source: str) -> str:
-    problem = f"a value is not valid for the operation applied to it ({type(error).__name__})"
     if isinstance(error, RecursionError):
-        problem = "the template is nested too deeply, or includes itself"
-    elif isinstance(error, TemplateNotFound):
-        known = isinstance(error.name, str) and error.name in source
-        problem = f"the file {error.name!r} does not exist" if known else "an included file does not exist"
-    elif isinstance(error, SecurityError):
+        return "the template is nested too deeply, or includes itself"
+    if isinstance(error, TemplateNotFound):
+        if isinstance(error.name, str) and error.name in source:
+            return f"the file {error.name!r} does not exist"
+        return "an included file does not exist"
+    if isinstance(error, SecurityError):
         match = _ATTRIBUTE.search(str(error))
         subject = f"the attribute {match[1]!r}" if match and match[1] in source else "an operation used here"
-        problem = f"{subject} is not allowed in templates"
-    elif isinstance(error, (RenderLimitError, TemplateSyntaxError, UnreadableFileError)) or (
+        return f"{subject} is not allowed in templates"
+    if isinstance(error, (RenderLimitError, TemplateSyntaxError, UnreadableFileError)) or (
         isinstance(error, TemplateRuntimeError) and all(part in source for part in _QUOTED.findall(str(error)))
     ):
-        problem = str(error.message).rstrip(".")
-    return problem
+        return str(error.message).rstrip(".")
+    return f"a value is not valid for the operation applied to it ({type(error).__name__})"
 
 
 def _locate_error(error: Exception) -> tuple[str | None, int | None]:
@@ -134,8 +137,9 @@ def _locate_error(error: Exception) -> tuple[str | None, int | None]:
 
 def _is_literal(given: object, source: str) -> bool:
     """Return whether the value is written as a literal in the template source, rather than passed as a parameter."""
-    text = str(given)
-    return any(literal in source for literal in ((f"'{text}'", f'"{text}"') if isinstance(given, str) else (text,)))
+    if isinstance(given, str):
+        return f"'{given}'" in source or f'"{given}"' in source
+    return str(given) in source
 
 
 def _find_dotted_name_in_source(name: str, source: str, line: int | None) -> str | None:
@@ -145,7 +149,9 @@ def _find_dotted_name_in_source(name: str, source: str, line: int | None) -> str
     """
     word = re.compile(rf"(?:\b[A-Za-z_][\w.]{{0,60}}\.)?\b{re.escape(name)}\b")
     lines = source.splitlines()
-    if line is not None and line <= len(lines) and (match := word.search(lines[line - 1])):
-        return match[0]
+    if line is not None and line <= len(lines):
+        match = word.search(lines[line - 1])
+        if match:
+            return match[0]
     # A multiline expression is reported at its first line.
     return name if word.search(source) else None

@@ -249,7 +249,7 @@ class ResourceLimitedEnvironment(ImmutableSandboxedEnvironment):
         if not isinstance(template, str):
             return
         fields = _count_printf_fields_cached(template) if len(template) < 100 else _count_printf_fields(template)
-        if any(type(value) not in _PLAIN for value in values) if isinstance(values, list) else True:
+        if not isinstance(values, list) or any(type(value) not in _PLAIN for value in values):
             self.meter.count_value_size(values)
         if isinstance(values, Mapping):
             # Many fields may reference the same value.

@@ -229,7 +229,8 @@ def open_package_source(configured: str) -> AnyPath:
             "or use a template folder"
         )
     root: Traversable = importlib.resources.files(module)
-    for part in folder.split("/") if folder else ():
+    parts = folder.split("/") if folder else []
+    for part in parts:
         root = root.joinpath(part)
     if not root.is_dir():
         raise ConfigurationError(

@@ -220,7 +220,9 @@ class _TextBuilder:
 
         Paragraph-like elements get two. Other elements, and paragraphs or lists inside a list, get one.
         """
-        return 2 if name in _PARAGRAPHS and not (self._lists and name in ("ol", "p", "ul")) else 1
+        if self._lists and name in ("ol", "p", "ul"):
+            return 1
+        return 2 if name in _PARAGRAPHS else 1
 
     def _write_bullet(self, element: etree._Element) -> None:
         parent = element.getparent()

@@ -61,17 +61,18 @@ def find_unsafe_attributes(environment: Environment, file: str, source: str) -> 
                 yield UnsafeAttribute(file, line, name)
             # Email clients ignore invisible characters in the scheme.
             url = _INVISIBLE.sub("", unescape(value)).lower()
-            forbidden = (
-                (*_SCRIPT_SCHEMES, "data:")
-                if name in _LINKS
-                else _SCRIPT_SCHEMES
-                if name in _RESOURCE_ATTRIBUTES
-                else ()
-            )
-            if url.startswith(forbidden):
+            if url.startswith(_get_forbidden_schemes(name)):
                 yield UnsafeAttribute(file, line, name, url.partition(":")[0])
             elif name in _LINKS and url.startswith(_VALUE):
                 yield DynamicLink(line, name, expressions[html.index(_VALUE, start)])
+
+
+def _get_forbidden_schemes(attribute: str) -> tuple[str, ...]:
+    if attribute in _LINKS:
+        return (*_SCRIPT_SCHEMES, "data:")
+    if attribute in _RESOURCE_ATTRIBUTES:
+        return _SCRIPT_SCHEMES
+    return ()
 
 
 def _replace_jinja_with_placeholders(
@@ -94,7 +95,12 @@ def _replace_jinja_with_placeholders(
                 expressions[starts[-1]] = expressions.get(starts[-1], "") + text
             continue
         until = _ENDS.get(kind, "")
-        piece = _VALUE if kind == "variable_begin" else text if kind == "data" else _STATEMENT
+        if kind == "variable_begin":
+            piece = _VALUE
+        elif kind == "data":
+            piece = text
+        else:
+            piece = _STATEMENT
         starts.append(length)
         lines.append(line)
         output.append(piece)
