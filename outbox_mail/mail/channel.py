@@ -127,7 +127,8 @@ class MailChannel:
         Raises ``BudgetExceededError`` if the email must wait until other large emails release their memory.
         """
         parameters = self._load_parameters(message)
-        if encrypted := get_secret_names(parameters):
+        encrypted = get_secret_names(parameters)
+        if encrypted:
             parameters = decrypt_parameters(message.id, parameters, self.keys)
         if message.template in PRERENDERED_NAMES:
             content = self._load_prerendered_content(message, parameters)
@@ -142,7 +143,8 @@ class MailChannel:
                 self.queue_snapshot(content.template_snapshot)
             body_bytes = len(content.text or "") + len(content.html or "")
             body_bytes += sum(len(image.data) for image in content.images)
-            attachments, placeholders = self._load_attachments(message, body_bytes), content.placeholders
+            attachments = self._load_attachments(message, body_bytes)
+            placeholders = content.placeholders
         mail = compose(
             message,
             content,
@@ -157,13 +159,7 @@ class MailChannel:
         if content.envelope_sender is not None:
             # Replace it only now, so that the check above applies to the From address.
             mail = replace(mail, envelope_sender=content.envelope_sender)
-        tracking = self.get_manifest(message).tracking
-        if message.template in PRERENDERED_NAMES and parameters.get("tracking") == "off":
-            tracking = False
-            # The provider was unknown when the application sent this email, so it is too late to refuse it.
-            mail = replace(mail, tracking_is_optional=True)
-        if message.tags or tracking is not None:
-            mail = replace(mail, tags=[tag for tag in message.tags if tag != ESSENTIAL_TAG], tracking=tracking)
+        mail = self._add_tags_and_tracking(mail, message, parameters)
         if encrypted or placeholders:
             secret = {name: build_placeholder(parameters[name]) for name in encrypted} | dict(placeholders)
             mail = replace(
@@ -180,13 +176,25 @@ class MailChannel:
         """Remove the sensitive template parameters from the SENT messages with the given ids."""
         remove_secrets_from_sent_messages(connection, self.templates, ids)
 
+    def _add_tags_and_tracking(
+        self, mail: ComposedEmail, message: Message, parameters: Mapping[str, Any]
+    ) -> ComposedEmail:
+        tracking = self.get_manifest(message).tracking
+        if message.template in PRERENDERED_NAMES and parameters.get("tracking") == "off":
+            tracking = False
+            # The provider was unknown when the application sent this email, so it is too late to refuse it.
+            mail = replace(mail, tracking_is_optional=True)
+        if message.tags or tracking is not None:
+            mail = replace(mail, tags=[tag for tag in message.tags if tag != ESSENTIAL_TAG], tracking=tracking)
+        return mail
+
     def _render(self, message: Message, values: Mapping[str, Any]) -> RenderedContent:
         """Render the current template or, for the copy of a sent email, the version that the original used."""
         if message.template_version is None:
             return TemplateRollout(self.templates, self.database, self.template_grace_seconds).render(message, values)
-        name, locale, schema_version = message.template, message.locale, message.schema_version
+        schema_version = message.schema_version
         sent = self._get_sent_template(message.template_version)
-        content = sent.templates.render(name, values, locale=locale, schema_version=schema_version)
+        content = sent.templates.render(message.template, values, locale=message.locale, schema_version=schema_version)
         # A parameter may have become sensitive since the original was sent.
         placeholders = build_placeholders(self.get_manifest(message), schema_version, values)
         return replace(content, template_snapshot=sent.snapshot, placeholders={**placeholders, **content.placeholders})
@@ -224,7 +232,9 @@ class MailChannel:
         self._reserve_bytes(message, message.deferred_bytes)
         if self.database:
             with suppress(DatabaseUnavailableError), self.database.connection() as connection:
-                for (parameters,) in connection.execute(_PARAMETERS_SQL, [message.id, message.claims]):
+                row = connection.execute(_PARAMETERS_SQL, [message.id, message.claims]).fetchone()
+                if row is not None:
+                    (parameters,) = row
                     return cast("Mapping[str, Any]", parameters)
         raise DeliveryError(
             "content_unreadable",
@@ -238,9 +248,9 @@ class MailChannel:
         content = parse_prerendered_content(parameters, chunks)
         if self.sender_domains is not None:
             content = restrict_to_sender_domains(content, self.sender_domains)
-        return (
-            content if self.staging is None else apply_staging_restrictions(content, self.staging, self.default_sender)
-        )
+        if self.staging is not None:
+            content = apply_staging_restrictions(content, self.staging, self.default_sender)
+        return content
 
     def _load_attachments(self, message: Message, body_bytes: int = 0) -> tuple[LoadedAttachment, ...]:
         """Load the attachments. For a large email, first reserve memory for the attachments and the body."""
@@ -269,10 +279,10 @@ class MailChannel:
             messages = cursor.execute(_SUMMARY_SQL, [format_uuid_array(ids)]).fetchall()
         for message in messages:
             domains = [_get_domain(text) for text in (*message.to, *message.cc, *message.bcc)]
-            is_bound = message.bound_to in routes.providers
-            yield MessageRoute(
-                message.id, (str(message.bound_to),) if is_bound else routes.select_providers(message, domains), domains
-            )
+            if message.bound_to in routes.providers:
+                yield MessageRoute(message.id, (str(message.bound_to),), domains)
+            else:
+                yield MessageRoute(message.id, routes.select_providers(message, domains), domains)
 
 
 def _get_domain(address: str) -> str:

@@ -130,9 +130,9 @@ async def aenqueue_many(
 
 
 def _build_row(message: MessageRequest, manifests: ManifestSource | None) -> Row:
-    return build_message_row(
-        message if manifests is None or message.get("template") is None else manifests.completed(message)
-    )
+    if manifests is not None and message.get("template") is not None:
+        message = manifests.completed(message)
+    return build_message_row(message)
 
 
 def _build_rows(messages: Iterable[MessageRequest], manifests: ManifestSource | None) -> list[Row]:

@@ -30,7 +30,8 @@ def load_sender_domains(settings: Settings) -> SenderDomains | None:
     from outbox_mail.outbox.deliver.rate_limits import is_domain  # noqa: PLC0415
 
     configured = frozenset(domain.lower() for domain in settings.sender_domains)
-    if invalid := sorted(domain for domain in configured if not is_domain(domain)):
+    invalid = sorted(domain for domain in configured if not is_domain(domain))
+    if invalid:
         raise ConfigurationError(
             f"OUTBOX_MAIL_SENDER_DOMAINS: {invalid[0][:100]!r} is not a valid domain. Use a name like example.com, "
             "with punycode (xn--) for non-ASCII names"

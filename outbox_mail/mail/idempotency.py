@@ -20,7 +20,9 @@ def _find_conflicting_field(earlier: Sequence[Any], requested: Sequence[Any]) ->
     otherwise. Display names, case, order and the choice of to, cc or bcc are ignored. Each recipient that was erased
     from the earlier email may stand for any one address.
     """
-    if earlier[0] != requested[0]:
+    earlier_template, *_ = earlier
+    requested_template, *_ = requested
+    if earlier_template != requested_template:
         return "template"
     stored = _collect_addresses(earlier)
     erased = [address for address in stored if address.endswith(ERASED_ADDRESS_SUFFIX)]
@@ -30,7 +32,8 @@ def _find_conflicting_field(earlier: Sequence[Any], requested: Sequence[Any]) ->
 
 
 def _collect_addresses(message: Sequence[Any]) -> set[str]:
-    return {_normalize_address(text) for field in message[1:] for text in field if text}
+    _template, *address_lists = message
+    return {_normalize_address(text) for addresses in address_lists for text in addresses if text}
 
 
 def _normalize_address(text: str) -> str:
@@ -41,7 +44,8 @@ def _normalize_address(text: str) -> str:
 
 
 def _describe_request(message: Sequence[Any]) -> str:
-    return f"{message[0]} to {_mask_addresses(_collect_addresses(message))}"
+    template, *_ = message
+    return f"{template} to {_mask_addresses(_collect_addresses(message))}"
 
 
 def _mask_addresses(addresses: Iterable[str]) -> str:

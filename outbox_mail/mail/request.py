@@ -71,32 +71,47 @@ def build_message_row(request: Mapping[str, Any]) -> Row:
     payload_field = "parameters"
     if given.keys().isdisjoint(_CONTENT):
         row["template"] = _validate_template(given.get("template"))
-        row["parameters"] = _encode_parameters(given["parameters"]) if "parameters" in given else "{}"
+        row["parameters"] = "{}"
+        if "parameters" in given:
+            row["parameters"] = _encode_parameters(given["parameters"])
     else:
         content = _validate_plain_content(given)
         payload_field = max(content, key=lambda name: len(content[name]))
-        row["template"], row["parameters"] = PLAIN, encode_json_object(payload_field, content)
-    row["schema_version"] = (
-        encode_version("schema_version", given["schema_version"]) if "schema_version" in given else "1"
-    )
+        row["template"] = PLAIN
+        row["parameters"] = encode_json_object(payload_field, content)
+    row["schema_version"] = "1"
+    if "schema_version" in given:
+        row["schema_version"] = encode_version("schema_version", given["schema_version"])
     _add_recipients(row, request)
-    if "reply_to" in given and (reply_to := normalize_mailboxes("reply_to", given["reply_to"], optional=True)):
-        row["reply_to"] = encode_array(reply_to)
+    _add_optional_columns(row, given)
+    check_row_size(row, payload_field)
+    # The limit applies to what the caller passed, so the types and the larger ciphertexts do not count.
+    if given.get("parameters"):
+        types = describe_parameters(given["parameters"])
+        if types:
+            row["parameter_types"] = encode_json(types)
+    if "sensitive" in given:
+        _encrypt_sensitive_parameters(row, given["sensitive"])
+    return row
+
+
+def _add_optional_columns(row: Row, given: Mapping[str, Any]) -> None:
+    if "reply_to" in given:
+        reply_to = normalize_mailboxes("reply_to", given["reply_to"], optional=True)
+        if reply_to:
+            row["reply_to"] = encode_array(reply_to)
     if "sender" in given:
         row["sender"] = _validate_sender(given["sender"])
     if given.get("locale", "") != "":
         row["locale"] = _validate_locale(given["locale"])
-    if "headers" in given and (headers := validate_headers("headers", given["headers"])):
-        row["headers"] = encode_json(headers)
-    if "attachments" in given and (attachments := _serialize_attachments(given["attachments"])):
-        row["attachments"] = encode_json(attachments)
-    check_row_size(row, payload_field)
-    # The limit applies to what the caller passed, so the types and the larger ciphertexts do not count.
-    if given.get("parameters") and (types := describe_parameters(given["parameters"])):
-        row["parameter_types"] = encode_json(types)
-    if "sensitive" in given:
-        _encrypt_sensitive_parameters(row, given["sensitive"])
-    return row
+    if "headers" in given:
+        headers = validate_headers("headers", given["headers"])
+        if headers:
+            row["headers"] = encode_json(headers)
+    if "attachments" in given:
+        attachments = _serialize_attachments(given["attachments"])
+        if attachments:
+            row["attachments"] = encode_json(attachments)
 
 
 def build_email_option_columns(options: Mapping[str, Any]) -> Row:
@@ -124,13 +139,11 @@ def _encrypt_sensitive_parameters(row: Row, names: object) -> None:
     items = list(names)
     for name in items:
         if name not in parameters:
-            raise InvalidRequestError(
-                "sensitive",
-                f"there is no parameter {str(name)[:100]!r}",
-                f"List any of {', '.join(parameters)}"
-                if row["template"] == PLAIN
-                else "List only names that are keys of the parameters argument",
-            )
+            if row["template"] == PLAIN:
+                advice = f"List any of {', '.join(parameters)}"
+            else:
+                advice = "List only names that are keys of the parameters argument"
+            raise InvalidRequestError("sensitive", f"there is no parameter {str(name)[:100]!r}", advice)
     if not items:
         return
     keys = load_producer_keys()
@@ -252,7 +265,8 @@ def _serialize_attachments(value: Any) -> list[dict[str, Any]]:
                 f"expected an Attachment, got {type(attachment).__name__}",
                 "Create one with Attachment.ref(…)",
             )
-    if (size_bytes := sum(attachment.size_bytes or 0 for attachment in items)) > MAX_MAIL_BYTES:
+    size_bytes = sum(attachment.size_bytes or 0 for attachment in items)
+    if size_bytes > MAX_MAIL_BYTES:
         raise InvalidRequestError(
             "attachments",
             f"the attachments are too large ({size_bytes} bytes in total)",

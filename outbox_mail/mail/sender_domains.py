@@ -35,7 +35,10 @@ class SenderDomains:
 
 def get_producer_sender_domains() -> SenderDomains | None:
     """Return the allowed From domains from ``OUTBOX_MAIL_SENDER_DOMAINS``, or None if the variable is not set."""
-    return _parse_domains(value) if (value := os.environ.get(SETTING)) else None
+    value = os.environ.get(SETTING)
+    if not value:
+        return None
+    return _parse_domains(value)
 
 
 @lru_cache(maxsize=8)

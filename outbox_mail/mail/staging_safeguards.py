@@ -46,9 +46,13 @@ class StagingRestrictions:
         if self.dry_run:
             return "dry run, sent to nobody"
         domains = ", ".join(sorted(self.allowed_domains))
+        if self.redirect_to and domains:
+            return f"all but {domains} redirected to {self.redirect_to.envelope}"
         if self.redirect_to:
-            return f"{f'all but {domains} ' if domains else ''}redirected to {self.redirect_to.envelope}"
-        return f"sent to {domains} alone" if domains else f"subject marked {self.subject_prefix}"
+            return f"redirected to {self.redirect_to.envelope}"
+        if domains:
+            return f"sent to {domains} alone"
+        return f"subject marked {self.subject_prefix}"
 
     def allows_recipient(self, address: str) -> bool:
         """Return whether this envelope address may receive email."""
@@ -131,7 +135,8 @@ def load_staging_restrictions(settings: Settings) -> StagingRestrictions | None:
             "OUTBOX_MAIL_DRY_RUN sends nothing, so it cannot be combined with OUTBOX_MAIL_REDIRECT_TO or "
             "OUTBOX_MAIL_ALLOWED_DOMAINS. Turn off the dry run, or unset both of those variables"
         )
-    if invalid := [domain for domain in settings.allowed_domains if not is_domain(domain)]:
+    invalid = [domain for domain in settings.allowed_domains if not is_domain(domain)]
+    if invalid:
         raise ConfigurationError(
             f"OUTBOX_MAIL_ALLOWED_DOMAINS: {invalid[0][:100]!r} is not a valid domain. Use lowercase, with punycode "
             "(xn--) for non-ASCII names"
@@ -141,5 +146,8 @@ def load_staging_restrictions(settings: Settings) -> StagingRestrictions | None:
     except MailboxError as error:
         raise ConfigurationError(f"OUTBOX_MAIL_REDIRECT_TO: {error.problem}. {error.advice}") from None
     return StagingRestrictions(
-        redirect_to, frozenset(settings.allowed_domains), settings.subject_prefix.strip(), settings.dry_run
+        redirect_to=redirect_to,
+        allowed_domains=frozenset(settings.allowed_domains),
+        subject_prefix=settings.subject_prefix.strip(),
+        dry_run=settings.dry_run,
     )

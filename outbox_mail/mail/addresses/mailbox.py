@@ -103,6 +103,8 @@ def quote_string(text: str) -> str:
 
 
 def _encode_display_name(name: str, column: int) -> list[str]:
-    if len(name) <= _MAX_PHRASE_LENGTH and name.isascii() and "=?" not in name:
-        return name.split(" ") if _ASCII_PHRASE.fullmatch(name) else [quote_string(name)]
-    return encode_words(name, column)
+    if len(name) > _MAX_PHRASE_LENGTH or not name.isascii() or "=?" in name:
+        return encode_words(name, column)
+    if _ASCII_PHRASE.fullmatch(name):
+        return name.split(" ")
+    return [quote_string(name)]

@@ -83,8 +83,9 @@ def parse_mailbox(text: str) -> Mailbox:
     """
     if len(text) > _MAX_TEXT:
         raise MailboxError(f"the address is too long ({len(text)} characters)", f"Use at most {_MAX_TEXT} characters")
-    if plain := _parse_simple_address(text):
-        return plain
+    simple = _parse_simple_address(text)
+    if simple:
+        return simple
     text = text.strip(INVISIBLE_PADDING)
     if not text:
         raise MailboxError("the address is empty", _ADDRESS_ADVICE)
@@ -93,8 +94,10 @@ def parse_mailbox(text: str) -> Mailbox:
     if not text.endswith(">"):
         _require_single_address(text)
         return _parse_address(text, "")
-    if text.startswith('"') and (quoted := _QUOTED_NAME.match(text)):
-        name, address = _ESCAPED.sub(r"\1", quoted[1]), text[quoted.end() : -1]
+    quoted = _QUOTED_NAME.match(text) if text.startswith('"') else None
+    if quoted:
+        name = _ESCAPED.sub(r"\1", quoted[1])
+        address = text[quoted.end() : -1]
     else:
         name, opened, address = text[:-1].partition("<")
         if not opened and '"' not in text:
@@ -129,17 +132,18 @@ def build_mailbox(name: str, address: str) -> Mailbox:
 def _parse_simple_address(address: str, name: str = "") -> Mailbox | None:
     """Parse an ordinary ASCII address. Return None for anything that needs full validation."""
     found = _PLAIN.fullmatch(address)
-    # "--" may be punycode, which has rules of its own.
     if found is None or len(address) > _MAX_ADDRESS_BYTES:
         return None
     local_part, domain = found.groups()
+    # "--" may be punycode, which has rules of its own.
     if len(local_part) > _MAX_LOCAL_BYTES or "--" in domain:
         return None
     return Mailbox(name, local_part, domain.lower())
 
 
 def _parse_address(address: str, name: str) -> Mailbox:
-    if simple := _parse_simple_address(address, name):
+    simple = _parse_simple_address(address, name)
+    if simple:
         return simple
     # IDNA reserves labels such as "ab--cd", so email-validator rejects them, but they are valid host names.
     local_part, _, domain = address.rpartition("@")

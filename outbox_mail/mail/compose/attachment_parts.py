@@ -85,7 +85,10 @@ def build_attachment_parts(attachments: Sequence[LoadedAttachment], html: str | 
         is_inline = content_id is not None and html is not None and _references_cid(html, content_id)
         content_type = add_content_type_parameters(attachment.content_type, attachment.data)
         file = AttachmentPart(_build_headers(attachment, content_type, inline=is_inline), attachment.data)
-        (files.inline if is_inline else files.attached).append(file)
+        if is_inline:
+            files.inline.append(file)
+        else:
+            files.attached.append(file)
         if files.invitation is None and is_calendar_invitation(content_type):
             files.invitation = AttachmentPart(
                 fold_header("Content-Type", _tokenize_content_type(content_type)) + _BASE64, attachment.data
@@ -128,13 +131,14 @@ def _build_headers(attachment: LoadedAttachment, content_type: str, *, inline: b
     it to the real name.
     """
     filename = attachment.filename
-    name_parameter = "" if re.search(r";\s*name=", content_type, re.IGNORECASE) else _format_name_parameter(filename)
+    name_parameter = ""
+    if not re.search(r";\s*name=", content_type, re.IGNORECASE):
+        name_parameter = _format_name_parameter(filename)
+    disposition = "inline;" if inline else "attachment;"
     lines = [
         fold_header("Content-Type", _tokenize_content_type(content_type, name_parameter)),
         _BASE64,
-        fold_header(
-            "Content-Disposition", ["inline;" if inline else "attachment;", *_format_filename_parameter(filename)]
-        ),
+        fold_header("Content-Disposition", [disposition, *_format_filename_parameter(filename)]),
     ]
     if attachment.content_id is not None:
         lines.append(f"Content-ID: <{attachment.content_id}>\r\n")
@@ -191,10 +195,14 @@ def add_content_type_parameters(content_type: str, data: bytes) -> str:
         return content_type
     parameters = {name.lower(): value for name, _, value in (parameter.partition("=") for parameter in given)}
     completed = dict(parameters)
-    if "charset" not in completed and (charset := _detect_charset(kind.lower(), data)):
-        completed["charset"] = charset
-    if kind.lower() == "text/calendar" and (method := _find_calendar_method(data)):
-        completed["method"] = method
+    if "charset" not in completed:
+        charset = _detect_charset(kind.lower(), data)
+        if charset:
+            completed["charset"] = charset
+    if kind.lower() == "text/calendar":
+        method = _find_calendar_method(data)
+        if method:
+            completed["method"] = method
     if completed == parameters:
         return content_type
     return "; ".join([kind, *(f"{name}={value}" for name, value in completed.items())])
@@ -220,14 +228,25 @@ def _detect_charset(kind: str, data: bytes) -> str | None:
         # A multibyte character may continue in the next chunk.
         codecs.utf_8_decode(chunk, "strict", start + _CHUNK_BYTES >= len(data))
     except UnicodeDecodeError:
-        declared = _DECLARED.search(data[:_HEAD_BYTES]) if kind in _MARKUP_TYPES else None
-        charset = declared[1].decode().lower() if declared else "utf-8"
-        return None if charset in {"utf-8", "utf8"} else charset
+        return _find_declared_charset(kind, data)
     return "utf-8"
+
+
+def _find_declared_charset(kind: str, data: bytes) -> str | None:
+    """Return the charset that an HTML or XML file declares, unless it is UTF-8, which the data is known not to be."""
+    if kind not in _MARKUP_TYPES:
+        return None
+    declared = _DECLARED.search(data[:_HEAD_BYTES])
+    if declared is None:
+        return None
+    charset = declared[1].decode().lower()
+    return None if charset in {"utf-8", "utf8"} else charset
 
 
 def _find_calendar_method(data: bytes) -> str | None:
     # METHOD appears after BEGIN:VCALENDAR and before the first event or time zone.
     _, *inner = data[:_HEAD_BYTES].split(b"BEGIN:V", 2)
-    found = _METHOD.search(inner[0]) if inner else None
+    if not inner:
+        return None
+    found = _METHOD.search(inner[0])
     return found[1].decode().upper() if found else None

@@ -88,10 +88,12 @@ def compose(
     to = _parse_addresses("to", message.to, "invalid_recipient")
     cc = _parse_addresses("cc", message.cc, "invalid_recipient")
     bcc = _parse_addresses("bcc", message.bcc, "invalid_recipient")
-    subject, headers = content.subject, _validate_headers(message.headers)
+    subject = content.subject
+    headers = _validate_headers(message.headers)
     if staging is not None:
         (to, cc, bcc), redirect_headers = staging.redirect_recipients(to, cc, bcc)
-        subject, headers = staging.prefix_subject(subject), headers | redirect_headers
+        subject = staging.prefix_subject(subject)
+        headers = headers | redirect_headers
     recipients = _find_pending_recipients((*to, *cc, *bcc), message.outcomes)
     _validate_content(message, content, attachments)
     message_id = content.message_id or _build_message_id(message, sender, message_id_domain)
@@ -273,4 +275,6 @@ def _build_mime_tree(content: RenderedContent, attachments: Sequence[LoadedAttac
     if files.invitation is not None:
         parts.append(files.invitation)
     body = parts[0] if len(parts) == 1 else Multipart("alternative", f"{stem}_2", parts)
-    return Multipart("mixed", f"{stem}_1", [body, *files.attached]) if files.attached else body
+    if files.attached:
+        return Multipart("mixed", f"{stem}_1", [body, *files.attached])
+    return body

@@ -73,7 +73,8 @@ class DkimKeyRing:
         domain satisfies DMARC unless the policy is strict (RFC 7489 §3.1.1).
         """
         while domain:
-            if found := tuple(key for key in self.keys if key.domain == domain):
+            found = tuple(key for key in self.keys if key.domain == domain)
+            if found:
                 return found
             domain = domain.partition(".")[2]
         return ()
@@ -112,9 +113,9 @@ class MessageSigner:
 
     def __init__(self, keys: Sequence[DkimKey], head: bytes, signed_at: datetime) -> None:
         self._keys = keys
-        self._fields = (
-            [_canonicalize_header(field) for field in _FOLD.sub(b"", head).split(b"\r\n") if field] if keys else []
-        )
+        self._fields = []
+        if keys:
+            self._fields = [_canonicalize_header(field) for field in _FOLD.sub(b"", head).split(b"\r\n") if field]
         self._time = max(0, int(signed_at.timestamp()))
         self._names = _list_signed_header_names(field.partition(b":")[0].decode() for field in self._fields)
 

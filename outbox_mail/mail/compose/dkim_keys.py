@@ -106,9 +106,10 @@ def _read_key_file(label: str, file: Path) -> bytes:
     except (OSError, ValueError) as error:
         # Do not echo an invalid or very long path: it is probably the key itself.
         reason = error.strerror if isinstance(error, OSError) else None
-        problem = (
-            f"{file} can't be read ({reason})" if reason and len(str(file)) < 200 else "the key file can't be read"
-        )
+        if reason and len(str(file)) < 200:
+            problem = f"{file} can't be read ({reason})"
+        else:
+            problem = "the key file can't be read"
         raise ConfigurationError(
             f"{label}: {problem}. Fix the path or the file permissions. {_FORMAT_ADVICE}"
         ) from None
@@ -124,7 +125,8 @@ def _build_key(label: str, domain: str, selector: str, content: bytes, file: Pat
 
     key = _parse_private_key(label, content)
     if isinstance(key, Ed25519PrivateKey):
-        return DkimKey(domain, selector, "ed25519-sha256", 256, 64, _build_ed25519_signer(key), file)
+        sign = _build_ed25519_signer(key)
+        return DkimKey(domain, selector, algorithm="ed25519-sha256", bits=256, signature_bytes=64, sign=sign, file=file)
     if isinstance(key, RSAPrivateKey):
         if key.key_size < MIN_RSA_BITS:
             raise ConfigurationError(
@@ -132,7 +134,13 @@ def _build_key(label: str, domain: str, selector: str, content: bytes, file: Pat
                 f"Use {RECOMMENDED_RSA_BITS} bits"
             )
         return DkimKey(
-            domain, selector, "rsa-sha256", key.key_size, (key.key_size + 7) // 8, _build_rsa_signer(key), file
+            domain,
+            selector,
+            algorithm="rsa-sha256",
+            bits=key.key_size,
+            signature_bytes=(key.key_size + 7) // 8,
+            sign=_build_rsa_signer(key),
+            file=file,
         )
     raise ConfigurationError(f"{label}: the key is neither RSA nor Ed25519. Generate a key of one of these types")
 

@@ -63,9 +63,10 @@ def build_header_block(
     if automatic:
         custom.setdefault("auto-submitted", ("Auto-Submitted", "auto-generated"))
     for _, (name, value) in sorted(custom.items()):
-        lines.append(
-            fold_header(name, value.split(" ")) if can_send_unencoded(name, value) else format_text_header(name, value)
-        )
+        if can_send_unencoded(name, value):
+            lines.append(fold_header(name, value.split(" ")))
+        else:
+            lines.append(format_text_header(name, value))
     if raw_headers:
         replaced = {name.lower() for name, _ in raw_headers}
         lines = [line for line in lines if line.partition(":")[0].lower() not in replaced]

@@ -85,8 +85,10 @@ def _parse_field(text: str) -> tuple[str, str]:
 def _parse_envelope_sender(value: object) -> str | None:
     if value is None or is_erased_mailbox(value):
         return None
+    if value == "":
+        return ""
     try:
-        return "" if value == "" else parse_mailbox(str(value)).envelope
+        return parse_mailbox(str(value)).envelope
     except MailboxError as error:
         raise ComposeError("invalid_sender", f"parameters.envelope_sender: {error.problem}. {_FIX_ROW}") from None
 

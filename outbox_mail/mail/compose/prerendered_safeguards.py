@@ -49,4 +49,6 @@ def apply_staging_restrictions(
 
 def _list_addresses(value: str) -> list[str]:
     value = value.replace("\r\n", "").strip()
-    return [] if value in {"", "<>"} else [address for _, address in getaddresses([value])]
+    if value in {"", "<>"}:
+        return []
+    return [address for _, address in getaddresses([value])]

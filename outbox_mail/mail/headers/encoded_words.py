@@ -23,7 +23,7 @@ _NON_CHARSET_CODECS: Final = frozenset({"idna", "punycode", "raw-unicode-escape"
 
 # Characters allowed unescaped in a phrase (RFC 2047 §5 (3)) are safe in every context.
 _SAFE: Final = (string.ascii_letters + string.digits + "!*+-/ ").encode()
-_Q: Final = ["_" if byte == 0x20 else chr(byte) if byte in _SAFE else f"={byte:02X}" for byte in range(256)]
+_Q: Final = [chr(byte).replace(" ", "_") if byte in _SAFE else f"={byte:02X}" for byte in range(256)]
 
 
 def encode_words(text: str, column: int) -> list[str]:
@@ -33,9 +33,11 @@ def encode_words(text: str, column: int) -> list[str]:
     shorter.
     """
     data = text.encode()
-    room = MAX_LINE_LENGTH - column
-    room = _MAX_WORD_LENGTH if room < _WORD_OVERHEAD + _LONGEST_CHARACTER else min(room, _MAX_WORD_LENGTH)
-    q_length = 3 * len(data) - 2 * (len(data) - len(data.translate(None, _SAFE)))
+    room = min(MAX_LINE_LENGTH - column, _MAX_WORD_LENGTH)
+    if room < _WORD_OVERHEAD + _LONGEST_CHARACTER:
+        room = _MAX_WORD_LENGTH  # The longest character would not fit, so ignore the column.
+    escaped_bytes = len(data.translate(None, _SAFE))
+    q_length = len(data) + 2 * escaped_bytes
     if (len(data) + 2) // 3 * 4 < q_length:
         return _encode_base64_words(data, room)
     if q_length + _WORD_OVERHEAD <= room:

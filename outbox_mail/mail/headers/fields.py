@@ -185,7 +185,8 @@ def _normalize_value(name: str, key: str, value: object) -> str:
         raise HeaderError(name, f"expected a string, got {type(value).__name__}", "Pass a string as the header value")
     value = convert_to_string(value)
     _validate_length(name, value)
-    if unsafe := _UNSAFE.search(value):
+    unsafe = _UNSAFE.search(value)
+    if unsafe:
         raise HeaderError(
             name,
             f"the value has a line break, control character or lone surrogate (U+{ord(unsafe[0]):04X})",
@@ -203,8 +204,8 @@ def _normalize_value(name: str, key: str, value: object) -> str:
     value = _SPACES.sub(" ", value).strip(" ")
     if not value:
         raise HeaderError(name, "the value is empty", "Pass a value or omit the header")
-    if form := _STRUCTURED_HEADERS.get(key):
-        pattern, advice = form
+    if key in _STRUCTURED_HEADERS:
+        pattern, advice = _STRUCTURED_HEADERS[key]
         if not value.isascii():
             raise HeaderError(name, "the value has characters outside ASCII", advice)
         if _ENCODED_WORD.search(value) or not pattern.fullmatch(value):
