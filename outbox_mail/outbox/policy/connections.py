@@ -61,4 +61,6 @@ def decide_connection_action(rejection: Rejection) -> ConnectionAction:
         return ConnectionAction.RECONNECT
     # A message can cause any reply after the handshake, so wording alone must not take the last connection away.
     signs = (rejection.state is ConnectionState.HANDSHAKE, rejection.names_connection_limit, rejection.others_connected)
-    return ConnectionAction.REDUCE_CONNECTIONS if sum(signs) >= 2 else ConnectionAction.REPORT
+    if sum(signs) >= 2:
+        return ConnectionAction.REDUCE_CONNECTIONS
+    return ConnectionAction.REPORT

@@ -59,45 +59,32 @@ class FailurePolicy:
     ) -> tuple[FailureDecision, PolicyUpdate]:
         """Return the decision for a message that a provider did not accept, and the state changes to store."""
         record = _end_streak_after_success(record)
-        history = None if failure.is_connection_failure else _weigh_evidence(failure, attempt, record, now)
-        is_suspect = history is not None and history.strikes > 0
-        pause_seconds = 0.0 if is_suspect else failure.pause_seconds
-        is_short_pause = 0 < pause_seconds < LONG_PAUSE_SECONDS
-        if is_short_pause and record.throttled_at <= record.accepted_at:
-            record = replace(record, throttled_at=now)
-        failing_seconds = now - record.throttled_at
-        if is_short_pause:
-            pause_seconds = max(pause_seconds, min(failing_seconds / 2, _MAX_GROWN_PAUSE_SECONDS))
-        # Short pauses are how rate limits work, so they raise suspicion only if nothing gets through between them.
-        is_rate_limit = is_short_pause and failing_seconds < IDLE_SECONDS
 
+        # A message is suspect if it keeps failing while the provider accepts other messages.
+        history = _weigh_evidence(failure, attempt, record, now)
+        is_suspect = history is not None and history.strikes > 0
+
+        # A short pause is how a rate limit works. It counts as a failure only if nothing gets through for a long time.
+        pause_seconds = 0.0
+        is_rate_limit = False
+        if not is_suspect and 0 < failure.pause_seconds < LONG_PAUSE_SECONDS:
+            if record.throttled_at <= record.accepted_at:
+                record = replace(record, throttled_at=now)
+            throttled_seconds = now - record.throttled_at
+            pause_seconds = max(failure.pause_seconds, min(throttled_seconds / 2, _MAX_GROWN_PAUSE_SECONDS))
+            is_rate_limit = throttled_seconds < IDLE_SECONDS
+
+        # Any other failure counts against the provider, and may open its circuit breaker.
         circuit = self._schedule_next_probe(record.circuit, attempt, now)
         if not is_suspect and not is_rate_limit:
             record = self._extend_streak(failure, attempt, record)
             circuit = self._update_circuit(failure, attempt, circuit, record, now)
-        # A message that differs from a run of bad ones must not queue behind them.
-        has_long_streak = any(len(entries) >= self.threshold for entries in record.streak.values())
-        differs = has_long_streak and not self._resembles_streak(attempt, record)
-        parks = circuit is not None and not (circuit.is_slowed and differs)
-        decision = _decide_action(failure, attempt, history, replace(record, circuit=circuit), now, parks=parks)
-        if circuit and decision.action is FailureAction.FAIL and circuit.is_slowed:
-            # Other waiting messages may have reached the age limit too.
-            circuit = circuit._replace(probe_at=min(circuit.probe_at, now + _FIRST_WAIT_SECONDS))
+        record = replace(record, circuit=circuit, failed_at=now)
 
-        # Messages that were parked for an earlier cause must not wait for this one.
-        release_parked = bool(circuit and circuit.is_slowed and not record.streak.keys() >= set(record.parked_kinds))
-        if circuit:
-            is_reported = circuit.is_reported or not circuit.is_slowed or _is_idle(record, now)
-            record = replace(
-                record,
-                circuit=circuit._replace(is_reported=is_reported),
-                opened_at=circuit.opened_at,
-                parked_kinds=tuple(record.streak) if circuit.is_slowed else (_ALL_KINDS,),
-            )
-        return (
-            decision._replace(pause_seconds=pause_seconds if pause_seconds < LONG_PAUSE_SECONDS else 0.0),
-            PolicyUpdate(replace(record, failed_at=now), history, release_parked),
-        )
+        decision = _decide_action(failure, attempt, history, record, now, may_park=self._may_park(attempt, record))
+        release_parked = _has_outdated_parked_kinds(record)
+        record = _refresh_open_circuit(record, decision, now)
+        return decision._replace(pause_seconds=pause_seconds), PolicyUpdate(record, history, release_parked)
 
     def try_admit_message(self, attempt: DeliveryAttempt, record: ProviderRecord, now: float) -> ProviderRecord | None:
         """Decide whether the provider's circuit breaker lets a message through.
@@ -109,8 +96,11 @@ class FailurePolicy:
         if circuit is None or circuit.probe_id == attempt.message_id:
             return record
         if circuit.early_probe_at is None:
-            is_due = circuit.probe_id is None and now >= circuit.probe_at
-            return replace(record, circuit=circuit._replace(probe_id=attempt.message_id)) if is_due else None
+            # The provider is stopped, so the message may pass only as the next probe.
+            if circuit.probe_id is None and now >= circuit.probe_at:
+                return replace(record, circuit=circuit._replace(probe_id=attempt.message_id))
+            return None
+        # The provider is slowed, so messages that resemble the failed ones pass one at a time.
         is_untried = attempt.history is None or attempt.history.failed_at < record.accepted_at
         if (attempt.urgent and is_untried) or not self._resembles_streak(attempt, record):
             return record
@@ -138,6 +128,25 @@ class FailurePolicy:
         has_failed_often = len(record.streak.get(attempt.kind, ())) >= self.threshold
         return has_failed_often and attempt.traits.issuperset(record.shared_traits.get(attempt.kind, ()))
 
+    def _may_park(self, attempt: DeliveryAttempt, record: ProviderRecord) -> bool:
+        """Return whether the message may wait for the circuit breaker instead of following its own backoff."""
+        if record.circuit is None:
+            return False
+        if not record.circuit.is_slowed:
+            return True
+        # A message that differs from a run of bad ones must not queue behind them.
+        has_long_streak = any(len(entries) >= self.threshold for entries in record.streak.values())
+        return not has_long_streak or self._resembles_streak(attempt, record)
+
+    def _should_open_circuit(self, failure: ClassifiedFailure, record: ProviderRecord, now: float) -> bool:
+        if _requests_long_pause(failure):
+            return True
+        failed = {entry for entries in record.streak.values() for entry in entries}
+        if len(failed) >= self.threshold:
+            return True
+        blames_provider = failure.is_connection_failure or failure.reach is FailureScope.ALL or failure.needs_operator
+        return blames_provider and _is_idle(record, now)
+
     def _schedule_next_probe(
         self, circuit: OpenCircuit | None, attempt: DeliveryAttempt, now: float
     ) -> OpenCircuit | None:
@@ -148,9 +157,9 @@ class FailurePolicy:
             # The provider requested a pause while the probe was in flight.
             return circuit._replace(probe_id=None)
         seconds = min(2 * circuit.probe_seconds, self.probes.longest_seconds)
-        return circuit._replace(
-            probe_seconds=seconds, probe_at=now + seconds, probe_id=None, early_probe_at=circuit.early_probe_at or now
-        )
+        if not circuit.early_probe_at:
+            circuit = circuit._replace(early_probe_at=now)
+        return circuit._replace(probe_seconds=seconds, probe_at=now + seconds, probe_id=None)
 
     def _update_circuit(
         self,
@@ -160,18 +169,19 @@ class FailurePolicy:
         record: ProviderRecord,
         now: float,
     ) -> OpenCircuit | None:
-        is_paused = failure.pause_seconds >= LONG_PAUSE_SECONDS
+        """Return the circuit after a failure that counts against the provider, or None if it stays closed.
+
+        A circuit opens by slowing the provider. A long pause or a connection failure stops the provider instead.
+        """
         if circuit is None:
-            blames_provider = (
-                failure.is_connection_failure or failure.reach is FailureScope.ALL or failure.needs_operator
-            )
-            failed = len({entry for entries in record.streak.values() for entry in entries})
-            if not (is_paused or failed >= self.threshold or (blames_provider and _is_idle(record, now))):
+            if not self._should_open_circuit(failure, record, now):
                 return None
             seconds = self.probes.first_seconds
-            circuit = OpenCircuit(now, seconds, now + seconds, early_probe_at=now)
-        if is_paused:
-            resume_at = max(now + failure.pause_seconds, 0.0 if circuit.is_slowed else circuit.probe_at)
+            circuit = OpenCircuit(opened_at=now, probe_seconds=seconds, probe_at=now + seconds, early_probe_at=now)
+        if _requests_long_pause(failure):
+            resume_at = now + failure.pause_seconds
+            if not circuit.is_slowed:
+                resume_at = max(resume_at, circuit.probe_at)
             return circuit._replace(probe_at=resume_at, early_probe_at=None)
         if failure.is_connection_failure and now - record.accepted_at >= _BUSY_SECONDS:
             return circuit._replace(early_probe_at=None)
@@ -205,14 +215,18 @@ def is_message_specific(failure: ClassifiedFailure) -> bool:
 
 def decide_message_specific_failure(failure: ClassifiedFailure, attempt: DeliveryAttempt) -> FailureDecision:
     """Choose the action for a message-specific failure, such as an unknown recipient or a template error."""
-    backoff, is_unknown = attempt.backoff, failure.error_class is ErrorClass.UNKNOWN
+    backoff = attempt.backoff
+    is_unknown = failure.error_class is ErrorClass.UNKNOWN
     if failure.error_class is ErrorClass.PERMANENT:
-        is_unsupported = failure.code in UNSUPPORTED_CODES
-        return FailureDecision(FailureAction.SKIP if is_unsupported else FailureAction.FAIL, fail_over=is_unsupported)
+        if failure.code in UNSUPPORTED_CODES:
+            return FailureDecision(FailureAction.SKIP, fail_over=True)
+        return FailureDecision(FailureAction.FAIL)
     if failure.error_class is ErrorClass.OPERATOR:
         return FailureDecision(FailureAction.WAIT, backoff.operator_delay_seconds, fail_over=True)
     if failure.error_class is ErrorClass.UNAVAILABLE:
-        seconds = failure.retry_after_seconds or backoff.get_delay_seconds(tries=attempt.claim)
+        seconds = failure.retry_after_seconds
+        if not seconds:
+            seconds = backoff.get_delay_seconds(tries=attempt.claim)
         return FailureDecision(FailureAction.WAIT, seconds, fail_over=True)
     if attempt.number >= attempt.max_attempts or (is_unknown and attempt.at_most_once):
         return FailureDecision(FailureAction.FAIL, fail_over=not is_unknown)
@@ -236,11 +250,12 @@ def choose_probe_message(candidates: Sequence[ProbeCandidate], *, retest: bool =
     The newest untried message of the highest priority is preferred. If ``retest`` is true, the message whose last
     failure is oldest is preferred instead.
     """
-    return min(
-        candidates,
-        key=lambda c: (retest and not c.failed_at, c.failed_at or 0.0, c.priority, -c.created_at),
-        default=None,
-    )
+
+    def rank(candidate: ProbeCandidate) -> tuple[bool, float, int, float]:
+        comes_last = retest and not candidate.failed_at
+        return comes_last, candidate.failed_at or 0.0, candidate.priority, -candidate.created_at
+
+    return min(candidates, key=rank, default=None)
 
 
 def choose_message_to_retry(candidates: Sequence[ProbeCandidate], now: float) -> ProbeCandidate | None:
@@ -262,28 +277,63 @@ def _is_idle(record: ProviderRecord, now: float) -> bool:
     return now - record.accepted_at >= IDLE_SECONDS
 
 
+def _requests_long_pause(failure: ClassifiedFailure) -> bool:
+    return failure.pause_seconds >= LONG_PAUSE_SECONDS
+
+
 def _end_streak_after_success(record: ProviderRecord) -> ProviderRecord:
+    """Forget the failures before the provider's latest success. This also ends a slowdown, but not a stop."""
     if record.accepted_at <= record.failed_at:
         return record
-    circuit = None if record.circuit and record.circuit.is_slowed else record.circuit
+    circuit = record.circuit
+    if circuit and circuit.is_slowed:
+        circuit = None
     return replace(record, streak={}, shared_traits={}, circuit=circuit)
+
+
+def _has_outdated_parked_kinds(record: ProviderRecord) -> bool:
+    """Return whether a slowed provider has messages that were parked for an earlier cause, and need not wait now."""
+    if record.circuit is None or not record.circuit.is_slowed:
+        return False
+    return any(kind not in record.streak for kind in record.parked_kinds)
+
+
+def _refresh_open_circuit(record: ProviderRecord, decision: FailureDecision, now: float) -> ProviderRecord:
+    """Record which kinds of message an open circuit breaker holds back, and whether operators see it."""
+    circuit = record.circuit
+    if circuit is None:
+        return record
+    if circuit.is_slowed and decision.action is FailureAction.FAIL:
+        # Other waiting messages may have reached the age limit too.
+        circuit = circuit._replace(probe_at=min(circuit.probe_at, now + _FIRST_WAIT_SECONDS))
+    if not circuit.is_slowed or _is_idle(record, now):
+        circuit = circuit._replace(is_reported=True)
+    parked_kinds = tuple(record.streak) if circuit.is_slowed else (_ALL_KINDS,)
+    return replace(record, circuit=circuit, opened_at=circuit.opened_at, parked_kinds=parked_kinds)
 
 
 def _weigh_evidence(
     failure: ClassifiedFailure, attempt: DeliveryAttempt, record: ProviderRecord, now: float
-) -> FailureHistory:
-    """Return the message's history after this failure, with a strike if another message succeeded since its last."""
+) -> FailureHistory | None:
+    """Return the message's history after this failure, or None if the message cannot have caused the failure.
+
+    The message gets a strike if the provider has accepted another message since this one last failed.
+    """
+    if failure.is_connection_failure:
+        return None
     earlier = attempt.history
     if earlier is None:
-        return FailureHistory(failure.signature, now, now)
-    strikes = earlier.strikes + (record.accepted_at > earlier.failed_at)
+        return FailureHistory(failure.signature, failed_at=now, first_failed_at=now)
+    strikes = earlier.strikes
+    if record.accepted_at > earlier.failed_at:
+        strikes += 1
     if record.recovered_at.get(failure.signature, 0.0) > earlier.failed_at:
         # The provider has since accepted a message that it had rejected in the same way.
         strikes = 0
     elif record.opened_at > earlier.failed_at:
         # Other messages have been failing too, as they do when a quota lets only a few through.
         strikes = min(strikes, 1)
-    return FailureHistory(failure.signature, now, earlier.first_failed_at, strikes)
+    return FailureHistory(failure.signature, failed_at=now, first_failed_at=earlier.first_failed_at, strikes=strikes)
 
 
 def _decide_action(
@@ -293,48 +343,55 @@ def _decide_action(
     record: ProviderRecord,
     now: float,
     *,
-    parks: bool,
+    may_park: bool,
 ) -> FailureDecision:
-    circuit, is_unknown = record.circuit, failure.error_class is ErrorClass.UNKNOWN
-    strikes = history.strikes if history else 0
-    failing_seconds = now - history.first_failed_at if history else 0.0
-    may_be_bad = history is not None and not failure.is_broker_outage
-    may_use_attempt = may_be_bad and not failure.pause_seconds and not failure.needs_operator
-    if (
-        failing_seconds >= attempt.max_failing_seconds
-        or (may_use_attempt and history and _is_proven_bad(failure, attempt, history))
-        or (is_unknown and _may_not_be_repeated(attempt))
-    ):
+    """Choose what happens to the message. The first rule that applies decides."""
+    strikes = 0
+    failing_seconds = 0.0
+    if history is not None:
+        strikes = history.strikes
+        failing_seconds = now - history.first_failed_at
+    is_unknown = failure.error_class is ErrorClass.UNKNOWN
+    may_use_attempt = history is not None and _may_use_attempt(failure)
+    is_too_old = failing_seconds >= attempt.max_failing_seconds
+    is_bad = may_use_attempt and _is_proven_bad(failure, attempt, strikes)
+    risks_duplicates = is_unknown and _may_not_be_repeated(attempt)
+
+    if is_too_old or is_bad or risks_duplicates:
         return FailureDecision(FailureAction.FAIL, fail_over=not is_unknown)
+
+    # The provider may have accepted the message, so every further try uses an attempt.
     if is_unknown:
         return _decide_to_retry(failure, attempt)
-    held_seconds = 0.0 if circuit is None or circuit.is_slowed else max(0.0, circuit.probe_at - now)
-    if parks and failure.retry_after_seconds <= held_seconds + _ROUNDING_SECONDS:
+
+    # The circuit breaker is open. The message waits for it, unless the provider requested a longer delay.
+    held_seconds = _get_held_seconds(record.circuit, now)
+    if may_park and failure.retry_after_seconds <= held_seconds + _ROUNDING_SECONDS:
         return FailureDecision(FailureAction.PARK, held_seconds, fail_over=True)
+
+    # The provider requested a pause, and nothing suggests that the message is the cause.
     if failure.pause_seconds and not strikes:
         return FailureDecision(FailureAction.THROTTLE, failure.pause_seconds, fail_over=True)
-    # The retry schedule applies if the message is the likelier cause. Otherwise the message waits briefly.
-    if failure.error_class is ErrorClass.TRANSIENT:
-        follows_schedule = strikes > 0 or (circuit is None and now - record.opened_at >= IDLE_SECONDS)
-    else:
-        # A server that says it is busy may reject a message twice by chance.
-        follows_schedule = strikes >= (STRIKES_TO_FAIL if failure.error_class is ErrorClass.UNAVAILABLE else 1)
+
+    # The message is the likelier cause, so it uses an attempt.
+    follows_schedule = _is_message_likelier_cause(failure, strikes, record, now)
     if may_use_attempt and follows_schedule and attempt.number < attempt.max_attempts:
         return _decide_to_retry(failure, attempt)
-    backoff = attempt.backoff
-    seconds = min(
-        _get_wait_seconds(failing_seconds), circuit.probe_seconds if circuit else backoff.longest_delay_seconds
-    )
-    if failure.needs_operator:
-        seconds = backoff.operator_delay_seconds
-    elif follows_schedule:
-        seconds = max(seconds, backoff.get_delay_seconds(tries=attempt.number))
-    return FailureDecision(FailureAction.WAIT, max(seconds, failure.retry_after_seconds), fail_over=True)
+
+    # In every other case, the message waits without using an attempt.
+    return _decide_to_wait(failure, attempt, record.circuit, failing_seconds, follows_schedule=follows_schedule)
 
 
-def _is_proven_bad(failure: ClassifiedFailure, attempt: DeliveryAttempt, history: FailureHistory) -> bool:
+def _may_use_attempt(failure: ClassifiedFailure) -> bool:
+    return not failure.is_broker_outage and not failure.pause_seconds and not failure.needs_operator
+
+
+def _is_proven_bad(failure: ClassifiedFailure, attempt: DeliveryAttempt, strikes: int) -> bool:
+    """Return whether the message has no attempts left, and has kept failing while other messages succeeded."""
     has_no_attempts_left = failure.error_class is ErrorClass.PERMANENT or attempt.number >= attempt.max_attempts
-    return has_no_attempts_left and history.strikes >= min(STRIKES_TO_FAIL, max(1, attempt.max_attempts - 1))
+    # The first try cannot earn a strike, so a message with two attempts needs only one.
+    strikes_needed = min(STRIKES_TO_FAIL, max(1, attempt.max_attempts - 1))
+    return has_no_attempts_left and strikes >= strikes_needed
 
 
 def _may_not_be_repeated(attempt: DeliveryAttempt) -> bool:
@@ -342,9 +399,47 @@ def _may_not_be_repeated(attempt: DeliveryAttempt) -> bool:
     return attempt.at_most_once or (attempt.duplicates_matter and attempt.unknown_outcomes + 1 >= attempt.max_attempts)
 
 
+def _get_held_seconds(circuit: OpenCircuit | None, now: float) -> float:
+    """Return the time until a stopped provider's next probe, or 0 if the provider is not stopped."""
+    if circuit is None or circuit.is_slowed:
+        return 0.0
+    return max(0.0, circuit.probe_at - now)
+
+
+def _is_message_likelier_cause(failure: ClassifiedFailure, strikes: int, record: ProviderRecord, now: float) -> bool:
+    if failure.error_class is ErrorClass.UNAVAILABLE:
+        # A server that says it is busy may reject a message twice by chance.
+        return strikes >= STRIKES_TO_FAIL
+    if strikes > 0:
+        return True
+    is_provider_healthy = record.circuit is None and now - record.opened_at >= IDLE_SECONDS
+    return failure.error_class is ErrorClass.TRANSIENT and is_provider_healthy
+
+
 def _decide_to_retry(failure: ClassifiedFailure, attempt: DeliveryAttempt) -> FailureDecision:
     is_unknown = failure.error_class is ErrorClass.UNKNOWN
-    # Each retry after an unknown outcome may send a duplicate, so back off faster.
-    tries = attempt.number + (is_unknown and attempt.number > 1)
+    tries = attempt.number
+    if is_unknown and attempt.number > 1:
+        # Each retry after an unknown outcome may send a duplicate, so back off faster.
+        tries += 1
     seconds = attempt.backoff.get_delay_seconds(failure.retry_after_seconds, tries=tries)
     return FailureDecision(FailureAction.RETRY, seconds, fail_over=not is_unknown)
+
+
+def _decide_to_wait(
+    failure: ClassifiedFailure,
+    attempt: DeliveryAttempt,
+    circuit: OpenCircuit | None,
+    failing_seconds: float,
+    *,
+    follows_schedule: bool,
+) -> FailureDecision:
+    backoff = attempt.backoff
+    if failure.needs_operator:
+        seconds = backoff.operator_delay_seconds
+    else:
+        longest_seconds = circuit.probe_seconds if circuit else backoff.longest_delay_seconds
+        seconds = min(_get_wait_seconds(failing_seconds), longest_seconds)
+        if follows_schedule:
+            seconds = max(seconds, backoff.get_delay_seconds(tries=attempt.number))
+    return FailureDecision(FailureAction.WAIT, max(seconds, failure.retry_after_seconds), fail_over=True)
