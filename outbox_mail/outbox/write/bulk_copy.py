@@ -45,4 +45,6 @@ def _escape_json(text: str) -> str:
 
 
 def _escape_text(text: str) -> str:
-    return text.translate(_ESCAPES) if "\\" in text or not text.isprintable() else text
+    if "\\" in text or not text.isprintable():
+        return text.translate(_ESCAPES)
+    return text

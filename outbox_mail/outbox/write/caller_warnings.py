@@ -46,6 +46,7 @@ def _find_session(handle: Any) -> Any:
     orm = sys.modules.get("sqlalchemy.orm")
     async_scoped_session = getattr(sys.modules.get("sqlalchemy.ext.asyncio"), "async_scoped_session", ())
     is_scoped = isinstance(handle, (getattr(orm, "scoped_session", ()), async_scoped_session))
-    handle = handle() if is_scoped else handle
+    if is_scoped:
+        handle = handle()
     session = getattr(handle, "sync_session", handle)
     return session if isinstance(session, getattr(orm, "Session", ())) else None

@@ -33,7 +33,10 @@ def require_distinct_keys(table: TableSpec, rows: Sequence[Row]) -> None:
     first: dict[str, int] = {}
     for index, row in enumerate(rows):
         key = row.get("idempotency_key")
-        if key is not None and (earlier := first.setdefault(key, index)) != index:
+        if key is None:
+            continue
+        earlier = first.setdefault(key, index)
+        if earlier != index:
             values = _extract_compared_values(table, table.identity, rows[earlier])
             require_same_request(table, rows, index, None, json.dumps(values))
 
@@ -50,18 +53,28 @@ def require_same_request(
     difference = identity.difference(earlier, requested)
     if difference is None:
         return
-    raise IdempotencyKeyError(
-        "idempotency_key" if len(rows) == 1 else f"{identity.list_argument}[{index}].idempotency_key",
-        f"already used by {f'message {id_}' if id_ else 'an earlier request in this call'} "
-        f"with a different {difference}: {identity.describe(earlier)}. This request is {identity.describe(requested)}",
-        "The key contains 'None': flush the session first, so that the database assigns the id"
-        if HAS_NONE.search(rows[index]["idempotency_key"])
-        else "Use a unique key for each request",
-        id_,
+    field = "idempotency_key"
+    if len(rows) > 1:
+        field = f"{identity.list_argument}[{index}].{field}"
+    owner = f"message {id_}" if id_ else "an earlier request in this call"
+    problem = (
+        f"already used by {owner} with a different {difference}: {identity.describe(earlier)}. "
+        f"This request is {identity.describe(requested)}"
     )
+    if HAS_NONE.search(rows[index]["idempotency_key"]):
+        advice = "The key contains 'None': flush the session first, so that the database assigns the id"
+    else:
+        advice = "Use a unique key for each request"
+    raise IdempotencyKeyError(field, problem, advice, id_)
 
 
 def _extract_compared_values(table: TableSpec, identity: RequestIdentity, row: Row) -> list[Any]:
-    texts = [(row.get(column, table.defaults.get(column, "")), table.types[column]) for column in identity.columns]
-    # The output of ``encode_array`` is valid JSON apart from its braces.
-    return [json.loads(f"[{text[1:-1]}]") if kind == "text[]" else text for text, kind in texts]
+    values: list[Any] = []
+    for column in identity.columns:
+        text = row.get(column, table.defaults.get(column, ""))
+        if table.types[column] == "text[]":
+            # The output of ``encode_array`` is valid JSON apart from its braces.
+            values.append(json.loads(f"[{text[1:-1]}]"))
+        else:
+            values.append(text)
+    return values

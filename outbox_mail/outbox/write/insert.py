@@ -31,6 +31,12 @@ def build_notify_sql(table: str, due: str = "true") -> str:
 NOTIFY_SQL: Final = f"SELECT {build_notify_sql('')}"
 """The SQL statement that notifies the relay after rows have been inserted."""
 
+_ORDERING_LOCKS_CTE: Final = f"""ordering_locks AS MATERIALIZED (SELECT count(*) AS keys FROM (
+            SELECT pg_advisory_xact_lock(hashtextextended(k.ordering_key, {AdvisoryLock.ORDERING})) FROM (
+                SELECT DISTINCT ordering_key COLLATE "C" AS ordering_key FROM requested
+                WHERE ordering_key IS NOT NULL ORDER BY 1) k
+            OFFSET 0) locked),"""
+
 
 @lru_cache(maxsize=64)
 def build_insert_sql(
@@ -49,63 +55,29 @@ def build_insert_sql(
     types = {name: kind for name, kind in table.types.items() if name not in omitted}
     declared = ", ".join(f'"{name}" {kind}' for name, kind in types.items())
     names = ", ".join(f'"{name}"' for name in types)
-    values = ", ".join(
-        f"coalesce(r.\"{name}\", '{table.defaults[name]}')" if name in table.defaults else f'r."{name}"'
-        for name in types
-    )
-    # The join with ``ordering_locks`` ensures that the advisory locks are taken before nextval is called.
-    lock_cte = (
-        f"""ordering_locks AS MATERIALIZED (SELECT count(*) AS keys FROM (
-            SELECT pg_advisory_xact_lock(hashtextextended(k.ordering_key, {AdvisoryLock.ORDERING})) FROM (
-                SELECT DISTINCT ordering_key COLLATE "C" AS ordering_key FROM requested
-                WHERE ordering_key IS NOT NULL ORDER BY 1) k
-            OFFSET 0) locked),"""
-        if ordered
-        else ""
-    )
-    seq = f"CASE WHEN r.ordering_key IS NOT NULL THEN nextval('{ORDERING_SEQUENCE}') END" if ordered else "NULL"
-    source = (
-        "(SELECT requested.* FROM ordering_locks CROSS JOIN requested ORDER BY requested.n) r"
-        if ordered
-        else "requested r"
-    )
-    identity = table.identity.columns if keyed and lookup and table.identity else ()
-    # An omitted column is compared using its default value.
-    requested_values = {
-        column: f"coalesce(a.\"{column}\", '{table.defaults[column]}')" if column in table.defaults else f'a."{column}"'
-        for column in identity
-    }
-    unless = (
-        f"""WHERE NOT EXISTS (SELECT FROM requested a JOIN {table.name} e
-            ON e.idempotency_key = a.idempotency_key AND e.idempotency_key IS NOT NULL
-            WHERE {" OR ".join(f'e."{column}" <> {value}' for column, value in requested_values.items())})"""
-        if identity
-        else ""
-    )
-    conflict = (
-        "ON CONFLICT (idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING RETURNING id, idempotency_key"
-        if keyed
-        else "RETURNING id"
-    )
+    values = ", ".join(_build_value_sql(table, "r", name) for name in types)
+
+    lock_cte = ""
+    seq = "NULL"
+    source = "requested r"
+    if ordered:
+        lock_cte = _ORDERING_LOCKS_CTE
+        seq = f"CASE WHEN r.ordering_key IS NOT NULL THEN nextval('{ORDERING_SEQUENCE}') END"
+        # The join ensures that the advisory locks are taken before nextval is called.
+        source = "(SELECT requested.* FROM ordering_locks CROSS JOIN requested ORDER BY requested.n) r"
+
     notify = build_notify_sql(table.name, "EXISTS (SELECT FROM requested WHERE send_at IS NULL OR send_at <= now())")
-    existing = f"""SELECT e.id, e.idempotency_key, {build_request_identity_sql(table, "e")}::text AS request
-        FROM {table.name} e WHERE e.idempotency_key IS NOT NULL"""
-    # OFFSET 0 keeps the planner from reading the table before it knows that the row was not inserted.
-    earlier = (
-        f"({existing}) earlier ON earlier.idempotency_key = requested.idempotency_key"
-        if lookup
-        else f"""LATERAL ({existing} AND e.idempotency_key = requested.idempotency_key
-            AND by_key.id IS NULL OFFSET 0) earlier ON true"""
-    )
-    result = (
-        f"""SELECT requested.n, coalesce(by_id.id, by_key.id, earlier.id)::text, {notify}, earlier.request
-        FROM requested
-        LEFT JOIN inserted by_id ON by_id.id = requested.id
-        LEFT JOIN inserted by_key ON by_key.idempotency_key = requested.idempotency_key
-        LEFT JOIN {earlier}"""
-        if keyed
-        else f"SELECT {notify}"
-    )
+    unless = ""
+    conflict = "RETURNING id"
+    result = f"SELECT {notify}"
+    if keyed:
+        if lookup:
+            unless = _build_no_reused_key_sql(table)
+        conflict = (
+            "ON CONFLICT (idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING RETURNING id, idempotency_key"
+        )
+        result = _build_keyed_result_sql(table, notify, lookup=lookup)
+
     return f"""
         WITH requested AS MATERIALIZED (
             SELECT * FROM json_to_recordset(CAST(%(rows)s AS json)) AS x(n int, {declared})),
@@ -115,6 +87,40 @@ def build_insert_sql(
             SELECT {values}, greatest(r.send_at, now()), {seq} FROM {source}
             {unless} {conflict})
         {result}"""
+
+
+def _build_value_sql(table: TableSpec, row: str, column: str) -> str:
+    """Return an expression for a column of the requested row aliased as ``row``, or its default if it is omitted."""
+    value = f'{row}."{column}"'
+    if column in table.defaults:
+        return f"coalesce({value}, '{table.defaults[column]}')"
+    return value
+
+
+def _build_no_reused_key_sql(table: TableSpec) -> str:
+    """Return a WHERE clause that rejects all rows if one of their keys belongs to a different request."""
+    if table.identity is None or not table.identity.columns:
+        return ""
+    differences = [f'e."{column}" <> {_build_value_sql(table, "a", column)}' for column in table.identity.columns]
+    return f"""WHERE NOT EXISTS (SELECT FROM requested a JOIN {table.name} e
+            ON e.idempotency_key = a.idempotency_key AND e.idempotency_key IS NOT NULL
+            WHERE {" OR ".join(differences)})"""
+
+
+def _build_keyed_result_sql(table: TableSpec, notify: str, *, lookup: bool) -> str:
+    existing = f"""SELECT e.id, e.idempotency_key, {build_request_identity_sql(table, "e")}::text AS request
+        FROM {table.name} e WHERE e.idempotency_key IS NOT NULL"""
+    if lookup:
+        earlier = f"({existing}) earlier ON earlier.idempotency_key = requested.idempotency_key"
+    else:
+        # OFFSET 0 keeps the planner from reading the table before it knows that the row was not inserted.
+        earlier = f"""LATERAL ({existing} AND e.idempotency_key = requested.idempotency_key
+            AND by_key.id IS NULL OFFSET 0) earlier ON true"""
+    return f"""SELECT requested.n, coalesce(by_id.id, by_key.id, earlier.id)::text, {notify}, earlier.request
+        FROM requested
+        LEFT JOIN inserted by_id ON by_id.id = requested.id
+        LEFT JOIN inserted by_key ON by_key.idempotency_key = requested.idempotency_key
+        LEFT JOIN {earlier}"""
 
 
 def encode_rows(json_columns: Container[str], rows: Iterable[Row]) -> str:

@@ -68,7 +68,14 @@ def encode_json_object(field: str, value: object, max_bytes: int = MAX_ROW_BYTES
             # PostgreSQL cannot store NUL characters. Searching for a single character first is much faster.
             if encoded and ("\\" not in encoded or "\\u0000" not in encoded):
                 # The encoder has rejected lone surrogates, and a character takes at most four bytes.
-                return encoded if 4 * len(encoded) <= max_bytes else _validate_encoded_size(field, encoded, max_bytes)
+                if 4 * len(encoded) <= max_bytes:
+                    return encoded
+                return _validate_encoded_size(field, encoded, max_bytes)
+    return _validate_and_encode(field, members, max_bytes)
+
+
+def _validate_and_encode(field: str, members: dict[str, Any], max_bytes: int) -> str:
+    """Serialize in Python, which is slow but can report the location of an invalid value."""
     validate_json_value(field, members)
     parts: list[str] = []
     size = 0
@@ -103,6 +110,7 @@ def dump_pydantic_models(field: str, value: Any, max_bytes: int = MAX_ROW_BYTES)
 
     members = convert(dict(value), ())
     if dumped:
+        # This raises an error if the models have made the data too large.
         _is_within_max_depth(field, members, max_bytes)
     return members
 
@@ -165,7 +173,8 @@ def _scan_containers(containers: list[Any]) -> tuple[int, list[Any]]:
     nested = []
     # This loop is the largest cost of validation. Comprehensions would need three passes over the values.
     for container in containers:
-        for values in (container, container.values()) if type(container) is dict else (container,):
+        groups = (container, container.values()) if type(container) is dict else (container,)
+        for values in groups:
             for value in values:
                 if type(value) is str:
                     characters += len(value)

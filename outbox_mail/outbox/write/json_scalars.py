@@ -28,22 +28,30 @@ def to_json_scalar(value: Any) -> str | int | float | bool:
         value = value.value
         if isinstance(value, (str, int, float)):
             return value
-    if isinstance(value, Decimal) and not value.is_finite():
-        raise TypeError(f"{value} is not JSON serializable")
+    if isinstance(value, Decimal):
+        if not value.is_finite():
+            raise TypeError(f"{value} is not JSON serializable")
+        return format_decimal(value)
+    if isinstance(value, (date, time, timedelta)):
+        return _format_temporal_value(value)
+    if isinstance(value, UUID) or _is_lazy(value) or is_url_or_address(value):
+        return str(value)
+    raise TypeError(f"a value of type {type(value).__name__} is not JSON serializable")
+
+
+def _format_temporal_value(value: date | time | timedelta) -> str:
     if isinstance(value, datetime):
         text = _truncate_to_milliseconds(value.isoformat(), value.microsecond)
-        return f"{text[:-6]}Z" if text.endswith("+00:00") else text
+        if text.endswith("+00:00"):
+            return text.removesuffix("+00:00") + "Z"
+        return text
     if isinstance(value, date):
         return value.isoformat()
     if isinstance(value, time):
         if value.tzinfo is not None:
             raise TypeError("a time of day with a time zone is not JSON serializable")
         return _truncate_to_milliseconds(value.isoformat(), value.microsecond)
-    if isinstance(value, timedelta):
-        return _format_duration(value)
-    if isinstance(value, (Decimal, UUID)) or _is_lazy(value) or is_url_or_address(value):
-        return format_decimal(value) if isinstance(value, Decimal) else str(value)
-    raise TypeError(f"a value of type {type(value).__name__} is not JSON serializable")
+    return _format_duration(value)
 
 
 def _is_lazy(value: object) -> bool:
@@ -53,11 +61,16 @@ def _is_lazy(value: object) -> bool:
 
 
 def _truncate_to_milliseconds(text: str, microsecond: int) -> str:
-    return text.replace(f".{microsecond:06d}", f".{microsecond // 1000:03d}") if microsecond else text
+    if not microsecond:
+        return text
+    return text.replace(f".{microsecond:06d}", f".{microsecond // 1000:03d}")
 
 
 def _format_duration(value: timedelta) -> str:
-    sign, value = ("-", -value) if value < timedelta(0) else ("", value)
+    sign = ""
+    if value < timedelta(0):
+        sign = "-"
+        value = -value
     minutes, seconds = divmod(value.seconds, 60)
     hours, minutes = divmod(minutes, 60)
     fraction = f".{value.microseconds:06d}" if value.microseconds else ""

@@ -69,7 +69,8 @@ def validate_arguments(request: Mapping[str, Any], known: Collection[str], requi
 
     Raises ``InvalidRequestError`` if an argument is unknown or a required argument is missing.
     """
-    if unknown := request.keys() - known:
+    unknown = request.keys() - known
+    if unknown:
         raise InvalidRequestError(min(map(str, unknown)), "unknown argument", f"Use one of {', '.join(sorted(known))}")
     for name in required:
         if name not in request:
@@ -84,7 +85,8 @@ def build_option_columns(request: Mapping[str, Any], reserved_tags: Collection[s
     """
     row = {"id": str(uuid7()), "priority": _validate_priority(request.get("priority"))}
     for key in ("idempotency_key", "ordering_key"):
-        if (value := request.get(key)) is not None:
+        value = request.get(key)
+        if value is not None:
             row[key] = validate_single_line(key, value, 255)
             if HAS_NONE.search(row[key]):
                 # This is not an error, because the text may be intentional.
@@ -92,19 +94,25 @@ def build_option_columns(request: Mapping[str, Any], reserved_tags: Collection[s
                 warn_caller(f"{key}: contains 'None'. {advice}")
     if "send_at" in request or "expires_at" in request:
         _add_send_and_expiry_times(row, request)
-    tags = [] if request.get("tags") is None else validate_tags(request["tags"])
+    tags = []
+    if request.get("tags") is not None:
+        tags = validate_tags(request["tags"])
     if tags or reserved_tags:
         row["tags"] = encode_array([*tags, *reserved_tags])
-    if (entity := request.get("entity")) is not None:
-        row["entity_type"], row["entity_id"] = validate_entity(entity, 100, 255)
-    if trace_context := _get_trace_context():
+    entity = request.get("entity")
+    if entity is not None:
+        row["entity_type"], row["entity_id"] = validate_entity(entity, max_type_chars=100, max_id_chars=255)
+    trace_context = _get_trace_context()
+    if trace_context:
         row["trace_context"] = encode_json(trace_context)
     return row
 
 
 def resolve_priority_name(value: object) -> object:
     """Return the ``Priority`` for a name such as ``"high"``, ignoring case. Return any other value unchanged."""
-    return Priority.__members__.get(value.strip().upper(), value) if isinstance(value, str) else value
+    if isinstance(value, str):
+        return Priority.__members__.get(value.strip().upper(), value)
+    return value
 
 
 def _validate_priority(value: object) -> str:
@@ -187,11 +195,11 @@ def validate_entity(value: object, max_type_chars: int, max_id_chars: int, *, fi
     return valid_type, validate_single_line(f"{field}[1]", str(id_), max_id_chars)
 
 
-def _get_trace_context() -> dict[str, str] | None:
+def _get_trace_context() -> dict[str, str]:
     """Return the current W3C trace context if the application has imported OpenTelemetry."""
     propagate = sys.modules.get("opentelemetry.propagate")
     if propagate is None:
-        return None
+        return {}
     carrier: dict[str, str] = {}
     propagate.inject(carrier)
-    return {name: value for name, value in carrier.items() if name in ("traceparent", "tracestate")} or None
+    return {name: value for name, value in carrier.items() if name in ("traceparent", "tracestate")}

@@ -74,7 +74,8 @@ def dump_model(path: str, model: Any) -> Any:
             path, f"pydantic cannot serialize {type(model).__name__}", 'Check that model_dump(mode="json") succeeds'
         ) from error
     # The output decides, because a model may exclude a secret or reveal it in a serializer.
-    if masks := _collect_masks(model):
+    masks = _collect_masks(model)
+    if masks:
         _reject_masks(path, dumped, masks)
     if _contains_scientific_notation(dumped):
         # Only the Python values distinguish a decimal from a string that looks like one. Some models, such as those
@@ -85,8 +86,10 @@ def dump_model(path: str, model: Any) -> Any:
 
 
 def _contains_scientific_notation(dumped: object) -> bool:
-    if isinstance(dumped, (dict, list)):
-        return any(map(_contains_scientific_notation, dumped.values() if isinstance(dumped, dict) else dumped))
+    if isinstance(dumped, dict):
+        return any(map(_contains_scientific_notation, dumped.values()))
+    if isinstance(dumped, list):
+        return any(map(_contains_scientific_notation, dumped))
     return isinstance(dumped, str) and _SCIENTIFIC_NOTATION.fullmatch(dumped) is not None
 
 

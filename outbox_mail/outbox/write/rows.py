@@ -6,7 +6,7 @@ writes use INSERT.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from operator import itemgetter
 from typing import Any, Final
 from uuid import UUID
@@ -95,38 +95,57 @@ def _insert_or_find_existing(table: TableSpec, rows: Sequence[Row], *, use_savep
         yield Statement(sql, {"rows": encode_rows(table.json, rows)})
         return [UUID(row["id"]) for row in rows]
     require_distinct_keys(table, rows)
-    if use_savepoint and (new_ids := (yield from _try_serializable_insert(table, rows, ordered=ordered))):
-        return new_ids
+    if use_savepoint:
+        new_ids = yield from _try_serializable_insert(table, rows, ordered=ordered)
+        if new_ids:
+            return new_ids
+    return (yield from _insert_keyed_rows(table, rows, sql))
+
+
+def _insert_keyed_rows(table: TableSpec, rows: Sequence[Row], sql: str) -> Statements:
+    """Repeat the INSERT until each row has been inserted, or matched to an existing message with the same key."""
     ids: dict[int, UUID] = {}
     for _ in range(_MAX_ATTEMPTS):
         missing = [index for index in range(len(rows)) if index not in ids]
         written = yield Statement(sql, {"rows": encode_rows(table.json, [rows[index] for index in missing])})
-        for n, id_, _notified, earlier in written:
+        for position, id_, _notified, earlier in written:
             if id_:
-                ids[missing[n]] = UUID(id_)
-                require_same_request(table, rows, missing[n], UUID(id_), earlier)
+                index = missing[position]
+                ids[index] = UUID(id_)
+                require_same_request(table, rows, index, ids[index], earlier)
         if len(ids) < len(rows):
             # Another transaction committed the key during the INSERT, so only a new statement can see it.
-            keys = {
-                index: rows[index]["idempotency_key"]
-                for index in missing
-                if index not in ids and "idempotency_key" in rows[index]
-            }
-            found = yield Statement(build_find_existing_sql(table), {"keys": encode_json(list(keys.values()))})
-            by_key = {key: (UUID(id_), earlier) for key, id_, earlier in found}
-            for index, key in keys.items():
-                if key in by_key:
-                    ids[index], earlier = by_key[key]
-                    require_same_request(table, rows, index, ids[index], earlier)
+            existing_ids = yield from _find_existing_ids(table, rows, _get_unresolved_keys(rows, ids))
+            ids.update(existing_ids)
         if len(ids) == len(rows):
             return [ids[index] for index in range(len(rows))]
-    key = next(
-        row["idempotency_key"] for index, row in enumerate(rows) if index not in ids and "idempotency_key" in row
-    )
+    key = next(iter(_get_unresolved_keys(rows, ids).values()))
     raise OutboxMailError(
         f"idempotency_key: other transactions repeatedly created and deleted a message with the key {key!r}. "
         "Roll back and try again."
     )
+
+
+def _get_unresolved_keys(rows: Sequence[Row], ids: Mapping[int, UUID]) -> dict[int, str]:
+    """Return the idempotency keys of the rows that have no id yet, by row index."""
+    return {
+        index: row["idempotency_key"] for index, row in enumerate(rows) if index not in ids and "idempotency_key" in row
+    }
+
+
+def _find_existing_ids(
+    table: TableSpec, rows: Sequence[Row], keys: Mapping[int, str]
+) -> Generator[Statement, Rows, dict[int, UUID]]:
+    """Return the ids of the existing messages that have the given keys, by row index."""
+    found = yield Statement(build_find_existing_sql(table), {"keys": encode_json(list(keys.values()))})
+    by_key = {key: (UUID(id_), earlier) for key, id_, earlier in found}
+    ids = {}
+    for index, key in keys.items():
+        if key in by_key:
+            id_, earlier = by_key[key]
+            require_same_request(table, rows, index, id_, earlier)
+            ids[index] = id_
+    return ids
 
 
 def _try_serializable_insert(table: TableSpec, rows: Sequence[Row], *, ordered: bool) -> Statements:
@@ -143,7 +162,9 @@ def _try_serializable_insert(table: TableSpec, rows: Sequence[Row], *, ordered: 
     written = yield from try_insert_without_lookup(
         transaction_id, insert, lambda result: all(id_ in new_ids for _, id_, *_ in result)
     )
-    return [UUID(id_) for _, id_, *_ in sorted(written or (), key=itemgetter(0))]
+    if written is None:
+        return []
+    return [UUID(id_) for _, id_, *_ in sorted(written, key=itemgetter(0))]
 
 
 def require_lock_capacity(rows: Sequence[Row]) -> Generator[Statement, Rows]:

@@ -44,9 +44,14 @@ def _find_only_bind(session: Any) -> Any:
     if callable(session):
         session = session()  # A scoped session.
     session = getattr(session, "sync_session", session)
-    # The attribute is private before SQLAlchemy 2.1.
-    binds = set((getattr(session, "binds", None) or getattr(session, "_Session__binds", {})).values())
-    candidates = {bind for bind in binds if bind.dialect.name == "postgresql"} or binds
+    bind_map = getattr(session, "binds", None)
+    if not bind_map:
+        # The attribute is private before SQLAlchemy 2.1.
+        bind_map = getattr(session, "_Session__binds", {})
+    binds = set(bind_map.values())
+    candidates = {bind for bind in binds if bind.dialect.name == "postgresql"}
+    if not candidates:
+        candidates = binds
     if len(candidates) != 1:
         raise InvalidRequestError(
             "handle",

@@ -62,7 +62,9 @@ def encode_version(field: str, value: object) -> str:
 def encode_array(items: Sequence[str]) -> str:
     """Encode strings as a PostgreSQL array literal."""
     escaped = [item.replace("\\", r"\\").replace('"', r"\"") for item in items]
-    return '{"' + '","'.join(escaped) + '"}' if escaped else "{}"
+    if not escaped:
+        return "{}"
+    return '{"' + '","'.join(escaped) + '"}'
 
 
 def check_row_size(row: Row, field: str) -> None:
