@@ -20,7 +20,7 @@ from outbox_mail.config.platforms import treat_sigquit_as_sigterm
 from outbox_mail.django.service_settings import load_application_settings
 from outbox_mail.errors import MigrationError, OutboxMailError
 from outbox_mail.operations.schema.version_check import find_schema_problem, require_migrated_schema, wait_for_schema
-from outbox_mail.operations.status.processes import list_processes
+from outbox_mail.operations.status.processes import ProcessRecord, list_processes
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.stats.per_minute import MinuteStats, MinuteStatsWriter
 from outbox_mail.settings import Settings, load_settings
@@ -65,7 +65,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         signals = Signals()
         relay = build_celery_relay(settings, signals, app)
         configure_telemetry(settings, signals, port=settings.relay_metrics_port, table=True, health=relay.check_health)
-        signals.subscribe(counts := MinuteStats())
+        counts = MinuteStats()
+        signals.subscribe(counts)
         stats_writer = MinuteStatsWriter(counts, make_connection_factory(settings.database_url.get_secret_value()))
     except OutboxMailError as error:
         print(f"relay: {error}", file=sys.stderr)  # noqa: T201 - the command's output
@@ -118,7 +119,8 @@ def _check_health(settings: Settings) -> int:
     host = socket.gethostname()
     try:
         with build_session_factory(settings).open() as connection:
-            if problem := find_schema_problem(connection):
+            problem = find_schema_problem(connection)
+            if problem:
                 print(problem, file=sys.stderr)  # noqa: T201 - the command's output
                 return 1
             local_relays = [each for each in list_processes(connection) if each.kind == "relay" and each.host == host]
@@ -131,14 +133,20 @@ def _check_health(settings: Settings) -> int:
     # Containers on the host network can share a PID. Use the latest heartbeat, so that a killed relay is ignored.
     latest = {relay.pid: relay for relay in sorted(local_relays, key=lambda each: -each.idle_seconds)}
     running = [relay for relay in latest.values() if _is_process_running(relay.pid)]
+    if not running:
+        problem = f"no relay is running on host {host}. Start one with 'outbox-mail relay'"
+        print(problem, file=sys.stderr)  # noqa: T201 - the command's output
+        return 1
     hung = [relay for relay in running if relay.idle_seconds > settings.health_stale_seconds]
-    lines = [f"{each.name}: {each.doing}, last heartbeat {each.idle_seconds:.1f} s ago" for each in hung or running]
-    healthy = bool(running) and not hung
-    print(
-        "; ".join(lines) or f"no relay is running on host {host}. Start one with 'outbox-mail relay'",
-        file=sys.stdout if healthy else sys.stderr,
-    )
-    return 0 if healthy else 1
+    if hung:
+        print(_describe_relays(hung), file=sys.stderr)  # noqa: T201 - the command's output
+        return 1
+    print(_describe_relays(running))  # noqa: T201 - the command's output
+    return 0
+
+
+def _describe_relays(relays: Sequence[ProcessRecord]) -> str:
+    return "; ".join(f"{each.name}: {each.doing}, last heartbeat {each.idle_seconds:.1f} s ago" for each in relays)
 
 
 def _is_process_running(pid: int) -> bool:

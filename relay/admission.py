@@ -1,9 +1,11 @@
 """Decides how many waiting messages the relay may publish for each destination and from each backlog.
 
-There is one rule. At each priority, a lane may have as many messages published and unclaimed as workers took from it
-in the last second, plus a few. A lane is an event destination, or the email that is parked under one throttle.
-A fast lane therefore doubles its share with each poll, and a slow one keeps about a second of work in the workers,
-where it delays nobody. The relay needs to know neither the limits nor the speed of any provider.
+A lane is an event destination, or the email that is parked under one throttle. At each priority, the relay counts how
+many messages the workers took from a lane in the last second. The lane may have that many messages, plus a few, that
+are published but not yet claimed.
+
+A fast lane therefore doubles its share with each poll. A slow lane keeps only about a second of work in the workers, so
+it does not delay other lanes. The relay needs to know neither the limits nor the speed of any provider.
 """
 
 from __future__ import annotations
@@ -53,6 +55,17 @@ class _Lane:
     checked_at: float = -math.inf
     is_supplied: bool = False
 
+    def record_check(self, unclaimed: Mapping[str, bool], now: float) -> None:
+        """Update the lane. ``unclaimed`` maps each id that no worker has taken to whether it was parked again."""
+        recent = {id_: at for id_, at in self.published_at.items() if now - at < _FORGET_SECONDS}
+        self.taken.add(len(recent.keys() - unclaimed.keys()), now)
+        if any(map(unclaimed.get, recent)):
+            self.returned_at = now
+        self.published_at = {id_: at for id_, at in recent.items() if unclaimed.get(id_) is False}
+        self.checked_at = now
+        oldest_at = min(self.published_at.values(), default=now)
+        self.is_supplied = now - oldest_at > 2 * _SUPPLIED_SECONDS
+
 
 class Admission:
     """Tracks how fast the workers take the messages of each lane of one channel."""
@@ -73,19 +86,12 @@ class Admission:
         self, connection: Connection[Any], capacity: Mapping[Priority, int], limit: int
     ) -> Allowances:
         """Return what the next poll may publish."""
-        self._check_lanes(connection, now := time.monotonic())
+        now = time.monotonic()
+        self._check_lanes(connection, now)
         rooms = {key: self._get_room(key, now) for key in self._lanes}
-        backlogs = []
-        for priority, count in capacity.items() if self.backlogs else ():
-            self._turns[priority] += count > 0
-            turn, is_odd = divmod(self._turns[priority], 2)
-            # A poll gives backlogs half of its places, rounded up. A single place goes to each side in turn.
-            if min(count, limit) > is_odd:
-                wanted = [(id_, priority, self._get_backlog_room(id_, priority, rooms)) for id_ in self.backlogs]
-                # Each backlog comes first in turn, because the first may take all of the places.
-                backlogs += wanted[turn % len(wanted) :] + wanted[: turn % len(wanted)]
+        backlogs = self._allot_backlogs(capacity, limit, rooms)
         routes = {(name, priority): room for (name, priority), room in rooms.items() if isinstance(name, str)}
-        return Allowances([each for each in backlogs if each[2]], routes, self._extra)
+        return Allowances(backlogs=backlogs, routes=routes, other_routes=self._extra)
 
     def record_published(self, batch: DueBatch) -> None:
         """Count the messages of a poll against their lanes."""
@@ -97,11 +103,38 @@ class Admission:
             elif row.hold_id and self.backlogs.get(row.hold_id):
                 self._lanes[row.hold_id, row.priority].published_at[row.id] = now
 
+    def _allot_backlogs(
+        self, capacity: Mapping[Priority, int], limit: int, rooms: Mapping[_LaneKey, int]
+    ) -> list[tuple[int, Priority, int]]:
+        """Return the hold id, priority and allowance of each backlog that the next poll serves, in order."""
+        if not self.backlogs:
+            return []
+        hold_ids = list(self.backlogs)
+        allotted = []
+        for priority, count in capacity.items():
+            if count <= 0:
+                continue
+            self._turns[priority] += 1
+            turn, is_odd = divmod(self._turns[priority], 2)
+            # Backlogs get half of a poll, rounded up. If only one message fits, they alternate with new messages.
+            if is_odd and min(count, limit) == 1:
+                continue
+            # Each backlog comes first in turn, because the first may fill the whole share.
+            first = turn % len(hold_ids)
+            for hold_id in hold_ids[first:] + hold_ids[:first]:
+                room = self._get_backlog_room(hold_id, priority, rooms)
+                if room:
+                    allotted.append((hold_id, priority, room))
+        return allotted
+
     def _get_backlog_room(self, hold_id: int, priority: Priority, rooms: Mapping[_LaneKey, int]) -> int:
-        if (name := self.backlogs[hold_id]) is None:
+        name = self.backlogs[hold_id]
+        if name is None:
             # Like new messages, these must be sorted into their lanes, and a slow lane must not hold up the others.
             return MAX_ALLOWANCE
-        return rooms.get((name if self._outbox.has_destinations else hold_id, priority), self._extra)
+        if self._outbox.has_destinations:
+            return rooms.get((name, priority), self._extra)
+        return rooms.get((hold_id, priority), self._extra)
 
     def _get_room(self, key: _LaneKey, now: float) -> int:
         _, priority = key
@@ -114,25 +147,27 @@ class Admission:
         return max(0, min(MAX_ALLOWANCE, extra + round(lane.taken.read(now))) - unclaimed)
 
     def _check_lanes(self, connection: Connection[Any], now: float) -> None:
-        """Find out what has become of the published messages of the lanes that have used half of their allowance."""
-        due = []
-        for key, lane in list(self._lanes.items()):
-            count, age_seconds = len(lane.published_at), now - lane.checked_at
-            pause_seconds = _SUPPLIED_SECONDS if lane.is_supplied else _CHECK_SECONDS
-            if not count and age_seconds > _SLOW_SECONDS:
-                del self._lanes[key]
-            elif count and age_seconds >= pause_seconds + count * _CHECK_SECONDS_PER_MESSAGE:
-                due += [lane] if count >= self._get_room(key, now) or age_seconds > _FORGET_SECONDS else []
+        """Query which published messages the workers have taken, for the lanes that are due for a check."""
+        self._remove_idle_lanes(now)
+        due = [lane for key, lane in self._lanes.items() if self._is_check_due(key, now)]
         if not due:
             return
-        is_parked = relay_queries.find_unclaimed(
-            connection, self._outbox, [id_ for lane in due for id_ in lane.published_at]
-        )
+        ids = [id_ for lane in due for id_ in lane.published_at]
+        unclaimed = relay_queries.find_unclaimed(connection, self._outbox, ids)
         for lane in due:
-            recent = {id_: at for id_, at in lane.published_at.items() if now - at < _FORGET_SECONDS}
-            lane.taken.add(len(recent.keys() - is_parked.keys()), now)
-            if any(map(is_parked.get, recent)):
-                lane.returned_at = now
-            lane.published_at = {id_: at for id_, at in recent.items() if is_parked.get(id_) is False}
-            lane.checked_at = now
-            lane.is_supplied = now - min(lane.published_at.values(), default=now) > 2 * _SUPPLIED_SECONDS
+            lane.record_check(unclaimed, now)
+
+    def _remove_idle_lanes(self, now: float) -> None:
+        for key, lane in list(self._lanes.items()):
+            if not lane.published_at and now - lane.checked_at > _SLOW_SECONDS:
+                del self._lanes[key]
+
+    def _is_check_due(self, key: _LaneKey, now: float) -> bool:
+        """Return whether a lane has used half of its allowance, or has not been checked for a long time."""
+        lane = self._lanes[key]
+        count = len(lane.published_at)
+        age_seconds = now - lane.checked_at
+        pause_seconds = _SUPPLIED_SECONDS if lane.is_supplied else _CHECK_SECONDS
+        if not count or age_seconds < pause_seconds + count * _CHECK_SECONDS_PER_MESSAGE:
+            return False
+        return count >= self._get_room(key, now) or age_seconds > _FORGET_SECONDS

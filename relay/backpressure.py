@@ -76,11 +76,9 @@ class PublishWindow:
     def capacity(self) -> Mapping[Priority, int]:
         """The number of additional ids that may be published at each priority."""
         reported = self._broker.get_capacity(self._config)
-        return (
-            compute_publish_capacity(self._size, self.outstanding, batch=self._batch, relays=self._relays)
-            if reported is None
-            else reported
-        )
+        if reported is not None:
+            return reported
+        return compute_publish_capacity(self._size, self.outstanding, batch=self._batch, relays=self._relays)
 
     def record_published(self, rows: Sequence[DueRow]) -> None:
         """Add newly published messages to the estimated number of messages waiting in the broker."""
@@ -158,9 +156,10 @@ def pack_into_tasks(
     """
     tasks = []
     for priority in Priority:
-        min_ids = min(max_ids, THROTTLED_IDS_PER_TASK) if is_throttling and priority is not Priority.HIGH else 1
         same = sorted((row for row in rows if row.priority is priority), key=attrgetter("age_seconds"), reverse=True)
-        size = max(min_ids, compute_ids_per_task(len(same) + outstanding.get(priority, 0), max_ids))
+        size = compute_ids_per_task(len(same) + outstanding.get(priority, 0), max_ids)
+        if is_throttling and priority is not Priority.HIGH:
+            size = max(size, min(max_ids, THROTTLED_IDS_PER_TASK))
         for start in range(0, len(same), size):
             chunk = same[start : start + size]
             trace_context = chunk[0].trace_context if len(chunk) == 1 else None

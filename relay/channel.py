@@ -72,7 +72,8 @@ class Channel:
 
     def _survey(self, connection: Connection[Any]) -> float:
         """Find out with one read which jobs have nothing to do, and skip them until the next read."""
-        config, replaces_poll = self.config, self.poll_job.is_skipped
+        config = self.config
+        replaces_poll = self.poll_job.is_skipped
         extra_sql = config.fill_state_sql if replaces_poll else None
         try:
             survey = survey_channel(connection, config.outbox, finds_due=replaces_poll, extra_sql=extra_sql)
@@ -101,7 +102,7 @@ class Channel:
         return seconds
 
     def _can_survey_replace_polls(self) -> bool:
-        """Return whether the polls have slowed down to the pace of the survey, and the survey sees all their work."""
+        """Return whether the polls have slowed down to the survey's interval, and the survey sees all their work."""
         context, settings, poller = self._context, self._context.settings, self.poller
         if not context.waiter.is_listening or settings.relay_poll_seconds < housekeeping.IDLE_SECONDS:
             return False

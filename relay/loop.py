@@ -116,7 +116,10 @@ class Relay:
             channel.poller.admission.allow_maximum()
             channel.poller.floors.disable()
         try:
-            while not self._idle.stopping and (pending := self._list_unfinished_polls()):
+            while not self._idle.stopping:
+                pending = self._list_unfinished_polls()
+                if not pending:
+                    break
                 self._idle.wait(min(job.next_run_at for job in pending) - time.monotonic())
                 self._run_iteration()
         finally:
@@ -186,8 +189,10 @@ class Relay:
         if seconds <= 0:
             return
         for table in self._idle.wait_for_messages(connection, seconds):
-            named = [each for each in self._channels if table.startswith(each.config.outbox.table_prefixes)]
-            for channel in named or self._channels:
+            channels = [each for each in self._channels if table.startswith(each.config.outbox.table_prefixes)]
+            if not channels:
+                channels = self._channels
+            for channel in channels:
                 channel.poll_now()
 
     def _handle_broker_error(self, error: BrokerError) -> None:
@@ -228,7 +233,10 @@ class Relay:
         return self._connection
 
     def _register_channels(self, connection: Connection[Any]) -> None:
-        for register in filter(None, (each.config.register for each in self._channels)):
+        for channel in self._channels:
+            register = channel.config.register
+            if register is None:
+                continue
             # One channel's tables must not stop the other channel. The channel's first poll retries and reports errors.
             with suppress(psycopg.Error), self._sessions.apply_timeouts(connection):
                 register(connection)

@@ -50,5 +50,6 @@ def _replace_broker_marker(context: RelayContext, connection: Connection[Any]) -
         new_marker = context.broker.write_marker()
         relay_state.save_broker_marker(connection, new_marker)
     if marker is not None:
-        context.signals.emit(BrokerLost(sum(sum(each.window.outstanding.values()) for each in context.active_pollers)))
+        unclaimed = sum(sum(poller.window.outstanding.values()) for poller in context.active_pollers)
+        context.signals.emit(BrokerLost(unclaimed))
     return new_marker

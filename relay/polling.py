@@ -96,7 +96,7 @@ class ChannelPoller:
         more = config.fill is not None and config.fill(connection)
         started = time.monotonic()
         # A broker that accepts ids but times out receives them again, so shrink the batch to limit duplicates.
-        limit = max(1, context.settings.relay_batch_size >> min(2 * context.failures, 30))
+        limit = max(1, context.settings.relay_batch_size // 4 ** min(context.failures, 15))
         published = 0
         provider = context.workers_provider if config.workers_know_provider else config.provider
         capacity = window.capacity
@@ -152,7 +152,10 @@ class ChannelPoller:
             context.activity = "publishing"
         else:
             context.idle_polls += 1
-            context.activity = "waiting for workers" if any(each.is_full for each in context.active_pollers) else "idle"
+            if any(each.is_full for each in context.active_pollers):
+                context.activity = "waiting for workers"
+            else:
+                context.activity = "idle"
 
     def _compute_wait_seconds(self) -> float:
         """Return the delay before the next poll, which grows for as long as all channels are idle."""
@@ -161,4 +164,6 @@ class ChannelPoller:
             idle_rounds = max(idle_rounds, _NOTIFIED_IDLE_ROUNDS)
         seconds = compute_backoff_seconds(idle_rounds, settings.relay_busy_poll_seconds, settings.relay_poll_seconds)
         seconds = self.floors.limit_wait(seconds, time.monotonic())
-        return min(seconds, BACKLOG_POLL_SECONDS) if self.admission.backlogs else seconds
+        if self.admission.backlogs:
+            return min(seconds, BACKLOG_POLL_SECONDS)
+        return seconds

@@ -152,21 +152,22 @@ class Publisher(Broker):
         except (redis.RedisError, KombuError, OSError) as error:
             self.close()
             message = format_redacted_error(error)
-            if advice := find_connection_advice(error):
+            advice = find_connection_advice(error)
+            if advice:
                 message = f"{message.removesuffix('.')}. {advice}"
             raise BrokerError(message) from None
 
 
 def build_trace_headers(trace_context: Mapping[str, Any] | None) -> dict[str, str]:
     """Return the ``traceparent`` and ``tracestate`` headers from a stored trace context, omitting invalid values."""
-    return {
-        name: value
-        for name in _TRACE_HEADERS
-        if isinstance(value := (trace_context or {}).get(name), str)
-        and len(value) <= _MAX_TRACE_CHARS
-        and value.isascii()
-        and value.isprintable()
-    }
+    if not trace_context:
+        return {}
+    headers = {}
+    for name in _TRACE_HEADERS:
+        value = trace_context.get(name)
+        if isinstance(value, str) and len(value) <= _MAX_TRACE_CHARS and value.isascii() and value.isprintable():
+            headers[name] = value
+    return headers
 
 
 def _read_marker(client: redis.Redis, prefix: str) -> Any:
@@ -184,7 +185,10 @@ def _find_oldest_publish_time(messages: Sequence[Any]) -> datetime:
 
     Return the Unix epoch if no entry has a valid timestamp.
     """
-    return min(filter(None, map(_parse_publish_time, messages)), default=_UNKNOWN) if messages else EMPTY
+    if not messages:
+        return EMPTY
+    times = [_parse_publish_time(message) for message in messages]
+    return min((at for at in times if at is not None), default=_UNKNOWN)
 
 
 def _parse_publish_time(message: Any) -> datetime | None:

@@ -18,7 +18,7 @@ from .backoff import ChannelBackoff
 from .floors import ScanThrottle
 
 _IDLE_JOB_SECONDS: Final = 1.0
-"""A job that waits this long has no more work. If it was slow all the same, it read dead rows and waits longer."""
+"""The wait that shows that a job has no more work. If such a job was slow, it read dead rows, so it is throttled."""
 
 Job = Callable[[Connection[Any]], float]
 """A function that the relay runs repeatedly. It returns the number of seconds to wait before its next run."""

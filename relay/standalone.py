@@ -112,12 +112,12 @@ def main() -> int:
         # Building the deliveries can log warnings, before the rest of the telemetry is set up.
         configure_logging(settings.log_level, settings.log_format)
         require_configured_provider(settings)
-        mail = (
-            None
-            if settings.only_events
-            else build_email_delivery(settings, signals, process="run", limit_store=LocalRateLimitStore)
-        )
-        database = mail.database if mail else build_database(settings, signals, process="run")
+        mail = None
+        if settings.only_events:
+            database = build_database(settings, signals, process="run")
+        else:
+            mail = build_email_delivery(settings, signals, process="run", limit_store=LocalRateLimitStore)
+            database = mail.database
         events = build_event_delivery(settings, signals, database, limit_store=LocalRateLimitStore)
         if events:
             use_application_celery_app()
@@ -125,7 +125,8 @@ def main() -> int:
         thread_pool = build_thread_pool(settings, settings.worker_concurrency)
         broker = InProcessBroker(thread_pool, deliveries, database.shared_connection)
         relay = build_relay(settings, signals, broker, mail=mail is not None)
-        signals.subscribe(monitor := DeliveryThreadMonitor(settings))
+        monitor = DeliveryThreadMonitor(settings)
+        signals.subscribe(monitor)
         configure_telemetry(
             settings,
             signals,
@@ -152,17 +153,10 @@ def main() -> int:
         return 0
     start_monitors(thread_pool, list(deliveries.values()), stopping.wait, republish_seconds=settings.republish_seconds)
     jobs = PeriodicJobs(settings, database, build_attachment_stores(settings), signals, stopping.wait)
-    for job, first_seconds, pause_seconds in (
-        (jobs.recover_stuck_messages, 0.0, lambda: settings.reap_interval_seconds),
-        (jobs.apply_retention, 0.0, lambda: settings.retention_interval_seconds),
-        (jobs.sweep, _get_seconds_until_attachment_sweep(), _get_seconds_until_attachment_sweep),
-        (jobs.fill_search, 0.0, lambda: FILL_SEARCH_SECONDS),
-    ):
-        threading.Thread(
-            target=run_periodically, args=(job, first_seconds, pause_seconds, stopping), daemon=True
-        ).start()
+    _start_periodic_jobs(settings, jobs, stopping)
     heartbeats = _start_heartbeats(settings, thread_pool)
-    signals.subscribe(counts := MinuteStats())
+    counts = MinuteStats()
+    signals.subscribe(counts)
     stats_writer = MinuteStatsWriter(counts, database.shared_connection)
     stats_writer.start()
     _log.info("run_started", extra={"pid": os.getpid()})
@@ -181,6 +175,18 @@ def main() -> int:
     return 0
 
 
+def _start_periodic_jobs(settings: Settings, jobs: PeriodicJobs, stopping: threading.Event) -> None:
+    for job, first_seconds, pause_seconds in (
+        (jobs.recover_stuck_messages, 0.0, lambda: settings.reap_interval_seconds),
+        (jobs.apply_retention, 0.0, lambda: settings.retention_interval_seconds),
+        (jobs.sweep, _get_seconds_until_attachment_sweep(), _get_seconds_until_attachment_sweep),
+        (jobs.fill_search, 0.0, lambda: FILL_SEARCH_SECONDS),
+    ):
+        threading.Thread(
+            target=run_periodically, args=(job, first_seconds, pause_seconds, stopping), daemon=True
+        ).start()
+
+
 def run_periodically(
     job: Callable[[], object], first_seconds: float, pause_seconds: Callable[[], float], stopping: threading.Event
 ) -> None:
@@ -196,8 +202,10 @@ def run_periodically(
 
 def _get_seconds_until_attachment_sweep() -> float:
     now = datetime.now(UTC)
-    today = now.replace(hour=SWEEP_AT.hour, minute=SWEEP_AT.minute, second=0)
-    return ((today if today > now else today + timedelta(days=1)) - now).total_seconds()
+    sweep_at = now.replace(hour=SWEEP_AT.hour, minute=SWEEP_AT.minute, second=0)
+    if sweep_at <= now:
+        sweep_at += timedelta(days=1)
+    return (sweep_at - now).total_seconds()
 
 
 def _start_heartbeats(settings: Settings, thread_pool: DeliveryThreadPool) -> list[HeartbeatThread]:

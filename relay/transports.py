@@ -60,7 +60,8 @@ class _Channel(kombu_redis.Channel):
         try:
             super().__init__(*args, **kwargs)
         except (redis.RedisError, OSError) as error:
-            if advice := find_connection_advice(error):
+            advice = find_connection_advice(error)
+            if advice:
                 _log_advice_once(advice)
             raise
         self._is_open = True

@@ -54,7 +54,10 @@ class IdleWaiter:
 
     def record_flag(self, *, is_asleep: bool) -> None:
         """Take note of the stored flag, so that the next wait sets it only if it has been cleared."""
-        self._flag_check_at = time.monotonic() + _FLAG_CHECK_SECONDS if is_asleep else 0.0
+        if is_asleep:
+            self._flag_check_at = time.monotonic() + _FLAG_CHECK_SECONDS
+        else:
+            self._flag_check_at = 0.0
 
     def on_connect(self, connection: Connection[Any]) -> None:
         """Run ``LISTEN`` on a new database connection. If listening is disabled, tell producers not to ``NOTIFY``."""
@@ -72,7 +75,10 @@ class IdleWaiter:
         The table names are the payloads of the notifications. An empty name stands for all tables.
         """
         if not self.is_listening:
-            self.wait(min(seconds, self._silent_until - time.monotonic()) if self._listens else seconds)
+            if self._listens:
+                # Wake up in time to turn notifications back on.
+                seconds = min(seconds, self._silent_until - time.monotonic())
+            self.wait(seconds)
             return frozenset()
         if time.monotonic() >= self._flag_check_at:
             self._flag_check_at = time.monotonic() + _FLAG_CHECK_SECONDS
@@ -100,7 +106,8 @@ class IdleWaiter:
         Raises ``psycopg.OperationalError`` if the connection is lost.
         """
         for step_seconds in self._split_wait(seconds):
-            if payloads := [each.payload for each in connection.notifies(timeout=0)]:
+            payloads = [each.payload for each in connection.notifies(timeout=0)]
+            if payloads:
                 return payloads
             # psycopg's own timeout busy-waits during its last millisecond.
             poll = select.poll()
@@ -110,5 +117,8 @@ class IdleWaiter:
 
     def _split_wait(self, seconds: float) -> Iterator[float]:
         ends_at = time.monotonic() + seconds
-        while not self.stopping and (left := min(ends_at - time.monotonic(), STOP_POLL_SECONDS)) > 0:
-            yield left
+        while not self.stopping:
+            remaining_seconds = ends_at - time.monotonic()
+            if remaining_seconds <= 0:
+                return
+            yield min(remaining_seconds, STOP_POLL_SECONDS)

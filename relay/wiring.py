@@ -29,7 +29,8 @@ def load_application_app(name: str) -> Celery:
 
     try:
         app = find_app(name)
-        is_registered, broker = DELIVER_TASK in app.tasks, app.connection_for_write().transport.driver_type
+        is_registered = DELIVER_TASK in app.tasks
+        broker = app.connection_for_write().transport.driver_type
     except Exception as error:  # noqa: BLE001 - the application's code may raise anything
         raise ConfigurationError(
             f"--app: cannot load {name}: {format_redacted_error(error)}. Use the value that your workers use"
@@ -71,6 +72,9 @@ def build_relay(
     destinations = load_destinations(settings).configs
     if destinations or remote_workers:
         router = EventRouter(destinations)
+        details = {}
+        if destinations:
+            details[HEARTBEAT_KEY] = compute_route_fingerprints(destinations)
         events = ChannelConfig(
             EVENTS,
             DELIVER_EVENTS_TASK,
@@ -78,7 +82,7 @@ def build_relay(
             fill=router.create_deliveries,
             fill_state_sql=ROUTING_STATE_SQL,
             needs_fill=router.check_for_work,
-            details={HEARTBEAT_KEY: compute_route_fingerprints(destinations)} if destinations else {},
+            details=details,
             is_needed=None if destinations else has_routes,
             register=partial(register_routes, destinations=destinations),
         )
@@ -94,5 +98,5 @@ def _build_email_channel(settings: Settings) -> ChannelConfig:
     heartbeats.
     """
     if settings.names_provider:
-        return ChannelConfig(MAIL, DELIVER_TASK, QUEUES, load_provider_config(settings).only_provider_name)
+        return ChannelConfig(MAIL, DELIVER_TASK, QUEUES, provider=load_provider_config(settings).only_provider_name)
     return ChannelConfig(MAIL, DELIVER_TASK, QUEUES, workers_know_provider=True)
