@@ -46,7 +46,8 @@ def add_entry(
     used, but omit the address. Omit provider responses too. As a safeguard, email addresses in ``reason`` and
     ``about`` are redacted.
     """
-    reason, details = _redact_addresses(reason), Jsonb(_redact_addresses(about or {}))
+    reason = _redact_addresses(reason)
+    details = Jsonb(_redact_addresses(about or {}))
     [(entry,)] = connection.execute(
         """INSERT INTO outbox_journal (channel, action, done_by, reason, about, messages, message_ids)
             VALUES (%s, %s, %s, %s, %s, %s, %s) RETURNING id""",
@@ -60,7 +61,9 @@ def _redact_addresses(value: Any) -> Any:
         return {name: _redact_addresses(item) for name, item in value.items()}
     if isinstance(value, list | tuple):
         return [_redact_addresses(item) for item in value]
-    return _ADDRESS.sub(REDACTED_VALUE, value) if isinstance(value, str) else value
+    if isinstance(value, str):
+        return _ADDRESS.sub(REDACTED_VALUE, value)
+    return value
 
 
 @contextmanager
@@ -91,7 +94,10 @@ def track_bulk_action(
         with suppress(psycopg.Error):
             complete_entry(connection, entry, len(done), done)
         raise
-    complete_entry(connection, entry, len(done), done if len(done) < len(message_ids) else None)
+    if len(done) < len(message_ids):
+        complete_entry(connection, entry, len(done), done)
+    else:
+        complete_entry(connection, entry, len(done))
 
 
 def complete_entry(

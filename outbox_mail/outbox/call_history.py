@@ -37,7 +37,9 @@ def build_append_entry_sql(history: str, entry: str) -> str:
 
 def build_history_assignment_sql(outbox: Outbox, entry: str = "%(call)s::jsonb") -> str:
     """Return the addition to a SET clause that appends ``entry`` to the history of the message aliased as ``m``."""
-    return f", history = {build_append_entry_sql('m.history', entry)}" if outbox.tracks_calls else ""
+    if not outbox.tracks_calls:
+        return ""
+    return f", history = {build_append_entry_sql('m.history', entry)}"
 
 
 def build_failure_assignments_sql(outbox: Outbox) -> str:

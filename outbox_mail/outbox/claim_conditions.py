@@ -62,7 +62,9 @@ def build_is_unfinished_sql(outbox: Outbox, row: str) -> str:
     index on the ordering key.
     """
     unfinished = f"{row}.status IN ('{Status.PENDING}', '{Status.SENDING}')"
-    return f"({unfinished} OR {row}.status = '{Status.FAILED}' AND {row}.blocks)" if outbox.blocks else unfinished
+    if outbox.blocks:
+        return f"({unfinished} OR {row}.status = '{Status.FAILED}' AND {row}.blocks)"
+    return unfinished
 
 
 def build_hold_matches_sql(outbox: Outbox) -> str:
@@ -166,5 +168,7 @@ def build_match_ids_sql(outbox: Outbox, *, wait_for_lock: bool) -> str:
 
     Unless ``wait_for_lock`` is true, the condition locks the rows first and skips any that are already locked.
     """
+    if wait_for_lock:
+        return "m.id = ANY (%(ids)s::uuid[])"
     free = f"SELECT n.id FROM {outbox.table} n WHERE n.id = ANY (%(ids)s::uuid[]) FOR UPDATE SKIP LOCKED"
-    return "m.id = ANY (%(ids)s::uuid[])" if wait_for_lock else f"m.id = ANY (ARRAY({free}))"
+    return f"m.id = ANY (ARRAY({free}))"

@@ -58,7 +58,11 @@ def is_diagnostic_word(word: str) -> bool:
 
 
 def _list_stems(word: str) -> list[str]:
-    if (inflected := _INFLECTION.fullmatch(word)) is None:
+    inflected = _INFLECTION.fullmatch(word)
+    if inflected is None:
         return [word]
     stem = inflected[1]
-    return [word, stem, f"{stem}e", f"{stem}y", stem[:-1] if stem[-1] == stem[-2] else stem]
+    stems = [word, stem, f"{stem}e", f"{stem}y"]
+    if stem[-1] == stem[-2]:
+        stems.append(stem[:-1])  # A doubled consonant, as in "dropped".
+    return stems

@@ -126,7 +126,8 @@ class HeartbeatThread(threading.Thread):
     def run(self) -> None:
         """Write heartbeats until shutdown."""
         while True:
-            if (activity := self._get_activity()) is not None:
+            activity = self._get_activity()
+            if activity is not None:
                 self._heartbeat.write_heartbeat(activity, self._details())
             if self._stopping.wait(HEARTBEAT_SECONDS):
                 return

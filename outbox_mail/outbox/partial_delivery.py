@@ -19,7 +19,9 @@ SecretRemover = Callable[[Connection[Any], Sequence[UUID]], None]
 
 def has_accepted_recipient(outcomes: Mapping[str, Mapping[str, Any]] | None) -> bool:
     """Return whether any recipient in a value of the ``outcomes`` column was accepted."""
-    return any(outcome.get("state") == "accepted" for outcome in (outcomes or {}).values())
+    if not outcomes:
+        return False
+    return any(outcome.get("state") == "accepted" for outcome in outcomes.values())
 
 
 @contextmanager

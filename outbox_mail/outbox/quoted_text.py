@@ -58,8 +58,11 @@ def mask_unfamiliar_words(text: str) -> str:
     """
 
     def mask(token: re.Match[str]) -> str:
-        is_harmless = _ADDRESS_OR_HOST.fullmatch(token[0]) or _SHORT_WORD.fullmatch(token[0])
-        return token[0] if is_harmless or all(map(_is_familiar, _WORD.findall(token[0]))) else HIDDEN
+        if _ADDRESS_OR_HOST.fullmatch(token[0]) or _SHORT_WORD.fullmatch(token[0]):
+            return token[0]
+        if all(map(_is_familiar, _WORD.findall(token[0]))):
+            return token[0]
+        return HIDDEN
 
     return _TOKEN.sub(mask, mask_links(text))
 
@@ -77,7 +80,9 @@ def iter_strings(value: object, *, with_keys: bool) -> Iterator[str]:
     while pending:
         item = pending.pop()
         if isinstance(item, dict):
-            pending += [*item.values(), *(item if with_keys else ())]
+            pending += item.values()
+            if with_keys:
+                pending += item.keys()
         elif isinstance(item, list | tuple):
             pending += item
         elif item is not None and not isinstance(item, bool):
@@ -101,7 +106,9 @@ class _QuotationFinder:
 
         def mask_token(token: re.Match[str]) -> str:
             is_quoted = token.start() in quoted or self._has_encoded_fragment(token[0])
-            return HIDDEN if is_quoted and token[0] not in self._public else token[0]
+            if is_quoted and token[0] not in self._public:
+                return HIDDEN
+            return token[0]
 
         return _TOKEN.sub(mask_token, text)
 
@@ -116,19 +123,25 @@ class _QuotationFinder:
             ):
                 yield index
             start += len(word)
-            for end in range(index + 1, min(index + _PHRASE_WORDS, len(words)) + 1):
-                phrase = "".join(folded[index:end])
-                if self._has_fragment(phrase) and phrase in self._values:
-                    yield from range(index, end)
-                elif end - index == _PHRASE_WORDS and self._has_fragment(phrase) and phrase in self._content:
-                    yield from (each for each in range(index, end) if not _STATUS.fullmatch(words[each]))
+            yield from self._find_quoted_phrases(words, folded, index)
+
+    def _find_quoted_phrases(self, words: Sequence[str], folded: Sequence[str], start: int) -> Iterator[int]:
+        """Yield the indexes of the words in the quoted phrases that begin at ``words[start]``."""
+        for end in range(start + 1, min(start + _PHRASE_WORDS, len(words)) + 1):
+            phrase = "".join(folded[start:end])
+            if not self._has_fragment(phrase):
+                continue
+            if phrase in self._values:
+                yield from range(start, end)
+            elif end - start == _PHRASE_WORDS and phrase in self._content:
+                yield from (index for index in range(start, end) if not _STATUS.fullmatch(words[index]))
 
     def _has_encoded_fragment(self, token: str) -> bool:
         """Check the token as base64, and as literal text in case it only resembles an escape sequence."""
         unfamiliar = [word for word in _WORD.findall(token) if not _is_familiar(word)]
-        return bool(unfamiliar) and any(
-            self._has_fragment(_fold(each)) for each in (*unfamiliar, *_decode_base64(token))
-        )
+        if not unfamiliar:
+            return False
+        return any(self._has_fragment(_fold(each)) for each in (*unfamiliar, *_decode_base64(token)))
 
     def _has_fragment(self, text: str) -> bool:
         return not self._fragments.isdisjoint(_iter_fragments(text))
@@ -148,12 +161,19 @@ def _fold(text: str) -> str:
 
 def _unescape(text: str) -> str:
     """Decode backslash, HTML, quoted-printable and percent escapes."""
-    text = _BACKSLASH_ESCAPE.sub(lambda escape: chr(int(escape[1] or escape[2] or "20", 16)), text)
+    text = _BACKSLASH_ESCAPE.sub(_decode_backslash_escape, text)
     try:
         text = html.unescape(text)
     except ValueError:  # A character reference with thousands of digits.
         return text
     return unquote(_QUOTED_PRINTABLE_ESCAPE.sub("%", text))
+
+
+def _decode_backslash_escape(escape: re.Match[str]) -> str:
+    hex_digits = escape[1] or escape[2]
+    if not hex_digits:
+        return " "  # An escaped line break or tab.
+    return chr(int(hex_digits, 16))
 
 
 def _decode_base64(token: str) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""A counter that forgets, for measuring how fast a queue is moving."""
+"""An exponentially decaying counter, for measuring how fast a queue is moving."""
 
 from __future__ import annotations
 

@@ -137,11 +137,13 @@ class ProviderCall(NamedTuple):
     def to_json(self) -> dict[str, Any]:
         """Return the history entry. Empty values are omitted, and texts are sanitized and truncated."""
         entry = self._asdict() | {"duration_seconds": round(self.duration_seconds, 3)}
-        return {
-            name: value if type(value) in (int, float) else sanitize_error_text(str(value))[:MAX_HISTORY_TEXT_CHARS]
-            for name, value in entry.items()
-            if value not in (None, "")
-        }
+        stored = {}
+        for name, value in entry.items():
+            if type(value) in (int, float):
+                stored[name] = value
+            elif value not in (None, ""):
+                stored[name] = sanitize_error_text(str(value))[:MAX_HISTORY_TEXT_CHARS]
+        return stored
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,7 +170,7 @@ class AttemptFailure:
             "error_code": self.code[:100],
             "error_message": sanitize_error_text(self.message),
             "provider": self.provider,
-            "outcomes": _wrap_jsonb(self.outcomes) if self.outcomes else None,
+            "outcomes": _wrap_jsonb_or_null(self.outcomes),
             "bound_seconds": self.bound_seconds,
             "call": _wrap_jsonb(self.call.to_json()) if self.call else None,
             "unsent": int(self.unsent),
@@ -202,20 +204,29 @@ def build_acceptance_parameters(acceptances: Sequence[ProviderAcceptance]) -> di
 
     The keys ``redacted_parameters`` and ``remote_ids`` are present only if at least one acceptance has such a value.
     """
-    ids, providers, _, outcomes, notes, snapshot_ids, redacted, *_ = zip(*acceptances, strict=True)
-    provider_message_ids = [each.provider_message_id or each.remote_id for each in acceptances]
+    error_codes: list[str | None] = []
+    error_messages: list[str | None] = []
+    for each in acceptances:
+        if each.note:
+            code, message = each.note
+            error_codes.append(code)
+            error_messages.append(sanitize_error_text(message))
+        else:
+            error_codes.append(None)
+            error_messages.append(None)
     parameters = {
-        "ids": format_uuid_array(ids),
-        "providers": list(providers),
-        "provider_message_ids": [sanitize_error_text(each)[:255] if each else None for each in provider_message_ids],
-        "outcomes": [_wrap_jsonb(each) if each else None for each in outcomes],
-        "error_codes": [note and note[0] for note in notes],
-        "error_messages": [note and sanitize_error_text(note[1]) for note in notes],
-        "template_snapshot_ids": format_uuid_array(snapshot_ids),
+        "ids": format_uuid_array([each.id for each in acceptances]),
+        "providers": [each.provider for each in acceptances],
+        "provider_message_ids": [_format_provider_message_id(each) for each in acceptances],
+        "outcomes": [_wrap_jsonb_or_null(each.outcomes) for each in acceptances],
+        "error_codes": error_codes,
+        "error_messages": error_messages,
+        "template_snapshot_ids": format_uuid_array([each.template_snapshot_id for each in acceptances]),
         "calls": _wrap_jsonb({str(each.id): each.call.to_json() for each in acceptances if each.call}),
     }
+    redacted = [_wrap_jsonb_or_null(each.redacted_parameters) for each in acceptances]
     if any(redacted):
-        parameters["redacted_parameters"] = [_wrap_jsonb(each) if each else None for each in redacted]
+        parameters["redacted_parameters"] = redacted
     remote_ids = {
         str(each.id): {"remote_id": sanitize_error_text(each.remote_id), **(each.remote_id_context or {})}
         for each in acceptances
@@ -226,6 +237,17 @@ def build_acceptance_parameters(acceptances: Sequence[ProviderAcceptance]) -> di
     return parameters
 
 
+def _format_provider_message_id(acceptance: ProviderAcceptance) -> str | None:
+    message_id = acceptance.provider_message_id or acceptance.remote_id
+    if not message_id:
+        return None
+    return sanitize_error_text(message_id)[:255]
+
+
+def _wrap_jsonb_or_null(value: Mapping[str, Any] | None) -> object:
+    return _wrap_jsonb(value) if value else None
+
+
 def _wrap_jsonb(value: object) -> object:
     import psycopg.types.json  # noqa: PLC0415 - Django's admin imports this module, and may have only psycopg2
 
@@ -234,7 +256,8 @@ def _wrap_jsonb(value: object) -> object:
 
 def format_uuid_array(uuids: Iterable[UUID | str | None]) -> str:
     """Format UUIDs as a PostgreSQL array literal, which is ten times faster than psycopg's list adapter."""
-    return f"{{{','.join(['NULL' if each is None else str(each) for each in uuids])}}}"
+    items = ["NULL" if each is None else str(each) for each in uuids]
+    return "{" + ",".join(items) + "}"
 
 
 def sanitize_error_text(text: str) -> str:

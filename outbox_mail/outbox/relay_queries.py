@@ -41,7 +41,7 @@ _PENDING: Final = f"m.status = '{Status.PENDING}'"
 _PUBLISHED: Final = f"{_PENDING} AND m.published_at IS NOT NULL"
 
 IndexRange = tuple[int | None, Priority]
-"""Rows that a poll reads in order of ``due_at``: a hold's id, or None for rows that are not parked, and a priority."""
+"""A hold id and a priority, whose rows a poll reads in order of ``due_at``. The id is None for unparked rows."""
 
 
 class DueRow(NamedTuple):
@@ -140,7 +140,8 @@ def count_published_since(
 
 @cache
 def _build_take_due_rows_sql(outbox: Outbox, *, with_backlogs: bool = False) -> str:
-    hold, route = build_blocking_hold_sql(outbox), f"m.{outbox.route}" if outbox.route else "NULL::text"
+    hold = build_blocking_hold_sql(outbox)
+    route = f"m.{outbox.route}" if outbox.route else "NULL::text"
     select = f"""SELECT m.id, m.priority, m.trace_context, {route} AS route, m.hold_id,
             extract(epoch FROM now() - least(greatest(m.due_at, '{_EARLIEST}'), now()))::float8 AS age,
             CASE WHEN m.expires_at <= now() AND {build_relay_can_expire_sql(outbox)} THEN 'expired'
@@ -215,46 +216,64 @@ def take_due_rows(
     """
     available = {priority: count for priority, count in sorted(capacity.items()) if count > 0}
     if not available:
-        return DueBatch((), None, 0, 0)
-    backlogs = allowances.backlogs
+        return DueBatch(rows=(), at=None, total=0, expired=0)
     found = connection.execute(
-        _build_take_due_rows_sql(outbox, with_backlogs=bool(backlogs)),
-        {
-            "priorities": [priority.value for priority in available],
-            "places": list(available.values()),
-            "max_ages": [max_ages.get((None, priority)) for priority in available],
-            "limit": limit,
-            "only_provider": provider,
-            "holds": [hold_id for hold_id, _, _ in backlogs],
-            "hold_priorities": [priority.value for _, priority, _ in backlogs],
-            "hold_places": [places for _, _, places in backlogs],
-            "hold_max_ages": [max_ages.get((hold_id, priority)) for hold_id, priority, _ in backlogs],
-            "routes": Jsonb({f"{priority.value} {name}": room for (name, priority), room in allowances.routes.items()}),
-            "other_routes": allowances.other_routes,
-        },
+        _build_take_due_rows_sql(outbox, with_backlogs=bool(allowances.backlogs)),
+        {"limit": limit, "only_provider": provider, **_build_capacity_parameters(available, allowances, max_ages)},
         binary=True,
     ).fetchall()
     fates = Counter(map(itemgetter(0), found))
-    crowded, throttles = defaultdict(list), {}
-    for fate, id_, *_, route, _, _ in found if fates["crowded"] else ():
-        if fate == "crowded":
-            crowded[route].append(UUID(id_))
-    # Sorted, so that two relays that create the same throttles cannot deadlock.
-    for route, ids in sorted(crowded.items()):
-        throttles[hold_id := get_or_create_throttle(connection, outbox, route)] = route
-        put_messages_on_hold(connection, outbox, ids, hold_id)
+    throttles = {}
+    if fates["crowded"]:
+        throttles = _park_crowded_rows(connection, outbox, found)
+    published_at = None
+    if fates["published"]:
+        *_, published_at = found[0]
     return DueBatch(
         rows=tuple(
             DueRow(id_, _PRIORITIES[priority], age, trace if type(trace) is dict else None, route, hold_id)
             for fate, id_, priority, age, trace, route, hold_id, _ in found
             if fate == "published"
         ),
-        at=found[0][-1] if fates["published"] else None,
+        at=published_at,
         total=len(found),
         expired=fates["expired"],
         throttles=throttles,
         reached_ages=_find_reached_ages(found, available, limit),
     )
+
+
+def _build_capacity_parameters(
+    capacity: Mapping[Priority, int], allowances: Allowances, max_ages: Mapping[IndexRange, float]
+) -> dict[str, Any]:
+    """Return the SQL parameters that limit what a poll takes at each priority, from each backlog and for each route."""
+    backlogs = allowances.backlogs
+    return {
+        "priorities": [priority.value for priority in capacity],
+        "places": list(capacity.values()),
+        "max_ages": [max_ages.get((None, priority)) for priority in capacity],
+        "holds": [hold_id for hold_id, _, _ in backlogs],
+        "hold_priorities": [priority.value for _, priority, _ in backlogs],
+        "hold_places": [places for _, _, places in backlogs],
+        "hold_max_ages": [max_ages.get((hold_id, priority)) for hold_id, priority, _ in backlogs],
+        "routes": Jsonb({f"{priority.value} {name}": room for (name, priority), room in allowances.routes.items()}),
+        "other_routes": allowances.other_routes,
+    }
+
+
+def _park_crowded_rows(connection: Connection[Any], outbox: Outbox, found: Sequence[Any]) -> dict[int, str]:
+    """Park the rows that exceed their provider's allowance. Return the id and provider of each throttle used."""
+    crowded = defaultdict(list)
+    for fate, id_, _, _, _, route, _, _ in found:
+        if fate == "crowded":
+            crowded[route].append(UUID(id_))
+    throttles = {}
+    # Sorted, so that two relays that create the same throttles cannot deadlock.
+    for route, ids in sorted(crowded.items()):
+        hold_id = get_or_create_throttle(connection, outbox, route)
+        throttles[hold_id] = route
+        put_messages_on_hold(connection, outbox, ids, hold_id)
+    return throttles
 
 
 def _find_reached_ages(found: Sequence[Any], capacity: Mapping[Priority, int], limit: int) -> dict[IndexRange, float]:

@@ -1,4 +1,4 @@
-"""The one read that tells the relay which of a channel's periodic jobs have anything to do."""
+"""Finds out in a single query which of the relay's periodic jobs have work to do for a channel."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Survey(NamedTuple):
     """Whether producers announce their messages with NOTIFY."""
     broker_marker: str | None
     extra: Any
-    """The value of the caller's own expression."""
+    """The value of the caller's ``extra_sql`` expression."""
 
 
 @cache

@@ -36,7 +36,7 @@ class OnDeleteCte(NamedTuple):
 def sleep(seconds: float) -> bool:
     """Sleep for the given number of seconds and return False.
 
-    This is a stand-in for ``threading.Event.wait`` for callers that have no shutdown event.
+    Callers that have no shutdown event use this in place of ``threading.Event.wait``.
     """
     time.sleep(seconds)
     return False
@@ -51,21 +51,18 @@ def _build_delete_batch_sql(
     ``archived`` lists the columns to copy to the archive table first, or is None to skip archiving.
     """
     stamp = STATUS_TIMESTAMPS[status]
-    columns = ", ".join(f'"{column}"' for column in archived or ())
-    latest = ", ".join(f'excluded."{column}"' for column in archived or ())
-    # An operator must resolve a blocking dead letter, because deleting it would release the later messages.
-    not_blocking = " AND NOT m.blocks" if outbox.blocks and status is Status.FAILED else ""
-    # Return as few columns as possible: the whole batch is buffered until the statement ends.
-    returned = (
-        "m.*"
-        if archived is not None
-        else ", ".join(f'm."{column}"' for column in (stamp, *(on_delete.reads if on_delete else ())))
-    )
-    # A manually restored row replaces its archived copy, so that the conflict does not block retention.
-    to_archive = f"""
-        archived AS (
-            INSERT INTO {outbox.archive} ({columns}) SELECT {columns} FROM removed
-            ON CONFLICT (id) DO UPDATE SET ({columns}, archived_at) = ROW ({latest}, now())),"""
+    not_blocking = ""
+    if outbox.blocks and status is Status.FAILED:
+        # An operator must resolve a blocking dead letter, because deleting it would release the later messages.
+        not_blocking = " AND NOT m.blocks"
+    if archived is None:
+        # Return as few columns as possible: the whole batch is buffered until the statement ends.
+        returned = _build_returned_columns_sql(stamp, on_delete)
+        archive_cte = ""
+    else:
+        returned = "m.*"
+        archive_cte = _build_archive_cte_sql(outbox, archived)
+    on_delete_cte = f"{on_delete.sql}," if on_delete else ""
     # The lock in ``old`` keeps the status unchanged. Checking it again could make the planner, with stale statistics,
     # scan that status's whole partial index instead of using the primary key.
     return f"""
@@ -77,10 +74,27 @@ def _build_delete_batch_sql(
         removed AS (
             DELETE FROM {outbox.table} m WHERE m.id = ANY (ARRAY(SELECT o.id FROM old o))
             RETURNING {returned}),
-        {to_archive if archived is not None else ""}
-        {on_delete.sql + "," if on_delete else ""}
+        {archive_cte}
+        {on_delete_cte}
         counted AS (SELECT count(*) AS rows, max({stamp}) AS last_at FROM removed)
         SELECT rows, coalesce(last_at, '-infinity')::text FROM counted"""
+
+
+def _build_returned_columns_sql(first_column: str, on_delete: OnDeleteCte | None) -> str:
+    columns = [first_column]
+    if on_delete:
+        columns += on_delete.reads
+    return ", ".join(f'm."{column}"' for column in columns)
+
+
+def _build_archive_cte_sql(outbox: Outbox, archived: tuple[str, ...]) -> str:
+    columns = ", ".join(f'"{column}"' for column in archived)
+    latest = ", ".join(f'excluded."{column}"' for column in archived)
+    # A manually restored row replaces its archived copy, so that the conflict does not block retention.
+    return f"""
+        archived AS (
+            INSERT INTO {outbox.archive} ({columns}) SELECT {columns} FROM removed
+            ON CONFLICT (id) DO UPDATE SET ({columns}, archived_at) = ROW ({latest}, now())),"""
 
 
 def _list_archive_columns(connection: Connection[Any], outbox: Outbox) -> tuple[str, ...]:
@@ -97,7 +111,8 @@ def _list_archive_columns(connection: Connection[Any], outbox: Outbox) -> tuple[
             ORDER BY m.attnum""",
         [outbox.archive, outbox.table],
     ).fetchall()
-    if missing := [name for name, exists in rows if not exists]:
+    missing = [name for name, exists in rows if not exists]
+    if missing:
         raise OutboxMailError(
             f"the archive table {outbox.archive} lacks {', '.join(missing)}, so no rows were removed. "
             f"Add the missing columns with ALTER TABLE, using the same types as in the table {outbox.table}"
@@ -171,9 +186,8 @@ def apply_retention(
             f"retention cannot delete messages with the status {status}",
             f"Pass {' or '.join(sorted(REMOVABLE_STATUSES))}",
         )
-    sql = _build_delete_batch_sql(
-        outbox, status, _list_archive_columns(connection, outbox) if archive else None, on_delete
-    )
+    archived = _list_archive_columns(connection, outbox) if archive else None
+    sql = _build_delete_batch_sql(outbox, status, archived, on_delete)
     total = 0
     try:
         for count, _ in run_batches(
@@ -213,9 +227,10 @@ def erase_finished_messages(
 @cache
 def _build_erase_sql(outbox: Outbox, on_delete: OnDeleteCte | None) -> str:
     finished = ", ".join(f"'{status}'" for status in sorted(REMOVABLE_STATUSES))
-    columns = ", ".join(f'm."{column}"' for column in ("id", *(on_delete.reads if on_delete else ())))
+    columns = _build_returned_columns_sql("id", on_delete)
+    on_delete_cte = f",{on_delete.sql}" if on_delete else ""
     return f"""
         WITH removed AS (
             DELETE FROM {outbox.table} m WHERE m.id = ANY (%(ids)s) AND m.status IN ({finished})
-            RETURNING {columns}){"," + on_delete.sql if on_delete else ""}
+            RETURNING {columns}){on_delete_cte}
         SELECT id FROM removed"""

@@ -45,15 +45,22 @@ def _build_guard_sql(transition: Transition) -> str:
     """Return a WHERE condition that checks that a message's current status and claim allow the transition."""
     sources = ", ".join(f"'{source}'" for source in sorted(transition.sources))
     condition = f"m.status IN ({sources})"
-    return f"{condition} AND m.claims = %(claims)s" if transition.needs_claim else condition
+    if transition.needs_claim:
+        condition += " AND m.claims = %(claims)s"
+    return condition
 
 
 def _build_set_clause(transition: Transition, *, at: str = "now()") -> str:
     """Return the SET clause for a transition's status, timestamps and attempt count."""
-    stamps = [f"{stamp} = {at if owner is transition.target else 'NULL'}" for owner, stamp in STATUS_TIMESTAMPS.items()]
-    counted = ["attempt_count = m.attempt_count + 1"] if transition.counts_attempt else []
-    freed = ["hold_id = NULL"] if transition.target is not Status.PENDING else []
-    return ", ".join([f"status = '{transition.target}'", *stamps, *counted, *freed])
+    assignments = [f"status = '{transition.target}'"]
+    for owner, column in STATUS_TIMESTAMPS.items():
+        value = at if owner is transition.target else "NULL"
+        assignments.append(f"{column} = {value}")
+    if transition.counts_attempt:
+        assignments.append("attempt_count = m.attempt_count + 1")
+    if transition.target is not Status.PENDING:
+        assignments.append("hold_id = NULL")
+    return ", ".join(assignments)
 
 
 # A producer that inserts with SQL may set send_at and leave due_at at its default. A failed claim corrects due_at.
@@ -76,13 +83,16 @@ def _build_claim_sql(outbox: Outbox, *, wait_for_lock: bool, isolated: bool = Fa
         columns.append(outbox.related.claimed_expression)
     elif outbox.related:
         claimable = f"{_build_claimable_sql(replace(outbox, related=None))} AND NOT ({outbox.related.has_related})"
-    lease = f", lease_seconds = (%(leases)s::jsonb ->> m.{outbox.route})::float8" if outbox.tracks_calls else ""
+    lease = ""
+    if outbox.tracks_calls:
+        lease = f", lease_seconds = (%(leases)s::jsonb ->> m.{outbox.route})::float8"
+    not_suspect = "" if isolated else f"AND NOT {IS_SUSPECT}"
     return f"""
         UPDATE {outbox.table} m
         SET {_build_set_clause(status.CLAIM)}, claims = m.claims + 1,
             at_most_once = m.{outbox.route or outbox.kind} = ANY (%(at_most_once)s), staging = %(staging)s{lease}
         WHERE {build_match_ids_sql(outbox, wait_for_lock=wait_for_lock)} AND {claimable}
-          {"" if isolated else f"AND NOT {IS_SUSPECT}"}
+          {not_suspect}
         RETURNING {", ".join([*columns, *outbox.claimed_expressions])},
           extract(epoch FROM now() - greatest(m.due_at, m.created_at))::float8 AS waited_seconds,
           extract(epoch FROM now() - greatest(m.created_at, m.send_at))::float8 AS age_seconds,
@@ -167,23 +177,28 @@ def resolve_failed_claim(connection: Connection[Any], outbox: Outbox, id_: UUID,
 def _build_mark_sent_sql(
     outbox: Outbox, *, wait_for_lock: bool, with_secrets: bool = False, with_ids: bool = False
 ) -> str:
-    set_snapshot = f", {outbox.template_snapshot_column} = a.snapshot_id" if outbox.template_snapshot_column else ""
-    set_content = f", {outbox.content} = coalesce(a.redacted_parameters, m.{outbox.content})" if with_secrets else ""
-    if with_secrets and outbox.redaction_assignment:
-        set_content += f", {outbox.redaction_assignment}"
-    extra_array, extra_column = (
-        (", %(redacted_parameters)s::jsonb[]", ", redacted_parameters") if with_secrets else ("", "")
-    )
-    # A late acceptance must not bring back what an erasure has removed.
-    unless_erased = f"CASE WHEN NOT {IS_ERASED} THEN {{}} END" if outbox.tracks_calls else "{}"
+    set_snapshot = set_content = extra_array = extra_column = ""
+    if outbox.template_snapshot_column:
+        set_snapshot = f", {outbox.template_snapshot_column} = a.snapshot_id"
+    if with_secrets:
+        set_content = f", {outbox.content} = coalesce(a.redacted_parameters, m.{outbox.content})"
+        if outbox.redaction_assignment:
+            set_content += f", {outbox.redaction_assignment}"
+        extra_array = ", %(redacted_parameters)s::jsonb[]"
+        extra_column = ", redacted_parameters"
+    provider_message_id = "a.provider_message_id"
     call = "%(calls)s::jsonb -> m.id::text"
     if with_ids and outbox.replaced_remote_id_sql:
         call = f"({call}) || coalesce({outbox.replaced_remote_id_sql}, '{{}}')"
-    history = build_history_assignment_sql(outbox, unless_erased.format(call))
+    if outbox.tracks_calls:
+        # A late acceptance must not bring back what an erasure has removed.
+        provider_message_id = f"CASE WHEN NOT {IS_ERASED} THEN {provider_message_id} END"
+        call = f"CASE WHEN NOT {IS_ERASED} THEN {call} END"
+    history = build_history_assignment_sql(outbox, call)
     update = f"""
         UPDATE {outbox.table} m
         SET {_build_set_clause(status.ACCEPT)}, provider = a.provider,
-            provider_message_id = {unless_erased.format("a.provider_message_id")},
+            provider_message_id = {provider_message_id},
             error_code = a.error_code, error_message = a.error_message,
             outcomes = CASE WHEN a.outcomes IS NULL THEN m.outcomes
                 ELSE coalesce(m.outcomes, '{{}}'::jsonb) || a.outcomes END{set_snapshot}{set_content}{history}
@@ -354,7 +369,11 @@ def release(
 def _build_reap_sql(outbox: Outbox) -> str:
     # Only suspected poison messages run in isolation, so only they can be blamed for a crash.
     is_poison = f"({IS_SUSPECT} AND m.reap_count + 1 >= %(max_reaps)s)"
-    lease = "greatest(%(lease_seconds)s, m.lease_seconds)" if outbox.tracks_calls else "%(lease_seconds)s"
+    lease = "%(lease_seconds)s"
+    own_lease_expired = ""
+    if outbox.tracks_calls:
+        lease = "greatest(%(lease_seconds)s, m.lease_seconds)"
+        own_lease_expired = f"AND m.locked_at < now() - make_interval(secs => {lease})"
     history = build_history_assignment_sql(
         outbox, "jsonb_build_object('outcome', 'unknown', 'code', stuck.code, 'text', stuck.message)"
     )
@@ -366,7 +385,7 @@ def _build_reap_sql(outbox: Outbox) -> str:
                     WHEN {is_poison} THEN 'poison' ELSE 'lease_expired' END AS code
             FROM {outbox.table} m
             WHERE {_build_guard_sql(status.REAP)} AND m.locked_at < now() - make_interval(secs => %(lease_seconds)s)
-                {f"AND m.locked_at < now() - make_interval(secs => {lease})" if outbox.tracks_calls else ""}
+                {own_lease_expired}
             ORDER BY m.locked_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED),
         released AS (
             UPDATE {outbox.table} m
@@ -406,7 +425,7 @@ def reap_expired_leases(
             "Check the worker's log for a crash or hang",
         },
     ).fetchall()
-    given_up = [Failed(*row) for row in rows if row[0] is not None]
+    given_up = [Failed(id_, kind, code, attempts) for id_, kind, code, attempts in rows if id_ is not None]
     return len(rows) - len(given_up), given_up
 
 

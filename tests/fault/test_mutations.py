@@ -71,8 +71,8 @@ MUTATIONS = (
     Mutation(
         "the claim's number is not compared",
         "outbox_mail/outbox/transitions.py",
-        'return f"{condition} AND m.claims = %(claims)s" if transition.needs_claim else condition',
-        "return condition",
+        "if transition.needs_claim:",
+        "if False:",
         f"{MATRIX}::test_stale_claim_changes_nothing",
         "AssertionError",
     ),

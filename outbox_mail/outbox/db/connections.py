@@ -97,7 +97,9 @@ class SessionFactory:
     def __init__(
         self, url: str, *, part: str, timeout_seconds: float, parameters: Mapping[str, str], pooler: bool
     ) -> None:
-        self._url, self._pooler, self._response_timeout_seconds = url, pooler, timeout_seconds * 1.5
+        self._url = url
+        self._pooler = pooler
+        self._response_timeout_seconds = timeout_seconds * 1.5
         self._parameters = {
             "statement_timeout": f"{timeout_seconds * 1000:.0f}",
             "lock_timeout": f"{timeout_seconds * 1000 / 3:.0f}",
@@ -228,7 +230,8 @@ def extend_timeout(connection: Connection[Any]) -> Iterator[None]:
     if not isinstance(connection, TimeoutConnection):
         yield
         return
-    previous, connection.response_timeout_seconds = connection.response_timeout_seconds, _HOUR_SECONDS
+    previous = connection.response_timeout_seconds
+    connection.response_timeout_seconds = _HOUR_SECONDS
     try:
         yield
     finally:
@@ -289,5 +292,6 @@ def _set_iso_date_style(connection: Connection[Any]) -> None:
 
     The connection must be in autocommit mode. PgBouncer preserves this setting between transactions.
     """
-    if not (connection.info.parameter_status("DateStyle") or "ISO").startswith("ISO"):
+    date_style = connection.info.parameter_status("DateStyle")
+    if date_style and not date_style.startswith("ISO"):
         connection.execute("SET DateStyle TO 'ISO'")

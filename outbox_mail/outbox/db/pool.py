@@ -181,15 +181,16 @@ class Database:
                 if time.monotonic() + pause > give_up_at:
                     raise
                 self._signals.emit(DatabaseUnavailable(self._process, str(error), pause))
-                if interruptible and self._stopping.wait(pause):
-                    raise
                 if not interruptible:
                     time.sleep(pause)
+                elif self._stopping.wait(pause):
+                    raise
                 tries += 1
 
     def write_with_retries(self, operation: Callable[[Connection[Any]], T]) -> T:
         """Return the result of an operation on a claimed message. It is retried even while the process shuts down."""
-        return self.run_with_retries(operation, timeout_seconds=WRITE_TIMEOUT_SECONDS, interruptible=False)[0]
+        result, _tries = self.run_with_retries(operation, timeout_seconds=WRITE_TIMEOUT_SECONDS, interruptible=False)
+        return result
 
     def stop(self) -> None:
         """Make interruptible ``run_with_retries()`` calls give up, because the process is shutting down."""

@@ -73,14 +73,18 @@ def save_circuit(
 
     The caller must already have locked the row.
     """
-    error = ", reason = %(error_message)s, error_class = %(error_class)s, error_code = %(error_code)s" if cause else ""
+    parameters = {**circuit._asdict(), "provider": provider}
+    error = ""
+    if cause:
+        parameters = cause.to_sql_parameters() | parameters
+        error = ", reason = %(error_message)s, error_class = %(error_class)s, error_code = %(error_code)s"
     [(hold_id,)] = connection.execute(
         f"""UPDATE {outbox.holds} h
             SET probe_seconds = %(probe_seconds)s, probe_at = to_timestamp(%(probe_at)s), probe_id = %(probe_id)s,
                 early_probe_at = to_timestamp(%(early_probe_at)s),
                 noted_id = CASE WHEN %(is_reported)s THEN coalesce(h.noted_id, 0) END{error}
             WHERE {_OPEN} RETURNING h.id""",
-        {**(cause.to_sql_parameters() if cause else {}), **circuit._asdict(), "provider": provider},
+        parameters,
     ).fetchall()
     return int(hold_id)
 
@@ -129,28 +133,26 @@ def release_due_probes(connection: Connection[Any], outbox: Outbox) -> int:
     Circuit breakers that are not yet due for a test are skipped. Returns the number of released messages.
     """
     released = 0
-    for hold_id, provider, probe_id, is_slowed, early_due, due, now in connection.execute(
-        _build_due_probes_sql(outbox)
-    ).fetchall():
+    breakers = connection.execute(_build_due_probes_sql(outbox)).fetchall()
+    for hold_id, provider, probe_id, is_slowed, early_due, due, now in breakers:
         target = {"hold_id": hold_id, "provider": provider}
         if due:
             probe = choose_probe_message(_find_probe_candidates(connection, outbox, target), retest=is_slowed)
-            change = target | {"new": probe and probe.message_id, "old": probe_id}
             if probe or probe_id:
+                new_probe_id = probe.message_id if probe else None
+                change = target | {"new": new_probe_id, "old": probe_id}
                 released += connection.execute(_build_assign_probe_sql(outbox), change).rowcount
         if early_due:
             # Workers limit the rate of these early probes in ``FailurePolicy.try_admit_message``.
             probe = choose_probe_message(_find_probe_candidates(connection, outbox, target, untried=True))
-            probe = probe or choose_message_to_retry(_find_probe_candidates(connection, outbox, target), now)
-            released += _release_probe_message(connection, outbox, hold_id, probe)
+            if probe is None:
+                probe = choose_message_to_retry(_find_probe_candidates(connection, outbox, target), now)
+            if probe is not None:
+                released += _release_probe_message(connection, outbox, hold_id, probe)
     return released
 
 
-def _release_probe_message(
-    connection: Connection[Any], outbox: Outbox, hold_id: int, probe: ProbeCandidate | None
-) -> int:
-    if probe is None:
-        return 0
+def _release_probe_message(connection: Connection[Any], outbox: Outbox, hold_id: int, probe: ProbeCandidate) -> int:
     # A plain comparison would let the planner scan the index of parked rows instead of the primary key.
     return connection.execute(
         f"UPDATE {outbox.table} SET hold_id = NULL WHERE id = %s AND hold_id IS NOT DISTINCT FROM %s",
@@ -189,11 +191,13 @@ def _find_probe_candidates(
 
 
 def _build_probe_candidates_sql(outbox: Outbox, *, untried: bool) -> str:
+    only_untried = "AND m.failure_history -> %(provider)s::text IS NULL" if untried else ""
     parked = f"""SELECT m.id, m.ordering_key FROM {outbox.table} m
         WHERE m.hold_id = %(hold_id)s AND m.priority = each.priority
-          {"AND m.failure_history -> %(provider)s::text IS NULL" if untried else ""}
+          {only_untried}
         ORDER BY m.due_at {{}} LIMIT {_CANDIDATES_PER_PRIORITY}"""
-    failed_at, first_failed_at = (f"f.failure_history -> %(provider)s::text -> {index}" for index in (1, 2))
+    failed_at = "f.failure_history -> %(provider)s::text -> 1"
+    first_failed_at = "f.failure_history -> %(provider)s::text -> 2"
     # In the order of jsonb, only numbers lie between two numbers, so a malformed history cannot fail the cast.
     # A connection failure leaves no history, but parking the message sets its due time to the time of the failure.
     # Only the first message of an ordering key can be claimed, and only after those of its related entities.

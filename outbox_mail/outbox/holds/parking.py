@@ -50,14 +50,16 @@ def get_or_create_throttle(
     """Return the id of the throttle of a recipient domain or, if ``domain`` is None, of a provider."""
     target = ["recipient_domain", domain] if domain else ["provider", provider]
     select = f"SELECT id FROM {outbox.holds} WHERE scope = %s AND value = %s AND kind = 'pace'"
-    while (found := connection.execute(select, target).fetchone()) is None:
+    while True:
+        found = connection.execute(select, target).fetchone()
+        if found is not None:
+            return int(found[0])
         connection.execute(
             f"""INSERT INTO {outbox.holds} (scope, value, kind, reason, held_by, rows_per_second, freed_at)
                 VALUES (%s, %s, 'pace', 'rate limit reached', 'outbox-mail', {_UNLIMITED_RATE}, now())
                 {ON_HOLD_CONFLICT} DO NOTHING""",
             target,
         )
-    return int(found[0])
 
 
 def list_held_providers(connection: Connection[Any], outbox: Outbox) -> set[str]:
@@ -133,7 +135,9 @@ def release_unblocked_messages(
     released, checked, last = connection.execute(
         _build_release_unblocked_sql(outbox), {"keys": keys, "after": after or ""}
     ).fetchall()[0]
-    return released, last if checked >= keys else None
+    if checked < keys:
+        return released, None
+    return released, last
 
 
 # Asynchronous commit is safe: if a crash undoes the update, the relay releases the row.

@@ -42,21 +42,20 @@ def lock_provider_record(connection: Connection[Any], outbox: Outbox, provider: 
 
 def save_provider_record(connection: Connection[Any], outbox: Outbox, provider: str, record: ProviderRecord) -> None:
     """Save a provider's failure record, which the caller must have locked. The circuit breaker is not saved."""
+    state = {name: getattr(record, name) for name in _STORED_FIELDS}
+    failed_at = record.failed_at if record.failed_at > record.accepted_at else None
     connection.execute(
         """UPDATE outbox_provider_records SET state = %s, failed_at = to_timestamp(%s)
             WHERE channel = %s AND provider = %s""",
-        [
-            Jsonb({name: getattr(record, name) for name in _STORED_FIELDS}),
-            record.failed_at if record.failed_at > record.accepted_at else None,
-            outbox.name,
-            provider,
-        ],
+        [Jsonb(state), failed_at, outbox.name, provider],
     )
 
 
 def parse_failure_history(failure_history: object, provider: str) -> FailureHistory | None:
     """Return a provider's entry in the ``failure_history`` column, or None if it is missing or malformed."""
-    entry = failure_history.get(provider) if isinstance(failure_history, Mapping) else None
+    if not isinstance(failure_history, Mapping):
+        return None
+    entry = failure_history.get(provider)
     match entry:
         case [str(), int() | float(), int() | float(), int()] if all(0 <= n < _MAX_NUMBER for n in entry[1:]):
             return FailureHistory(*entry)

@@ -22,8 +22,10 @@ class LockedProviderRecord:
     """
 
     def __init__(self, connection: Connection[Any], outbox: Outbox, provider: str) -> None:
-        self._target = (connection, outbox, provider)
-        self.record, self.now = provider_records.lock_provider_record(*self._target)
+        self._connection = connection
+        self._outbox = outbox
+        self._provider = provider
+        self.record, self.now = provider_records.lock_provider_record(connection, outbox, provider)
         self.signals: list[ProviderHeld | ProviderRecovered] = []
         """The signals to emit after the commit."""
         self.has_closed = False
@@ -37,22 +39,26 @@ class LockedProviderRecord:
 
         ``cause`` is the error if the send failed.
         """
-        before, after, provider = self.record.circuit, update.record.circuit, self._target[2]
+        connection, outbox, provider = self._connection, self._outbox, self._provider
+        before, after = self.record.circuit, update.record.circuit
         if before and (after is None or after.opened_at != before.opened_at):
-            circuit_breaker.close_circuit(*self._target, before, self.now)
+            circuit_breaker.close_circuit(connection, outbox, provider, before, self.now)
             if before.is_reported:
                 self.signals.append(ProviderRecovered(provider, self.now - before.opened_at))
-            before, self.has_closed = None, True
+            self.has_closed = True
+            before = None
         if after and cause:
             if before is None:
-                circuit_breaker.open_circuit(*self._target, after, cause)
+                circuit_breaker.open_circuit(connection, outbox, provider, after, cause)
             if after.is_reported and not (before and before.is_reported):
-                circuit_breaker.report_circuit(*self._target, cause)
+                circuit_breaker.report_circuit(connection, outbox, provider, cause)
                 wait_seconds = round(after.probe_at - self.now, 3)
                 self.signals.append(ProviderHeld(provider, cause.code, cause.error_class, wait_seconds))
             if update.release_parked:
-                circuit_breaker.release_parked_messages(*self._target)
-        self.record, self._cause = update.record, cause or self._cause
+                circuit_breaker.release_parked_messages(connection, outbox, provider)
+        self.record = update.record
+        if cause:
+            self._cause = cause
         if update.history:
             self._histories[message_id] = update.history
         # Advance the clock slightly, because the policy orders results by time.
@@ -65,8 +71,10 @@ class LockedProviderRecord:
         """
         if self.record == self._original and self._cause is None:
             return None
-        provider_records.save_provider_record(*self._target, self.record)
+        connection, outbox, provider = self._connection, self._outbox, self._provider
+        provider_records.save_provider_record(connection, outbox, provider, self.record)
         if self._histories:
-            provider_records.save_failure_histories(*self._target, self._histories)
-        circuit = self.record.circuit
-        return circuit_breaker.save_circuit(*self._target, circuit, self._cause) if circuit else None
+            provider_records.save_failure_histories(connection, outbox, provider, self._histories)
+        if self.record.circuit is None:
+            return None
+        return circuit_breaker.save_circuit(connection, outbox, provider, self.record.circuit, self._cause)

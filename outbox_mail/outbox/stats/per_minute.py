@@ -61,7 +61,8 @@ class MinuteStats:
 
     def __call__(self, signal: Signal) -> None:
         """Update the in-memory delivery statistics from a signal."""
-        if handler := self._handlers.get(type(signal)):
+        handler = self._handlers.get(type(signal))
+        if handler:
             handler(signal)
 
     def __bool__(self) -> bool:
@@ -76,7 +77,9 @@ class MinuteStats:
         if not sums:
             return
         try:
-            connection.execute(_ADD, list(map(list, zip(*((*key, *row) for key, row in sums.items()), strict=True))))
+            rows = [(channel, provider, *totals) for (channel, provider), totals in sums.items()]
+            columns = [list(column) for column in zip(*rows, strict=True)]
+            connection.execute(_ADD, columns)
         except BaseException:
             with self._lock:
                 for key, row in sums.items():

@@ -99,43 +99,53 @@ class BlockedMessage(NamedTuple):
     seconds: float
 
 
-def _build_state_conditions(outbox: Outbox) -> dict[str, tuple[str, str]]:
-    """Return the SQL condition and the index name suffix for counting the messages in each queue state."""
+class _Bucket(NamedTuple):
+    """The SQL condition for the messages in one queue state, and the name suffix of the index that serves it."""
+
+    condition: str
+    index_suffix: str
+
+
+def _build_buckets(outbox: Outbox) -> dict[str, _Bucket]:
     throttles = f"ARRAY(SELECT h.id FROM {outbox.holds} h WHERE h.kind = 'pace')"
     ended = f"ARRAY(SELECT b.id FROM ({build_backlogs_sql(outbox)}) b WHERE NOT b.is_throttle)"
     return {
-        "due": (f"{_UNPUBLISHED} AND m.priority IN ({_PRIORITIES}) AND m.due_at <= now()", "due"),
-        "scheduled": (f"{_UNPUBLISHED} AND m.priority IN ({_PRIORITIES}) AND m.due_at > now()", "due"),
-        "out": (f"{_PENDING} AND m.published_at IS NOT NULL AND m.due_at <= now()", "out"),
-        "countdown": (f"{_PENDING} AND m.published_at IS NOT NULL AND m.due_at > now()", "out"),
-        "in_line": (f"m.hold_id = {ORDERING_HOLD_ID}", "held"),
-        "limited": (f"m.hold_id > {ORDERING_HOLD_ID} AND m.hold_id = ANY ({throttles})", "held"),
-        "held": (f"m.hold_id > {ORDERING_HOLD_ID} AND m.hold_id = ANY ({build_active_hold_ids_sql(outbox)})", "held"),
-        "resumed": (f"m.hold_id > {ORDERING_HOLD_ID} AND m.hold_id = ANY ({ended})", "held"),
-        "sending": (f"m.status = '{Status.SENDING}'", "locked"),
-        "sent": (f"m.status = '{Status.SENT}'", "sent"),
-        "failed": (f"m.status = '{Status.FAILED}'", "failed"),
+        "due": _Bucket(f"{_UNPUBLISHED} AND m.priority IN ({_PRIORITIES}) AND m.due_at <= now()", "due"),
+        "scheduled": _Bucket(f"{_UNPUBLISHED} AND m.priority IN ({_PRIORITIES}) AND m.due_at > now()", "due"),
+        "out": _Bucket(f"{_PENDING} AND m.published_at IS NOT NULL AND m.due_at <= now()", "out"),
+        "countdown": _Bucket(f"{_PENDING} AND m.published_at IS NOT NULL AND m.due_at > now()", "out"),
+        "in_line": _Bucket(f"m.hold_id = {ORDERING_HOLD_ID}", "held"),
+        "limited": _Bucket(f"m.hold_id > {ORDERING_HOLD_ID} AND m.hold_id = ANY ({throttles})", "held"),
+        "held": _Bucket(
+            f"m.hold_id > {ORDERING_HOLD_ID} AND m.hold_id = ANY ({build_active_hold_ids_sql(outbox)})", "held"
+        ),
+        "resumed": _Bucket(f"m.hold_id > {ORDERING_HOLD_ID} AND m.hold_id = ANY ({ended})", "held"),
+        "sending": _Bucket(f"m.status = '{Status.SENDING}'", "locked"),
+        "sent": _Bucket(f"m.status = '{Status.SENT}'", "sent"),
+        "failed": _Bucket(f"m.status = '{Status.FAILED}'", "failed"),
     }
 
 
 def count_by_state(connection: Connection[Any], outbox: Outbox) -> QueueCounts:
     """Count the rows in each state. Counts above ``MAX_COUNTED_ROWS`` are estimated."""
-    buckets, entries = _build_state_conditions(outbox), _estimate_index_entries(connection, outbox)
-    buckets_per_index = Counter(index for _, index in buckets.values())
-    columns = ", ".join(
-        # Skip the expensive count if the result would be an estimate anyway.
-        str(MAX_COUNTED_ROWS + 1)
-        if buckets_per_index[index] == 1 and entries.get(index, 0) > 2 * MAX_COUNTED_ROWS
-        else f"(SELECT count(*) FROM (SELECT FROM {outbox.table} m WHERE {condition} LIMIT {MAX_COUNTED_ROWS + 1}) b)"
-        for condition, index in buckets.values()
-    )
-    row = connection.execute(f"SELECT {columns}").fetchone() or (0,) * len(buckets)
+    buckets = _build_buckets(outbox)
+    entries = _estimate_index_entries(connection, outbox)
+    buckets_per_index = Counter(bucket.index_suffix for bucket in buckets.values())
+    limit = MAX_COUNTED_ROWS + 1
+    columns = []
+    for condition, index in buckets.values():
+        if buckets_per_index[index] == 1 and entries.get(index, 0) > 2 * MAX_COUNTED_ROWS:
+            # Skip the expensive count, because the result would be an estimate anyway.
+            columns.append(str(limit))
+        else:
+            columns.append(f"(SELECT count(*) FROM (SELECT FROM {outbox.table} m WHERE {condition} LIMIT {limit}) b)")
+    [row] = connection.execute(f"SELECT {', '.join(columns)}").fetchall()
     exact = dict(zip(buckets, row, strict=True))
     counted = {}
     for name, (_, index) in buckets.items():
         rows = exact[name]
         if rows > MAX_COUNTED_ROWS:
-            siblings = sum(exact[other] for other, (_, used) in buckets.items() if used == index and other != name)
+            siblings = sum(exact[other] for other in buckets if other != name and buckets[other].index_suffix == index)
             counted[name] = RowCount(max(rows, entries.get(index, 0) - siblings), estimated=True)
         else:
             counted[name] = RowCount(rows)
@@ -149,10 +159,10 @@ def count_overdue(connection: Connection[Any], outbox: Outbox, *, seconds: float
     Messages that are on hold or waiting for an earlier message are excluded. The count is capped at
     ``MAX_COUNTED_ROWS + 1``.
     """
-    buckets = _build_state_conditions(outbox)
+    buckets = _build_buckets(outbox)
     waiting = " UNION ALL ".join(
-        f"(SELECT 1 FROM {outbox.table} m WHERE {buckets[name][0]} AND m.due_at < now() - make_interval(secs => %(s)s)"
-        f" LIMIT {MAX_COUNTED_ROWS + 1})"
+        f"(SELECT 1 FROM {outbox.table} m WHERE {buckets[name].condition}"
+        f" AND m.due_at < now() - make_interval(secs => %(s)s) LIMIT {MAX_COUNTED_ROWS + 1})"
         for name in ("due", "out", "limited", "resumed")
     )
     [(rows,)] = connection.execute(
@@ -226,4 +236,6 @@ def find_longest_blocked_message(connection: Connection[Any], outbox: Outbox) ->
             ORDER BY o.due_at LIMIT 1""",
         {"channel": outbox.name},
     ).fetchone()
-    return row and BlockedMessage(*row)
+    if row is None:
+        return None
+    return BlockedMessage(*row)
