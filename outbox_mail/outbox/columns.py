@@ -74,27 +74,28 @@ def define_outbox_table(
     ``channel_items`` are extra columns, constraints and indexes, and must include the column that ``Outbox.kind``
     names. Pass ``blocks=True`` to let a FAILED message block later messages with the same ordering key.
     """
+    blocking_columns = []
+    unfinished = _UNFINISHED
+    if blocks:
+        blocking_columns.append(
+            Column(
+                "blocks",
+                Boolean,
+                nullable=False,
+                server_default=true(),
+                comment="Whether this message blocks later messages with the same ordering key while it is FAILED",
+            )
+        )
+        unfinished = f"({_UNFINISHED} OR status = '{Status.FAILED}' AND blocks)"
     return Table(
         name,
         metadata,
         *_build_queue_state_columns(),
         *channel_items,
         *_build_delivery_columns(),
-        *(
-            [
-                Column(
-                    "blocks",
-                    Boolean,
-                    nullable=False,
-                    server_default=true(),
-                    comment="Whether this message blocks later messages with the same ordering key while it is FAILED",
-                )
-            ]
-            if blocks
-            else ()
-        ),
+        *blocking_columns,
         *_build_constraints(name),
-        *_build_indexes(name, f"({_UNFINISHED} OR status = '{Status.FAILED}' AND blocks)" if blocks else _UNFINISHED),
+        *_build_indexes(name, unfinished),
         comment=comment,
         **build_storage_options(**STORAGE_PARAMETERS),
     )
