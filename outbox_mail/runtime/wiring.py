@@ -101,8 +101,11 @@ def build_email_delivery(
     )
     if staging and not (staging.dry_run or staging.redirect_to or staging.allowed_domains):
         _log.warning(
-            "staging_email_not_restricted: OUTBOX_MAIL_SUBJECT_PREFIX only marks the subject, so real recipients get "
-            "this email. To prevent that, set OUTBOX_MAIL_REDIRECT_TO or OUTBOX_MAIL_ALLOWED_DOMAINS"
+            "staging_email_not_restricted",
+            extra={
+                "advice": "OUTBOX_MAIL_SUBJECT_PREFIX only marks the subject, so real recipients get this email. "
+                "To prevent that, set OUTBOX_MAIL_REDIRECT_TO or OUTBOX_MAIL_ALLOWED_DOMAINS"
+            },
         )
     templates = Templates(sources, default_locale=settings.default_locale, hook=settings.template_hook)
     routes = cast("ProviderRoutes", dispatch.routes).with_default_senders(
@@ -179,9 +182,12 @@ def build_event_delivery(
         instances = DestinationMap({name: instances[name] if configs[name].is_local() else dry_run for name in configs})
     elif settings.redirect_to or settings.allowed_domains or settings.subject_prefix:
         _log.warning(
-            "staging_events_not_restricted: the staging rules apply only to email, so events are delivered to %s. If "
-            "these are production systems, use another destinations file or set OUTBOX_MAIL_DRY_RUN_REMOTE_EVENTS=true",
-            ", ".join(configs),
+            "staging_events_not_restricted",
+            extra={
+                "destinations": ", ".join(configs),
+                "advice": "The staging rules apply only to email. If these destinations are production systems, use "
+                "another destinations file or set OUTBOX_MAIL_DRY_RUN_REMOTE_EVENTS=true",
+            },
         )
     # Events have their own budget, so that a slow destination cannot delay large email.
     budget = ByteBudget(settings.max_in_flight_bytes)

@@ -100,9 +100,11 @@ class DkimKeyRing:
 @lru_cache(maxsize=1024)
 def _warn_once_about_missing_key(domain: str) -> None:
     _log.warning(
-        "email_not_signed: OUTBOX_MAIL_DKIM_KEYS has no key for %s, so receivers may treat its email as spam. "
-        "Add a key, unless your provider signs this email",
-        domain,
+        "email_not_signed",
+        extra={
+            "domain": domain,
+            "advice": "Add a key for this domain to OUTBOX_MAIL_DKIM_KEYS, unless your provider signs its email",
+        },
     )
 
 

@@ -147,9 +147,12 @@ def require_supported_content(name: str, can: ProviderCapabilities, parts: Email
             raise build_unsupported_error(name, f"headers[{field!r}]", "this header")
     if parts.is_signed and not can.raw:
         _log.warning(
-            "email_signature_lost: %s rebuilds each email, which invalidates its S/MIME or PGP signature. "
-            "Route signed email to a provider that accepts raw MIME",
-            name,
+            "email_signature_lost",
+            extra={
+                "provider": name,
+                "advice": "This provider rebuilds each email, which invalidates its S/MIME or PGP signature. "
+                "Route signed email to a provider that accepts raw MIME",
+            },
         )
 
 

@@ -43,4 +43,4 @@ def test_unrestricted_channels_are_reported(
     with closing(mail.database):
         build_event_delivery(settings, Signals(), mail.database)
 
-    assert [message.partition(":")[0] for message in caplog.messages] == expected
+    assert caplog.messages == expected

@@ -185,9 +185,9 @@ def test_unsigned_domain_is_logged_once(caplog: pytest.LogCaptureFixture) -> Non
     for sender in ("a@x.test", "a@new-brand.test", "b@new-brand.test"):
         compose_email(sender=sender)
 
-    [message] = caplog.messages
-    assert message.startswith("email_not_signed")
-    assert "new-brand.test" in message
+    [record] = caplog.records
+    assert record.message == "email_not_signed"
+    assert vars(record)["domain"] == "new-brand.test"
 
 
 def test_sender_without_key_is_rejected_when_signing_is_required() -> None:

@@ -212,4 +212,4 @@ def test_rebuilding_a_signed_email_is_logged(
 
     require_supported_content("pigeon", ProviderCapabilities(raw=False), parts)
 
-    assert [message.partition(":")[0] for message in caplog.messages] == expected
+    assert caplog.messages == expected
