@@ -180,15 +180,8 @@ def build_event_delivery(
     elif settings.dry_run_remote_events:
         dry_run = DryRunDestination("OUTBOX_MAIL_DRY_RUN_REMOTE_EVENTS")
         instances = DestinationMap({name: instances[name] if configs[name].is_local() else dry_run for name in configs})
-    elif settings.redirect_to or settings.allowed_domains or settings.subject_prefix:
-        _log.warning(
-            "staging_events_not_restricted",
-            extra={
-                "destinations": ", ".join(configs),
-                "advice": "The staging rules apply only to email. If these destinations are production systems, use "
-                "another destinations file or set OUTBOX_MAIL_DRY_RUN_REMOTE_EVENTS=true",
-            },
-        )
+    else:
+        _warn_if_staging_sends_events(settings, list(configs))
     # Events have their own budget, so that a slow destination cannot delay large email.
     budget = ByteBudget(settings.max_in_flight_bytes)
     return DeliveryPipeline(
@@ -223,6 +216,18 @@ def build_event_delivery(
             if each.deadline_seconds
         },
     )
+
+
+def _warn_if_staging_sends_events(settings: Settings, destinations: list[str]) -> None:
+    if settings.redirect_to or settings.allowed_domains or settings.subject_prefix:
+        _log.warning(
+            "staging_events_not_restricted",
+            extra={
+                "destinations": ", ".join(destinations),
+                "advice": "The staging rules apply only to email. If these destinations are production systems, use "
+                "another destinations file or set OUTBOX_MAIL_DRY_RUN_REMOTE_EVENTS=true",
+            },
+        )
 
 
 def _build_send_timeouts(settings: Settings, deadline_seconds: float) -> SendTimeouts:
