@@ -43,7 +43,7 @@ help:
 	@echo 'make simulate  check failures and delays in new random scenarios  ARGS="--seconds 60 --seed 7"'
 	@echo 'make soak    inject random faults under email and event load   ARGS="--seconds 60 --seed 7 --json"'
 	@echo 'make bench   benchmark against comparable projects   ARGS="relay --json"; names: ARGS=--help'
-	@echo 'make lint    run ruff, mypy and the import contracts'
+	@echo 'make lint    run ruff, radon, mypy and the import contracts'
 	@echo 'make platforms  run mypy for macOS and Windows'
 	@echo 'make docs    build the manual in .state/docs and check its links'
 	@echo 'make format  format the code and apply automatic ruff fixes'
@@ -104,6 +104,9 @@ bench: .venv/.installed-dev
 lint: .venv/.installed-dev
 	@$(RUN) -m ruff check .
 	@$(RUN) -m ruff format --check .
+	@# Ruff limits branching statements, but does not count conditional expressions, "and" or "or".
+	@found=$$($(RUN) -m radon cc --show-complexity --min D outbox_mail relay tasks) && test -z "$$found" || { \
+		printf '%s\nSplit any function whose cyclomatic complexity is over 20.\n' "$$found" >&2; exit 1; }
 	@$(RUN) -m mypy
 	@$(RUN) -c 'from importlinter.cli import lint_imports_command; lint_imports_command()' --no-logo
 
