@@ -24,7 +24,9 @@ from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.close_matches import list_filter_values
 from outbox_mail.operations.messages.action_registry import get_action, list_actions
 from outbox_mail.operations.messages.actions import (
+    describe_requeueable_messages,
     find_eligible_messages,
+    find_requeueable_messages,
     get_excluded_error_codes,
     group_eligible_messages,
     validate_reason,
@@ -92,6 +94,7 @@ def _show_confirmation(request: PageRequest) -> Response:
     with request.console.database.connection() as connection:
         ids = find_eligible_messages(connection, action, listed)
         found = group_eligible_messages(connection, action, ids)
+        requeueable = find_requeueable_messages(connection, action, listed.outbox, listed)
         unknown_names = ""
         if not ids:
             unknown_names = describe_unknown_names(request, connection, listed.outbox, list_filter_values(listed))
@@ -109,6 +112,7 @@ def _show_confirmation(request: PageRequest) -> Response:
         total=len(ids),
         counted=request.console.counted.put(BulkSelection(action, description, criteria, pack_ids(ids))),
         groups=found,
+        requeue_warning=describe_requeueable_messages(requeueable, listed.outbox),
         unknown_names=unknown_names,
     )
 

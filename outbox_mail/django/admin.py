@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from dataclasses import replace
 from importlib.util import find_spec
 from typing import Any, Final
 
@@ -33,7 +34,7 @@ from outbox_mail.outbox.status import Status
 # The actions require psycopg 3, which a psycopg2 project cannot install without switching drivers.
 _HAS_PSYCOPG: Final = find_spec("psycopg") is not None
 if _HAS_PSYCOPG:
-    from outbox_mail.operations.messages.actions import get_excluded_error_codes
+    from outbox_mail.operations.messages.actions import CANCEL, DISMISSED_CODES, get_excluded_error_codes
     from outbox_mail.operations.messages.selection import apply_to_selection, reject_newly_dismissed
 
 _MAX_COUNT: Final = 10_000
@@ -279,6 +280,7 @@ class MessageAdmin(admin.ModelAdmin):
         form.full_clean()
         # "Select all" is a filter, whereas ticked rows are selected by id.
         criteria = MessageFilter(status=action.status) if form.cleaned_data["select_across"] else None
+        failed = _filter_by_status(queryset, Status.FAILED).exclude(error_code__in=DISMISSED_CODES)
         if criteria:
             queryset = _filter_by_status(queryset, *action.selected_statuses)
             queryset = queryset.exclude(error_code__in=get_excluded_error_codes(action, criteria))
@@ -303,7 +305,9 @@ class MessageAdmin(admin.ModelAdmin):
             outbox=MAIL,
             criteria=criteria,
         )
-        is_complete = 0 < len(result.done) == result.total
+        if criteria and action is CANCEL:
+            result = replace(result, requeueable=list(failed.values_list("pk", flat=True)))
+        is_complete = bool(result.done) and result.is_complete
         self.message_user(request, result.describe(), messages.SUCCESS if is_complete else messages.WARNING)
 
 

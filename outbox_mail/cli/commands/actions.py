@@ -264,7 +264,9 @@ def run_action(
         if ids:
             failed.update(result.ineligible)
         refused = {id_: str(build_action_error(connection, action, id_, outbox)) for id_ in found if id_ in failed}
-    # A match that failed by itself before its cancellation will not be sent, which is what the operator asked for.
+    for id_ in result.requeueable:
+        refused.setdefault(id_, "it is FAILED, and can still be requeued. Use discard to prevent that")
+    # A match that someone else cancelled in the meantime will not be sent, which is what the operator asked for.
     if criteria and not action.waits_for_workers:
         refused |= dict.fromkeys(result.ineligible, "it changed after it was selected")
     _print_action_result(result, refused, by_id=bool(ids), beyond_limit=beyond_limit, json=bulk_options.json)
@@ -385,7 +387,12 @@ def _print_dry_run(
     outbox: Outbox,
 ) -> None:
     """Print what the action would do without changing anything."""
-    from outbox_mail.operations.messages.actions import find_eligible_messages, group_eligible_messages
+    from outbox_mail.operations.messages.actions import (
+        describe_requeueable_messages,
+        find_eligible_messages,
+        find_requeueable_messages,
+        group_eligible_messages,
+    )
 
     matching = find_eligible_messages(connection, action, criteria) if criteria else ids
     parts = group_eligible_messages(connection, action, matching, outbox)
@@ -393,6 +400,9 @@ def _print_dry_run(
         _check_filter_names(connection, criteria, force=bulk_options.force)
     if criteria:
         _warn_if_cancelling_for_others(connection, action, criteria, matching[: bulk_options.limit])
+    requeueable = find_requeueable_messages(connection, action, outbox, criteria)
+    if requeueable:
+        sys.stderr.write(f"outbox-mail: {describe_requeueable_messages(requeueable, outbox)}\n")
     total = sum(part.messages for part in parts)
     found = min(total, bulk_options.limit) if criteria and bulk_options.limit else total
     if bulk_options.json:

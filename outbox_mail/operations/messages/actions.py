@@ -102,8 +102,11 @@ def build_action_error(
             f"status: {subject} was SENDING, so it could not be {action.done} and may still be sent. Try again"
         )
     found = f"{row[0]} {row[1]}" if row[1] and row[0] == Status.FAILED else row[0]
+    advice = ""
+    if action is CANCEL and row[0] == Status.FAILED and row[1] not in DISMISSED_CODES:
+        advice = " It can still be requeued. Use discard to prevent that."
     return RefusedError(
-        f"status: {subject} is {found}, but {action.describe_eligibility(outbox)}."
+        f"status: {subject} is {found}, but {action.describe_eligibility(outbox)}.{advice}"
         f" For details, run: {format_command(outbox, 'show')} {id_}"
     )
 
@@ -405,6 +408,45 @@ def describe_unstopped_messages(statuses: Mapping[UUID, Status], outbox: Outbox 
             "be sent. Pause delivery, then cancel again."
         )
     return " ".join(sentences)
+
+
+def find_requeueable_messages(
+    connection: Connection[Any],
+    action: MessageAction,
+    outbox: Outbox,
+    criteria: MessageFilter | None,
+    skipped: Sequence[UUID] = (),
+) -> list[UUID]:
+    """Return the FAILED messages that a cancellation leaves unchanged, and that a bulk requeue would send.
+
+    They either match ``criteria`` or are among the ``skipped`` ids. For other actions, the result is empty. Raises
+    ``OutboxMailError`` on a timeout.
+    """
+    if action is not CANCEL:
+        return []
+    rows = []
+    for batch in _split_into_batches(skipped):
+        rows += connection.execute(
+            f"""SELECT id FROM {outbox.table}
+                WHERE id = ANY (%s) AND status = '{Status.FAILED}' AND error_code <> ALL (%s)""",
+            [batch, list(DISMISSED_CODES)],
+        ).fetchall()
+    if criteria and criteria.status is None and criteria.error_code not in DISMISSED_CODES:
+        sql, parameters = _build_matching_ids_sql(REQUEUE, criteria)
+        with begin_read_only_transaction(
+            connection, TIMEOUT_SECONDS, advice="Narrow the filter so that it matches fewer messages"
+        ):
+            rows += connection.execute(sql, parameters | {"limit": None}).fetchall()
+    return list(dict.fromkeys(id_ for (id_,) in rows))
+
+
+def describe_requeueable_messages(ids: Sequence[UUID], outbox: Outbox) -> str:
+    """Return a warning about the result of ``find_requeueable_messages()``, or an empty string if that is empty."""
+    if not ids:
+        return ""
+    return (
+        f"{format_rows(outbox, len(ids))} had already failed, and can still be requeued. Use discard to prevent that."
+    )
 
 
 def _apply_action_to_message(

@@ -9,12 +9,14 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.errors import RefusedError
+from outbox_mail.errors import OutboxMailError, RefusedError
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.messages.action_registry import DISMISSED_CODES, MessageAction, format_rows
 from outbox_mail.operations.messages.actions import (
     apply_bulk_action,
+    describe_requeueable_messages,
     describe_unstopped_messages,
+    find_requeueable_messages,
     find_unstopped_messages,
     sort_within_ordering_keys,
 )
@@ -25,7 +27,7 @@ from outbox_mail.outbox.status import Status
 
 @dataclass(frozen=True, slots=True)
 class ActionResult:
-    """The outcome of an action. Each selected message is in exactly one of the four collections."""
+    """The outcome of an action. Each selected message is in exactly one of the first four collections."""
 
     action: MessageAction
     outbox: Outbox
@@ -35,6 +37,8 @@ class ActionResult:
     """The messages that a cancellation missed, and that were sent or may still be sent."""
     remaining: Sequence[UUID]
     """The messages that were not reached, because the operator stopped the action."""
+    requeueable: Sequence[UUID] = ()
+    """The FAILED matches that a cancellation left unchanged, and that a bulk requeue would send."""
 
     @property
     def total(self) -> int:
@@ -43,13 +47,14 @@ class ActionResult:
 
     @property
     def is_complete(self) -> bool:
-        """Whether every selected message was changed."""
-        return len(self.done) == self.total
+        """Whether every selected message was changed, and no FAILED match was left behind."""
+        return len(self.done) == self.total and not self.requeueable
 
     @property
     def warning(self) -> str:
-        """A warning about the ``unstopped`` messages, or an empty string."""
-        return describe_unstopped_messages(self.unstopped, self.outbox)
+        """A warning about the ``unstopped`` and ``requeueable`` messages, or an empty string."""
+        unstopped = describe_unstopped_messages(self.unstopped, self.outbox)
+        return f"{unstopped} {describe_requeueable_messages(self.requeueable, self.outbox)}".strip()
 
     def describe(self) -> str:
         """Describe the result of an action on rows that the operator ticked."""
@@ -123,4 +128,10 @@ def apply_to_selection(
     unstopped = find_unstopped_messages(connection, action, ordered[:reached], done, outbox)
     explained = {*done, *unstopped}
     ineligible = [id_ for id_ in ordered[:reached] if id_ not in explained]
-    return ActionResult(action, outbox, done, ineligible, unstopped, ordered[reached:])
+    try:
+        requeueable = find_requeueable_messages(connection, action, outbox, criteria, ineligible)
+    except OutboxMailError as error:
+        raise OutboxMailError(
+            f"{format_rows(outbox, len(done))} {action.done}, but the search for FAILED matches did not finish: {error}"
+        ) from error
+    return ActionResult(action, outbox, done, ineligible, unstopped, ordered[reached:], requeueable=requeueable)

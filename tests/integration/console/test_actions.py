@@ -360,3 +360,18 @@ def test_plain_email_is_shown(browse: Browse, connection: Connection) -> None:
 
     assert "&lt;b&gt;{{ a }}" in page
     assert "&lt;i&gt;Hello" in browser.get(f"/messages/{id_}/body").text
+
+
+def test_bulk_cancel_warns_about_failed_matches(connection: Connection, browse: Browse) -> None:
+    insert_failed(connection)
+    insert_email(connection, template="ORDER_SHIPPED")
+    console = browse()
+    link = "/act?template=ORDER_SHIPPED&action=cancel"
+
+    confirmation = console.get(link).text
+    (counted,) = re.findall(r'name="counted" value="([^"]+)"', confirmation)
+    page = console.submit(link, link, action="cancel", counted=counted, reason="paid", rate="1000")
+    wait_until(lambda: "1 message cancelled" in console.get(page.url).text, what="the work to end")
+
+    assert "can still be requeued. Use discard" in confirmation
+    assert "can still be requeued. Use discard" in console.get(page.url).text

@@ -103,3 +103,31 @@ def test_event_id_includes_the_deliveries_in_flight(connection: Connection) -> N
     insert(connection, EVENTS, Status.SENT, event_id=event_id, destination="shop")
 
     assert resolve_delivery_ids(connection, "cancel", [event_id]) == unfinished
+
+
+@each_channel
+def test_command_fails_until_a_failed_match_is_discarded(
+    connection: Connection, run: InProcessRunner, outbox: Outbox
+) -> None:
+    insert(connection, outbox)
+    failed = insert(connection, outbox, Status.FAILED)
+    group = ["events"] if outbox is EVENTS else []
+    options = ("--since", "1h", "--reason", "paid", "--yes")
+
+    preview = run(*group, "cancel", *options, "--dry-run")
+    result = run(*group, "cancel", *options, "--json")
+
+    assert "discard" in preview.err
+    assert result.code == 1
+    assert "can still be requeued. Use discard" in result.err
+    assert [refused["id"] for refused in result.json["refused"]] == [str(failed)]
+    assert run(*group, "discard", *options).code == 0
+    assert run(*group, "cancel", *options).code == 0
+
+
+def test_cancelling_a_failed_message_by_id_names_discard(connection: Connection, run: InProcessRunner) -> None:
+    failed, cancelled = insert(connection, MAIL, Status.FAILED), insert(connection, MAIL)
+    run("cancel", str(cancelled), "--reason", "paid")
+
+    assert "Use discard" in run("cancel", str(failed), "--reason", "paid").err
+    assert "Use discard" not in run("cancel", str(cancelled), "--reason", "paid").err

@@ -104,12 +104,42 @@ class MessageAdminTests(TestCase):
         with patch("outbox_mail.operations.messages.actions.WORKER_WAIT_SECONDS", 0):
             assert "1 message could not be cancelled" in self.act_on_all_pages("cancel")
 
+    def test_cancel_warns_about_failed_matches(self) -> None:
+        page = self.act_on_all_pages("cancel")
+
+        assert "1 message had already failed, and can still be requeued" in page
+        assert 'class="warning"' in page
+        assert "Use discard" in self.act("cancel")
+
     def test_select_all_covers_every_batch(self) -> None:
         with patch("outbox_mail.operations.messages.actions._BATCH_SIZE", 1):
             assert 'class="warning"' not in self.act_on_all_pages("requeue")
             assert self.statuses()[self.failed] == "PENDING"
             assert 'class="warning"' not in self.act_on_all_pages("cancel")
             assert "PENDING" not in self.statuses().values()
+
+    def cancel_all_matches(self, count: int) -> str:
+        with connection.cursor() as cursor:
+            cursor.execute(
+                """INSERT INTO email_messages (id, "to", template, entity_type, entity_id)
+                SELECT gen_random_uuid(), '{reader@example.org}', 'NEWS', 'campaign', '7' FROM generate_series(1, %s)""",
+                [count],
+            )
+        form = {"action": "cancel", "index": 0, "select_across": 1, "_selected_action": [str(self.failed)]}
+        return self.client.post(f"{MESSAGES}?q=campaign:7", form, follow=True).content.decode()
+
+    def test_select_all_covers_the_matches_that_are_not_listed(self) -> None:
+        page = self.cancel_all_matches(1100)
+
+        assert "1,100 messages cancelled" in page
+        assert [id_ for id_, status in self.statuses().items() if status == "PENDING"] == [self.waiting]
+
+    def test_select_all_changes_nothing_if_there_are_too_many_matches(self) -> None:
+        with patch("outbox_mail.django.admin._MAX_SELECTED", 2):
+            page = self.cancel_all_matches(3)
+
+        assert "Nothing was changed" in page
+        assert list(self.statuses().values()).count("PENDING") == 4
 
     def test_an_unknown_status_matches_nothing(self) -> None:
         assert "WELCOME" not in self.client.get(MESSAGES, {"status": "failed"}).content.decode()
