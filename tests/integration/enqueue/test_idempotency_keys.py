@@ -172,7 +172,7 @@ def test_word_starting_with_none_does_not_warn(connection: Connection, recwarn: 
     assert not recwarn.list
 
 
-def test_a_key_costs_no_further_statement(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_key_costs_no_further_statement(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[object] = []
     run = psycopg.Cursor.execute
 
@@ -182,6 +182,8 @@ def test_a_key_costs_no_further_statement(connection: Connection, monkeypatch: p
 
     monkeypatch.setattr(psycopg.Cursor, "execute", execute)
     enqueue(connection, to="ayse@example.com", template="T", **KEY)
-    enqueue(connection, to="ayse@example.com", template="T", **KEY)
+    assert len(seen) == 1
 
-    assert len(seen) == 2
+    seen.clear()
+    enqueue(connection, to="ayse@example.com", template="T", **KEY)
+    assert len(seen) == 3, "A repeat also checks its privileges, and whether the original was cancelled"

@@ -94,3 +94,10 @@ def test_roles_support_custom_prefix_and_schema(postgres: PostgresServer) -> Non
 def test_invalid_role_prefix_is_rejected(prefix: str) -> None:
     with pytest.raises(UsageError, match="prefix"):
         build_roles_sql(prefix=prefix)
+
+
+def test_producer_can_reuse_a_key_without_reading_the_status(login: Login) -> None:
+    with psycopg.connect(login("producer")) as producer:
+        first = enqueue(producer, to="ada@example.com", template="HELLO", idempotency_key="hello")
+
+        assert enqueue(producer, to="ada@example.com", template="HELLO", idempotency_key="hello") == first
