@@ -58,7 +58,7 @@ def resend(
     The new message uses the template version that the original was sent with, or prints a warning and uses the current
     one. Email whose sensitive parameters have been removed cannot be resent. Only email with a readable template and no
     sensitive parameters can be sent to an address that was not among its recipients. Exits with 1 if the copy cannot be
-    rendered, or if all recipients are on the suppression list.
+    rendered, or if all recipients are on the suppression list. The copy keeps a send_at that is still in the future.
     """
     from outbox_mail.operations.filters import parse_message_id
     from outbox_mail.operations.messages.resend import resend_email

@@ -30,6 +30,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.secrets.stored_parameters import get_secret_names
 from outbox_mail.mail.templates.names import PLAIN, PRERENDERED, PRERENDERED_READABLE
 from outbox_mail.operations.filters import validate_text
+from outbox_mail.operations.formatting import format_time_with_zone
 from outbox_mail.operations.messages.action_registry import DISCARD
 from outbox_mail.operations.messages.actions import apply_action, validate_actor, validate_reason
 from outbox_mail.operations.messages.delivery_report import list_addresses
@@ -49,7 +50,8 @@ _STORE_TIMEOUT_SECONDS: Final = 5.0
 # has seen before.
 _COPY_SQL: Final = f"""
     SELECT jsonb_build_array(to_jsonb(m) || jsonb_build_object(
-        'n', 0, 'send_at', NULL, 'trace_context', NULL,
+        'n', 0, 'trace_context', NULL,
+        'send_at', CASE WHEN m.send_at > now() THEN m.send_at END,
         'expires_at', CASE WHEN m.expires_at > now() THEN m.expires_at END,
         'parameters', CASE m.template WHEN '{PRERENDERED_READABLE}' THEN m.parameters - 'message_id'
             ELSE m.parameters END,
@@ -70,7 +72,7 @@ class ResendResult:
     discarded_original: bool = False
     """Whether this request discarded the FAILED original, so that a bulk requeue leaves it out."""
     warning: str = ""
-    """Names the suppressed recipients, and explains why the copy may differ from the original."""
+    """Says if the copy is scheduled, which recipients are suppressed, and why it may differ from the original."""
 
     def describe_original(self) -> str:
         """Return a sentence about the change to the original, or an empty string if there was none."""
@@ -92,7 +94,7 @@ def resend_email(
     If ``to`` is given, the copy goes to that address only, and the original may be FAILED as well as SENT. A FAILED
     original is discarded. The copy is rendered with the template version that the original was sent with. If there is
     none, it uses the current template, and the result's warning says so. Repeating a call with the same
-    ``idempotency_key`` and ``to`` has no effect.
+    ``idempotency_key`` and ``to`` has no effect. The copy keeps a ``send_at`` that is still in the future.
 
     Raises ``NotFoundError`` if the email does not exist, ``UsageError`` for an invalid argument, and ``RefusedError``
     if the email cannot be resent, for example because all its recipients are suppressed.
@@ -122,9 +124,14 @@ def resend_email(
         sql = build_insert_sql(EMAIL_MESSAGES, keyed=True, ordered=row["ordering_key"] is not None)
         connection.execute(sql, {"rows": rows})
         # Only a new statement can see the message that a concurrent request has just committed.
-        [(copy,)] = connection.execute(f"SELECT id FROM {MAIL.table} WHERE idempotency_key = %s", [key]).fetchall()
+        [(copy, send_at)] = connection.execute(
+            f"SELECT id, send_at FROM {MAIL.table} WHERE idempotency_key = %s", [key]
+        ).fetchall()
+        schedule = ""
+        if send_at is not None:
+            schedule = f"Like the original, the copy is scheduled for {format_time_with_zone(send_at)}."
         if copy != new_id:
-            return ResendResult(copy, created=False)
+            return ResendResult(copy, created=False, warning=schedule)
         connection.execute(f"UPDATE {MAIL.table} SET template_version = %s WHERE id = %s", [template.version, copy])
         # Checked after the insert, so that a repeated request still returns its copy.
         if suppressed.stops_email:
@@ -138,7 +145,7 @@ def resend_email(
         discarded = (
             row["status"] == Status.FAILED and "archived_at" not in row and _discard(connection, id_, by, reason)
         )
-    warning = f"{suppressed.warning} {template.warning}".strip()
+    warning = " ".join(filter(None, (schedule, suppressed.warning, template.warning)))
     return ResendResult(copy, created=True, discarded_original=discarded, warning=warning)
 
 
