@@ -10,6 +10,8 @@ def send(event: ApiEvent, client: httpx.Client) -> str | None:
     # Every attempt sends the same key and body, so the API repeats its first response.
     headers = {"Idempotency-Key": event.id}
     if event.type == "invoice.issued":
+        if event.remote_id is not None:
+            return None  # A replay with --keep-ids may come after the key has expired.
         invoice = {
             "InvoiceNumber": event.entity[1],
             "Contact": event.data["customer"],

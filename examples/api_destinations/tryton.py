@@ -1,6 +1,7 @@
-"""Create customers, and create, update and cancel draft sales in the Tryton ERP, through its JSON-RPC API.
+"""Create and update customers, and create, update and cancel draft sales in the Tryton ERP, through its JSON-RPC API.
 
 Emit ``order.placed`` with ``after=[("customer", code)]``, so that an order waits for its customer and gets their id.
+``order.changed`` and ``customer.changed`` carry the whole record, so they can replace a rejected event.
 """
 
 import os
@@ -18,28 +19,42 @@ def login(client: httpx.Client) -> None:
 
 
 def send(event: ApiEvent, client: httpx.Client) -> str | None:
-    """Apply the event. Only an event that creates a record returns an id, so no later event can replace that id."""
-    if event.type == "customer.registered":
-        return str(create_customer(event, client))
-    if event.type == "order.placed":
+    """Apply the event, and return the id of the entity's record."""
+    if event.entity[0] == "customer":
+        return str(save_customer(event, client))
+    sale_id = find_record_id(event, client, "sale.sale", "reference")
+    if sale_id is None:
+        if event.type == "order.cancelled":
+            return None  # Tryton never accepted the order, so there is nothing to cancel.
         return str(create_sale(event, client))
-    update_sale(event, client)
-    return None
+    if event.type != "order.placed":
+        update_sale(event, client, sale_id)
+    return str(sale_id)
 
 
-def create_customer(event: ApiEvent, client: httpx.Client) -> int:
-    """Create the party unless an earlier attempt did, and return its id."""
-    code = event.entity[1]
-    if event.may_be_duplicate and (found := call(client, "party.party.search", [["code", "=", code]])):
-        return int(found[0])
-    return int(call(client, "party.party.create", [{"code": code, "name": event.data["name"]}])[0])
+def find_record_id(event: ApiEvent, client: httpx.Client, model: str, field: str) -> int | None:
+    """Return the id of the entity's record, or None if Tryton does not have it."""
+    if event.remote_id is not None:
+        return int(event.remote_id)
+    if event.type in {"customer.registered", "order.placed"} and not event.may_be_duplicate:
+        return None
+    # An earlier attempt or a skipped event may have created the record, or someone may have entered it by hand.
+    found = call(client, f"{model}.search", [[field, "=", event.entity[1]]])
+    return int(found[0]) if found else None
 
 
-def update_sale(event: ApiEvent, client: httpx.Client) -> None:
+def save_customer(event: ApiEvent, client: httpx.Client) -> int:
+    """Create or rename the party, and return its id."""
+    party_id = find_record_id(event, client, "party.party", "code")
+    if party_id is None:
+        return int(call(client, "party.party.create", [{"code": event.entity[1], "name": event.data["name"]}])[0])
+    if event.type == "customer.changed":
+        call(client, "party.party.write", [party_id], {"name": event.data["name"]})
+    return party_id
+
+
+def update_sale(event: ApiEvent, client: httpx.Client, sale_id: int) -> None:
     """Cancel the sale, or replace its lines."""
-    if event.remote_id is None:
-        raise EventRefusedError("The order was never created in Tryton.")
-    sale_id = int(event.remote_id)
     [sale] = call(client, "sale.sale.read", [sale_id], ["state", "lines"])
     if sale["state"] == "cancelled":
         # A retry or a replay finds its work done. The shop never reopens an order.
@@ -57,12 +72,9 @@ def update_sale(event: ApiEvent, client: httpx.Client) -> None:
 
 
 def create_sale(event: ApiEvent, client: httpx.Client) -> int:
-    """Create the sale unless an earlier attempt did, and return its id."""
-    reference = event.entity[1]
-    if event.may_be_duplicate and (found := call(client, "sale.sale.search", [["reference", "=", reference]])):
-        return int(found[0])
+    """Create the sale, and return its id."""
     party_id = find_party_id(event, client)
-    sale = {"reference": reference, "party": party_id, "lines": [["create", build_lines(event, client)]]}
+    sale = {"reference": event.entity[1], "party": party_id, "lines": [["create", build_lines(event, client)]]}
     # The user's preferences select the company, and with it the currency.
     return int(call(client, "sale.sale.create", [sale], context=call(client, "res.user.get_preferences", True))[0])
 

@@ -231,6 +231,28 @@ def test_only_the_creating_event_returns_an_id() -> None:
     assert run_api_function(send, type="order.paid", entity=order).outcome == "failed"
 
 
+def test_correction_creates_a_rejected_order_and_updates_an_existing_one() -> None:
+    send = load_function("Handle several event types")
+    event = {"type": "order.changed", "entity": ("order", 42), "data": {}}
+
+    created = run_api_function(send, **event, responses=[httpx.Response(201, json={"id": 7})])
+    updated = run_api_function(send, **event, remote_id="7", responses=[httpx.Response(204)])
+
+    assert created.remote_id == "7"
+    assert [request.url.path for request in updated.requests] == ["/orders/7"]
+
+
+@pytest.mark.parametrize("heading", ["Handle several event types", "Send a customer before their order"])
+def test_order_with_a_remote_id_is_not_created_again(heading: str) -> None:
+    recipe: dict[str, Any] = {}
+    exec(re.findall(r"```python\n(.*?)```", read_section("call-an-api", heading), re.DOTALL)[-1], recipe)
+
+    result = run_api_function(recipe["send"], type="order.placed", entity=("order", 42), data={}, remote_id="7")
+
+    assert result.outcome == "sent"
+    assert not result.requests
+
+
 def test_order_gets_its_customers_id(deployment: Deployment, project: Path, connection, server) -> None:
     section = read_section("call-an-api", "Send a customer before their order")
     producer, function = re.findall(r"```python\n(.*?)```", section, re.DOTALL)

@@ -92,11 +92,15 @@ class Runbook:
         arguments = [self._values.get(word, word) for word in shlex.split(command)]
         if arguments[0] in {"replay", "requeue"}:
             arguments.append("--yes")
-        names = ("OUTBOX_MAIL_DATABASE_URL", "OUTBOX_MAIL_DESTINATIONS")
-        run = CommandRunner(**{name: self._deployment.environment[name] for name in names}, USER="ayse")
-        result = run("events", *arguments)
-        assert result.code == 0, result
-        return result.out
+        return run_events_command(self._deployment, *arguments)
+
+
+def run_events_command(deployment: Deployment, *arguments: str) -> str:
+    names = ("OUTBOX_MAIL_DATABASE_URL", "OUTBOX_MAIL_DESTINATIONS")
+    run = CommandRunner(**{name: deployment.environment[name] for name in names}, USER="ayse")
+    result = run("events", *arguments)
+    assert result.code == 0, result
+    return result.out
 
 
 @pytest.fixture(scope="module")
@@ -275,6 +279,57 @@ def test_events_that_tryton_cannot_apply_become_dead_letters(
     assert UNSALABLE_SKU in not_salable
     assert "no product.product with the code unknown" in unknown
     assert [sale[:2] for sale in tryton.read_sales()] == [("A", "confirmed")]
+
+
+def skip_as_advised(deployment: Deployment) -> None:
+    """Run the command that ``events show`` gives for the one blocking dead letter, if its data is wrong."""
+    [(event_id,)] = deployment.query(
+        "SELECT event_id::text FROM outbox_event_deliveries WHERE blocks AND status = 'FAILED'"
+    )
+    advice = run_events_command(deployment, "show", event_id)
+    [command] = re.findall(r"outbox-mail events (skip .*)", advice)
+    run_events_command(deployment, *shlex.split(command))
+
+
+@pytest.mark.parametrize("correction", ["change", "cancel"])
+def test_order_that_was_rejected_for_its_data_is_repaired(
+    correction: str, deployment: Deployment, tryton: Tryton, shop: Shop
+) -> None:
+    deployment.start_worker()
+    shop.place("A", ["mistyped"])
+    wait_for_deliveries(deployment, 1)
+
+    getattr(shop, correction)("A")
+    skip_as_advised(deployment)
+    wait_for_deliveries(deployment, 2)
+
+    assert count_deliveries(deployment) == {"FAILED": 1, "SENT": 1}
+    if correction == "cancel":
+        assert tryton.read_sales() == []
+        return
+    assert tryton.read_sales() == shop.list_expected_sales()
+
+    # Neither the skipped event nor a replay creates a second sale, and later events reach the first.
+    run_events_command(deployment, "replay", "tryton", "--reason", "test", "--yes")
+    wait_for_deliveries(deployment, 2)
+    run_events_command(deployment, "requeue", "--error-code", "skipped", "--reason", "test", "--yes")
+    shop.cancel("A")
+    assert_tryton_matches_shop(deployment, tryton, shop)
+
+
+def test_customer_who_was_rejected_for_their_data_is_repaired(
+    deployment: Deployment, connection: psycopg.Connection[Any], tryton: Tryton, shop: Shop
+) -> None:
+    deployment.start_worker()
+    emit(connection, "customer.registered", {"name": "Ada\nLovelace"}, entity=("customer", "ada"))
+    wait_for_deliveries(deployment, 1)
+
+    emit(connection, "customer.changed", {"name": "Ada Lovelace"}, entity=("customer", "ada"))
+    emit(connection, "customer.changed", {"name": "Ada King"}, entity=("customer", "ada"))
+    skip_as_advised(deployment)
+    wait_for_deliveries(deployment, 3)
+
+    assert tryton.query("SELECT name FROM party_party WHERE code = 'ada'") == [("Ada King",)]
 
 
 @pytest.mark.parametrize("damaged", [False, True], ids=["paused in time", "paused after damage"])

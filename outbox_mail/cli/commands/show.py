@@ -215,6 +215,27 @@ def _print_event(connection: Connection[Any], id_: UUID, outbox: Outbox, *, cont
         print_omitted_attempt_count(attempts)
     for item in found["deliveries"]:
         _print_history(item)
+        _print_dead_letter_advice(found["id"], item)
+
+
+def _print_dead_letter_advice(event_id: UUID, delivery: dict[str, Any]) -> None:
+    """Say how to resolve a rejected delivery that blocks its entity."""
+    if delivery["status"] != Status.FAILED or not delivery["blocks"] or delivery["archived_at"]:
+        return
+    if delivery["error_code"] in {"outcome_unknown", "cancelled"}:
+        return
+    name = delivery["destination"]
+    lines = (
+        f"Later events of this entity wait at {name}.",
+        "If the cause is at the destination, fix it, then send the same data again:",
+        f"  outbox-mail events requeue {event_id} --destination {name} --reason fixed",
+        "If the data is wrong, emit a corrected event from which the receiver can create the document, then run:",
+        f"  outbox-mail events skip {event_id} --destination {name} --reason corrected",
+    )
+    out = create_console()
+    out.print()
+    for line in lines:
+        out.print(build_text(line), soft_wrap=True)
 
 
 def _print_event_fields(found: dict[str, Any]) -> None:

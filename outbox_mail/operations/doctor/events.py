@@ -343,14 +343,15 @@ def _check_blocked_entities(status: DestinationStatus) -> Iterator[CheckResult]:
         yield report_problem(
             name,
             f"entities blocked by a rejected event: {blocked}",
-            "Find out why the events were rejected, then requeue or skip them",
+            "Find out why the events were rejected. If the cause is at the destination, fix it and requeue them. "
+            "If an event's data is wrong, emit a corrected event, then skip the rejected one",
             f"rejected events block {blocked} {'entity' if status.blocked_entities == 1 else 'entities'} at {name}",
         ).about(
             Topic.DESTINATION,
             status.destination,
             commands=f"Run outbox-mail events list --destination {status.destination} --status failed, "
             f"then outbox-mail events requeue ID --destination {status.destination} --reason fixed "
-            f"or outbox-mail events skip ID --destination {status.destination} --reason obsolete",
+            f"or outbox-mail events skip ID --destination {status.destination} --reason corrected",
         )
 
 

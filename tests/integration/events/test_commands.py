@@ -171,6 +171,13 @@ def test_list_shows_destination_and_sequence(run: Callable[..., Any], blocked_en
     assert "order:42 #1" in shown
 
 
+def test_show_says_how_to_correct_a_rejected_event(run: Callable[..., Any], blocked_entity: tuple[UUID, UUID]) -> None:
+    rejected, waiting = blocked_entity
+
+    assert "If the data is wrong, emit a corrected event" in run("show", str(rejected)).out
+    assert "corrected event" not in run("show", str(waiting)).out
+
+
 def test_show_hides_event_data_by_default(connection: Connection, run: Callable[..., Any]) -> None:
     event = emit_event(connection, note="gift for Can")
     route_to(connection, "erp")
