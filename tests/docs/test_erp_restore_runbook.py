@@ -97,11 +97,8 @@ def test_runbook_restores_every_order(deployment: Deployment) -> None:
         shop.run("replay erp --since")
         shop.run("requeue")
         shop.run("resume")
-        shop.wait_for(SENT=9, PENDING=1)
-        deployment.wait_until(
-            lambda: deployment.query("SELECT 1 FROM outbox_event_deliveries WHERE error_code = 'remote_id_stale'")
-        )
-        assert re.findall(r"order:\w+", shop.run("--stale")) == ["order:42"]
+        shop.wait_for(SENT=10)
+        assert re.findall(r"order:\w+", shop.run("--stale")) == []
         shop.run("replay erp --entity")
         shop.wait_for(SENT=10)
 

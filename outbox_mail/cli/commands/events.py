@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from outbox_mail.events.destinations.config import DestinationConfig
     from outbox_mail.operations.events.check_destinations import DestinationReport, DestinationsFileReport
     from outbox_mail.operations.events.replay import ReplayPlan
+    from outbox_mail.operations.privacy.erase_events import EventErasureResult
     from outbox_mail.outbox.records import Outbox
 
 _NOTHING_TO_REPLAY: Final = "No event matches. A replay leaves out erased events, and pending or failed deliveries."
@@ -138,7 +139,8 @@ def replay(
     ] = None,
     entity_: options.Entity = None,
     since: Annotated[
-        str | None, typer.Option(help="Replay only events emitted since this time, such as 2h, 09:30 or 2026-07-01.")
+        str | None,
+        typer.Option(help="Replay only events emitted or delivered since this time, such as 2h, 09:30 or 2026-07-01."),
     ] = None,
     until: Annotated[str | None, typer.Option(help="Replay only events emitted before this time.")] = None,
     rate: options.Rate = None,
@@ -226,21 +228,27 @@ def _print_replay_plan(plan: ReplayPlan) -> None:
 
 
 def _warn_about_replay(destination: str, plan: ReplayPlan, *, keep_ids: bool) -> None:
-    """Warn about events that would arrive out of order, and about remote ids that would become stale."""
+    """Warn about events that would arrive out of order, stale remote ids and duplicate documents."""
     if plan.out_of_order:
         sys.stderr.write(
             f"outbox-mail: warning: {plan.out_of_order:,} of these events would arrive out of order, because "
             f"{destination} has already received a later event of the same entity. "
             "Check that the receiver compares sequence numbers.\n"
         )
-    if plan.stale_ids and not keep_ids:
+    if plan.stale_ids and keep_ids:
+        sys.stderr.write(
+            "outbox-mail: warning: --keep-ids still calls your function for each event. It will create documents "
+            "again unless it checks event.remote_id or looks for each document first.\n"
+        )
+    elif plan.stale_ids:
         stale = format_quantity(plan.stale_ids, "remote id")
         shortfall = f", and cannot renew {plan.unrenewed_ids:,} of them" if plan.unrenewed_ids else ""
         sys.stderr.write(
             f"outbox-mail: warning: the replay marks {stale} as stale{shortfall}. "
             "Events wait for a stale id until it is renewed, set, cleared or "
-            f"confirmed. If {destination} has lost no documents, add --keep-ids, or a function that does not look "
-            "for a document first will create it again.\n"
+            "confirmed. A function that does not look for a document first will create it again. "
+            f"If {destination} has lost no documents, add --keep-ids, but the function will still create them again "
+            "unless it checks event.remote_id.\n"
         )
 
 
@@ -299,7 +307,7 @@ def forget(
     from outbox_mail.operations.close_matches import is_misspelt_entity
     from outbox_mail.operations.privacy.erase_events import count_unrouted_events
     from outbox_mail.operations.privacy.erase_events import erase_entity_events as erase
-    from outbox_mail.operations.privacy.erasure_reports import UNROUTED_EVENTS_REMEDY, describe_unrouted_events
+    from outbox_mail.operations.privacy.erasure_reports import describe_unrouted_events
 
     named = [parse_entity(raw) for raw in entities]
     name = get_operator_name(by)
@@ -325,13 +333,30 @@ def forget(
             create_console().print(
                 f"{name}: erased the data of {format_quantity(item.events, 'event')}.{summary}", soft_wrap=True
             )
-        for destination, count in item.waiting:
-            target = escape_control_characters(destination) if destination else f"the relay. {UNROUTED_EVENTS_REMEDY}"
-            sys.stderr.write(
-                f"outbox-mail: {name}: did not erase {format_quantity(count, 'event')} still waiting for {target}\n"
-            )
+        _warn_about_unerased_data(name, item)
     if is_misspelt or any(item.waiting for item in done):
         raise typer.Exit(1)
+
+
+def _warn_about_unerased_data(name: str, result: EventErasureResult) -> None:
+    """Report the entity's own undelivered events, and the other entities' events that need its remote id."""
+    from outbox_mail.operations.privacy.erasure_reports import UNROUTED_EVENTS_REMEDY
+
+    for destination, count in result.waiting:
+        target = escape_control_characters(destination) if destination else f"the relay. {UNROUTED_EVENTS_REMEDY}"
+        dependents = [entity for waits_for, entity in result.dependents if waits_for == destination]
+        own_count = count - len(dependents)
+        if own_count > 0:
+            sys.stderr.write(
+                f"outbox-mail: {name}: did not erase {format_quantity(own_count, 'event')} still waiting for {target}\n"
+            )
+        if dependents:
+            entities = escape_control_characters(", ".join(sorted(set(dependents))))
+            sys.stderr.write(
+                f"outbox-mail: {name}: kept a remote id that undelivered events of {entities} still need at "
+                f"{escape_control_characters(destination) or 'their destinations'}. "
+                "Repeat the command after they are delivered or skipped\n"
+            )
 
 
 def inbox() -> None:

@@ -49,6 +49,19 @@ _FIND_SQL: Final = f"""
         AND {{conditions}}
     ORDER BY e.position LIMIT %(limit)s"""
 
+# A restore also loses older events that arrived after the backup, such as a backlog or a requeued dead letter.
+# routed_at is indexed, and is never earlier than created_at. The archive has no index on sent_at, so it is scanned only
+# if retention, which takes the oldest deliveries first, has left none from before the period.
+_SINCE_SQL: Final = f"""e.id IN (
+    SELECT id FROM outbox_events
+    WHERE created_at >= {build_timestamp_sql("since")} AND routed_at >= {build_timestamp_sql("since")}
+    UNION ALL SELECT event_id FROM {EVENTS.table}
+    WHERE destination = %(destination)s AND status = '{Status.SENT}' AND sent_at >= {build_timestamp_sql("since")}
+    UNION ALL SELECT event_id FROM {EVENTS.archive}
+    WHERE destination = %(destination)s AND status = '{Status.SENT}' AND sent_at >= {build_timestamp_sql("since")}
+        AND NOT EXISTS (SELECT FROM {EVENTS.table} d WHERE d.destination = %(destination)s
+            AND d.status = '{Status.SENT}' AND d.sent_at < {build_timestamp_sql("since")}))"""
+
 # All events of the selected entities, newest first. `|| ''` keeps a planner with outdated statistics from choosing
 # the partial index on the destination, which it would scan once per event.
 _HISTORY_SQL: Final = f"""
@@ -115,7 +128,7 @@ class ReplayFilter:
     """An event type, or a pattern as in the destinations file, such as ``order.*``."""
     entity: tuple[str, str] | None = None
     since: Moment | None = None
-    """Select only the events that were emitted at or after this time."""
+    """Select only the events that were emitted, or that the destination accepted, at or after this time."""
     until: Moment | None = None
 
     def __post_init__(self) -> None:
@@ -171,9 +184,7 @@ def plan_replay(
         conditions.append("e.entity_type = %(entity_type)s AND e.entity_id = %(entity_id)s")
         parameters |= {"entity_type": criteria.entity[0], "entity_id": criteria.entity[1]}
     if criteria.since is not None:
-        # routed_at is indexed, and is never earlier than created_at.
-        since = build_timestamp_sql("since")
-        conditions.append(f"e.created_at >= {since} AND e.routed_at >= {since}")
+        conditions.append(_SINCE_SQL)
         parameters |= build_timestamp_parameters("since", criteria.since)
     if criteria.until is not None:
         conditions.append(f"e.created_at < {build_timestamp_sql('until')}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
@@ -66,9 +67,10 @@ _ERASE_SQL: Final = f"""
 
 # Starting from the few undelivered events avoids a scan of all events.
 _UNDELIVERED_DEPENDENTS_SQL: Final = f"""
-    SELECT NULL AS destination, e.related_entities FROM outbox_events e
+    SELECT NULL AS destination, e.entity_type, e.entity_id, e.related_entities FROM outbox_events e
     WHERE e.routed_at IS NULL AND e.related_entities IS NOT NULL
-    UNION ALL SELECT d.destination, e.related_entities FROM {EVENTS.table} d JOIN outbox_events e ON e.id = d.event_id
+    UNION ALL SELECT d.destination, e.entity_type, e.entity_id, e.related_entities
+    FROM {EVENTS.table} d JOIN outbox_events e ON e.id = d.event_id
     WHERE d.ordering_key IS NOT NULL AND {_UNFINISHED} AND d.has_related_entities"""
 
 _NEEDS_REMOTE_ID: Final = """r.entity_type || ':' || r.entity_id = ANY (dependent.related_entities)
@@ -85,14 +87,15 @@ _ERASE_REMOTE_IDS_SQL: Final = f"""
                 WHERE d.event_id = e.id AND d.destination = r.destination AND {_UNFINISHED})))
     RETURNING r.id"""
 
+# The second column names the other entity, and is NULL for the entity's own events.
 _UNDELIVERED_SQL: Final = f"""
-    SELECT coalesce(undelivered.destination, ''), count(*) FROM (
-        SELECT d.destination FROM outbox_events e LEFT JOIN {EVENTS.table} d ON d.event_id = e.id AND {_UNFINISHED}
-        WHERE {_BY_ENTITY.format("e")} AND e.data IS NOT NULL AND NOT ({{erasable}})
-        UNION ALL SELECT dependent.destination FROM ({_UNDELIVERED_DEPENDENTS_SQL}) dependent
-        WHERE EXISTS (SELECT FROM outbox_event_remote_ids r WHERE {_BY_ENTITY.format("r")} AND {_NEEDS_REMOTE_ID})
-    ) undelivered
-    GROUP BY 1 ORDER BY 1"""
+    SELECT coalesce(d.destination, ''), NULL
+    FROM outbox_events e LEFT JOIN {EVENTS.table} d ON d.event_id = e.id AND {_UNFINISHED}
+    WHERE {_BY_ENTITY.format("e")} AND e.data IS NOT NULL AND NOT ({{erasable}})
+    UNION ALL SELECT coalesce(dependent.destination, ''), dependent.entity_type || ':' || dependent.entity_id
+    FROM ({_UNDELIVERED_DEPENDENTS_SQL}) dependent
+    WHERE EXISTS (SELECT FROM outbox_event_remote_ids r WHERE {_BY_ENTITY.format("r")} AND {_NEEDS_REMOTE_ID})
+    ORDER BY 1, 2"""
 
 _DELIVERED_TO_SQL: Final = f"""
     SELECT d.destination FROM {EVENTS.table} d WHERE {_BY_ENTITY.format("d")} AND d.status = '{Status.SENT}'
@@ -116,6 +119,8 @@ class EventErasureResult:
     """
     told: Sequence[str]
     """The destinations that have received some of the events, and must erase their own copies."""
+    dependents: Sequence[tuple[str, str]] = ()
+    """A ``(destination, "type:id")`` pair for each event in ``waiting`` that belongs to another entity."""
 
 
 def build_erasable_sql() -> str:
@@ -168,9 +173,11 @@ def erase_entity_events(
     events, _ = _erase_matching_events(
         connection, _BY_ENTITY, parameters, by=by, reason=reason, about=about, erasure_log_path=erasure_log_path
     )
-    waiting = connection.execute(_UNDELIVERED_SQL.format(erasable=build_erasable_sql()), parameters).fetchall()
+    undelivered = connection.execute(_UNDELIVERED_SQL.format(erasable=build_erasable_sql()), parameters).fetchall()
+    waiting = list(Counter(destination for destination, _ in undelivered).items())
+    dependents = [(destination, other) for destination, other in undelivered if other is not None]
     told = sorted({*told, *(name for (name,) in connection.execute(_DELIVERED_TO_SQL, parameters))})
-    return EventErasureResult(entity, len(events), waiting, told)
+    return EventErasureResult(entity, len(events), waiting, told, dependents)
 
 
 def find_unerased_events(connection: Connection[Any], ids: Sequence[UUID]) -> list[UUID]:

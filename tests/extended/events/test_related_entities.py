@@ -285,7 +285,10 @@ def test_erasure_keeps_the_remote_id_until_the_order_is_delivered(worker: Worker
     worker.deliver(emit_after(worker, ("customer", id_)), "C-7")
     order = emit_after(worker, ("order", 1), ("customer", id_))
 
-    assert worker.run("forget", f"customer:{id_}", "--yes").code != 0
+    result = worker.run("forget", f"customer:{id_}", "--yes")
+    assert result.code == 1
+    assert "kept a remote id that undelivered events of order:1 still need at erp" in result.err
+    assert "did not erase" not in result.err
     assert worker.deliver(order).related_remote_ids == {("customer", id_): "C-7"}
 
     assert worker.run("forget", f"customer:{id_}", "--yes").code == 0

@@ -82,25 +82,49 @@ def test_old_id_of_unknown_age_is_not_passed_on(worker: Worker) -> None:
     assert_waits(worker, paid, STALE)
 
 
-def test_id_of_an_event_emitted_before_the_backup_and_sent_after_it_is_stale(worker: Worker) -> None:
+@pytest.mark.parametrize("is_archived", [False, True])
+def test_event_emitted_before_the_backup_and_sent_after_it_is_replayed(worker: Worker, is_archived: bool) -> None:
+    accept_order(worker, 2)
     placed, backup = worker.emit(), read_time(worker)
     worker.deliver(placed, "SO-1")
-    dry_run = worker.run("replay", "erp", "--since", backup, "--dry-run")
-    assert "cannot renew 1" in dry_run.err
+    if is_archived:
+        worker.apply_retention(archive=True)
+
+    result = worker.run("replay", "erp", "--since", backup, *REASON, "--yes", "--json")
+
+    assert result.json["replayed"] == 1
+    assert "cannot renew" not in result.err
+    worker.connection.execute(f"DELETE FROM {EVENTS.archive}")
+    worker.deliver(placed, "SO-9")
+    assert list_ids(worker) == {"1": ("SO-9", "valid"), "2": ("SO-2", "valid")}
+
+
+@pytest.mark.parametrize("arguments", [(), ("--keep-ids",)])
+def test_replay_warns_of_duplicates_with_or_without_ids(worker: Worker, arguments: tuple[str, ...]) -> None:
+    accept_order(worker, 1)
+
+    warning = worker.run("replay", "erp", "--dry-run", *arguments).err
+
+    assert "unless it checks event.remote_id" in warning
+
+
+def test_id_whose_creating_event_is_not_replayed_is_stale(worker: Worker) -> None:
+    backup, placed = read_time(worker), worker.emit()
+    worker.deliver(placed, "SO-1")
+    worker.deliver(paid := worker.emit("order.paid"))
+    arguments = ("replay", "erp", "--since", backup, "--type", "order.paid")
+    assert "cannot renew 1" in worker.run(*arguments, "--dry-run").err
     assert list_ids(worker, "--stale") == {}
 
-    result = worker.run("replay", "erp", "--since", backup, *REASON, "--yes", "--json").json
-    assert result["replayed"] == 0
-    assert result["stale_ids"] == 1
-    assert_waits(worker, cancelled := worker.emit("order.cancelled"), STALE)
+    assert worker.run(*arguments, *REASON, "--yes", "--json").json["stale_ids"] == 1
+    assert_waits(worker, paid, STALE)
     assert worker.deliver(worker.emit(entity=OTHER_ORDER))
 
     worker.replay("--entity", "order:1")
-    assert is_due(worker, cancelled)
+    assert is_due(worker, paid)
     worker.deliver(placed, "SO-9")
-    received = worker.deliver(cancelled)
-    assert received.remote_id == "SO-9"
-    assert received.may_be_duplicate is False
+    assert worker.deliver(paid).remote_id == "SO-9"
+    assert worker.deliver(worker.emit("order.cancelled")).may_be_duplicate is False
 
 
 def test_events_wait_if_the_creating_event_is_skipped(worker: Worker) -> None:
