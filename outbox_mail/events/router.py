@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
@@ -14,12 +15,15 @@ from outbox_mail.events.maintenance_holds import MaintenancePlanner
 from outbox_mail.events.missing_destinations import HAS_MISSING_SQL, pause_unconfigured_destinations
 from outbox_mail.events.routes import (
     compute_route_fingerprints,
+    describe_ignored_backfills,
     list_routes,
     merge_routes,
     register_routes,
     retire_superseded_routes,
 )
 from outbox_mail.outbox.status import Status
+
+_log = logging.getLogger(__name__)
 
 _REFRESH_SECONDS: Final = 1.0
 _MAX_REFRESH_SECONDS: Final = 60.0
@@ -64,6 +68,7 @@ class EventRouter:
         self._planner = MaintenancePlanner()
         self._refresh_at = self._refreshed_at = 0.0
         self._backfilling = False
+        self._has_checked_backfills = False
         self._settled_routes: set[str] | None = None
         """The routes at the latest refresh, or None if their effect depends on which processes are running."""
 
@@ -97,6 +102,11 @@ class EventRouter:
             register_routes(connection, self._destinations)
             retire_superseded_routes(connection)
             routes = list_routes(connection)
+        if not self._has_checked_backfills:
+            # Set first, so that a failure of this check cannot keep events from being routed.
+            self._has_checked_backfills = True
+            for advice in describe_ignored_backfills(connection, self._destinations):
+                _log.warning("backfill_ignored", extra={"advice": advice})
         pause_unconfigured_destinations(connection)
         self._backfilling = any(each.backfilling for each in routes)
         subscriptions = merge_routes(routes)

@@ -18,6 +18,7 @@ from psycopg import Connection
 from psycopg.rows import class_row
 
 from outbox_mail.events.destinations.config import DestinationConfig
+from outbox_mail.events.destinations.patterns import to_like_pattern
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.process_registry import FRESH_SECONDS
 from outbox_mail.outbox.status import Status
@@ -56,6 +57,29 @@ _REGISTER: Final = f"""
                 WHERE destination = %(destination)s AND status <> '{Status.FAILED}')
         THEN {_FIRST_CURSOR} END)
     ON CONFLICT (destination, fingerprint) DO UPDATE SET retired_at = NULL"""
+
+# A finished backfill leaves no record, so look for an event that it would have delivered, among the last 1,000 before
+# the destination's first route. A missing delivery proves that only while an older delivery has survived retention.
+_MISSED_EARLIER_EVENTS: Final = """
+    WITH first_route AS (
+        SELECT registered_at FROM outbox_event_routes WHERE destination = %(destination)s ORDER BY id LIMIT 1),
+    earlier AS MATERIALIZED (
+        SELECT e.id, e.type FROM outbox_events e WHERE e.routed_at < (SELECT registered_at FROM first_route)
+        ORDER BY e.routed_at DESC LIMIT 1000),
+    deliveries AS MATERIALIZED (
+        SELECT d.event_id, d.destination, d.sent_at, d.tags FROM outbox_event_deliveries d
+        WHERE d.event_id = ANY (ARRAY(SELECT id FROM earlier))),
+    erased AS (
+        SELECT unnest(j.message_ids) AS id FROM outbox_journal j
+        WHERE j.action = 'forget' AND j.message_ids && ARRAY(SELECT id FROM earlier))
+    SELECT FROM earlier e
+    WHERE e.type LIKE ANY (%(patterns)s) AND e.id NOT IN (SELECT id FROM erased)
+        AND e.id NOT IN (SELECT event_id FROM deliveries WHERE destination = %(destination)s)
+        AND EXISTS (SELECT FROM deliveries WHERE sent_at < (SELECT registered_at FROM first_route))
+        AND NOT EXISTS (SELECT FROM deliveries WHERE destination = %(destination)s AND 'backfill' = ANY (tags))
+        AND NOT EXISTS (
+            SELECT FROM outbox_event_routes WHERE destination = %(destination)s AND backfill_cursor IS NOT NULL)
+    LIMIT 1"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +144,21 @@ def register_routes(connection: Connection[Any], destinations: Mapping[str, Dest
                 if (gap := connection.execute(_RECORD_GAP, row).fetchone()) and not destinations[name].backfill:
                     _log.warning("route_gap_skipped", extra={"destination": name, "retired_at": gap[0].isoformat()})
                 connection.execute(_REGISTER, row)
+
+
+def describe_ignored_backfills(connection: Connection[Any], destinations: Mapping[str, DestinationConfig]) -> list[str]:
+    """Return a warning for each destination that missed stored events because ``backfill`` was set too late."""
+    warnings = []
+    for name, destination in destinations.items():
+        if not destination.backfill:
+            continue
+        parameters = {"destination": name, "patterns": [to_like_pattern(each) for each in destination.events]}
+        if connection.execute(_MISSED_EARLIER_EVENTS, parameters).rowcount:
+            warnings.append(
+                f"{name}: backfill = true has no effect on a destination that already exists. "
+                f"To send the events that it missed, run outbox-mail events replay {name} --reason backfill"
+            )
+    return warnings
 
 
 def lock_routing(connection: Connection[Any]) -> None:

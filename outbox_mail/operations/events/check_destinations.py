@@ -15,6 +15,7 @@ from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destinations.config import DestinationConfig, read_destinations
 from outbox_mail.events.destinations.patterns import matches_any_pattern
 from outbox_mail.events.outbox import EVENTS
+from outbox_mail.events.routes import describe_ignored_backfills
 from outbox_mail.operations.events.rename_checks import find_possible_renames
 from outbox_mail.operations.holds.listing import list_holds
 
@@ -58,7 +59,7 @@ class DestinationsFileReport:
     unwanted: Sequence[str]
     """The recently emitted event types that no destination receives."""
     warnings: Sequence[str] = ()
-    """A warning for each destination that may have been renamed without its remote ids."""
+    """Warnings about ignored backfills, and destinations that may have been renamed without their remote ids."""
 
 
 def check_destinations_file(
@@ -75,11 +76,14 @@ def check_destinations_file(
     checked = [_check_destination(item, types, planned.get(item.name, ())) for item in found.configs.values()]
     subscribed = {type_ for item in checked for type_ in item.types}
     renames = find_possible_renames(connection, {item.name: item.events for item in checked}) if connection else ()
+    warnings = [f"{rename.description}. {rename.advice}" for rename in renames]
+    if connection:
+        warnings += describe_ignored_backfills(connection, found.configs)
     return DestinationsFileReport(
         found.source,
         checked,
         [type_ for type_ in types if type_ not in subscribed],
-        [f"{rename.description}. {rename.advice}" for rename in renames],
+        warnings,
     )
 
 
