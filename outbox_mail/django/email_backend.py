@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext
 from typing import Any, Final
@@ -66,6 +66,7 @@ class EmailBackend(BaseEmailBackend):
         sensitive: bool | None = None,
         essential: bool | None = None,
         entity: tuple[str, str | int | UUID] | None = None,
+        tags: Collection[str] | None = None,
         **kwargs: Any,
     ) -> None:
         """Configure the backend. If ``kwargs`` sets a connection argument, such as ``host``, sending is refused."""
@@ -76,6 +77,7 @@ class EmailBackend(BaseEmailBackend):
         self.using = using or get_outbox_alias()
         self.attachment_store = attachment_store or getattr(settings, "OUTBOX_MAIL_ATTACHMENT_STORE", None) or None
         self.priority, self.sensitive, self.essential, self.entity = priority, sensitive, essential, entity
+        self.tags = tags
 
     def open(self) -> None:
         """Open nothing, but raise ``InvalidRequestError`` if the caller expects a connection to a particular server."""
@@ -154,6 +156,9 @@ class EmailBackend(BaseEmailBackend):
             message = drop_unsupported_attributes(message)
         options = self.resolve_options(message)
         request = convert_email_message(message, self.attachment_store, sensitive=bool(options.pop("sensitive", True)))
+        if "tags" in request:
+            # The message's own tags may select its provider, so the option adds to them.
+            options["tags"] = list(dict.fromkeys([*request["tags"], *(options.get("tags") or ())]))
         return build_email_rows({**request, **options})
 
     def _write_rows(self, rows: list[Row]) -> None:

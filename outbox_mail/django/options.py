@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextvars import ContextVar
 from functools import wraps
 from typing import Any, TypedDict, TypeVar, Unpack, cast
@@ -21,6 +21,7 @@ class EmailOptions(TypedDict, total=False):
     essential: bool | None
     entity: tuple[str, str | int | UUID] | None
     priority: Priority | str | None
+    tags: Collection[str] | None
 
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
@@ -79,5 +80,10 @@ def merge_options(*layers: object) -> EmailOptions:
         options |= validate_arguments(layer, EmailOptions.__annotations__, ())
     if not isinstance(sensitive := options.get("sensitive", True), bool):
         raise InvalidRequestError("sensitive", f"expected a bool, got {type(sensitive).__name__}", "Pass True or False")
+    # An iterator would be exhausted before the first email.
+    if not isinstance(options.get("tags", ()), Collection):
+        raise InvalidRequestError(
+            "tags", f"expected a list, got {type(options['tags']).__name__}", "Pass a list of str"
+        )
     build_email_option_columns(options)
     return cast("EmailOptions", options)

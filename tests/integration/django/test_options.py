@@ -12,10 +12,12 @@ from uuid import UUID
 import psycopg
 import pytest
 from asgiref.sync import iscoroutinefunction
+from django.core.mail import send_mail, send_mass_mail
 from django.db import connections, transaction
 from django.views import View
 
 from outbox_mail.django import EmailBackend, email_options
+from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.templates.names import PRERENDERED, PRERENDERED_READABLE
 from outbox_mail.operations.holds.pause_resume import pause
 from outbox_mail.outbox.signals import Signals
@@ -23,6 +25,7 @@ from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import load_settings
 from tests.handles import django_connection
 from tests.integration.django.sample_messages import build_message
+from tests.integration.django.smtp_backends import Backends
 
 Connection = psycopg.Connection[Any]
 
@@ -71,6 +74,31 @@ def test_a_rule_for_django_email_covers_readable_email(
             delivery.deliver(id_)
 
     assert [name for (name,) in connection.execute("SELECT provider FROM email_messages ORDER BY id")] == providers
+
+
+def test_pausing_a_tag_holds_only_the_newsletter(backends: Backends, connection: Connection) -> None:
+    with email_options(tags=["newsletter"]):
+        send_mass_mail([("News", "Text", "shop@example.com", ["reader@example.com"])] * 2, connection=EmailBackend())
+    send_mail("Reset", "Link", "shop@example.com", ["ada@example.com"], connection=EmailBackend())
+    pause(connection, "tag", "newsletter", by="ayse", reason="test")
+
+    for (id_,) in connection.execute("SELECT id FROM email_messages").fetchall():
+        backends.delivery.deliver(id_)
+
+    assert [envelope.rcpt_tos for envelope in backends.received] == [["ada@example.com"]]
+
+
+@pytest.mark.usefixtures("backends")
+def test_the_tags_option_keeps_the_tags_of_the_message(connection: Connection) -> None:
+    EmailBackend(tags=["newsletter", "may"]).send_messages([build_message(tags=["tenant", "may"])])
+
+    assert connection.execute("SELECT tags FROM email_messages").fetchall() == [(["tenant", "may", "newsletter"],)]
+
+
+@pytest.mark.parametrize("tags", ["newsletter", iter(["newsletter"])])
+def test_the_tags_option_must_be_a_list(tags: Any) -> None:
+    with pytest.raises(InvalidRequestError, match="expected a list"), email_options(tags=tags):
+        pass
 
 
 def test_the_decorator_applies_to_every_kind_of_view() -> None:
