@@ -12,6 +12,7 @@ from django.db.models.signals import pre_migrate
 
 from outbox_mail.django.checks import check_settings
 from outbox_mail.django.database import get_outbox_alias
+from outbox_mail.django.service_settings import build_service_overrides
 
 
 class OutboxMailConfig(AppConfig):
@@ -26,6 +27,10 @@ class OutboxMailConfig(AppConfig):
         """Register the system checks and the support for test databases without migrations."""
         register(check_settings)
         pre_migrate.connect(_create_tables_if_migrations_are_disabled, sender=self)
+
+    def build_service_overrides(self) -> dict[str, str]:
+        """Return the settings that workers take from this project. The test helpers find them through the registry."""
+        return build_service_overrides()
 
 
 def _create_tables_if_migrations_are_disabled(sender: AppConfig, using: str, **_: Any) -> None:

@@ -28,8 +28,12 @@ def load_application_settings() -> Settings:
 
     if not apps.ready:
         django.setup()
-    variables = build_service_variables()
-    return load_settings(**{name.removeprefix(PREFIX).lower(): value for name, value in variables.items()})
+    return load_settings(**build_service_overrides())
+
+
+def build_service_overrides() -> dict[str, str]:
+    """Return the result of ``build_service_variables()`` as arguments for ``load_settings()``."""
+    return {name.removeprefix(PREFIX).lower(): value for name, value in build_service_variables().items()}
 
 
 def has_database_variable() -> bool:

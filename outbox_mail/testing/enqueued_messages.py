@@ -19,8 +19,10 @@ from outbox_mail.mail.secrets.stored_parameters import decrypt_parameter_types, 
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.names import PLAIN
 from outbox_mail.mail.templates.plain import build_plain_content
+from outbox_mail.mail.templates.sources import open_template_sources
 from outbox_mail.outbox.write.drivers import Statement, make_statement_runner
 from outbox_mail.testing.inbox.messages import ReceivedEmail
+from outbox_mail.testing.project_settings import load_project_settings
 
 # Select text, because Django decodes JSON and arrays differently from a plain driver.
 _SQL = "SELECT row_to_json(m)::text FROM email_messages m ORDER BY created_at, id"
@@ -37,7 +39,9 @@ def list_enqueued_messages(handle: Any) -> list[Message]:
 
 
 def render_message(message: Message, *places: str | Path) -> RenderedContent:
-    """Render a message's subject, text and HTML with the templates in the given directories.
+    """Render a message's subject, text and HTML with the project's template settings.
+
+    The directories in ``places``, if any, replace the configured template sources.
 
     Sensitive parameters are decrypted first. Raises ``TemplateError`` if rendering fails, for example because a
     parameter or the template is missing.
@@ -51,7 +55,9 @@ def render_message(message: Message, *places: str | Path) -> RenderedContent:
         return extract_prerendered_content(parameters)
     types = decrypt_parameter_types(message.id, message.parameter_types, load_producer_keys())
     values = restore_parameters(parameters, types)
-    templates = Templates([Path(place) for place in places])
+    settings = load_project_settings({})
+    sources = open_template_sources([Path(place) for place in places] or settings.templates)
+    templates = Templates(sources, default_locale=settings.default_locale, hook=settings.template_hook)
     return templates.render(message.template, values, locale=message.locale, schema_version=message.schema_version)
 
 

@@ -31,7 +31,8 @@ from outbox_mail.outbox.write.drivers import (
 )
 from outbox_mail.outbox.write.sessions import get_async_session_connection, get_session_connection
 from outbox_mail.outbox.write.statements import Statements, run_statements, run_statements_async
-from outbox_mail.settings import Settings, load_settings
+from outbox_mail.settings import Settings
+from outbox_mail.testing.project_settings import load_project_settings
 from outbox_mail.testing.sqlite_outbox import SqliteOutbox, is_sqlite
 
 MAILS: Final = "email_messages"
@@ -76,14 +77,8 @@ class RecordedRow:
         return UUID(self.row["id"])
 
     def build_settings(self, given: Mapping[str, Any]) -> Settings:
-        """Return ``Settings`` for the database that contains this row, with the given overrides applied.
-
-        The in-memory provider is always selected, so no real email is sent.
-        """
-        # The setting is required, but nothing connects to it on SQLite.
-        url = self.database_url or "postgresql://sqlite.invalid/unused"
-        ours = {"database_url": url, "provider_url": "memory:", "providers": ""}
-        return load_settings(**{**given, **ours})
+        """Return ``Settings`` for the database that contains this row, with the given overrides applied."""
+        return load_project_settings(given, self.database_url)
 
 
 class RowState(NamedTuple):
