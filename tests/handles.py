@@ -69,7 +69,7 @@ def django_connection(url: str) -> Iterator[Any]:
     from django.db.utils import load_backend
 
     if not settings.configured:
-        settings.configure(USE_TZ=True)
+        settings.configure(USE_TZ=True, TIME_ZONE="UTC")
     parts = psycopg.conninfo.conninfo_to_dict(url)
     backend = load_backend("django.db.backends.postgresql")
     assert backend.DatabaseWrapper is DatabaseWrapper

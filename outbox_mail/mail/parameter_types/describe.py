@@ -7,8 +7,9 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime, time
 from typing import Any, Final
 
-from outbox_mail.mail.parameter_types.scalars import describe_zone, get_type_name
+from outbox_mail.mail.parameter_types.scalars import convert_to_django_time_zone, describe_zone, get_type_name
 from outbox_mail.mail.templates.typed_values import VALUE_TYPES, unwrap_value, wrap_value
+from outbox_mail.outbox.write.caller_warnings import warn_caller
 from outbox_mail.outbox.write.pydantic_values import is_pydantic_model
 
 _Shape = dict[str, Any]
@@ -29,6 +30,11 @@ def describe_parameters(parameters: Any) -> dict[str, Any]:
             continue
         describer = _ShapeDescriber()
         shape = describer.describe(value)
+        if describer.has_safe_html:
+            warn_caller(
+                f"parameters.{name}: HTML that is marked as safe is stored as a plain string, so the template escapes "
+                'it again. Pass the unescaped text, or print it with "| safe" and pass "".join(value), a plain string'
+            )
         if shape is None:
             continue
         entry: dict[str, Any] = {"shape": shape}
@@ -39,10 +45,14 @@ def describe_parameters(parameters: Any) -> dict[str, Any]:
 
 
 def attach_values(converted: Any, original: Any) -> Any:
-    """Return ``converted``, a JSON form of ``original``, with strings that remember the values they were made from."""
+    """Return ``converted``, a JSON form of ``original``, with strings that remember the values they were made from.
+
+    Warns the caller if the conversion has renamed a field or key of a pydantic model.
+    """
     if converted is original:
         return converted
     if is_pydantic_model(original):
+        _warn_if_keys_differ(converted, original)
         try:
             original = original.model_dump(mode="python", by_alias=True)
         except (TypeError, ValueError):
@@ -59,6 +69,29 @@ def attach_values(converted: Any, original: Any) -> Any:
     return converted
 
 
+def _warn_if_keys_differ(converted: Any, model: Any) -> None:
+    try:
+        by_field_name = model.model_dump(mode="python", by_alias=False)
+    except (TypeError, ValueError):
+        return
+    if _has_renamed_key(converted, by_field_name):
+        warn_caller(
+            f"parameters: {type(model).__name__} has aliases or non-string keys, but a template sees only the aliases, "
+            "and every key as a string. Use string keys, and pass model_dump() for the field names or "
+            "model_dump(by_alias=True) for the aliases"
+        )
+
+
+def _has_renamed_key(converted: Any, original: Any) -> bool:
+    if isinstance(converted, dict) and isinstance(original, Mapping):
+        if original.keys() - converted.keys():
+            return True
+        return any(_has_renamed_key(converted[key], member) for key, member in original.items())
+    if isinstance(converted, list) and isinstance(original, (list, tuple, deque)):
+        return any(map(_has_renamed_key, converted, original))
+    return False
+
+
 def _dump_with_values(model: Any) -> Any:
     return attach_values(model.model_dump(mode="json", by_alias=True), model)
 
@@ -68,6 +101,7 @@ class _ShapeDescriber:
 
     def __init__(self) -> None:
         self.microseconds: Final[list[int]] = []
+        self.has_safe_html = False
         self._is_reordered: Final[dict[tuple[str, ...], bool]] = {}
 
     def describe(self, value: Any) -> _Shape | None:
@@ -82,14 +116,21 @@ class _ShapeDescriber:
             return self._describe_scalar(value, type_name)
         if is_pydantic_model(value):
             return self.describe(_dump_with_values(value))
+        # Django also marks plain text as safe, such as a formatted number, which escaping does not harm.
+        if hasattr(type(value), "__html__") and ("<" in str(value) or "&" in str(value)):
+            self.has_safe_html = True
         return None
 
     def _describe_scalar(self, value: object, type_name: str) -> _Shape:
-        shape = {"type": type_name}
+        shape: _Shape = {"type": type_name}
         if isinstance(value, (datetime, time)):
             self.microseconds.append(value.microsecond % 1000)
         if isinstance(value, datetime):
-            shape.update(describe_zone(value))
+            local = convert_to_django_time_zone(value)
+            shape.update(describe_zone(local))
+            offset = local.utcoffset()
+            if offset and local is not value:
+                shape["local_offset_seconds"] = int(offset.total_seconds())
         return shape
 
     def _describe_dictionary(self, value: dict[str, Any]) -> _Shape | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable, Mapping
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -46,6 +47,27 @@ def describe_zone(value: datetime) -> dict[str, Any]:
     if name and name != timezone(offset).tzname(None):
         details["zone_name"] = name
     return details
+
+
+def convert_to_django_time_zone(value: datetime) -> datetime:
+    """Return a UTC datetime, such as Django's ORM returns, in Django's current time zone.
+
+    The value is unchanged if this process does not use Django's time zones, or if the application chose its zone.
+    """
+    conf = sys.modules.get("django.conf")
+    if conf is None or not conf.settings.configured or not conf.settings.USE_TZ:
+        return value
+    if not isinstance(value.tzinfo, timezone) or value.utcoffset():
+        return value
+    # Django is optional, and is already loaded here.
+    from django.utils.timezone import get_current_timezone, get_current_timezone_name  # noqa: PLC0415
+
+    if get_current_timezone_name() == "UTC":
+        return value
+    try:
+        return value.astimezone(get_current_timezone())
+    except OverflowError:
+        return value
 
 
 def restore_zone(value: datetime, details: Mapping[str, Any]) -> datetime:

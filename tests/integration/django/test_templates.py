@@ -1,0 +1,146 @@
+"""Outbox templates and the test helpers follow a Django project's time zone and configuration."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+from zoneinfo import ZoneInfo
+
+import psycopg
+import pytest
+from django.apps import AppConfig, apps
+from django.db import connections
+from django.test import override_settings
+from django.utils import timezone
+from django.utils.functional import lazystr
+from django.utils.html import escape, format_html
+from django.utils.safestring import mark_safe
+from markupsafe import Markup
+from pydantic import BaseModel
+
+from outbox_mail import enqueue
+from outbox_mail.testing.deliver_inline import InlineDelivery
+from outbox_mail.testing.enqueued_messages import list_enqueued_messages, render_message
+from outbox_mail.testing.recorder import OutboxRecorder
+from tests.handles import django_connection
+
+Connection = psycopg.Connection[Any]
+
+NEW_YEAR = datetime(2026, 12, 31, 23, 30, tzinfo=UTC)
+
+
+class Order(BaseModel):
+    at: datetime
+
+
+@pytest.fixture(autouse=True)
+def django_database(database_url: str, connection: Connection) -> Iterator[None]:
+    with django_connection(database_url) as own:
+        own.set_autocommit(True)
+        connections["default"] = own
+        yield
+        del connections["default"]
+
+
+def write_template(folder: Path, source: str) -> None:
+    (folder / "T").mkdir()
+    (folder / "T/subject.txt").write_text("Hello")
+    (folder / "T/body.txt").write_text(source)
+
+
+def send(value: object) -> None:
+    enqueue(connections["default"], to="ada@example.com", template="T", parameters={"v": value})
+
+
+@pytest.mark.parametrize(
+    ("value", "source", "expected"),
+    [
+        (NEW_YEAR, "{{ v | date }}", "Jan 1, 2027"),
+        (NEW_YEAR, "{{ v }}", "2027-01-01T00:30:00+01:00"),
+        (NEW_YEAR, "{{ v.strftime('%d %H:%M %Z') }}", "01 00:30 CET"),
+        (NEW_YEAR, "{{ v | date(timezone='UTC') }}", "Dec 31, 2026"),
+        ([Order(at=NEW_YEAR)], "{{ v[0].at | date }}", "Jan 1, 2027"),
+        (datetime(2026, 10, 25, 1, 30, tzinfo=UTC), "{{ v.strftime('%H:%M %Z') }}", "02:30 CET"),
+        (datetime(1890, 1, 1, 23, 30, tzinfo=UTC), "{{ v | date }}", "Jan 2, 1890"),
+        (datetime.max.replace(tzinfo=UTC), "{{ v | date }}", "Dec 31, 9999"),
+        (NEW_YEAR.astimezone(ZoneInfo("America/Lima")), "{{ v }}", "2026-12-31T18:30:00-05:00"),
+        (NEW_YEAR.astimezone(ZoneInfo("UTC")), "{{ v | date }}", "Dec 31, 2026"),
+        (NEW_YEAR.replace(tzinfo=None), "{{ v | date }}", "Dec 31, 2026"),
+    ],
+)
+def test_a_utc_datetime_prints_in_the_time_zone_of_the_enqueuing_request(
+    connection: Connection, tmp_path: Path, value: object, source: str, expected: str
+) -> None:
+    write_template(tmp_path, source)
+    with timezone.override("Europe/Berlin"):
+        send(value)
+
+    assert render_message(list_enqueued_messages(connection)[0], tmp_path).text == expected
+
+
+@pytest.mark.parametrize(("use_tz", "expected"), [(True, "Jan 1, 2027"), (False, "Dec 31, 2026")])
+def test_a_declared_datetime_follows_the_time_zone_setting(
+    connection: Connection, tmp_path: Path, use_tz: bool, expected: str
+) -> None:
+    write_template(tmp_path, "{{ v | date }}")
+    (tmp_path / "T/manifest.toml").write_text('[parameters]\nv = "datetime"\n')
+    with override_settings(TIME_ZONE="Europe/Berlin", USE_TZ=use_tz):
+        send(NEW_YEAR)
+
+    [message] = list_enqueued_messages(connection)
+    assert message.parameters == {"v": "2026-12-31T23:30:00Z"}
+    assert render_message(message, tmp_path).text == expected
+
+
+@pytest.mark.parametrize(
+    "value",
+    [format_html("<b>{}</b>", 1), escape("O'Neil"), mark_safe(lazystr("<br>")), [{"note": Markup("<br>")}]],
+)
+def test_safe_html_is_reported_and_not_trusted(connection: Connection, value: object) -> None:
+    with pytest.warns(UserWarning, match=r"parameters\.v: .*\| safe") as caught:
+        send(value)
+
+    assert caught[0].filename == __file__
+    assert not list_enqueued_messages(connection)[0].parameter_types
+
+
+def test_a_safe_string_that_will_print_correctly_is_not_reported(recwarn: pytest.WarningsRecorder) -> None:
+    send([mark_safe("12.50"), "".join(mark_safe("<br>")), "".join(Markup("<br>"))])
+
+    assert [each for each in recwarn if each.category is UserWarning] == []
+
+
+def test_render_message_uses_the_template_settings(
+    connection: Connection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_template(tmp_path, "{{ v | decimal | shout }}")
+    (tmp_path / "shouting_hook.py").write_text("def configure(env):\n    env.filters['shout'] = '{}!'.format\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("OUTBOX_MAIL_TEMPLATES", str(tmp_path))
+    monkeypatch.setenv("OUTBOX_MAIL_TEMPLATE_HOOK", "shouting_hook:configure")
+    monkeypatch.setenv("OUTBOX_MAIL_DEFAULT_LOCALE", "de")
+    send(1.5)
+
+    [message] = list_enqueued_messages(connection)
+    assert render_message(message).text == "1,5!"
+    assert render_message(message, tmp_path).text == "1,5!"
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"), [({}, "shop@example.com"), ({"default_sender": "own@example.com"}, "own@example.com")]
+)
+def test_inline_delivery_uses_the_default_from_email(
+    monkeypatch: pytest.MonkeyPatch, hello: Path, settings: dict[str, str], expected: str
+) -> None:
+    # Calling django.setup() would reconfigure logging for all later tests.
+    monkeypatch.setattr(apps, "ready", True)
+    monkeypatch.setattr(apps, "apps_ready", True)
+    monkeypatch.setitem(apps.app_configs, "outbox_mail", AppConfig.create("outbox_mail.django"))
+    record = OutboxRecorder()
+    with record.recording(), override_settings(DEFAULT_FROM_EMAIL="shop@example.com"):
+        enqueue(connections["default"], to="ada@example.com", subject="Hello", text="Hello")
+        [email] = InlineDelivery(record, {"templates": str(hello), **settings})()
+
+    assert email.header("From") == expected
