@@ -50,15 +50,23 @@ class PreviewRequest:
                 self.template, self.parameters, locale=self.locale, schema_version=self.schema_version
             )
         except TemplateError as error:
-            if not self.lacks_sample or error.code != "parameter_missing":
+            if not self.lacks_sample or not self._needs_parameters(templates, error):
                 raise
             raise TemplateError(
-                error.code,
+                "parameter_missing",
                 f"template {self.template!r} needs parameters but has no sample. Add [samples.default] "
                 f"to its {FILE_NAME}, or pass --parameters",
             ) from None
 
     rendered = render  # Alias for compatibility with 0.2.
+
+    def _needs_parameters(self, templates: Templates, error: TemplateError) -> bool:
+        if error.code == "parameter_missing":
+            return True
+        if error.code not in {"template_error", "parameter_invalid"}:
+            return False
+        analysis = templates.analyze(self.template, self.locale)
+        return analysis.uses_parameters and not analysis.absent
 
 
 def build_sample_preview(

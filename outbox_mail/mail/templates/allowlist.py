@@ -96,6 +96,9 @@ class NamedUndefined(StrictUndefined):
         if exc is UndefinedError:
             self._undefined_exception = cast("type[TemplateRuntimeError]", partial(UndefinedNameError, name))
 
+    # Jinja2 omits these, so they would raise a TypeError that does not name the variable.
+    __abs__ = __round__ = __format__ = StrictUndefined._fail_with_undefined_error  # noqa: SLF001 - documented by Jinja2
+
 
 class OpaqueNamespace(Namespace):
     """A Jinja2 ``namespace`` whose ``repr`` omits its contents, which could otherwise produce unlimited output."""

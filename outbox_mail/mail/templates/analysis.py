@@ -60,6 +60,11 @@ class TemplateAnalysis:
     uses_hook: bool = False
     """Whether the template uses any of the application's filters, tests or globals."""
 
+    @property
+    def uses_parameters(self) -> bool:
+        """Whether the template reads a parameter. If so, it may raise any error when it is rendered without one."""
+        return any(use.path[0] not in self.global_names for use in self.used)
+
 
 def analyze_template(environment: Environment, loader: LocaleLoader) -> TemplateAnalysis:
     """Analyze a template without rendering it, and return its parameters, missing files and unsafe HTML.

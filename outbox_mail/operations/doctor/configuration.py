@@ -132,10 +132,7 @@ def check_staging(settings: Settings) -> CheckResult | list[CheckResult]:
 
 
 def check_templates(settings: Settings) -> CheckResult | list[CheckResult]:
-    """Check that every template can be read and compiled.
-
-    Each template is rendered without parameters, so errors about missing parameters are ignored.
-    """
+    """Check that every template can be read and compiled, and render those that use no parameters."""
     if settings.templates == (EMPTY_SOURCE,) or settings.lacks_templates:
         notice = "no templates folder, so only emails without a template can be sent"
         return report_ok("templates", notice) if settings.lacks_templates else []
@@ -163,15 +160,27 @@ def check_templates(settings: Settings) -> CheckResult | list[CheckResult]:
     return _check_templates_compile(library, names, settings)
 
 
+def _find_template_problem(library: Templates, name: str) -> str | None:
+    try:
+        library.get_policy(name)
+        analysis = library.analyze(name)
+        if analysis.absent:
+            absent = analysis.absent[0]
+            return f"template {name!r}, {absent.file} line {absent.line}: there is no template file {absent.name!r}"
+        if not analysis.uses_parameters:
+            library.render(name, {})
+    except TemplateError as error:
+        if error.code != "parameter_missing":
+            return str(error)
+    return None
+
+
 def _check_templates_compile(library: Templates, names: tuple[str, ...], settings: Settings) -> CheckResult:
     broken = []
     for name in names:
-        try:
-            library.get_policy(name)
-            library.render(name, {})
-        except TemplateError as error:
-            if error.code != "parameter_missing":
-                broken.append(str(error))
+        problem = _find_template_problem(library, name)
+        if problem is not None:
+            broken.append(problem)
     if broken:
         more = f"; and {len(broken) - _MAX_LISTED} more" if len(broken) > _MAX_LISTED else ""
         return report_problem(

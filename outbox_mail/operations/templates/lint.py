@@ -235,14 +235,7 @@ class _TemplateLinter:
         samples: Mapping[str, Mapping[str, Any]] = manifest.samples
         if not samples:
             if {found.path[0] for found in analysis.used} - _BUILT_IN - analysis.global_names:
-                yield LintFinding(
-                    self.name,
-                    "no_sample",
-                    "the template uses parameters but has no sample, so it was compiled but not rendered",
-                    "Add [samples.default] with example parameters",
-                    error=False,
-                    file=f"{self.name}/{FILE_NAME}",
-                )
+                yield self._make_no_sample_finding()
                 html, text = (_find_path_by_filename(analysis, file) for file in ("body.html", "body.txt"))
                 if html and not any(analysis.files[file].strip() for file in (html, text) if file):
                     yield LintFinding(
@@ -268,7 +261,11 @@ class _TemplateLinter:
                     message_id_domain=self.message_id_domain,
                 )
             except (TemplateError, ComposeError) as error:
-                yield self._convert_error_to_finding(error, locale=locale, sample=sample)
+                if error.code == "parameter_missing" and not manifest.samples:
+                    # The analysis does not see every parameter, as in {% set total = total | abs %}.
+                    yield self._make_no_sample_finding()
+                else:
+                    yield self._convert_error_to_finding(error, locale=locale, sample=sample)
                 continue
             yield from self._check_rendered_content(content, analysis, locale, sample)
 
@@ -358,6 +355,13 @@ class _TemplateLinter:
                 "Declare the parameter, or fix the name",
                 error=True,
             )
+
+    def _make_no_sample_finding(self) -> LintFinding:
+        return self._make_manifest_finding(
+            "no_sample",
+            "the template uses parameters but has no sample, so it was compiled but not rendered",
+            "Add [samples.default] with example parameters",
+        )
 
     def _make_manifest_finding(self, code: str, problem: str, advice: str, *, error: bool = False) -> LintFinding:
         return LintFinding(self.name, code, problem, advice, error, file=f"{self.name}/{FILE_NAME}")

@@ -372,3 +372,38 @@ def test_imports_and_local_variables_are_not_parameters(write: Any, check: Check
     write("X", GOOD | {"body.html": body})
 
     assert parse_findings(check("--json")) == []
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"body.txt": "{{ total | abs | money('EUR') }}"},
+        {"body.txt": "{{ total | tojson }}"},
+        {"body.txt": "{{ 100 / (count | default(0)) }}"},
+        {"body.txt": "{% set total = total | round(2) %}{{ total }}"},
+        {"body.txt": "Welcome", "template.toml": '[parameters]\nname = "string"'},
+    ],
+)
+def test_template_that_needs_parameters_is_not_reported_as_broken(
+    write: Any, check: Check, tmp_path: Path, database_url: str, files: dict[str, str]
+) -> None:
+    write("CREDIT", {"subject.txt": "Credit note", **files})
+
+    assert check_templates(Settings(database_url=database_url, templates=(str(tmp_path),))).level is Severity.OK
+    assert check().code == 0
+
+
+def test_doctor_reports_a_missing_file_after_a_parameter(write: Any, tmp_path: Path, database_url: str) -> None:
+    write("CREDIT", {"subject.txt": "Credit note", "body.txt": "{{ total }}{% include 'footer.txt' %}"})
+
+    result = check_templates(Settings(database_url=database_url, templates=(str(tmp_path),)))
+
+    assert "'footer.txt'" in result.found
+
+
+def test_preview_without_a_sample_asks_for_parameters(write: Any, tmp_path: Path) -> None:
+    write("CREDIT", {"subject.txt": "Credit note", "body.txt": "{{ 100 / (count | default(0)) }}"})
+
+    ran = InProcessRunner(OUTBOX_MAIL_TEMPLATES=str(tmp_path))("preview", "CREDIT")
+
+    assert "needs parameters but has no sample" in ran.err
