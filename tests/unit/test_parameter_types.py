@@ -90,6 +90,7 @@ def test_keys_may_be_enums() -> None:
     assert repr(totals) == repr({"net": Decimal(1), "t": Decimal(2)})
 
 
+@pytest.mark.filterwarnings("ignore:parameters. .* has aliases")
 def test_model_keeps_its_aliases_keys_and_serializers() -> None:
     class Invoice(BaseModel):
         tax_by_rate: dict[int, Decimal] = Field(serialization_alias="taxes")
@@ -167,3 +168,23 @@ def test_malformed_entries_are_ignored(junk: Any) -> None:
     for shape in shapes:
         types = {name: {"shape": shape, "microseconds": [junk]} for name in [*parameters, "absent"]}
         assert restore_parameters(parameters, types) == parameters
+
+
+class Aliased(BaseModel):
+    po_number: str = Field(default="PO-7", alias="poNumber")
+
+
+@pytest.mark.parametrize(
+    "parameters", [Aliased(), {"invoice": Aliased()}, {"all": [Box(value=[Aliased()])]}, Box(value={19: Decimal(2)})]
+)
+def test_caller_is_warned_if_a_template_sees_other_names_than_the_model_has(parameters: Any) -> None:
+    with pytest.warns(UserWarning, match="aliases or non-string keys") as caught:
+        build_row(parameters)
+
+    assert caught[0].filename == __file__
+
+
+def test_model_that_keeps_its_names_causes_no_warning(recwarn: pytest.WarningsRecorder) -> None:
+    build_row({"box": Box(value={"a": [Box(value=Decimal(1))]}), "invoice": Aliased().model_dump(by_alias=True)})
+
+    assert recwarn.list == []

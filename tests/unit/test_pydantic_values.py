@@ -69,6 +69,7 @@ def encode(field: str, value: Any) -> Any:
         (Box(value=MASK), {"value": MASK}),
     ],
 )
+@pytest.mark.filterwarnings("ignore:parameters. .* has aliases")
 def test_value_is_accepted(field: str, value: Any, expected: Any) -> None:
     assert encode(field, value) == expected
 
