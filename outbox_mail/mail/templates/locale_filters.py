@@ -5,6 +5,7 @@ Formats come from the CLDR data in Babel (https://babel.pocoo.org), and may chan
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Callable
 from contextlib import suppress
@@ -25,6 +26,8 @@ from outbox_mail.mail.templates.placeholders import HIDDEN
 from outbox_mail.mail.templates.typed_values import DecimalText
 from outbox_mail.mail.templates.untyped_numbers import reject_joined_digits
 
+logger = logging.getLogger(__name__)
+
 DEFAULT_LOCALE: Final = "en"
 """The default locale, used if neither the message nor the settings specify a locale."""
 
@@ -36,6 +39,8 @@ _MAX_DIGITS: Final = 25
 _MAX_WHOLE_DIGITS: Final = 20
 """Below this many digits before the point, rounding to ``_MAX_DIGITS`` cannot change an amount of money."""
 _MAX_CHARS: Final = 200
+_MIN_INTENDED_AMOUNT: Final = Decimal("1E-8")
+"""A smaller amount is assumed to be the residue of a calculation, such as ``0.1 + 0.2 - 0.3``."""
 # Implements CLDR's currencySpacing, which Babel omits: an alphabetic currency ("TRY") is spaced from the digits.
 _LETTER_DIGIT_BOUNDARY: Final = re.compile(r"(?<=[^\W\d_])(?=\d)|(?<=\d)(?=[^\W\d_])")
 _TIME_OF_DAY: Final = re.compile(r"\d\d:\d\d(:\d\d(\.\d{1,6})?)?", re.ASCII)
@@ -80,6 +85,7 @@ class LocaleFilters:
 
     def __init__(self, default: Locale) -> None:
         self._default = default
+        self._has_warned_about_zero = False
 
     def get_filters(self) -> dict[str, Callable[..., str]]:
         """Return the filters, keyed by the names that templates use. Each also accepts None and a hidden value."""
@@ -110,8 +116,18 @@ class LocaleFilters:
             raise _build_usage_error("money", _NO_CURRENCY)
         if not isinstance(currency, str) or len(currency) != 3 or not currency.isalpha() or not currency.isascii():
             raise _build_value_error("money", _NO_CURRENCY, currency)
+        self._warn_if_rounded_to_zero(number, currency.upper())
         formatted = numbers.format_currency(number, currency.upper(), locale=self._select_locale(locale))
         return _LETTER_DIGIT_BOUNDARY.sub("\N{NO-BREAK SPACE}", formatted)
+
+    def _warn_if_rounded_to_zero(self, amount: Decimal, currency: str) -> None:
+        # Printing more digits would suit a unit price but not a total, and the filter cannot tell them apart.
+        if self._has_warned_about_zero or not _MIN_INTENDED_AMOUNT <= abs(amount) < 1:
+            return
+        if round(amount, numbers.get_currency_precision(currency)) == 0:
+            self._has_warned_about_zero = True
+            advice = "The money filter printed a non-zero amount as zero. For a unit price, use decimal(4)"
+            logger.warning("template_amount_rounded_to_zero", extra={"advice": advice})
 
     def decimal(self, value: object, digits: object = None, locale: object = None) -> str:
         """Format a number for the locale. If ``digits`` is given, round it to that many decimal places."""
