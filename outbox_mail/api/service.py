@@ -26,7 +26,7 @@ from outbox_mail.events.destinations.patterns import matches_any_pattern
 from outbox_mail.events.emission import emit, emit_many
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.enqueue import enqueue, enqueue_many
-from outbox_mail.mail.feedback.model import Feedback
+from outbox_mail.mail.feedback.model import Feedback, FeedbackKind
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.request import MessageRequest
 from outbox_mail.mail.templates import Templates
@@ -34,10 +34,11 @@ from outbox_mail.manifests import apply_manifest
 from outbox_mail.operations.auth.api_tokens import ApiCaller
 from outbox_mail.operations.events.history import fetch_event
 from outbox_mail.operations.feedback.delivery_state import fetch_delivery_states
-from outbox_mail.operations.feedback.recording import RecordedFeedback, record_feedback
+from outbox_mail.operations.feedback.recording import SUPPRESSION_MISMATCH, RecordedFeedback, record_feedback
 from outbox_mail.operations.messages.queries import fetch_message
 from outbox_mail.operations.messages.state import fetch_message_states
 from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.process_registry import has_suppressing_worker
 
 RETRY_AFTER_SECONDS: Final = 5
 
@@ -85,6 +86,9 @@ class ApiService:
     def record_feedback(self, provider: str, feedback: Sequence[Feedback]) -> RecordedFeedback:
         """Store a provider's delivery feedback and commit."""
         with _translate_errors(), self._database.connection() as connection:
+            would_suppress = any(each.kind in {FeedbackKind.HARD_BOUNCE, FeedbackKind.COMPLAINT} for each in feedback)
+            if would_suppress and not self._suppression and has_suppressing_worker(connection):
+                _log.warning("feedback_not_suppressed", extra={"advice": SUPPRESSION_MISMATCH})
             return record_feedback(
                 connection, provider, feedback, suppress=self._suppression, emit_events=self._feedback_events
             )

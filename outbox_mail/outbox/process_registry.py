@@ -147,6 +147,11 @@ def read_worker_details(
     return dict(rows)
 
 
+def has_suppressing_worker(connection: Connection[Any]) -> bool:
+    """Return whether an active worker applies the suppression list."""
+    return any(details.get(SUPPRESSION) for details in read_worker_details(connection).values())
+
+
 def list_provider_names(connection: Connection[Any], *, fresh_seconds: float = FRESH_SECONDS) -> list[str]:
     """Return the sorted names of the email providers that active workers report."""
     workers = read_worker_details(connection, fresh_seconds=fresh_seconds)

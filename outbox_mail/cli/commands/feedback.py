@@ -57,7 +57,9 @@ def report(
 
 def _record_standard_input(recipient: str) -> ReportResult:
     from outbox_mail.mail.feedback.reports import MAX_REPORT_BYTES, parse_report
+    from outbox_mail.operations.feedback.recording import SUPPRESSION_MISMATCH
     from outbox_mail.operations.feedback.reports import ReportResult, record_report
+    from outbox_mail.outbox.process_registry import has_suppressing_worker
     from outbox_mail.settings import load_settings
 
     parsed = parse_report(sys.stdin.buffer.read(MAX_REPORT_BYTES + 1), recipient)
@@ -65,4 +67,6 @@ def _record_standard_input(recipient: str) -> ReportResult:
         return ReportResult(ignored="the email is not a bounce or complaint")
     settings = load_settings()
     with connect_database() as connection:
+        if not settings.suppression and has_suppressing_worker(connection):
+            typer.echo(f"outbox-mail: {SUPPRESSION_MISMATCH}.", err=True)
         return record_report(connection, parsed, suppress=settings.suppression, emit_events=settings.feedback_events)

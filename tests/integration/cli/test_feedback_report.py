@@ -10,6 +10,7 @@ import pytest
 
 from outbox_mail import enqueue
 from outbox_mail.embedded import ports
+from outbox_mail.outbox.process_registry import SUPPRESSION, record_heartbeat
 from tests.logins import build_role_url
 from tests.sample_reports import build_complaint, build_dsn, build_notice
 from tests.support.commands import InProcessRunner
@@ -120,3 +121,17 @@ def test_repairable_settings_and_schema_keep_the_report(run, connection, databas
     assert bad_setting.code == 75
     assert wrong_role.code == 75
     assert unmigrated.code == 75
+
+
+@pytest.mark.parametrize(
+    ("in_workers", "here", "warns"), [(True, "false", True), (True, "true", False), (False, "false", False)]
+)
+def test_warning_if_only_the_workers_suppress(run, connection, database_url, in_workers, here, warns):
+    record_heartbeat(connection, "worker", "idle", {SUPPRESSION: in_workers}, started=True)
+    id_ = enqueue(connection, to="ada@example.com", template="HELLO")
+    settings = {"OUTBOX_MAIL_DATABASE_URL": build_role_url("api", database_url), "OUTBOX_MAIL_SUPPRESSION": here}
+
+    result = run("feedback", "report", stdin=build_complaint(id_), **settings)
+
+    assert result.code == 0
+    assert ("OUTBOX_MAIL_SUPPRESSION" in result.err) is warns

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from threading import Barrier
@@ -15,6 +16,7 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue
+from outbox_mail.api.service import ApiService
 from outbox_mail.events.personal_data import find_event_types_with_email_addresses
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.feedback.model import Feedback, FeedbackKind
@@ -22,6 +24,8 @@ from outbox_mail.mail.feedback.retention import apply_feedback_retention
 from outbox_mail.mail.search.indexer import update_search_index
 from outbox_mail.operations.feedback.delivery_state import fetch_delivery_states, proves_arrival
 from outbox_mail.operations.feedback.recording import RecordedFeedback, record_feedback
+from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.process_registry import SUPPRESSION, record_heartbeat
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.periodic_jobs import PeriodicJobs
 from outbox_mail.runtime.wiring import build_database
@@ -300,3 +304,16 @@ def test_unused_tables_need_no_privileges(connection: Connection, api: Connectio
 
     _record(connection, _build())
     assert run("person", ADA, "--erase", "--yes", "--owns", "all").code != 0
+
+
+@pytest.mark.parametrize(("kind", "warnings"), [("hard_bounce", 1), ("soft_bounce", 0)])
+def test_api_warns_if_only_the_workers_suppress(
+    connection: Connection, database_url: str, caplog: pytest.LogCaptureFixture, kind: str, warnings: int
+) -> None:
+    record_heartbeat(connection, "worker", "idle", {SUPPRESSION: True}, started=True)
+
+    url = build_role_url("api", database_url)
+    with closing(Database(url, Signals(), process="api", pool_size=1, timeout_seconds=10)) as database:
+        ApiService(database, None).record_feedback("ses", [_build(kind)])
+
+    assert caplog.messages.count("feedback_not_suppressed") == warnings
