@@ -19,6 +19,7 @@ import idna
 from outbox_mail.errors import UsageError
 from outbox_mail.mail.feedback.model import normalize_recipient
 from outbox_mail.mail.search.terms import list_address_variants
+from outbox_mail.operations.privacy.encoded_parts import edit_decoded_text
 
 # A match in one of these can erase a whole record, so it must not depend on how the surrounding text is read.
 _KEY_COLUMNS: Final = frozenset({"entity_id", "ordering_key", "remote_id", "value", "recipient", "address", "words"})
@@ -64,12 +65,19 @@ class AddressMatcher:
     def replace_in_json(self, document: str, replacement: str, column: str) -> str:
         """Replace the address in the strings and keys of a column's value, given as JSON, and keep all other text."""
 
-        def replace_in_string(literal: re.Match[str]) -> str:
-            text, pieces, position = json.loads(literal[0]), [], 0
+        def replace_in_text(text: str) -> str:
+            pieces, position = [], 0
             for match in self._find(text, is_key=column in _KEY_COLUMNS):
                 pieces += [text[position : match.start()], replacement]
                 position = match.end()
-            return json.dumps("".join(pieces) + text[position:]) if pieces else literal[0]
+            return "".join(pieces) + text[position:]
+
+        def replace_in_string(literal: re.Match[str]) -> str:
+            text = json.loads(literal[0])
+            replaced = edit_decoded_text(text, replace_in_text) if column == "parameters" else replace_in_text(text)
+            if replaced == text:
+                return literal[0]
+            return json.dumps(replaced)
 
         return _JSON_STRING.sub(replace_in_string, document)
 

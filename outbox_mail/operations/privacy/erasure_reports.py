@@ -17,6 +17,10 @@ UNROUTED_EVENTS_REMEDY: Final = (
 _DEFAULT_REMEDY: Final = "Repeat the erasure after any pending messages have been sent or cancelled, or edit the rows"
 _REMEDIES: Final = {
     **dict.fromkeys(
+        ("email_messages", "email_messages_archive"),
+        "Delete finished emails with outbox-mail erase ID, and repeat the erasure after pending ones have been sent",
+    ),
+    **dict.fromkeys(
         ("outbox_journal", "email_template_versions", "email_template_activations"),
         "Repeat the erasure as the owner of the tables",
     ),
@@ -105,7 +109,7 @@ class ErasurePreview:
     undecided: Sequence[Candidate] = ()
     """The entities and single records for which the operator must say whether they are the person's."""
     kept: int = 0
-    """The number of linked entities and single records that the operator did not assign to the person."""
+    """The number of linked entities and single records that the operator's choice leaves in place."""
 
     @property
     def refused(self) -> bool:

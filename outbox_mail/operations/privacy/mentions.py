@@ -13,6 +13,7 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.feedback.matching import is_table_unused
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.privacy.address_matcher import AddressMatcher
+from outbox_mail.operations.privacy.encoded_parts import ENCODING_HEADER
 from outbox_mail.outbox.db.connections import extend_timeout
 from outbox_mail.outbox.db.timeouts import set_transaction_parameters
 
@@ -110,8 +111,12 @@ def build_candidates_sql(table: str, key: str, columns: Sequence[str]) -> str:
     The matcher decides in Python, because PostgreSQL takes quadratic time to repeat a lookbehind along a text.
     """
     values = ["tsvector_to_array(t.words)" if column == "words" else f't."{column}"' for column in columns]
+    condition = f"concat_ws(' ', {', '.join(values)}) ~ %(pattern)s"
+    if "parameters" in columns:
+        # The pattern cannot see into the encoded parts of a Django email.
+        condition = f"(t.parameters ->> 'content' ~ '{ENCODING_HEADER}' OR {condition})"
     return f"""SELECT {key}, {", ".join(f"to_json({value})::text" for value in values)} FROM {table} t
-        WHERE concat_ws(' ', {", ".join(values)}) ~ %(pattern)s"""
+        WHERE {condition}"""
 
 
 def find_mentions(connection: Connection[Any], address: str) -> list[Mention]:

@@ -12,6 +12,7 @@ import quopri
 import random
 import re
 from collections.abc import Callable
+from email import message_from_string, policy
 from typing import Any
 from urllib.parse import quote
 from uuid import UUID, uuid4
@@ -22,6 +23,7 @@ import pytest
 from outbox_mail import emit, enqueue
 from outbox_mail.legacy import build_address_patterns, build_match_sql
 from outbox_mail.mail.search.indexer import update_search_index
+from outbox_mail.operations.privacy.erasure_reports import describe_remaining_rows
 from outbox_mail.operations.privacy.final_check import find_occurrences
 from tests.logins import build_role_url
 from tests.support.commands import InProcessRunner
@@ -155,8 +157,7 @@ def test_text_that_cannot_be_replaced_safely_is_kept_and_reported(connection: Co
     address, text = "ada@example.com", "Schöne Grüße an ada@example.com".encode()
     head = "Content-Type: text/plain; charset=utf-8\nContent-Transfer-Encoding:"
     contents = [
-        f"{head} base64\n\n{base64.encodebytes(text).decode()}",
-        f"{head} quoted-printable\n\n{quopri.encodestring(b'x' * 38 + text).decode()}",
+        f"Content-Type: application/pdf\nContent-Transfer-Encoding: base64\n\n{base64.encodebytes(text).decode()}",
         f"{address}.pdf",
         "?q=write+to+ada%40example.com",
     ]
@@ -173,6 +174,39 @@ def test_text_that_cannot_be_replaced_safely_is_kept_and_reported(connection: Co
     assert {each.id for each in find_occurrences(connection, address)} == doubtful
     assert done.code == 1
     assert [id_ for id_ in doubtful if str(id_) not in done.out] == []
+    assert "outbox-mail erase ID" in describe_remaining_rows(done.json["remaining"])[0]
+
+
+@pytest.mark.parametrize(
+    ("encoding", "charset"),
+    [("quoted-printable", "utf-8"), ("quoted-printable", "iso-8859-1"), ("base64", "utf-8"), ("base64", "utf-16")],
+)
+def test_address_is_replaced_in_encoded_text_parts(
+    connection: Connection, database_url: str, encoding: str, charset: str
+) -> None:
+    address = "ada@bücher.example"
+    # The padding moves the line breaks of both encodings through the address.
+    text = "".join(f"{'x' * padding} Grüße an {address}, nicht an x.{address}\n" for padding in range(50, 70))
+    encode = {"base64": base64.encodebytes, "quoted-printable": quopri.encodestring}[encoding]
+    part = f"Content-Type: text/plain; charset={charset}\nContent-Transfer-Encoding: {encoding}\n\n"
+    part += encode(text.encode(charset)).decode()
+    image = "Content-Type: image/png\nContent-Transfer-Encoding: base64\n\nAAEC\nAwQF\n"
+    forwarded = f"Content-Type: message/rfc822\n\nSubject: Hello\n{part}"
+    content = f"Content-Type: multipart/mixed; boundary=b\n\n--b\n{part}\n--b\n{image}\n--b\n{forwarded}\n--b--\n"
+    id_ = _insert_email(connection, parameters={"content": content})
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url)
+
+    preview = run("person", address, "--erase", "--dry-run")
+    done = _erase(database_url, address)
+
+    [(stored,)] = connection.execute("SELECT parameters ->> 'content' FROM email_messages")
+    parts = [each for each in message_from_string(stored, policy=policy.default).walk() if not each.is_multipart()]
+    expected = text.replace(f"an {address}", "an ERASED")
+    assert str(id_) in preview.out
+    assert done.code == 0, done.err
+    assert re.sub(r"\w+@erased.invalid", "ERASED", parts[0].get_content()) == expected
+    assert re.sub(r"\w+@erased.invalid", "ERASED", parts[2].get_content()) == expected
+    assert image in stored
 
 
 def test_sql_condition_matches_whole_addresses(connection: Connection) -> None:
