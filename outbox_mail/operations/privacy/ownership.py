@@ -92,6 +92,8 @@ class Ownership:
     candidates: Sequence[Candidate]
     chosen: Collection[str] | None
     """The names that the operator assigned to the person, or None if no choice was made."""
+    kept: int
+    """The number of candidates that the operator's choice leaves in place."""
 
     @property
     def undecided(self) -> Sequence[Candidate]:
@@ -99,13 +101,6 @@ class Ownership:
         if self.chosen is None:
             return self.candidates
         return []
-
-    @property
-    def kept(self) -> int:
-        """The number of candidates that the operator did not assign to the person."""
-        if self.chosen is None:
-            return 0
-        return sum(candidate.name not in self.chosen for candidate in self.candidates)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -162,6 +157,10 @@ def find_ownership(
         emails = _fetch_ids(connection, _EMAILS, owned) | {each.id for each in own_records if each.is_email}
         events = _fetch_ids(connection, "outbox_events", owned) | {each.id for each in own_records if not each.is_email}
         remote_id_rows = _fetch_ids(connection, "outbox_event_remote_ids", owned)
+    # The same email can be chosen by its id or through its entity.
+    gone = {str(id_) for id_ in emails | events}
+    gone |= {name for name, each in entities.items() if _has_only_emails(search.records[each], emails)}
+    kept = {candidate.name for candidate in candidates} - chosen - gone
     addressees = [record for record in search.direct if record.is_addressee]
     return Ownership(
         entities=sorted(owned),
@@ -173,6 +172,7 @@ def find_ownership(
         addressed={record.id for record in addressees if not record.others},
         candidates=candidates,
         chosen=chosen if owns else None,
+        kept=len(kept) if owns else 0,
     )
 
 
@@ -362,6 +362,11 @@ def _resolve_choice(owns: Sequence[str], candidates: Sequence[Candidate]) -> set
                 "--owns", f"{value[:60]!r} is not linked to this person", "Use all, none, or a name from the preview"
             )
     return chosen
+
+
+def _has_only_emails(records: Sequence[_Record], ids: Collection[UUID]) -> bool:
+    """Return whether an entity with these loaded records consists only of the emails in ``ids``."""
+    return len(records) < _MAX_RECORDS and all(record.id in ids for record in records)
 
 
 def _describe(records: Sequence[_Record]) -> str:

@@ -151,3 +151,18 @@ def test_erased_envelope_sender_is_ignored() -> None:
     parameters = {"subject": "Hi", "content": "Content-Type: text/plain\n\nHi", "envelope_sender": "a1@erased.invalid"}
 
     assert parse_prerendered_content(parameters, []).envelope_sender is None
+
+
+@pytest.mark.parametrize("chosen", ["the order", "each email"])
+def test_deleted_records_are_not_reported_as_kept(connection: Connection, run: InProcessRunner, chosen: str) -> None:
+    with connection.transaction():
+        notice = enqueue(connection, to=CARL, template="PACK", parameters={"for": ADA}, entity=("order", 1))
+        receipt = enqueue(connection, to=ADA, bcc=DORA, template="RECEIPT", entity=("order", 1))
+    connection.execute("UPDATE email_messages SET status = 'SENT', claims = 1, sent_at = now()")
+    names = {"the order": ["order:1"], "each email": [notice, receipt]}[chosen]
+
+    done = run("person", ADA, *ERASE, *(f"--owns={name}" for name in names))
+
+    assert done.code == 0, done.err
+    assert connection.execute("SELECT id FROM email_messages").fetchall() == []
+    assert "linked record" not in done.out
