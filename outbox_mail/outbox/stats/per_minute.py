@@ -56,7 +56,6 @@ class MinuteStats:
             signals.Failed: lambda s: self._increment_counter(s, s.provider, _FAILED),
             signals.Retried: lambda s: self._increment_counter(s, s.provider, _RETRIED),
             signals.Released: self._on_released,
-            signals.Reaped: lambda s: self._increment_counter(s, None, _FAILED, s.given_up),
         }
 
     def __call__(self, signal: Signal) -> None:
@@ -102,12 +101,9 @@ class MinuteStats:
         if signal.error_code not in NOT_ATTEMPTED_CODES:
             self._increment_counter(signal, signal.provider, _RETRIED)
 
-    def _increment_counter(
-        self, signal: signals.ChannelSignal, provider: str | None, index: int, number: int = 1
-    ) -> None:
-        if number:
-            with self._lock:
-                self._sums[signal.channel, provider or ""][index] += number
+    def _increment_counter(self, signal: signals.ChannelSignal, provider: str | None, index: int) -> None:
+        with self._lock:
+            self._sums[signal.channel, provider or ""][index] += 1
 
 
 class MinuteStatsWriter(threading.Thread):

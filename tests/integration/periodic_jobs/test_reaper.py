@@ -11,6 +11,7 @@ import pytest
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.reaper import run_reaper
 from outbox_mail.outbox.signals import Failed, Reaped, Signals
+from outbox_mail.outbox.stats.per_minute import MinuteStats
 from outbox_mail.outbox.status import Status
 
 CleanupHarness = Any
@@ -49,6 +50,17 @@ def test_failed_messages_emit_dead_letter_signal(harness: CleanupHarness) -> Non
     failed = {signal for signal in harness.emitted_signals if isinstance(signal, Failed)}
     assert failed == {Failed(poison, "POISON", "poison", 4), Failed(once, "ONCE", "outcome_unknown", 0)}
     assert harness.emitted_signals[-1] == Reaped(1, 2)
+
+
+def test_statistics_count_a_failed_message_once(harness: CleanupHarness) -> None:
+    stats = MinuteStats()
+    harness.signals.subscribe(stats)
+    harness.insert(Status.SENDING, HOUR, at_most_once=True)
+
+    reap(harness)
+    stats.write(harness.connection)
+
+    assert harness.connection.execute("SELECT failed FROM outbox_minutes").fetchall() == [(1,)]
 
 
 def test_empty_run_emits_no_signal(harness: CleanupHarness) -> None:
