@@ -58,7 +58,7 @@ MESSAGE_COMMENTS = {
     "sent_at": "When the provider or destination accepted the message; NULL unless it is SENT",
     "failed_at": "When the message failed; NULL unless it is FAILED",
     "claims": "The number of claims so far. A worker's updates must match it, which fences off earlier claims",
-    "reap_count": "The number of leases that expired",
+    "reap_count": "The number of expired leases since the message was created or requeued",
     "attempt_count": "The number of failed attempts since the message was created or requeued",
     "at_most_once": "Whether the last claim ruled out a retry after an unknown outcome",
     "error_code": "The code of the last failure",
@@ -77,7 +77,7 @@ MESSAGE_COMMENTS = {
     "provider_message_id": "The id that the provider assigned to the message",
     "outcomes": "The result for each recipient; NULL if all were accepted together",
     "failure_history": "The message's failures at each provider, for the failure policy",
-    "refund_claim": "The claim whose failed attempt may be deducted from attempt_count",
+    "refund_claim": "Unused, and always NULL",
 }
 ATTEMPT_COMMENTS = {
     "claim": "The number of the claim that made the attempt",
@@ -97,7 +97,7 @@ HOLD_COMMENTS = {
     "rows_per_second": "The rate of a throttle. Only relays of version 0.2 read it",
     "freed_at": "When the relay finished processing an ended pause or window, or when a throttle was recorded",
     "repeats": "The schedule of a recurring hold, such as Sun 22:00-23:00 Europe/Istanbul",
-    "noted_id": "The audit log entry that records the end of the hold",
+    "noted_id": "The audit log entry for the end of the hold, or for the opening of a circuit breaker",
     "early_probe_at": "When an untried message may next test a circuit breaker that opened on indirect evidence",
 }
 COLUMN_COMMENTS = {
@@ -139,7 +139,7 @@ COLUMN_COMMENTS = {
         "at": "The start of the minute",
         "provider": "The provider or destination; empty if none was called",
         "sent": "The number of messages that became SENT",
-        "failed": "The number of messages that became FAILED",
+        "failed": "The number of messages that became FAILED, except cancelled ones",
         "retried": "The number of failed attempts that will be retried",
         "waited_seconds": "The total time that the sent messages waited between becoming due and being claimed",
         "send_seconds": "The total duration of the provider calls for the sent messages",
@@ -190,9 +190,9 @@ COLUMN_COMMENTS = {
         "used_at": "Roughly when a worker last used the snapshot",
     },
     "email_template_retention": {
-        "place": "The messages that are scanned: SENT, FAILED or archive",
-        "passed_at": "Messages older than this time have been scanned",
-        "passed_id": "The last message scanned in the archive, which is read in order of id",
+        "place": "The rows that are scanned: SENT, FAILED, archive or feedback",
+        "passed_at": "For SENT and FAILED, the time up to which messages were scanned; otherwise, the last run",
+        "passed_id": "The last row scanned in the archive or the feedback, which are read in order of id",
     },
     "email_sent_template_files": {
         "content_hash": "The SHA-256 hash of the content",
@@ -226,7 +226,7 @@ COLUMN_COMMENTS = {
         "retired_at": "When the route was retired; NULL while it is active",
     },
     "outbox_event_remote_ids": {
-        "seq": "The number of the event that returned the remote id",
+        "seq": "The number of the event that returned the remote id; 0 if an operator added it",
         "id": "Identifies the row in the erasure log",
         "first_seq": "The number of the first event that returned a remote id; NULL if unknown",
         "assigned_seq": "The number of the event that assigned this remote id; 0 while the id is being renewed",

@@ -150,7 +150,12 @@ outbox_event_remote_ids: Final = Table(
     Column("entity_id", Text, primary_key=True),
     Column("destination", Text, primary_key=True),
     Column("remote_id", Text, nullable=False),
-    Column("seq", BigInteger, nullable=False, comment="The number of the event that returned the remote id"),
+    Column(
+        "seq",
+        BigInteger,
+        nullable=False,
+        comment="The number of the event that returned the remote id; 0 if an operator added it",
+    ),
     Column(
         "id",
         Uuid,

@@ -265,11 +265,16 @@ email_template_retention: Final = Table(
     "email_template_retention",
     metadata,
     Column("template", Text, primary_key=True),
-    Column("place", Text, primary_key=True, comment="The messages that are scanned: SENT, FAILED or archive"),
+    Column("place", Text, primary_key=True, comment="The rows that are scanned: SENT, FAILED, archive or feedback"),
     Column(
-        "passed_at", DateTime(timezone=True), nullable=False, comment="Messages older than this time have been scanned"
+        "passed_at",
+        DateTime(timezone=True),
+        nullable=False,
+        comment="For SENT and FAILED, the time up to which messages were scanned; otherwise, the last run",
     ),
-    Column("passed_id", Uuid, comment="The last message scanned in the archive, which is read in order of id"),
+    Column(
+        "passed_id", Uuid, comment="The last row scanned in the archive or the feedback, which are read in order of id"
+    ),
     comment="The progress of retention for templates with their own retention period",
 )
 

@@ -167,7 +167,11 @@ def _build_queue_state_columns() -> list[SchemaItem]:
             comment="The number of claims so far. A worker's updates must match it, which fences off earlier claims",
         ),
         Column(
-            "reap_count", SmallInteger, nullable=False, server_default="0", comment="The number of leases that expired"
+            "reap_count",
+            SmallInteger,
+            nullable=False,
+            server_default="0",
+            comment="The number of expired leases since the message was created or requeued",
         ),
         Column(
             "attempt_count",
@@ -222,7 +226,7 @@ def _build_delivery_columns() -> list[SchemaItem]:
         Column("provider_message_id", Text, comment="The id that the provider assigned to the message"),
         Column("outcomes", JSONB, comment="The result for each recipient; NULL if all were accepted together"),
         Column("failure_history", JSONB, comment="The message's failures at each provider, for the failure policy"),
-        Column("refund_claim", Integer, comment="The claim whose failed attempt may be deducted from attempt_count"),
+        Column("refund_claim", Integer, comment="Unused, and always NULL"),
     ]
 
 
@@ -387,7 +391,11 @@ def define_holds_table(
             comment="When the relay finished processing an ended pause or window, or when a throttle was recorded",
         ),
         Column("repeats", Text, comment="The schedule of a recurring hold, such as Sun 22:00-23:00 Europe/Istanbul"),
-        Column("noted_id", BigInteger, comment="The audit log entry that records the end of the hold"),
+        Column(
+            "noted_id",
+            BigInteger,
+            comment="The audit log entry for the end of the hold, or for the opening of a circuit breaker",
+        ),
         _define_timestamp_column(
             "early_probe_at",
             comment="When an untried message may next test a circuit breaker that opened on indirect evidence",
@@ -442,7 +450,12 @@ def define_minute_stats_table(metadata: MetaData) -> Table:
         Column("channel", Text, primary_key=True),
         Column("provider", Text, primary_key=True, comment="The provider or destination; empty if none was called"),
         Column("sent", BigInteger, nullable=False, comment="The number of messages that became SENT"),
-        Column("failed", BigInteger, nullable=False, comment="The number of messages that became FAILED"),
+        Column(
+            "failed",
+            BigInteger,
+            nullable=False,
+            comment="The number of messages that became FAILED, except cancelled ones",
+        ),
         Column("retried", BigInteger, nullable=False, comment="The number of failed attempts that will be retried"),
         Column(
             "waited_seconds",
