@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from importlib.util import find_spec
 from typing import Any, Final
+from uuid import UUID
 
 from django import forms
 from django.contrib import admin, messages
@@ -18,7 +19,8 @@ from django.templatetags.static import static
 from django.utils.functional import cached_property
 from django.utils.html import format_html, format_html_join
 
-from outbox_mail.django.admin_queries import MAX_MATCHES, add_details, find_message_ids
+from outbox_mail.constants import Priority
+from outbox_mail.django.admin_queries import MAX_MATCHES, add_details, fetch_hold_reason, find_message_ids
 from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.django.models import Message
 from outbox_mail.errors import OutboxMailError, RefusedError
@@ -38,6 +40,8 @@ if _HAS_PSYCOPG:
     from outbox_mail.operations.messages.selection import apply_to_selection, reject_newly_dismissed
 
 _MAX_COUNT: Final = 10_000
+_MAX_SELECTED: Final = 50_000
+"""The most search results that "Select all" can act on within one request."""
 _MAX_LISTED_RECIPIENTS: Final = 3
 _NO_FEEDBACK: Final = "no_feedback"
 _ICONS: Final[dict[str, str]] = {
@@ -147,8 +151,8 @@ class MessageAdmin(admin.ModelAdmin):
 
     list_display = ("created_at", "status_summary", "recipients", "subject_or_template")
     fields = readonly_fields = (
-        *("id", "subject_or_template", "entity", "all_recipients", "state", "status", "error_code"),
-        *("delivery_by_recipient", "priority", "attempt_count", "created_at", "due_at", "sent_at", "failed_at"),
+        *("id", "subject_or_template", "entity", "all_recipients", "state", "hold_reason", "status", "error_code"),
+        *("delivery_by_recipient", "priority_name", "attempt_count", "created_at", "due_at", "sent_at", "failed_at"),
     )
     list_filter = (StatusFilter, FeedbackFilter)
     # Ids are time-ordered, so the primary key index yields the newest rows first.
@@ -191,20 +195,41 @@ class MessageAdmin(admin.ModelAdmin):
         feedback = FeedbackGroup(group) if group in set(FeedbackGroup) else None
         if not (term or feedback):
             return queryset, False
-        status = request.GET.get(StatusFilter.parameter_name)
+        value = request.GET.get(StatusFilter.parameter_name)
+        status = Status(value) if value in set(Status) else None
         try:
-            ids, is_complete = find_message_ids(term, Status(status) if status in set(Status) else None, feedback)
+            if forms.BooleanField().to_python(request.POST.get("select_across")):
+                return queryset.filter(pk__in=self._find_all_matches(request, term, status, feedback)), False
+            ids, is_complete = find_message_ids(term, status, feedback)
         except OutboxMailError as error:
             self.message_user(request, str(error), messages.ERROR)
             return queryset.none(), False
         # An action runs the search too, and then redirects to the list.
         if request.method == "GET" and len(ids) > MAX_MATCHES:
-            warning = f"Only {MAX_MATCHES:,} of the matching messages are listed. Narrow the search."
+            warning = (
+                f'Only {MAX_MATCHES:,} of the matching messages are listed, but "Select all" acts on every match. '
+                "Narrow the search to see the others."
+            )
             self.message_user(request, warning, messages.WARNING)
         if request.method == "GET" and not is_complete:
             cause = "Only the latest reports were searched" if feedback else "The search index is still being built"
             self.message_user(request, f"{cause}, so older messages may be missing.", messages.WARNING)
         return queryset.filter(pk__in=ids[:MAX_MATCHES]), False
+
+    def _find_all_matches(
+        self, request: Any, term: str, status: Status | None, feedback: FeedbackGroup | None
+    ) -> list[UUID]:
+        """Return the ids for "Select all", including the matches that are not listed."""
+        ids, is_complete = find_message_ids(term, status, feedback, limit=_MAX_SELECTED)
+        if len(ids) > _MAX_SELECTED:
+            raise OutboxMailError(
+                f"Nothing was changed, because more than {_MAX_SELECTED:,} messages match. "
+                "Narrow the search, or use the command line"
+            )
+        if not is_complete:
+            warning = "The action may have missed older messages. Use the command line to reach them."
+            self.message_user(request, warning, messages.WARNING)
+        return ids
 
     def changelist_view(self, request: Any, extra_context: Any = None) -> Any:
         """Record in the action form which of the listed messages are not dismissed."""
@@ -251,6 +276,15 @@ class MessageAdmin(admin.ModelAdmin):
         """Return the state that the console and the CLI show too."""
         state = message.details.state
         return _format_with_icon(state.label, _TONE_ICONS.get(state.tone, "unknown"))
+
+    def hold_reason(self, message: Message) -> str:
+        """Return the reason why the email is held or paused."""
+        return str(fetch_hold_reason(message) or self.get_empty_value_display())
+
+    @admin.display(description="priority")
+    def priority_name(self, message: Message) -> str:
+        """Return the name of the priority."""
+        return Priority(message.priority).name.capitalize()
 
     @admin.display(description="status")
     def status_summary(self, message: Message) -> Any:

@@ -22,9 +22,10 @@ from outbox_mail.operations.feedback.delivery_state import read_delivery_states
 from outbox_mail.operations.filters import MessageFilter, split_addresses, validate_text
 from outbox_mail.operations.messages.delivery_report import RecipientDelivery, list_recipient_deliveries
 from outbox_mail.operations.messages.search import find_rows, require_feedback_access
-from outbox_mail.operations.messages.state import MessageState, derive_state, read_message_states
+from outbox_mail.operations.messages.state import MessageState, derive_state, fetch_current_hold, read_message_states
 from outbox_mail.operations.search_terms import find_entities, may_be_subject
 from outbox_mail.outbox.status import Status
+from outbox_mail.text import redact_text
 
 MAX_MATCHES: Final = 1000
 _TIMEOUT_SECONDS: Final = 15.0
@@ -55,11 +56,11 @@ class MessageDetails:
 
 
 def find_message_ids(
-    term: str, status: Status | None, feedback: FeedbackGroup | None = None
+    term: str, status: Status | None, feedback: FeedbackGroup | None = None, limit: int = MAX_MATCHES
 ) -> tuple[list[UUID], bool]:
     """Return the ids of the emails that match an id, entity, recipient or subject, and whether all were searched.
 
-    ``term`` may be empty if ``feedback`` is given. If more than ``MAX_MATCHES`` ids are returned, there may be further
+    ``term`` may be empty if ``feedback`` is given. If more than ``limit`` ids are returned, there may be further
     matches. Raises ``OutboxMailError`` if the arguments are invalid or the search times out.
     """
     criteria, id_ = MessageFilter(status=status, feedback=feedback), None
@@ -73,7 +74,7 @@ def find_message_ids(
         searches = [*(replace(criteria, entity=entity) for entity in entities), by_recipient]
         if may_be_subject(term):
             searches.append(replace(criteria, subject=term))
-        results = [find_rows(cursor, each, {}, MAX_MATCHES + 1) for each in searches]
+        results = [find_rows(cursor, each, {}, limit + 1) for each in searches]
     ids = dict.fromkeys(row["id"] for found in results for row in found.rows)
     if not ids and not may_be_subject(term):
         by_recipient.validate_recipients(parts=True)
@@ -109,6 +110,18 @@ def add_details(messages: Iterable[Message]) -> None:
             row["subject"],
             row["entity"],
         )
+
+
+def fetch_hold_reason(message: Message) -> str | None:
+    """Return the reason for the hold that the email waits for, or None if there is no such hold."""
+    if message.status != Status.PENDING:
+        return None
+    with _open_cursor() as cursor:
+        hold = fetch_current_hold(cursor, {"id": message.id}, MAIL)
+    if hold is None:
+        return None
+    # The reason of a circuit breaker is the provider's response to another email.
+    return redact_text(hold["reason"])
 
 
 @contextmanager

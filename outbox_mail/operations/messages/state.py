@@ -137,6 +137,20 @@ def read_message_states(
     return states
 
 
+def fetch_current_hold(
+    cursor: Cursor[dict[str, Any]], row: Mapping[str, Any], outbox: Outbox
+) -> Mapping[str, Any] | None:
+    """Return the hold that a PENDING message waits for, even if the relay has not yet linked the two."""
+    return cursor.execute(
+        f"""SELECT h.id, h.scope, h.value, h.reason, h.held_by, h.created_at, h.starts_at, h.until
+            FROM {outbox.holds} h, {outbox.table} m
+            WHERE m.id = %(id)s
+                AND (h.id = m.hold_id AND {build_hold_is_active_sql("h")} OR {build_hold_matches_sql(outbox)})
+            ORDER BY h.kind IN ('pause', 'maintenance') DESC, h.id LIMIT 1""",
+        {"id": row["id"], "only_provider": None},
+    ).fetchone()
+
+
 def _build_pending_states_sql(outbox: Outbox) -> str:
     # A pause applies from its start, but the relay links a message to it only when the message is due.
     return f"""SELECT m.id, CASE

@@ -25,9 +25,8 @@ from outbox_mail.operations.messages.missing import build_not_found_error
 from outbox_mail.operations.messages.ordering import find_blocking_message
 from outbox_mail.operations.messages.related_waits import list_related_waits
 from outbox_mail.operations.messages.sent_content import SentContent, reconstruct_content
-from outbox_mail.operations.messages.state import DISMISSED_STATES
+from outbox_mail.operations.messages.state import DISMISSED_STATES, fetch_current_hold
 from outbox_mail.operations.row_loading import FAR_FUTURE, open_dict_cursor, read_column_privileges
-from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql, build_hold_matches_sql
 from outbox_mail.outbox.deliver.provider import RecipientState
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
@@ -146,7 +145,7 @@ def build_timeline(connection: Connection[Any], id_: UUID, outbox: Outbox = MAIL
                 f"SELECT * FROM {outbox.attempts} WHERE message_id = %s ORDER BY id", [row["id"]], prepare=False
             ).fetchall()
             unmask_errors(connection, outbox, row, attempts)
-            hold = _fetch_current_hold(cursor, row, outbox) if row["status"] == Status.PENDING else None
+            hold = fetch_current_hold(cursor, row, outbox) if row["status"] == Status.PENDING else None
             entries += _build_message_entries(row, attempts, hold, logged_actions, outbox)
             if hold is None:
                 entries += _describe_past_holds(cursor, row, outbox)
@@ -161,20 +160,6 @@ def _build_select_message_sql(cursor: Cursor[dict[str, Any]], table: str) -> str
     """Return a SELECT statement for all columns except the message content, which some database roles may not read."""
     selected = [f'm."{name}"' for name in read_column_privileges(cursor, table) if name not in _CONTENT_COLUMNS]
     return f"SELECT {', '.join(selected)} FROM {table} m"
-
-
-def _fetch_current_hold(
-    cursor: Cursor[dict[str, Any]], row: Mapping[str, Any], outbox: Outbox
-) -> Mapping[str, Any] | None:
-    """Return the hold that a PENDING message waits for, even if the relay has not yet linked the two."""
-    return cursor.execute(
-        f"""SELECT h.id, h.scope, h.value, h.reason, h.held_by, h.created_at, h.starts_at, h.until
-            FROM {outbox.holds} h, {outbox.table} m
-            WHERE m.id = %(id)s
-                AND (h.id = m.hold_id AND {build_hold_is_active_sql("h")} OR {build_hold_matches_sql(outbox)})
-            ORDER BY h.kind IN ('pause', 'maintenance') DESC, h.id LIMIT 1""",
-        {"id": row["id"], "only_provider": None},
-    ).fetchone()
 
 
 def _describe_hold_target(hold: Mapping[str, Any], outbox: Outbox) -> str:

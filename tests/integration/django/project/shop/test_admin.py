@@ -122,7 +122,7 @@ class MessageAdminTests(TestCase):
         with connection.cursor() as cursor:
             cursor.execute(
                 """INSERT INTO email_messages (id, "to", template, entity_type, entity_id)
-                SELECT gen_random_uuid(), '{reader@example.org}', 'NEWS', 'campaign', '7' FROM generate_series(1, %s)""",
+                SELECT gen_random_uuid(), '{bob@example.org}', 'NEWS', 'campaign', '7' FROM generate_series(1, %s)""",
                 [count],
             )
         form = {"action": "cancel", "index": 0, "select_across": 1, "_selected_action": [str(self.failed)]}

@@ -164,6 +164,26 @@ class SupportTests(TestCase):
             assert self.search(term, feedback="bounced") == {self.invoice}, term
         assert "550 Listed by Kryptonite" in self.read(f"{self.invoice}/change/")
 
+    def test_the_page_names_the_priority(self) -> None:
+        assert ">Normal<" in self.read(f"{self.invoice}/change/")
+
+    def test_the_page_explains_a_hold_while_the_email_waits(self) -> None:
+        execute("""INSERT INTO outbox_holds (scope, value, kind, reason, held_by)
+            VALUES ('provider', 'main', 'breaker', 'No <b>STARTTLS</b> for eve@example.com', 'system'),
+                ('template', 'WELCOME', 'pause', 'Wrong prices', 'ayse')""")
+        execute(
+            "UPDATE email_messages SET hold_id = (SELECT id FROM outbox_holds WHERE kind = 'breaker') WHERE id = %s",
+            self.invoice,
+        )
+
+        held = self.read(f"{self.invoice}/change/")
+
+        assert "No &lt;b&gt;STARTTLS" in held
+        assert "eve@example.com" not in held
+        assert "Wrong prices" in self.read(f"{self.welcome}/change/")
+        execute("UPDATE email_messages SET status = 'SENT', sent_at = now(), hold_id = NULL")
+        assert "Wrong prices" not in self.read(f"{self.welcome}/change/")
+
     def test_only_subjects_that_are_not_secret_are_shown(self) -> None:
         secret = enqueue(connection, to="ada@example.com", subject="Code 5678", text="")
         execute(
