@@ -264,9 +264,7 @@ def run_action(
         if ids:
             failed.update(result.ineligible)
         refused = {id_: str(build_action_error(connection, action, id_, outbox)) for id_ in found if id_ in failed}
-    for id_ in result.requeueable:
-        refused.setdefault(id_, "it is FAILED, and can still be requeued. Use discard to prevent that")
-    # A match that someone else cancelled in the meantime will not be sent, which is what the operator asked for.
+    # A match that failed or was cancelled in the meantime will not be sent, which is what the operator asked for.
     if criteria and not action.waits_for_workers:
         refused |= dict.fromkeys(result.ineligible, "it changed after it was selected")
     _print_action_result(result, refused, by_id=bool(ids), beyond_limit=beyond_limit, json=bulk_options.json)

@@ -209,13 +209,13 @@ CANCEL: Final = MessageAction(
 
     The messages become FAILED with the error code "cancelled". If a worker is sending a message, the command
     waits up to 5 seconds for it to become PENDING again. Exits with 1 if a selected message was sent or may still be
-    sent, or if a FAILED match can still be requeued. Use discard for those.
+    sent. Warns about matches that had already failed, which can be requeued until you discard them.
     """,
     event_help="""Cancel PENDING deliveries. Later events for the same entity are still delivered.
 
     The deliveries become FAILED with the error code "cancelled". If a worker is sending a delivery, the command waits
-    up to 5 seconds for it to become PENDING again. Exits with 1 if a selected delivery was sent or may still be sent,
-    or if a FAILED match can still be requeued. Use discard for those.
+    up to 5 seconds for it to become PENDING again. Exits with 1 if a selected delivery was sent or may still be sent.
+    Warns about matches that had already failed, which can be requeued until you discard them.
     """,
 )
 """The action that marks a PENDING message as FAILED with the error code ``cancelled``.

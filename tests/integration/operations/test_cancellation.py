@@ -106,11 +106,11 @@ def test_event_id_includes_the_deliveries_in_flight(connection: Connection) -> N
 
 
 @each_channel
-def test_command_fails_until_a_failed_match_is_discarded(
+def test_command_warns_until_a_failed_match_is_discarded(
     connection: Connection, run: InProcessRunner, outbox: Outbox
 ) -> None:
     insert(connection, outbox)
-    failed = insert(connection, outbox, Status.FAILED)
+    insert(connection, outbox, Status.FAILED)
     group = ["events"] if outbox is EVENTS else []
     options = ("--since", "1h", "--reason", "paid", "--yes")
 
@@ -118,11 +118,10 @@ def test_command_fails_until_a_failed_match_is_discarded(
     result = run(*group, "cancel", *options, "--json")
 
     assert "discard" in preview.err
-    assert result.code == 1
+    assert result.code == 0
     assert "can still be requeued. Use discard" in result.err
-    assert [refused["id"] for refused in result.json["refused"]] == [str(failed)]
     assert run(*group, "discard", *options).code == 0
-    assert run(*group, "cancel", *options).code == 0
+    assert "discard" not in run(*group, "cancel", *options).err
 
 
 def test_cancelling_a_failed_message_by_id_names_discard(connection: Connection, run: InProcessRunner) -> None:
