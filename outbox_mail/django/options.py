@@ -67,7 +67,7 @@ def get_block_options() -> EmailOptions:
 
 
 def merge_options(*layers: object) -> EmailOptions:
-    """Combine dicts of options. A later value replaces an earlier one, unless it is None.
+    """Combine dicts of options. A later value replaces an earlier one, unless it is None. Tags are added together.
 
     Raises ``InvalidRequestError`` for an unknown option or an invalid value.
     """
@@ -77,13 +77,18 @@ def merge_options(*layers: object) -> EmailOptions:
             raise InvalidRequestError(
                 "options", f"expected a dict, got {type(layer).__name__}", 'Pass a dict such as {"essential": True}'
             )
-        options |= validate_arguments(layer, EmailOptions.__annotations__, ())
+        values = validate_arguments(layer, EmailOptions.__annotations__, ())
+        if "tags" in values:
+            values["tags"] = _add_tags(options.get("tags", []), values["tags"])
+        options |= values
     if not isinstance(sensitive := options.get("sensitive", True), bool):
         raise InvalidRequestError("sensitive", f"expected a bool, got {type(sensitive).__name__}", "Pass True or False")
-    # An iterator would be exhausted before the first email.
-    if not isinstance(options.get("tags", ()), Collection):
-        raise InvalidRequestError(
-            "tags", f"expected a list, got {type(options['tags']).__name__}", "Pass a list of str"
-        )
     build_email_option_columns(options)
     return cast("EmailOptions", options)
+
+
+def _add_tags(earlier: list[object], tags: object) -> list[object]:
+    # An iterator would be exhausted before the first email.
+    if isinstance(tags, (str, bytes, Mapping)) or not isinstance(tags, Collection):
+        raise InvalidRequestError("tags", f"expected a list, got {type(tags).__name__}", "Pass a list of str")
+    return [*earlier, *(tag for tag in tags if tag not in earlier)]

@@ -95,6 +95,14 @@ def test_the_tags_option_keeps_the_tags_of_the_message(connection: Connection) -
     assert connection.execute("SELECT tags FROM email_messages").fetchall() == [(["tenant", "may", "newsletter"],)]
 
 
+@pytest.mark.usefixtures("backends")
+def test_nested_blocks_combine_their_tags(connection: Connection) -> None:
+    with email_options(tags=["tenant"]), email_options(tags=["newsletter"]):
+        EmailBackend().send_messages([build_message()])
+
+    assert connection.execute("SELECT tags FROM email_messages").fetchall() == [(["tenant", "newsletter"],)]
+
+
 @pytest.mark.parametrize("tags", ["newsletter", iter(["newsletter"])])
 def test_the_tags_option_must_be_a_list(tags: Any) -> None:
     with pytest.raises(InvalidRequestError, match="expected a list"), email_options(tags=tags):
