@@ -57,7 +57,9 @@ def convert_to_django_time_zone(value: datetime) -> datetime:
     conf = sys.modules.get("django.conf")
     if conf is None or not conf.settings.configured or not conf.settings.USE_TZ:
         return value
-    if not isinstance(value.tzinfo, timezone) or value.utcoffset():
+    # pydantic has its own class for the fixed offsets that it parses.
+    has_fixed_offset = isinstance(value.tzinfo, timezone) or type(value.tzinfo).__module__.startswith("pydantic")
+    if not has_fixed_offset or value.utcoffset():
         return value
     # Django is optional, and is already loaded here.
     from django.utils.timezone import get_current_timezone, get_current_timezone_name  # noqa: PLC0415

@@ -62,6 +62,7 @@ def send(value: object) -> None:
         (NEW_YEAR, "{{ v.strftime('%d %H:%M %Z') }}", "01 00:30 CET"),
         (NEW_YEAR, "{{ v | date(timezone='UTC') }}", "Dec 31, 2026"),
         ([Order(at=NEW_YEAR)], "{{ v[0].at | date }}", "Jan 1, 2027"),
+        (Order(at="2026-12-31T23:30:00Z"), "{{ v.at | date }}", "Jan 1, 2027"),
         (datetime(2026, 10, 25, 1, 30, tzinfo=UTC), "{{ v.strftime('%H:%M %Z') }}", "02:30 CET"),
         (datetime(1890, 1, 1, 23, 30, tzinfo=UTC), "{{ v | date }}", "Jan 2, 1890"),
         (datetime.max.replace(tzinfo=UTC), "{{ v | date }}", "Dec 31, 9999"),
