@@ -72,7 +72,7 @@ _MISSED_EARLIER_EVENTS: Final = """
     erased AS (
         SELECT unnest(j.message_ids) AS id FROM outbox_journal j
         WHERE j.action = 'forget' AND j.message_ids && ARRAY(SELECT id FROM earlier))
-    SELECT FROM earlier e
+    SELECT (SELECT registered_at FROM first_route) FROM earlier e
     WHERE e.type LIKE ANY (%(patterns)s) AND e.id NOT IN (SELECT id FROM erased)
         AND e.id NOT IN (SELECT event_id FROM deliveries WHERE destination = %(destination)s)
         AND EXISTS (SELECT FROM deliveries WHERE sent_at < (SELECT registered_at FROM first_route))
@@ -153,10 +153,11 @@ def describe_ignored_backfills(connection: Connection[Any], destinations: Mappin
         if not destination.backfill:
             continue
         parameters = {"destination": name, "patterns": [to_like_pattern(each) for each in destination.events]}
-        if connection.execute(_MISSED_EARLIER_EVENTS, parameters).rowcount:
+        for (registered_at,) in connection.execute(_MISSED_EARLIER_EVENTS, parameters):
             warnings.append(
                 f"{name}: backfill = true has no effect on a destination that already exists. "
-                f"To send the events that it missed, run outbox-mail events replay {name} --reason backfill"
+                f"To send the events that it missed, run outbox-mail events replay {name} "
+                f"--until {registered_at.isoformat()} --keep-ids --reason backfill"
             )
     return warnings
 

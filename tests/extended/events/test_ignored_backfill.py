@@ -37,7 +37,9 @@ def test_late_backfill_is_reported_until_a_replay(worker: Worker, caplog: pytest
     [record] = [each for each in caplog.records if each.message == "backfill_ignored"]
     assert "outbox-mail events replay crm" in record.advice
     assert worker.run("check", "--json", role=role).json["warnings"] == [record.advice]
-    assert worker.run("replay", "crm", "--reason", "missed", "--yes").code == 0
+    command = record.advice.partition("outbox-mail events ")[2].split()
+    assert "--until" in command
+    assert worker.run(*command, "--yes").code == 0
     assert worker.run("check", "--json", role=role).json["warnings"] == []
 
 
