@@ -47,8 +47,8 @@ class ManifestSource(Protocol):
 def enqueue(handle: Any, *, manifests: ManifestSource | None = None, **message: Unpack[MessageRequest]) -> UUID:
     """Add one email to the outbox within the caller's database transaction, and return the message id.
 
-    This runs one INSERT, and never commits, flushes or connects. A rollback discards the email. In autocommit mode it
-    is committed when the call returns.
+    This runs one INSERT, and up to two more queries if the idempotency key was already used. It never commits, flushes
+    or connects. A rollback discards the email. In autocommit mode it is committed when the call returns.
 
     ``handle`` is a SQLAlchemy ``Session`` or ``Connection``, a psycopg (3 or 2) connection, or a Django connection, to
     the PostgreSQL database that contains ``email_messages``. Keyword arguments:
