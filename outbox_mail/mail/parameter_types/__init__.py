@@ -3,8 +3,9 @@
 The column maps the name of a parameter to ``{"shape": shape}``. A shape is one of:
 
 - ``{"type": "decimal"}``, or ``date``, ``datetime``, ``time`` or ``timedelta``, for a string. A datetime may also have
-  ``zone`` (a key of the time zone database), ``zone_name`` (the name of a fixed offset) and ``fold``. If a UTC
-  datetime has ``local_offset_seconds``, templates receive it at that offset, which the other keys then describe.
+  ``zone`` (a key of the time zone database), ``zone_name`` (the name of a fixed offset) and ``fold``. A UTC datetime
+  may have ``display_zone``, the default zone of the date and time filters, and ``display_offset_seconds``, which they
+  use if that zone is missing or unknown.
 - ``{"members": {key: shape}, "order": [key, …]}`` for a dictionary. ``order`` is omitted if JSONB keeps the order.
 - ``{"items": [shape, …], "indexes": [0, 1, 0, …]}`` for a list. ``items`` holds each distinct shape once, and
   ``indexes`` selects one for each item. ``indexes`` is omitted if all items have the same shape.

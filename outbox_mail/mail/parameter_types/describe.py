@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime, time
 from typing import Any, Final
 
-from outbox_mail.mail.parameter_types.scalars import convert_to_django_time_zone, describe_zone, get_type_name
+from outbox_mail.mail.parameter_types.scalars import describe_display_zone, describe_zone, get_type_name
 from outbox_mail.mail.templates.typed_values import VALUE_TYPES, unwrap_value, wrap_value
 from outbox_mail.outbox.write.caller_warnings import warn_caller
 from outbox_mail.outbox.write.pydantic_values import is_pydantic_model
@@ -126,11 +126,8 @@ class _ShapeDescriber:
         if isinstance(value, (datetime, time)):
             self.microseconds.append(value.microsecond % 1000)
         if isinstance(value, datetime):
-            local = convert_to_django_time_zone(value)
-            shape.update(describe_zone(local))
-            offset = local.utcoffset()
-            if offset and local is not value:
-                shape["local_offset_seconds"] = int(offset.total_seconds())
+            shape.update(describe_zone(value))
+            shape.update(describe_display_zone(value))
         return shape
 
     def _describe_dictionary(self, value: dict[str, Any]) -> _Shape | None:

@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
-from datetime import datetime, time, timedelta, timezone
+from datetime import datetime, time
 from typing import Any
 
-from outbox_mail.mail.parameter_types.scalars import parse_scalar, restore_zone
+from outbox_mail.mail.parameter_types.scalars import parse_scalar, restore_display_zone, restore_zone
 from outbox_mail.mail.templates.typed_values import wrap_value
 from outbox_mail.outbox.write.json_object import MAX_DEPTH
-from outbox_mail.outbox.write.json_scalars import to_json_scalar
 
 
 def restore_parameters(parameters: Mapping[str, Any], parameter_types: object) -> Mapping[str, Any]:
     """Return the parameters to render a template with. Both arguments must already be decrypted.
 
-    A restored value is still equal to its stored string, unless it is a datetime that is converted to local time. SQL
-    or an erasure may have changed either column, so whatever does not fit is ignored.
+    A restored value is still equal to its stored string. SQL or an erasure may have changed either column, so whatever
+    does not fit is ignored.
     """
     if not isinstance(parameter_types, dict) or not isinstance(parameters, Mapping):
         return parameters
@@ -73,12 +71,8 @@ def _restore_scalar(text: str, shape: dict[str, Any], microseconds: Iterator[obj
         if isinstance(digits, int) and 0 < digits < 1000 and value.microsecond % 1000 == 0:
             value = value.replace(microsecond=value.microsecond + digits)
     if isinstance(value, datetime):
-        offset_seconds = shape.get("local_offset_seconds")
-        if isinstance(offset_seconds, int) and value.utcoffset() == timedelta(0):
-            with suppress(ValueError, OverflowError):
-                value = value.astimezone(timezone(timedelta(seconds=offset_seconds)))
-                text = str(to_json_scalar(value))
         value = restore_zone(value, shape)
+        value = restore_display_zone(value, shape)
     return wrap_value(text, value)
 
 

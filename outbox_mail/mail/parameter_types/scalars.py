@@ -5,10 +5,13 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from typing import Any, Final
 from zoneinfo import ZoneInfo
+
+from outbox_mail.mail.templates.typed_values import UtcWithDisplayZone
 
 Scalar = Decimal | datetime | date | time | timedelta
 
@@ -49,26 +52,44 @@ def describe_zone(value: datetime) -> dict[str, Any]:
     return details
 
 
-def convert_to_django_time_zone(value: datetime) -> datetime:
-    """Return a UTC datetime, such as Django's ORM returns, in Django's current time zone.
+def describe_display_zone(value: datetime) -> dict[str, Any]:
+    """Return Django's current time zone as the display zone of a UTC datetime, such as Django's ORM returns.
 
-    The value is unchanged if this process does not use Django's time zones, or if the application chose its zone.
+    The result is empty if this process does not use Django's time zones, or if the application chose the value's zone.
     """
     conf = sys.modules.get("django.conf")
     if conf is None or not conf.settings.configured or not conf.settings.USE_TZ:
-        return value
-    # pydantic has its own class for the fixed offsets that it parses.
-    has_fixed_offset = isinstance(value.tzinfo, timezone) or type(value.tzinfo).__module__.startswith("pydantic")
-    if not has_fixed_offset or value.utcoffset():
-        return value
+        return {}
+    if value.utcoffset() != timedelta(0) or describe_zone(value).keys() & {"zone", "zone_name"}:
+        return {}
     # Django is optional, and is already loaded here.
     from django.utils.timezone import get_current_timezone, get_current_timezone_name  # noqa: PLC0415
 
     if get_current_timezone_name() == "UTC":
-        return value
+        return {}
+    zone = get_current_timezone()
     try:
-        return value.astimezone(get_current_timezone())
+        offset = value.astimezone(zone).utcoffset() or timedelta(0)
     except OverflowError:
+        return {}
+    details: dict[str, Any] = {"display_offset_seconds": int(offset.total_seconds())}
+    if isinstance(zone, ZoneInfo) and zone.key:
+        details["display_zone"] = zone.key
+    return details
+
+
+def restore_display_zone(value: datetime, details: Mapping[str, Any]) -> datetime:
+    """Apply the result of ``describe_display_zone()`` to a parsed datetime, which stays in UTC."""
+    offset_seconds = details.get("display_offset_seconds")
+    if not isinstance(offset_seconds, int) or value.utcoffset() != timedelta(0):
+        return value
+    if isinstance(details.get("display_zone"), str):
+        # If this machine does not know the zone, the offset stands in for it.
+        with suppress(KeyError, ValueError, OSError):
+            return value.replace(tzinfo=UtcWithDisplayZone(ZoneInfo(details["display_zone"])))
+    try:
+        return value.replace(tzinfo=UtcWithDisplayZone(timezone(timedelta(seconds=offset_seconds))))
+    except (ValueError, OverflowError):
         return value
 
 

@@ -9,7 +9,7 @@ import logging
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, tzinfo
 from decimal import Context, Decimal, InvalidOperation
 from functools import cache, lru_cache
 from typing import Any, Final, Literal, cast
@@ -23,7 +23,7 @@ from outbox_mail.config.timestamps import parse_timestamp
 from outbox_mail.mail.templates.allowlist import FilterValueError
 from outbox_mail.mail.templates.names import build_locale_chain
 from outbox_mail.mail.templates.placeholders import HIDDEN
-from outbox_mail.mail.templates.typed_values import DecimalText
+from outbox_mail.mail.templates.typed_values import DecimalText, UtcWithDisplayZone, unwrap_value
 from outbox_mail.mail.templates.untyped_numbers import reject_joined_digits
 
 logger = logging.getLogger(__name__)
@@ -281,16 +281,23 @@ def _validate_format(name: str, value: object) -> _Format:
 
 
 def _parse_datetime(name: str, value: object, timezone: object) -> datetime:
-    zone = None if timezone is None else _load_timezone(name, timezone)
+    zone = _get_display_zone(value) if timezone is None else _load_timezone(name, timezone)
     try:
         if not isinstance(value, str) or len(value) > _MAX_CHARS:
             raise ValueError  # noqa: TRY301 - shares the error handling below
         moment = parse_timestamp(value.strip())
         moment = moment if moment.tzinfo else moment.replace(tzinfo=UTC)
-        # Without a time zone argument, keep the producer's offset.
+        # Without a time zone, keep the producer's offset.
         return moment.astimezone(zone) if zone else moment
     except (ValueError, OverflowError):
         raise _build_value_error(name, _NO_DATE, value) from None
+
+
+def _get_display_zone(value: object) -> tzinfo | None:
+    moment = unwrap_value(value)
+    if isinstance(moment, datetime) and isinstance(moment.tzinfo, UtcWithDisplayZone):
+        return moment.tzinfo.display_zone
+    return None
 
 
 def _load_timezone(name: str, timezone: object) -> ZoneInfo:

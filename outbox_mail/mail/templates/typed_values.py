@@ -14,7 +14,7 @@ import operator
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
+from datetime import date, datetime, time, timedelta, tzinfo
 from decimal import Decimal
 from typing import Any, Final, Self
 
@@ -135,6 +135,34 @@ def _build_ordering(operation: _Operation) -> _Operation:
         return operation(str(self), str(other))
 
     return compare
+
+
+class UtcWithDisplayZone(tzinfo):
+    """Behaves as ``datetime.UTC``, and holds the zone in which the date and time filters print the value by default.
+
+    A datetime keeps its ``tzinfo`` through arithmetic and ``replace()``, so a calculated value has the zone too.
+    """
+
+    def __init__(self, display_zone: tzinfo) -> None:
+        self.display_zone = display_zone
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self.display_zone,)
+
+    def utcoffset(self, _value: datetime | None, /) -> timedelta:
+        """Return the offset of UTC."""
+        return timedelta(0)
+
+    def dst(self, _value: datetime | None, /) -> None:
+        """Return None, because UTC has no daylight saving time."""
+
+    def tzname(self, _value: datetime | None, /) -> str:
+        """Return the name that ``%Z`` prints."""
+        return "UTC"
+
+    def fromutc(self, value: datetime, /) -> datetime:
+        """Return the value unchanged, because it is already in UTC."""
+        return value
 
 
 class TypedText(str):
