@@ -13,7 +13,13 @@ from typing import Any, Final
 from django.conf import global_settings
 from django.core.mail import EmailMessage
 
-from outbox_mail.constants import MAX_ATTACHMENT_BYTES, MAX_HEAD_BYTES, MAX_MAIL_BYTES, MAX_SUBJECT_CHARS
+from outbox_mail.constants import (
+    MAX_ATTACHMENT_BYTES,
+    MAX_HEAD_BYTES,
+    MAX_MAIL_BYTES,
+    MAX_RECIPIENTS,
+    MAX_SUBJECT_CHARS,
+)
 from outbox_mail.django.addresses import (
     ConvertedAddress,
     convert_address,
@@ -51,8 +57,8 @@ def convert_email_message(message: EmailMessage, store: str | None, *, sensitive
 
     ``sensitive`` content is hidden from operators, encrypted if there is a key, and removed once the email is sent.
 
-    Raises ``InvalidRequestError`` if the content cannot be stored, or the email has an unsupported Anymail
-    attribute, its sender domain is not allowed, or it has an address that Django would also reject. Raises
+    Raises ``InvalidRequestError`` if the content cannot be stored or the sender domain is not allowed, or if the email
+    has too many recipients, an unsupported Anymail attribute or an address that Django would also reject. Raises
     ``AttachmentError`` if the attachment store is not writable. Django's own errors, such as ``BadHeaderError``,
     propagate. An email with any other problem is still converted, and the worker later records the failure.
     """
@@ -164,9 +170,13 @@ def _add_recipients(request: MessageRequest, message: EmailMessage, mail: Serial
     cc = _read_addresses(message, mail, "cc", message.cc)
     reply_to = _read_addresses(message, mail, "reply-to", message.reply_to)
     envelope, shown = {each.envelope for each in recipients}, {each.envelope for each in (*to, *cc)}
-    request["to"] = [each.text for each in to if each.envelope in envelope]
-    request["cc"] = [each.text for each in cc if each.envelope in envelope]
-    request["bcc"] = [each.text for each in recipients if each.envelope not in shown]
+    stored_to = [each for each in to if each.envelope in envelope]
+    stored_cc = [each for each in cc if each.envelope in envelope]
+    stored_bcc = [each for each in recipients if each.envelope not in shown]
+    _validate_recipient_count([stored_to, stored_cc, stored_bcc])
+    request["to"] = [each.text for each in stored_to]
+    request["cc"] = [each.text for each in stored_cc]
+    request["bcc"] = [each.text for each in stored_bcc]
     request["reply_to"] = [each.text for each in reply_to if each.error is None]
     differs = {
         "to": any(each.envelope not in envelope for each in to),
@@ -174,6 +184,23 @@ def _add_recipients(request: MessageRequest, message: EmailMessage, mail: Serial
         "reply-to": any(each.error for each in reply_to),
     }
     return {name for name, different in differs.items() if different}
+
+
+def _validate_recipient_count(columns: list[list[ConvertedAddress]]) -> None:
+    """Refuse what the worker would refuse: too many addresses in one column, or too many distinct ones in all."""
+    count = 0
+    distinct: set[str] = set()
+    for column in columns:
+        # Unusable addresses go to a separate message.
+        usable = [each.envelope for each in column if each.error is None]
+        distinct.update(usable)
+        count = max(count, len(usable), len(distinct))
+    if count > MAX_RECIPIENTS:
+        raise InvalidRequestError(
+            "to",
+            f"too many recipients ({count})",
+            f"Use at most {MAX_RECIPIENTS} recipients in to, cc and bcc together, or send one email per recipient",
+        )
 
 
 def _split_headers(mail: SerializedEmail, replaced: set[str]) -> tuple[dict[str, str], bytes]:

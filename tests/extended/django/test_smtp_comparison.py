@@ -49,7 +49,6 @@ def test_undeliverable_emails_are_recorded_as_failed(backends: Backends) -> None
     for attributes, code, cause in [
         ({"to": ["root"]}, "invalid_recipient", "to[0]"),
         ({"to": [], "cc": ["a@[127.0.0.1]"]}, "invalid_recipient", "cc[0]"),
-        ({"bcc": [f"u{number}@example.com" for number in range(501)]}, "too_many_recipients", "501"),
         ({"from_email": "webmaster"}, "invalid_sender", "sender"),
         ({"extra_headers": {"From": "a@example.com, b@example.com"}}, "invalid_sender", "several"),
     ]:

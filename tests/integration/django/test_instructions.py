@@ -34,6 +34,7 @@ from tests.integration.django.sample_messages import build_inline_image, build_m
 Connection = psycopg.Connection[Any]
 
 BACKEND = "outbox_mail.django.EmailBackend"
+AUDIENCE = [f"u{number}@example.com" for number in range(500)]
 UNSET = type("UNSET", (), {})
 UNSUPPORTED = {
     "template_id": 7,
@@ -204,6 +205,24 @@ def test_send_at_delays_the_email(connection: Connection, value: object, hour: i
 
     [(due_at,)] = connection.execute("SELECT due_at FROM email_messages")
     assert due_at == datetime(2100, 1, 1, hour, tzinfo=UTC)
+
+
+@pytest.mark.parametrize(("to", "bcc"), [(["ada@example.com"], AUDIENCE), ([], [*AUDIENCE, AUDIENCE[0]])])
+def test_too_many_recipients_are_refused(
+    connection: Connection, caplog: pytest.LogCaptureFixture, to: list[str], bcc: list[str]
+) -> None:
+    message = build_message(to=to, cc=[], bcc=bcc)
+
+    with pytest.raises(InvalidRequestError, match=r"too many recipients \(501\).*at most 500"):
+        EmailBackend().send_messages([message])
+    assert EmailBackend(fail_silently=True).send_messages([message, build_message()]) == 1
+
+    assert "email_not_enqueued emails=1" in caplog.text
+    assert len(list_enqueued_messages(connection)) == 1
+
+
+def test_repeated_and_unusable_addresses_do_not_count_as_too_many_recipients() -> None:
+    assert send(to=AUDIENCE, cc=AUDIENCE[:1], bcc=["root"]) == 1
 
 
 def test_envelope_sender_and_tracking_reach_the_provider(connection: Connection, tmp_path: Path) -> None:
