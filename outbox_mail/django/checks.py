@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 from django.conf import settings
 from django.core import checks, mail
 from django.db import connections, router
 
+from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.django.anymail import (
     apply_send_defaults,
     drop_unsupported_attributes,
@@ -21,6 +24,8 @@ from outbox_mail.django.options import merge_options
 from outbox_mail.errors import ConfigurationError, InvalidRequestError
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.mail.secrets.keys import load_producer_keys
+from outbox_mail.mail.templates.django_folders import exclude_django_templates
+from outbox_mail.mail.templates.sources import EMPTY_SOURCE
 
 
 def check_settings(**_: Any) -> list[checks.CheckMessage]:
@@ -31,6 +36,7 @@ def check_settings(**_: Any) -> list[checks.CheckMessage]:
         *_check_routers(),
         *_check_attachment_stores(),
         *_check_encryption_keys(),
+        *_check_default_locale(),
     ]
 
 
@@ -114,3 +120,29 @@ def _check_encryption_keys() -> list[checks.CheckMessage]:
     except ConfigurationError as problem:
         return [checks.Warning(f"Cannot send email: {problem}", id="outbox_mail.W004")]
     return []
+
+
+def _check_default_locale() -> Iterator[checks.CheckMessage]:
+    language = settings.LANGUAGE_CODE
+    # New projects set "en-us", which is formatted like the outbox's default.
+    if language.lower() in {"en", "en-us"} or os.environ.get("OUTBOX_MAIL_DEFAULT_LOCALE"):
+        return
+    if _has_outbox_templates():
+        yield checks.Warning(
+            f"LANGUAGE_CODE is {language!r}, but outbox-mail templates default to American English, in which "
+            "1 July 2027 is 7/1/27.",
+            f"Set the environment variable OUTBOX_MAIL_DEFAULT_LOCALE={language} for this project and its workers. "
+            "To keep American English, set it to 'en'.",
+            id="outbox_mail.W007",
+        )
+
+
+def _has_outbox_templates() -> bool:
+    configured = clean_environment_value(os.environ.get("OUTBOX_MAIL_TEMPLATES", ""))
+    if configured:
+        return configured != EMPTY_SOURCE
+    try:
+        folders = [path.name for path in Path("templates").iterdir() if path.is_dir()]
+        return bool(exclude_django_templates(folders))
+    except OSError:
+        return False

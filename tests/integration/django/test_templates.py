@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -21,6 +21,8 @@ from markupsafe import Markup
 from pydantic import BaseModel
 
 from outbox_mail import enqueue
+from outbox_mail.django.checks import check_settings
+from outbox_mail.mail.templates.sources import EMPTY_SOURCE
 from outbox_mail.testing.deliver_inline import InlineDelivery
 from outbox_mail.testing.enqueued_messages import list_enqueued_messages, render_message
 from outbox_mail.testing.recorder import OutboxRecorder
@@ -58,12 +60,17 @@ def send(value: object) -> None:
     ("value", "source", "expected"),
     [
         (NEW_YEAR, "{{ v | date }}", "Jan 1, 2027"),
-        (NEW_YEAR, "{{ v }}", "2027-01-01T00:30:00+01:00"),
-        (NEW_YEAR, "{{ v.strftime('%d %H:%M %Z') }}", "01 00:30 CET"),
+        (NEW_YEAR, "{{ v | time(locale='de') }}; {{ v | datetime(locale='de') }}", "00:30; 01.01.2027, 00:30:00"),
+        (NEW_YEAR, "{{ v }}", "2026-12-31T23:30:00Z"),
+        (NEW_YEAR, "{{ v.strftime('%Y%m%dT%H%M%SZ %Z %z') }}", "20261231T233000Z UTC +0000"),
+        (NEW_YEAR, "{{ v.day }} {{ v.hour }} {{ v.isoformat() }}", "31 23 2026-12-31T23:30:00+00:00"),
+        ([NEW_YEAR, timedelta(days=182)], "{{ v[0] + v[1] }}", "2027-07-01T23:30:00Z"),
+        ([NEW_YEAR, timedelta(days=182)], "{{ (v[0] + v[1]) | time(locale='de') }}", "01:30"),
+        (NEW_YEAR, "{{ v.replace(month=7) | time(locale='de') }}", "01:30"),
         (NEW_YEAR, "{{ v | date(timezone='UTC') }}", "Dec 31, 2026"),
         ([Order(at=NEW_YEAR)], "{{ v[0].at | date }}", "Jan 1, 2027"),
         (Order(at="2026-12-31T23:30:00Z"), "{{ v.at | date }}", "Jan 1, 2027"),
-        (datetime(2026, 10, 25, 1, 30, tzinfo=UTC), "{{ v.strftime('%H:%M %Z') }}", "02:30 CET"),
+        (datetime(2026, 10, 25, 1, 30, tzinfo=UTC), "{{ v | time(locale='de') }}", "02:30"),
         (datetime(1890, 1, 1, 23, 30, tzinfo=UTC), "{{ v | date }}", "Jan 2, 1890"),
         (datetime.max.replace(tzinfo=UTC), "{{ v | date }}", "Dec 31, 9999"),
         (NEW_YEAR.astimezone(ZoneInfo("America/Lima")), "{{ v }}", "2026-12-31T18:30:00-05:00"),
@@ -71,7 +78,7 @@ def send(value: object) -> None:
         (NEW_YEAR.replace(tzinfo=None), "{{ v | date }}", "Dec 31, 2026"),
     ],
 )
-def test_a_utc_datetime_prints_in_the_time_zone_of_the_enqueuing_request(
+def test_only_the_filters_print_a_utc_datetime_in_the_time_zone_of_the_enqueuing_request(
     connection: Connection, tmp_path: Path, value: object, source: str, expected: str
 ) -> None:
     write_template(tmp_path, source)
@@ -79,6 +86,52 @@ def test_a_utc_datetime_prints_in_the_time_zone_of_the_enqueuing_request(
         send(value)
 
     assert render_message(list_enqueued_messages(connection)[0], tmp_path).text == expected
+
+
+@pytest.mark.parametrize(
+    ("zone", "expected"), [("Europe/London", "23:30 00:30"), (timezone.get_fixed_timezone(-300), "18:30 18:30")]
+)
+def test_the_filters_follow_a_zone_that_is_at_utc_in_winter_or_has_no_name(
+    connection: Connection, tmp_path: Path, zone: Any, expected: str
+) -> None:
+    write_template(tmp_path, "{{ v | time(locale='de') }} {{ v.replace(month=7) | time(locale='de') }}")
+    with timezone.override(zone):
+        send(NEW_YEAR)
+
+    assert render_message(list_enqueued_messages(connection)[0], tmp_path).text == expected
+
+
+@pytest.mark.parametrize(
+    ("language", "source", "variables", "is_reported"),
+    [
+        ("en-gb", "{{ v | date }}", {}, True),
+        ("en-gb", "{% load i18n %}", {"OUTBOX_MAIL_TEMPLATES": "database:"}, True),
+        ("en-gb", "{% load i18n %}", {}, False),
+        ("en-gb", "{{ v | date }}", {"OUTBOX_MAIL_TEMPLATES": EMPTY_SOURCE}, False),
+        ("en-gb", "{{ v | date }}", {"OUTBOX_MAIL_DEFAULT_LOCALE": "en"}, False),
+        ("en-us", "{{ v | date }}", {}, False),
+    ],
+)
+def test_check_reports_a_language_that_outbox_templates_do_not_use(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    language: str,
+    source: str,
+    variables: dict[str, str],
+    is_reported: bool,
+) -> None:
+    (tmp_path / "templates/ticket").mkdir(parents=True)
+    (tmp_path / "templates/ticket/body.txt").write_text(source)
+    monkeypatch.chdir(tmp_path)
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+
+    with override_settings(LANGUAGE_CODE=language):
+        hints = [str(each.hint) for each in check_settings() if each.id == "outbox_mail.W007"]
+
+    assert bool(hints) is is_reported
+    assert all("OUTBOX_MAIL_DEFAULT_LOCALE=en-gb" in hint for hint in hints)
 
 
 @pytest.mark.parametrize(("use_tz", "expected"), [(True, "Jan 1, 2027"), (False, "Dec 31, 2026")])
