@@ -84,9 +84,10 @@ def enqueue(handle: Any, *, manifests: ManifestSource | None = None, **message: 
     ``idempotency_key``
         Enqueueing again with the same key writes nothing and returns the original message id. If the original has a
         different template or lacks one of the recipients, ``IdempotencyKeyError`` is raised. Parameters and content are
-        not compared. A key stays unique until retention deletes its row, even if the email is cancelled or discarded.
-        Reusing the key of such an email issues a ``UserWarning``, unless the database role cannot read the email's
-        status, as with ``outbox_producer``. To schedule an email again, put its due date or a revision in the key.
+        not compared. A key stays unique until retention deletes its row, even if the email fails or is cancelled or
+        discarded. Reusing the key of such an email issues a ``UserWarning``, unless the database role cannot read the
+        email's status, as with ``outbox_producer``. To schedule an email again, put its due date or a revision in the
+        key.
     ``essential=False``
         If true, the email is sent even to an address that is suppressed after a complaint.
     ``tags``, ``entity``

@@ -103,12 +103,12 @@ def _insert_or_find_existing(table: TableSpec, rows: Sequence[Row], *, use_savep
     ids = yield from _insert_keyed_rows(table, rows, sql)
     existing_ids = {str(id_) for id_ in ids}.difference(row["id"] for row in rows)
     if existing_ids:
-        yield from _warn_if_dismissed(table, sorted(existing_ids))
+        yield from _warn_if_failed(table, sorted(existing_ids))
     return ids
 
 
-def _warn_if_dismissed(table: TableSpec, ids: Sequence[str]) -> Generator[Statement, Rows]:
-    """Warn if one of the existing messages was cancelled or discarded, provided that the role may read its status."""
+def _warn_if_failed(table: TableSpec, ids: Sequence[str]) -> Generator[Statement, Rows]:
+    """Warn if one of the existing messages is FAILED, provided that the role may read its status."""
     # The producer role may not read these columns, and a refused query would abort the caller's transaction.
     [(may_read,)] = yield Statement(
         f"""SELECT has_column_privilege('{table.name}', 'status', 'SELECT')
@@ -127,6 +127,11 @@ def _warn_if_dismissed(table: TableSpec, ids: Sequence[str]) -> Generator[Statem
             warn_caller(
                 f"idempotency_key: already used by message {id_}, which was {error_code}, so this request sends "
                 "nothing. To send a new email, use a new key"
+            )
+        else:
+            warn_caller(
+                f"idempotency_key: already used by message {id_}, which failed with {error_code}, so this request "
+                "sends nothing. To retry that email unchanged, requeue it. To send a corrected email, use a new key"
             )
 
 

@@ -31,3 +31,12 @@ def test_key_of_a_dismissed_message_warns_until_it_is_requeued(connection: Conne
 
     apply_action(connection, REQUEUE, id_, by="ayse", reason="payment reversed")
     assert schedule(connection) == id_
+
+
+def test_key_of_a_failed_message_warns(connection: Connection) -> None:
+    id_ = schedule(connection)
+    apply_action(connection, CANCEL, id_, by="ayse", reason="to reach FAILED")
+    connection.execute("UPDATE email_messages SET error_code = 'parameter_invalid'")
+
+    with pytest.warns(UserWarning, match=f"{id_}, which failed with parameter_invalid, .*requeue.*new key"):
+        assert schedule(connection) == id_
