@@ -107,6 +107,9 @@ PARTLY_SENT_CODE: Final = "some_recipients_refused"
 PRODUCER_ERROR_PATTERN: Final = "^(parameter|attachment|schema_version|invalid|no_recipient|too_many)_?"
 """A regular expression matching the error codes caused by an invalid request from the application."""
 
+TEMPLATE_ERROR_PATTERN: Final = "^template_|^empty_content$"
+"""A regular expression matching the error codes caused by a missing or broken template."""
+
 RECENT_MINUTES: Final = 15
 """The time window, in minutes, for the recent statistics in ``status``, ``doctor`` and the alerts."""
 

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.constants import OPERATOR_ACTION_CODES, PRODUCER_ERROR_PATTERN, RECENT_MINUTES
+from outbox_mail.constants import OPERATOR_ACTION_CODES, PRODUCER_ERROR_PATTERN, RECENT_MINUTES, TEMPLATE_ERROR_PATTERN
 from outbox_mail.events.destination_status import DestinationState, list_destination_statuses, measure_unrouted_backlog
 from outbox_mail.mail.feedback.counts import count_recent_feedback
 from outbox_mail.mail.outbox import MAIL
@@ -23,7 +23,7 @@ GaugeValues = Mapping[str, Mapping[tuple[str, ...], float]]
 PROCESS_KINDS = ("relay", "worker", "beat")
 _MAX_FAILED_ROWS: Final = 10_000
 _MAX_SERIES: Final = 200
-_CAUSE_SQL: Final = f"""CASE WHEN m.error_code ~ '^template_|^empty_content$' THEN 'template'
+_CAUSE_SQL: Final = f"""CASE WHEN m.error_code ~ '{TEMPLATE_ERROR_PATTERN}' THEN 'template'
     WHEN m.error_code ~ '{PRODUCER_ERROR_PATTERN}' THEN 'producer'
     WHEN m.error_code IN ('recipients_refused', 'suppressed') THEN 'recipient' ELSE 'other' END"""
 """A SQL expression that classifies the cause of a failure as template, producer, recipient or other."""

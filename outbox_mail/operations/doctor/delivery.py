@@ -13,6 +13,7 @@ from outbox_mail.constants import (
     PRODUCER_ERROR_PATTERN,
     RECENT_MINUTES,
     SHARES_BROKER,
+    TEMPLATE_ERROR_PATTERN,
     WAITS_FOR_BROKER,
     Priority,
 )
@@ -310,7 +311,10 @@ def _get_breaker_advice(hold: Hold) -> str:
 
 
 def check_failures(connection: Connection[Any], _settings: Settings) -> CheckResult:
-    """Report a problem if more than 10 emails failed in the last hour and the failure rate is above 5%."""
+    """Report a problem if more than 10 emails failed in the last hour and the failure rate is above 5%.
+
+    Below that threshold, warn about failures caused by a template or by the application, because they will recur.
+    """
     by_code = dict(
         connection.execute(
             f"""SELECT m.error_code, count(*) FROM (SELECT error_code FROM {MAIL.table}
@@ -332,17 +336,29 @@ def check_failures(connection: Connection[Any], _settings: Settings) -> CheckRes
     ).fetchall()
     found = f"{over}{failed} in the last hour: {', '.join(f'{code} ({rows})' for code, rows in by_code.items())}"
     brief = f"{over}{format_email_count(failed)} failed in the last hour"
-    if failed <= _TOLERATED_FAILURES or sent >= failed * _MIN_SENT_PER_FAILURE:
+    bug_codes = [code for code in by_code if re.match(f"{TEMPLATE_ERROR_PATTERN}|{PRODUCER_ERROR_PATTERN}", code)]
+    if failed > _TOLERATED_FAILURES and sent < failed * _MIN_SENT_PER_FAILURE:
+        code = next(iter(by_code))
+        result = report_problem("FAILED", found, _get_failure_advice(code), f"{brief}, mostly with {code}")
+    elif bug_codes:
+        code = bug_codes[0]
+        result = report_warning("FAILED", found, _get_failure_advice(code), f"{brief}, {by_code[code]} with {code}")
+    else:
         return report_ok("FAILED", found, brief)
-    code = next(iter(by_code))
-    remedy = "Fix the cause, then requeue the emails"
-    if re.match(PRODUCER_ERROR_PATTERN, code):
-        remedy = "The application must enqueue these emails again. If the template is at fault, fix it and requeue them"
-    return report_problem("FAILED", found, remedy, f"{brief}, mostly with {code}").about(
+    return result.about(
         Topic.FAILURES,
         commands=f"To find the cause: outbox-mail list --status failed --error-code {code}, then outbox-mail show ID. "
         f"To send them again: outbox-mail requeue --error-code {code} --failed-since 1h --reason fixed",
     )
+
+
+def _get_failure_advice(code: str) -> str:
+    if re.match(PRODUCER_ERROR_PATTERN, code):
+        return (
+            "The application must enqueue these emails again, with new idempotency keys if they had any. "
+            "If the template is at fault, fix it and requeue them"
+        )
+    return "Fix the cause, then requeue the emails"
 
 
 def check_latency(connection: Connection[Any], settings: Settings) -> list[CheckResult]:

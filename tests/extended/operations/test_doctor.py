@@ -217,6 +217,8 @@ def test_recent_failures_are_grouped_by_code(
     assert "The application must enqueue these emails again" in run_doctor(settings)["FAILED"].advice
 
     insert_emails(connection, 11 * 19, "SENT")
+    assert run_doctor(settings)["FAILED"].level is Severity.WARNING
+    connection.execute("UPDATE email_messages SET error_code = 'smtp_550' WHERE error_code = 'parameter_missing'")
     assert run_doctor(settings)["FAILED"].level is Severity.OK
 
 

@@ -55,6 +55,20 @@ def test_single_bad_address_is_healthy(connection: Connection, settings: Setting
     assert found.sentence == "The outbox is healthy; 1 email failed in the last hour."
 
 
+@pytest.mark.parametrize("code", ["template_error", "empty_content", "parameter_missing"])
+def test_single_template_or_producer_failure_is_a_warning(
+    connection: Connection, settings: Settings, make_message: Make, code: str
+) -> None:
+    make_message("FAILED")
+    make_message("FAILED")
+    make_message("FAILED", code=code)
+    (part,) = assess_health(connection, settings).parts
+    assert part.level is Severity.WARNING
+    assert part.found == f"3 emails failed in the last hour, 1 with {code}."
+    assert f"--error-code {code}" in part.advice
+    assert ("new idempotency keys" in part.advice) == (code == "parameter_missing")
+
+
 def test_capped_failure_count_is_marked(
     connection: Connection, settings: Settings, make_message: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
