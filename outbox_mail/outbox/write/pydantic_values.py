@@ -65,8 +65,11 @@ def make_secret_value_error(path: str) -> InvalidRequestError:
 def dump_model(path: str, model: Any) -> Any:
     """Convert a pydantic model to JSON-compatible values.
 
-    Raises ``InvalidRequestError`` if serialization fails or would replace a secret with asterisks.
+    Raises ``InvalidRequestError`` if serialization fails, would omit expired attributes, or would replace a secret
+    with asterisks.
     """
+    if "sqlalchemy.orm" in sys.modules:
+        _reject_expired_models(path, model)
     try:
         dumped = model.model_dump(mode="json", by_alias=True)
     except (TypeError, ValueError) as error:
@@ -83,6 +86,38 @@ def dump_model(path: str, model: Any) -> Any:
         with suppress(TypeError, ValueError):
             return _reformat_decimals(dumped, model.model_dump(mode="python", by_alias=True))
     return dumped
+
+
+def _reject_expired_models(path: str, model: object) -> None:
+    """Raise ``InvalidRequestError`` if the model is, or contains, a SQLModel object with expired fields.
+
+    ``model_dump()`` silently omits such fields. Only fields are followed, because relationships are not dumped.
+    """
+    seen: set[int] = set()
+    pending: list[Any] = [model]
+    while pending:
+        value = pending.pop()
+        if value is None or isinstance(value, (str, int, float)) or id(value) in seen:
+            continue
+        seen.add(id(value))
+        if isinstance(value, dict):
+            pending += value.values()
+        elif isinstance(value, (list, tuple)):
+            pending += value
+        elif is_pydantic_model(value):
+            # Reading an expired attribute with getattr() would query the database.
+            loaded = getattr(value, "__dict__", {})
+            fields = [name for name, field in getattr(type(value), "model_fields", {}).items() if not field.exclude]
+            expired = getattr(loaded.get("_sa_instance_state"), "expired_attributes", ())
+            missing = [name for name in fields if name in expired and name not in loaded]
+            if missing:
+                raise InvalidRequestError(
+                    path,
+                    f"{type(value).__name__} has expired attributes ({', '.join(missing)}), which would not be stored",
+                    "Call session.refresh() on the object first. A commit expires every object, and a flush expires "
+                    "the values that the database generates",
+                )
+            pending += map(loaded.get, fields)
 
 
 def _contains_scientific_notation(dumped: object) -> bool:
