@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -48,6 +49,8 @@ from outbox_mail.outbox.deliver.channel import MessageRoute
 from outbox_mail.outbox.records import Outbox, format_uuid_array
 from outbox_mail.outbox.status import Status
 
+_log = logging.getLogger(__name__)
+
 _NO_POLICY: Final = TemplatePolicy()
 _MAX_CACHED_SNAPSHOTS: Final = 20
 # Loads messages without their potentially large columns.
@@ -91,6 +94,7 @@ class MailChannel:
     template_grace_seconds: float = 0.0
     """The time for which a new email waits for a template or schema version that no running worker has."""
     _get_sent_template: Callable[[UUID], SentTemplate] = field(init=False, repr=False, compare=False)
+    _warned_templates: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "_get_sent_template", lru_cache(_MAX_CACHED_SNAPSHOTS)(self._load_sent_template))
@@ -159,7 +163,10 @@ class MailChannel:
         if content.envelope_sender is not None:
             # Replace it only now, so that the check above applies to the From address.
             mail = replace(mail, envelope_sender=content.envelope_sender)
-        mail = self._add_tags_and_tracking(mail, message, parameters)
+        manifest = self.get_manifest(message)
+        if manifest.priority not in (None, message.priority):
+            self._warn_about_priority(message)
+        mail = self._add_tags_and_tracking(mail, message, parameters, tracking=manifest.tracking)
         if encrypted or placeholders:
             secret = {name: build_placeholder(parameters[name]) for name in encrypted} | dict(placeholders)
             mail = replace(
@@ -176,10 +183,25 @@ class MailChannel:
         """Remove the sensitive template parameters from the SENT messages with the given ids."""
         remove_secrets_from_sent_messages(connection, self.templates, ids)
 
+    def _warn_about_priority(self, message: Message) -> None:
+        """Log, once for each template, that an email lacks the priority that its manifest declares."""
+        # Only the default can be an oversight. The caller chose any other priority.
+        if message.priority != Priority.NORMAL or message.template in self._warned_templates:
+            return
+        self._warned_templates.add(message.template)
+        _log.warning(
+            "template_priority_not_applied",
+            extra={
+                "template": message.template,
+                "message_id": str(message.id),
+                "advice": "This email has normal priority, but its template.toml declares another. "
+                "Unless that is intended, pass manifests= or priority= to enqueue()",
+            },
+        )
+
     def _add_tags_and_tracking(
-        self, mail: ComposedEmail, message: Message, parameters: Mapping[str, Any]
+        self, mail: ComposedEmail, message: Message, parameters: Mapping[str, Any], *, tracking: bool | None
     ) -> ComposedEmail:
-        tracking = self.get_manifest(message).tracking
         if message.template in PRERENDERED_NAMES and parameters.get("tracking") == "off":
             tracking = False
             # The provider was unknown when the application sent this email, so it is too late to refuse it.
