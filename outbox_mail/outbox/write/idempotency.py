@@ -64,7 +64,10 @@ def require_same_request(
     if HAS_NONE.search(rows[index]["idempotency_key"]):
         advice = "The key contains 'None': flush the session first, so that the database assigns the id"
     else:
-        advice = "Use a unique key for each request"
+        advice = (
+            "If this repeats that request with changed data, such as a new address, catch this error and skip it. "
+            "If it is a separate request, give it its own key"
+        )
     raise IdempotencyKeyError(field, problem, advice, id_)
 
 

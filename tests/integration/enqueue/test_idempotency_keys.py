@@ -41,7 +41,8 @@ def test_different_recipient_conflicts_and_keeps_transaction_usable(
     assert str(caught.value) == (
         f"idempotency_key: already used by message {first} with a different recipient: T to ***@example.com. "
         "This request is T to ***@example.org. "
-        "Use a unique key for each request"
+        "If this repeats that request with changed data, such as a new address, catch this error and skip it. "
+        "If it is a separate request, give it its own key"
     )
     assert fetch_templates(connection) == ["T", "U"]
 
