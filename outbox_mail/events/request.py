@@ -78,7 +78,7 @@ def build_event_row(request: Mapping[str, Any]) -> Row:
     # PostgreSQL reads "now" as the transaction's start.
     row["occurred_at"] = "now" if occurred_at is None else occurred_at.isoformat()
     row["data"] = encode_json_object("data", request["data"], MAX_DATA_BYTES)
-    validate_event_against_declaration(row["type"], int(row["version"]), row["data"])
+    validate_event_against_declaration(row["type"], int(row["version"]), row["data"], type(request["data"]))
     return row
 
 

@@ -7,7 +7,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from outbox_mail.config.extras import report_missing_extra
 from outbox_mail.config.files import decode_text
@@ -20,7 +20,13 @@ _MAX_NAME_LENGTH: Final = 150
 _Validator = Callable[[str], tuple[Iterable[str | int], str] | None]
 """A function that validates JSON text and returns the path and message of the first error, or None if it is valid."""
 
-_declared: Final[dict[str, dict[int, _Validator | None]]] = {}
+
+class _Declaration(NamedTuple):
+    schema: Any
+    check: _Validator | None
+
+
+_declared: Final[dict[str, dict[int, _Declaration]]] = {}
 
 
 def event_type(name: str, *, version: int = 1, schema: Any = None) -> None:
@@ -35,7 +41,9 @@ def event_type(name: str, *, version: int = 1, schema: Any = None) -> None:
     Raises ``InvalidRequestError`` naming the invalid argument.
     """
     number = int(encode_version("version", version))
-    _declared.setdefault(validate_type_name(name), {})[number] = None if schema is None else _build_validator(schema)
+    type_ = validate_type_name(name)
+    check = None if schema is None else _build_validator(schema)
+    _declared.setdefault(type_, {})[number] = _Declaration(schema, check)
 
 
 def validate_type_name(value: object) -> str:
@@ -48,10 +56,11 @@ def validate_type_name(value: object) -> str:
     return name
 
 
-def validate_event_against_declaration(type_: str, version: int, data: str) -> None:
+def validate_event_against_declaration(type_: str, version: int, data: str, data_class: type) -> None:
     """Check an event against its ``event_type()`` declaration, if it has one.
 
-    Raises ``InvalidRequestError`` if the version was not declared or the data does not match the schema.
+    Raises ``InvalidRequestError`` if the version was not declared, if ``data_class`` is the model of another version
+    only, or if the data does not match the schema.
     """
     versions = _declared.get(type_)
     if versions is None:
@@ -63,7 +72,16 @@ def validate_event_against_declaration(type_: str, version: int, data: str) -> N
             f"{type_} has no version {version}",
             f"Use a declared version ({known}), or declare this version with event_type()",
         )
-    check = versions[version]
+    # A model ignores unknown fields by default, so the data of a newer version often passes an older version's check.
+    if versions[version].schema is not data_class:
+        for other, declaration in versions.items():
+            if declaration.schema is data_class:
+                raise InvalidRequestError(
+                    "version",
+                    f"{data_class.__name__} is the model for version {other} of {type_}, not for version {version}",
+                    f"Pass version={other}, or pass data for version {version}",
+                )
+    check = versions[version].check
     if check is not None and (violation := check(data)) is not None:
         location, problem = violation
         path = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in location)
