@@ -14,7 +14,7 @@ from psycopg.rows import namedtuple_row
 from outbox_mail.constants import MAX_COUNTED_ROWS, ORDERING_HOLD_ID
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.remote_ids import STALE_CODE, URL_CHANGED_CODE
-from outbox_mail.outbox.audit_log import END, RESUME
+from outbox_mail.outbox.audit_log import IS_PAUSE_END
 from outbox_mail.outbox.claim_conditions import IS_REPORTED, build_hold_is_active_sql
 from outbox_mail.outbox.status import Status
 
@@ -106,7 +106,7 @@ def _build_distinct_destinations_sql(condition: str) -> str:
 # Measure waiting time from the end of the last hold. Otherwise every maintenance window would end with an alert.
 _HOLD_ENDS: Final = f"""SELECT j.about ->> 'scope' AS scope, j.about ->> 'value' AS value, max(j.noted_at) AS ended_at
     FROM (SELECT * FROM outbox_journal WHERE channel = '{EVENTS.name}' ORDER BY id DESC LIMIT 200) j
-    WHERE j.action IN ('{RESUME}', '{END}') GROUP BY 1, 2"""
+    WHERE {IS_PAUSE_END} GROUP BY 1, 2"""
 _LAST_HOLD_END: Final = f"""SELECT max(e.ended_at) FROM hold_ends e WHERE CASE e.scope
     WHEN '{EVENTS.kind}' THEN e.value = w.{EVENTS.kind} WHEN 'tag' THEN e.value = ANY (w.tags)
     ELSE e.value IN ('', n.name) END"""

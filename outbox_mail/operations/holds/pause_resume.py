@@ -273,21 +273,25 @@ def lift_hold(
         cancelled = []
         if not ended:
             ended = _end_holds(connection, outbox, f"{selected} AND {_IS_CANCELLABLE}", parameters)
-            cancelled = sorted(begins_at for _, begins_at in ended if begins_at)
+            cancelled = sorted(begins_at for _, begins_at, _ in ended if begins_at)
         ended = expired + ended
         if not ended:
             raise _build_not_found_error(connection, scope, value, outbox)
-        times = [at.astimezone(UTC).isoformat(timespec="seconds") for at in cancelled]
+        about: dict[str, Any] = dict(redact_hold_target(outbox, scope, value))
+        if cancelled:
+            about["cancelled"] = [at.astimezone(UTC).isoformat(timespec="seconds") for at in cancelled]
+        if all(ended_kind == "breaker" for _, _, ended_kind in ended):
+            about["kind"] = "breaker"
         entry = audit_log.add_entry(
             connection,
             outbox,
             audit_log.RESUME,
             by=validate_actor(by),
             reason=validate_reason(reason),
-            about=redact_hold_target(outbox, scope, value) | ({"cancelled": times} if times else {}),
+            about=about,
         )
     freed = 0
-    for id_, _ in ended:
+    for id_, _, _ in ended:
         freed += release_messages_from_hold(connection, id_, outbox)
         # A worker whose statement began before the UPDATE may have parked another row, so delete the hold only if it is
         # empty.
@@ -309,12 +313,12 @@ def lift_hold(
 
 def _end_holds(
     connection: Connection[Any], outbox: Outbox, condition: str, parameters: dict[str, Any]
-) -> list[tuple[int, datetime | None]]:
+) -> list[tuple[int, datetime | None, str]]:
     return connection.execute(
         f"""UPDATE {outbox.holds} h SET until = least(h.until, now()),
                 repeats = CASE WHEN h.starts_at > now() THEN NULL ELSE h.repeats END
             WHERE h.scope = %(scope)s AND h.value = %(value)s AND {CAN_BE_ENDED} AND {condition}
-            RETURNING h.id, h.starts_at""",
+            RETURNING h.id, h.starts_at, h.kind""",
         parameters,
     ).fetchall()
 

@@ -11,7 +11,7 @@ from psycopg.rows import class_row
 
 from outbox_mail.constants import RECENT_MINUTES, Priority
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox.audit_log import END, REDACTED_VALUE, RESUME
+from outbox_mail.outbox.audit_log import IS_PAUSE_END, REDACTED_VALUE
 from outbox_mail.outbox.claim_conditions import build_blocking_hold_sql, build_predecessors_finished_sql
 from outbox_mail.outbox.holds.parking import build_backlogs_sql
 from outbox_mail.outbox.status import Status
@@ -30,7 +30,7 @@ _NEWEST_SENT: Final = f"""SELECT m.priority, m.due_at, m.sent_at, m.claims, m.or
 _HOLD_ENDS: Final = f"""hold_ends AS MATERIALIZED (
     SELECT j.about ->> 'scope' AS scope, j.about ->> 'value' AS value, max(j.noted_at) AS ended_at
     FROM (SELECT noted_at, action, about FROM outbox_journal WHERE channel = %(channel)s ORDER BY id DESC LIMIT 200) j
-    WHERE j.action IN ('{RESUME}', '{END}') GROUP BY 1, 2)"""
+    WHERE {IS_PAUSE_END} GROUP BY 1, 2)"""
 _PARENT_TEMPLATES: Final = "".join(f" OR (m.template, e.value) = {pair}" for pair in MAIL.parent_kinds)
 # An email's provider is unknown until it is sent, and the audit log omits ordering keys and personal tags.
 _LAST_HOLD_END: Final = f"""SELECT max(e.ended_at) FROM hold_ends e WHERE CASE e.scope

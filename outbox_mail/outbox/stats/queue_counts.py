@@ -12,7 +12,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.constants import MAX_COUNTED_ROWS, ORDERING_HOLD_ID, Priority
-from outbox_mail.outbox.audit_log import END, RESUME
+from outbox_mail.outbox.audit_log import IS_PAUSE_END
 from outbox_mail.outbox.claim_conditions import build_active_hold_ids_sql
 from outbox_mail.outbox.holds.parking import build_backlogs_sql
 from outbox_mail.outbox.records import Outbox
@@ -21,8 +21,8 @@ from outbox_mail.outbox.status import Status
 _PENDING: Final = f"m.status = '{Status.PENDING}'"
 _UNPUBLISHED: Final = f"{_PENDING} AND m.published_at IS NULL AND m.hold_id IS NULL"
 _PRIORITIES: Final = ", ".join(str(priority.value) for priority in Priority)
-LAST_HOLD_END: Final = f"""SELECT max(j.noted_at) FROM (SELECT noted_at, action FROM outbox_journal
-    WHERE channel = %(channel)s ORDER BY id DESC LIMIT 200) j WHERE j.action IN ('{RESUME}', '{END}')"""
+LAST_HOLD_END: Final = f"""SELECT max(j.noted_at) FROM (SELECT noted_at, action, about FROM outbox_journal
+    WHERE channel = %(channel)s ORDER BY id DESC LIMIT 200) j WHERE {IS_PAUSE_END}"""
 _EACH_PRIORITY: Final = ", ".join(f"({priority.value})" for priority in Priority)
 
 

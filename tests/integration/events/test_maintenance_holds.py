@@ -6,10 +6,15 @@ from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from uuid import UUID, uuid4
 
+import pytest
+
+from outbox_mail.events.destination_status import list_destination_statuses
 from outbox_mail.events.maintenance_holds import schedule_maintenance_holds
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.holds.expiry import process_expired_holds
+from outbox_mail.operations.holds.pause_resume import pause, resume
 from outbox_mail.outbox import transitions
+from tests.contract.outbox.channels import insert_hold
 from tests.support.holds import release_ended_holds
 from tests.support.leases import claim_message
 
@@ -61,6 +66,24 @@ def test_removing_window_keeps_manual_holds(connection) -> None:
         schedule_maintenance_holds(connection, {"erp": ["Sun 02:00-04:00 UTC"]})
     process_expired_holds(connection, EVENTS)
     assert {reason for *_, reason in connection.execute(HOLDS)} == {"new disks", "Sun 02:00-04:00 UTC"}
+
+
+@pytest.mark.parametrize("hold", ["circuit", "planned window"])
+def test_resume_that_ends_no_pause_keeps_the_age_of_the_backlog(connection, hold: str) -> None:
+    connection.execute(
+        """INSERT INTO outbox_event_deliveries (event_id, destination, type, created_at)
+            VALUES (gen_random_uuid(), 'erp', 'order.placed', now() - interval '10 hours')"""
+    )
+    if hold == "circuit":
+        insert_hold(connection, EVENTS, "provider", "erp", kind="breaker")
+    else:
+        day = timedelta(days=1)
+        pause(connection, "provider", "erp", by="ayse", reason="disks", starts=day, until=day, outbox=EVENTS)
+
+    resume(connection, "provider", "erp", outbox=EVENTS)
+
+    (status,) = list_destination_statuses(connection)
+    assert (status.oldest_waiting_age_seconds or 0) >= 10 * 3600
 
 
 def test_resumed_window_is_not_recreated(connection) -> None:
