@@ -14,6 +14,7 @@ from outbox_mail.events.routes import list_routes, merge_routes
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.doctor.events import assess_destinations
 from outbox_mail.operations.events.list_deliveries import list_deliveries
+from outbox_mail.operations.events.requeue_order import find_out_of_order_deliveries
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.health import summarize_checks
 from outbox_mail.outbox.status import Status
@@ -39,6 +40,7 @@ def _show_destination(request: PageRequest) -> Response:
     criteria = MessageFilter(status=Status.FAILED, provider=name, outbox=EVENTS)
     with request.console.database.connection() as connection:
         page = list_deliveries(connection, criteria, dismissed=False, after=request.query.get("after"))
+        out_of_order_ids = find_out_of_order_deliveries(connection, [row["id"] for row in page.deliveries])
         statuses = list_destination_statuses(connection)
         health = summarize_checks(assess_destinations(connection, request.console.settings, statuses))
         subscription = merge_routes(list_routes(connection)).get(name)
@@ -46,6 +48,7 @@ def _show_destination(request: PageRequest) -> Response:
         "destination.html",
         name=name,
         listing=page,
+        out_of_order_ids=out_of_order_ids,
         destination=next((item for item in statuses if item.destination == name), None),
         problems=[describe_problem(part, may_read_messages=True) for part in health.parts if part.subject == name],
         subscription=subscription,

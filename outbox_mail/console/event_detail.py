@@ -20,6 +20,7 @@ from outbox_mail.operations.events.history import (
     fetch_event,
     fetch_payload_text,
 )
+from outbox_mail.operations.events.requeue_order import find_out_of_order_deliveries
 from outbox_mail.operations.filters import parse_message_id
 from outbox_mail.operations.messages.masked_errors import unmask_errors
 from outbox_mail.operations.messages.missing import find_channel
@@ -49,6 +50,7 @@ def _show_event(request: PageRequest) -> Response:
         event = fetch_event(connection, id_)
         states = fetch_message_states(connection, EVENTS, event["deliveries"])
         timeline = build_timeline(connection, event["id"], EVENTS)
+        out_of_order_ids = find_out_of_order_deliveries(connection, [row["id"] for row in event["deliveries"]])
         unmasked_ids = set()
         for delivery in event["deliveries"]:
             if unmask_errors(connection, EVENTS, delivery, delivery["attempts"]):
@@ -60,6 +62,7 @@ def _show_event(request: PageRequest) -> Response:
         "event.html",
         event=event,
         states=states,
+        out_of_order_ids=out_of_order_ids,
         unmasked_ids=unmasked_ids,
         stale_id_note=STALE_ID_NOTE,
         no_deliveries="" if states else describe_missing_deliveries(event),

@@ -29,7 +29,7 @@ from outbox_mail.cli.parsing import (
 from outbox_mail.cli.progress import BulkProgressBar
 from outbox_mail.cli.suggestions import reject_misspelt_filter_names, warn_unknown_filter_names
 from outbox_mail.errors import OutboxMailError, UsageError
-from outbox_mail.operations.messages.action_registry import CANCEL, MessageAction, format_rows
+from outbox_mail.operations.messages.action_registry import CANCEL, REQUEUE, MessageAction, format_rows
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -247,6 +247,7 @@ def run_action(
             found, beyond_limit = _select_and_confirm(connection, action, criteria, bulk_options)
         else:
             found, beyond_limit = parsed_ids, 0
+            _warn_if_out_of_order(connection, action, outbox, found)
         with BulkProgressBar(action.done, len(found), shown=not bulk_options.json) as progress:
             result = apply_to_selection(
                 connection,
@@ -286,6 +287,7 @@ def _select_and_confirm(
     if len(found) == bulk_options.limit:
         beyond_limit = _count_beyond_limit(connection, action, criteria, len(found))
     _warn_if_cancelling_for_others(connection, action, criteria, found)
+    _warn_if_out_of_order(connection, action, criteria.outbox, found)
     if found and not bulk_options.yes:
         confirm(f"{action.name} {_describe_selection(criteria.outbox, len(found), beyond_limit)}?")
     return found, beyond_limit
@@ -348,6 +350,21 @@ def _warn_if_cancelling_for_others(
         )
 
 
+def _warn_if_out_of_order(
+    connection: Connection[Any], action: MessageAction, outbox: Outbox, ids: Sequence[UUID]
+) -> None:
+    """Warn if ``events requeue`` would send an event after a later one of the same entity."""
+    from outbox_mail.operations.events.requeue_order import find_out_of_order_deliveries
+
+    if action is not REQUEUE or not outbox.has_destinations:
+        return
+    if late := find_out_of_order_deliveries(connection, ids):
+        sys.stderr.write(
+            f"outbox-mail: warning: {format_rows(outbox, len(late))} would arrive out of order, because the "
+            "destination has already received a later event of the same entity\n"
+        )
+
+
 def _count_beyond_limit(
     connection: Connection[Any], action: MessageAction, criteria: MessageFilter, limit: int
 ) -> int | None:
@@ -398,6 +415,7 @@ def _print_dry_run(
         _check_filter_names(connection, criteria, force=bulk_options.force)
     if criteria:
         _warn_if_cancelling_for_others(connection, action, criteria, matching[: bulk_options.limit])
+    _warn_if_out_of_order(connection, action, outbox, matching[: bulk_options.limit])
     requeueable = find_requeueable_messages(connection, action, outbox, criteria)
     if requeueable:
         sys.stderr.write(f"outbox-mail: {describe_requeueable_messages(requeueable, outbox)}\n")

@@ -14,9 +14,11 @@ from outbox_mail.constants import ORDERING_HOLD_ID
 from outbox_mail.errors import ErrorClass
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.outbox import EVENTS
+from outbox_mail.events.retention import apply_event_retention
 from outbox_mail.events.routes import register_routes
 from outbox_mail.operations.auth.console_users import read_users_file
 from outbox_mail.operations.messages import search
+from outbox_mail.outbox.signals import Signals
 from tests.contract.outbox.channels import insert_hold
 from tests.support.console_server import PROXY_USERS_FILE
 from tests.support.event_worker import (
@@ -110,6 +112,51 @@ def test_replay_sends_the_counted_events_once(worker: Worker, browse) -> None:
     assert "2 events will be sent to erp." in console.submit(path, path, preview=key, reason="restored").text
     assert console.submit(path, path, preview=key, reason="restored").status_code == 404
     assert read_delivery_statuses(worker) == ["PENDING", "PENDING", "SENT"]
+
+
+def test_replay_that_renews_every_id_reports_no_shortfall(worker: Worker, browse) -> None:
+    register_routes(worker.connection, read_destinations(worker.file, {}).configs)
+    accept_order(worker, 1)
+    path = "/destinations/erp/replay"
+
+    page = browse().submit(path, path, since="1h").text
+
+    assert "Remote ids that become stale: 1." in page
+    assert "cannot renew" not in page
+
+
+def test_pages_warn_before_a_requeue_out_of_order(worker: Worker, browse) -> None:
+    event = reject_order(worker, 1)
+    worker.connection.execute(f"UPDATE {EVENTS.table} SET blocks = false")
+    accept_order(worker, 2)
+    console, paths = browse(), (f"/events/{event}", "/destinations/erp", "/events")
+    for path in paths:
+        assert "out of order" not in console.get(path).text, path
+    assert 'value="requeue" class="main"' in console.get(paths[0]).text
+
+    accept_order(worker, 1)
+
+    for path in paths:
+        assert console.get(path).text.count("would arrive out of order") == 1, path
+    assert 'value="requeue" class="main"' not in console.get(paths[0]).text
+
+
+@pytest.mark.parametrize("is_archived", [False, True])
+def test_command_warns_before_a_requeue_out_of_order(worker: Worker, is_archived: bool) -> None:
+    event = reject_order(worker, 1)
+    assert worker.run("skip", event, "--reason", "superseded").code == 0
+    assert worker.run("requeue", event, "--dry-run").err == ""
+    accept_order(worker, 1)
+    if is_archived:
+        apply_event_retention(worker.connection, Signals(), sent_days=0, failed_days=9, batch_size=10, archive=True)
+    warning = "1 delivery would arrive out of order"
+
+    assert warning in worker.run("requeue", event, "--dry-run").err
+    assert warning in worker.run("requeue", "--error-code", "skipped", "--dry-run").err
+    assert warning in worker.run("requeue", "--error-code", "skipped", "--reason", "unconfirmed").err
+    result = worker.run("requeue", event, "--reason", "needed")
+    assert warning in result.err
+    assert result.code == 0
 
 
 def test_payload_is_shown_as_emitted(connection, browse) -> None:
