@@ -201,13 +201,12 @@ def _pin_to_cpu(number: int, processes: int) -> None:
     The GIL lets only one of the threads run at a time, and passing it between CPUs is slow. With any other number of
     processes, pinning could leave one CPU idle while another is overloaded.
     """
-    if sys.platform != "linux":
-        return
-    cpus = sorted(os.sched_getaffinity(0))
-    if len(cpus) == processes:
-        # A sandbox may forbid the call, which only costs speed.
-        with suppress(OSError):
-            os.sched_setaffinity(0, {cpus[number - 1]})
+    if sys.platform == "linux":
+        cpus = sorted(os.sched_getaffinity(0))
+        if len(cpus) == processes:
+            # A sandbox may forbid the call, which only costs speed.
+            with suppress(OSError):
+                os.sched_setaffinity(0, {cpus[number - 1]})
 
 
 def _run_worker(context: click.Context) -> NoReturn:

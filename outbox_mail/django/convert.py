@@ -157,15 +157,7 @@ def _add_recipients(request: MessageRequest, message: EmailMessage, mail: Serial
 
     The recipients come from ``recipients()``. A recipient that is not in the To or Cc header is stored in ``bcc``.
     """
-    fields = {
-        str(value): f"{name}[{index}]"
-        for name in ("bcc", "cc", "to")
-        for index, value in enumerate(getattr(message, name))
-    }
-    recipients = [
-        convert_envelope_address(fields.get(str(value), f"recipients()[{index}]"), value)
-        for index, value in enumerate(message.recipients())
-    ]
+    recipients = _read_envelope_recipients(message)
     to = _read_addresses(message, mail, "to", message.to)
     cc = _read_addresses(message, mail, "cc", message.cc)
     reply_to = _read_addresses(message, mail, "reply-to", message.reply_to)
@@ -184,6 +176,19 @@ def _add_recipients(request: MessageRequest, message: EmailMessage, mail: Serial
         "reply-to": any(each.error for each in reply_to),
     }
     return {name for name, different in differs.items() if different}
+
+
+def _read_envelope_recipients(message: EmailMessage) -> list[ConvertedAddress]:
+    """Convert the addresses of ``recipients()``. An error names the field that the address came from."""
+    fields = {
+        str(value): f"{name}[{index}]"
+        for name in ("bcc", "cc", "to")
+        for index, value in enumerate(getattr(message, name))
+    }
+    return [
+        convert_envelope_address(fields.get(str(value), f"recipients()[{index}]"), value)
+        for index, value in enumerate(message.recipients())
+    ]
 
 
 def _validate_recipient_count(columns: list[list[ConvertedAddress]]) -> None:

@@ -157,10 +157,7 @@ def find_ownership(
         emails = _fetch_ids(connection, _EMAILS, owned) | {each.id for each in own_records if each.is_email}
         events = _fetch_ids(connection, "outbox_events", owned) | {each.id for each in own_records if not each.is_email}
         remote_id_rows = _fetch_ids(connection, "outbox_event_remote_ids", owned)
-    # The same email can be chosen by its id or through its entity.
-    gone = {str(id_) for id_ in emails | events}
-    gone |= {name for name, each in entities.items() if _has_only_emails(search.records[each], emails)}
-    kept = {candidate.name for candidate in candidates} - chosen - gone
+    kept = {candidate.name for candidate in candidates} - chosen - _find_erased_names(search, entities, emails, events)
     addressees = [record for record in search.direct if record.is_addressee]
     return Ownership(
         entities=sorted(owned),
@@ -174,6 +171,14 @@ def find_ownership(
         chosen=chosen if owns else None,
         kept=len(kept) if owns else 0,
     )
+
+
+def _find_erased_names(
+    search: _Search, entities: Mapping[str, Entity], emails: set[UUID], events: set[UUID]
+) -> set[str]:
+    """Return the names that have nothing left to keep. The same email can be chosen by its id or through its entity."""
+    names = {str(id_) for id_ in emails | events}
+    return names | {name for name, entity in entities.items() if _has_only_emails(search.records[entity], emails)}
 
 
 def find_entity_events(connection: Connection[Any], entities: Collection[Entity]) -> set[UUID]:
