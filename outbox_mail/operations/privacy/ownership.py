@@ -157,7 +157,7 @@ def find_ownership(
         emails = _fetch_ids(connection, _EMAILS, owned) | {each.id for each in own_records if each.is_email}
         events = _fetch_ids(connection, "outbox_events", owned) | {each.id for each in own_records if not each.is_email}
         remote_id_rows = _fetch_ids(connection, "outbox_event_remote_ids", owned)
-    kept = {candidate.name for candidate in candidates} - chosen - _find_erased_names(search, entities, emails, events)
+    erased = chosen | _find_erased_names(search, entities, emails, events)
     addressees = [record for record in search.direct if record.is_addressee]
     return Ownership(
         entities=sorted(owned),
@@ -169,7 +169,7 @@ def find_ownership(
         addressed={record.id for record in addressees if not record.others},
         candidates=candidates,
         chosen=chosen if owns else None,
-        kept=len(kept) if owns else 0,
+        kept=_count_kept(candidates, erased) if owns else 0,
     )
 
 
@@ -179,6 +179,10 @@ def _find_erased_names(
     """Return the names that have nothing left to keep. The same email can be chosen by its id or through its entity."""
     names = {str(id_) for id_ in emails | events}
     return names | {name for name, entity in entities.items() if _has_only_emails(search.records[entity], emails)}
+
+
+def _count_kept(candidates: Iterable[Candidate], erased: set[str]) -> int:
+    return len({candidate.name for candidate in candidates} - erased)
 
 
 def find_entity_events(connection: Connection[Any], entities: Collection[Entity]) -> set[UUID]:
