@@ -19,6 +19,8 @@ class _IsolationPeriod:
     """A period in which a worker process sends suspected poison messages one at a time, after other sends finish."""
 
     started_at: float
+    draining: set[Hashable]
+    """The threads that were busy when the period started, and have not been idle since."""
     ends_at: float | None = None
     """The end of the period, or None while earlier deliveries are still finishing."""
 
@@ -43,6 +45,8 @@ class IsolationSchedule:
     def finish_delivery(self, thread: Hashable) -> None:
         """Record that ``thread`` has finished its delivery and is now idle."""
         self.started_at.pop(thread, None)
+        if self._turn:
+            self._turn.draining.discard(thread)
         if thread == self._isolated_thread:
             self._isolated_thread = None
 
@@ -63,14 +67,14 @@ class IsolationSchedule:
         if has_suspects and not self._turn:
             is_idle = not has_waiting and not self._list_delivery_start_times(now)
             if is_idle or now > self._next_turn_at:
-                self._turn = _IsolationPeriod(now)
+                self._turn = _IsolationPeriod(now, draining=set(self.started_at))
 
     def try_start_isolated_delivery(self, thread: Hashable, now: float) -> bool:
         """Register the delivery of a suspected poison message on ``thread``. Return False if it cannot start yet."""
         if not self._turn or self._isolated_thread is not None:
             return False
         # Later deliveries are urgent. Waiting for them too would let a stream of them starve the suspects.
-        if any(started_at <= self._turn.started_at for started_at in self._list_delivery_start_times(now)):
+        if any(now - self.started_at[each] < self._timeout_seconds for each in self._turn.draining):
             return False
         if self._turn.ends_at is None:
             # Suspects run for as long as draining took, so a slow destination is not drained once per suspect.

@@ -50,3 +50,15 @@ def test_ordinary_messages_get_as_much_time_as_the_suspects_had(schedule: Isolat
             started += "."
 
     assert started == "SS....S"
+
+
+def test_a_suspect_waits_for_a_message_that_was_reserved_before_its_turn() -> None:
+    schedule = IsolationSchedule(timeout_seconds=60)
+    schedule.try_start_normal_delivery("busy", 1, Priority.NORMAL)
+    schedule.update_isolation_period(2, has_suspects=True, has_waiting=False)
+    # The thread pool renews the time when the thread begins the message.
+    schedule.started_at["busy"] = 3
+
+    assert not schedule.try_start_isolated_delivery("idle", 4)
+    schedule.finish_delivery("busy")
+    assert schedule.try_start_isolated_delivery("idle", 5)
