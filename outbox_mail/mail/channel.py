@@ -195,7 +195,7 @@ class MailChannel:
                 "template": message.template,
                 "message_id": str(message.id),
                 "advice": "This email has normal priority, but its template.toml declares another. "
-                "Unless that is intended, pass manifests= or priority= to enqueue()",
+                "Pass manifests= to enqueue(), or ignore this warning if you chose normal priority",
             },
         )
 
