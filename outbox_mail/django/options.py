@@ -67,7 +67,7 @@ def get_block_options() -> EmailOptions:
 
 
 def merge_options(*layers: object) -> EmailOptions:
-    """Combine dicts of options. A later value replaces an earlier one, unless it is None. Tags are added together.
+    """Combine dicts of options. A later value replaces an earlier one, unless it is None. Tags are merged.
 
     Raises ``InvalidRequestError`` for an unknown option or an invalid value.
     """
