@@ -1,48 +1,15 @@
-"""Convert the addresses of a Django email, which may use syntax that ``enqueue()`` does not accept."""
+"""Convert the envelope addresses of a Django email, and reject only those that Django would reject."""
 
 from __future__ import annotations
 
 from email.errors import MessageError
-from email.utils import getaddresses
-from typing import Any, NamedTuple
+from typing import Any
 
 from django.core.mail import message as django_message
 from django.core.mail.backends import smtp
 
-from outbox_mail.django.mime import decode_header_text
 from outbox_mail.errors import InvalidRequestError
-from outbox_mail.mail.addresses.display_names import clean_display_name
-from outbox_mail.mail.addresses.mailbox import MailboxError
-from outbox_mail.mail.addresses.parse import build_mailbox, parse_mailbox
-
-
-class ConvertedAddress(NamedTuple):
-    """An email address to store in the outbox. An invalid address is stored unchanged for the worker to report."""
-
-    text: str
-    envelope: str
-    """The address without its display name."""
-    error: MailboxError | None = None
-
-
-def convert_address(value: object) -> ConvertedAddress:
-    """Parse an email address given as a string, a Django lazy string, an address object or a (name, address) pair."""
-    if isinstance(value, tuple):
-        name, address = value
-        if name is None:
-            name = ""
-        return _convert_pair(str(name), str(address))
-    text = str(value)
-    try:
-        mailbox = parse_mailbox(text)
-    except MailboxError as error:
-        # The standard parser also understands comments, as in "ada@example.com (Ada)".
-        if "\n" not in text and "\r" not in text:
-            found = parse_address_header(text)
-            if len(found) == 1 and found[0].error is None and found[0].envelope.lower() in text.lower():
-                return found[0]
-        return ConvertedAddress(text, text, error)
-    return ConvertedAddress(str(mailbox), mailbox.envelope)
+from outbox_mail.mail.prerendered.addresses import ConvertedAddress, convert_address
 
 
 def convert_envelope_address(field: str, value: object) -> ConvertedAddress:
@@ -51,19 +18,6 @@ def convert_envelope_address(field: str, value: object) -> ConvertedAddress:
     if address.error is not None and not _is_accepted_by_django(value):
         raise InvalidRequestError(field, address.error.problem, address.error.advice)
     return address
-
-
-def parse_address_header(value: str) -> list[ConvertedAddress]:
-    """Return the addresses in an unfolded header value."""
-    return [_convert_pair(decode_header_text(name), address) for name, address in getaddresses([value]) if value]
-
-
-def _convert_pair(name: str, address: str) -> ConvertedAddress:
-    try:
-        mailbox = build_mailbox(clean_display_name(name), address)
-    except MailboxError as error:
-        return ConvertedAddress(address, address, error)
-    return ConvertedAddress(str(mailbox), mailbox.envelope)
 
 
 def _is_accepted_by_django(value: Any) -> bool:

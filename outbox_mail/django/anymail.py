@@ -15,8 +15,8 @@ from django.conf import settings
 from django.core.mail import EmailMessage
 from django.utils import timezone
 
-from outbox_mail.django.addresses import convert_address
 from outbox_mail.errors import InvalidRequestError
+from outbox_mail.mail.prerendered.addresses import convert_address
 from outbox_mail.mail.sender_domains import get_producer_sender_domains
 from outbox_mail.outbox.write.caller_warnings import warn_caller
 from outbox_mail.outbox.write.options import validate_datetime, validate_tags

@@ -20,14 +20,9 @@ from outbox_mail.constants import (
     MAX_RECIPIENTS,
     MAX_SUBJECT_CHARS,
 )
-from outbox_mail.django.addresses import (
-    ConvertedAddress,
-    convert_address,
-    convert_envelope_address,
-    parse_address_header,
-)
+from outbox_mail.django.addresses import convert_envelope_address
 from outbox_mail.django.anymail import read_anymail_options
-from outbox_mail.django.mime import SerializedEmail, decode_header_text, is_7bit, serialize_email
+from outbox_mail.django.mime import SerializedEmail, is_7bit, serialize_email
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.attachments.reference import Attachment
 from outbox_mail.mail.headers.encoded_words import encode_words
@@ -39,6 +34,8 @@ from outbox_mail.mail.headers.fields import (
     is_message_id,
     normalize_headers,
 )
+from outbox_mail.mail.prerendered.addresses import ConvertedAddress, convert_address, parse_address_header
+from outbox_mail.mail.prerendered.mime import decode_header_text
 from outbox_mail.mail.request import MessageRequest
 from outbox_mail.mail.secrets.keys import load_producer_keys
 from outbox_mail.mail.sender_domains import get_producer_sender_domains

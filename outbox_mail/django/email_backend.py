@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext
 from typing import Any, Final
@@ -16,7 +16,6 @@ from django.core.mail.backends.base import BaseEmailBackend
 from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
 
 from outbox_mail.constants import MAX_MAIL_BYTES, Priority
-from outbox_mail.django.addresses import convert_address
 from outbox_mail.django.anymail import apply_send_defaults, drop_unsupported_attributes, ignores_unsupported_features
 from outbox_mail.django.convert import convert_email_message
 from outbox_mail.django.database import get_outbox_alias
@@ -25,13 +24,10 @@ from outbox_mail.django.failure_log import log_enqueue_failure
 from outbox_mail.django.options import EmailOptions, get_block_options, merge_options
 from outbox_mail.errors import InvalidRequestError, OutboxMailError
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
-from outbox_mail.mail.request import build_email_option_columns
-from outbox_mail.mail.secrets.keys import load_producer_keys
-from outbox_mail.mail.secrets.stored_parameters import encrypt_parameters
+from outbox_mail.mail.prerendered.rows import build_email_rows
 from outbox_mail.outbox.write.caller_warnings import warn_caller
 from outbox_mail.outbox.write.rows import write_rows
 from outbox_mail.outbox.write.table_spec import Row
-from outbox_mail.outbox.write.text_encoding import encode_array, encode_json
 
 _BASE_CLASS_ARGUMENTS: Final = ("alias", "_ignore_unknown_kwargs")
 """The arguments that Django 6.1 and later pass to every backend."""
@@ -213,44 +209,3 @@ def _is_database_access_allowed() -> bool:
     except RuntimeError:
         return True
     return bool(os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"))
-
-
-def build_email_rows(request: Mapping[str, Any]) -> list[Row]:
-    """Build the outbox rows for a request from ``convert_email_message()``.
-
-    The request may also contain delivery options, such as ``priority`` and ``essential``.
-
-    Unlike ``enqueue()``, this does not validate addresses, because code written for Django's SMTP backend does
-    not expect those exceptions. The worker validates every row and marks invalid rows as FAILED. Invalid recipient
-    addresses are therefore put in a separate row, so that the valid recipients still receive the email.
-    """
-    groups: dict[bool, dict[str, list[str]]] = {}
-    for name in ("to", "cc", "bcc"):
-        for address in request[name]:
-            is_usable = convert_address(address).error is None
-            groups.setdefault(is_usable, {"to": [], "cc": [], "bcc": []})[name].append(address)
-    return [_build_row({**request, **recipients}) for recipients in groups.values()]
-
-
-def _build_row(request: Mapping[str, Any]) -> Row:
-    row = build_email_option_columns({name: value for name, value in request.items() if value is not None})
-    parameters = {name: _escape_unstorable(value) for name, value in request["parameters"].items()}
-    if "sensitive" in request and (keys := load_producer_keys()) is not None:
-        parameters = encrypt_parameters(row["id"], parameters, request["sensitive"], keys)
-    row["template"] = request["template"]
-    row["schema_version"] = "1"
-    row["parameters"] = encode_json(parameters)
-    row["sender"] = _escape_unstorable(request["sender"])
-    for name in ("to", "cc", "bcc", "reply_to"):
-        if request[name]:
-            row[name] = encode_array([_escape_unstorable(address) for address in request[name]])
-    if request["headers"]:
-        row["headers"] = encode_json(request["headers"])
-    if "attachments" in request:
-        row["attachments"] = encode_json([chunk.as_json() for chunk in request["attachments"]])
-    return row
-
-
-def _escape_unstorable(text: str) -> str:
-    """Escape NUL characters and lone surrogates, which PostgreSQL rejects."""
-    return text.replace("\0", r"\x00").encode("utf-8", "backslashreplace").decode()

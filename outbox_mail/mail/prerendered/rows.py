@@ -1,0 +1,54 @@
+"""Build the outbox rows for a converted email."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from outbox_mail.mail.prerendered.addresses import convert_address
+from outbox_mail.mail.request import build_email_option_columns
+from outbox_mail.mail.secrets.keys import load_producer_keys
+from outbox_mail.mail.secrets.stored_parameters import encrypt_parameters
+from outbox_mail.outbox.write.table_spec import Row
+from outbox_mail.outbox.write.text_encoding import encode_array, encode_json
+
+
+def build_email_rows(request: Mapping[str, Any]) -> list[Row]:
+    """Build the outbox rows for a request from ``convert_email_message()``.
+
+    The request may also contain delivery options, such as ``priority`` and ``essential``.
+
+    Unlike ``enqueue()``, this does not validate addresses, because code written for Django's SMTP backend does
+    not expect those exceptions. The worker validates every row and marks invalid rows as FAILED. Invalid recipient
+    addresses are therefore put in a separate row, so that the valid recipients still receive the email.
+    """
+    groups: dict[bool, dict[str, list[str]]] = {}
+    for name in ("to", "cc", "bcc"):
+        for address in request[name]:
+            is_usable = convert_address(address).error is None
+            groups.setdefault(is_usable, {"to": [], "cc": [], "bcc": []})[name].append(address)
+    return [_build_row({**request, **recipients}) for recipients in groups.values()]
+
+
+def _build_row(request: Mapping[str, Any]) -> Row:
+    row = build_email_option_columns({name: value for name, value in request.items() if value is not None})
+    parameters = {name: _escape_unstorable(value) for name, value in request["parameters"].items()}
+    if "sensitive" in request and (keys := load_producer_keys()) is not None:
+        parameters = encrypt_parameters(row["id"], parameters, request["sensitive"], keys)
+    row["template"] = request["template"]
+    row["schema_version"] = "1"
+    row["parameters"] = encode_json(parameters)
+    row["sender"] = _escape_unstorable(request["sender"])
+    for name in ("to", "cc", "bcc", "reply_to"):
+        if request[name]:
+            row[name] = encode_array([_escape_unstorable(address) for address in request[name]])
+    if request["headers"]:
+        row["headers"] = encode_json(request["headers"])
+    if "attachments" in request:
+        row["attachments"] = encode_json([chunk.as_json() for chunk in request["attachments"]])
+    return row
+
+
+def _escape_unstorable(text: str) -> str:
+    """Escape NUL characters and lone surrogates, which PostgreSQL rejects."""
+    return text.replace("\0", r"\x00").encode("utf-8", "backslashreplace").decode()
