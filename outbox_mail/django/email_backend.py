@@ -6,7 +6,7 @@ import asyncio
 import os
 from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 from typing import Any, Final
 from uuid import UUID
 
@@ -98,6 +98,8 @@ class EmailBackend(BaseEmailBackend):
 
         In async code, where Django has no transactions, the emails are committed on a separate connection. So is
         the error report of a log handler, which must survive a rollback.
+
+        A database connection that this call opens is closed again, unless ``AUTOCOMMIT`` is off.
         """
         rows, converted = [], []
         for message in email_messages:
@@ -113,14 +115,11 @@ class EmailBackend(BaseEmailBackend):
         if not rows:
             return 0
         try:
-            if not _is_database_access_allowed():
+            if _is_database_access_allowed():
+                self._write_in_this_thread(rows)
+            else:
                 with ThreadPoolExecutor(1) as thread:
                     thread.submit(self._write_rows_and_disconnect, rows).result()
-            elif is_error_report() and can_commit_separately(connections[self.using]):
-                self._write_error_report(rows)
-            else:
-                self._warn_if_outside_transaction()
-                self._write_rows(rows)
         except (OutboxMailError, Error) as error:
             if not self.fail_silently:
                 raise
@@ -157,6 +156,15 @@ class EmailBackend(BaseEmailBackend):
             options["tags"] = list(dict.fromkeys([*request["tags"], *(options.get("tags") or ())]))
         return build_email_rows({**request, **options})
 
+    def _write_in_this_thread(self, rows: list[Row]) -> None:
+        connection = connections[self.using]
+        with _close_if_opened(connection):
+            if is_error_report() and can_commit_separately(connection):
+                self._write_error_report(rows)
+            else:
+                self._warn_if_outside_transaction()
+                self._write_rows(rows)
+
     def _write_rows(self, rows: list[Row]) -> None:
         batches = list(_split_into_batches(rows))
         with transaction.atomic(self.using) if self.fail_silently or len(batches) > 1 else nullcontext():
@@ -178,6 +186,18 @@ class EmailBackend(BaseEmailBackend):
             # The database may be configured with AUTOCOMMIT off.
             connection.set_autocommit(True)
             self._write_rows(rows)
+
+
+@contextmanager
+def _close_if_opened(connection: Any) -> Iterator[None]:
+    """Close a Django connection if the block opened it. Outside a request, nothing else returns it to the pool."""
+    was_open = connection.connection is not None
+    try:
+        yield
+    finally:
+        # With AUTOCOMMIT off, the block has begun a transaction that the caller will commit or roll back.
+        if not was_open and connection.connection is not None and connection.get_autocommit():
+            connection.close()
 
 
 def _is_argument_accepted(name: str, value: object) -> bool:
