@@ -7,9 +7,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
-from outbox_mail.errors import ConfigurationError, DeliveryError, ErrorClass
+from outbox_mail.errors import ConfigurationError, DeliveryError, ErrorClass, TemplateError
 from outbox_mail.mail.addresses import parse_mailbox
 from outbox_mail.mail.from_address import load_sender_domains
+from outbox_mail.mail.templates.hook import HOOK_VARIABLE
 from outbox_mail.mail.templates.names import RESERVED_NAMES
 from outbox_mail.operations.preview import build_message_preview
 from outbox_mail.outbox.status import Status
@@ -50,7 +51,10 @@ def choose_copy_template(row: Mapping[str, Any], templates: TemplateCache, setti
     try:
         return _check_sent_template(row, sent, settings)
     except DeliveryError as error:
-        return _check_current_template(row, templates, cause=f"the original version fails with {error.code}")
+        # A worker has rendered this version with these parameters, so it has something that this process lacks.
+        may_need_hook = isinstance(error, TemplateError)
+        cause = f"the original version fails with {error.code}"
+        return _check_current_template(row, templates, cause=cause, may_need_hook=may_need_hook)
 
 
 def _check_sent_template(row: Mapping[str, Any], sent: SentTemplate, settings: Settings) -> CopyTemplate:
@@ -68,11 +72,17 @@ def _check_sent_template(row: Mapping[str, Any], sent: SentTemplate, settings: S
     return CopyTemplate(version=row["template_version"], sender=sender, warning=warning)
 
 
-def _check_current_template(row: Mapping[str, Any], templates: TemplateCache, *, cause: str) -> CopyTemplate:
+def _check_current_template(
+    row: Mapping[str, Any], templates: TemplateCache, *, cause: str, may_need_hook: bool = False
+) -> CopyTemplate:
     warning = f"The copy uses the current template, because {cause}."
     try:
         _render(row, templates.load_current())
     except (DeliveryError, ConfigurationError) as error:
+        # The error for an unknown filter or test names the hook's setting as its remedy.
+        if not templates.has_hook and (may_need_hook or HOOK_VARIABLE in str(error)):
+            warning += f" It cannot be checked without the workers' {HOOK_VARIABLE}, so the copy may fail."
+            return CopyTemplate(warning=warning)
         if isinstance(error, DeliveryError) and error.error_class is ErrorClass.PERMANENT:
             problem = (
                 f"This email cannot be resent because {cause} and the current template cannot render it: "

@@ -66,6 +66,7 @@ NEW_WORDING = {
 
 def configure_templates(options: Any) -> None:
     options.filters["shout"] = str.upper
+    options.globals["shop_name"] = "SHOP"
 
 
 @dataclass
@@ -265,6 +266,25 @@ def test_copy_uses_the_current_hook(shop: Shop) -> None:
     assert "current filters" in with_filter.warning
     assert "current template" in without_filter.warning
     assert [email["Subject"] for email in shop.read_emails()[2:]] == ["INVOICE", "Your bill"]
+
+
+@pytest.mark.parametrize(
+    ("subject", "first_recipient"),
+    [("{{ 'shop' | shout }}", "refused@example.com"), ("{{ shop_name }}", "ada@example.com")],
+)
+def test_operator_without_the_hook_can_resend(shop: Shop, subject: str, first_recipient: str) -> None:
+    hook = f"{__name__}:configure_templates"
+    shop.write({"INVOICE/subject.txt": subject})
+    shop.options["template_hook"] = hook
+    id_ = shop.send_invoice(to=first_recipient)
+
+    del shop.options["template_hook"]
+    result = shop.resend(id_, to="ada@example.org")
+    shop.options["template_hook"] = hook
+
+    assert "OUTBOX_MAIL_TEMPLATE_HOOK" in result.warning
+    assert shop.deliver(result.id)["status"] == "SENT"
+    assert shop.read_emails()[-1]["Subject"] == "SHOP"
 
 
 def test_current_template_is_used_if_the_old_sender_is_no_longer_allowed(shop: Shop) -> None:
