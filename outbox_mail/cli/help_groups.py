@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import sys
 from typing import Any, Final
 
 from typer.core import TyperGroup
@@ -22,15 +23,31 @@ SECTIONS: Final = {
     "Setup": ("migrate", "api-token", "console-user", "version"),
 }
 
+_NAME_FILTERS: Final = frozenset(
+    {
+        "--destination",
+        "--entity",
+        "--error-code",
+        "--kind",
+        "--provider",
+        "--search",
+        "--source",
+        "--tag",
+        "--template",
+        "--type",
+    }
+)
+"""The filters that an operator may repeat to mean "either" or "both", rather than to override a default."""
+
 
 class SectionedHelpGroup(TyperGroup):
     """A command group whose help page wraps long summaries and lists the top-level commands in sections."""
 
     def resolve_command(self, ctx: Any, args: list[str]) -> tuple[str | None, Any, list[str]]:
-        """Find the subcommand, and refuse its arguments if they repeat an option that takes one value."""
+        """Find the subcommand, and check whether its arguments repeat an option that takes one value."""
         name, command, arguments = super().resolve_command(ctx, args)
         if command is not None:
-            _reject_repeated_options(command, arguments, ctx)
+            _check_repeated_options(command, arguments, ctx)
         return name, command, arguments
 
     def invoke(self, ctx: Any) -> Any:
@@ -61,8 +78,22 @@ class SectionedHelpGroup(TyperGroup):
                     formatter.write_dl(section)
 
 
-def _reject_repeated_options(command: Any, arguments: list[str], parent: Any) -> None:
-    """Raise ``UsageError`` for an option with different values, of which Typer would keep only the last."""
+def _check_repeated_options(command: Any, arguments: list[str], parent: Any) -> None:
+    """Warn about each option with different values, of which Typer keeps only the last.
+
+    Raises ``UsageError`` instead if the option is a filter that selects what a bulk command changes.
+    """
+    is_bulk_change = any("--yes" in parameter.opts for parameter in command.params)
+    for option, count in _count_repeated_options(command, arguments, parent).items():
+        if is_bulk_change and option in _NAME_FILTERS:
+            raise UsageError(
+                option, f"was given {count} times, but takes one value", "Run the command once for each value"
+            )
+        sys.stderr.write(f"outbox-mail: {option} was given {count} times. Only the last value is used\n")
+
+
+def _count_repeated_options(command: Any, arguments: list[str], parent: Any) -> dict[str, int]:
+    """Return how often each option was given, if it takes one value and was given different ones."""
     # Parse with a copy of the command whose options collect all their values.
     collector = copy.copy(command)
     collector.params = [copy.copy(parameter) for parameter in command.params]
@@ -76,11 +107,9 @@ def _reject_repeated_options(command: Any, arguments: list[str], parent: Any) ->
     # Resilient parsing leaves every other mistake for the real parse to report.
     context = command.context_class(collector, parent=parent, resilient_parsing=True, **command.context_settings)
     values, _extra, _order = collector.make_parser(context).parse_args(list(arguments))
+    counts = {}
     for option in single_valued:
         given = values.get(option.name, ())
         if len(set(given)) > 1:
-            raise UsageError(
-                option.opts[0],
-                f"was given {len(given)} times, but takes one value",
-                "Run the command once for each value",
-            )
+            counts[option.opts[0]] = len(given)
+    return counts

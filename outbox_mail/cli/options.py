@@ -65,5 +65,5 @@ CanaryFirst = Annotated[
         help="Requeue the oldest message, and the rest only if it is sent within a minute.",
     ),
 ]
-Force = Annotated[bool, typer.Option("--force", help="Accept a name that looks like a misspelling of a known name.")]
+Force = Annotated[bool, typer.Option("--force", help="Accept a name that differs from a known name only in case.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")]

@@ -71,15 +71,15 @@ def parse_time(name: str, raw: str | None) -> datetime | timedelta | None:
 def parse_time_range(
     since: str | None, until: str | None, *, prefix: str = ""
 ) -> tuple[datetime | timedelta | None, datetime | timedelta | None]:
-    """Parse ``--since`` and ``--until``, whose names may have a prefix. Raises ``UsageError`` if the range is empty."""
+    """Parse ``--since`` and ``--until``, whose names may have a prefix. Warn if the range is empty."""
     start = parse_time(f"{prefix}since", since)
     end = parse_time(f"{prefix}until", until)
     now = datetime.now(UTC)
     if start is not None and end is not None and _measure_age(start, now) <= _measure_age(end, now):
-        raise UsageError(
-            f"{prefix}until",
-            f"must be later than --{prefix}since",
-            f"The range ends just before --{prefix}until, and a duration counts back from now",
+        # This is not an error, because a script that continues from its previous run can compute an empty range.
+        sys.stderr.write(
+            f"outbox-mail: --{prefix}until is not later than --{prefix}since, so nothing matches. "
+            f"The range ends just before --{prefix}until, and a duration counts back from now\n"
         )
     return start, end
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection
 from contextlib import suppress
 from typing import Any, Final
@@ -31,8 +30,6 @@ _RECENT_ENTRIES: Final = 10_000
 _ENTITY: Final = "entity"
 _TIMEOUT_SECONDS: Final = 15.0
 _SPELLING_CHECK_SECONDS: Final = 2.0
-_MIN_LENGTH_FOR_ONE_TYPO: Final = 3
-_MIN_LENGTH_FOR_TWO_TYPOS: Final = 8
 
 
 def reject_misspelt_name(
@@ -44,7 +41,7 @@ def reject_misspelt_name(
     *,
     remedy: str = "",
 ) -> None:
-    """Raise ``UsageError`` if a name is unknown, and differs from a known one only in case or by a typo.
+    """Raise ``UsageError`` if a name is unknown, and differs from a known one only in case.
 
     A name is known if it is listed in ``configured`` or used by a recent or PENDING message. ``remedy`` is a sentence
     that tells the operator how to use the name anyway.
@@ -65,7 +62,7 @@ def reject_misspelt_name(
 
 
 def is_misspelt_entity(connection: Connection[Any], outbox: Outbox, entity: str) -> bool:
-    """Return whether no message has the entity, and one has an entity that differs only in case or by a typo."""
+    """Return whether no message has the entity, and one has an entity that differs only in case."""
     return find_intended_name(entity, _find_similar_entities(connection, outbox, entity)) is not None
 
 
@@ -96,47 +93,16 @@ def _is_pending_name(connection: Connection[Any], outbox: Outbox, scope: str, va
 
 
 def find_intended_name(value: str, known: Collection[str]) -> str | None:
-    """Return the known name that ``value`` misspells, or None if ``value`` is known or resembles no known name.
+    """Return the known name that differs from ``value`` only in case or surrounding spaces, if ``value`` is unknown.
 
-    Names that differ only in their numbers, such as ``sale-2026`` and ``sale-2027``, are different names.
+    Any other difference is no evidence of a mistake: ``reminder_fr`` may be a new template beside ``reminder_de``.
     """
     if value in known:
         return None
-    typed = _normalise_name(value)
-    for typos in range(3):
-        for name in sorted(known):
-            if _is_misspelling(typed, _normalise_name(name), typos):
-                return name
+    for name in sorted(known):
+        if name.casefold() == value.strip().casefold():
+            return name
     return None
-
-
-def _normalise_name(name: str) -> str:
-    return re.sub(r"[\s_.-]", "", name.casefold())
-
-
-def _is_misspelling(typed: str, name: str, typos: int) -> bool:
-    if typed == name:
-        return True
-    length = max(len(typed), len(name))
-    if length < _MIN_LENGTH_FOR_ONE_TYPO or (typos > 1 and length < _MIN_LENGTH_FOR_TWO_TYPOS):
-        return False
-    if re.sub(r"\d", "", typed) == re.sub(r"\d", "", name):
-        return False
-    return _is_within_edits(typed, name, typos)
-
-
-def _is_within_edits(first: str, second: str, edits: int) -> bool:
-    """Return whether at most ``edits`` insertions, deletions, replacements or swaps turn one text into the other."""
-    if first == second:
-        return True
-    if edits == 0 or abs(len(first) - len(second)) > edits:
-        return False
-    while first and second and first[0] == second[0]:
-        first, second = first[1:], second[1:]
-    remainders = [(first[1:], second), (first, second[1:]), (first[1:], second[1:])]
-    if first[:2] == second[:2][::-1]:
-        remainders.append((first[2:], second[2:]))
-    return any(_is_within_edits(left, right, edits - 1) for left, right in remainders)
 
 
 def format_unknown_name_warning(

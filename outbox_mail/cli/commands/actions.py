@@ -265,8 +265,9 @@ def run_action(
         if ids:
             failed.update(result.ineligible)
         refused = {id_: str(build_action_error(connection, action, id_, outbox)) for id_ in found if id_ in failed}
-    # A match that failed or was cancelled in the meantime will not be sent, which is what the operator asked for.
-    if criteria and not action.waits_for_workers:
+    # A match that failed or was cancelled in the meantime will not be sent, which is what a cancellation asks for.
+    # One that a requeue finds changed has been handled by someone else, such as an overlapping cron job.
+    if criteria and not (action.waits_for_workers or action.resumes_delivery):
         refused |= dict.fromkeys(result.ineligible, "it changed after it was selected")
     _print_action_result(result, refused, by_id=bool(ids), beyond_limit=beyond_limit, json=bulk_options.json)
 
@@ -329,7 +330,7 @@ def _print_action_result(
 
 
 def _check_filter_names(connection: Connection[Any], criteria: MessageFilter, *, force: bool) -> None:
-    """Refuse a misspelt name in a filter that matched nothing, and warn about any other unknown name."""
+    """Refuse a name in the wrong case in a filter that matched nothing, and warn about any other unknown name."""
     if not force:
         reject_misspelt_filter_names(connection, criteria)
     warn_unknown_filter_names(connection, criteria)

@@ -261,7 +261,7 @@ def _confirm_replay(destination: str, count: int, rate: float | None) -> None:
 
 
 def _check_event_type(connection: Connection[Any], type_: str, *, force: bool) -> None:
-    """Refuse an event type that misspells a known one, and warn about any other unknown type."""
+    """Refuse a known event type in the wrong case, and warn about any other unknown type."""
     outbox = _load_events_outbox()
     if not force:
         reject_misspelt_name(connection, outbox.kind, type_, outbox)

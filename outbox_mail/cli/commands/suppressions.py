@@ -125,9 +125,8 @@ def remove(
 ) -> None:
     """Remove the given addresses, or all that match the filters, from the list.
 
-    Emails that failed as suppressed stay FAILED until you requeue them. Exits with 1 if nothing was removed, or if an
-    address that is not on the list is invalid or one typo away from an address that remains on it. Only the first 100
-    such addresses are checked.
+    Emails that failed as suppressed stay FAILED until you requeue them. Exits with 1 if nothing was removed. Warns
+    about each of the first 100 addresses that are not on the list, and suggests a correction if it looks mistyped.
     """
     from outbox_mail.operations.feedback.suppressions import (
         build_lookup_key,
@@ -161,8 +160,6 @@ def remove(
     if not removed:
         raise NotFoundError("no suppressed address matches. Run outbox-mail suppressions list")
     _print_counts({"removed": removed, "not_suppressed": len(given) - removed}, json=json)
-    if any(hints.values()):
-        raise typer.Exit(1)
 
 
 @app.command("import")
@@ -191,8 +188,7 @@ def import_file(
     """Suppress the addresses in a file from a spreadsheet, a provider or the export command.
 
     Opt-outs are recorded as complaints. Soft bounces, active addresses and rows of an unknown or contradictory type are
-    skipped and counted by value. Unknown or contradictory types cause exit code 1 unless --skip-invalid is set. The
-    file size limit is 250 MB.
+    skipped and counted by value. The file size limit is 250 MB.
     """
     from outbox_mail.operations.feedback.suppression_csv import parse_suppressions_csv
     from outbox_mail.operations.feedback.suppressions import SuppressionKind, merge_suppressions
@@ -242,7 +238,6 @@ def import_file(
             "Correct the type and import the file again, or pass --skip-invalid",
             err=True,
         )
-        raise typer.Exit(1)
 
 
 @app.command()

@@ -121,10 +121,9 @@ def push(
 ) -> None:
     """Store changed templates in the database and activate them.
 
-    If any template does not compile, nothing is changed. Exits with 1 if OUTBOX_MAIL_TEMPLATES is set and selects
-    other files than the pushed ones.
+    If any template does not compile, nothing is changed. Warns about a stored template that OUTBOX_MAIL_TEMPLATES does
+    not select, and exits with 1 if other files that it lists before database: override every pushed template.
     """
-    from outbox_mail.mail.templates.sources import DATABASE
     from outbox_mail.operations.templates import versions
 
     others = open_template_sources(stored=False, missing=True)
@@ -135,11 +134,7 @@ def push(
     locations = read_configured_template_locations()
     unused = versions.explain_unused_versions([item.name for item in done], locations)
     _print_push_results(done, unused, json=json)
-    # If the pushed folder is itself a source, its files are in use whether or not the stored copies are.
-    is_source = [Path(location).resolve() == folder.resolve() for location in locations]
-    if any(is_source):
-        locations = [*locations[: is_source.index(True)], DATABASE]
-    if versions.explain_unused_versions(list(unused), locations):
+    if _are_all_overridden([item.name for item in done], locations, pushed_folder=folder):
         raise typer.Exit(1)
 
 
@@ -155,8 +150,8 @@ def activate(
 ) -> None:
     """Activate a stored version of a template.
 
-    Messages that are already pending will also be rendered with this version. Exits with 1 if OUTBOX_MAIL_TEMPLATES is
-    set and does not select the stored template.
+    Messages that are already pending will also be rendered with this version. Warns if OUTBOX_MAIL_TEMPLATES does not
+    select the stored template, and exits with 1 if a source that it lists before database: overrides it.
     """
     from outbox_mail.operations.templates import versions
 
@@ -165,10 +160,27 @@ def activate(
         done = versions.activate_template_version(
             connection, name, version, by=get_operator_name(by), reason=reason, others=others
         )
-    unused = versions.explain_unused_versions([name], read_configured_template_locations())
-    _print_push_results([done], unused, json=json)
-    if unused:
+    locations = read_configured_template_locations()
+    _print_push_results([done], versions.explain_unused_versions([name], locations), json=json)
+    if _are_all_overridden([name], locations):
         raise typer.Exit(1)
+
+
+def _are_all_overridden(names: Sequence[str], locations: Sequence[str], *, pushed_folder: Path | None = None) -> bool:
+    """Return whether the sources before the database have all of these templates, so that no email changes."""
+    from outbox_mail.mail.templates.sources import DATABASE
+    from outbox_mail.operations.templates.versions import explain_unused_versions
+
+    # Sources without the database may be those of a checkout or a CI job, which say nothing about the workers.
+    if not names or DATABASE not in locations:
+        return False
+    earlier = []
+    for location in locations[: locations.index(DATABASE)]:
+        # If the pushed folder is itself a source, its files are in use whether or not the stored copies are.
+        if pushed_folder is not None and Path(location).resolve() == pushed_folder.resolve():
+            break
+        earlier.append(location)
+    return explain_unused_versions(names, [*earlier, DATABASE]).keys() == set(names)
 
 
 def list_(json: options.Json = False) -> None:

@@ -22,7 +22,7 @@ from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
 from outbox_mail.events.routes import list_routes, merge_routes
 from outbox_mail.operations.audit_log import redact_filter
 from outbox_mail.operations.events.remote_ids import resume_waiting_events
-from outbox_mail.operations.events.stale_ids import find_stale_ids, mark_stale
+from outbox_mail.operations.events.stale_ids import RANGE_IS_NOT_EMPTY_SQL, find_stale_ids, mark_stale
 from outbox_mail.operations.filters import (
     Moment,
     build_timestamp_parameters,
@@ -189,6 +189,8 @@ def plan_replay(
     if criteria.until is not None:
         conditions.append(f"e.created_at < {build_timestamp_sql('until')}")
         parameters |= build_timestamp_parameters("until", criteria.until)
+    if criteria.since is not None and criteria.until is not None:
+        conditions.append(RANGE_IS_NOT_EMPTY_SQL)
     with extend_timeout(connection), connection.transaction():
         connection.execute("SET TRANSACTION READ ONLY")
         connection.execute(

@@ -18,6 +18,9 @@ from outbox_mail.operations.filters import Moment, build_timestamp_parameters, b
 from outbox_mail.outbox.records import format_uuid_array
 from outbox_mail.outbox.status import Status
 
+RANGE_IS_NOT_EMPTY_SQL: Final = f"({build_timestamp_sql('since')} < {build_timestamp_sql('until')}) IS NOT FALSE"
+"""A replay compares ``since`` and ``until`` with different columns, so an empty range could otherwise match rows."""
+
 # Older releases did not record how an id was assigned, so `first_call` is the earliest stored call that returned it.
 # That can only be too late, which errs towards doubt. If retention has removed all of an entity's events, its id is
 # older than every delivery that remains.
@@ -43,6 +46,7 @@ _FIND_SQL: Final = f"""
             AND e.created_at < coalesce({build_timestamp_sql("until")}, 'infinity')) AS matches
         FROM outbox_events e WHERE e.entity_type = r.entity_type AND e.entity_id = r.entity_id) entity
     WHERE r.destination = %(destination)s AND (p.seqs IS NOT NULL OR r.assigned_at >= {build_timestamp_sql("since")})
+        AND {RANGE_IS_NOT_EMPTY_SQL}
         AND (related.entity IS NOT NULL OR (
             (entity.matches
                 OR NOT entity.is_stored AND %(event_type)s = '%%' AND {build_timestamp_sql("until")} IS NULL)

@@ -115,7 +115,7 @@ def test_pausing_unknown_target_warns_and_creates_hold(
     insert_failed(connection, 1, template="ELSEWHERE")
 
     def pause_and_get_output(scope: str, value: str) -> str:
-        return run("pause", scope, value, "--reason", "r", "--force", **settings).err
+        return run("pause", scope, value, "--reason", "r", **settings).err
 
     assert pause_and_get_output("template", "ORDER_CONFIRMED") == ""
     assert pause_and_get_output("provider", "smtp") == ""

@@ -337,8 +337,8 @@ def test_destination_maintenance_accepts_common_time_formats(run: InProcessRunne
     (tmp_path / "destinations.toml").write_text('[destinations.erp]\nurl = "https://erp.example/"\nevents = "*"\n')
     named = {"OUTBOX_MAIL_DESTINATIONS": str(tmp_path / "destinations.toml")}
     assert (
-        "destination 'epr': unknown name, so nothing was changed. Did you mean erp?"
-        in run("pause", "destination", "epr", "--reason", "r", **named).err
+        "destination 'ERP': unknown name, so nothing was changed. Did you mean erp?"
+        in run("pause", "destination", "ERP", "--reason", "r", **named).err
     )
 
 

@@ -2,15 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
-
 import pytest
-import typer
 
-from outbox_mail.cli.app import app
 from outbox_mail.cli.commands import actions as action_commands
-from outbox_mail.errors import UsageError
 from outbox_mail.operations import close_matches
 from outbox_mail.operations.holds import attribute_values
 from outbox_mail.operations.messages import actions
@@ -65,26 +59,72 @@ def test_match_that_escapes_the_action_is_a_failure(
     assert [each["id"] for each in result.json["refused"]] == [str(escaped)]
 
 
-def list_single_valued_options(command: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
-    for name, subcommand in getattr(command, "commands", {}).items():
-        for option in subcommand.params:
-            if option.param_type_name == "option" and not (option.is_flag or option.multiple):
-                yield (*path, name), option.opts[0]
-        yield from list_single_valued_options(subcommand, (*path, name))
+def test_match_that_someone_else_requeued_is_not_a_failure(
+    run: InProcessRunner, connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    requeued, _ = insert_failed(connection, 2)
+
+    def requeue_during_prompt(_question: str) -> None:
+        actions.apply_action(connection, actions.REQUEUE, requeued, by="jo", reason="r")
+
+    monkeypatch.setattr(action_commands, "confirm", requeue_during_prompt)
+
+    result = run("requeue", "--template", "ORDER", "--reason", "r")
+
+    assert result.code == 0
+    assert "1 message changed in the meantime" in result.out
+    assert count_by_status(connection, "PENDING") == 2
 
 
-def test_every_single_valued_option_refuses_a_repeat() -> None:
-    root = typer.main.get_command(app)
-    found = list(list_single_valued_options(root))
+def test_last_value_of_a_repeated_option_is_used(run: InProcessRunner, connection: Connection) -> None:
+    insert_emails(connection, 3, tags=["a"])
+    wrapper_defaults = ("--by", "cron", "--limit", "1")
 
-    assert (("events", "ids", "clear"), "--entity") in found
-    for path, option in found:
-        with pytest.raises(UsageError, match=f"{option}: was given 2 times"):
-            # --help keeps the command from running if the repeat is accepted.
-            root.main([*path, option, "1", f"{option}=2", "--help"], standalone_mode=False)
+    result = run("cancel", *wrapper_defaults, "--tag", "a", "--by=jo", "--limit", "2", *CONFIRMED)
+
+    assert result.code == 0
+    assert count_by_status(connection, "PENDING") == 1
+    assert connection.execute("SELECT DISTINCT done_by FROM outbox_journal").fetchall() == [("jo",)]
+    assert result.err.splitlines() == [
+        "outbox-mail: --by was given 2 times. Only the last value is used",
+        "outbox-mail: --limit was given 2 times. Only the last value is used",
+    ]
 
 
-def test_only_repeats_that_would_drop_a_value_are_refused(run: InProcessRunner, connection: Connection) -> None:
+def test_list_uses_the_last_value_of_a_repeated_filter(run: InProcessRunner, connection: Connection) -> None:
+    insert_emails(connection, 1, tags=["a"])
+    insert_emails(connection, 2, tags=["b"])
+
+    listed = run("list", "--tag", "a", "--tag", "b", "--json")
+
+    assert len(listed.json["messages"]) == 2
+    assert "--tag was given 2 times" in listed.err
+
+
+@pytest.mark.parametrize(
+    ("command", "option"),
+    [
+        ("requeue", "--template"),
+        ("requeue", "--provider"),
+        ("discard", "--error-code"),
+        ("erase", "--entity"),
+        ("person a@example.com --erase", "--entity"),
+        ("events skip", "--destination"),
+        ("events replay erp", "--type"),
+        ("events ids clear erp", "--entity"),
+        ("suppressions remove", "--search"),
+        ("suppressions remove", "--kind"),
+        ("suppressions remove", "--source"),
+    ],
+)
+def test_bulk_change_refuses_a_repeated_filter(run: InProcessRunner, command: str, option: str) -> None:
+    refused = run(*command.split(), option, "a", f"{option}=b", *CONFIRMED)
+
+    assert refused.code == 2
+    assert f"{option}: was given 2 times" in refused.err
+
+
+def test_cancel_refuses_two_tags_but_combines_addresses(run: InProcessRunner, connection: Connection) -> None:
     insert_emails(connection, 1, to=["a@example.com"], tags=["a"])
     insert_emails(connection, 1, to=["b@example.com"], tags=["b"])
 
@@ -109,7 +149,7 @@ def test_cancel_by_address_reports_emails_to_other_people(
     assert "--to also matches 2 messages to other people" in result.err
 
 
-def test_misspelt_pause_is_refused_unless_forced(run: InProcessRunner, connection: Connection) -> None:
+def test_pause_in_the_wrong_case_is_refused_unless_forced(run: InProcessRunner, connection: Connection) -> None:
     insert_emails(connection, 1, template="NEWSLETTER")
     pause = ("pause", "template", "newsletter", "--reason", "r")
 
@@ -123,14 +163,34 @@ def test_misspelt_pause_is_refused_unless_forced(run: InProcessRunner, connectio
     assert run("pause", "template", "NOT_DEPLOYED_YET", "--reason", "r").code == 0
 
 
-def test_misspelt_filter_is_refused_unless_forced(run: InProcessRunner, connection: Connection) -> None:
+def test_new_template_with_a_similar_name_can_be_paused(run: InProcessRunner, connection: Connection) -> None:
+    insert_emails(connection, 1, template="REMINDER_DE")
+
+    paused = run("pause", "template", "REMINDER_FR", "--reason", "r")
+
+    assert paused.code == 0
+    assert "Did you mean REMINDER_DE?" in paused.err
+    assert connection.execute("SELECT FROM outbox_holds").rowcount == 1
+
+
+def test_filter_with_a_similar_name_matches_nothing(run: InProcessRunner, connection: Connection) -> None:
+    insert_emails(connection, 1, tags=["newsletter-de"])
+
+    result = run("cancel", "--tag", "newsletter-fr", *CONFIRMED)
+
+    assert result.code == 0
+    assert "Did you mean newsletter-de?" in result.err
+    assert count_by_status(connection, "PENDING") == 1
+
+
+def test_filter_in_the_wrong_case_is_refused_unless_forced(run: InProcessRunner, connection: Connection) -> None:
     insert_emails(connection, 1, tags=["sale"], entity_type="order", entity_id="42")
 
-    refused = run("cancel", "--tag", "slae", *CONFIRMED)
+    refused = run("cancel", "--tag", "Sale", *CONFIRMED)
 
     assert refused.code == 2
     assert "Did you mean sale?" in refused.err
-    assert run("cancel", "--tag", "slae", "--force", *CONFIRMED).code == 0
+    assert run("cancel", "--tag", "Sale", "--force", *CONFIRMED).code == 0
     assert run("cancel", "--entity", "Order:42", *CONFIRMED).code == 2
     assert run("erase", "--entity", "Order:42", *CONFIRMED).code == 2
     assert count_by_status(connection, "PENDING") == 1
@@ -152,7 +212,7 @@ def test_name_check_knows_old_pending_messages(
 def test_name_of_a_pending_message_is_accepted_although_no_sample_has_it(
     run: InProcessRunner, connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(close_matches, "list_recent_attribute_values", lambda *_: ["spring-sale-b"])
+    monkeypatch.setattr(close_matches, "list_recent_attribute_values", lambda *_: ["Spring-Sale"])
     monkeypatch.setattr(attribute_values, "_PENDING_MESSAGES_PER_INDEX", 0)
     insert_emails(connection, 1, tags=["spring-sale"])
 
@@ -184,12 +244,12 @@ def test_identical_repeat_is_accepted(run: InProcessRunner, connection: Connecti
 
 
 @pytest.mark.parametrize("typo", ["bob@exmaple.com", "bo@example.com", "bobb@example.com", "rob@example.com", "bob"])
-def test_mistyped_address_fails_the_removal(run: InProcessRunner, typo: str) -> None:
+def test_removal_warns_about_a_mistyped_address(run: InProcessRunner, typo: str) -> None:
     run("suppressions", "add", "ada@example.com", "bob@example.com")
 
     done = run("suppressions", "remove", "ada@example.com", typo, "--json")
 
-    assert done.code == 1
+    assert done.code == 0
     assert done.json == {"removed": 1, "not_suppressed": 1}
     assert f"{typo} is not on the list" in done.err
     assert ("Did you mean bob@example.com?" in done.err) == ("@" in typo)
@@ -212,12 +272,17 @@ def test_address_that_was_never_suppressed_is_only_named(run: InProcessRunner) -
         ("list", "--sent-since", "1h", "--sent-until", "2020-01-01"),
         ("list", "--failed-since", "2999-01-01", "--failed-until", "1h"),
         ("events", "list", "--since", "1h", "--until", "2h"),
-        ("events", "replay", "erp", "--since", "1h", "--until", "2h", *CONFIRMED),
         ("cancel", "--since", "1h", "--until", "2h", *CONFIRMED),
     ],
 )
-def test_empty_time_range_is_refused(run: InProcessRunner, command: tuple[str, ...]) -> None:
-    refused = run(*command)
+def test_empty_time_range_matches_nothing(
+    run: InProcessRunner, connection: Connection, command: tuple[str, ...]
+) -> None:
+    insert_emails(connection, 1)
+    connection.execute("UPDATE email_messages SET created_at = now() - interval '90 minutes'")
 
-    assert refused.code == 2
-    assert "until: must be later than --" in refused.err
+    result = run(*command)
+
+    assert result.code == 0
+    assert result.out in {"No message matches.\n", "0 messages cancelled.\n"}
+    assert "until is not later than --" in result.err

@@ -114,7 +114,7 @@ def test_skipped_rows_are_counted_alike_everywhere(run: InProcessRunner, connect
 
     assert preview.out == "Complaint: 1, soft bounces skipped: 1, active skipped: 2, unknown skipped: 2, invalid: 0\n"
     assert "skipped 2 rows (unknown): Status = [2JLead\n" in preview.err
-    assert result.code == 1
+    assert result.code == 0
     assert "did not import 2 rows" in result.err
     assert result.json == {
         "added": 1,

@@ -87,10 +87,16 @@ def test_show_hides_sensitive_parameters_of_stored_template(
 
 
 @pytest.mark.parametrize(
-    ("sources", "cause"), [("{other},database:", "has a template of the same name"), ("{other}", "does not list")]
+    ("sources", "cause", "exit_code"),
+    [("{other},database:", "has a template of the same name", 1), ("{other}", "does not list", 0)],
 )
 def test_version_that_is_not_used_is_not_called_active(
-    run: InProcessRunner, hello: Path, tmp_path_factory: pytest.TempPathFactory, sources: str, cause: str
+    run: InProcessRunner,
+    hello: Path,
+    tmp_path_factory: pytest.TempPathFactory,
+    sources: str,
+    cause: str,
+    exit_code: int,
 ) -> None:
     other = tmp_path_factory.mktemp("other")
     shutil.copytree(hello / "HELLO", other / "HELLO")
@@ -98,7 +104,7 @@ def test_version_that_is_not_used_is_not_called_active(
     for command in (("push", str(hello)), ("activate", "HELLO", "1")):
         done = run("templates", *command, "--reason", "r", OUTBOX_MAIL_TEMPLATES=sources.format(other=other))
 
-        assert done.code == 1
+        assert done.code == exit_code
         assert done.out == "HELLO: version 1 is stored, but not in use\n"
         assert cause in done.err
 
@@ -109,6 +115,19 @@ def test_version_that_is_not_used_is_not_called_active(
         assert "not in use" in listed.out
         assert "active" not in listed.out.split()
         assert cause in listed.err
+
+
+def test_push_succeeds_if_only_some_templates_are_overridden(
+    run: InProcessRunner, hello: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    overrides = tmp_path_factory.mktemp("overrides")
+    shutil.copytree(hello / "HELLO", overrides / "HELLO")
+    shutil.copytree(hello / "HELLO", hello / "WELCOME")
+
+    done = run("templates", "push", str(hello), "--reason", "r", OUTBOX_MAIL_TEMPLATES=f"{overrides},database:")
+
+    assert done.code == 0
+    assert done.out == "HELLO: version 1 is stored, but not in use\nWELCOME: version 1 is active\n"
 
 
 @pytest.mark.parametrize("sources", ["database:,{folder}", "{folder},database:", "{folder}", EMPTY_SOURCE])

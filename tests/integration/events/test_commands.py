@@ -213,16 +213,32 @@ def test_replay_resends_accepted_events_in_order(connection: Connection, run: Ca
     assert {found["event_id"] for found in tagged} == {str(events[0]), str(events[1])}
 
 
-def test_misspelt_type_or_entity_is_not_a_success(connection: Connection, run: Callable[..., Any]) -> None:
+def test_type_or_entity_in_the_wrong_case_is_not_a_success(connection: Connection, run: Callable[..., Any]) -> None:
     event = emit_event(connection, "order.placed")
     route_to(connection, "erp")
     finish_delivery(connection, event)
 
-    refused = run("replay", "erp", "--type", "order.palced", *REASON, "--yes")
+    refused = run("replay", "erp", "--type", "Order.Placed", *REASON, "--yes")
 
     assert refused.code == 2
     assert "Did you mean order.placed?" in refused.err
     assert run("forget", "Order:42", "--yes").code == 1
+
+
+def test_replay_of_an_empty_time_range_changes_nothing(connection: Connection, run: Callable[..., Any]) -> None:
+    event = emit_event(connection, "order.placed")
+    route_to(connection, "erp")
+    finish_delivery(connection, event)
+    assert run("ids", "set", "erp", "order:42", "S-1", *REASON).code == 0
+    # The event is emitted before --until, but delivered and given its remote id after --since.
+    connection.execute("UPDATE outbox_events SET created_at = now() - interval '3 hours'")
+
+    result = run("replay", "erp", "--since", "1h", "--until", "2h", *REASON, "--yes")
+
+    assert result.code == 0
+    assert "--until is not later than --since" in result.err
+    assert run("list", "--status", "pending", "--json").json["messages"] == []
+    assert connection.execute("SELECT stale FROM outbox_event_remote_ids").fetchall() == [(False,)]
 
 
 def test_replay_fails_if_a_counted_event_is_not_queued(
