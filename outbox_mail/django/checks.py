@@ -12,12 +12,7 @@ from django.core import checks, mail
 from django.db import connections, router
 
 from outbox_mail.config.environment import clean_environment_value
-from outbox_mail.django.anymail import (
-    apply_send_defaults,
-    drop_unsupported_attributes,
-    ignores_unsupported_features,
-    read_anymail_options,
-)
+from outbox_mail.django.anymail import validate_send_defaults
 from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.django.mailers import find_attachment_stores, find_outbox_mailers
 from outbox_mail.django.options import merge_options
@@ -81,10 +76,7 @@ def _check_send_defaults() -> Iterator[checks.CheckMessage]:
     if not find_outbox_mailers():
         return
     try:
-        message = apply_send_defaults(mail.EmailMessage())
-        if ignores_unsupported_features():
-            message = drop_unsupported_attributes(message)
-        read_anymail_options(message)
+        validate_send_defaults()
     except InvalidRequestError as problem:
         yield checks.Warning(
             f"Cannot send email with Anymail's SEND_DEFAULTS: {problem}",

@@ -6,8 +6,9 @@ import asyncio
 import os
 from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext, suppress
 from typing import Any, Final
+from urllib.parse import urlsplit
 from uuid import UUID
 
 from django.conf import settings
@@ -15,29 +16,29 @@ from django.core.mail import EmailMessage
 from django.core.mail.backends.base import BaseEmailBackend
 from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
 
+from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.constants import MAX_MAIL_BYTES, Priority
-from outbox_mail.django.anymail import apply_send_defaults, drop_unsupported_attributes, ignores_unsupported_features
+from outbox_mail.django.anymail import apply_send_defaults, combine_tags
 from outbox_mail.django.convert import convert_email_message
 from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.django.error_reports import can_commit_separately, commit_separately, is_error_report
-from outbox_mail.django.failure_log import log_enqueue_failure
+from outbox_mail.django.failure_log import log_enqueue_failure, warn_ignored, warn_without_raising
 from outbox_mail.django.options import EmailOptions, get_block_options, merge_options
 from outbox_mail.errors import InvalidRequestError, OutboxMailError
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.prerendered.rows import build_email_rows
-from outbox_mail.outbox.write.caller_warnings import warn_caller
 from outbox_mail.outbox.write.rows import write_rows
 from outbox_mail.outbox.write.table_spec import Row
 
 _BASE_CLASS_ARGUMENTS: Final = ("alias", "_ignore_unknown_kwargs")
 """The arguments that Django 6.1 and later pass to every backend."""
 _SETTINGS_BY_ARGUMENT: Final = {
-    "host": "EMAIL_HOST",
     "port": "EMAIL_PORT",
     "username": "EMAIL_HOST_USER",
     "password": "EMAIL_HOST_PASSWORD",
     "use_tls": "EMAIL_USE_TLS",
     "use_ssl": "EMAIL_USE_SSL",
+    "timeout": "EMAIL_TIMEOUT",
     "ssl_keyfile": "EMAIL_SSL_KEYFILE",
     "ssl_certfile": "EMAIL_SSL_CERTFILE",
 }
@@ -65,10 +66,11 @@ class EmailBackend(BaseEmailBackend):
         tags: Collection[str] | None = None,
         **kwargs: Any,
     ) -> None:
-        """Configure the backend. If ``kwargs`` sets a connection argument, such as ``host``, sending is refused."""
+        """Configure the backend. Sending is refused if ``host`` is another server. Other ``kwargs`` are ignored."""
         # From Django 6.1, the base class rejects fail_silently.
         super().__init__(**{name: kwargs.pop(name) for name in _BASE_CLASS_ARGUMENTS if name in kwargs})
-        self._unsupported_arguments = [name for name, value in kwargs.items() if not _is_argument_accepted(name, value)]
+        self._names_another_host = _is_another_host(kwargs.pop("host", None))
+        self._ignored_arguments = [name for name, value in kwargs.items() if not _repeats_settings(name, value)]
         self.fail_silently = fail_silently
         self.using = using or get_outbox_alias()
         self.attachment_store = attachment_store or getattr(settings, "OUTBOX_MAIL_ATTACHMENT_STORE", None) or None
@@ -78,11 +80,11 @@ class EmailBackend(BaseEmailBackend):
     def open(self) -> None:
         """Open nothing, but raise ``InvalidRequestError`` if the caller expects a connection to a particular server."""
         if not self.fail_silently:
-            self._reject_unsupported_arguments()
+            self._reject_another_host()
 
     def resolve_options(self, message: EmailMessage | None = None) -> EmailOptions:
         """Return the options that apply to a message. Raises ``InvalidRequestError`` if one is invalid."""
-        self._reject_unsupported_arguments()
+        self._reject_another_host()
         return merge_options(
             getattr(settings, "OUTBOX_MAIL_OPTIONS", {}),
             {name: getattr(self, name) for name in EmailOptions.__annotations__},
@@ -114,6 +116,8 @@ class EmailBackend(BaseEmailBackend):
                 log_enqueue_failure([message], error)
         if not rows:
             return 0
+        for name in self._ignored_arguments:
+            warn_ignored(name, "Workers connect to the mail server with their own settings. Remove the argument")
         try:
             if _is_database_access_allowed():
                 self._write_in_this_thread(rows)
@@ -127,11 +131,11 @@ class EmailBackend(BaseEmailBackend):
             return 0
         return len(converted)
 
-    def _reject_unsupported_arguments(self) -> None:
-        if self._unsupported_arguments:
+    def _reject_another_host(self) -> None:
+        if self._names_another_host:
             raise InvalidRequestError(
-                self._unsupported_arguments[0],
-                "the outbox backend does not support this argument, because workers choose the server and log in to it",
+                "host",
+                "the outbox backend cannot send through a server other than the project's, because workers choose it",
                 "Remove the argument. To use another server, such as a tenant's, define a named provider and route to "
                 "it by tag or sender domain (docs/how-to/use-several-providers.md)",
             )
@@ -139,21 +143,18 @@ class EmailBackend(BaseEmailBackend):
     def _warn_if_outside_transaction(self) -> None:
         """Warn if the caller has a transaction on the default database, but none on the outbox's database."""
         if connections[DEFAULT_DB_ALIAS].in_atomic_block and connections[self.using].get_autocommit():
-            warn_caller(
+            warn_without_raising(
                 f"The outbox is in the database {self.using!r}, so this email is sent even if the transaction on "
                 f"{DEFAULT_DB_ALIAS!r} rolls back. Wrap that transaction in transaction.atomic(using={self.using!r})"
             )
 
     def _build_rows(self, message: EmailMessage) -> list[Row]:
         message = apply_send_defaults(message)
-        # Refusing an email loses it if the caller never sees the exception.
-        if self.fail_silently or ignores_unsupported_features() or is_error_report():
-            message = drop_unsupported_attributes(message)
         options = self.resolve_options(message)
         request = convert_email_message(message, self.attachment_store, sensitive=bool(options.pop("sensitive", True)))
         if "tags" in request:
             # The message's own tags may select its provider, so the option adds to them.
-            options["tags"] = list(dict.fromkeys([*request["tags"], *(options.get("tags") or ())]))
+            options["tags"] = combine_tags(request["tags"], options.get("tags") or ())
         return build_email_rows({**request, **options})
 
     def _write_in_this_thread(self, rows: list[Row]) -> None:
@@ -200,10 +201,24 @@ def _close_if_opened(connection: Any) -> Iterator[None]:
             connection.close()
 
 
-def _is_argument_accepted(name: str, value: object) -> bool:
+def _is_another_host(host: object) -> bool:
+    """Return whether a ``host`` argument names a server other than ``EMAIL_HOST`` or the outbox's own provider."""
+    if not host:
+        return False
+    usual_hosts = [getattr(settings, "EMAIL_HOST", None)]
+    with suppress(ValueError):
+        usual_hosts.append(urlsplit(clean_environment_value(os.environ.get("OUTBOX_MAIL_PROVIDER_URL", ""))).hostname)
+    return _normalize_host(host) not in {_normalize_host(usual) for usual in usual_hosts if usual}
+
+
+def _normalize_host(host: object) -> str:
+    return str(host).lower().removesuffix(".")
+
+
+def _repeats_settings(name: str, value: object) -> bool:
     """Return whether a connection argument asks for nothing but the project's usual way of sending email."""
-    # The caller never waits for a mail server, so any timeout is met. Django itself passes username=None.
-    if not value or name == "timeout":
+    # Django itself passes username=None.
+    if not value:
         return True
     setting = _SETTINGS_BY_ARGUMENT.get(name)
     return setting is not None and str(value) == str(getattr(settings, setting, None))

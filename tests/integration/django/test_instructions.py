@@ -1,8 +1,9 @@
-"""The backend honours or refuses each connection argument and each of Anymail's message attributes."""
+"""The backend honours each connection argument and Anymail attribute, warns that it did not, or refuses the email."""
 
 from __future__ import annotations
 
 import logging
+import warnings
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, date, datetime
@@ -14,13 +15,13 @@ from uuid import UUID
 import django
 import psycopg
 import pytest
-from django.core.mail import get_connection
+from django.core.mail import get_connection, send_mail
 from django.db import connections, transaction
 from django.test import override_settings
 from django.utils import timezone
 from django.utils.functional import lazystr
 
-from outbox_mail.django import EmailBackend
+from outbox_mail.django import EmailBackend, failure_log
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.channel import MailChannel
@@ -36,17 +37,28 @@ Connection = psycopg.Connection[Any]
 BACKEND = "outbox_mail.django.EmailBackend"
 AUDIENCE = [f"u{number}@example.com" for number in range(500)]
 UNSET = type("UNSET", (), {})
-UNSUPPORTED = {
-    "template_id": 7,
-    "merge_global_data": {"a": 1},
-    "merge_data": {},
-    "merge_metadata": {},
-    "merge_headers": {},
-    "metadata": {"order": 42},
-    "esp_extra": {"MessageStream": "broadcast"},
-    "track_opens": True,
-    "track_clicks": True,
-}
+TWO_PEOPLE = ["ada@example.com", "ayse@example.com"]
+REFUSED = [
+    ("template_id", 7),
+    ("merge_data", {"ada@example.com": {"name": "Ada"}}),
+    ("merge_headers", {"ada@example.com": {"List-Unsubscribe": "<https://example.com/ada>"}}),
+    ("esp_extra", {"template": "welcome"}),
+    ("esp_extra", {"o:testmode": "yes"}),
+    ("esp_extra", {"mail_settings": {"sandbox_mode": {"enable": True}}}),
+]
+IGNORED = [
+    ("metadata", {"order": 42}),
+    ("merge_metadata", {"ada@example.com": {"order": 42}}),
+    ("esp_extra", {"MessageStream": "broadcast"}),
+    ("esp_extra", {"o:testmode": "no", "content": "text", "metadata": {"template": "welcome"}}),
+    ("track_opens", True),
+    ("track_clicks", True),
+    ("tags", "orders"),
+    ("tags", ["x" * 101, "", None]),
+    ("send_at", "tomorrow"),
+    ("send_at", date.min),
+    ("envelope_sender", "root"),
+]
 
 
 @pytest.fixture(autouse=True)
@@ -56,6 +68,11 @@ def django_database(database_url: str, connection: Connection) -> Iterator[None]
         connections["default"] = own
         yield
         del connections["default"]
+
+
+@pytest.fixture(autouse=True)
+def forget_printed_warnings() -> None:
+    failure_log._print_warning_once.cache_clear()
 
 
 def send(**attributes: Any) -> int:
@@ -68,20 +85,46 @@ def compose(connection: Connection, templates: Path) -> ComposedEmail:
     return channel.prepare(replace(message, id=UUID(str(message.id))))
 
 
-@pytest.mark.parametrize(
-    "name", ["host", "port", "username", "password", "use_tls", "use_ssl", "ssl_keyfile", "ssl_certfile", "api_key"]
-)
-def test_connection_argument_is_refused(connection: Connection, name: str) -> None:
-    backend = get_connection(BACKEND, **{name: "tenant-secret"})
+def list_ignored(recorder: pytest.WarningsRecorder) -> list[str]:
+    return [str(each.message).partition(":")[0] for each in recorder if each.category is UserWarning]
+
+
+def test_connection_argument_is_refused(connection: Connection) -> None:
+    backend = get_connection(BACKEND, username="tenant", host="smtp.tenant.example")
 
     with pytest.raises(InvalidRequestError, match="named provider") as raised:
         backend.send_messages([build_message()])
     with pytest.raises(InvalidRequestError):
         backend.open()
 
-    assert raised.value.field == name
-    assert "tenant-secret" not in str(raised.value)
+    assert raised.value.field == "host"
+    assert "smtp.tenant.example" not in str(raised.value)
     assert list_enqueued_messages(connection) == []
+
+
+@pytest.mark.parametrize("fail_silently", [False, True])
+def test_other_connection_arguments_are_ignored(recwarn: pytest.WarningsRecorder, fail_silently: bool) -> None:
+    names = ["port", "username", "password", "use_tls", "use_ssl", "ssl_keyfile", "ssl_certfile", "timeout", "api_key"]
+
+    with get_connection(BACKEND, fail_silently=fail_silently, **dict.fromkeys(names, "s3cret")) as backend:
+        assert backend.send_messages([build_message(), build_message()]) == 2
+
+    assert list_ignored(recwarn) == names
+    assert not any("s3cret" in str(each.message) for each in recwarn)
+
+
+def test_login_for_the_usual_server_is_ignored(recwarn: pytest.WarningsRecorder) -> None:
+    with override_settings(EMAIL_BACKEND=BACKEND):
+        sent = send_mail("S", "t", None, TWO_PEOPLE, auth_user="shop", auth_password="secret", fail_silently=True)
+
+    assert sent == 1
+    assert list_ignored(recwarn) == ["username", "password"]
+
+
+def test_host_of_the_provider_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OUTBOX_MAIL_PROVIDER_URL", "smtp://shop:secret@smtp.example.com:587")
+
+    assert EmailBackend(host="SMTP.example.com.").send_messages([build_message()]) == 1
 
 
 def test_silent_refusal_is_logged_and_sends_nothing(connection: Connection, caplog: pytest.LogCaptureFixture) -> None:
@@ -92,16 +135,24 @@ def test_silent_refusal_is_logged_and_sends_nothing(connection: Connection, capl
     assert list_enqueued_messages(connection) == []
 
 
-def test_connection_arguments_that_ask_for_nothing_are_accepted() -> None:
-    backend = get_connection(BACKEND, host="", username=None, password=None, use_ssl=False, timeout=10)
+def test_connection_arguments_that_ask_for_nothing_are_accepted(recwarn: pytest.WarningsRecorder) -> None:
+    backend = get_connection(BACKEND, host="", username=None, password=None, use_ssl=False)
 
     assert backend.send_messages([build_message()]) == 1
+    assert list_ignored(recwarn) == []
 
 
-@pytest.mark.parametrize(
-    ("name", "value"), [*UNSUPPORTED.items(), ("send_at", "tomorrow"), ("tags", "orders"), ("envelope_sender", "root")]
-)
-def test_unsupported_attribute_is_refused(connection: Connection, name: str, value: object) -> None:
+def test_connection_arguments_that_repeat_the_settings_are_accepted(recwarn: pytest.WarningsRecorder) -> None:
+    with override_settings(EMAIL_HOST="smtp.example.com", EMAIL_HOST_USER="shop", EMAIL_USE_TLS=True):
+        backend = EmailBackend(host="smtp.example.com", username="shop", use_tls=True)
+
+        assert backend.send_messages([build_message()]) == 1
+
+    assert list_ignored(recwarn) == []
+
+
+@pytest.mark.parametrize(("name", "value"), REFUSED)
+def test_attribute_that_changes_the_email_is_refused(connection: Connection, name: str, value: object) -> None:
     with pytest.raises(InvalidRequestError) as on_message:
         send(**{name: value})
     with override_settings(ANYMAIL={"SEND_DEFAULTS": {name: value}}), pytest.raises(InvalidRequestError) as as_default:
@@ -112,48 +163,148 @@ def test_unsupported_attribute_is_refused(connection: Connection, name: str, val
     assert list_enqueued_messages(connection) == []
 
 
-def test_connection_arguments_that_repeat_the_settings_are_accepted() -> None:
-    own = {"host": "smtp.example.com", "username": "shop", "password": "secret", "use_tls": True}
+@pytest.mark.parametrize(("name", "value"), IGNORED)
+def test_harmless_attribute_is_ignored(recwarn: pytest.WarningsRecorder, name: str, value: object) -> None:
+    warnings.simplefilter("always")
 
-    with override_settings(
-        EMAIL_HOST="smtp.example.com", EMAIL_HOST_USER="shop", EMAIL_HOST_PASSWORD="secret", EMAIL_USE_TLS=True
-    ):
-        assert EmailBackend(**own).send_messages([build_message()]) == 1
-        with pytest.raises(InvalidRequestError, match=r"^username"):
-            EmailBackend(**own | {"username": "tenant"}).send_messages([build_message()])
+    assert send(**{name: value}) == 1
+    assert list_ignored(recwarn) == [name]
+
+    with override_settings(ANYMAIL={"SEND_DEFAULTS": {name: value}}):
+        assert send() == 1
+    assert list_ignored(recwarn) == [name, name]
+
+
+def test_ignored_attribute_leaves_the_others_in_force(
+    connection: Connection, tmp_path: Path, recwarn: pytest.WarningsRecorder
+) -> None:
+    send(track_opens=True, track_clicks=False, tags=["orders", "two\nlines"], send_at="tomorrow")
+
+    assert list_ignored(recwarn) == ["track_opens", "tags", "send_at"]
+    assert compose(connection, tmp_path).tracking is False
+    assert connection.execute("SELECT tags FROM email_messages").fetchall() == [(["orders"],)]
+
+
+@pytest.mark.filterwarnings("ignore:track_opens")
+def test_request_for_tracking_does_not_turn_it_off(connection: Connection, tmp_path: Path) -> None:
+    send(track_opens=True)
+
+    assert compose(connection, tmp_path).tracking is None
+
+
+@pytest.mark.parametrize("option", [[], ["newsletter"]])
+def test_tags_beyond_the_limit_are_ignored(connection: Connection, option: list[str]) -> None:
+    tags = [f"tag{number}" for number in range(21 - len(option))]
+
+    with pytest.warns(UserWarning, match="^tags: "):
+        EmailBackend(tags=option).send_messages([build_message(tags=tags)])
+
+    assert connection.execute("SELECT tags FROM email_messages").fetchall() == [([*tags[:-1], *option],)]
+
+
+@pytest.mark.parametrize("name", ["merge_data", "merge_metadata", "merge_headers"])
+def test_batch_is_refused_only_if_recipients_would_see_each_other(name: str) -> None:
+    assert send(cc=["copy@example.com"], **{name: {}}) == 1
+    with pytest.raises(InvalidRequestError, match=f"^{name}: .*each other"):
+        send(to=TWO_PEOPLE, **{name: {}})
+
+
+def test_merge_global_data_of_a_message_is_refused() -> None:
+    with pytest.raises(InvalidRequestError, match=r"^merge_global_data"):
+        send(merge_global_data={"company": "Acme"})
+
+
+def test_default_merge_data_that_the_email_does_not_use_is_ignored(recwarn: pytest.WarningsRecorder) -> None:
+    with override_settings(ANYMAIL={"SEND_DEFAULTS": {"merge_global_data": {"company": "Acme"}}}):
+        assert send(body="Our company thanks you. {{ braces }}") == 1
+
+    assert list_ignored(recwarn) == ["merge_global_data"]
 
 
 @pytest.mark.parametrize(
-    ("name", "value"),
+    "content",
     [
-        ("metadata", {"order": 42}),
-        ("esp_extra", {"MessageStream": "broadcast"}),
-        ("track_opens", True),
-        ("tags", ["x" * 101]),
-        ("send_at", "tomorrow"),
-        ("send_at", date.min),
-        ("envelope_sender", "root"),
+        {"subject": "From {{ params.company }}"},
+        {"body": "From %recipient.company%"},
+        {"alternatives": [("<p>From *|COMPANY|*</p>", "text/html")]},
     ],
 )
-def test_silent_caller_loses_the_attribute_but_not_the_email(
-    connection: Connection, tmp_path: Path, name: str, value: object
+def test_default_merge_data_that_the_email_uses_is_refused(content: dict[str, Any]) -> None:
+    with (
+        override_settings(ANYMAIL={"SEND_DEFAULTS": {"merge_global_data": {"company": "Acme"}}}),
+        pytest.raises(InvalidRequestError, match=r"^merge_global_data"),
+    ):
+        send(**content)
+
+
+def test_default_attachment_is_added(connection: Connection, tmp_path: Path) -> None:
+    message = build_message(attachments=[("invoice.txt", "Invoice", "text/plain")])
+
+    with override_settings(ANYMAIL={"SEND_DEFAULTS": {"attachments": [("terms.pdf", b"%PDF"), build_inline_image()]}}):
+        EmailBackend().send_messages([message])
+
+    files = split_email(compose(connection, tmp_path)).files
+    assert len(files) == 3
+    assert {"terms.pdf", "invoice.txt"} < {part.filename for part in files}
+    assert len(message.attachments) == 1
+
+
+def test_default_alternative_is_ignored(recwarn: pytest.WarningsRecorder) -> None:
+    with override_settings(ANYMAIL={"SEND_DEFAULTS": {"alternatives": [("<p>Hello</p>", "text/html")]}}):
+        assert send() == 1
+
+    assert list_ignored(recwarn) == ["alternatives"]
+
+
+def test_ignore_unsupported_features_covers_any_esp_extra() -> None:
+    with override_settings(ANYMAIL={"IGNORE_UNSUPPORTED_FEATURES": True}), pytest.warns(UserWarning, match="esp_extra"):
+        assert send(esp_extra={"o:testmode": True}) == 1
+
+
+def test_ignore_unsupported_features_does_not_cover_templates() -> None:
+    with override_settings(ANYMAIL={"IGNORE_UNSUPPORTED_FEATURES": True}), pytest.raises(InvalidRequestError):
+        send(template_id=7)
+
+
+def test_warning_that_is_an_error_does_not_stop_the_email(capsys: pytest.CaptureFixture[str]) -> None:
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", UserWarning)
+        for _ in range(2):
+            assert EmailBackend(use_tls=True).send_messages([build_message(metadata={"order": 42})]) == 1
+
+    output = capsys.readouterr().err
+    assert output.count("use_tls: ") == 1
+    assert output.count("metadata: ") == 1
+
+
+def test_handler_that_emails_warnings_does_not_loop(connection: Connection) -> None:
+    handler = logging.Handler()
+    with (
+        override_settings(ANYMAIL={"SEND_DEFAULTS": {"track_clicks": True}}),
+        patch.object(handler, "emit", lambda _record: send()),
+        warnings.catch_warnings(),
+    ):
+        warnings.simplefilter("always", UserWarning)
+        warnings.filterwarnings("ignore", category=RuntimeWarning)
+        # As logging.captureWarnings() does.
+        warnings.showwarning = lambda *_: handler.handle(logging.makeLogRecord({}))
+        send()
+
+    assert len(list_enqueued_messages(connection)) == 2
+
+
+def test_default_template_does_not_stop_an_error_report(
+    connection: Connection, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    message = build_message(track_clicks=False, **{name: value})
+    handler = logging.Handler()
+    with (
+        override_settings(ANYMAIL={"SEND_DEFAULTS": {"template_id": 7, "merge_data": {}}}),
+        patch.object(handler, "emit", lambda _record: send(to=TWO_PEOPLE)),
+    ):
+        handler.handle(logging.makeLogRecord({}))
 
-    with pytest.warns(UserWarning, match=f"^{name}: "):
-        assert EmailBackend(fail_silently=True).send_messages([message]) == 1
-
-    assert compose(connection, tmp_path).tracking is False
-    assert getattr(message, name) == value
-
-
-def test_ignore_unsupported_features_does_not_cover_templates_or_batches() -> None:
-    with override_settings(ANYMAIL={"IGNORE_UNSUPPORTED_FEATURES": True}):
-        with pytest.warns(UserWarning, match=r"^metadata: "):
-            assert send(metadata={"order": 42}) == 1
-        for name in ("template_id", "merge_data"):
-            with pytest.raises(InvalidRequestError, match=f"^{name}"):
-                send(**{name: UNSUPPORTED[name]})
+    assert len(list_enqueued_messages(connection)) == 1
+    assert "template_id: " in capsys.readouterr().err
 
 
 def test_integer_tags_become_strings(connection: Connection) -> None:
@@ -181,13 +332,17 @@ def test_error_report_does_not_need_a_pooled_connection(connection: Connection) 
     assert len(list_enqueued_messages(connection)) == 1
 
 
-def test_unset_attributes_are_accepted() -> None:
-    names = [*UNSUPPORTED, "tags", "send_at", "envelope_sender"]
+def test_unset_attributes_are_accepted(recwarn: pytest.WarningsRecorder) -> None:
+    defaults = dict([*IGNORED, *REFUSED], merge_global_data={"a": 1})
 
-    assert send(**dict.fromkeys(names, UNSET)) == 1
+    assert send(**dict.fromkeys(defaults, UNSET)) == 1
     assert send(metadata={}, esp_extra={}, merge_global_data={}, tags=[]) == 1
-    with override_settings(ANYMAIL_SEND_DEFAULTS=UNSUPPORTED):
-        assert send(**dict.fromkeys(names)) == 1
+    with override_settings(ANYMAIL_SEND_DEFAULTS=defaults):
+        assert send(**dict.fromkeys(defaults)) == 1
+    with override_settings(ANYMAIL=None):
+        assert send() == 1
+
+    assert list_ignored(recwarn) == []
 
 
 @pytest.mark.parametrize(
@@ -238,11 +393,15 @@ def test_envelope_sender_and_tracking_reach_the_provider(connection: Connection,
     assert mail.tracking_is_optional
 
 
-def test_envelope_sender_outside_the_sender_domains_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_envelope_sender_outside_the_sender_domains_is_ignored(
+    connection: Connection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("OUTBOX_MAIL_SENDER_DOMAINS", "example.com")
 
-    with pytest.raises(InvalidRequestError, match=r"^envelope_sender"):
+    with pytest.warns(UserWarning, match=r"^envelope_sender"):
         send(envelope_sender="bounces@other.example")
+
+    assert compose(connection, tmp_path).envelope_sender == "shop@example.com"
 
 
 def test_send_defaults_are_combined_with_the_message(connection: Connection, tmp_path: Path) -> None:
