@@ -27,11 +27,15 @@ REMOVED_MODULES += (
     "outbox_mail.events.share",
     "outbox_mail.outbox.deliver.lock_monitor",
 )
-# Internals without a successor, by their released module.
+# Internals without a successor or an alias, by their released module.
 REMOVED_NAMES = {
     "outbox_mail.cli.commands.actions": "bulk_command",
     "outbox_mail.cli.parsing": "CHANNEL get_channel",
     "outbox_mail.cli.values": "CHANNEL channel",
+    "outbox_mail.django.addresses": "parse_address_header",
+    "outbox_mail.django.composed": "ROW_BYTES",
+    "outbox_mail.django.convert": "ROW_BYTES",
+    "outbox_mail.django.mime": "decode_header_text is_7bit",
     "outbox_mail.http.sockets": "Sockets deadline_of_send",
     "outbox_mail.net.http.sockets": "DeadlineBackend current_deadline",
     "outbox_mail.operations.revisions": "versions",

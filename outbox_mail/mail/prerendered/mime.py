@@ -2,10 +2,80 @@
 
 from __future__ import annotations
 
-from email import policy
+from base64 import encodebytes
+from binascii import b2a_qp
+from dataclasses import dataclass
+from email import message_from_bytes, policy
+from email.generator import BytesGenerator
+from email.message import Message
+from email.parser import HeaderParser
+from io import BytesIO
+from typing import Any
+
+
+@dataclass(frozen=True, slots=True)
+class SerializedEmail:
+    """The headers and body of an email, with LF line endings."""
+
+    headers: list[tuple[str, str]]
+    """The names and values, still folded and encoded."""
+    body: bytes
+
+    def get_header(self, name: str) -> str:
+        """Return the unfolded value of the first header with this lowercase name, or an empty string."""
+        return next((value.replace("\n", "").strip() for key, value in self.headers if key.lower() == name), "")
+
+
+def parse_serialized_email(data: bytes) -> SerializedEmail:
+    """Split an email into its headers and body.
+
+    The body is encoded as 7-bit, unless re-encoding would invalidate its cryptographic signature.
+    """
+    data = data.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+    head, _, body = data.partition(b"\n\n")
+    headers = HeaderParser().parsestr(head.decode("utf-8", "replace"))
+    if not is_7bit(body) and headers.get_content_type() != "multipart/signed":
+        mail = message_from_bytes(data)
+        _encode_as_7bit(mail)
+        written = BytesIO()
+        seven_bit = policy.compat32.clone(cte_type="7bit", max_line_length=None)
+        BytesGenerator(written, mangle_from_=False, policy=seven_bit).flatten(mail)
+        body = written.getvalue().partition(b"\n\n")[2]
+        if not mail.is_multipart():
+            del headers["Content-Transfer-Encoding"]
+            headers["Content-Transfer-Encoding"] = mail["Content-Transfer-Encoding"]
+    if "Content-Type" not in headers:
+        headers["Content-Type"] = "text/plain"
+    return SerializedEmail(headers.items(), body)
+
+
+def is_7bit(data: bytes) -> bool:
+    """Return whether the data is ASCII without NUL characters."""
+    return data.isascii() and b"\0" not in data
 
 
 def decode_header_text(value: str) -> str:
     """Unfold a header value and decode its RFC 2047 encoded words."""
     value = value.replace("\n", "")
     return str(policy.default.header_factory("Comments", value)) if "=?" in value else value
+
+
+def _encode_as_7bit(part: Message) -> None:
+    payload: Any = part.get_payload()
+    if part.is_multipart():
+        # Clients do not show these, and they have no transfer encoding.
+        part.preamble = part.epilogue = None
+        for child in payload:
+            _encode_as_7bit(child)
+        return
+    if str(part["Content-Transfer-Encoding"]).strip().lower() in {"base64", "quoted-printable"} and payload.isascii():
+        return
+    data: Any = part.get_payload(decode=True)
+    if is_7bit(data):
+        return
+    # SMTP gives unencoded and quoted-printable text CRLF line endings, so base64 must contain them too.
+    quoted, base64 = b2a_qp(data), encodebytes(data.replace(b"\n", b"\r\n"))
+    encoding, encoded = ("base64", base64) if len(base64) < len(quoted) else ("quoted-printable", quoted)
+    del part["Content-Transfer-Encoding"]
+    part["Content-Transfer-Encoding"] = encoding
+    part.set_payload(encoded.decode())

@@ -16,7 +16,7 @@ import pytest
 from django.core.mail import EmailMessage, EmailMultiAlternatives
 from django.db import connections
 
-from outbox_mail.django import EmailBackend, convert
+from outbox_mail.django import EmailBackend
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.channel import MailChannel
@@ -135,7 +135,7 @@ def test_large_email_uses_attachment_store(
     large = PICTURE * 3000
     message.attach("large.bin", large, "application/octet-stream")
     # An email over the worker's per-file limit is stored in chunks.
-    monkeypatch.setattr(convert, "MAX_ATTACHMENT_BYTES", 500_000)
+    monkeypatch.setattr("outbox_mail.mail.prerendered.request.MAX_ATTACHMENT_BYTES", 500_000)
 
     mail = send(message, attachment_store=f"file://{tmp_path}/files")
 
