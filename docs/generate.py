@@ -295,6 +295,8 @@ def render_function(function: Callable[..., Any], owner: str = "") -> str:
     called = f"{'await ' if inspect.iscoroutinefunction(function) else ''}{owner}{function.__name__}"
     # Annotations are strings in these modules.
     signature = re.sub(r"Unpack\[(\w+)\]", r"\1", str(inspect.signature(function)).replace("'", ""))
+    # Write an enum member as it appears in code.
+    signature = re.sub(r"<(\w+\.\w+): \w+>", r"\1", signature)
     if len(called + signature) > _MAX_SIGNATURE_CHARS:
         arguments, _, result = signature[1:].rpartition(")")
         # One argument per line. Commas within brackets belong to a type.

@@ -8,7 +8,7 @@ from outbox_mail.events.request import EventRequest
 from outbox_mail.events.types import event_type
 from outbox_mail.mail.addresses.recipient import Recipient
 from outbox_mail.mail.attachments.reference import Attachment
-from outbox_mail.mail.enqueue import aenqueue, aenqueue_many, enqueue, enqueue_many
+from outbox_mail.mail.enqueue import aenqueue, aenqueue_many, aenqueue_message, enqueue, enqueue_many, enqueue_message
 from outbox_mail.mail.request import MessageRequest
 
 __all__ = [
@@ -24,10 +24,12 @@ __all__ = [
     "aemit_many",
     "aenqueue",
     "aenqueue_many",
+    "aenqueue_message",
     "emit",
     "emit_many",
     "enqueue",
     "enqueue_many",
+    "enqueue_message",
     "event_type",
 ]
 

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from datetime import datetime
+from email.message import Message
 from typing import Any, Final, Protocol, Unpack
 from uuid import UUID
 
+from outbox_mail.constants import Priority
+from outbox_mail.mail.addresses.canonical import Address
 from outbox_mail.mail.idempotency import MAIL_IDENTITY
 from outbox_mail.mail.request import MessageRequest, build_message_row
 from outbox_mail.outbox.write.options import build_rows
@@ -118,6 +122,81 @@ def enqueue_many(
     return write_rows(handle, EMAIL_MESSAGES, _build_rows(messages, manifests))
 
 
+def enqueue_message(
+    handle: Any,
+    message: Message,
+    from_addr: Address | None = None,
+    to_addrs: str | Iterable[Address] | None = None,
+    *,
+    sensitive: bool = True,
+    attachment_store: str | None = None,
+    priority: Priority | str = Priority.NORMAL,
+    send_at: datetime | None = None,
+    expires_at: datetime | None = None,
+    idempotency_key: str | None = None,
+    ordering_key: str | None = None,
+    essential: bool = False,
+    tags: Iterable[str] = (),
+    entity: tuple[str, str | int | UUID] | None = None,
+) -> UUID:
+    """Add a finished email to the outbox within the caller's database transaction, and return the message id.
+
+    Use it in place of smtplib's ``send_message()``. It accepts the same handles as ``enqueue()``, and never commits,
+    flushes or connects.
+
+    ``message``
+        Any ``email.message.Message``, such as an ``EmailMessage`` or a ``MIMEMultipart``, of up to 25 MB after
+        encoding. It is not modified. Its Bcc, Resent-Bcc and DKIM-Signature headers are not sent. If it has no From
+        header, ``from_addr`` is used, or else the default sender. A missing Date or Message-ID is added.
+    ``from_addr=None``
+        The envelope sender, which receives bounces, or ``""`` for none. It defaults to the Sender header, or else to
+        From.
+    ``to_addrs=None``
+        The envelope recipients, as one address or a list. Each string holds one address. They default to the addresses
+        in the first To, Cc and Bcc headers. If the message has a Resent-Date header, both defaults come from its
+        ``Resent-`` headers.
+    ``sensitive=True``
+        The subject and content may hold a secret. They are hidden from operators, encrypted if a key is configured, and
+        removed once the email is SENT. With ``False``, operators can read and resend the email.
+    ``attachment_store=None``
+        A store, such as ``s3://bucket/mail``, that keeps emails over 900 kB out of the database. They are written to it
+        unencrypted, during the call. Workers need the store in ``OUTBOX_MAIL_ATTACHMENT_STORES``.
+    ``idempotency_key=None``
+        As in ``enqueue()``. Only the recipients and ``sensitive`` are compared, so an email that is built again with a
+        new Date, Message-ID or MIME boundary counts as a duplicate.
+    ``priority``, ``send_at``, ``expires_at``, ``ordering_key``, ``essential``, ``tags``, ``entity``
+        As in ``enqueue()``.
+
+    An invalid recipient address raises no error, and the other recipients still receive the email. Invalid addresses
+    are stored in a second message, which becomes FAILED with the code ``invalid_recipient``. Its id is returned only if
+    there is no valid recipient.
+
+    Raises ``InvalidRequestError`` before anything is written to the database if there is no recipient, or if the
+    sender, the content or an option is invalid. Raises ``AttachmentError`` if the store is not writable. Database
+    driver errors propagate.
+    """
+    row, *unusable = _build_finished_rows(
+        message,
+        from_addr,
+        to_addrs,
+        attachment_store,
+        sensitive=sensitive,
+        priority=priority,
+        send_at=send_at,
+        expires_at=expires_at,
+        idempotency_key=idempotency_key,
+        ordering_key=ordering_key,
+        essential=essential,
+        tags=tags,
+        entity=entity,
+    )
+    [id_] = write_rows(handle, EMAIL_MESSAGES, [row])
+    # A different id means that the idempotency key was already used.
+    if unusable and id_ == UUID(row["id"]):
+        write_rows(handle, EMAIL_MESSAGES, unusable)
+    return id_
+
+
 async def aenqueue(handle: Any, *, manifests: ManifestSource | None = None, **message: Unpack[MessageRequest]) -> UUID:
     """Enqueue one email and return its id. This is the async version of ``enqueue()``.
 
@@ -134,6 +213,48 @@ async def aenqueue_many(
     return await write_rows_async(handle, EMAIL_MESSAGES, _build_rows(messages, manifests))
 
 
+async def aenqueue_message(
+    handle: Any,
+    message: Message,
+    from_addr: Address | None = None,
+    to_addrs: str | Iterable[Address] | None = None,
+    *,
+    sensitive: bool = True,
+    attachment_store: str | None = None,
+    priority: Priority | str = Priority.NORMAL,
+    send_at: datetime | None = None,
+    expires_at: datetime | None = None,
+    idempotency_key: str | None = None,
+    ordering_key: str | None = None,
+    essential: bool = False,
+    tags: Iterable[str] = (),
+    entity: tuple[str, str | int | UUID] | None = None,
+) -> UUID:
+    """Enqueue a finished email and return its id. This is the async version of ``enqueue_message()``.
+
+    Writing to an ``attachment_store`` blocks the event loop.
+    """
+    row, *unusable = _build_finished_rows(
+        message,
+        from_addr,
+        to_addrs,
+        attachment_store,
+        sensitive=sensitive,
+        priority=priority,
+        send_at=send_at,
+        expires_at=expires_at,
+        idempotency_key=idempotency_key,
+        ordering_key=ordering_key,
+        essential=essential,
+        tags=tags,
+        entity=entity,
+    )
+    [id_] = await write_rows_async(handle, EMAIL_MESSAGES, [row])
+    if unusable and id_ == UUID(row["id"]):
+        await write_rows_async(handle, EMAIL_MESSAGES, unusable)
+    return id_
+
+
 def _build_row(message: MessageRequest, manifests: ManifestSource | None) -> Row:
     if manifests is not None and message.get("template") is not None:
         message = manifests.completed(message)
@@ -142,3 +263,17 @@ def _build_row(message: MessageRequest, manifests: ManifestSource | None) -> Row
 
 def _build_rows(messages: Iterable[MessageRequest], manifests: ManifestSource | None) -> list[Row]:
     return build_rows("messages", messages, "enqueue", lambda message: _build_row(message, manifests))
+
+
+def _build_finished_rows(
+    message: Message, from_addr: object, to_addrs: object, store: str | None, *, sensitive: bool, **options: Any
+) -> list[Row]:
+    # These load the standard library's MIME parser and generator, which other producers do not need.
+    from outbox_mail.mail.prerendered.rows import build_email_rows  # noqa: PLC0415
+    from outbox_mail.mail.prerendered.stdlib_message import convert_message  # noqa: PLC0415
+
+    if isinstance(options["tags"], Iterator):
+        # Each row reads the tags.
+        options["tags"] = list(options["tags"])
+    request = convert_message(message, from_addr, to_addrs, store or None, sensitive=sensitive)
+    return build_email_rows({**request, **options})

@@ -14,20 +14,26 @@ from outbox_mail.outbox.write.text_encoding import encode_array, encode_json
 
 
 def build_email_rows(request: Mapping[str, Any]) -> list[Row]:
-    """Build the outbox rows for a request from ``convert_email_message()``.
+    """Build the outbox rows for a request from ``build_request()``.
 
     The request may also contain delivery options, such as ``priority`` and ``essential``.
 
-    Unlike ``enqueue()``, this does not validate addresses, because code written for Django's SMTP backend does
-    not expect those exceptions. The worker validates every row and marks invalid rows as FAILED. Invalid recipient
-    addresses are therefore put in a separate row, so that the valid recipients still receive the email.
+    Unlike ``enqueue()``, this does not validate addresses, because code written for an SMTP client does not expect
+    those exceptions. The worker validates every row and marks invalid rows as FAILED. Invalid recipient addresses are
+    therefore put in a second row, so that the valid recipients still receive the email. That row has no idempotency
+    key or ordering key.
     """
     groups: dict[bool, dict[str, list[str]]] = {}
     for name in ("to", "cc", "bcc"):
         for address in request[name]:
             is_usable = convert_address(address).error is None
             groups.setdefault(is_usable, {"to": [], "cc": [], "bcc": []})[name].append(address)
-    return [_build_row({**request, **recipients}) for recipients in groups.values()]
+    if len(groups) < 2:
+        return [_build_row({**request, **recipients}) for recipients in groups.values()]
+    return [
+        _build_row({**request, **groups[True]}),
+        _build_row({**request, **groups[False], "idempotency_key": None, "ordering_key": None}),
+    ]
 
 
 def _build_row(request: Mapping[str, Any]) -> Row:
@@ -38,7 +44,8 @@ def _build_row(request: Mapping[str, Any]) -> Row:
     row["template"] = request["template"]
     row["schema_version"] = "1"
     row["parameters"] = encode_json(parameters)
-    row["sender"] = _escape_unstorable(request["sender"])
+    if request["sender"] is not None:
+        row["sender"] = _escape_unstorable(request["sender"])
     for name in ("to", "cc", "bcc", "reply_to"):
         if request[name]:
             row[name] = encode_array([_escape_unstorable(address) for address in request[name]])
