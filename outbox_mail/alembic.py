@@ -49,7 +49,8 @@ def upgrade(version: str, *, since: str | None = None, schema: str = "") -> None
     It is only needed for ``alembic upgrade --sql``, which cannot query the database. ``schema`` is the schema for the
     tables.
 
-    Raises ``MigrationError`` if the version is unknown or a newer release has migrated the database.
+    If a newer release has migrated the database, this function logs ``schema_newer`` and changes nothing. Raises
+    ``MigrationError`` if the version is unknown.
     """
     from outbox_mail.operations.schema.revisions import upgrade_from_application_migration  # noqa: PLC0415 - the filters need no Alembic
 

@@ -71,7 +71,7 @@ class UsageError(OutboxMailError, ValueError):
 
 
 class MigrationError(OutboxMailError):
-    """Raised when a migration fails or a newer release has already migrated the database. Nothing is changed."""
+    """Raised when a migration fails or the database's schema cannot be used. Nothing is changed."""
 
 
 WAITING_FOR_TEMPLATE: Final = "waiting_for_template"

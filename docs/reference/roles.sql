@@ -25,6 +25,17 @@ BEGIN
     END LOOP;
 END $$;
 
+DO $grants$
+BEGIN
+
+-- After a rollback, keep the privileges on the newer schema. The statements below would revoke those on new columns.
+IF to_regclass('outbox_alembic_version') IS NOT NULL AND has_table_privilege('outbox_worker', 'email_messages', 'SELECT') THEN
+    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0015') THEN
+        RAISE NOTICE 'A newer release has migrated the outbox, so the privileges of the roles were left as they are.';
+        RETURN;
+    END IF;
+END IF;
+
 REVOKE ALL ON email_attempts, email_feedback, email_files_to_remove, email_messages, email_messages_archive,
     email_search, email_search_progress, email_sent_template_files, email_sent_templates, email_suppressions,
     email_template_activations, email_template_files, email_template_retention, email_template_versions,
@@ -295,5 +306,7 @@ BEGIN
 EXCEPTION WHEN duplicate_object THEN
     NULL;
 END $$;
+
+END $grants$;
 
 COMMIT;

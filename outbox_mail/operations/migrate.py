@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import configparser
 import io
+import logging
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,6 +25,11 @@ from sqlalchemy.pool import NullPool
 
 from outbox_mail.errors import MigrationError, UsageError
 from outbox_mail.operations.formatting import format_age
+from outbox_mail.operations.schema.missing_tables import (
+    build_recreate_statements,
+    describe_recreated_tables,
+    list_missing_tables,
+)
 from outbox_mail.operations.schema.revisions import (
     LOCK_TIMEOUT_SECONDS,
     Revision,
@@ -31,7 +38,7 @@ from outbox_mail.operations.schema.revisions import (
     set_schema_and_read_revision,
 )
 from outbox_mail.operations.schema.search_path import QueryRunner, quote_schema
-from outbox_mail.operations.schema.version import read_current_revisions
+from outbox_mail.operations.schema.version import describe_newer_revision, find_newer_revision, read_current_revisions
 from outbox_mail.outbox.db.connections import WAIT_CALLBACK_SECONDS, TimeoutConnection, merge_url_options, open_session
 from outbox_mail.outbox.db.locks import AdvisoryLock
 
@@ -70,6 +77,24 @@ _TABLE_SCHEMA_SQL: Final = (
     "SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = 'email_messages'::regclass"
 )
 
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class SchemaState:
+    """How a database differs from the schema of this release."""
+
+    applied: list[str]
+    """The database's revision id, or nothing if no migration has run."""
+    pending: list[Revision]
+    missing_tables: list[str]
+    """The tables that do not exist although the migrations that create them have been applied."""
+
+    @property
+    def newer_revision(self) -> str | None:
+        """The database's revision, if a later release has applied it."""
+        return find_newer_revision(self.applied)
+
 
 def _ignore_wait_message(_message: str) -> None:
     pass
@@ -90,56 +115,113 @@ def migrate(
     or for a transaction that blocks an index build. While waiting, ``on_wait`` receives a progress message every ten
     seconds.
 
+    Tables that have been dropped are recreated, empty. The schema of a newer release is left as it is. Both cases are
+    logged as warnings.
+
     Raises ``MigrationError`` if the migrations cannot be applied, and ``psycopg.OperationalError`` if the database
     is unreachable.
     """
+    before = upgrade_schema(
+        database_url,
+        schema=schema,
+        lock_timeout_seconds=lock_timeout_seconds,
+        wait_seconds=wait_seconds,
+        on_wait=on_wait,
+    )
+    if before.newer_revision:
+        _log.warning("schema_newer", extra={"revision": before.newer_revision})
+    if before.missing_tables:
+        _log.warning("tables_recreated", extra={"tables": before.missing_tables})
+    return before.pending
+
+
+def upgrade_schema(
+    database_url: str,
+    *,
+    schema: str = "",
+    lock_timeout_seconds: float = LOCK_TIMEOUT_SECONDS,
+    wait_seconds: float = WAIT_SECONDS,
+    on_wait: WaitCallback = _ignore_wait_message,
+) -> SchemaState:
+    """Do the work of ``migrate()``, and return the state that the database was in, for the caller to report."""
     with _open_transaction(database_url, on_wait) as connection:
         _set_lock_timeout(connection, wait_seconds)
         _acquire_migration_lock(connection, wait_seconds, on_wait)
+        run_query = _make_sqlalchemy_query_runner(connection)
+        # Look before the search path is narrowed, so that a table in another of its schemas is not hidden by a new one.
+        not_visible = list_missing_tables(run_query)
         applied = set_schema_and_read_revision(connection, schema)
         pending = list_revisions_after(applied)
-        if pending:
-            if schema and not connection.exec_driver_sql("SELECT current_schema()").scalar():
-                connection.exec_driver_sql(f"CREATE SCHEMA {quote_schema(schema)}")
-            _set_lock_timeout(connection, lock_timeout_seconds)
-            missing = {revision.id for revision in pending}
-            indexes = (
-                []
-                if "0001" in missing
-                else [index for index, version in _PREBUILT_INDEXES.items() if version in missing]
-            )
-            if indexes:
-                # A parameterised statement holds its snapshot until the next statement, which would block the index
-                # build.
-                quoted_schema = connection.exec_driver_sql(_TABLE_SCHEMA_SQL).scalar_one()
-                _prebuild_indexes(database_url, indexes, quoted_schema, wait_seconds, on_wait)
-            with _translate_lock_timeout(
-                f"database: could not lock a table within {lock_timeout_seconds:g} s; nothing was changed. "
-                "Retry at a quieter time, or end the long transaction (outbox-mail doctor identifies it)"
-            ):
+        _set_lock_timeout(connection, lock_timeout_seconds)
+        with _translate_errors(lock_timeout_seconds):
+            if pending:
+                if schema and not connection.exec_driver_sql("SELECT current_schema()").scalar():
+                    connection.exec_driver_sql(f"CREATE SCHEMA {quote_schema(schema)}")
+                if indexes := _list_indexes_to_prebuild(pending):
+                    # A parameterised statement holds its snapshot until the next statement, which would block the index
+                    # build.
+                    quoted_schema = connection.exec_driver_sql(_TABLE_SCHEMA_SQL).scalar_one()
+                    _prebuild_indexes(database_url, indexes, quoted_schema, wait_seconds, on_wait)
                 if applied:
                     # No revision is recorded if the application's Alembic created the tables from their metadata.
                     command.stamp(_build_alembic_config(connection), applied)
                 command.upgrade(_build_alembic_config(connection), "head")
-        return pending
+            missing_tables = list_missing_tables(run_query, not_visible)
+            for statement in build_recreate_statements(missing_tables, applied):
+                connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
+        return SchemaState(applied, pending, missing_tables)
+
+
+def list_upgrade_notices(before: SchemaState) -> list[str]:
+    """Return what an operator must be told about the result of ``upgrade_schema()``, apart from its migrations."""
+    notices = []
+    if before.newer_revision:
+        notices.append(describe_newer_revision(before.newer_revision))
+    if before.missing_tables:
+        notices.append(describe_recreated_tables(before.missing_tables))
+    return notices
+
+
+def read_schema_state(database_url: str, *, schema: str = "") -> SchemaState:
+    """Connect to the database and compare it with this release, without taking locks.
+
+    Missing tables are listed only if no migration is pending. Raises ``MigrationError`` if the database's revision
+    belongs to no release, and ``psycopg.OperationalError`` if the database is unreachable.
+    """
+    with _open_transaction(database_url) as connection:
+        run_query = _make_sqlalchemy_query_runner(connection)
+        not_visible = list_missing_tables(run_query)
+        applied = set_schema_and_read_revision(connection, schema)
+        if pending := list_revisions_after(applied):
+            return SchemaState(applied, pending, [])
+        return SchemaState(applied, [], list_missing_tables(run_query, not_visible))
 
 
 def list_pending_migrations(database_url: str, *, schema: str = "") -> list[Revision]:
     """Connect to the database and return the migrations that have not been applied yet, without taking locks.
 
-    Raises ``MigrationError`` if a newer release has migrated the database, and ``psycopg.OperationalError`` if the
-    database is unreachable.
+    Raises the same exceptions as ``read_schema_state()``.
     """
-    with _open_transaction(database_url) as connection:
-        return list_revisions_after(set_schema_and_read_revision(connection, schema))
+    return read_schema_state(database_url, schema=schema).pending
 
 
 def read_pending_migrations(connection: psycopg.Connection[Any]) -> list[Revision]:
     """Return the migrations that have not been applied yet, using an existing connection.
 
-    Raises ``MigrationError`` if a newer release has migrated the database.
+    Raises ``MigrationError`` if the database's revision belongs to no release.
     """
     return list_revisions_after(read_current_revisions(make_query_runner(connection)))
+
+
+def _list_indexes_to_prebuild(pending: Sequence[Revision]) -> list[str]:
+    ids = {revision.id for revision in pending}
+    if "0001" in ids:
+        return []
+    return [index for index, version in _PREBUILT_INDEXES.items() if version in ids]
+
+
+def _make_sqlalchemy_query_runner(connection: Connection) -> QueryRunner:
+    return lambda query: connection.exec_driver_sql(query).scalars().all()
 
 
 def make_query_runner(connection: psycopg.Connection[Any]) -> QueryRunner:
@@ -342,11 +424,19 @@ def _open_transaction(database_url: str, on_wait: WaitCallback = _ignore_wait_me
 
 
 @contextmanager
-def _translate_lock_timeout(message: str) -> Iterator[None]:
-    """Catch a PostgreSQL lock timeout in the ``with`` block, and raise ``MigrationError(message)`` instead."""
+def _translate_errors(lock_timeout_seconds: float) -> Iterator[None]:
+    """Raise ``MigrationError`` if the ``with`` block cannot lock, find or create a table."""
     try:
         yield
     except DBAPIError as error:
-        if not isinstance(error.orig, psycopg.errors.LockNotAvailable):
-            raise
-        raise MigrationError(message) from None
+        if isinstance(error.orig, psycopg.errors.LockNotAvailable):
+            raise MigrationError(
+                f"database: could not lock a table within {lock_timeout_seconds:g} s; nothing was changed. "
+                "Retry at a quieter time, or end the long transaction (outbox-mail doctor identifies it)"
+            ) from None
+        if isinstance(error.orig, psycopg.errors.UndefinedTable | psycopg.errors.DuplicateTable):
+            raise MigrationError(
+                f"database: {error.orig.diag.message_primary}; nothing was changed. The tables do not match the "
+                "recorded revision. Restore any outbox table that was dropped or renamed, then retry"
+            ) from error
+        raise

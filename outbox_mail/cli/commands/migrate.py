@@ -33,7 +33,8 @@ def migrate(
     ] = False,
     prefix: Annotated[str | None, typer.Option("--prefix", help="The prefix for role names. Default: outbox_")] = None,
     check: Annotated[
-        bool, typer.Option("--check", help="List pending migrations and exit with 1 if there are any.")
+        bool,
+        typer.Option("--check", help="List pending migrations and missing tables, and exit with 1 if there are any."),
     ] = False,
     json: options.Json = False,
 ) -> None:
@@ -41,11 +42,11 @@ def migrate(
 
     Concurrent runs are safe. If a table stays locked for 5 seconds, the command aborts without making changes. Building
     an index waits up to 2 minutes for older transactions, such as pg_dump. If OUTBOX_MAIL_SCHEMA is set, the tables are
-    created in that schema.
+    created in that schema. Tables that have been dropped are recreated, empty. If a newer release has migrated the
+    database, the command prints a notice and changes nothing.
     """
     from outbox_mail.operations import migrate as migrations
     from outbox_mail.operations.schema.grants import build_roles_sql
-    from outbox_mail.operations.schema.revisions import format_upgrade_advice
 
     schema = read_setting("OUTBOX_MAIL_SCHEMA") or ""
     if prefix is not None and not roles:
@@ -58,16 +59,32 @@ def migrate(
         sys.stdout.write(migrations.build_migration_sql(schema) if sql else build_roles_sql(schema, prefix=prefix))
         return
     if check:
-        pending = migrations.list_pending_migrations(read_database_url(), schema=schema)
-        if json:
-            print_json({"pending": pending})
-        else:
-            _print_revisions("pending", pending, "No pending migrations.")
-            if pending:
-                with connect_database() as connection:
-                    typer.echo(f"→ {format_upgrade_advice(migrations.make_query_runner(connection), pending)}")
-        raise typer.Exit(1 if pending else 0)
-    _apply_migrations(schema, json=json)
+        _check_migrations(schema, json=json)
+    else:
+        _apply_migrations(schema, json=json)
+
+
+def _check_migrations(schema: str, *, json: bool) -> None:
+    from outbox_mail.operations import migrate as migrations
+    from outbox_mail.operations.schema.revisions import format_upgrade_advice
+    from outbox_mail.operations.schema.version import describe_newer_revision
+
+    state = migrations.read_schema_state(read_database_url(), schema=schema)
+    if state.newer_revision:
+        _print_notice(describe_newer_revision(state.newer_revision))
+    if state.missing_tables:
+        _print_notice(
+            f"These tables are missing: {', '.join(state.missing_tables)}. Restore them from a backup, or run "
+            "outbox-mail migrate to recreate them without their data."
+        )
+    if json:
+        print_json({"pending": state.pending})
+    else:
+        _print_revisions("pending", state.pending, "No pending migrations.")
+        if state.pending:
+            with connect_database() as connection:
+                typer.echo(f"→ {format_upgrade_advice(migrations.make_query_runner(connection), state.pending)}")
+    raise typer.Exit(1 if state.pending or state.missing_tables else 0)
 
 
 def _apply_migrations(schema: str, *, json: bool) -> None:
@@ -76,7 +93,10 @@ def _apply_migrations(schema: str, *, json: bool) -> None:
     from outbox_mail.operations.schema.revisions import format_upgrade_call, is_managed_by_application
     from outbox_mail.operations.schema.search_path import build_set_search_path_sql, quote_schema
 
-    done = migrations.migrate(read_database_url(), schema=schema, on_wait=_print_wait_notice)
+    before = migrations.upgrade_schema(read_database_url(), schema=schema, on_wait=_print_notice)
+    for notice in migrations.list_upgrade_notices(before):
+        _print_notice(notice)
+    done = before.pending
     if json:
         print_json({"applied": done})
         return
@@ -91,7 +111,7 @@ def _apply_migrations(schema: str, *, json: bool) -> None:
         if schema and (path := build_set_search_path_sql(run_query, quote_schema(schema))):
             typer.echo(f"→ As the database owner, add the schema to the search path:\n    {path};")
         granted = run_query("SELECT 1 FROM pg_class WHERE oid = 'outbox_processes'::regclass AND relacl IS NOT NULL")
-        if done and granted:
+        if granted and (done or before.missing_tables):
             typer.echo(
                 "→ To give existing roles access to the new tables, apply the SQL printed by outbox-mail "
                 "migrate --roles"
@@ -102,7 +122,7 @@ def _apply_migrations(schema: str, *, json: bool) -> None:
         typer.echo(f"\n{migrations.ALEMBIC_WARNING}")
 
 
-def _print_wait_notice(notice: str) -> None:
+def _print_notice(notice: str) -> None:
     sys.stderr.write(f"outbox-mail: {escape_control_characters(notice)}\n")
 
 

@@ -22,9 +22,11 @@ from outbox_mail.operations.doctor.finding import (
 )
 from outbox_mail.operations.doctor.role_access import check_row_security, list_missing_privileges
 from outbox_mail.operations.migrate import make_query_runner, read_pending_migrations
+from outbox_mail.operations.schema.missing_tables import list_missing_tables
 from outbox_mail.operations.schema.public_access import find_public_access
 from outbox_mail.operations.schema.revisions import format_upgrade_advice
 from outbox_mail.operations.schema.search_path import build_set_search_path_sql
+from outbox_mail.operations.schema.version import LATEST_VERSION, find_newer_revision, read_current_revisions
 from outbox_mail.operations.schema.version_check import has_outdated_grants
 from outbox_mail.operations.status.processes import read_process_health
 from outbox_mail.outbox.columns import STORAGE_PARAMETERS
@@ -84,7 +86,7 @@ def check_server(connection: Connection[Any]) -> CheckResult:
 
 
 def check_migrations(connection: Connection[Any]) -> CheckResult:
-    """Check that the schema revision matches this release."""
+    """Check that the database has the revision and the tables that this release needs."""
     try:
         pending = read_pending_migrations(connection)
     except MigrationError as error:
@@ -103,6 +105,19 @@ def check_migrations(connection: Connection[Any]) -> CheckResult:
         listed = ", ".join(f"{revision.id} ({revision.title})" for revision in pending)
         return report_problem(
             "migrations", f"not applied: {listed}", format_upgrade_advice(make_query_runner(connection), pending)
+        )
+    run_query = make_query_runner(connection)
+    if missing_tables := list_missing_tables(run_query):
+        return report_problem(
+            "migrations",
+            f"missing tables: {', '.join(missing_tables)}",
+            "Restore them from a backup, or run outbox-mail migrate to recreate them without their data",
+        )
+    if newer_revision := find_newer_revision(read_current_revisions(run_query)):
+        return report_warning(
+            "migrations",
+            f"the schema is at revision {newer_revision}, which is newer than this release's {LATEST_VERSION}",
+            "This is expected during an upgrade and after a rollback. Otherwise, upgrade this installation",
         )
     return report_ok("migrations", "up to date")
 

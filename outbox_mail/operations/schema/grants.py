@@ -21,6 +21,7 @@ from outbox_mail.operations.schema.audit_log_guard import AUDIT_LOG_GUARD_SQL
 from outbox_mail.operations.schema.search_path import quote_schema
 from outbox_mail.operations.schema.secrecy_function import build_secrecy_function_sql
 from outbox_mail.operations.schema.sequences import SEQUENCE_COLUMNS
+from outbox_mail.operations.schema.version import LATEST_VERSION
 from outbox_mail.outbox.db.locks import AdvisoryLock
 
 PREFIX: Final = "outbox_"
@@ -388,8 +389,8 @@ def list_granted_tables() -> list[str]:
 def build_roles_sql(schema: str = "", *, prefix: str | None = None) -> str:
     """Return a SQL script that creates a least-privilege database role for each component.
 
-    The script is safe to run repeatedly. This function does not connect to a database. Raises ``UsageError`` if
-    ``prefix`` is not valid in an unquoted role name.
+    The script is safe to run repeatedly, and keeps the privileges of a newer release. This function does not connect to
+    a database. Raises ``UsageError`` if ``prefix`` is not valid in an unquoted role name.
     """
     prefix = PREFIX if prefix is None else prefix
     if not re.fullmatch(rf"[a-z_][a-z0-9_]{{0,{_MAX_PREFIX_CHARS - 1}}}", prefix) or prefix.startswith("pg_"):
@@ -409,6 +410,7 @@ def _generate_role_statements(schema: str, prefix: str) -> Iterator[str]:
     if schema:
         yield f"SET LOCAL search_path = {quote_schema(schema)};"
     yield _CREATE_ROLES_SQL.format(lock=AdvisoryLock.ROLES, roles=", ".join(f"'{role}'" for role in roles))
+    yield _BEGIN_GRANTS_SQL.format(version_table=VERSION_TABLE, version=LATEST_VERSION, prefix=prefix)
     tables = ", ".join(list_granted_tables())
     yield _wrap_long_statement(f"REVOKE ALL ON {tables} FROM {all_roles};")
     yield _wrap_long_statement(f"REVOKE ALL ON {_SEQUENCES} FROM {all_roles};")
@@ -417,6 +419,7 @@ def _generate_role_statements(schema: str, prefix: str) -> Iterator[str]:
         yield "\n".join([f"-- {prefix}{name} {definition.restrictions}.", *grants])
     yield build_secrecy_function_sql(f"{prefix}api")
     yield AUDIT_LOG_GUARD_SQL
+    yield "END $grants$;"
     yield "COMMIT;"
 
 
@@ -437,6 +440,18 @@ _HEADER_SQL: Final = """\
 -- These roles cannot log in. Give each program its own login role and make that a member:
 --     CREATE ROLE shop LOGIN PASSWORD '…' IN ROLE {prefix}producer;
 --     GRANT {prefix}producer TO shop;    -- if the role already exists"""
+
+_BEGIN_GRANTS_SQL: Final = """\
+DO $grants$
+BEGIN
+
+-- After a rollback, keep the privileges on the newer schema. The statements below would revoke those on new columns.
+IF to_regclass('{version_table}') IS NOT NULL AND has_table_privilege('{prefix}worker', 'email_messages', 'SELECT') THEN
+    IF EXISTS (SELECT FROM {version_table} WHERE version_num > '{version}') THEN
+        RAISE NOTICE 'A newer release has migrated the outbox, so the privileges of the roles were left as they are.';
+        RETURN;
+    END IF;
+END IF;"""
 
 _CREATE_ROLES_SQL: Final = """\
 DO $$

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,11 +19,13 @@ import outbox_mail
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
 from outbox_mail.operations.schema.search_path import QueryRunner, quote_schema, resolve_schema
-from outbox_mail.operations.schema.version import read_current_revisions
+from outbox_mail.operations.schema.version import find_newer_revision, read_current_revisions
 
 LOCK_TIMEOUT_SECONDS: Final = 5.0
 _APPLICATION_MANAGED_COMMENT: Final = "kept by the revisions of the application"
 """The comment on the version table that marks the schema as managed by the application's Alembic."""
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,8 +51,8 @@ def find_migrations_folder() -> Path:
 def list_revisions_after(applied: Sequence[str]) -> list[Revision]:
     """Return the migrations that come after the database's current revision, oldest first.
 
-    ``applied`` contains the current revision id, or is empty for a new database. Raises ``MigrationError`` if this
-    release does not know that revision.
+    ``applied`` contains the current revision id, or is empty for a new database. Nothing comes after the revision
+    of a newer release. Raises ``MigrationError`` for any other revision that this release does not know.
     """
     return [Revision(script.revision, script.doc) for script in _list_pending_scripts(applied)]
 
@@ -88,11 +91,9 @@ def upgrade_from_application_migration(version: str, *, since: str | None, schem
     The outbox migrations run in the same transaction as the application's migration.
     """
     context = op.get_context()
-    if version not in {revision.id for revision in list_revisions_after([])}:
-        raise MigrationError(
-            f"migrations: this version of outbox-mail has no revision {version}. "
-            "Check the revision number, or upgrade outbox-mail"
-        )
+    _require_known_revision(version)
+    if since and context.as_sql:
+        _require_known_revision(since)
     # Save these settings, so that the rest of the application's revision is unaffected.
     op.execute("SELECT set_config('outbox_mail.search_path', current_setting('search_path'), true)")
     op.execute("SELECT set_config('outbox_mail.lock_timeout', current_setting('lock_timeout'), true)")
@@ -106,6 +107,25 @@ def upgrade_from_application_migration(version: str, *, since: str | None, schem
         applied = set_schema_and_read_revision(op.get_bind(), schema)
     elif schema:
         op.execute(f"SET LOCAL search_path = {quote_schema(schema)}")
+    if newer_revision := find_newer_revision(applied):
+        _log.warning("schema_newer", extra={"revision": newer_revision})
+    else:
+        _run_scripts(applied, version, schema)
+    op.execute("SELECT set_config('search_path', current_setting('outbox_mail.search_path'), true)")
+    op.execute("SELECT set_config('lock_timeout', current_setting('outbox_mail.lock_timeout'), true)")
+
+
+def _require_known_revision(version: str) -> None:
+    if version not in {revision.id for revision in list_revisions_after([])}:
+        raise MigrationError(
+            f"migrations: this version of outbox-mail has no revision {version}. "
+            "Check the revision number, or upgrade outbox-mail"
+        )
+
+
+def _run_scripts(applied: Sequence[str], version: str, schema: str) -> None:
+    """Run the migrations after ``applied`` up to ``version`` in the current Alembic context, and record the result."""
+    context = op.get_context()
     if schema:
         op.execute(f"CREATE SCHEMA IF NOT EXISTS {quote_schema(schema)}")
     # The application's naming convention would change the constraint names that later migrations and doctor expect.
@@ -125,8 +145,6 @@ def upgrade_from_application_migration(version: str, *, since: str | None, schem
     op.execute(f"DELETE FROM {VERSION_TABLE}")
     op.execute(f"INSERT INTO {VERSION_TABLE} VALUES ('{applied[0]}')")
     op.execute(f"COMMENT ON TABLE {VERSION_TABLE} IS '{_APPLICATION_MANAGED_COMMENT}'")
-    op.execute("SELECT set_config('search_path', current_setting('outbox_mail.search_path'), true)")
-    op.execute("SELECT set_config('lock_timeout', current_setting('outbox_mail.lock_timeout'), true)")
 
 
 def set_schema_and_read_revision(connection: Connection, schema: str = "") -> list[str]:
@@ -145,6 +163,8 @@ def set_schema_and_read_revision(connection: Connection, schema: str = "") -> li
 
 
 def _list_pending_scripts(applied: Sequence[str]) -> list[Script]:
+    if find_newer_revision(applied):
+        return []
     config = Config()
     # Alembic treats % in options as interpolation.
     config.set_main_option("script_location", str(find_migrations_folder()).replace("%", "%%"))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Sequence
 from typing import Final
 
 from outbox_mail.constants import VERSION_TABLE
@@ -29,6 +31,23 @@ Every table has the system column ``ctid``, so a pair with that column only test
 REQUIRED_VERSION: Final = max(_MARKERS)
 _COMMENTS_VERSION: Final = "0015"
 """The revision that changes only comments. No process requires it."""
+LATEST_VERSION: Final = max(REQUIRED_VERSION, _COMMENTS_VERSION)
+"""The last revision that this release contains."""
+
+
+def find_newer_revision(applied: Sequence[str]) -> str | None:
+    """Return the database's revision if a later release has applied it, and otherwise None."""
+    if len(applied) == 1 and re.fullmatch(r"[0-9]{4}", applied[0]) and applied[0] > LATEST_VERSION:
+        return applied[0]
+    return None
+
+
+def describe_newer_revision(revision: str) -> str:
+    """Return the notice that an operator sees when a later release has migrated the database."""
+    return (
+        f"A newer release has migrated the outbox to revision {revision}. This release knows revisions up to "
+        f"{LATEST_VERSION}, and uses the schema as it is."
+    )
 
 
 def read_current_revisions(run_query: QueryRunner) -> list[str]:

@@ -17,7 +17,7 @@ from outbox_mail.embedded import PostgresServer
 from outbox_mail.embedded.binaries import POSTGRES_OVERRIDE
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.net.tcp import is_loopback
-from outbox_mail.operations.migrate import ALEMBIC_WARNING, migrate, needs_alembic_warning
+from outbox_mail.operations.migrate import ALEMBIC_WARNING, list_upgrade_notices, needs_alembic_warning, upgrade_schema
 from outbox_mail.outbox.db.connections import open_session
 from outbox_mail.outbox.process_registry import read_worker_details
 from outbox_mail.settings import load_settings
@@ -154,6 +154,8 @@ def _read_state_file(path: Path) -> str:
 
 
 def _migrate(url: str, schema: str, report: Callable[[str], None]) -> None:
-    applied = migrate(url, schema=schema, on_wait=report)
-    if needs_alembic_warning(url, Path.cwd(), ran=bool(applied)):
+    before = upgrade_schema(url, schema=schema, on_wait=report)
+    for notice in list_upgrade_notices(before):
+        report(notice)
+    if needs_alembic_warning(url, Path.cwd(), ran=bool(before.pending)):
         report(ALEMBIC_WARNING)

@@ -148,16 +148,6 @@ def test_lock_timeout_changes_nothing(empty_url: str) -> None:
     assert list_pending_migrations(empty_url) == pending
 
 
-def test_newer_schema_is_not_modified(database_url: str) -> None:
-    with psycopg.connect(database_url, autocommit=True) as connection:
-        connection.execute("UPDATE outbox_alembic_version SET version_num = '9999'")
-        with pytest.raises(MigrationError, match="9999"):
-            read_pending_migrations(connection)
-    for question in (list_pending_migrations, migrate):
-        with pytest.raises(MigrationError, match="unknown to this release"):
-            question(database_url)
-
-
 def test_unreachable_server_raises_driver_error() -> None:
     with pytest.raises(psycopg.OperationalError):
         migrate("postgresql://x:y@127.0.0.1:1/z")

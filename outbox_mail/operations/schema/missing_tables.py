@@ -1,0 +1,79 @@
+"""Find and recreate tables that were dropped although their migrations are recorded as applied."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Any, Final
+
+from sqlalchemy import Table, create_mock_engine
+
+from outbox_mail.errors import MigrationError
+from outbox_mail.events.tables import inbox_metadata
+from outbox_mail.events.tables import metadata as events
+from outbox_mail.mail.tables import metadata as mail
+from outbox_mail.operations.schema.search_path import QueryRunner
+from outbox_mail.operations.schema.version import find_newer_revision
+
+_METADATA: Final = (mail, events, inbox_metadata)
+_TABLES: Final = {**mail.tables, **events.tables, **inbox_metadata.tables}
+
+
+def list_missing_tables(run_query: QueryRunner, names: Collection[str] = _TABLES.keys()) -> list[str]:
+    """Return those of the named tables that are not on the search path. By default, check all tables of this release.
+
+    The inbox is not reported on its own, because a database that was created from the metadata need not have one.
+    """
+    array = ",".join(sorted(names))
+    missing = list(run_query(f"SELECT name FROM unnest('{{{array}}}'::text[]) name WHERE to_regclass(name) IS NULL"))
+    if set(missing) == inbox_metadata.tables.keys():
+        return []
+    return missing
+
+
+def build_recreate_statements(names: Collection[str], applied: Sequence[str]) -> list[str]:
+    """Return the SQL that creates the named tables, empty and at the latest revision. It drops and deletes nothing.
+
+    Raises ``MigrationError`` if ``applied`` is the revision of a newer release, whose tables this one cannot know.
+    """
+    if not names:
+        return []
+    if newer_revision := find_newer_revision(applied):
+        raise MigrationError(
+            f"database: these tables are missing: {', '.join(names)}. Restore them, or run migrate with the release "
+            f"that contains revision {newer_revision}"
+        )
+    statements = []
+
+    def collect(statement: Any, *_: Any, **__: Any) -> None:
+        statements.append(str(statement.compile(dialect=engine.dialect)))
+
+    # With the default parameter style, every % in the SQL would be doubled.
+    engine = create_mock_engine("postgresql://", collect, paramstyle="named")
+    for metadata in _METADATA:
+        tables = [table for table in metadata.tables.values() if table.name in names]
+        metadata.create_all(engine, tables, checkfirst=False)
+    for table in _TABLES.values():
+        if table.name not in names:
+            statements.extend(_build_foreign_key_statements(table, names))
+    return statements
+
+
+def describe_recreated_tables(names: Sequence[str]) -> str:
+    """Return the notice that an operator sees after the named tables were recreated."""
+    return f"These tables were missing, and have been recreated without their data: {', '.join(names)}."
+
+
+def _build_foreign_key_statements(table: Table, recreated: Collection[str]) -> list[str]:
+    """Return the SQL that restores the foreign keys that ``table`` lost when the recreated tables were dropped."""
+    statements = []
+    for key in table.foreign_key_constraints:
+        if key.referred_table.name not in recreated:
+            continue
+        columns = ", ".join(key.column_keys)
+        referred_columns = ", ".join(element.column.name for element in key.elements)
+        # NOT VALID keeps the rows that refer to the lost ones.
+        statements.append(
+            f"ALTER TABLE {table.name} ADD FOREIGN KEY ({columns}) REFERENCES {key.referred_table.name} "
+            f"({referred_columns}) ON DELETE {key.ondelete or 'NO ACTION'} NOT VALID"
+        )
+    return statements
