@@ -13,14 +13,22 @@ from django import forms
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ActionForm
 from django.contrib.admin.views.main import ERROR_FLAG
+from django.core.exceptions import PermissionDenied
 from django.core.paginator import Paginator
 from django.db import connections
+from django.template.response import TemplateResponse
 from django.templatetags.static import static
 from django.utils.functional import cached_property
 from django.utils.html import format_html, format_html_join
 
 from outbox_mail.constants import Priority
-from outbox_mail.django.admin_queries import MAX_MATCHES, add_details, fetch_hold_reason, find_message_ids
+from outbox_mail.django.admin_queries import (
+    MAX_MATCHES,
+    add_details,
+    fetch_hold_reason,
+    find_database_problem,
+    find_message_ids,
+)
 from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.django.models import Message
 from outbox_mail.errors import OutboxMailError, RefusedError
@@ -233,12 +241,38 @@ class MessageAdmin(admin.ModelAdmin):
 
     def changelist_view(self, request: Any, extra_context: Any = None) -> Any:
         """Record in the action form which of the listed messages are not dismissed."""
+        if explanation := self._explain_database_problem(request):
+            return explanation
         response = super().changelist_view(request, extra_context)
         context = getattr(response, "context_data", None) or {}
         if form := context.get("action_form"):
             listed = context["cl"].result_list
             form.initial["undismissed"] = " ".join(str(m.pk) for m in listed if m.error_code not in DISMISSED_CODES)
         return response
+
+    def changeform_view(self, request: Any, *args: Any, **kwargs: Any) -> Any:
+        """Show a message, or explain why the outbox cannot be read."""
+        return self._explain_database_problem(request) or super().changeform_view(request, *args, **kwargs)
+
+    def history_view(self, request: Any, *args: Any, **kwargs: Any) -> Any:
+        """Show a message's admin history, or explain why the outbox cannot be read."""
+        return self._explain_database_problem(request) or super().history_view(request, *args, **kwargs)
+
+    def delete_view(self, request: Any, *args: Any, **kwargs: Any) -> Any:
+        """Refuse to delete a message, or explain why the outbox cannot be read."""
+        return self._explain_database_problem(request) or super().delete_view(request, *args, **kwargs)
+
+    def _explain_database_problem(self, request: Any) -> Any:
+        """Return a page that says why the outbox cannot be read, or None if it can."""
+        problem = find_database_problem()
+        if problem is None:
+            return None
+        if not self.has_view_or_change_permission(request):
+            raise PermissionDenied
+        self.message_user(request, problem, messages.WARNING)
+        request.current_app = self.admin_site.name
+        context = self.admin_site.each_context(request) | {"title": "The outbox is not available"}
+        return TemplateResponse(request, "admin/base_site.html", context)
 
     def get_changelist_instance(self, request: Any) -> Any:
         """Load the details of all messages on the page together, and offer no actions if there are none."""

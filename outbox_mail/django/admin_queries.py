@@ -29,6 +29,8 @@ from outbox_mail.text import redact_text
 
 MAX_MATCHES: Final = 1000
 _TIMEOUT_SECONDS: Final = 15.0
+_TABLES: Final = (MAIL.table, MAIL.holds, "email_feedback", "email_search", "email_search_progress")
+"""The tables that the pages read."""
 _PREFIXES: Final = {"to": "", "cc": "Cc: ", "bcc": "Bcc: "}
 _CAN_READ_CONTENT_SQL: Final = f"SELECT WHERE has_column_privilege('{MAIL.table}', 'parameters', 'SELECT')"
 _MAX_CONTENT_BYTES: Final = 50_000_000
@@ -53,6 +55,25 @@ class MessageDetails:
     subject: str | None = None
     """None if the subject is secret or comes from a template."""
     entity: str | None = None
+
+
+def find_database_problem() -> str | None:
+    """Explain why the admin cannot read the outbox's database, or return None if it can."""
+    alias = get_outbox_alias()
+    if alias not in connections:
+        return f"DATABASES has no database with the alias {alias!r}. Correct the OUTBOX_MAIL_DATABASE setting."
+    database = connections[alias]
+    if database.vendor != "postgresql":
+        return (
+            f"The outbox requires PostgreSQL, but the database {alias!r} is {database.display_name}, so it stores no "
+            "messages. Use PostgreSQL for this database, or set OUTBOX_MAIL_DATABASE to a PostgreSQL alias."
+        )
+    with database.cursor() as cursor:
+        cursor.execute("SELECT name FROM unnest(%s::text[]) name WHERE to_regclass(name) IS NULL", [list(_TABLES)])
+        missing_tables = [name for (name,) in cursor.fetchall()]
+    if missing_tables:
+        return f"These tables are missing: {', '.join(missing_tables)}. Run manage.py migrate --database {alias}."
+    return None
 
 
 def find_message_ids(

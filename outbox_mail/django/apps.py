@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 from django.apps import AppConfig
@@ -24,19 +25,35 @@ class OutboxMailConfig(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
-        """Register the system checks and the support for test databases without migrations."""
+        """Register the system checks and the handler that creates missing tables."""
         register(check_settings)
-        pre_migrate.connect(_create_tables_if_migrations_are_disabled, sender=self)
+        pre_migrate.connect(_create_missing_tables, sender=self)
 
     def build_service_overrides(self) -> dict[str, str]:
         """Return the settings that workers take from this project. The test helpers find them through the registry."""
         return build_service_overrides()
 
 
-def _create_tables_if_migrations_are_disabled(sender: AppConfig, using: str, **_: Any) -> None:
-    """Create the real tables before Django creates them from the models, which lack most of their columns."""
-    migrations_module, _is_explicit = MigrationLoader.migrations_module(sender.label)
-    if migrations_module is None and using == get_outbox_alias() and router.allow_migrate(using, sender.label):
-        from outbox_mail.django.upgrade import create_missing_tables  # noqa: PLC0415 - Alembic is slow to import
+def _create_missing_tables(
+    sender: AppConfig, using: str, *, apps: Any = None, plan: Any = None, verbosity: int = 1, **options: Any
+) -> None:
+    """Create the tables that no pending migration will create.
 
-        create_missing_tables(using)
+    If migrations are disabled, Django would create the tables from the models, which lack most of their columns. If
+    they are recorded as applied, Django would not notice that a table has been dropped.
+    """
+    if using != get_outbox_alias() or not router.allow_migrate(using, sender.label):
+        return
+    # Someone who unapplies the migrations with --fake may have dropped the tables on purpose.
+    if any(is_backwards for _migration, is_backwards in plan or ()):
+        return
+    migrations_module, _is_explicit = MigrationLoader.migrations_module(sender.label)
+    has_applied_migrations = apps is not None and sender.label in apps.app_configs
+    if migrations_module is not None and not has_applied_migrations:
+        return
+
+    from outbox_mail.django.upgrade import create_missing_tables  # noqa: PLC0415 - Alembic is slow to import
+
+    for notice in create_missing_tables(using):
+        if verbosity >= 1:
+            options.get("stdout", sys.stdout).write(f"outbox_mail: {notice}\n")

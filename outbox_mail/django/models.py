@@ -1,6 +1,15 @@
 """Django models for the outbox tables, with only the columns needed for display.
 
-Some models exist only so that ``TransactionTestCase`` flushes their tables between tests.
+All models but ``Message`` exist only so that ``manage.py flush`` and ``TransactionTestCase`` empty their tables. Where
+a table's primary key has several columns, the model declares one of them.
+
+These tables have no model, because they must survive a flush:
+
+- the version table, and ``outbox_turns``, which is always empty;
+- stored templates and their snapshots, which are deployed like code and say nothing about recipients;
+- OAuth tokens, because a rotated refresh token may have no other copy;
+- the files that await deletion, which would otherwise stay in their store;
+- the heartbeats and the relays' state, which describe processes that may still be running.
 """
 
 from __future__ import annotations
@@ -114,4 +123,155 @@ class InboxEntry(OutboxModel):
 
     class Meta(OutboxModel.Meta):
         db_table = "outbox_inbox"
+        default_permissions = ()
+
+
+# The prefix keeps a project's own model, such as Feedback, unique among content types and in the shell's imports.
+class OutboxArchivedMessage(OutboxModel):
+    """An email that retention has archived."""
+
+    id = models.UUIDField(primary_key=True)
+
+    class Meta(OutboxModel.Meta):
+        db_table = "email_messages_archive"
+        default_permissions = ()
+
+
+class OutboxSearchEntry(OutboxModel):
+    """The words by which an email can be found, including its recipients."""
+
+    message_id = models.UUIDField(primary_key=True)
+
+    class Meta(OutboxModel.Meta):
+        db_table = "email_search"
+        default_permissions = ()
+
+
+class OutboxSearchProgress(OutboxModel):
+    """The position up to which emails have been added to the search index."""
+
+    id = models.SmallIntegerField(primary_key=True)
+
+    class Meta(OutboxModel.Meta):
+        db_table = "email_search_progress"
+        default_permissions = ()
+
+
+class OutboxFeedback(OutboxModel):
+    """A delivery notification, such as a bounce."""
+
+    id = models.UUIDField(primary_key=True)
+
+    class Meta(OutboxModel.Meta):
+        db_table = "email_feedback"
+        default_permissions = ()
+
+
+class OutboxSuppression(OutboxModel):
+    """An address that receives no email."""
+
+    address = models.TextField(primary_key=True)
+
+    class Meta(OutboxModel.Meta):
+        db_table = "email_suppressions"
+        default_permissions = ()
+
+
+class OutboxRetentionProgress(OutboxModel):
+    """The position up to which a template's retention period has been applied."""
+
+    template = models.TextField(primary_key=True)
+
+    class Meta(OutboxModel.Meta):
+        db_table = "email_template_retention"
+        default_permissions = ()
+
+
+class OutboxHold(OutboxModel):
+    """A pause, or another reason why emails wait."""
+
+    id = models.BigIntegerField(primary_key=True)
+
+    class Meta(OutboxModel.Meta):
+        db_table = "outbox_holds"
+        default_permissions = ()
+
+
+class OutboxArchivedEventDelivery(OutboxModel):
+    """A delivery that retention has archived."""
+
+    id = models.UUIDField(primary_key=True)
+
+    class Meta(OutboxModel.Meta):
+        db_table = "outbox_event_deliveries_archive"
+        default_permissions = ()
+
+
+class OutboxEventEntity(OutboxModel):
+    """The last sequence number of an entity's events."""
+
+    entity_id = models.TextField(primary_key=True)
+
+    class Meta(OutboxModel.Meta):
+        db_table = "outbox_event_entities"
+        default_permissions = ()
+
+
+class OutboxRemoteId(OutboxModel):
+    """The id that a destination has assigned to an entity."""
+
+    entity_id = models.TextField(primary_key=True)
+
+    class Meta(OutboxModel.Meta):
+        db_table = "outbox_event_remote_ids"
+        default_permissions = ()
+
+
+class OutboxEventRoute(OutboxModel):
+    """A destination's subscription to events. Running processes register their routes again."""
+
+    id = models.BigIntegerField(primary_key=True)
+
+    class Meta(OutboxModel.Meta):
+        db_table = "outbox_event_routes"
+        default_permissions = ()
+
+
+class OutboxEventHold(OutboxModel):
+    """A pause, or another reason why deliveries of events wait."""
+
+    id = models.BigIntegerField(primary_key=True)
+
+    class Meta(OutboxModel.Meta):
+        db_table = "outbox_event_holds"
+        default_permissions = ()
+
+
+class OutboxProviderRecord(OutboxModel):
+    """The recent results of a provider or destination."""
+
+    provider = models.TextField(primary_key=True)
+
+    class Meta(OutboxModel.Meta):
+        db_table = "outbox_provider_records"
+        default_permissions = ()
+
+
+class OutboxMinuteStatistics(OutboxModel):
+    """The deliveries of one minute."""
+
+    at = models.DateTimeField(primary_key=True)
+
+    class Meta(OutboxModel.Meta):
+        db_table = "outbox_minutes"
+        default_permissions = ()
+
+
+class OutboxAuditLogEntry(OutboxModel):
+    """An action of an operator."""
+
+    id = models.BigIntegerField(primary_key=True)
+
+    class Meta(OutboxModel.Meta):
+        db_table = "outbox_journal"
         default_permissions = ()

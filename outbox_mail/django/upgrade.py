@@ -3,20 +3,35 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
+from functools import partial
 from io import StringIO
 from typing import Any, Final
 
 from alembic import command
 from alembic.config import Config
-from django.db import connections
+from django.db import connections, transaction
 from django.db.migrations import RunPython
 from django.db.migrations.exceptions import IrreversibleError
 
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.django.database import get_outbox_alias
+from outbox_mail.operations.schema.missing_tables import (
+    build_recreate_statements,
+    describe_recreated_tables,
+    list_missing_tables,
+)
 from outbox_mail.operations.schema.revisions import LOCK_TIMEOUT_SECONDS, find_migrations_folder
+from outbox_mail.operations.schema.search_path import resolve_schema
+from outbox_mail.operations.schema.version import (
+    LATEST_VERSION,
+    describe_newer_revision,
+    find_newer_revision,
+    read_current_revisions,
+)
 
 _OWN_TRANSACTION: Final = re.compile(r"^(?:BEGIN|COMMIT);$", re.MULTILINE)
+_CONFIGURE_SQL: Final = "SELECT set_config('search_path', %s, true), set_config('lock_timeout', %s, true)"
 
 
 def build_upgrade_operation(version: str, *, since: str = "base") -> RunPython:
@@ -40,13 +55,62 @@ def build_upgrade_operation(version: str, *, since: str = "base") -> RunPython:
     return RunPython(run, _refuse_to_reverse)
 
 
-def create_missing_tables(alias: str) -> None:
-    """Create the tables at the newest version, unless the database already has them."""
+def build_recreate_operation() -> RunPython:
+    """Return a migration operation that recreates dropped tables.
+
+    A migration test drops the tables of all models and replays the migrations without sending ``pre_migrate``. The
+    version table has no model, so it survives, and the upgrade operations find nothing to do.
+    """
+
+    def run(_apps: Any, schema_editor: Any) -> None:
+        if schema_editor.connection.alias == get_outbox_alias():
+            create_missing_tables(schema_editor.connection.alias)
+
+    return RunPython(run, RunPython.noop)
+
+
+def create_missing_tables(alias: str) -> list[str]:
+    """Create the tables that the database lacks, at the newest version, and return notices for the operator.
+
+    A database at an older revision is left to its pending migrations. Raises ``MigrationError`` if tables are missing
+    from the schema of a newer release.
+    """
     connection = connections[alias]
-    if connection.vendor != "postgresql" or "email_messages" in connection.introspection.table_names():
-        return
-    with connection.schema_editor() as schema_editor:
-        schema_editor.execute(_build_upgrade_sql("base:head"), None)
+    if connection.vendor != "postgresql":
+        return []
+    run_query = partial(_run_query, connection)
+    applied = read_current_revisions(run_query)
+    if not applied and "email_messages" not in connection.introspection.table_names():
+        with connection.schema_editor() as schema_editor:
+            schema_editor.execute(_build_upgrade_sql("base:head"), None)
+        return []
+    if max(applied, default="") < LATEST_VERSION:
+        return []
+    if missing_tables := list_missing_tables(run_query):
+        _execute_in_outbox_schema(connection, build_recreate_statements(missing_tables, applied))
+        return [describe_recreated_tables(missing_tables)]
+    if newer_revision := find_newer_revision(applied):
+        return [describe_newer_revision(newer_revision)]
+    return []
+
+
+def _execute_in_outbox_schema(connection: Any, statements: Sequence[str]) -> None:
+    """Run the statements in one transaction, in the schema that contains the outbox tables."""
+    with transaction.atomic(connection.alias), connection.cursor() as cursor:
+        cursor.execute("SELECT current_setting('search_path'), current_setting('lock_timeout')")
+        search_path, lock_timeout = cursor.fetchone()
+        schema = resolve_schema(partial(_run_query, connection), "")
+        cursor.execute(_CONFIGURE_SQL, [schema or search_path, f"{LOCK_TIMEOUT_SECONDS}s"])
+        for statement in statements:
+            cursor.execute(statement)
+        # The settings would otherwise last until the end of an enclosing transaction.
+        cursor.execute(_CONFIGURE_SQL, [search_path, lock_timeout])
+
+
+def _run_query(connection: Any, query: str) -> list[Any]:
+    with connection.cursor() as cursor:
+        cursor.execute(query)
+        return [row[0] for row in cursor.fetchall()]
 
 
 def _refuse_to_reverse(_apps: Any, _schema_editor: Any) -> None:

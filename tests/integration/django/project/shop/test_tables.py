@@ -1,0 +1,126 @@
+"""What Django's commands, and tools that are built on them, do to the outbox tables."""
+
+from io import StringIO
+from unittest.mock import patch
+
+from django.apps import apps
+from django.contrib.auth.models import User
+from django.core.management import call_command
+from django.db import connection
+from django.db.migrations.executor import MigrationExecutor
+from django.db.models.signals import pre_migrate
+from django.test import TestCase, TransactionTestCase
+
+from outbox_mail import emit, enqueue
+from outbox_mail.alembic import TABLES
+
+KEPT_BY_FLUSH = {
+    "outbox_alembic_version",
+    "outbox_turns",
+    "outbox_processes",
+    "outbox_relay_state",
+    "outbox_oauth_tokens",
+    "email_files_to_remove",
+    "email_template_versions",
+    "email_template_files",
+    "email_template_activations",
+    "email_sent_templates",
+    "email_sent_template_files",
+}
+
+
+def execute(sql: str) -> list[tuple[object, ...]]:
+    with connection.cursor() as cursor:
+        cursor.execute(sql)
+        return cursor.fetchall() if cursor.description else []
+
+
+def list_missing_tables() -> set[str]:
+    return set(TABLES) - set(connection.introspection.table_names())
+
+
+class FlushTests(TransactionTestCase):
+    def test_every_table_is_flushed_or_deliberately_kept(self) -> None:
+        assert TABLES - set(connection.introspection.django_table_names()) == KEPT_BY_FLUSH
+
+    def test_flush_removes_addresses(self) -> None:
+        execute("INSERT INTO email_search VALUES (gen_random_uuid(), now(), '{ayse@example.com}')")
+        execute("INSERT INTO email_suppressions VALUES ('ayse@example.com', 'complaint', 'test')")
+
+        call_command("flush", interactive=False)
+
+        assert execute("SELECT 1 FROM email_search UNION SELECT 1 FROM email_suppressions") == []
+        assert len(execute("SELECT version_num FROM outbox_alembic_version")) == 1
+
+    def test_flush_restarts_an_entitys_sequence(self) -> None:
+        emit(connection, "order.placed", {}, entity=("order", 1))
+
+        call_command("flush", interactive=False)
+
+        emit(connection, "order.placed", {}, entity=("order", 1))
+        assert execute("SELECT seq FROM outbox_events") == [(1,)]
+
+    def test_every_model_can_be_queried(self) -> None:
+        for model in apps.get_app_config("outbox_mail").get_models():
+            assert list(model.objects.all()) == []
+
+
+class MissingTableTests(TestCase):
+    def test_migration_test_gets_the_tables_back(self) -> None:
+        """Do as django-test-migrations does, which also mutes the migration signals."""
+        execute(f"DROP TABLE {', '.join(connection.introspection.django_table_names(only_existing=True))} CASCADE")
+        execute("TRUNCATE django_migrations")
+        executor = MigrationExecutor(connection)
+
+        with patch.object(pre_migrate, "receivers", []):
+            executor.migrate(executor.loader.graph.leaf_nodes())
+
+        assert list_missing_tables() == set()
+        enqueue(connection, to="ayse@example.com", template="ORDER")
+
+    def test_migrate_recreates_a_table_and_keeps_the_others(self) -> None:
+        execute("DROP TABLE email_suppressions")
+        execute("INSERT INTO email_files_to_remove VALUES ('file:///srv/a')")
+
+        call_command("migrate", stdout=(output := StringIO()))
+
+        assert list_missing_tables() == set()
+        assert "email_suppressions" in output.getvalue()
+        assert execute("SELECT storage_ref FROM email_files_to_remove") == [("file:///srv/a",)]
+
+    def test_migrate_recreates_every_table(self) -> None:
+        execute(f"DROP TABLE {', '.join(TABLES)}")
+
+        call_command("migrate", verbosity=0)
+
+        assert list_missing_tables() == set()
+
+    def test_unapplying_the_migrations_creates_no_table(self) -> None:
+        execute(f"DROP TABLE {', '.join(TABLES)}")
+
+        call_command("migrate", "outbox_mail", "zero", fake=True, verbosity=0)
+
+        assert list_missing_tables() == TABLES
+
+    def test_table_is_recreated_in_the_schema_of_the_others(self) -> None:
+        execute("DROP TABLE email_search; CREATE SCHEMA shop; SET LOCAL search_path = shop, public")
+
+        call_command("migrate", verbosity=0)
+
+        assert execute("SELECT schemaname FROM pg_tables WHERE tablename = 'email_search'") == [("public",)]
+        assert execute("SHOW search_path") == [("shop, public",)]
+
+    def test_migrate_accepts_a_newer_schema(self) -> None:
+        execute("UPDATE outbox_alembic_version SET version_num = '9999'")
+        execute("INSERT INTO django_migrations (app, name, applied) VALUES ('outbox_mail', '9999_future', now())")
+
+        call_command("migrate", stdout=(output := StringIO()))
+
+        assert "9999" in output.getvalue()
+        assert execute("SELECT version_num FROM outbox_alembic_version") == [("9999",)]
+
+    def test_admin_explains_missing_tables(self) -> None:
+        execute("DROP TABLE email_messages CASCADE")
+        self.client.force_login(User.objects.create_superuser("ops"))
+
+        self.assertContains(self.client.get("/admin/outbox_mail/message/"), "manage.py migrate")
