@@ -15,7 +15,6 @@ from celery import signals as celery_signals
 
 from outbox_mail.mail.providers.startup_check import warn_if_email_disabled, warn_if_sender_missing
 from outbox_mail.operations.schema.version_check import wait_for_schema
-from outbox_mail.outbox.deliver.monitors import start_claim_probe
 from outbox_mail.outbox.deliver.thread_pool import optimize_python_for_threads
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.application_celery import use_application_celery_app
@@ -106,10 +105,7 @@ def _install_shutdown_signal_handlers(**_: Any) -> None:
 
 
 @celery_signals.worker_ready.connect
-def _finish_startup(sender: Any, **_: Any) -> None:
-    if not sender.outbox_heartbeat.children:
-        for delivery in process.get_components().deliveries:
-            start_claim_probe(delivery, process.stopping.wait)
+def _finish_startup(**_: Any) -> None:
     if process.worker_number == 1:
         warn_if_email_disabled(process.get_settings())
         warn_if_sender_missing(process.get_settings())

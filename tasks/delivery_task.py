@@ -8,7 +8,7 @@ import time
 from typing import Any, Final
 from uuid import UUID
 
-from outbox_mail.constants import DELIVER_TASK, EVENT_QUEUES, QUEUES, Priority
+from outbox_mail.constants import EVENT_QUEUES, QUEUES, Priority
 from outbox_mail.outbox.deliver.batch import DeliveryBatch
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 
@@ -35,7 +35,7 @@ def deliver_messages(task: Any, ids: Any, *, max_wait_seconds: float = math.inf)
     Sends that are still in flight ``max_wait_seconds`` after the task's time slice continue without the task.
     """
     components = process.get_components()
-    delivery = components.mail if task.name == DELIVER_TASK else components.events
+    delivery = components.get_delivery(task.name)
     if delivery is None:
         return defer_messages(ids, "not_configured")
     parsed = _parse_ids(ids)

@@ -38,6 +38,7 @@ from ._consumer import protect_connection_cleanup
 from .broker_identity import BrokerMarkerReader
 from .heartbeat import HeartbeatStep
 from .host_setup import get_pool_name, get_queue, has_fixed_queue_order, print_worker_status
+from .recovery import start_lease_monitor
 from .results import HOSTED_REQUEST, HOSTED_TASK_OPTIONS
 
 _MAIL_QUEUES: Final = frozenset(constants.QUEUES.values())
@@ -125,6 +126,8 @@ def start_delivery(worker: Any, queues: list[str]) -> None:
                 return
         print_worker_status(worker, _describe_work(queues))
         start_heartbeat()
+        if constants.UPKEEP_QUEUE in queues:
+            start_lease_monitor(app, settings)
 
     @celery_signals.worker_ready.connect(weak=False)
     def finish_startup(**_: Any) -> None:
@@ -234,7 +237,7 @@ def prepare_beat(app: Celery) -> None:
             return
         url = settings.database_url.get_secret_value()
         heartbeat = Heartbeat("beat", url, BrokerMarkerReader(app).read_heartbeat_details)
-        thread = HeartbeatThread(heartbeat, lambda: "scheduling", dict)
+        thread = HeartbeatThread(heartbeat, lambda: "scheduling", lambda: {constants.DEDICATED_WORKER: False})
         thread.start()
         atexit.register(thread.shutdown)
 

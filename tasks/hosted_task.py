@@ -20,8 +20,9 @@ from celery import Task
 from outbox_mail import constants
 from outbox_mail.errors import DatabaseUnavailableError, MigrationError
 from outbox_mail.operations.schema.version_check import require_migrated_schema
-from outbox_mail.outbox.deliver.monitors import start_claim_probe
+from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.pre_send_errors import describe_exception
+from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool
 
 from . import delivery_task, process
 from .results import IncompleteTaskError, finish_task
@@ -57,11 +58,17 @@ class _DatabaseMonitor:
         threading.Thread(target=self._wait_for_schema, name="outbox schema check", daemon=True).start()
         self._has_checked.wait(_FIRST_CHECK_SECONDS)
 
-    def find_problem(self) -> str | None:
-        """Return an error code if the database cannot be used now."""
+    def find_problem(self, task_name: str) -> str | None:
+        """Return an error code if the task cannot use the database now.
+
+        A delivery task needs only its own channel. A periodic job has work for as long as any channel answers.
+        """
         if self._schema_problem:
             return self._schema_problem
-        if any(delivery.database.is_stalled for delivery in process.list_deliveries()):
+        components = process.get_components()
+        own = components.get_delivery(task_name)
+        deliveries = [own] if own else components.deliveries
+        if deliveries and all(delivery.database.is_stalled for delivery in deliveries):
             return _UNAVAILABLE
         return None
 
@@ -69,12 +76,8 @@ class _DatabaseMonitor:
         while True:
             self._schema_problem = _find_schema_problem()
             self._has_checked.set()
-            if not self._schema_problem:
-                break
-            if process.stopping.wait(_RECHECK_SECONDS):
+            if not self._schema_problem or process.stopping.wait(_RECHECK_SECONDS):
                 return
-        for delivery in process.get_components().deliveries:
-            start_claim_probe(delivery, process.stopping.wait)
 
 
 def _find_schema_problem() -> str | None:
@@ -96,12 +99,12 @@ def run_task(task: Task, ids: Any) -> dict[str, Any]:
     """Run a delivery task or periodic job. If the database cannot be used, leave the work to a later task."""
     with _monitor_lock:
         monitor = _get_monitor(os.getpid())
-    problem = monitor.find_problem()
-    if problem:
-        return defer_task(task, ids, problem)
-    if task.name in PERIODIC_JOBS:
-        return finish_task(_run_job(PERIODIC_JOBS[task.name], monitor))
     try:
+        problem = monitor.find_problem(task.name)
+        if problem:
+            return defer_task(task, ids, problem)
+        if task.name in PERIODIC_JOBS:
+            return finish_task(_run_job(task.name, monitor))
         max_wait_seconds = _SEND_WAIT_SECONDS + process.extra_wait_seconds
         return delivery_task.deliver_messages(task, ids, max_wait_seconds=max_wait_seconds)
     except IncompleteTaskError:
@@ -128,21 +131,28 @@ def close_child_process(exitcode: int | None, **_: Any) -> None:
     closing = threading.Thread(target=process.close_components, name="outbox shutdown", daemon=True)
     closing.start()
     while closing.is_alive():
-        is_stalled = any(delivery.database.is_stalled for delivery in deliveries)
-        has_several_claims = pool is not None and any(pool.count_claimed_messages(each) > 1 for each in deliveries)
-        if exitcode == _RECYCLED_EXIT_CODE and is_stalled and not has_several_claims:
+        if exitcode == _RECYCLED_EXIT_CODE and pool is not None and _can_abandon_deliveries(pool, deliveries):
             _log.warning("process_recycled_during_outage")
             return
         closing.join(_POLL_SECONDS)
 
 
-def _run_job(job: Callable[[], dict[str, int]], monitor: _DatabaseMonitor) -> dict[str, Any]:
+def _can_abandon_deliveries(pool: DeliveryThreadPool, deliveries: list[DeliveryPipeline]) -> bool:
+    """Return whether the process waits only for stalled channels, each with at most one claimed message."""
+    for delivery in deliveries:
+        tolerated_claims = 1 if delivery.database.is_stalled else 0
+        if pool.count_claimed_messages(delivery) > tolerated_claims:
+            return False
+    return any(delivery.database.is_stalled for delivery in deliveries)
+
+
+def _run_job(name: str, monitor: _DatabaseMonitor) -> dict[str, Any]:
     """Return the job's result. If it is slow or the database stops answering, leave it to end in the background."""
     result: dict[str, Any] = {}
 
     def run() -> None:
         try:
-            result.update(job())
+            result.update(PERIODIC_JOBS[name]())
         except DatabaseUnavailableError:
             result.update(deferred=_UNAVAILABLE)
         except Exception as error:  # noqa: BLE001 - the task may have ended
@@ -152,7 +162,7 @@ def _run_job(job: Callable[[], dict[str, int]], monitor: _DatabaseMonitor) -> di
     thread.start()
     give_up_at = time.monotonic() + _JOB_WAIT_SECONDS
     while thread.is_alive():
-        if time.monotonic() > give_up_at or monitor.find_problem():
+        if time.monotonic() > give_up_at or monitor.find_problem(name):
             return {"unfinished": "in_progress"}
         thread.join(_POLL_SECONDS)
     return result

@@ -20,7 +20,7 @@ from outbox_mail.mail.providers.startup_check import require_configured_provider
 from outbox_mail.operations.schema.version_check import wait_for_schema
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
-from outbox_mail.outbox.deliver.monitors import start_monitors
+from outbox_mail.outbox.deliver.monitors import start_claim_probe, start_monitors
 from outbox_mail.outbox.deliver.rate_limit_store import ShareLookup
 from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool
 from outbox_mail.outbox.signals import Signals
@@ -88,6 +88,10 @@ class WorkerComponents(NamedTuple):
         """The delivery pipelines of the configured channels."""
         return [each for each in (self.mail, self.events) if each]
 
+    def get_delivery(self, task_name: str) -> DeliveryPipeline | None:
+        """Return the pipeline of a delivery task, or None for another task or a channel that is not configured."""
+        return {DELIVER_TASK: self.mail, DELIVER_EVENTS_TASK: self.events}.get(task_name)
+
 
 _components: Final[dict[int, WorkerComponents]] = {}
 """The components of each process, keyed by process id."""
@@ -125,6 +129,8 @@ def get_components() -> WorkerComponents:
             writer.start()
             republish_seconds = get_settings().republish_seconds
             start_monitors(thread_pool, components.deliveries, stopping.wait, republish_seconds=republish_seconds)
+            for delivery in components.deliveries:
+                start_claim_probe(delivery, stopping.wait)
         return _components[pid]
 
 

@@ -78,6 +78,15 @@ def _periodic_job(log_name: str) -> Callable[[_JobMethod], Callable[[PeriodicJob
     return decorate
 
 
+def _run_both(email_job: Callable[[], JobCounts], event_job: Callable[[], JobCounts]) -> JobCounts:
+    """Run a job of each channel, even if the first one raises, and return their combined counts."""
+    try:
+        email_counts = email_job()
+    finally:
+        event_counts = event_job()
+    return email_counts | event_counts
+
+
 @dataclass(frozen=True, slots=True)
 class PeriodicJobs:
     """The service's periodic maintenance jobs.
@@ -101,7 +110,7 @@ class PeriodicJobs:
         with suppress(DatabaseUnavailableError, psycopg.Error), self.database.dedicated_connection() as connection:
             if not has_messages_to_reap(connection, (MAIL, EVENTS), lease_seconds=self.settings.lease_seconds):
                 return dict.fromkeys(_REAP_COUNTS, 0)
-        return self.reap_emails() | self.reap_deliveries()
+        return _run_both(self.reap_emails, self.reap_deliveries)
 
     def _recover_stuck_messages(self, connection: Connection[Any], outbox: Outbox) -> Reaped:
         # Leases also expire while healthy workers wait for the database. Reaping those would resend accepted messages.
@@ -148,7 +157,7 @@ class PeriodicJobs:
 
         Also delete the attachment files that the outbox owns, once no remaining email uses them.
         """
-        return self.apply_email_retention() | self.apply_event_retention()
+        return _run_both(self.apply_email_retention, self.apply_event_retention)
 
     @_periodic_job("retain_mails")
     def apply_email_retention(self, connection: Connection[Any]) -> JobCounts:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing
 
+import psycopg
 import pytest
 
 from outbox_mail.events.outbox import EVENTS
@@ -44,3 +45,15 @@ def test_retention_removes_events(jobs: PeriodicJobs, connection: Connection) ->
     jobs.apply_retention()
 
     assert connection.execute(f"SELECT id FROM {EVENTS.table}").fetchall() == [(recent,)]
+
+
+def test_jobs_cover_events_while_the_email_table_is_missing(jobs: PeriodicJobs, connection: Connection) -> None:
+    insert(connection, EVENTS, Status.SENDING)
+    insert(connection, EVENTS, Status.SENT, sent_at="now() - interval '1 year'")
+    connection.execute("ALTER TABLE email_messages RENAME TO moved")
+
+    for job in (jobs.recover_stuck_messages, jobs.apply_retention):
+        with pytest.raises(psycopg.errors.UndefinedTable):
+            job()
+
+    assert connection.execute(f"SELECT status FROM {EVENTS.table}").fetchall() == [("PENDING",)]

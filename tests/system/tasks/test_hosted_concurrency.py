@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
+import signal
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -272,3 +274,41 @@ def test_applications_task_does_not_wait_for_unclaimed_emails(application: Appli
         deployment.wait_until(lambda: "woke up" in deployment.log(application.worker), 20)
 
         assert len(deployment.sink.accepted) == 1
+
+
+def test_recycled_child_finishes_its_email_while_events_are_locked(
+    application: Application, gate: SinkGate, tmp_path: Path
+) -> None:
+    deployment, path = application.deployment, tmp_path / "destinations.toml"
+    path.write_text('[destinations.erp]\ncall = "tests.support.overlap_probe:record_call"\nevents = ["*"]\n')
+    with psycopg.connect(deployment.database_url) as locker:
+        locker.execute("LOCK TABLE outbox_event_deliveries IN SHARE MODE")
+        worker = application.start({"worker_max_tasks_per_child": 1}, OUTBOX_MAIL_DESTINATIONS=str(path))
+        application.publish_emails(1)
+        application.wait_for_log("] ignored")
+        with pytest.raises(subprocess.TimeoutExpired):
+            worker.wait(1)
+        gate.open()
+
+        deployment.wait_until(deployment.all_sent(1), 20)
+
+
+def test_email_of_a_killed_child_is_recovered_without_beat(
+    application: Application, connection: Connection, gate: SinkGate
+) -> None:
+    deployment = application.deployment
+    application.start({}, OUTBOX_MAIL_REAP_INTERVAL_SECONDS="0.2")
+    application.start_relay()
+    enqueue_many(connection, [REQUEST])
+    deployment.wait_until(lambda: gate.held == 1)
+    pid = application.worker.pid
+    [child] = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    os.kill(int(child), signal.SIGKILL)
+    application.wait_for_log("SIGKILL")
+    gate.open()
+    assert constants.REAP_TASK + "[" not in deployment.log(application.worker)
+
+    connection.execute("UPDATE email_messages SET locked_at = now() - interval '1 hour'")
+    enqueue_many(connection, [REQUEST])
+
+    deployment.wait_until(deployment.all_sent(2), 30)
