@@ -75,7 +75,7 @@ SHARES_BROKER: Final = "shares_broker"
 """The heartbeat field that a relay sets if another installation is using the same Redis database."""
 
 DEDICATED_WORKER: Final = "dedicated"
-"""The heartbeat field that says whether a worker runs outbox-mail's own Celery app instead of the application's."""
+"""The heartbeat field that says whether a process uses outbox-mail's own Celery app instead of the application's."""
 
 UNACKED_KEY: Final = "outbox.upkeep.unacked"
 """The Redis key of the dedicated workers' unacknowledged tasks. A worker's ACL allows it through ``outbox.upkeep*``."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from psycopg import Connection
@@ -19,8 +19,13 @@ HEARTBEAT_SECONDS: Final = 5.0
 class RelayHeartbeat:
     """Writes the relay's heartbeat, and adapts its channels to the running workers."""
 
-    def __init__(self, context: RelayContext, channels: Sequence[Channel]) -> None:
+    def __init__(
+        self, context: RelayContext, channels: Sequence[Channel], details: Mapping[str, Any] | None = None
+    ) -> None:
         self._context, self._channels = context, channels
+        self._details = dict(details or {})
+        for channel in channels:
+            self._details.update(channel.config.details)
         self._worker_names: set[str] = set()
         self.is_registered = False
         """Whether the first heartbeat has been written."""
@@ -28,8 +33,10 @@ class RelayHeartbeat:
     def send(self, connection: Connection[Any]) -> float:
         """Write a heartbeat, read those of the workers, and return the number of seconds until the next one."""
         context = self._context
-        details = {key: value for each in self._channels for key, value in each.config.details.items()}
-        details["published"] = context.published
+        details = self._details | {"published": context.published}
+        failing = [each.config.outbox.name for each in self._channels if each.poll_job.is_failing]
+        if failing:
+            details[process_registry.FAILING_CHANNELS] = failing
         if context.seen_marker:
             details[SEEN_MARK] = context.seen_marker
         if context.shares_broker:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -41,14 +41,22 @@ class Relay:
     messages, runs any periodic jobs that are due, and then sleeps until a job is due or a new message arrives.
     """
 
-    def __init__(self, settings: Settings, configs: Sequence[ChannelConfig], broker: Broker, signals: Signals) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        configs: Sequence[ChannelConfig],
+        broker: Broker,
+        signals: Signals,
+        *,
+        heartbeat_details: Mapping[str, Any] | None = None,
+    ) -> None:
         self._settings, self._broker, self._signals = settings, broker, signals
         self._sessions = build_session_factory(settings)
         self._idle = IdleWaiter(listens=settings.relay_listen and not settings.transaction_pooler)
         self._context = RelayContext(settings=settings, broker=broker, signals=signals, waiter=self._idle)
         self._scheduler = Scheduler()
         self._channels = [Channel(config, self._context, self._scheduler) for config in configs]
-        self._heartbeat = RelayHeartbeat(self._context, self._channels)
+        self._heartbeat = RelayHeartbeat(self._context, self._channels, heartbeat_details)
         heartbeat_job = self._scheduler.add(ScheduledJob(run=self._heartbeat.send))
         marker_job = self._scheduler.add(ScheduledJob(run=partial(check_broker_marker, self._context, heartbeat_job)))
         self._poll_jobs = [each.poll_job for each in self._channels]

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from outbox_mail.constants import DELIVER_EVENTS_TASK, DELIVER_TASK, EVENT_QUEUES, QUEUES
+from outbox_mail.constants import DEDICATED_WORKER, DELIVER_EVENTS_TASK, DELIVER_TASK, EVENT_QUEUES, QUEUES
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destinations.config import load_destinations
 from outbox_mail.events.outbox import EVENTS
@@ -52,16 +53,23 @@ def build_celery_relay(settings: Settings, signals: Signals, app: Celery | None 
     from .celery_app import IsolatedCelery  # noqa: PLC0415 - a relay without a broker needs neither
     from .publisher import Publisher  # noqa: PLC0415
 
+    details = {} if app is None else {DEDICATED_WORKER: False}
     if app is None:
         app = IsolatedCelery("relay", set_as_current=False)
         # celeryconfig is next to this package, whether it is imported as ``relay`` or ``outbox_mail.service.relay``.
         app.config_from_object(__name__.removesuffix("relay.wiring") + "celeryconfig")
     publisher = Publisher(app, timeout_seconds=settings.broker_timeout_seconds)
-    return build_relay(settings, signals, publisher, remote_workers=True)
+    return build_relay(settings, signals, publisher, remote_workers=True, heartbeat_details=details)
 
 
 def build_relay(
-    settings: Settings, signals: Signals, broker: Broker, *, mail: bool = True, remote_workers: bool = False
+    settings: Settings,
+    signals: Signals,
+    broker: Broker,
+    *,
+    mail: bool = True,
+    remote_workers: bool = False,
+    heartbeat_details: Mapping[str, Any] | None = None,
 ) -> Relay:
     """Build a relay that publishes to ``broker``.
 
@@ -87,7 +95,7 @@ def build_relay(
             register=partial(register_routes, destinations=destinations),
         )
         channels.append(events)
-    return Relay(settings, channels, broker, signals)
+    return Relay(settings, channels, broker, signals, heartbeat_details=heartbeat_details)
 
 
 def _build_email_channel(settings: Settings) -> ChannelConfig:

@@ -12,14 +12,20 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+import psycopg
 from celery import bootsteps
 from psycopg import Connection
 
 from outbox_mail.constants import DEDICATED_WORKER, WAITS_FOR_BROKER
 from outbox_mail.events.destinations.config import load_destinations
+from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import register_worker_routes
+from outbox_mail.mail.outbox import MAIL
+from outbox_mail.outbox import transitions
+from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_parameters
 from outbox_mail.outbox.heartbeat import HEARTBEAT_SECONDS, Heartbeat, HeartbeatThread
-from outbox_mail.outbox.process_registry import CONSUMED_QUEUES, THREADS, WORKER_GROUP
+from outbox_mail.outbox.process_registry import CONSUMED_QUEUES, FAILING, THREADS, WORKER_GROUP
+from outbox_mail.outbox.records import Outbox
 from outbox_mail.runtime.wiring import build_heartbeat_details, build_template_inventory
 from outbox_mail.telemetry.probes import (
     DeliveryThreadMonitor,
@@ -35,6 +41,19 @@ from .broker_identity import BrokerMarkerReader
 from .celery_compat import Solo, get_pool_sizes, list_consumed_queues
 
 _LOOP_TIMEOUT_SECONDS: Final = 3 * HEARTBEAT_SECONDS
+
+
+def _is_claim_rejected(connection: Connection[Any], outbox: Outbox) -> bool:
+    """Return whether a missing table or privilege prevents this worker from claiming the channel's messages."""
+    try:
+        with connection.transaction():
+            set_transaction_parameters(connection, {"lock_timeout": "100ms", **INDEX_SCAN_SETTINGS})
+            transitions.claim_messages(connection, outbox, [], provider=None)
+    except psycopg.errors.LockNotAvailable:
+        return False  # A restart would not help, and the health summary finds locks itself.
+    except psycopg.ProgrammingError:
+        return True
+    return False
 
 
 class HeartbeatStep(bootsteps.StartStopStep):
@@ -67,9 +86,17 @@ class HeartbeatStep(bootsteps.StartStopStep):
         marker_reader = BrokerMarkerReader(process.get_celery_app())
         inventory = build_template_inventory(settings)
         destinations = load_destinations(settings).configs
+        outboxes = [] if settings.only_events else [MAIL]
+        if destinations:
+            outboxes.append(EVENTS)
 
         def announce(connection: Connection[Any]) -> dict[str, Any]:
-            return marker_reader.read_heartbeat_details(connection) | register_worker_routes(destinations, connection)
+            announced: dict[str, Any] = marker_reader.read_heartbeat_details(connection)
+            announced |= register_worker_routes(destinations, connection)
+            # Prefork children write no heartbeats, so their parent repeats their claim probe.
+            if children and any(_is_claim_rejected(connection, outbox) for outbox in outboxes):
+                announced[FAILING] = True
+            return announced
 
         outbox_heartbeat = Heartbeat("worker", settings.database_url.get_secret_value(), announce)
         if settings.destinations:

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.operations.doctor import delivery, events, postgres_settings, queues
+from outbox_mail.operations.doctor import channels, delivery, events, postgres_settings, queues
 from outbox_mail.operations.doctor.finding import CheckResult, Severity, Topic
 from outbox_mail.operations.status.processes import PROCESS_KINDS
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
@@ -17,6 +17,8 @@ from outbox_mail.settings import Settings
 _TIMEOUT_SECONDS: Final = 10.0
 _CHECKS: Final = (
     postgres_settings.check_disk,
+    channels.check_locks,
+    channels.check_relays,
     *queues.CHECKS,
     *delivery.CHECKS,
     events.check_routing,

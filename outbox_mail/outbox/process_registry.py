@@ -41,6 +41,8 @@ THREADS: Final = "threads"
 
 FAILING: Final = "failing"
 """The heartbeat key that is present while a worker cannot claim or record messages."""
+FAILING_CHANNELS: Final = "failing_channels"
+"""The heartbeat key for the names of the channels whose latest poll failed in a relay. It is absent if none did."""
 WORKER_GROUP: Final = "group"
 """The heartbeat key for a supervised worker's ``supervisor`` PID, its ``number`` and the ``size`` of its group."""
 

@@ -14,6 +14,7 @@ from outbox_mail.constants import (
     RECENT_MINUTES,
     SHARES_BROKER,
     TEMPLATE_ERROR_PATTERN,
+    UPKEEP_QUEUE,
     WAITS_FOR_BROKER,
     Priority,
 )
@@ -66,6 +67,10 @@ _OUTAGE_EFFECTS: Final = {
     "worker": "nothing is sent",
     "beat": "stuck messages are not recovered and old ones are not removed",
 }
+_APPLICATION_OUTAGE_EFFECTS: Final = _OUTAGE_EFFECTS | {
+    "beat": "old messages are not removed and new emails are not indexed for search"
+}
+"""The effects if the application's own workers deliver. They recover stuck messages without beat."""
 
 
 def check_oldest_pending(connection: Connection[Any], settings: Settings) -> CheckResult:
@@ -121,11 +126,14 @@ def check_expired_claims(connection: Connection[Any], settings: Settings) -> Che
     if age is None:
         return report_ok("SENDING", "no email is being sent")
     if age > bound:
+        state = read_process_health(connection, stale_seconds=settings.health_stale_seconds)
+        remedy = "Start outbox-mail beat and a worker for the periodic jobs queue, or use outbox-mail run"
+        if state.uses_application_app:
+            remedy = f"Start {state.get_command_for_kind('beat')}, and check that a worker for {UPKEEP_QUEUE} is free"
         return report_problem(
             "SENDING",
             f"the oldest claim is {format_duration(age)} old, but the lease is {settings.lease_seconds:g} s",
-            "The reaper is not running, so stuck messages are not recovered. "
-            "Start outbox-mail beat and a worker for the periodic jobs queue, or use outbox-mail run",
+            f"The reaper is not running, so stuck messages are not recovered. {remedy}",
             "messages stuck in SENDING are not being recovered",
         ).about(Topic.PROCESSES)
     return report_ok("SENDING", f"the oldest claim is {format_duration(age)} old")
@@ -157,6 +165,7 @@ def check_processes(connection: Connection[Any], settings: Settings) -> list[Che
     """Check that a relay, a worker and Celery beat have each sent a recent heartbeat and can use the broker."""
     state = read_process_health(connection, stale_seconds=settings.health_stale_seconds)
     instead = "" if any((*state.alive.values(), *state.stale.values())) else ", or outbox-mail run as a single process"
+    effects = _APPLICATION_OUTAGE_EFFECTS if state.uses_application_app else _OUTAGE_EFFECTS
     found = []
     for kind in PROCESS_KINDS:
         alive, stale = state.alive.get(kind, ()), state.stale.get(kind, ())
@@ -172,7 +181,7 @@ def check_processes(connection: Connection[Any], settings: Settings) -> list[Che
             found.append(
                 report_problem(
                     kind,
-                    f"{last.name} sent no heartbeat for {format_duration(last.idle_seconds)}: {_OUTAGE_EFFECTS[kind]}",
+                    f"{last.name} sent no heartbeat for {format_duration(last.idle_seconds)}: {effects[kind]}",
                     f"Check the process's log and restart it ({state.get_start_command(last)})",
                     f"no {kind} is running",
                 )
@@ -181,8 +190,8 @@ def check_processes(connection: Connection[Any], settings: Settings) -> list[Che
             found.append(
                 report_problem(
                     kind,
-                    f"no heartbeat recorded: {_OUTAGE_EFFECTS[kind]}",
-                    f"Start it: outbox-mail {kind}{instead}",
+                    f"no heartbeat recorded: {effects[kind]}",
+                    f"Start it: {state.get_command_for_kind(kind)}{instead}",
                     f"no {kind} is running",
                 )
             )
@@ -191,7 +200,7 @@ def check_processes(connection: Connection[Any], settings: Settings) -> list[Che
             report_problem(
                 "Redis",
                 "another installation uses this Redis database, and each consumes the other's tasks",
-                "Give each installation a separate database in OUTBOX_MAIL_BROKER_URL, such as redis://HOST/1. "
+                f"Give each installation a separate database in {state.broker_setting}, such as redis://HOST/1. "
                 "Messages are delayed but not lost",
                 "another installation uses the same Redis database",
             )
@@ -203,7 +212,7 @@ def check_processes(connection: Connection[Any], settings: Settings) -> list[Che
                 "publishing",
                 f"{' and '.join(waiting)} cannot reach Redis, or Redis rejects their commands",
                 "Check that Redis is running. Their logs name other causes, such as a TLS option that is missing from "
-                "OUTBOX_MAIL_BROKER_URL. Nothing is lost; messages wait in the database",
+                f"{state.broker_setting}. Nothing is lost; messages wait in the database",
                 "Redis is not accepting tasks",
             )
         )

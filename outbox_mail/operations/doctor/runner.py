@@ -10,6 +10,7 @@ import psycopg
 
 from outbox_mail.operations.doctor import (
     attachments,
+    channels,
     configuration,
     database,
     delivery,
@@ -85,6 +86,10 @@ def _get_connection_advice(error: psycopg.Error) -> str:
 def _run_database_checks(connection: psycopg.Connection[Any], settings: Settings) -> Iterator[CheckResult]:
     if not settings.transaction_pooler and not has_session_options(connection):
         yield report_warning("pooler", "the pooler does not let relays and workers set session options", _POOLER_ADVICE)
+    # A lock can make the later checks time out.
+    yield from _run_check_catching_errors(
+        "locks", partial(_run_with_timeout, connection, channels.check_locks, settings)
+    )
     is_migrated = True
     for database_check in (*database.CHECKS, *postgres_settings.CHECKS):
         for check in _run_check_catching_errors(
@@ -102,6 +107,7 @@ def _run_database_checks(connection: psycopg.Connection[Any], settings: Settings
             _get_public_name(table_check), partial(_run_with_timeout, connection, table_check)
         )
     for service_check in (
+        channels.check_relays,
         *queues.CHECKS,
         shared_broker.check_shared_broker,
         *delivery.CHECKS,

@@ -10,11 +10,18 @@ from typing import Any, Final
 from psycopg import Connection
 from psycopg.rows import class_row
 
+from outbox_mail.constants import DEDICATED_WORKER
 from outbox_mail.outbox.process_registry import CONSUMED_QUEUES, FAILING, INSTANCE, TEMPLATES, WORKER_GROUP
 
 PROCESS_KINDS: Final = ("relay", "worker", "beat")
 _RUN_COMMAND: Final = "outbox-mail run"
 """The command that runs the relay, worker and beat in one process, without a broker."""
+_APPLICATION_COMMANDS: Final = {
+    "relay": "outbox-mail relay -A YOUR_APP",
+    "worker": "celery -A YOUR_APP worker",
+    "beat": "celery -A YOUR_APP beat",
+}
+"""The command for each kind of process if the application's own Celery app delivers."""
 _LOST_WORKER_SECONDS: Final = 3600.0
 """How long a missing worker is reported. It may have been removed on purpose, and nothing else would end the report."""
 
@@ -120,7 +127,28 @@ class ProcessHealth:
             for other in (*_flatten_processes(self.alive), *_flatten_processes(self.stale))
             if other.identity == process.identity
         }
-        return _RUN_COMMAND if kinds >= {"relay", "worker"} else f"outbox-mail {process.kind}"
+        if kinds >= {"relay", "worker"}:
+            return _RUN_COMMAND
+        if DEDICATED_WORKER in process.details:
+            return _format_start_command(process.kind, uses_application_app=not process.details[DEDICATED_WORKER])
+        return self.get_command_for_kind(process.kind)
+
+    def get_command_for_kind(self, kind: str) -> str:
+        """Return the command that starts a new relay, worker or beat in this installation."""
+        return _format_start_command(kind, uses_application_app=self.uses_application_app)
+
+    @property
+    def uses_application_app(self) -> bool:
+        """Whether a running process (or, if none runs, a stopped one) uses the application's own Celery app."""
+        last = _flatten_processes(self.alive) or _flatten_processes(self.stale)
+        return any(process.details.get(DEDICATED_WORKER) is False for process in last)
+
+    @property
+    def broker_setting(self) -> str:
+        """The setting from which the processes take their Redis URL."""
+        if self.uses_application_app:
+            return "your Celery app's broker_url"
+        return "OUTBOX_MAIL_BROKER_URL"
 
     @property
     def runs_without_broker(self) -> bool:
@@ -130,6 +158,12 @@ class ProcessHealth:
         """
         last = _flatten_processes(self.alive) or _flatten_processes(self.stale)
         return bool(last) and all(self.get_start_command(other) == _RUN_COMMAND for other in last)
+
+
+def _format_start_command(kind: str, *, uses_application_app: bool) -> str:
+    if uses_application_app:
+        return _APPLICATION_COMMANDS[kind]
+    return f"outbox-mail {kind}"
 
 
 def _flatten_processes(by_kind: Mapping[str, Sequence[ProcessRecord]]) -> list[ProcessRecord]:

@@ -10,10 +10,11 @@ from uuid import UUID
 import psycopg
 import pytest
 
-from outbox_mail.constants import WAITS_FOR_BROKER
+from outbox_mail.constants import DEDICATED_WORKER, WAITS_FOR_BROKER
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.doctor import Severity
+from outbox_mail.operations.doctor.runner import run_checks
 from outbox_mail.operations.health import assess_health
 from outbox_mail.operations.holds.pause_resume import pause, resume
 from outbox_mail.outbox.process_registry import record_heartbeat
@@ -42,6 +43,49 @@ def test_stopped_service_is_unhealthy(connection: Connection, database_url: str)
 def test_unresponsive_broker_is_reported(connection: Connection, settings: Settings) -> None:
     record_heartbeat(connection, "relay", WAITS_FOR_BROKER)
     assert assess_health(connection, settings).sentence == "Redis is not accepting tasks."
+
+
+@pytest.mark.parametrize(("table", "delayed"), [(MAIL.table, "emails"), (EVENTS.table, "events")])
+def test_index_build_is_reported_while_it_locks_a_channel(
+    connection: Connection, settings: Settings, database_url: str, table: str, delayed: str
+) -> None:
+    with psycopg.connect(database_url) as builder:
+        builder.execute(f"CREATE INDEX ON {table} (created_at)".encode())
+
+        (part,) = assess_health(connection, settings).parts
+        assert part.found == f"A lock on {table} delays {delayed}."
+        assert f"process {builder.info.backend_pid}" in part.advice
+
+    assert assess_health(connection, settings).ok
+
+
+def test_doctor_names_a_lock_before_any_check_waits_for_it(
+    connection: Connection, database_url: str, redis_url: str
+) -> None:
+    settings = load_settings(database_url=database_url, broker_url=redis_url)
+    with connection.transaction():
+        connection.execute(f"LOCK TABLE {EVENTS.table}")
+
+        first = next(check for check in run_checks(settings) if check.name in {"locks", "migrations"})
+
+    assert first.found == f"a lock on {EVENTS.table} delays events"
+
+
+@pytest.mark.parametrize(
+    ("running", "commands"),
+    [
+        ("worker", ["outbox-mail relay -A YOUR_APP", "celery -A YOUR_APP beat"]),
+        ("relay", ["celery -A YOUR_APP worker", "celery -A YOUR_APP beat"]),
+    ],
+)
+def test_advice_names_the_applications_celery_app(
+    connection: Connection, database_url: str, running: str, commands: list[str]
+) -> None:
+    record_heartbeat(connection, running, "idle", {DEDICATED_WORKER: False}, started=True)
+
+    parts = assess_health(connection, load_settings(database_url=database_url)).parts
+
+    assert [part.advice for part in parts] == [f"Start it: {command}" for command in commands]
 
 
 def test_single_bad_address_is_healthy(connection: Connection, settings: Settings, make_message: Make) -> None:

@@ -18,10 +18,12 @@ from outbox_mail import emit, enqueue
 from outbox_mail.constants import DELIVER_TASK, EVENT_QUEUES, NOTIFY_CHANNEL, Priority
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.operations.doctor.channels import check_relays
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import ProviderAcceptance
 from outbox_mail.outbox.signals import BrokerLost, Signals
+from outbox_mail.settings import load_settings
 from outbox_mail.testing.waiting import wait_until
 from relay.broker import Broker, BrokerError, ChannelConfig, DeliveryTask
 from relay.loop import SLOW_JOB_SECONDS, Relay
@@ -163,7 +165,11 @@ def test_slow_job_makes_the_relay_replan_its_statements(relays, connection, monk
 def start_relay_with_destination(relays, tmp_path, monkeypatch):
     path = tmp_path / "destinations.toml"
     path.write_text('[destinations.crm]\nurl = "https://crm.example/"\nsecrets = ["env:KEY"]\nevents = ["*"]\n')
-    return lambda broker: relays.run(build_relay(relays.settings(destinations=str(path)), Signals(), broker), [])
+
+    def start(broker, **settings):
+        return relays.run(build_relay(relays.settings(destinations=str(path), **settings), Signals(), broker), [])
+
+    return start
 
 
 def test_relay_registers_its_routes_before_its_first_heartbeat(start_relay_with_destination, rows):
@@ -196,3 +202,16 @@ def test_relay_logs_the_channel_that_is_locked(start_relay_with_destination, dat
         wait_until(lambda: "channel_locked" in caplog.messages)
 
     assert {record.channel for record in caplog.records if record.msg == "channel_locked"} == {"mail"}
+
+
+def test_status_reports_a_channel_that_the_relay_cannot_publish(start_relay_with_destination, connection, database_url):
+    settings = load_settings(database_url=database_url)
+    connection.execute("ALTER TABLE outbox_event_deliveries RENAME COLUMN published_at TO moved")
+    start_relay_with_destination(InProcessBroker(most=30), health_stale_seconds=0.6)
+
+    wait_until(
+        lambda: [check.brief for check in check_relays(connection, settings)] == ["1 relay cannot publish events"]
+    )
+    connection.execute("ALTER TABLE outbox_event_deliveries RENAME COLUMN moved TO published_at")
+
+    wait_until(lambda: not check_relays(connection, settings))

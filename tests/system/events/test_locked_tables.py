@@ -2,21 +2,33 @@
 
 from __future__ import annotations
 
+import json
 import threading
 from typing import Any
+from uuid import uuid4
 
 import psycopg
 import pytest
+from celery import Celery
 
-from outbox_mail import enqueue_many
+from outbox_mail import constants, enqueue_many
+from outbox_mail.operations.health import assess_health
+from outbox_mail.operations.schema.grants import build_roles_sql
+from outbox_mail.settings import load_settings
 from outbox_mail.testing.waiting import wait_until
 from tests.integration.events.conftest import EventPipeline
+from tests.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
 REQUEST: Any = {"to": "a@example.com", "template": "HELLO", "parameters": {"name": "x"}}
 BACKLOG = 300
 """Enough to occupy every delivery thread, their queue and Celery's prefetch slots."""
 MESSAGES = {"mail": "email_messages", "events": "outbox_event_deliveries"}
+TASKS = {"mail": (constants.DELIVER_TASK, "mail.normal"), "events": (constants.DELIVER_EVENTS_TASK, "events.normal")}
+HOST_APP = "tests.support.host_app"
+LOCK = "LOCK TABLE {} IN SHARE MODE"
+"""The lock that CREATE INDEX takes."""
+REVOKE = "REVOKE UPDATE ON {} FROM outbox_worker"
 
 
 @pytest.mark.parametrize(
@@ -97,3 +109,64 @@ def test_a_process_starts_and_reports_while_the_routes_are_locked(
 
         wait_until(pipeline.deployment.all_sent(3))
         wait_until(lambda: pipeline.deployment.query("SELECT 1 FROM outbox_processes WHERE kind = 'worker'"))
+
+
+@pytest.mark.parametrize(
+    ("app", "pool", "broken", "fault"),
+    [
+        (HOST_APP, "prefork", "events", LOCK),
+        (HOST_APP, "prefork", "mail", REVOKE),
+        (HOST_APP, "threads", "mail", LOCK),
+        (HOST_APP, "solo", "events", REVOKE),
+        (None, "prefork", "events", LOCK),
+    ],
+    ids=["prefork-locked", "prefork-forbidden", "threads-locked", "solo-forbidden", "dedicated-prefork-locked"],
+)
+def test_one_worker_slot_keeps_delivering_the_other_channel(
+    pipeline: EventPipeline, connection: Connection, *, app: str | None, pool: str, broken: str, fault: str
+) -> None:
+    deployment = pipeline.deployment
+    [healthy] = MESSAGES.keys() - {broken}
+    pipeline.write_destinations(erp={})
+    broker_url = deployment.environment["OUTBOX_MAIL_BROKER_URL"]
+    deployment.environment["HOST_CONFIG"] = json.dumps({"broker_url": broker_url})
+    options = (f"--pool={pool}", "--concurrency=1")
+    role_url = build_role_url("worker", deployment.database_url)
+    if app:
+        command = ("celery", "-A", app, "worker", "--without-mingle", *options)
+        worker = deployment.start(*command, OUTBOX_MAIL_DATABASE_URL=role_url)
+    else:
+        worker = deployment.start_worker(*options)
+    deployment.start_relay()
+
+    def deliver(channel: str, count: int) -> None:
+        if channel == "mail":
+            enqueue_many(connection, [REQUEST] * count)
+        else:
+            pipeline.emit(entities=count)
+        deployment.wait_until(lambda: not deployment.query("SELECT FROM outbox_events WHERE routed_at IS NULL"), 30)
+        deployment.wait_until(
+            lambda: not deployment.query(f"SELECT FROM {MESSAGES[channel]} WHERE sent_at IS NULL"), 30
+        )
+
+    def is_reported() -> bool:
+        health = assess_health(connection, load_settings(database_url=deployment.database_url))
+        return bool({part.name for part in health.parts} & {"locks", "workers"})
+
+    deliver(broken, 1)
+    with psycopg.connect(deployment.database_url, autocommit=fault == REVOKE) as owner:
+        owner.execute(fault.format(MESSAGES[broken]).encode())
+        task, queue = TASKS[broken]
+        with Celery(broker=broker_url, set_as_current=False) as celery:
+            for _ in range(20):
+                celery.send_task(task, [[str(uuid4())]], queue=queue)
+        # By now, the worker counts the channel as stalled.
+        probes = 3 if fault == REVOKE else 1
+        deployment.wait_until(lambda: deployment.log(worker).count("database_probe_failed") >= probes, 30)
+
+        deliver(healthy, 10)
+        deployment.wait_until(is_reported, 30)
+
+    connection.execute(build_roles_sql().encode())
+    deliver(broken, 1)
+    assert len(deployment.sink.accepted) + len(pipeline.receiver.requests["erp"]) == 12
