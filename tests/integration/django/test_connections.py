@@ -16,6 +16,7 @@ import psycopg
 import pytest
 from asgiref.sync import sync_to_async
 from celery import Celery
+from django.core.mail import EmailMessage
 from django.core.management import BaseCommand, call_command
 from django.core.signals import request_finished, request_started
 from django.db import DatabaseError, connections, transaction
@@ -142,7 +143,8 @@ def run_in_log_handler(function: Send) -> None:
 
 def test_more_threads_than_pooled_connections_can_send(databases: Databases, connection: Connection) -> None:
     for _ in range(POOL_SIZE + 1):
-        run_in_thread(build_message(connection=EmailBackend()).send)
+        message = EmailMessage("Order", "Thank you", to=["ada@example.com"], connection=EmailBackend())
+        run_in_thread(message.send)
         assert databases.count_open() == 0
 
     assert len(list_enqueued_messages(connection)) == POOL_SIZE + 1
