@@ -29,7 +29,7 @@ ifneq ($(shell cat .venv/.checkout 2>/dev/null),$(CURDIR))
 $(shell rm -f .venv/.installed-*)
 endif
 
-.PHONY: help demo check test slow test-all coverage matrix simulate soak bench lint platforms docs format lock clean
+.PHONY: help demo check test slow test-all coverage matrix release-check simulate soak bench lint platforms docs format lock clean
 .DELETE_ON_ERROR:
 
 help:
@@ -40,6 +40,7 @@ help:
 	@echo 'make test-all  run both tiers'
 	@echo 'make coverage  report the line and branch coverage of each tier   TIERS=test for the first alone'
 	@echo 'make matrix  test on other Python versions, and on the minimum and newest dependency versions'
+	@echo 'make release-check  install the servers and other Pythons, and run every version matrix (needs root)'
 	@echo 'make simulate  check failures and delays in new random scenarios  ARGS="--seconds 60 --seed 7"'
 	@echo 'make soak    inject random faults under email and event load   ARGS="--seconds 60 --seed 7 --json"'
 	@echo 'make bench   benchmark against comparable projects   ARGS="relay --json"; names: ARGS=--help'
@@ -92,6 +93,9 @@ coverage: .venv/.installed-dev
 matrix: .venv/.installed-dev
 	@$(TESTS) --numprocesses=3 --dist=load -m matrix $$(grep -rlF --include='test_*.py' mark.matrix tests) $(ARGS)
 
+release-check:
+	@exec bash .ci/release-check
+
 simulate: .venv/.installed-dev
 	@exec $(RUN) -m tests.simulation $(ARGS)
 
@@ -143,7 +147,8 @@ clean:
 	rm -rf .venv .venv-bench .state .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
 # Most installed modules are never imported, so Python compiles them on first use instead.
-INSTALL = $(RUN) -m pip install --quiet --disable-pip-version-check --no-compile --constraint $(PINS)
+INSTALLER = $(RUN) -m pip install --disable-pip-version-check --no-compile
+INSTALL = $(INSTALLER) --quiet --constraint $(PINS)
 PACKAGES = --no-build-isolation --editable '.[$(EXTRAS_$*)]'
 # make lock must work while pyproject.toml contradicts the pins.
 .venv/.installed-lock: PACKAGES = uv

@@ -4,9 +4,6 @@ on:
   push:
     branches: [main]
   pull_request:
-  # The weekly run finds new releases of dependencies that break the newest-versions test of `make matrix`.
-  schedule:
-    - cron: "17 4 * * 1"
   workflow_dispatch:
 
 permissions:
@@ -45,7 +42,7 @@ jobs:
           cache-dependency-path: requirements/dev.txt
       - run: make coverage TIERS=test ARGS=--strict-skips
 
-  everything:
+  both-tiers:
     needs: [lint, first-tier]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
@@ -68,5 +65,5 @@ jobs:
           init-shell: none
       # The checkout belongs to the runner's user, and the tests also clone it.
       - run: git config --system safe.directory '*'
-      - name: make test-all and make matrix, with every server installed
+      - name: Both tiers of tests, with every server installed
         run: bash .ci/run

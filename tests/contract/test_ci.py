@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 CI_FOLDER = Path(__file__).parents[2] / ".ci"
-INSTALLERS = sorted({path.name for path in CI_FOLDER.iterdir() if path.is_file()} - {"run", "apt", "audit.py"})
+OTHER_FILES = {"apt", "audit.py", "common", "release-check", "run"}
+INSTALLERS = sorted({path.name for path in CI_FOLDER.iterdir() if path.is_file()} - OTHER_FILES)
 SKIPPING_TESTS = """
 import pytest
 
@@ -28,29 +29,40 @@ def test_known_failure(): assert False
 """
 
 
-@pytest.mark.parametrize("failing", [None, *INSTALLERS])
-def test_failed_installer_fails_the_run(failing: str | None, tmp_path: Path) -> None:
-    scripts = {f".ci/{name}": "echo no such package; exit 1" if name == failing else "" for name in INSTALLERS}
-    for name, body in (scripts | {".venv/bin/python": "", "make": 'echo "$@"'}).items():
-        path = tmp_path / name
+def run_script(name: str, folder: Path, failing: str | None = None) -> subprocess.CompletedProcess[str]:
+    """Run a script of ``.ci`` with stand-ins for make and the installers, of which one may fail."""
+    scripts = {f".ci/{each}": "echo no such package; exit 1" if each == failing else "" for each in INSTALLERS}
+    for file, body in (scripts | {".venv/bin/python": "", "make": 'echo "$@"'}).items():
+        path = folder / file
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(f"#!/bin/sh\n{body}\n")
         path.chmod(0o755)
-    script = shutil.copy(CI_FOLDER / "run", tmp_path / ".ci")
-
-    result = subprocess.run(
-        ["bash", script], env={"PATH": f"{tmp_path}:{os.environ['PATH']}"}, capture_output=True, text=True, check=False
+    shutil.copy(CI_FOLDER / "common", folder / ".ci")
+    script = shutil.copy(CI_FOLDER / name, folder / ".ci")
+    return subprocess.run(
+        ["bash", script], env={"PATH": f"{folder}:{os.environ['PATH']}"}, capture_output=True, text=True, check=False
     )
 
-    stages = re.findall(r"^([\w-]+) ARGS=--strict-skips", result.stdout, re.MULTILINE)
-    if failing:
-        assert result.returncode == 1
-        assert stages == []
-        assert "no such package" in result.stderr
-    else:
-        assert result.returncode == 0
-        assert stages == ["test-all", "matrix", "test"]
-        assert "no such package" not in result.stderr
+
+def list_test_targets(result: subprocess.CompletedProcess[str]) -> list[str]:
+    return re.findall(r"^([\w-]+) ARGS=--strict-skips", result.stdout, re.MULTILINE)
+
+
+@pytest.mark.parametrize(("script", "targets"), [("run", ["test-all", "test"]), ("release-check", ["matrix", "test"])])
+def test_script_runs_its_tests_with_strict_skips(script: str, targets: list[str], tmp_path: Path) -> None:
+    result = run_script(script, tmp_path)
+
+    assert result.returncode == 0
+    assert list_test_targets(result) == targets
+
+
+@pytest.mark.parametrize("failing", INSTALLERS)
+def test_failed_installer_fails_the_run(failing: str, tmp_path: Path) -> None:
+    result = run_script("release-check" if failing == "pythons" else "run", tmp_path, failing)
+
+    assert result.returncode == 1
+    assert list_test_targets(result) == []
+    assert "no such package" in result.stderr
 
 
 @pytest.mark.parametrize(

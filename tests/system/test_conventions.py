@@ -1,4 +1,4 @@
-"""The GitHub Actions workflow is valid, and the pre-commit hooks work."""
+"""The GitHub Actions workflows are valid, and the pre-commit hooks work."""
 
 from __future__ import annotations
 
@@ -13,26 +13,34 @@ import pytest
 import yaml
 
 ROOT = Path(__file__).parents[2]
-WORKFLOW = ROOT / ".github/workflows/ci.yml"
+WORKFLOWS = ROOT / ".github/workflows"
 ACTIONLINT = ROOT / ".state/actionlint/bin/actionlint"
 
 
 @pytest.mark.skipif(not ACTIONLINT.exists(), reason="needs actionlint, which .ci/actionlint installs")
-def test_workflow_passes_actionlint() -> None:
-    result = subprocess.run([ACTIONLINT, WORKFLOW], capture_output=True, text=True, check=False)
+def test_workflows_pass_actionlint() -> None:
+    result = subprocess.run([ACTIONLINT, *WORKFLOWS.iterdir()], capture_output=True, text=True, check=False)
 
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_workflow_calls_only_existing_make_targets() -> None:
-    jobs = yaml.safe_load(WORKFLOW.read_text())["jobs"].values()
-    commands = [step["run"].split() for job in jobs for step in job["steps"] if "run" in step]
+def list_commands(workflow: Path) -> list[list[str]]:
+    jobs = yaml.safe_load(workflow.read_text())["jobs"].values()
+    return [step["run"].split() for job in jobs for step in job["steps"] if "run" in step]
+
+
+def test_workflows_call_only_existing_make_targets() -> None:
+    commands = [command for workflow in WORKFLOWS.iterdir() for command in list_commands(workflow)]
     called = {word for program, *words in commands if program == "make" for word in words if "=" not in word}
     [targets] = re.findall(r"^\.PHONY: (.+)$", (ROOT / "Makefile").read_text(), re.MULTILINE)
 
     assert "lint" in called
     assert called <= set(targets.split())
-    assert ["bash", ".ci/run"] in commands
+
+
+@pytest.mark.parametrize(("name", "command"), [("ci.yml", "bash .ci/run"), ("nightly.yml", "make release-check")])
+def test_workflow_runs_its_checks(name: str, command: str) -> None:
+    assert command.split() in list_commands(WORKFLOWS / name)
 
 
 @pytest.mark.parametrize(

@@ -77,6 +77,7 @@ def reference_output(tmp_path_factory: pytest.TempPathFactory) -> str:
     return compose_in_subprocess(tmp_path_factory.mktemp("ours"), kind="unsigned")
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("version", ["3.11", "3.12", "3.13", "3.14"])
 def test_output_is_identical_across_python_versions(version: str, reference_output: str, tmp_path: Path) -> None:
     python = shutil.which(f"python{version}")
