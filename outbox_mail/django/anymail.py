@@ -127,7 +127,7 @@ def read_anymail_options(message: EmailMessage) -> AnymailOptions:
     )
 
 
-def combine_tags(message_tags: list[str], option_tags: Iterable[str]) -> list[str]:
+def combine_tags(message_tags: Iterable[str], option_tags: Iterable[str]) -> list[str]:
     """Return a message's tags followed by those of the ``tags`` option. Only the message's are dropped to fit."""
     option_tags = list(option_tags)
     tags = list(dict.fromkeys([*message_tags, *option_tags]))
