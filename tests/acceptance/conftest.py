@@ -18,6 +18,8 @@ FORMAT_8_RELEASE: Final = "fdc931a9976fae6a0010702d24338f53b3d929bd"
 """Version 0.3.0.dev0."""
 FORMAT_10_RELEASE: Final = "619e609a26080a2641f6a9a3a19bf96d3963f601"
 """Version 0.3.0."""
+FORMAT_13_RELEASE: Final = "0ba4afcdffdd1bd2c0ab7b2d61669d7a1f562f06"
+"""Version 0.4.0."""
 
 
 @pytest.fixture(scope="session")
@@ -44,12 +46,19 @@ def format_10_release(root: Path, tmp_path_factory: pytest.TempPathFactory) -> P
     return _check_out(root, FORMAT_10_RELEASE, tmp_path_factory)
 
 
+@pytest.fixture(scope="session")
+def format_13_release(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A checkout of the release with database format 13, in which events can wait for related entities."""
+    return _check_out(root, FORMAT_13_RELEASE, tmp_path_factory)
+
+
 @pytest.fixture(
     params=[
         pytest.param("released", id="0.1.0"),
         pytest.param("format_5_release", id="0.2.0"),
         pytest.param("format_8_release", id="0.3.0.dev0"),
         pytest.param("format_10_release", id="0.3.0"),
+        pytest.param("format_13_release", id="0.4.0"),
     ]
 )
 def each_release(request: pytest.FixtureRequest) -> Path:
@@ -59,8 +68,8 @@ def each_release(request: pytest.FixtureRequest) -> Path:
 
 @pytest.fixture(
     scope="session",
-    params=["format_5_release", "format_8_release", "format_10_release"],
-    ids=["0.2.0", "0.3.0.dev0", "0.3.0"],
+    params=["format_5_release", "format_8_release", "format_10_release", "format_13_release"],
+    ids=["0.2.0", "0.3.0.dev0", "0.3.0", "0.4.0"],
 )
 def each_release_with_events(request: pytest.FixtureRequest) -> Path:
     """A checkout of each release since 0.2.0 in turn."""

@@ -41,7 +41,9 @@ def test_documented_provider_sends_and_classifies_errors(each_release_with_event
     assert_sends_and_classifies_errors(namespace["PigeonProvider"])
 
 
-@pytest.mark.parametrize("release", ["format_8_release", "format_10_release"], ids=["0.3.0.dev0", "0.3.0"])
+@pytest.mark.parametrize(
+    "release", ["format_8_release", "format_10_release", "format_13_release"], ids=["0.3.0.dev0", "0.3.0", "0.4.0"]
+)
 def test_documented_destination_passes_its_documented_test(
     request: pytest.FixtureRequest, release: str, tmp_path: Path
 ) -> None:
