@@ -187,7 +187,7 @@ def _has_group(value: str) -> bool:
 
 def _serialize(message: Message) -> SerializedEmail:
     written = BytesIO()
-    output_policy = message.policy
+    output_policy: Any = message.policy
     if getattr(output_policy, "utf8", False):
         output_policy = output_policy.clone(utf8=False)
     try:

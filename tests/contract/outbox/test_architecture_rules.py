@@ -107,6 +107,10 @@ def test_import_loads_no_broker_template_engine_or_provider_sdk() -> None:
     }
 
 
+def test_converting_a_finished_email_loads_no_django() -> None:
+    assert "django" not in list_imported_modules("from outbox_mail.mail.prerendered import rows, stdlib_message")
+
+
 @pytest.mark.parametrize("code", ["import tasks; tasks.app.loader.import_default_modules()", "import relay.wiring"])
 def test_workers_and_relays_load_no_sqlalchemy(code: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Loading SQLAlchemy would add 50 % to a worker's startup time and use 14 MB."""
