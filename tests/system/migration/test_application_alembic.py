@@ -155,6 +155,13 @@ def test_application_revisions_create_and_upgrade_outbox(
     assert outbox_mail("migrate", "--check").code == 0
     assert outbox_mail("status").code == 0
 
+    # Roll the application back as the guide says.
+    project("downgrade", "first")
+    next(tmp_path.glob("migrations/versions/second*")).unlink()
+    project("upgrade", "head")
+
+    assert outbox_mail("migrate", "--check").code == 0
+
 
 def test_integration_requires_only_alembic() -> None:
     """The filter does not even require Alembic."""
