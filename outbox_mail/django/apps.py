@@ -54,6 +54,7 @@ def _create_missing_tables(
 
     from outbox_mail.django.upgrade import create_missing_tables  # noqa: PLC0415 - Alembic is slow to import
 
+    output = options.get("stdout") or sys.stdout
     for notice in create_missing_tables(using):
         if verbosity >= 1:
-            options.get("stdout", sys.stdout).write(f"outbox_mail: {notice}\n")
+            output.write(f"outbox_mail: {notice}\n")
