@@ -29,10 +29,12 @@ def test_skipped_checks_keep_their_released_names(database_url: str, monkeypatch
         [
             *NAMES_IN_0_2_0.split(", "),
             "feedback",
+            "locks",
             "operator errors",
             "privileges",
             "row security",
             "public access",
+            "relays",
             "renamed destinations",
             "routes",
             "sequences",
