@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from email.utils import getaddresses
-from typing import NamedTuple
+from email import utils
+from typing import Any, Final, NamedTuple
 
 from outbox_mail.mail.addresses.display_names import clean_display_name
 from outbox_mail.mail.addresses.mailbox import MailboxError
 from outbox_mail.mail.addresses.parse import build_mailbox, parse_mailbox
 from outbox_mail.mail.prerendered.mime import decode_header_text
+
+_LENIENT: Final[dict[str, Any]] = {"strict": False} if getattr(utils, "supports_strict_parsing", False) else {}
+"""By default, recent versions of Python discard a whole header if one of its addresses is malformed."""
 
 
 class ConvertedAddress(NamedTuple):
@@ -42,7 +45,10 @@ def convert_address(value: object) -> ConvertedAddress:
 
 def parse_address_header(value: str) -> list[ConvertedAddress]:
     """Return the addresses in an unfolded header value."""
-    return [_convert_pair(decode_header_text(name), address) for name, address in getaddresses([value]) if value]
+    if not value:
+        return []
+    pairs = utils.getaddresses([value], **_LENIENT)
+    return [_convert_pair(decode_header_text(name), address) for name, address in pairs]
 
 
 def _convert_pair(name: str, address: str) -> ConvertedAddress:

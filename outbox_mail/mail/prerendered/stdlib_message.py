@@ -23,6 +23,7 @@ from outbox_mail.mail.prerendered.addresses import ConvertedAddress, convert_add
 from outbox_mail.mail.prerendered.mime import SerializedEmail, decode_header_text, parse_serialized_email
 from outbox_mail.mail.prerendered.request import FinishedEmail, build_request, validate_sender_domains
 from outbox_mail.mail.request import MessageRequest
+from outbox_mail.outbox.write.caller_warnings import warn_caller
 from outbox_mail.outbox.write.lazy_strings import is_string_like
 from outbox_mail.outbox.write.text_encoding import replace_unstorable_characters
 
@@ -30,8 +31,6 @@ _ADDRESS_HEADERS: Final = frozenset(
     {"to", "cc", "reply-to", "sender", "resent-from", "resent-sender", "resent-to", "resent-cc"}
 )
 _LINE_BREAK: Final = re.compile(r"[\r\n]+([ \t]?)")
-_RAW_BYTE: Final = re.compile("[\udc80-\udcff]")
-"""How the standard parser represents a byte outside ASCII."""
 
 
 def convert_message(
@@ -47,6 +46,7 @@ def convert_message(
     if not isinstance(sensitive, bool):
         raise InvalidRequestError("sensitive", f"expected a bool, got {type(sensitive).__name__}", "Pass True or False")
     _reject_header_injection(message)
+    _warn_about_repeated_recipient_headers(message)
     prefix = _select_header_prefix(message)
     sender, envelope_sender = _read_senders(message, prefix, from_addr)
     groups = {name for name in ("to", "cc", "reply-to") if _has_group(_get_header(message, name))}
@@ -72,6 +72,17 @@ def _reject_header_injection(message: Message) -> None:
             continue
         if any(line and line[0] not in " \t" for line in str(value).splitlines()[1:]):
             raise InvalidRequestError(f"message[{name[:80]!r}]", "the header has a line break", "Remove it")
+
+
+def _warn_about_repeated_recipient_headers(message: Message) -> None:
+    # Merging them would show customers to each other if one message is reused in a loop.
+    names = [name.title() for name, _ in message.raw_items()]
+    for name in ("To", "Cc", "Bcc"):
+        if names.count(name) > 1:
+            warn_caller(
+                f"message: it has more than one {name} header, and only the first is used. List the addresses in one "
+                f"header, or call `del message[{name!r}]` before you set it again"
+            )
 
 
 def _select_header_prefix(message: Message) -> str:
@@ -160,6 +171,8 @@ def _get_header(message: Message, name: str) -> str:
 
 
 def _unfold(value: object) -> str:
+    if value is None:
+        return ""
     text = str(value)
     with suppress(UnicodeEncodeError):
         text = text.encode("utf-8", "surrogateescape").decode("utf-8", "replace")
@@ -174,8 +187,8 @@ def _parse_addresses(value: str) -> list[ConvertedAddress]:
     if whole.error is None:
         return [whole]
     addresses = [address for address in parse_address_header(value) if address.text]
-    if not addresses and value and not value.endswith(";"):
-        # Recent versions of Python return nothing for a malformed header. Its recipients must not vanish unnoticed.
+    if not addresses and value and not _has_group(value):
+        # The worker reports a header that cannot be parsed, so that its recipients do not vanish unnoticed.
         return [whole]
     return addresses
 
@@ -236,7 +249,7 @@ def _encode_structured_header(name: str, value: Any) -> Any:
         if not addresses or any(address.error for address in addresses):
             return value
         header = format_address_header(name, [parse_mailbox(address.text) for address in addresses], downgrade=True)
-    elif name.lower().startswith("content-") and _RAW_BYTE.search(str(value)):
+    elif name.lower().startswith("content-"):
         header = policy.default.header_factory(name, text).fold(policy=policy.default)
     else:
         return value

@@ -11,6 +11,8 @@ from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from email import message_from_bytes, policy
 from email.message import EmailMessage, Message
+from email.mime.application import MIMEApplication
+from email.mime.multipart import MIMEMultipart
 from email.mime.text import MIMEText
 from pathlib import Path
 from typing import Any
@@ -25,6 +27,7 @@ from sqlalchemy.orm import Session
 from outbox_mail import IdempotencyKeyError, InvalidRequestError, Recipient, aenqueue_message, enqueue, enqueue_message
 from outbox_mail.constants import MAX_RECIPIENTS
 from outbox_mail.mail.prerendered import request
+from outbox_mail.mail.providers.email_parts import extract_bodies_and_attachments
 from outbox_mail.outbox.write.options import DeliveryOptions
 from outbox_mail.testing.outbox import RecordedOutbox
 from tests.handles import ASYNC_HANDLES, HANDLES, Handle, django_connection
@@ -120,7 +123,49 @@ def test_from_at_the_start_of_a_line_is_not_escaped(server: Backends) -> None:
 def test_only_the_first_to_header_gives_recipients(server: Backends) -> None:
     message = samples.build_with_two_to_headers()
 
-    assert send_with_outbox(server, message).rcpt_tos == send_with_smtplib(server, message).rcpt_tos
+    with pytest.warns(UserWarning, match="more than one To header"):
+        received = send_with_outbox(server, message)
+
+    assert received.rcpt_tos == send_with_smtplib(server, message).rcpt_tos
+
+
+@pytest.mark.parametrize(
+    "header",
+    [
+        "a@example.com; b@example.com;",
+        "a@example.com; b@example.com",
+        "a@example.com, c@@example.com, b@example.com",
+        "ACME [EU] <a@example.com>, b@example.com",
+    ],
+)
+def test_malformed_header_loses_no_valid_recipient(server: Backends, header: str) -> None:
+    id_ = enqueue_message(server.connection, add_headers(MIMEText("Hello"), To=header, Bcc="hidden@example.com"))
+
+    server.delivery.deliver(id_)
+
+    assert server.received.pop().rcpt_tos == ["a@example.com", "b@example.com", "hidden@example.com"]
+
+
+def test_header_that_is_none_is_empty(server: Backends) -> None:
+    message = MIMEText("Hello")
+    message["From"], message["To"] = "shop@example.com", "ada@example.com"
+    for name in ("Subject", "Cc", "Bcc", "Sender"):
+        message[name] = None
+
+    received = send_with_outbox(server, message)
+
+    assert count_messages(server.connection) == 1
+    assert b"None" not in received.content
+
+
+def test_file_name_in_a_handwritten_header_keeps_its_text(server: Backends) -> None:
+    part = MIMEApplication(b"%PDF")
+    part["Content-Disposition"] = 'attachment; filename="März.pdf"'
+
+    received = send_with_outbox(server, add_headers(MIMEMultipart(_subparts=[MIMEText("Hello"), part])))
+
+    _, _, [file] = extract_bodies_and_attachments(received.content)
+    assert file.filename == "März.pdf"
 
 
 @pytest.mark.parametrize("parser_policy", [policy.compat32, policy.default], ids=["compat32", "default"])
