@@ -186,7 +186,8 @@ def extract_bodies_and_attachments(data: bytes) -> tuple[str | None, str | None,
     calendars = []
     for headers, body in _iter_leaf_parts(data, 0, len(data)):
         kind, disposition = headers.get_content_type(), headers.get_content_disposition()
-        if disposition is None and kind in {"text/plain", "text/html"} and kind not in texts:
+        is_body = disposition is None or (disposition == "inline" and headers.get_filename() is None)
+        if is_body and kind in {"text/plain", "text/html"} and kind not in texts:
             texts[kind] = _decode_text(headers, _decode_body(headers, body)).replace("\r\n", "\n")
         elif disposition != "attachment" and kind == _CALENDAR:
             calendars.append(_build_attachment(headers, _decode_body(headers, body), "invite.ics"))
@@ -257,7 +258,7 @@ def _build_attachment(headers: Message, data: bytes, name: str = "attachment") -
         # Some APIs derive the type from the file name.
         name += f".{headers.get_content_subtype().partition('+')[0]}"
     # Avoid get_filename(), which strips whitespace from the name.
-    declared = headers.get_param("filename", name, "content-disposition")
+    declared = headers.get_param("filename", headers.get_param("name", name), "content-disposition")
     content_id = str(headers.get("content-id", "")).strip(" <>")
     return AttachedFile(
         filename=collapse_rfc2231_value(declared),

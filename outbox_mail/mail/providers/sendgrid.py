@@ -127,9 +127,14 @@ def _build_payload(parts: EmailParts) -> dict[str, Any]:
     payload["subject"] = parts.subject
     contents = (("text/plain", parts.text), ("text/html", parts.html), *_iter_invitation_content(parts))
     payload["content"] = [{"type": kind, "value": value} for kind, value in contents if value]
+    if not payload["content"]:
+        # SendGrid requires a body of at least one character.
+        payload["content"] = [{"type": "text/plain", "value": " "}]
     if parts.files:
         payload["attachments"] = [_serialize_attachment(file) for file in parts.files]
-    payload["headers"] = {**dict(parts.headers), "Message-ID": parts.message_id}
+    # SendGrid reserves Received, which an email has if it was parsed from a file.
+    headers = {name: value for name, value in parts.headers if name.lower() != "received"}
+    payload["headers"] = {**headers, "Message-ID": parts.message_id}
     return payload
 
 

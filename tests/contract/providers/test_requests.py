@@ -1,5 +1,7 @@
 """Content that an API would drop, corrupt or duplicate is adapted, or rejected before the request."""
 
+from dataclasses import replace
+
 import pytest
 
 from outbox_mail.errors import ErrorClass, ProviderError
@@ -10,6 +12,7 @@ from outbox_mail.mail.providers.base import RecipientState
 from outbox_mail.mail.providers.http.provider import derive_idempotency_token
 from outbox_mail.testing.apis.server import Reply
 from outbox_mail.testing.conformance import build_email
+from outbox_mail.testing.sample_emails import build_composed_email
 from outbox_mail.testing.sample_rows import build_claimed_message
 
 
@@ -54,6 +57,23 @@ def test_sendgrid_gets_invitation_in_body_and_types_without_parameters(connect):
     [received] = line.server.received
     assert received.json()["content"][2] == {"type": "text/calendar; method=REQUEST", "value": calendar.decode()}
     assert [file["type"] for file in received.json()["attachments"]] == ["text/calendar"]
+
+
+def test_sendgrid_accepts_an_email_without_a_body(connect):
+    line = connect("sendgrid")
+    line.send(build_composed_email(body=b""))
+
+    [received] = line.server.received
+    assert received.json()["content"] == [{"type": "text/plain", "value": " "}]
+
+
+def test_sendgrid_gets_no_received_header(connect):
+    line = connect("sendgrid")
+    mail = build_composed_email()
+    line.send(replace(mail, data=b"Received: by mx.example.com\r\nX-Order: 7\r\n" + mail.data))
+
+    [received] = line.server.received
+    assert list(received.json()["headers"]) == ["X-Order", "Message-ID"]
 
 
 def test_sendgrid_sends_to_bcc_recipients_separately(connect):

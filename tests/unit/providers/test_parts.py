@@ -7,6 +7,10 @@ import tracemalloc
 from dataclasses import replace
 from email import policy
 from email.message import EmailMessage
+from email.mime.application import MIMEApplication
+from email.mime.base import MIMEBase
+from email.mime.multipart import MIMEMultipart
+from email.mime.text import MIMEText
 
 import pytest
 
@@ -17,7 +21,7 @@ from outbox_mail.mail.compose import compose
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.providers.base import ComposedEmail, ProviderCapabilities
 from outbox_mail.mail.providers.capability_check import require_supported_content
-from outbox_mail.mail.providers.email_parts import Contact, split_email
+from outbox_mail.mail.providers.email_parts import Contact, EmailParts, split_email
 from outbox_mail.testing.sample_emails import build_composed_email
 from outbox_mail.testing.sample_rows import build_claimed_message
 from tests.support.random_mails import RandomMail, canonical, random_mails
@@ -162,6 +166,29 @@ def test_invitation_in_body_and_attachment_yields_one_file() -> None:
     ]
     assert parts.invitation == parts.files[0]
     assert "method=REQUEST" in parts.files[0].content_type
+
+
+def split_mime_parts(*parts: MIMEBase) -> EmailParts:
+    message = MIMEMultipart(_subparts=parts)
+    message["From"] = "shop@example.com"
+    return split_email(replace(build_composed_email(), data=message.as_bytes(policy=policy.SMTP)))
+
+
+def test_file_name_can_be_in_the_content_type() -> None:
+    parts = split_mime_parts(MIMEText("Hello"), MIMEApplication(b"%PDF", Name="report.pdf"))
+
+    assert [file.filename for file in parts.files] == ["report.pdf"]
+
+
+def test_inline_text_is_the_body_unless_it_has_a_file_name() -> None:
+    notes, body = MIMEText("Notes"), MIMEText("Hello")
+    notes.add_header("Content-Disposition", "inline", filename="notes.txt")
+    body.add_header("Content-Disposition", "inline")
+
+    parts = split_mime_parts(notes, body)
+
+    assert parts.text == "Hello"
+    assert [file.filename for file in parts.files] == ["notes.txt"]
 
 
 def test_body_only_invitation_becomes_attachment() -> None:
