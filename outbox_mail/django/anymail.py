@@ -47,6 +47,9 @@ _REFUSED_ESP_EXTRA: Final = (
     "TemplateAlias",
     "content.template_id",
     # Merge data
+    "message.global_merge_vars",
+    "message.merge_vars",
+    "params",
     "recipient-variables",
     "substitution_data",
     # Test modes, in which the provider delivers nothing
@@ -125,6 +128,16 @@ def read_anymail_options(message: EmailMessage) -> AnymailOptions:
         envelope_sender=_convert_or_ignore(message, "envelope_sender", _convert_envelope_sender),
         disables_tracking=any(value is not None and not value for value in tracking),
     )
+
+
+def drop_esp_extra(message: EmailMessage) -> EmailMessage:
+    """Return the message without ``esp_extra``, whatever parameters that has, and warn if it had any."""
+    if not _get_attribute(message, "esp_extra"):
+        return message
+    warn_ignored("esp_extra", _IGNORED_ATTRIBUTES["esp_extra"])
+    message = copy(message)
+    message.esp_extra = None
+    return message
 
 
 def combine_tags(message_tags: Iterable[str], option_tags: Iterable[str]) -> list[str]:
@@ -253,7 +266,10 @@ def _convert_tags(value: Any) -> list[str]:
 
 
 def _convert_send_at(value: Any) -> datetime | None:
-    """Convert a datetime, date or POSIX timestamp. Naive values are in Django's current time zone."""
+    """Convert a datetime, date, ISO 8601 string or POSIX timestamp. Naive values are in Django's current time zone."""
+    if isinstance(value, str):
+        with suppress(ValueError):
+            value = datetime.fromisoformat(value)
     if isinstance(value, datetime):
         moment = value
     elif isinstance(value, date):

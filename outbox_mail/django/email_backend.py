@@ -18,7 +18,7 @@ from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
 
 from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.constants import MAX_MAIL_BYTES, Priority
-from outbox_mail.django.anymail import apply_send_defaults, combine_tags
+from outbox_mail.django.anymail import apply_send_defaults, combine_tags, drop_esp_extra
 from outbox_mail.django.convert import convert_email_message
 from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.django.error_reports import can_commit_separately, commit_separately, is_error_report
@@ -150,6 +150,9 @@ class EmailBackend(BaseEmailBackend):
 
     def _build_rows(self, message: EmailMessage) -> list[Row]:
         message = apply_send_defaults(message)
+        if self.fail_silently:
+            # A refusal would lose the email unnoticed, and only the provider knows what these parameters change.
+            message = drop_esp_extra(message)
         options = self.resolve_options(message)
         request = convert_email_message(message, self.attachment_store, sensitive=bool(options.pop("sensitive", True)))
         if "tags" in request:
@@ -212,7 +215,8 @@ def _is_another_host(host: object) -> bool:
 
 
 def _normalize_host(host: object) -> str:
-    return str(host).lower().removesuffix(".")
+    name = str(host).lower().removesuffix(".")
+    return "localhost" if name in {"127.0.0.1", "::1"} else name
 
 
 def _repeats_settings(name: str, value: object) -> bool:

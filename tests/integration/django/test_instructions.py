@@ -44,6 +44,8 @@ REFUSED = [
     ("merge_headers", {"ada@example.com": {"List-Unsubscribe": "<https://example.com/ada>"}}),
     ("esp_extra", {"template": "welcome"}),
     ("esp_extra", {"o:testmode": "yes"}),
+    ("esp_extra", {"params": {"name": "Ada"}}),
+    ("esp_extra", {"message": {"global_merge_vars": [{"name": "company", "content": "Acme"}]}}),
     ("esp_extra", {"mail_settings": {"sandbox_mode": {"enable": True}}}),
 ]
 IGNORED = [
@@ -125,6 +127,12 @@ def test_host_of_the_provider_is_accepted(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setenv("OUTBOX_MAIL_PROVIDER_URL", "smtp://shop:secret@smtp.example.com:587")
 
     assert EmailBackend(host="SMTP.example.com.").send_messages([build_message()]) == 1
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
+def test_loopback_address_is_the_same_host_as_localhost(host: str) -> None:
+    with override_settings(EMAIL_HOST="localhost"):
+        assert EmailBackend(host=host).send_messages([build_message()]) == 1
 
 
 def test_silent_refusal_is_logged_and_sends_nothing(connection: Connection, caplog: pytest.LogCaptureFixture) -> None:
@@ -261,6 +269,13 @@ def test_ignore_unsupported_features_covers_any_esp_extra() -> None:
         assert send(esp_extra={"o:testmode": True}) == 1
 
 
+def test_fail_silently_covers_any_esp_extra() -> None:
+    message = build_message(esp_extra={"substitution_data": {"name": "Ada"}})
+
+    with pytest.warns(UserWarning, match="esp_extra"):
+        assert EmailBackend(fail_silently=True).send_messages([message]) == 1
+
+
 def test_ignore_unsupported_features_does_not_cover_templates() -> None:
     with override_settings(ANYMAIL={"IGNORE_UNSUPPORTED_FEATURES": True}), pytest.raises(InvalidRequestError):
         send(template_id=7)
@@ -351,6 +366,8 @@ def test_unset_attributes_are_accepted(recwarn: pytest.WarningsRecorder) -> None
         (datetime(2100, 1, 1, 9, tzinfo=UTC), 9),
         (datetime(2100, 1, 1, 9), 14),  # noqa: DTZ001
         (date(2100, 1, 1), 5),
+        ("2100-01-01T09:00:00Z", 9),
+        ("2100-01-01 09:00", 14),
         (datetime(2100, 1, 1, 9, tzinfo=UTC).timestamp(), 9),
     ],
 )
