@@ -81,11 +81,11 @@ class SectionedHelpGroup(TyperGroup):
 def _check_repeated_options(command: Any, arguments: list[str], parent: Any) -> None:
     """Warn about each option with different values, of which Typer keeps only the last.
 
-    Raises ``UsageError`` instead if the option is a filter that selects what a bulk command changes.
+    Raises ``UsageError`` instead for a recipient, or for a filter that selects what a bulk command changes.
     """
     is_bulk_change = any("--yes" in parameter.opts for parameter in command.params)
     for option, count in _count_repeated_options(command, arguments, parent).items():
-        if is_bulk_change and option in _NAME_FILTERS:
+        if option == "--to" or (is_bulk_change and option in _NAME_FILTERS):
             raise UsageError(
                 option, f"was given {count} times, but takes one value", "Run the command once for each value"
             )

@@ -65,5 +65,7 @@ CanaryFirst = Annotated[
         help="Requeue the oldest message, and the rest only if it is sent within a minute.",
     ),
 ]
-Force = Annotated[bool, typer.Option("--force", help="Accept a name that differs from a known name only in case.")]
+Force = Annotated[
+    bool, typer.Option("--force", help="Accept a name that differs from a known name only in case or separators.")
+]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")]

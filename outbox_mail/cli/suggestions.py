@@ -28,7 +28,7 @@ def warn_unknown_filter_names(connection: Connection[Any], criteria: MessageFilt
 
 
 def reject_misspelt_filter_names(connection: Connection[Any], criteria: MessageFilter) -> None:
-    """Raise ``UsageError`` if a filter that matched no messages has a known name in the wrong case."""
+    """Raise ``UsageError`` if a filter that matched no messages has a misspelt form of a known name."""
     from outbox_mail.operations.close_matches import list_filter_values
 
     for scope, value in list_filter_values(criteria):
@@ -36,7 +36,7 @@ def reject_misspelt_filter_names(connection: Connection[Any], criteria: MessageF
 
 
 def reject_misspelt_name(connection: Connection[Any], scope: str, value: str, outbox: Outbox) -> None:
-    """Raise ``UsageError`` for a known name in the wrong case. The error mentions the ``--force`` option."""
+    """Raise ``UsageError`` for a misspelt form of a known name. The error mentions the ``--force`` option."""
     from outbox_mail.operations import close_matches
 
     configured = _list_configured_names(scope, outbox)

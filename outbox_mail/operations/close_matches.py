@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
 from contextlib import suppress
 from typing import Any, Final
@@ -41,7 +42,7 @@ def reject_misspelt_name(
     *,
     remedy: str = "",
 ) -> None:
-    """Raise ``UsageError`` if a name is unknown, and differs from a known one only in case.
+    """Raise ``UsageError`` if a name is unknown, and differs from a known one only in case or separators.
 
     A name is known if it is listed in ``configured`` or used by a recent or PENDING message. ``remedy`` is a sentence
     that tells the operator how to use the name anyway.
@@ -62,7 +63,7 @@ def reject_misspelt_name(
 
 
 def is_misspelt_entity(connection: Connection[Any], outbox: Outbox, entity: str) -> bool:
-    """Return whether no message has the entity, and one has an entity that differs only in case."""
+    """Return whether no message has the entity, and one has an entity that differs only in case or separators."""
     return find_intended_name(entity, _find_similar_entities(connection, outbox, entity)) is not None
 
 
@@ -93,16 +94,20 @@ def _is_pending_name(connection: Connection[Any], outbox: Outbox, scope: str, va
 
 
 def find_intended_name(value: str, known: Collection[str]) -> str | None:
-    """Return the known name that differs from ``value`` only in case or surrounding spaces, if ``value`` is unknown.
+    """Return the known name that differs from ``value`` only in case or separators, if ``value`` is unknown.
 
     Any other difference is no evidence of a mistake: ``reminder_fr`` may be a new template beside ``reminder_de``.
     """
     if value in known:
         return None
     for name in sorted(known):
-        if name.casefold() == value.strip().casefold():
+        if _normalise_name(name) == _normalise_name(value):
             return name
     return None
+
+
+def _normalise_name(name: str) -> str:
+    return re.sub(r"[ .-]", "_", name.strip().casefold())
 
 
 def format_unknown_name_warning(

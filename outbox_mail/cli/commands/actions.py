@@ -330,7 +330,7 @@ def _print_action_result(
 
 
 def _check_filter_names(connection: Connection[Any], criteria: MessageFilter, *, force: bool) -> None:
-    """Refuse a name in the wrong case in a filter that matched nothing, and warn about any other unknown name."""
+    """Refuse a misspelt name in a filter that matched nothing, and warn about any other unknown name."""
     if not force:
         reject_misspelt_filter_names(connection, criteria)
     warn_unknown_filter_names(connection, criteria)

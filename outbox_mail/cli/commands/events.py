@@ -261,7 +261,7 @@ def _confirm_replay(destination: str, count: int, rate: float | None) -> None:
 
 
 def _check_event_type(connection: Connection[Any], type_: str, *, force: bool) -> None:
-    """Refuse a known event type in the wrong case, and warn about any other unknown type."""
+    """Refuse a misspelt event type, and warn about any other unknown type."""
     outbox = _load_events_outbox()
     if not force:
         reject_misspelt_name(connection, outbox.kind, type_, outbox)

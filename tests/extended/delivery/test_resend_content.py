@@ -287,6 +287,14 @@ def test_operator_without_the_hook_can_resend(shop: Shop, subject: str, first_re
     assert shop.read_emails()[-1]["Subject"] == "SHOP"
 
 
+def test_misspelt_filter_is_not_taken_for_a_missing_hook(shop: Shop) -> None:
+    shop.write({"INVOICE/subject.txt": "{{ 12 | curency }}"})
+    id_ = shop.send_invoice()
+
+    with pytest.raises(RefusedError, match="curency"):
+        shop.resend(id_, to="ada@example.org")
+
+
 def test_current_template_is_used_if_the_old_sender_is_no_longer_allowed(shop: Shop) -> None:
     id_ = shop.send_invoice()
     shop.write({"INVOICE/template.toml": ""})

@@ -124,6 +124,14 @@ def test_bulk_change_refuses_a_repeated_filter(run: InProcessRunner, command: st
     assert f"{option}: was given 2 times" in refused.err
 
 
+@pytest.mark.parametrize("command", [("resend", "0" * 32, "--reason", "r"), ("send-test", "HELLO")])
+def test_repeated_recipient_is_refused(run: InProcessRunner, command: tuple[str, ...]) -> None:
+    refused = run(*command, "--to", "a@example.com", "--to", "b@example.com")
+
+    assert refused.code == 2
+    assert "--to: was given 2 times" in refused.err
+
+
 def test_cancel_refuses_two_tags_but_combines_addresses(run: InProcessRunner, connection: Connection) -> None:
     insert_emails(connection, 1, to=["a@example.com"], tags=["a"])
     insert_emails(connection, 1, to=["b@example.com"], tags=["b"])
