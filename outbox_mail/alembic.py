@@ -49,8 +49,9 @@ def upgrade(version: str, *, since: str | None = None, schema: str = "") -> None
     It is only needed for ``alembic upgrade --sql``, which cannot query the database. ``schema`` is the schema for the
     tables.
 
-    If a newer release has migrated the database, this function logs ``schema_newer`` and changes nothing. Raises
-    ``MigrationError`` if the version is unknown.
+    At the latest revision, tables that have been dropped are recreated, empty, and ``tables_recreated`` is logged. If a
+    newer release has migrated the database, this function logs ``schema_newer`` and changes nothing. Raises
+    ``MigrationError`` if the version is unknown, or if tables are missing from the schema of a newer release.
     """
     from outbox_mail.operations.schema.revisions import upgrade_from_application_migration  # noqa: PLC0415 - the filters need no Alembic
 

@@ -28,6 +28,8 @@ from outbox_mail.operations.formatting import format_age
 from outbox_mail.operations.schema.missing_tables import (
     build_recreate_statements,
     describe_recreated_tables,
+    describe_unseen_schema,
+    find_unseen_schema,
     list_missing_tables,
 )
 from outbox_mail.operations.schema.revisions import (
@@ -35,6 +37,7 @@ from outbox_mail.operations.schema.revisions import (
     Revision,
     find_migrations_folder,
     list_revisions_after,
+    make_sqlalchemy_query_runner,
     set_schema_and_read_revision,
 )
 from outbox_mail.operations.schema.search_path import QueryRunner, quote_schema
@@ -89,6 +92,8 @@ class SchemaState:
     pending: list[Revision]
     missing_tables: list[str]
     """The tables that do not exist although the migrations that create them have been applied."""
+    unseen_schema: str | None = None
+    """The schema outside the search path that contains tables which would otherwise count as missing."""
 
     @property
     def newer_revision(self) -> str | None:
@@ -132,6 +137,8 @@ def migrate(
         _log.warning("schema_newer", extra={"revision": before.newer_revision})
     if before.missing_tables:
         _log.warning("tables_recreated", extra={"tables": before.missing_tables})
+    if before.unseen_schema:
+        _log.warning("tables_not_on_search_path", extra={"schema": before.unseen_schema})
     return before.pending
 
 
@@ -147,7 +154,7 @@ def upgrade_schema(
     with _open_transaction(database_url, on_wait) as connection:
         _set_lock_timeout(connection, wait_seconds)
         _acquire_migration_lock(connection, wait_seconds, on_wait)
-        run_query = _make_sqlalchemy_query_runner(connection)
+        run_query = make_sqlalchemy_query_runner(connection)
         # Look before the search path is narrowed, so that a table in another of its schemas is not hidden by a new one.
         not_visible = list_missing_tables(run_query)
         applied = set_schema_and_read_revision(connection, schema)
@@ -167,6 +174,8 @@ def upgrade_schema(
                     command.stamp(_build_alembic_config(connection), applied)
                 command.upgrade(_build_alembic_config(connection), "head")
             missing_tables = list_missing_tables(run_query, not_visible)
+            if unseen_schema := find_unseen_schema(run_query, missing_tables):
+                return SchemaState(applied, pending, [], unseen_schema)
             for statement in build_recreate_statements(missing_tables, applied):
                 connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
         return SchemaState(applied, pending, missing_tables)
@@ -179,6 +188,8 @@ def list_upgrade_notices(before: SchemaState) -> list[str]:
         notices.append(describe_newer_revision(before.newer_revision))
     if before.missing_tables:
         notices.append(describe_recreated_tables(before.missing_tables))
+    if before.unseen_schema:
+        notices.append(describe_unseen_schema(before.unseen_schema))
     return notices
 
 
@@ -189,7 +200,7 @@ def read_schema_state(database_url: str, *, schema: str = "") -> SchemaState:
     belongs to no release, and ``psycopg.OperationalError`` if the database is unreachable.
     """
     with _open_transaction(database_url) as connection:
-        run_query = _make_sqlalchemy_query_runner(connection)
+        run_query = make_sqlalchemy_query_runner(connection)
         not_visible = list_missing_tables(run_query)
         applied = set_schema_and_read_revision(connection, schema)
         if pending := list_revisions_after(applied):
@@ -218,10 +229,6 @@ def _list_indexes_to_prebuild(pending: Sequence[Revision]) -> list[str]:
     if "0001" in ids:
         return []
     return [index for index, version in _PREBUILT_INDEXES.items() if version in ids]
-
-
-def _make_sqlalchemy_query_runner(connection: Connection) -> QueryRunner:
-    return lambda query: connection.exec_driver_sql(query).scalars().all()
 
 
 def make_query_runner(connection: psycopg.Connection[Any]) -> QueryRunner:

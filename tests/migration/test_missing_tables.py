@@ -6,14 +6,17 @@ from typing import Any
 
 import psycopg
 import pytest
+from alembic.operations import Operations
+from alembic.runtime.migration import MigrationContext
 
 from outbox_mail import enqueue
-from outbox_mail.alembic import TABLES
+from outbox_mail.alembic import TABLES, upgrade
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
 from outbox_mail.operations.doctor.database import check_migrations
 from outbox_mail.operations.doctor.finding import Severity
-from outbox_mail.operations.migrate import migrate
+from outbox_mail.operations.migrate import _open_transaction, migrate
+from outbox_mail.operations.schema.version import LATEST_VERSION
 from tests.integration.tasks.downgrades import downgrade
 from tests.support.commands import InProcessRunner
 
@@ -95,3 +98,52 @@ def test_table_elsewhere_on_the_search_path_is_not_hidden(connection: Connection
     migrate(f"{database_url}?options=-csearch_path%3Dpublic,shop")
 
     assert connection.execute("SELECT to_regclass('public.email_feedback')").fetchone() == (None,)
+
+
+def test_table_in_an_unseen_schema_is_not_replaced(connection: Connection, database_url: str) -> None:
+    connection.execute("CREATE SCHEMA shop; ALTER TABLE email_feedback SET SCHEMA shop")
+
+    migrated = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url)("migrate")
+    upgrade_in_application_revision(database_url)
+
+    assert "schema shop" in migrated.err
+    assert connection.execute("SELECT to_regclass('public.email_feedback')").fetchone() == (None,)
+
+
+def test_command_succeeds_with_a_schema_that_is_not_on_the_search_path(
+    connection: Connection, database_url: str
+) -> None:
+    connection.execute(f"DROP TABLE {', '.join(TABLES)}".encode())
+
+    migrated = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, OUTBOX_MAIL_SCHEMA="mail")("migrate")
+
+    assert migrated.code == 0
+    assert "SET search_path" in migrated.out
+
+
+def test_tables_are_recreated_next_to_the_version_table(connection: Connection, database_url: str) -> None:
+    connection.execute(f"DROP TABLE {', '.join(TABLES - {VERSION_TABLE})}".encode())
+    connection.execute(f"CREATE SCHEMA mail; ALTER TABLE {VERSION_TABLE} SET SCHEMA mail".encode())
+
+    migrate(f"{database_url}?options=-csearch_path%3Dpublic,mail")
+
+    assert connection.execute("SELECT DISTINCT schemaname FROM pg_stat_user_tables").fetchall() == [("mail",)]
+
+
+def test_application_revision_recreates_the_tables(
+    connection: Connection, database_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    migrated = set(connection.execute(DESCRIBE_SCHEMA))
+    connection.execute(f"DROP TABLE {', '.join(TABLES - {VERSION_TABLE})}".encode())
+
+    upgrade_in_application_revision(database_url)
+
+    # The function marks the version table with a comment.
+    differences = migrated ^ set(connection.execute(DESCRIBE_SCHEMA))
+    assert [row for row in differences if not row[0].startswith(VERSION_TABLE)] == []
+    assert "tables_recreated" in caplog.messages
+
+
+def upgrade_in_application_revision(database_url: str) -> None:
+    with _open_transaction(database_url) as connection, Operations.context(MigrationContext.configure(connection)):
+        upgrade(LATEST_VERSION)

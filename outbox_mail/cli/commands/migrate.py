@@ -110,7 +110,8 @@ def _apply_migrations(schema: str, *, json: bool) -> None:
             )
         if schema and (path := build_set_search_path_sql(run_query, quote_schema(schema))):
             typer.echo(f"→ As the database owner, add the schema to the search path:\n    {path};")
-        granted = run_query("SELECT 1 FROM pg_class WHERE oid = 'outbox_processes'::regclass AND relacl IS NOT NULL")
+        table = f"{quote_schema(schema)}.outbox_processes" if schema else "outbox_processes"
+        granted = run_query(f"SELECT 1 FROM pg_class WHERE oid = to_regclass('{table}') AND relacl IS NOT NULL")  # noqa: S608 - a validated name
         if granted and (done or before.missing_tables):
             typer.echo(
                 "→ To give existing roles access to the new tables, apply the SQL printed by outbox-mail "

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from sqlalchemy import Table, create_mock_engine
 
+from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
 from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.events.tables import metadata as events
@@ -28,6 +29,24 @@ def list_missing_tables(run_query: QueryRunner, names: Collection[str] = _TABLES
     if set(missing) == inbox_metadata.tables.keys():
         return []
     return missing
+
+
+def find_unseen_schema(run_query: QueryRunner, missing: Collection[str], history: str = VERSION_TABLE) -> str | None:
+    """Return a schema that contains some of the missing tables, in which case they must not be recreated.
+
+    ``history`` is the table that records migrations. A schema with its own belongs to another tenant, and is ignored.
+    """
+    schemas = run_query(
+        f"""SELECT relnamespace::regnamespace::text FROM pg_class
+            WHERE relname = ANY ('{{{",".join(missing)}}}') AND relkind IN ('r', 'p') AND relpersistence <> 't'
+                AND relnamespace NOT IN (SELECT relnamespace FROM pg_class WHERE relname = '{history}')"""
+    )
+    return min(schemas, default=None)
+
+
+def describe_unseen_schema(schema: str) -> str:
+    """Return the notice that an operator sees when the missing tables exist in another schema."""
+    return f"Outbox tables are in the schema {schema}, which is not on this connection's search_path."
 
 
 def build_recreate_statements(names: Collection[str], applied: Sequence[str]) -> list[str]:

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from alembic import op
 from alembic.config import Config
@@ -18,8 +18,13 @@ from sqlalchemy import Connection
 import outbox_mail
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
+from outbox_mail.operations.schema.missing_tables import (
+    build_recreate_statements,
+    find_unseen_schema,
+    list_missing_tables,
+)
 from outbox_mail.operations.schema.search_path import QueryRunner, quote_schema, resolve_schema
-from outbox_mail.operations.schema.version import find_newer_revision, read_current_revisions
+from outbox_mail.operations.schema.version import LATEST_VERSION, find_newer_revision, read_current_revisions
 
 LOCK_TIMEOUT_SECONDS: Final = 5.0
 _APPLICATION_MANAGED_COMMENT: Final = "kept by the revisions of the application"
@@ -103,7 +108,10 @@ def upgrade_from_application_migration(version: str, *, since: str | None, schem
         "WHERE current_setting('lock_timeout') = '0'"
     )
     applied = [since] if since else []
+    not_visible = []
     if not context.as_sql:
+        # Look before the search path is narrowed, so that a table in another of its schemas is not hidden by a new one.
+        not_visible = list_missing_tables(make_sqlalchemy_query_runner(op.get_bind()))
         applied = set_schema_and_read_revision(op.get_bind(), schema)
     elif schema:
         op.execute(f"SET LOCAL search_path = {quote_schema(schema)}")
@@ -111,6 +119,8 @@ def upgrade_from_application_migration(version: str, *, since: str | None, schem
         _log.warning("schema_newer", extra={"revision": newer_revision})
     else:
         _run_scripts(applied, version, schema)
+    if not_visible:
+        _recreate_dropped_tables(op.get_bind(), not_visible)
     op.execute("SELECT set_config('search_path', current_setting('outbox_mail.search_path'), true)")
     op.execute("SELECT set_config('lock_timeout', current_setting('outbox_mail.lock_timeout'), true)")
 
@@ -147,16 +157,33 @@ def _run_scripts(applied: Sequence[str], version: str, schema: str) -> None:
     op.execute(f"COMMENT ON TABLE {VERSION_TABLE} IS '{_APPLICATION_MANAGED_COMMENT}'")
 
 
+def _recreate_dropped_tables(connection: Connection, names: Sequence[str]) -> None:
+    """Recreate those of the named tables that are still missing, unless later migrations are pending."""
+    run_query = make_sqlalchemy_query_runner(connection)
+    applied = read_current_revisions(run_query)
+    missing_tables = list_missing_tables(run_query, names)
+    if not missing_tables or max(applied) < LATEST_VERSION:
+        return
+    if unseen_schema := find_unseen_schema(run_query, missing_tables):
+        _log.warning("tables_not_on_search_path", extra={"schema": unseen_schema})
+        return
+    for statement in build_recreate_statements(missing_tables, applied):
+        connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
+    _log.warning("tables_recreated", extra={"tables": missing_tables})
+
+
+def make_sqlalchemy_query_runner(connection: Connection) -> QueryRunner:
+    """Return a function that runs a query on this connection and returns the first column of the result."""
+    return lambda query: connection.exec_driver_sql(query).scalars().all()
+
+
 def set_schema_and_read_revision(connection: Connection, schema: str = "") -> list[str]:
     """Set the transaction's ``search_path`` to the given schema, and return that schema's current revision.
 
     The default is the schema that contains the outbox tables. The revision id is returned in a list, which is empty
     if no migration has run.
     """
-
-    def run_query(query: str) -> Sequence[Any]:
-        return connection.exec_driver_sql(query).scalars().all()
-
+    run_query = make_sqlalchemy_query_runner(connection)
     if quoted_schema := resolve_schema(run_query, schema):
         connection.exec_driver_sql(f"SET LOCAL search_path = {quoted_schema}")
     return read_current_revisions(run_query)

@@ -9,6 +9,7 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError, UsageError
 
 QueryRunner = Callable[[str], Sequence[Any]]
@@ -23,20 +24,24 @@ def resolve_schema(run_query: QueryRunner, requested: str) -> str:
     If no schema is requested, the schema that already contains the outbox tables is used. Raises ``MigrationError``
     if the tables exist in a different schema from the requested one.
     """
-    found = "".join(
-        run_query(
-            f"""SELECT quote_ident(nspname) FROM pg_namespace
-                WHERE oid = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass('{_TABLE}'))"""
-        )
-    )
+    found = _find_schema_of(run_query, _TABLE)
     if not requested:
-        return found
+        return found or _find_schema_of(run_query, VERSION_TABLE)
     if found and found.strip('"') != requested:
         raise MigrationError(
             f"database: the tables are already in the schema {found}, not in {requested}. Unset OUTBOX_MAIL_SCHEMA, "
             f"or move each table first: ALTER TABLE … SET SCHEMA {requested}"
         )
     return quote_schema(requested)
+
+
+def _find_schema_of(run_query: QueryRunner, table: str) -> str:
+    return "".join(
+        run_query(
+            f"""SELECT quote_ident(nspname) FROM pg_namespace
+                WHERE oid = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass('{table}'))"""
+        )
+    )
 
 
 def quote_schema(name: str) -> str:
