@@ -7,7 +7,7 @@ from typing import Any
 
 from django.apps import AppConfig
 from django.core.checks import register
-from django.db import router
+from django.db import connections, router
 from django.db.migrations.loader import MigrationLoader
 from django.db.models.signals import pre_migrate
 
@@ -44,6 +44,8 @@ def _create_missing_tables(
     """
     if using != get_outbox_alias() or not router.allow_migrate(using, sender.label):
         return
+    if connections[using].vendor != "postgresql":
+        return
     # Someone who unapplies the migrations with --fake may have dropped the tables on purpose.
     if any(is_backwards for _migration, is_backwards in plan or ()):
         return
@@ -52,9 +54,12 @@ def _create_missing_tables(
     if migrations_module is not None and not has_applied_migrations:
         return
 
-    from outbox_mail.django.upgrade import create_missing_tables  # noqa: PLC0415 - Alembic is slow to import
+    from outbox_mail.django import upgrade  # noqa: PLC0415 - Alembic is slow to import
 
+    if migrations_module is None:
+        upgrade.create_missing_tables(using)
     output = options.get("stdout") or sys.stdout
-    for notice in create_missing_tables(using):
-        if verbosity >= 1:
-            output.write(f"outbox_mail: {notice}\n")
+    upgrade.recreate_dropped_tables(using, output)
+    notice = upgrade.describe_unexpected_schema(using)
+    if notice and verbosity >= 1:
+        output.write(f"outbox_mail: {notice}\n")

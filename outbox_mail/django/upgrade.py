@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Sequence
 from functools import partial
 from io import StringIO
-from typing import Any, Final
+from typing import Any, Final, TextIO
 
 from alembic import command
 from alembic.config import Config
@@ -19,6 +20,8 @@ from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.operations.schema.missing_tables import (
     build_recreate_statements,
     describe_recreated_tables,
+    describe_unseen_schema,
+    find_unseen_schema,
     list_missing_tables,
 )
 from outbox_mail.operations.schema.revisions import LOCK_TIMEOUT_SECONDS, find_migrations_folder
@@ -31,6 +34,7 @@ from outbox_mail.operations.schema.version import (
 )
 
 _OWN_TRANSACTION: Final = re.compile(r"^(?:BEGIN|COMMIT);$", re.MULTILINE)
+_HISTORY_TABLE: Final = "django_migrations"
 _CONFIGURE_SQL: Final = "SELECT set_config('search_path', %s, true), set_config('lock_timeout', %s, true)"
 
 
@@ -63,35 +67,55 @@ def build_recreate_operation() -> RunPython:
     """
 
     def run(_apps: Any, schema_editor: Any) -> None:
-        if schema_editor.connection.alias == get_outbox_alias():
-            create_missing_tables(schema_editor.connection.alias)
+        connection = schema_editor.connection
+        if connection.alias == get_outbox_alias() and connection.vendor == "postgresql":
+            recreate_dropped_tables(connection.alias, sys.stdout)
 
     return RunPython(run, RunPython.noop)
 
 
-def create_missing_tables(alias: str) -> list[str]:
-    """Create the tables that the database lacks, at the newest version, and return notices for the operator.
+def create_missing_tables(alias: str) -> None:
+    """Create the tables at the newest version, unless the database has an outbox. For use without migrations."""
+    connection = connections[alias]
+    if _read_schema_version(connection) or "email_messages" in connection.introspection.table_names():
+        return
+    with connection.schema_editor() as schema_editor:
+        schema_editor.execute(_build_upgrade_sql("base:head"), None)
 
-    A database at an older revision is left to its pending migrations. Raises ``MigrationError`` if tables are missing
-    from the schema of a newer release.
+
+def recreate_dropped_tables(alias: str, output: TextIO) -> None:
+    """Recreate the tables that have been dropped from an outbox at the latest revision, and name them in ``output``.
+
+    Django's record of applied migrations is no evidence of an outbox: they may have been faked, or the tables moved.
+    Raises ``MigrationError`` if tables are missing from the schema of a newer release.
     """
     connection = connections[alias]
-    if connection.vendor != "postgresql":
-        return []
     run_query = partial(_run_query, connection)
     applied = read_current_revisions(run_query)
-    if not applied and "email_messages" not in connection.introspection.table_names():
-        with connection.schema_editor() as schema_editor:
-            schema_editor.execute(_build_upgrade_sql("base:head"), None)
-        return []
     if max(applied, default="") < LATEST_VERSION:
-        return []
-    if missing_tables := list_missing_tables(run_query):
-        _execute_in_outbox_schema(connection, build_recreate_statements(missing_tables, applied))
-        return [describe_recreated_tables(missing_tables)]
+        return
+    missing_tables = list_missing_tables(run_query)
+    if not missing_tables or find_unseen_schema(run_query, missing_tables, _HISTORY_TABLE):
+        return
+    _execute_in_outbox_schema(connection, build_recreate_statements(missing_tables, applied))
+    output.write(f"outbox_mail: {describe_recreated_tables(missing_tables)}\n")
+
+
+def describe_unexpected_schema(alias: str) -> str | None:
+    """Return a notice if the tables are out of sight, do not exist, or have been migrated by a newer release."""
+    run_query = partial(_run_query, connections[alias])
+    applied = read_current_revisions(run_query)
+    missing_tables = list_missing_tables(run_query)
+    if unseen_schema := find_unseen_schema(run_query, missing_tables, _HISTORY_TABLE):
+        return describe_unseen_schema(unseen_schema)
+    if not applied and "email_messages" in missing_tables:
+        return (
+            "The outbox's migrations are recorded as applied, but its tables were not found. Restore them from a "
+            "backup, or run outbox-mail migrate to create them."
+        )
     if newer_revision := find_newer_revision(applied):
-        return [describe_newer_revision(newer_revision)]
-    return []
+        return describe_newer_revision(newer_revision)
+    return None
 
 
 def _execute_in_outbox_schema(connection: Any, statements: Sequence[str]) -> None:

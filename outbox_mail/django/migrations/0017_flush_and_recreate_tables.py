@@ -36,7 +36,14 @@ class Migration(migrations.Migration):
                 migrations.CreateModel(
                     name=name,
                     fields=[(key, field_class(primary_key=True, serialize=False))],
-                    options={"db_table": table, "base_manager_name": "_fixture_manager", "default_permissions": ()},
+                    options={
+                        "db_table": table,
+                        "base_manager_name": "_fixture_manager",
+                        "default_permissions": (),
+                        # This stops migrate from creating content types, which would shift the ids that fixtures
+                        # contain. The real models lack the option, because flush would then skip their tables.
+                        "auto_created": True,
+                    },
                     managers=[("_fixture_manager", models.Manager()), ("objects", OutboxManager())],
                 )
                 for name, table, key, field_class in _MODELS

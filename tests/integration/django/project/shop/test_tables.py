@@ -1,10 +1,13 @@
 """What Django's commands, and tools that are built on them, do to the outbox tables."""
 
+from collections.abc import Iterable
+from contextlib import redirect_stdout
 from io import StringIO
 from unittest.mock import patch
 
 from django.apps import apps
 from django.contrib.auth.models import User
+from django.contrib.contenttypes.models import ContentType
 from django.core.management import call_command
 from django.db import connection
 from django.db.migrations.executor import MigrationExecutor
@@ -37,6 +40,30 @@ def execute(sql: str) -> list[tuple[object, ...]]:
 
 def list_missing_tables() -> set[str]:
     return set(TABLES) - set(connection.introspection.table_names())
+
+
+def move_to_unseen_schema(tables: Iterable[str]) -> None:
+    execute("CREATE SCHEMA mail")
+    for table in tables:
+        execute(f"ALTER TABLE {table} SET SCHEMA mail")
+
+
+def migrate(*arguments: str, **options: object) -> str:
+    with redirect_stdout(StringIO()) as output:
+        call_command("migrate", *arguments, **options)
+    return output.getvalue()
+
+
+class ContentTypeTests(TestCase):
+    def test_models_that_exist_only_for_flush_take_no_content_type_ids(self) -> None:
+        """Fixtures contain these ids, so further content types would break those of later apps."""
+        ContentType.objects.filter(app_label="outbox_mail").delete()
+        self.addCleanup(ContentType.objects.clear_cache)
+
+        migrate()
+
+        models = ContentType.objects.filter(app_label="outbox_mail").values_list("model", flat=True)
+        assert set(models) == {"message", "attempt", "event", "eventdelivery", "eventattempt", "inboxentry"}
 
 
 class FlushTests(TransactionTestCase):
@@ -72,9 +99,10 @@ class MissingTableTests(TestCase):
         execute("TRUNCATE django_migrations")
         executor = MigrationExecutor(connection)
 
-        with patch.object(pre_migrate, "receivers", []):
+        with patch.object(pre_migrate, "receivers", []), redirect_stdout(StringIO()) as output:
             executor.migrate(executor.loader.graph.leaf_nodes())
 
+        assert "email_messages" in output.getvalue()
         assert list_missing_tables() == set()
         enqueue(connection, to="ayse@example.com", template="ORDER")
 
@@ -88,24 +116,60 @@ class MissingTableTests(TestCase):
         assert "email_suppressions" in output.getvalue()
         assert execute("SELECT storage_ref FROM email_files_to_remove") == [("file:///srv/a",)]
 
-    def test_migrate_recreates_every_table(self) -> None:
-        execute(f"DROP TABLE {', '.join(TABLES)}")
+    def test_recreated_table_is_reported_at_any_verbosity(self) -> None:
+        execute("DROP TABLE email_suppressions")
 
-        call_command("migrate", verbosity=0)
+        assert "email_suppressions" in migrate(verbosity=0)
+
+    def test_faked_migrations_create_no_table(self) -> None:
+        execute(f"DROP TABLE {', '.join(TABLES)}")
+        execute("DELETE FROM django_migrations WHERE app = 'outbox_mail'")
+        migrate("outbox_mail", "0016", fake=True)
+
+        output = migrate()
+
+        assert list_missing_tables() == TABLES
+        assert "outbox-mail migrate" in output
+
+    def test_outbox_in_an_unseen_schema_gets_no_second_set(self) -> None:
+        migrate("outbox_mail", "0016")
+        move_to_unseen_schema(TABLES)
+
+        output = migrate()
+
+        assert list_missing_tables() == TABLES
+        assert "schema mail" in output
+
+    def test_version_table_that_was_left_behind_gets_no_second_set(self) -> None:
+        move_to_unseen_schema(TABLES)
+        execute("CREATE TABLE outbox_alembic_version AS TABLE mail.outbox_alembic_version")
+
+        migrate()
+
+        assert list_missing_tables() == TABLES - {"outbox_alembic_version"}
+
+    def test_each_tenant_has_its_own_tables(self) -> None:
+        execute("CREATE SCHEMA tenant; SET LOCAL search_path = tenant")
+        self.addCleanup(ContentType.objects.clear_cache)
+        migrate()
+        assert list_missing_tables() == set()
+        execute("DROP TABLE email_suppressions")
+
+        migrate()
 
         assert list_missing_tables() == set()
 
     def test_unapplying_the_migrations_creates_no_table(self) -> None:
-        execute(f"DROP TABLE {', '.join(TABLES)}")
+        execute("DROP TABLE email_suppressions")
 
         call_command("migrate", "outbox_mail", "zero", fake=True, verbosity=0)
 
-        assert list_missing_tables() == TABLES
+        assert list_missing_tables() == {"email_suppressions"}
 
     def test_table_is_recreated_in_the_schema_of_the_others(self) -> None:
         execute("DROP TABLE email_search; CREATE SCHEMA shop; SET LOCAL search_path = shop, public")
 
-        call_command("migrate", verbosity=0)
+        migrate()
 
         assert execute("SELECT schemaname FROM pg_tables WHERE tablename = 'email_search'") == [("public",)]
         assert execute("SHOW search_path") == [("shop, public",)]
