@@ -67,9 +67,9 @@ check: lint
 test: .venv/.installed-dev
 	@$(TESTS) --numprocesses=3 -m 'not matrix' $(ARGS)
 
-# With more processes, the fault tests starve each other and miss their deadlines.
+# These tests wait for about half of their time. With fewer processes, two cores are often idle.
 slow: .venv/.installed-dev
-	@$(TESTS) --numprocesses=4 -m 'not matrix' --override-ini 'testpaths=$(SECOND_TIER)' $(ARGS)
+	@$(TESTS) --numprocesses=6 -m 'not matrix' --override-ini 'testpaths=$(SECOND_TIER)' $(ARGS)
 
 # These are not prerequisites, because make --jobs would run them concurrently.
 test-all:

@@ -65,8 +65,9 @@ def audit_file(requirements: Path) -> list[dict[str, Any]]:
 def audit_all() -> dict[str, Any]:
     """Audit the image's lock files. Try one package first, to fail fast if PyPI is unavailable."""
     if not (TOOL / "bin/pip-audit").exists():
-        subprocess.run([sys.executable, "-m", "venv", "--clear", TOOL], check=True)
-        subprocess.run([TOOL / "bin/pip", "install", "--quiet", "pip-audit"], check=True)
+        uv = [sys.executable, "-m", "uv", "--quiet", "--system-certs"]
+        subprocess.run([*uv, "venv", "--clear", "--python", sys.executable, TOOL], check=True)
+        subprocess.run([*uv, "pip", "install", "--python", TOOL / "bin/python", "pip-audit"], check=True)
     with TemporaryDirectory() as folder:
         first = Path(folder) / "first.txt"
         first.write_text(next(line for line in LOCKED[0].read_text().splitlines() if "==" in line).rstrip(" \\"))

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import fcntl
 import io
+import os
 import subprocess
 import tarfile
 from pathlib import Path
@@ -77,11 +79,22 @@ def each_release_with_events(request: pytest.FixtureRequest) -> Path:
 
 
 def _check_out(root: Path, commit: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return the run's checkout of a commit. The test processes share it, so that its modules are compiled once."""
+    shared = tmp_path_factory.getbasetemp()
+    if "PYTEST_XDIST_WORKER" in os.environ:
+        shared = shared.parent
+    folder = shared / f"release-{commit[:8]}"
+    with folder.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not folder.exists():
+            _extract(root, commit, folder)
+    return folder
+
+
+def _extract(root: Path, commit: str, folder: Path) -> None:
     try:
         archive = subprocess.run(["git", "-C", root, "archive", commit], capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError):
         pytest.skip(f"{commit[:7]} is not in this checkout's history: a shallow clone, or no clone")
-    folder = tmp_path_factory.mktemp("released")
     with tarfile.open(fileobj=io.BytesIO(archive)) as files:
         files.extractall(folder, filter="data")
-    return folder

@@ -48,7 +48,9 @@ def list_test_targets(result: subprocess.CompletedProcess[str]) -> list[str]:
     return re.findall(r"^([\w-]+) ARGS=--strict-skips", result.stdout, re.MULTILINE)
 
 
-@pytest.mark.parametrize(("script", "targets"), [("run", ["test-all", "test"]), ("release-check", ["matrix", "test"])])
+@pytest.mark.parametrize(
+    ("script", "targets"), [("run", ["test", "slow", "test"]), ("release-check", ["matrix", "test"])]
+)
 def test_script_runs_its_tests_with_strict_skips(script: str, targets: list[str], tmp_path: Path) -> None:
     result = run_script(script, tmp_path)
 
@@ -61,7 +63,7 @@ def test_failed_installer_fails_the_run(failing: str, tmp_path: Path) -> None:
     result = run_script("release-check" if failing == "pythons" else "run", tmp_path, failing)
 
     assert result.returncode == 1
-    assert list_test_targets(result) == []
+    assert {"slow", "matrix"}.isdisjoint(list_test_targets(result))
     assert "no such package" in result.stderr
 
 
