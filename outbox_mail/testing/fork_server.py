@@ -33,7 +33,7 @@ _PRELOADED_MODULES: Final = (
     "celery.app.log",
     "celery.apps.worker",
     "celery.backends.base",
-    "celery.bin.celery",
+    "celery.bin.worker",
     "celery.concurrency.prefork",
     "celery.concurrency.solo",
     "celery.concurrency.thread",
