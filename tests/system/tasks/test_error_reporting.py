@@ -41,6 +41,8 @@ def send_email(connection: psycopg.Connection, name: str) -> None:
 def test_refused_error_report_causes_no_further_report(
     deployment: Deployment, connection: psycopg.Connection, redis_url: str, pool: str, reporting: dict[str, str]
 ) -> None:
+    # Celery's prefork pool can stall in its shutdown if it has just started a task, so the retry must not become due.
+    deployment.environment["OUTBOX_MAIL_RETRY_SCHEDULE_SECONDS"] = "60"
     options = (f"--pool={pool}", "--concurrency=1", "--without-mingle")
     worker = deployment.start("celery", "-A", APP, "worker", *options, **reporting)
     deployment.start_relay()
