@@ -67,9 +67,9 @@ check: lint
 test: .venv/.installed-dev
 	@$(TESTS) --numprocesses=3 -m 'not matrix' $(ARGS)
 
-# These tests wait for about half of their time. With fewer processes, two cores are often idle.
+# These tests often wait, so fewer processes leave two cores idle. With more, they starve each other.
 slow: .venv/.installed-dev
-	@$(TESTS) --numprocesses=6 -m 'not matrix' --override-ini 'testpaths=$(SECOND_TIER)' $(ARGS)
+	@$(TESTS) --numprocesses=5 -m 'not matrix' --override-ini 'testpaths=$(SECOND_TIER)' $(ARGS)
 
 # These are not prerequisites, because make --jobs would run them concurrently.
 test-all:
