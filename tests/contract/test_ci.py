@@ -29,9 +29,11 @@ def test_known_failure(): assert False
 """
 
 
-def run_script(name: str, folder: Path, failing: str | None = None) -> subprocess.CompletedProcess[str]:
+def run_script(
+    name: str, folder: Path, failing: str | None = None, failure: str = "echo no such package; exit 1"
+) -> subprocess.CompletedProcess[str]:
     """Run a script of ``.ci`` with stand-ins for make and the installers, of which one may fail."""
-    scripts = {f".ci/{each}": "echo no such package; exit 1" if each == failing else "" for each in INSTALLERS}
+    scripts = {f".ci/{each}": failure if each == failing else "" for each in INSTALLERS}
     for file, body in (scripts | {".venv/bin/python": "", "make": 'echo "$@"'}).items():
         path = folder / file
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -64,7 +66,14 @@ def test_failed_installer_fails_the_run(failing: str, tmp_path: Path) -> None:
 
     assert result.returncode == 1
     assert {"slow", "matrix"}.isdisjoint(list_test_targets(result))
-    assert "no such package" in result.stderr
+    assert result.stdout.endswith(f"no such package\n.ci/{failing} failed.\n")
+
+
+def test_installer_that_fails_once_is_tried_again(tmp_path: Path) -> None:
+    result = run_script("run", tmp_path, "actionlint", failure="test -e tried || { touch tried; exit 1; }")
+
+    assert (tmp_path / "tried").exists()
+    assert result.returncode == 0
 
 
 @pytest.mark.parametrize(
