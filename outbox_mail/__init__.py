@@ -5,32 +5,47 @@ from outbox_mail.constants import Priority
 from outbox_mail.errors import IdempotencyKeyError, InvalidRequestError, OutboxMailError
 from outbox_mail.events.emission import aemit, aemit_many, emit, emit_many
 from outbox_mail.events.request import EventRequest
+from outbox_mail.events.statuses import EventStatus, EventWait, aget_event_statuses, get_event_statuses
 from outbox_mail.events.types import event_type
 from outbox_mail.mail.addresses.recipient import Recipient
 from outbox_mail.mail.attachments.reference import Attachment
+from outbox_mail.mail.cancellation import CancelResult, acancel, cancel
 from outbox_mail.mail.enqueue import aenqueue, aenqueue_many, aenqueue_message, enqueue, enqueue_many, enqueue_message
 from outbox_mail.mail.request import MessageRequest
+from outbox_mail.mail.statuses import EmailStatus, aget_email_statuses, get_email_statuses
+from outbox_mail.outbox.message_state import MessageState
 
 __all__ = [
     "Attachment",
+    "CancelResult",
+    "EmailStatus",
     "EventRequest",
+    "EventStatus",
+    "EventWait",
     "IdempotencyKeyError",
     "InvalidRequestError",
     "MessageRequest",
+    "MessageState",
     "OutboxMailError",
     "Priority",
     "Recipient",
+    "acancel",
     "aemit",
     "aemit_many",
     "aenqueue",
     "aenqueue_many",
     "aenqueue_message",
+    "aget_email_statuses",
+    "aget_event_statuses",
+    "cancel",
     "emit",
     "emit_many",
     "enqueue",
     "enqueue_many",
     "enqueue_message",
     "event_type",
+    "get_email_statuses",
+    "get_event_statuses",
 ]
 
 
