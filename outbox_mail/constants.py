@@ -101,6 +101,12 @@ HELD_BY_DESTINATIONS_FILE: Final = "file of destinations"
 OPERATOR_ACTION_CODES: Final = ("cancelled", "discarded", "skipped")
 """The error codes given to messages that an operator cancelled, discarded or skipped."""
 
+APPLICATION_CANCEL_CODE: Final = "cancelled_by_application"
+"""The error code of an email that the application has cancelled. It cannot be requeued."""
+
+DISMISSED_CODES: Final = (*OPERATOR_ACTION_CODES, APPLICATION_CANCEL_CODE)
+"""The error codes of FAILED messages that were stopped on purpose, and so are not failures."""
+
 PARTLY_SENT_CODE: Final = "some_recipients_refused"
 """The error code of a SENT email that the provider did not accept for all of its recipients."""
 

@@ -81,10 +81,10 @@ RUN_MIGRATE: Final = "The outbox tables are missing or do not match this version
 
 
 def is_missing_migration_error(error: BaseException) -> bool:
-    """Return whether the exception, or the database error that it wraps, reports a missing table or column."""
+    """Return whether the exception, or the database error that it wraps, reports a missing schema object."""
     causes = (error, getattr(error, "orig", None), error.__cause__)
     states = {getattr(cause, name, None) for cause in causes for name in ("sqlstate", "pgcode")}
-    return not states.isdisjoint({"42P01", "42703"})
+    return not states.isdisjoint({"42P01", "42703", "42883"})  # A table, a column or a function.
 
 
 class DatabaseUnavailableError(OutboxMailError):

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from sqlalchemy import (
+    DDL,
     BigInteger,
     CheckConstraint,
     Column,
@@ -22,11 +23,13 @@ from sqlalchemy import (
     Table,
     Text,
     Uuid,
+    event,
     func,
     text,
 )
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB, TSVECTOR
 
+from outbox_mail.mail.cancel_function import CREATE_FUNCTION_SQL
 from outbox_mail.outbox.columns import (
     build_storage_options,
     define_archive_table,
@@ -117,6 +120,8 @@ email_messages: Final = define_outbox_table(
     ),
     comment="The email outbox, with one row for each email",
 )
+
+event.listen(email_messages, "after_create", DDL(CREATE_FUNCTION_SQL))  # type: ignore[no-untyped-call]
 
 email_attempts: Final = define_attempts_table("email_attempts", _TABLE, metadata)
 

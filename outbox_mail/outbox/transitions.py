@@ -1,4 +1,6 @@
-"""Runs the SQL for the status transitions defined in ``status.py``. No other module changes a message's status.
+"""Runs the SQL for the status transitions defined in ``status.py``.
+
+Apart from the database function in ``mail/cancel_function.py``, nothing else changes a message's status.
 
 Each change is a single statement, which commits immediately unless the caller has opened a transaction.
 Timestamps come from the database's clock. If no row matches, the return value says so and no error is raised.
@@ -38,37 +40,15 @@ from outbox_mail.outbox.records import (
     sanitize_error_text,
 )
 from outbox_mail.outbox.signals import Accepted, Failed
-from outbox_mail.outbox.status import STATUS_TIMESTAMPS, Status, Transition
-
-
-def _build_guard_sql(transition: Transition) -> str:
-    """Return a WHERE condition that checks that a message's current status and claim allow the transition."""
-    sources = ", ".join(f"'{source}'" for source in sorted(transition.sources))
-    condition = f"m.status IN ({sources})"
-    if transition.needs_claim:
-        condition += " AND m.claims = %(claims)s"
-    return condition
-
-
-def _build_set_clause(transition: Transition, *, at: str = "now()") -> str:
-    """Return the SET clause for a transition's status, timestamps and attempt count."""
-    assignments = [f"status = '{transition.target}'"]
-    for owner, column in STATUS_TIMESTAMPS.items():
-        value = at if owner is transition.target else "NULL"
-        assignments.append(f"{column} = {value}")
-    if transition.counts_attempt:
-        assignments.append("attempt_count = m.attempt_count + 1")
-    if transition.target is not Status.PENDING:
-        assignments.append("hold_id = NULL")
-    return ", ".join(assignments)
-
+from outbox_mail.outbox.status import Status
+from outbox_mail.outbox.transition_sql import build_guard_sql, build_set_clause
 
 # A producer that inserts with SQL may set send_at and leave due_at at its default. A failed claim corrects due_at.
 _DUE_AT_IGNORES_SEND_AT: Final = "coalesce(m.send_at > now() AND m.due_at <= m.created_at, false)"
 
 
 def _build_claimable_sql(outbox: Outbox) -> str:
-    return f"""m.hold_id IS NULL AND {_build_guard_sql(status.CLAIM)} AND m.due_at <= now()
+    return f"""m.hold_id IS NULL AND {build_guard_sql(status.CLAIM)} AND m.due_at <= now()
           AND NOT {_DUE_AT_IGNORES_SEND_AT}
           AND (m.expires_at IS NULL OR m.expires_at > now())
           AND {build_predecessors_finished_sql(outbox)}
@@ -89,7 +69,7 @@ def _build_claim_sql(outbox: Outbox, *, wait_for_lock: bool, isolated: bool = Fa
     not_suspect = "" if isolated else f"AND NOT {IS_SUSPECT}"
     return f"""
         UPDATE {outbox.table} m
-        SET {_build_set_clause(status.CLAIM)}, claims = m.claims + 1,
+        SET {build_set_clause(status.CLAIM)}, claims = m.claims + 1,
             at_most_once = m.{outbox.route or outbox.kind} = ANY (%(at_most_once)s), staging = %(staging)s{lease}
         WHERE {build_match_ids_sql(outbox, wait_for_lock=wait_for_lock)} AND {claimable}
           {not_suspect}
@@ -197,7 +177,7 @@ def _build_mark_sent_sql(
     history = build_history_assignment_sql(outbox, call)
     update = f"""
         UPDATE {outbox.table} m
-        SET {_build_set_clause(status.ACCEPT)}, provider = a.provider,
+        SET {build_set_clause(status.ACCEPT)}, provider = a.provider,
             provider_message_id = {provider_message_id},
             error_code = a.error_code, error_message = a.error_message,
             outcomes = CASE WHEN a.outcomes IS NULL THEN m.outcomes
@@ -206,7 +186,7 @@ def _build_mark_sent_sql(
             %(error_codes)s::text[], %(error_messages)s::text[], %(template_snapshot_ids)s::uuid[]{extra_array})
             AS a (id, provider, provider_message_id, outcomes, error_code, error_message, snapshot_id{extra_column})
         WHERE m.id = a.id AND {build_match_ids_sql(outbox, wait_for_lock=wait_for_lock)}
-          AND {_build_guard_sql(status.ACCEPT)}"""
+          AND {build_guard_sql(status.ACCEPT)}"""
     if with_ids and outbox.store_remote_ids:
         columns = f"m.id, m.{outbox.route}, m.entity_type, m.entity_id, m.ordering_seq, m.provider_message_id"
         return f"WITH sent AS ({update} RETURNING {columns}), stored AS ({outbox.store_remote_ids}) SELECT id FROM sent"
@@ -247,12 +227,12 @@ def mark_partial_deliveries_sent(
         ORDER BY a.id DESC LIMIT 1"""
     rows = connection.execute(
         f"""UPDATE {outbox.table} m
-            SET {_build_set_clause(status.ACCEPT, at=f"coalesce((SELECT a.failed_at {deferral}), now())")},
+            SET {build_set_clause(status.ACCEPT, at=f"coalesce((SELECT a.failed_at {deferral}), now())")},
                 provider = coalesce((SELECT a.provider {deferral}), m.provider), error_code = 'some_recipients_refused',
                 error_message = concat_ws(': ', 'Gave up on the other recipients', m.error_code, m.error_message),
                 outcomes = (SELECT jsonb_object_agg(o.key, CASE o.value ->> 'state' WHEN 'deferred'
                     THEN o.value || '{{"state": "refused"}}' ELSE o.value END) FROM jsonb_each(m.outcomes) o)
-            WHERE m.id = ANY (%s::uuid[]) AND {_build_guard_sql(status.ACCEPT)}
+            WHERE m.id = ANY (%s::uuid[]) AND {build_guard_sql(status.ACCEPT)}
                 AND m.outcomes @? 'strict $.* ? (@.state == "accepted")'
             RETURNING m.id, m.{outbox.kind}, coalesce(m.provider, ''), 0::float8, m.attempt_count,
                 (SELECT count(*) FROM jsonb_each(m.outcomes) o WHERE o.value ->> 'state' = 'refused'), m.error_code""",
@@ -282,11 +262,11 @@ def _build_retry_sql(outbox: Outbox) -> str:
     return _build_record_attempt_sql(
         outbox,
         f"""UPDATE {outbox.table} m
-        SET {_build_set_clause(status.RETRY)}, {_build_failure_columns_sql(outbox)},
+        SET {build_set_clause(status.RETRY)}, {_build_failure_columns_sql(outbox)},
             due_at = now() + make_interval(secs => %(delay_seconds)s),
             published_at = CASE WHEN %(countdown)s THEN now() END,
             bound_until = coalesce(now() + make_interval(secs => %(bound_seconds)s), m.bound_until)
-        WHERE m.id = %(id)s AND {_build_guard_sql(status.RETRY)}""",
+        WHERE m.id = %(id)s AND {build_guard_sql(status.RETRY)}""",
     )
 
 
@@ -313,9 +293,9 @@ def retry(
 def _build_fail_sql(outbox: Outbox) -> str:
     return _build_record_attempt_sql(
         outbox,
-        f"""UPDATE {outbox.table} m SET {_build_set_clause(status.FAIL)}, {_build_failure_columns_sql(outbox)},
+        f"""UPDATE {outbox.table} m SET {build_set_clause(status.FAIL)}, {_build_failure_columns_sql(outbox)},
             due_at = coalesce(now() + make_interval(secs => %(requeue_delay_seconds)s), m.due_at)
-        WHERE m.id = %(id)s AND {_build_guard_sql(status.FAIL)}""",
+        WHERE m.id = %(id)s AND {build_guard_sql(status.FAIL)}""",
     )
 
 
@@ -340,10 +320,10 @@ def fail(
 def _build_release_sql(outbox: Outbox) -> str:
     return f"""
         UPDATE {outbox.table} m
-        SET {_build_set_clause(status.RELEASE)}, {_build_failure_columns_sql(outbox)},
+        SET {build_set_clause(status.RELEASE)}, {_build_failure_columns_sql(outbox)},
             published_at = NULL, hold_id = %(hold_id)s,
             due_at = greatest(m.due_at, now() + make_interval(secs => %(delay_seconds)s))
-        WHERE m.id = %(id)s AND {_build_guard_sql(status.RELEASE)}"""
+        WHERE m.id = %(id)s AND {build_guard_sql(status.RELEASE)}"""
 
 
 def release(
@@ -384,20 +364,20 @@ def _build_reap_sql(outbox: Outbox) -> str:
                 CASE WHEN m.at_most_once THEN 'outcome_unknown'
                     WHEN {is_poison} THEN 'poison' ELSE 'lease_expired' END AS code
             FROM {outbox.table} m
-            WHERE {_build_guard_sql(status.REAP)} AND m.locked_at < now() - make_interval(secs => %(lease_seconds)s)
+            WHERE {build_guard_sql(status.REAP)} AND m.locked_at < now() - make_interval(secs => %(lease_seconds)s)
                 {own_lease_expired}
             ORDER BY m.locked_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED),
         released AS (
             UPDATE {outbox.table} m
-            SET {_build_set_clause(status.REAP)}, reap_count = m.reap_count + 1, published_at = NULL,
+            SET {build_set_clause(status.REAP)}, reap_count = m.reap_count + 1, published_at = NULL,
                 error_code = stuck.code, error_message = stuck.message{history}
-            FROM stuck WHERE m.id = stuck.id AND NOT stuck.must_fail AND {_build_guard_sql(status.REAP)}
+            FROM stuck WHERE m.id = stuck.id AND NOT stuck.must_fail AND {build_guard_sql(status.REAP)}
             RETURNING m.id, m.claims, stuck.code, stuck.message),
         given_up AS (
             UPDATE {outbox.table} m
-            SET {_build_set_clause(status.GIVE_UP)}, reap_count = m.reap_count + 1,
+            SET {build_set_clause(status.GIVE_UP)}, reap_count = m.reap_count + 1,
                 error_code = stuck.code, error_message = stuck.message{history}
-            FROM stuck WHERE m.id = stuck.id AND stuck.must_fail AND {_build_guard_sql(status.GIVE_UP)}
+            FROM stuck WHERE m.id = stuck.id AND stuck.must_fail AND {build_guard_sql(status.GIVE_UP)}
             RETURNING m.id, m.claims, stuck.code, stuck.message, m.{outbox.kind} AS kind, m.attempt_count),
         recorded AS (
             INSERT INTO {outbox.attempts} (message_id, claim, error_class, error_code, error_message)
@@ -433,10 +413,10 @@ def reap_expired_leases(
 def _build_expire_sql(outbox: Outbox, condition: str) -> str:
     return f"""
         UPDATE {outbox.table} m
-        SET {_build_set_clause(status.EXPIRE)}, error_code = 'expired', error_message = 'not sent before expires_at'
-        WHERE {_build_guard_sql(status.EXPIRE)} AND m.id = ANY (ARRAY(
+        SET {build_set_clause(status.EXPIRE)}, error_code = 'expired', error_message = 'not sent before expires_at'
+        WHERE {build_guard_sql(status.EXPIRE)} AND m.id = ANY (ARRAY(
             SELECT m.id FROM {outbox.table} m
-            WHERE {_build_guard_sql(status.EXPIRE)}
+            WHERE {build_guard_sql(status.EXPIRE)}
               AND m.expires_at IS NOT NULL AND m.expires_at <= now() AND {condition}
             ORDER BY m.expires_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
         RETURNING m.id, m.{outbox.kind}, m.error_code, m.attempt_count"""
@@ -467,8 +447,8 @@ def cancel(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: st
     unblock = ", blocks = false" if outbox.blocks else ""
     cancelled = connection.execute(
         f"""UPDATE {outbox.table} m
-            SET {_build_set_clause(status.CANCEL)}, error_code = 'cancelled', error_message = %(reason)s{unblock}
-            WHERE m.id = %(id)s AND {_build_guard_sql(status.CANCEL)}""",
+            SET {build_set_clause(status.CANCEL)}, error_code = 'cancelled', error_message = %(reason)s{unblock}
+            WHERE m.id = %(id)s AND {build_guard_sql(status.CANCEL)}""",
         {"id": id_, "reason": sanitize_error_text(reason)},
     )
     return cancelled.rowcount == 1
@@ -476,7 +456,7 @@ def cancel(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: st
 
 # Most clients cannot represent an infinite timestamp.
 NEVER_EXPIRES: Final = "9999-12-31T00:00:00Z"
-_REQUEUE_COLUMNS: Final = f"""{_build_set_clause(status.REQUEUE)}, attempt_count = 0, reap_count = 0,
+_REQUEUE_COLUMNS: Final = f"""{build_set_clause(status.REQUEUE)}, attempt_count = 0, reap_count = 0,
             failure_history = NULL, published_at = NULL,
             outcomes = (SELECT jsonb_object_agg(o.key, o.value) FROM jsonb_each(m.outcomes) o
                 WHERE o.value ->> 'state' = 'accepted')"""
@@ -499,7 +479,7 @@ def requeue(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: s
         f"""UPDATE {outbox.table} m
             SET {_REQUEUE_COLUMNS}, due_at = {due_at}, error_message = %(reason)s,
                 expires_at = CASE WHEN m.expires_at > now() THEN m.expires_at ELSE '{NEVER_EXPIRES}' END
-            WHERE m.id = %(id)s AND {_build_guard_sql(status.REQUEUE)}""",
+            WHERE m.id = %(id)s AND {build_guard_sql(status.REQUEUE)}""",
         {"id": id_, "reason": sanitize_error_text(reason)},
     )
     return requeued.rowcount == 1

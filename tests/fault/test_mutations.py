@@ -70,7 +70,7 @@ class Mutation:
 MUTATIONS = (
     Mutation(
         "the claim's number is not compared",
-        "outbox_mail/outbox/transitions.py",
+        "outbox_mail/outbox/transition_sql.py",
         "if transition.needs_claim:",
         "if False:",
         f"{MATRIX}::test_stale_claim_changes_nothing",
@@ -87,7 +87,7 @@ MUTATIONS = (
     Mutation(
         "two may claim one row",
         "outbox_mail/outbox/transitions.py",
-        "AND {_build_guard_sql(status.CLAIM)} AND m.due_at <= now()",
+        "AND {build_guard_sql(status.CLAIM)} AND m.due_at <= now()",
         "AND m.due_at <= now()",
         f"{MATRIX}::test_transition_applies_only_from_its_source_statuses",
         "assert True is (<Status.SENDING",

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from outbox_mail.constants import ORDERING_SEQUENCE, VERSION_TABLE
 from outbox_mail.errors import UsageError
 from outbox_mail.events.outbox import EVENTS
+from outbox_mail.mail.cancel_function import build_grant_function_sql
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.schema.audit_log_guard import AUDIT_LOG_GUARD_SQL
@@ -418,6 +419,7 @@ def _generate_role_statements(schema: str, prefix: str) -> Iterator[str]:
         grants = (_build_grant_sql(grant, f"{prefix}{name}") for grant in definition.grants)
         yield "\n".join([f"-- {prefix}{name} {definition.restrictions}.", *grants])
     yield build_secrecy_function_sql(f"{prefix}api")
+    yield build_grant_function_sql([f"{prefix}producer", f"{prefix}api"])
     yield AUDIT_LOG_GUARD_SQL
     yield "END $grants$;"
     yield "COMMIT;"

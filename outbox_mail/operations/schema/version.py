@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from outbox_mail.constants import VERSION_TABLE
+from outbox_mail.mail.cancel_function import FUNCTION_SIGNATURE
 from outbox_mail.operations.schema.search_path import QueryRunner
 
 _MARKERS: Final = {
@@ -31,7 +32,9 @@ Every table has the system column ``ctid``, so a pair with that column only test
 REQUIRED_VERSION: Final = max(_MARKERS)
 _COMMENTS_VERSION: Final = "0015"
 """The revision that changes only comments. No process requires it."""
-LATEST_VERSION: Final = max(REQUIRED_VERSION, _COMMENTS_VERSION)
+_CANCEL_VERSION: Final = "0016"
+"""The revision that adds the function behind ``cancel()``. No process requires it."""
+LATEST_VERSION: Final = max(REQUIRED_VERSION, _CANCEL_VERSION)
 """The last revision that this release contains."""
 
 
@@ -66,5 +69,7 @@ def read_current_revisions(run_query: QueryRunner) -> list[str]:
     if min(_MARKERS) not in found:
         return []
     if max(found) == "0014" and any(run_query("SELECT obj_description(to_regclass('outbox_events'), 'pg_class')")):
+        if any(run_query(f"SELECT to_regprocedure('{FUNCTION_SIGNATURE}') IS NOT NULL")):
+            return [_CANCEL_VERSION]
         return [_COMMENTS_VERSION]
     return [max(found)]

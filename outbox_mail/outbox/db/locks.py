@@ -24,3 +24,5 @@ class AdvisoryLock(IntEnum):
     """Serializes template writes, so that template activations are committed in id order."""
     ROUTING = 7_035_616
     """Serializes event routing, so that the events of one entity cannot become visible out of order."""
+    CANCELLATION = 7_035_617
+    """The hash seed that turns the selector of an application's cancellation into a lock key."""

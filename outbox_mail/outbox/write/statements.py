@@ -6,18 +6,20 @@ This module never commits or opens a connection.
 from __future__ import annotations
 
 from collections.abc import Generator
-from typing import Any
+from typing import Any, TypeVar
 from uuid import UUID
 
 from outbox_mail.errors import RUN_MIGRATE, is_missing_migration_error
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement, make_statement_runner, run_statement_async
 
+Result = TypeVar("Result")
+
 Statements = Generator[Statement | CopyStatement, Rows, list[UUID]]
 """A driver-independent generator that yields statements, receives their rows, and returns message ids."""
 
 
-def run_statements(handle: Any, statements: Statements) -> list[UUID]:
-    """Run the statements on a connection or session, in its current transaction, and return the message ids.
+def run_statements(handle: Any, statements: Generator[Statement | CopyStatement, Rows, Result]) -> Result:
+    """Run the statements on a connection or session, in its current transaction, and return their result.
 
     Raises ``InvalidRequestError`` if the connection type is unsupported.
     """
@@ -27,22 +29,22 @@ def run_statements(handle: Any, statements: Statements) -> list[UUID]:
         while True:
             statement = statements.send(run(statement))
     except StopIteration as finished:
-        ids: list[UUID] = finished.value
-        return ids
+        result: Result = finished.value
+        return result
     except Exception as error:
         _annotate_and_redact_error(error)
         raise
 
 
-async def run_statements_async(handle: Any, statements: Statements) -> list[UUID]:
-    """Run the statements on an asynchronous connection or session, and return the message ids."""
+async def run_statements_async(handle: Any, statements: Generator[Statement | CopyStatement, Rows, Result]) -> Result:
+    """Run the statements on an asynchronous connection or session, and return their result."""
     try:
         statement = next(statements)
         while True:
             statement = statements.send(await run_statement_async(handle, statement))
     except StopIteration as finished:
-        ids: list[UUID] = finished.value
-        return ids
+        result: Result = finished.value
+        return result
     except Exception as error:
         _annotate_and_redact_error(error)
         raise

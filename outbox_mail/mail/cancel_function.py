@@ -1,0 +1,93 @@
+"""The database function with which an application cancels its emails, from Python or from SQL.
+
+As a function, it can be granted to a role that may not otherwise change emails. A change to it needs a migration.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from outbox_mail.constants import APPLICATION_CANCEL_CODE
+from outbox_mail.outbox.db.locks import AdvisoryLock
+from outbox_mail.outbox.status import CANCEL, Status
+from outbox_mail.outbox.transition_sql import build_guard_sql, build_set_clause
+
+FUNCTION_NAME: Final = "outbox_cancel_emails"
+FUNCTION_SIGNATURE: Final = f"{FUNCTION_NAME}(uuid, text, text, text, text, text)"
+
+CREATE_FUNCTION_SQL: Final = f"""\
+CREATE OR REPLACE FUNCTION {FUNCTION_NAME}(
+    id uuid DEFAULT NULL, idempotency_key text DEFAULT NULL, entity_type text DEFAULT NULL,
+    entity_id text DEFAULT NULL, template text DEFAULT NULL, tag text DEFAULT NULL)
+RETURNS TABLE (message_id uuid, cancelled boolean) LANGUAGE plpgsql AS $function$
+#variable_conflict use_variable
+DECLARE
+    lock_count int := coalesce(nullif(current_setting('outbox_mail.cancel_locks', true), ''), '0');
+    selected uuid[];
+BEGIN
+    IF num_nonnulls(id, idempotency_key, entity_id) = 0 OR num_nonnulls(entity_type, entity_id) = 1 THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'Pass id, idempotency_key, or entity_type and entity_id';
+    END IF;
+
+    -- Concurrent moves take turns, so that each one cancels the replacement that the previous one enqueued.
+    -- A transaction takes only its share of the lock table, which would otherwise overflow in a long loop.
+    IF id IS NULL AND lock_count < current_setting('max_locks_per_transaction')::int THEN
+        PERFORM pg_advisory_xact_lock(hashtextextended(
+            concat(tag, ' ', coalesce(entity_type || ' ' || entity_id, idempotency_key)), {AdvisoryLock.CANCELLATION}));
+        PERFORM set_config('outbox_mail.cancel_locks', (lock_count + 1)::text, true);
+    END IF;
+
+    IF id IS NOT NULL THEN
+        selected := ARRAY[id];
+    ELSIF idempotency_key IS NOT NULL THEN
+        selected := ARRAY(SELECT m.id FROM email_messages m WHERE m.idempotency_key = idempotency_key);
+    ELSE
+        selected := ARRAY(
+            SELECT m.id FROM email_messages m WHERE m.entity_type = entity_type AND m.entity_id = entity_id);
+    END IF;
+    selected := ARRAY(
+        SELECT m.id FROM email_messages m
+        WHERE m.id = ANY (selected) AND m.error_code IS DISTINCT FROM '{APPLICATION_CANCEL_CODE}'
+            AND (idempotency_key IS NULL OR m.idempotency_key = idempotency_key) IS TRUE
+            AND (entity_id IS NULL OR m.entity_type = entity_type AND m.entity_id = entity_id) IS TRUE
+            AND (template IS NULL OR m.template = template)
+            AND (tag IS NULL OR tag = ANY (m.tags)));
+
+    -- FAILED emails are included, so that no operator can requeue them. Only a template knows which parameters are
+    -- secret, so all are removed. Workers of every release fail an email whose secret is null, instead of sending it.
+    UPDATE email_messages m
+    SET {build_set_clause(CANCEL, at="coalesce(m.failed_at, now())")},
+        error_code = '{APPLICATION_CANCEL_CODE}', error_message = 'cancelled by the application',
+        idempotency_key = NULL, parameters = '{{"$secrets": {{"content": null}}}}', parameter_types = NULL
+    WHERE m.id = ANY (selected) AND ({build_guard_sql(CANCEL)} OR m.status = '{Status.FAILED}');
+
+    -- A replacement must be sent even if the cancellation was too late. An entity alone also selects unrelated
+    -- emails, such as a receipt, whose keys must keep preventing duplicates.
+    IF num_nonnulls(id, idempotency_key, template) > 0 THEN
+        UPDATE email_messages m SET idempotency_key = NULL
+        WHERE m.id = ANY (selected) AND m.idempotency_key IS NOT NULL;
+    END IF;
+
+    RETURN QUERY
+        SELECT m.id, m.error_code IS NOT DISTINCT FROM '{APPLICATION_CANCEL_CODE}'
+            AND (m.outcomes @? 'lax $.* ? (@.state == "accepted")') IS NOT TRUE
+            AND NOT EXISTS (
+                SELECT FROM email_attempts a WHERE a.message_id = m.id AND a.error_class = 'unknown' OFFSET 0)
+        FROM email_messages m WHERE m.id = ANY (selected) ORDER BY m.created_at, m.id;
+END $function$"""
+
+# The function runs as its owner, so its search path is fixed.
+_GRANT_FUNCTION_SQL: Final = f"""\
+-- Applications cancel emails through this function, because their roles cannot update the table.
+IF to_regprocedure('{FUNCTION_SIGNATURE}') IS NOT NULL THEN
+    EXECUTE format('ALTER FUNCTION {FUNCTION_NAME} SECURITY DEFINER SET search_path = pg_catalog, %s, pg_temp',
+        (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = 'email_messages'::regclass));
+    REVOKE ALL ON FUNCTION {FUNCTION_NAME} FROM PUBLIC;
+    GRANT EXECUTE ON FUNCTION {FUNCTION_NAME} TO {{roles}};
+END IF;"""
+
+
+def build_grant_function_sql(roles: Sequence[str]) -> str:
+    """Return PL/pgSQL that makes the function run with its owner's privileges, and lets only ``roles`` call it."""
+    return _GRANT_FUNCTION_SQL.format(roles=", ".join(roles))

@@ -1,0 +1,128 @@
+"""Functions that cancel an application's emails within the caller's database transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from dataclasses import asdict, dataclass
+from typing import Any, Final
+from uuid import UUID
+
+from outbox_mail.errors import InvalidRequestError
+from outbox_mail.mail.cancel_function import FUNCTION_NAME
+from outbox_mail.outbox.write.drivers import Rows, Statement
+from outbox_mail.outbox.write.options import validate_entity
+from outbox_mail.outbox.write.statements import run_statements, run_statements_async
+from outbox_mail.outbox.write.text_encoding import encode_json, validate_single_line
+
+_CANCEL_SQL: Final = f"""
+    SELECT c.message_id::text, c.cancelled
+    FROM json_to_record(CAST(%(selector)s AS json))
+            AS s (id uuid, idempotency_key text, entity_type text, entity_id text, template text, tag text),
+        {FUNCTION_NAME}(s.id, s.idempotency_key, s.entity_type, s.entity_id, s.template, s.tag) c"""
+
+
+@dataclass(frozen=True, slots=True)
+class CancelResult:
+    """The ids of the emails that ``cancel()`` selected, oldest first. Both lists are empty if it found none."""
+
+    cancelled: list[UUID]
+    """The emails that will never be sent, provided that the transaction commits."""
+    too_late: list[UUID]
+    """The emails that were sent, that a worker is sending, or that an earlier attempt may have delivered."""
+
+
+@dataclass(frozen=True, slots=True)
+class EmailSelector:
+    """The validated arguments of the database function. An email must match every field that is not None."""
+
+    id: str | None = None
+    idempotency_key: str | None = None
+    entity_type: str | None = None
+    entity_id: str | None = None
+    template: str | None = None
+    tag: str | None = None
+
+
+def cancel(
+    handle: Any,
+    *,
+    id: UUID | str | None = None,  # noqa: A002 - the usual name
+    idempotency_key: str | None = None,
+    entity: tuple[str, str | int | UUID] | None = None,
+    template: str | None = None,
+) -> CancelResult:
+    """Cancel emails within the caller's database transaction, and return which ones were cancelled in time.
+
+    It accepts the same handles as ``enqueue()``, and never commits, flushes, connects or waits for a provider. After a
+    rollback, the emails are sent as planned. Pass at least one of ``id``, ``idempotency_key`` and ``entity``. An email
+    must match every argument.
+
+    ``id=None``
+        The id that ``enqueue()`` returned.
+    ``idempotency_key=None``
+        The key that the email was enqueued with.
+    ``entity=None``
+        The entity that the emails were enqueued with, as (type, id).
+    ``template=None``
+        A template name. Without it, ``entity`` selects all of the entity's emails.
+
+    A cancelled email loses its parameters and its idempotency key, and no operator can send it. This includes an email
+    that had already failed. Later calls no longer select it.
+
+    To move an email, cancel it and enqueue it again. The key of an email that is too late is freed too, so that its
+    replacement is sent, unless ``entity`` is the only argument.
+
+    Raises ``InvalidRequestError`` naming the field, before anything is written. Database driver errors propagate.
+    """
+    return cancel_emails(handle, build_selector(id, idempotency_key, entity, template))
+
+
+async def acancel(
+    handle: Any,
+    *,
+    id: UUID | str | None = None,  # noqa: A002 - the usual name
+    idempotency_key: str | None = None,
+    entity: tuple[str, str | int | UUID] | None = None,
+    template: str | None = None,
+) -> CancelResult:
+    """Cancel emails and return the result. This is the async version of ``cancel()``."""
+    selector = build_selector(id, idempotency_key, entity, template)
+    return await run_statements_async(handle, _generate_statements(selector))
+
+
+def cancel_emails(handle: Any, selector: EmailSelector) -> CancelResult:
+    """Cancel the selected emails in the caller's current transaction."""
+    return run_statements(handle, _generate_statements(selector))
+
+
+def build_selector(id_: object, idempotency_key: object, entity: object, template: object) -> EmailSelector:
+    """Validate the arguments of ``cancel()``. Raises ``InvalidRequestError`` if one is invalid or none selects."""
+    if id_ is None and idempotency_key is None and entity is None:
+        raise InvalidRequestError(
+            "entity", "no email is selected", "Pass id, idempotency_key or entity, with a value other than None"
+        )
+    fields = {}
+    if id_ is not None:
+        fields["id"] = _validate_id(id_)
+    if idempotency_key is not None:
+        fields["idempotency_key"] = validate_single_line("idempotency_key", idempotency_key, 255)
+    if entity is not None:
+        fields["entity_type"], fields["entity_id"] = validate_entity(entity, max_type_chars=100, max_id_chars=255)
+    if template is not None:
+        fields["template"] = validate_single_line("template", template, 200)
+    return EmailSelector(**fields)
+
+
+def _validate_id(value: object) -> str:
+    try:
+        return str(UUID(str(value)))
+    except ValueError:
+        raise InvalidRequestError("id", "must be a UUID", "Pass the id that enqueue returned") from None
+
+
+def _generate_statements(selector: EmailSelector) -> Generator[Statement, Rows, CancelResult]:
+    rows = yield Statement(_CANCEL_SQL, {"selector": encode_json(asdict(selector))})
+    return CancelResult(
+        cancelled=[UUID(id_) for id_, is_cancelled in rows if is_cancelled],
+        too_late=[UUID(id_) for id_, is_cancelled in rows if not is_cancelled],
+    )
