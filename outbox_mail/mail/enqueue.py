@@ -79,23 +79,20 @@ def enqueue(handle: Any, *, manifests: ManifestSource | None = None, **message: 
         ``{"Auto-Submitted": "no"}`` if the email should open a ticket.
     ``priority=Priority.NORMAL``, ``send_at``, ``expires_at``
         The email is not sent before ``send_at`` or after ``expires_at``. Both are aware datetimes. The priority
-        may also be given by name: ``"high"``, ``"normal"`` or ``"bulk"``. The application cannot cancel an email in its
-        own transaction. If an email depends on a later condition, such as an invoice that is still unpaid, do not use
-        ``send_at``. Have your own job check the condition and enqueue the email when it is due.
+        may also be given by name: ``"high"``, ``"normal"`` or ``"bulk"``. If plans change, call ``cancel()``.
     ``ordering_key``
         Messages with the same key are sent in commit order, so a message with ``send_at`` delays later messages. The
         key's advisory lock is held until the transaction ends. To avoid deadlocks, flush a SQLAlchemy session first.
     ``idempotency_key``
         Enqueueing again with the same key writes nothing and returns the original message id. If the original has a
         different template or lacks one of the recipients, ``IdempotencyKeyError`` is raised. Parameters and content are
-        not compared. A key stays unique until retention deletes its row, even if the email fails or is cancelled or
-        discarded. Reusing the key of such an email issues a ``UserWarning``, unless the database role cannot read the
-        email's status, as with ``outbox_producer``. To schedule an email again, put its due date or a revision in the
-        key.
+        not compared. A key stays unique until retention deletes its row or ``cancel()`` frees it, even if the email
+        fails or an operator cancels it. Reusing the key of such an email issues a ``UserWarning``. So does reusing a
+        key with a ``send_at`` that differs by more than a minute: to move an email, cancel it first.
     ``essential=False``
         If true, the email is sent even to an address that is suppressed after a complaint.
     ``tags``, ``entity``
-        Labels, and the related business entity as (type, id), for finding the message later.
+        Labels, and the related business entity as (type, id), for finding or cancelling the message later.
 
     With ``manifests`` (``outbox_mail.manifests.Manifests``), the template must exist and the parameters must match its
     declarations. Priority, expiry and schema version default to the template's values. Parameters that the template

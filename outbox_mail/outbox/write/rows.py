@@ -11,11 +11,10 @@ from operator import itemgetter
 from typing import Any, Final
 from uuid import UUID
 
-from outbox_mail.constants import OPERATOR_ACTION_CODES
 from outbox_mail.errors import InvalidRequestError, OutboxMailError
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.write.bulk_copy import build_copy_sql, iter_copy_chunks
-from outbox_mail.outbox.write.caller_warnings import warn_caller, warn_if_unflushed
+from outbox_mail.outbox.write.caller_warnings import warn_if_unflushed
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement, can_copy, is_autocommit_pipeline
 from outbox_mail.outbox.write.idempotency import require_distinct_keys, require_same_request
 from outbox_mail.outbox.write.insert import (
@@ -26,6 +25,7 @@ from outbox_mail.outbox.write.insert import (
     encode_rows,
 )
 from outbox_mail.outbox.write.serializable import SERIALIZABLE_TRANSACTION_SQL, try_insert_without_lookup
+from outbox_mail.outbox.write.skipped_requests import warn_about_skipped_requests
 from outbox_mail.outbox.write.statements import Statements, run_statements, run_statements_async
 from outbox_mail.outbox.write.table_spec import Row, TableSpec
 from outbox_mail.outbox.write.text_encoding import encode_json
@@ -101,38 +101,11 @@ def _insert_or_find_existing(table: TableSpec, rows: Sequence[Row], *, use_savep
         if new_ids:
             return new_ids
     ids = yield from _insert_keyed_rows(table, rows, sql)
-    existing_ids = {str(id_) for id_ in ids}.difference(row["id"] for row in rows)
-    if existing_ids:
-        yield from _warn_if_failed(table, sorted(existing_ids))
+    requested_ids = {row["id"] for row in rows}
+    skipped = {str(id_): row for id_, row in zip(ids, rows, strict=True) if str(id_) not in requested_ids}
+    if skipped:
+        yield from warn_about_skipped_requests(table, skipped)
     return ids
-
-
-def _warn_if_failed(table: TableSpec, ids: Sequence[str]) -> Generator[Statement, Rows]:
-    """Warn if one of the existing messages is FAILED, provided that the role may read its status."""
-    # The producer role may not read these columns, and a refused query would abort the caller's transaction.
-    [(may_read,)] = yield Statement(
-        f"""SELECT has_column_privilege('{table.name}', 'status', 'SELECT')
-            AND has_column_privilege('{table.name}', 'error_code', 'SELECT')""",
-        {},
-    )
-    if not may_read:
-        return
-    failed = yield Statement(
-        f"""SELECT id::text, error_code FROM {table.name} WHERE status = 'FAILED'
-            AND id = ANY (ARRAY(SELECT json_array_elements_text(CAST(%(ids)s AS json))::uuid))""",
-        {"ids": encode_json(ids)},
-    )
-    for id_, error_code in failed:
-        if error_code in OPERATOR_ACTION_CODES:
-            warn_caller(
-                f"idempotency_key: already used by message {id_}, which was {error_code}, so this request sends "
-                "nothing. To send a new email, use a new key"
-            )
-        else:
-            warn_caller(
-                f"idempotency_key: already used by message {id_}, which failed with {error_code}, so this request "
-                "sends nothing. To retry that email unchanged, requeue it. To send a corrected email, use a new key"
-            )
 
 
 def _insert_keyed_rows(table: TableSpec, rows: Sequence[Row], sql: str) -> Statements:

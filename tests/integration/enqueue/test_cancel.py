@@ -85,7 +85,7 @@ def test_email_must_match_every_argument(connection, selector, expected):
     }
 
     assert cancel(connection, **selector) == CancelResult([ids[name] for name in expected], [])
-    assert [name for name, id_ in ids.items() if read_statuses(connection)[id_] == "FAILED"] == expected
+    assert [name for name, id_ in ids.items() if read_statuses(connection)[id_] != "PENDING"] == expected
 
 
 @pytest.mark.parametrize("selector", [{"idempotency_key": "reminder-7"}, {"entity": APPOINTMENT}])
@@ -140,7 +140,7 @@ def test_retry_is_stopped_but_too_late_after_an_unknown_outcome(connection, erro
     result = cancel(connection, id=id_)
 
     assert (id_ in result.too_late, id_ in result.cancelled) == (is_too_late, not is_too_late)
-    assert read_statuses(connection) == {id_: "FAILED"}
+    assert read_statuses(connection) == {id_: "cancelled_by_application"}
 
 
 def test_email_that_reached_one_recipient_is_too_late(connection):

@@ -1,7 +1,8 @@
-"""Reusing the idempotency key of a message that will not be sent causes a warning."""
+"""Reusing an idempotency key causes a warning if the message will not be sent, or not at the requested time."""
 
 from __future__ import annotations
 
+from datetime import UTC, datetime, timedelta
 from typing import Any
 from uuid import UUID
 
@@ -13,6 +14,8 @@ from outbox_mail.operations.messages.actions import CANCEL, DISCARD, REQUEUE, ap
 
 Connection = psycopg.Connection[Any]
 pytestmark = pytest.mark.filterwarnings("error::UserWarning")
+NOW = datetime.now(UTC)
+DAY = timedelta(days=1)
 
 
 def schedule(connection: Connection) -> UUID:
@@ -40,3 +43,21 @@ def test_key_of_a_failed_message_warns(connection: Connection) -> None:
 
     with pytest.warns(UserWarning, match=f"{id_}, which failed with parameter_invalid, .*requeue.*new key"):
         assert schedule(connection) == id_
+
+
+def schedule_after(connection: Connection, delay: timedelta | None) -> UUID:
+    send_at = None if delay is None else NOW + delay
+    return enqueue(connection, to="ayse@example.com", template="REMINDER", idempotency_key="r-1", send_at=send_at)
+
+
+@pytest.mark.parametrize(("first", "second"), [(DAY, 2 * DAY), (DAY, None), (None, DAY), (-DAY, DAY)])
+def test_key_with_a_different_send_at_warns(connection: Connection, first, second) -> None:
+    id_ = schedule_after(connection, first)
+
+    with pytest.warns(UserWarning, match=f"{id_}, which has a different send_at, .*cancel it first"):
+        assert schedule_after(connection, second) == id_
+
+
+@pytest.mark.parametrize(("first", "second"), [(DAY, DAY + timedelta(seconds=30)), (-DAY, None), (-2 * DAY, -DAY)])
+def test_key_with_an_equivalent_send_at_does_not_warn(connection: Connection, first, second) -> None:
+    assert schedule_after(connection, first) == schedule_after(connection, second)

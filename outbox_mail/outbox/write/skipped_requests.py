@@ -1,0 +1,69 @@
+"""Warns when a request is skipped as a duplicate, although the earlier message will not do what it asks for."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Mapping
+from datetime import UTC, datetime, timedelta
+from typing import Final
+
+from outbox_mail.constants import OPERATOR_ACTION_CODES
+from outbox_mail.outbox.status import Status
+from outbox_mail.outbox.write.caller_warnings import warn_caller
+from outbox_mail.outbox.write.drivers import Rows, Statement
+from outbox_mail.outbox.write.table_spec import Row, TableSpec
+from outbox_mail.outbox.write.text_encoding import encode_json
+
+_SEND_AT_TOLERANCE: Final = timedelta(minutes=1)
+"""A retried request that computes its ``send_at`` from the current time differs a little from the original."""
+
+
+def warn_about_skipped_requests(table: TableSpec, skipped: Mapping[str, Row]) -> Generator[Statement, Rows]:
+    """Compare each skipped request with the existing message whose id it is keyed by, if the role may read that."""
+    # A refused query would abort the caller's transaction.
+    [(may_read,)] = yield Statement(
+        f"""SELECT bool_and(has_column_privilege('{table.name}', name, 'SELECT'))
+            FROM unnest(ARRAY['status', 'error_code', 'send_at']) name""",
+        {},
+    )
+    if not may_read:
+        return
+    existing = yield Statement(
+        f"""SELECT id::text, status, error_code, to_char(send_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"')
+            FROM {table.name}
+            WHERE id = ANY (ARRAY(SELECT json_array_elements_text(CAST(%(ids)s AS json))::uuid))""",
+        {"ids": encode_json(list(skipped))},
+    )
+    for id_, status, error_code, send_at in existing:
+        if status == Status.FAILED:
+            _warn_about_failed_message(id_, error_code)
+        else:
+            warn_if_send_at_differs(id_, send_at, skipped[id_].get("send_at"))
+
+
+def warn_if_send_at_differs(id_: str, stored: str | None, requested: str | None) -> None:
+    """Warn if a skipped request asks for a clearly different time. Both times are in ISO 8601 format, or None."""
+    now = datetime.now(UTC)
+    if abs(_compute_due_at(stored, now) - _compute_due_at(requested, now)) > _SEND_AT_TOLERANCE:
+        warn_caller(
+            f"idempotency_key: already used by message {id_}, which has a different send_at, so this request changes "
+            "nothing. To move the email, cancel it first"
+        )
+
+
+def _compute_due_at(send_at: str | None, now: datetime) -> datetime:
+    if send_at is None:
+        return now
+    return max(datetime.fromisoformat(send_at), now)
+
+
+def _warn_about_failed_message(id_: str, error_code: str) -> None:
+    if error_code in OPERATOR_ACTION_CODES:
+        warn_caller(
+            f"idempotency_key: already used by message {id_}, which was {error_code}, so this request sends "
+            "nothing. To send a new email, use a new key"
+        )
+    else:
+        warn_caller(
+            f"idempotency_key: already used by message {id_}, which failed with {error_code}, so this request "
+            "sends nothing. To retry that email unchanged, requeue it. To send a corrected email, use a new key"
+        )
