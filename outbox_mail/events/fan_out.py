@@ -10,7 +10,7 @@ from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import Priority
 from outbox_mail.events.destinations.config import DestinationConfig
-from outbox_mail.events.destinations.patterns import to_like_pattern
+from outbox_mail.events.destinations.patterns import build_is_subscribed_sql, to_like_pattern
 from outbox_mail.events.routes import GAP_PREFIX, Subscription, list_routes, merge_routes, register_routes
 from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql
 from outbox_mail.outbox.db.locks import AdvisoryLock
@@ -61,6 +61,8 @@ _SUBSCRIPTIONS: Final = f"""
     FROM unnest(%(names)s::text[], %(patterns)s::text[], %(blocks)s::boolean[]) AS d (name, patterns, blocks)
     LEFT JOIN LATERAL ({_BACKFILLS} ORDER BY r.id DESC LIMIT 1) c ON true"""
 
+_IS_SUBSCRIBED: Final = build_is_subscribed_sql("b", "string_to_array(d.patterns, ' ')")
+
 # A route registered after the caller read the table must not miss events that were emitted after its registration.
 _ROUTES_UNCHANGED: Final = """
     SELECT bool_and(r.destination || ' ' || r.fingerprint = ANY (%(versions)s))
@@ -81,7 +83,7 @@ _ROUTE: Final = f"""
             {build_ordering_key_sql("d.name", "b")}, b.seq, b.trace_context, d.blocks,
             greatest('2000-01-01', least(b.created_at, now())), least(b.created_at, now()), d.hold_id,
             b.has_related_entities
-        FROM batch b JOIN wanted d ON b.type LIKE ANY (string_to_array(d.patterns, ' '))
+        FROM batch b JOIN wanted d ON {_IS_SUBSCRIBED}
         WHERE d.seq IS NULL OR (b.entity_type, b.entity_id, b.seq) <= (d.entity_type, d.entity_id, d.seq)
         ORDER BY b.position
         ON CONFLICT (event_id, destination) DO NOTHING)
@@ -105,7 +107,7 @@ _BACKFILL: Final = f"""
     candidates AS MATERIALIZED (
         SELECT b.*, (SELECT min(coalesce(s.gap_started_at, '-infinity')) FROM backfills s
             WHERE (b.entity_type, b.entity_id, b.seq) > (s.entity_type, s.entity_id, s.seq)) AS gap_started_at
-        FROM batch b JOIN wanted d ON b.type LIKE ANY (string_to_array(d.patterns, ' '))
+        FROM batch b JOIN wanted d ON {_IS_SUBSCRIBED}
         WHERE b.id NOT IN (SELECT id FROM erased)),
     blocked AS (
         UPDATE outbox_event_deliveries m SET blocks = true WHERE m.id = ANY (ARRAY(

@@ -6,7 +6,7 @@ from typing import Final
 
 from outbox_mail.events import related_entities, remote_ids
 from outbox_mail.outbox.deliver.byte_budget import SMALL_MESSAGE_BYTES
-from outbox_mail.outbox.records import Outbox, RelatedSql
+from outbox_mail.outbox.records import EVENT_FAILED, FAILURE_ENTITY_TYPE, FailureEventSql, Outbox, RelatedSql
 
 REPLAY_TAG: Final = "replay"
 """The tag on deliveries created by a replay."""
@@ -43,6 +43,13 @@ EVENTS: Final = Outbox(
         has_related="m.has_related_entities IS TRUE",
         is_waiting=related_entities.IS_WAITING_SQL,
         claimed_expression=related_entities.CLAIM_SQL,
+    ),
+    failure_event=FailureEventSql(
+        type=EVENT_FAILED,
+        # Reporting the failure of a failure event could loop.
+        condition=f"m.entity_type IS DISTINCT FROM '{FAILURE_ENTITY_TYPE}'",
+        fields="'event_id', m.event_id, 'type', m.type, 'destination', m.destination",
+        idempotency_key="(SELECT e.idempotency_key FROM outbox_events e WHERE e.id = m.event_id)",
     ),
     noun="event",
     command_prefix="outbox-mail events",

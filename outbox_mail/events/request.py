@@ -10,6 +10,7 @@ from uuid import UUID
 from outbox_mail.constants import Priority
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.events.types import validate_event_against_declaration, validate_type_name
+from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE
 from outbox_mail.outbox.write.json_object import encode_json_object
 from outbox_mail.outbox.write.options import (
     build_option_columns,
@@ -72,6 +73,12 @@ def build_event_row(request: Mapping[str, Any]) -> Row:
     row["type"] = validate_type_name(request["type"])
     row["version"] = encode_version("version", given["version"]) if "version" in given else "1"
     row["entity_type"], row["entity_id"] = _validate_event_entity("entity", request["entity"])
+    if row["entity_type"] == FAILURE_ENTITY_TYPE:
+        raise InvalidRequestError(
+            "entity[0]",
+            f"{FAILURE_ENTITY_TYPE} is reserved for failure events",
+            "Use one of your own entities, such as the one in the failure event's data",
+        )
     if "after" in given and (related := _validate_related_entities(given["after"])):
         row["related_entities"] = encode_array(related)
     occurred_at = validate_datetime("occurred_at", given.get("occurred_at"))

@@ -18,9 +18,11 @@ from psycopg import Connection
 from psycopg.rows import class_row
 
 from outbox_mail.events.destinations.config import DestinationConfig
-from outbox_mail.events.destinations.patterns import to_like_pattern
+from outbox_mail.events.destinations.patterns import build_is_subscribed_sql, to_like_pattern
 from outbox_mail.outbox.db.locks import AdvisoryLock
+from outbox_mail.outbox.failure_events import SUBSCRIPTIONS_KEY
 from outbox_mail.outbox.process_registry import FRESH_SECONDS
+from outbox_mail.outbox.records import FAILURE_EVENT_TYPES
 from outbox_mail.outbox.status import Status
 
 _log = logging.getLogger(__name__)
@@ -60,11 +62,12 @@ _REGISTER: Final = f"""
 
 # A finished backfill leaves no record, so look for an event that it would have delivered, among the last 1,000 before
 # the destination's first route. A missing delivery proves that only while an older delivery has survived retention.
-_MISSED_EARLIER_EVENTS: Final = """
+_MISSED_EARLIER_EVENTS: Final = f"""
     WITH first_route AS (
         SELECT registered_at FROM outbox_event_routes WHERE destination = %(destination)s ORDER BY id LIMIT 1),
     earlier AS MATERIALIZED (
-        SELECT e.id, e.type FROM outbox_events e WHERE e.routed_at < (SELECT registered_at FROM first_route)
+        SELECT e.id, e.type, e.entity_type FROM outbox_events e
+        WHERE e.routed_at < (SELECT registered_at FROM first_route)
         ORDER BY e.routed_at DESC LIMIT 1000),
     deliveries AS MATERIALIZED (
         SELECT d.event_id, d.destination, d.sent_at, d.tags FROM outbox_event_deliveries d
@@ -73,7 +76,7 @@ _MISSED_EARLIER_EVENTS: Final = """
         SELECT unnest(j.message_ids) AS id FROM outbox_journal j
         WHERE j.action = 'forget' AND j.message_ids && ARRAY(SELECT id FROM earlier))
     SELECT (SELECT registered_at FROM first_route) FROM earlier e
-    WHERE e.type LIKE ANY (%(patterns)s) AND e.id NOT IN (SELECT id FROM erased)
+    WHERE {build_is_subscribed_sql("e", "%(patterns)s")} AND e.id NOT IN (SELECT id FROM erased)
         AND e.id NOT IN (SELECT event_id FROM deliveries WHERE destination = %(destination)s)
         AND EXISTS (SELECT FROM deliveries WHERE sent_at < (SELECT registered_at FROM first_route))
         AND NOT EXISTS (SELECT FROM deliveries WHERE destination = %(destination)s AND 'backfill' = ANY (tags))
@@ -170,13 +173,18 @@ def lock_routing(connection: Connection[Any]) -> None:
 def register_worker_routes(
     destinations: Mapping[str, DestinationConfig], connection: Connection[Any]
 ) -> dict[str, Any]:
-    """Register the worker's destinations in the routes table, and return a hash of each one's routing settings."""
+    """Register the worker's destinations in the routes table, and return the details for its heartbeat."""
     if destinations:
         with connection.transaction():
             # A lock on the table must not delay the worker's heartbeat for long.
             connection.execute("SET LOCAL lock_timeout = '2s'")
             register_routes(connection, destinations)
-    return {HEARTBEAT_KEY: compute_route_fingerprints(destinations)}
+    details: dict[str, Any] = {HEARTBEAT_KEY: compute_route_fingerprints(destinations)}
+    patterns = {pattern for destination in destinations.values() for pattern in destination.events}
+    failure_types = sorted(patterns.intersection(FAILURE_EVENT_TYPES))
+    if failure_types:
+        details[SUBSCRIPTIONS_KEY] = failure_types
+    return details
 
 
 def retire_superseded_routes(connection: Connection[Any]) -> None:

@@ -6,7 +6,7 @@ from typing import Final
 
 from outbox_mail.constants import PRERENDERED_NAMES
 from outbox_mail.outbox.deliver.byte_budget import SMALL_MESSAGE_BYTES
-from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.records import HAS_ACCEPTED_RECIPIENT, MAIL_FAILED, FailureEventSql, Outbox
 
 # The empty path yields the whole value, decompressed.
 _PARAMETER_BYTES: Final = "pg_column_size(m.parameters #> '{}')"
@@ -51,4 +51,11 @@ MAIL: Final = Outbox(
     parent_kinds=((PRERENDERED_NAMES[1], PRERENDERED_NAMES[0]),),
     noun="email",
     receives_feedback=True,
+    failure_event=FailureEventSql(
+        type=MAIL_FAILED,
+        # A partly delivered email becomes SENT in the same transaction.
+        condition=f"({HAS_ACCEPTED_RECIPIENT}) IS NOT TRUE",
+        fields="'message_id', m.id, 'template', m.template",
+        idempotency_key="m.idempotency_key",
+    ),
 )

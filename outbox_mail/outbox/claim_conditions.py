@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from outbox_mail.outbox.records import Outbox
-from outbox_mail.outbox.status import Status
+from outbox_mail.outbox.status import EXPIRE, Status
+from outbox_mail.outbox.transition_sql import build_guard_sql
 
 _MAX_ACCEPTED_ROWS: Final = 200
 
@@ -32,13 +33,26 @@ A message matches if its lease has expired twice and no delivery attempt has fin
 """
 
 
+def build_expired_rows_sql(outbox: Outbox, condition: str) -> str:
+    """Return a SQL condition that locks and matches up to ``limit`` expired messages that meet ``condition``."""
+    return f"""{build_guard_sql(EXPIRE)} AND m.id = ANY (ARRAY(
+            SELECT m.id FROM {outbox.table} m
+            WHERE {build_guard_sql(EXPIRE)}
+              AND m.expires_at IS NOT NULL AND m.expires_at <= now() AND {condition}
+            ORDER BY m.expires_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED))"""
+
+
 def build_relay_can_expire_sql(outbox: Outbox) -> str:
     """Return a SQL condition that matches the messages that the relay is allowed to mark as expired.
 
     Messages that may have reached some of their recipients are left to the workers, because the relay's database
-    role can neither read the ``outcomes`` column nor remove secrets.
+    role can neither read the ``outcomes`` column nor remove secrets. So are those that the relay has given the code
+    ``expired`` because their failure must emit an event, which its role cannot do either.
     """
-    return "m.provider IS NULL" if outbox.has_multiple_recipients else "true"
+    condition = "m.error_code IS DISTINCT FROM 'expired'"
+    if outbox.has_multiple_recipients:
+        condition += " AND m.provider IS NULL"
+    return condition
 
 
 def build_hold_is_active_sql(hold: str) -> str:

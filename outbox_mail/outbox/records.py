@@ -10,6 +10,24 @@ from uuid import UUID
 MAX_ERROR_MESSAGE_CHARS: Final = 1000
 MAX_HISTORY_TEXT_CHARS: Final = 500
 
+MAIL_FAILED: Final = "mail.failed"
+EVENT_FAILED: Final = "event.failed"
+FAILURE_EVENT_TYPES: Final = (MAIL_FAILED, EVENT_FAILED)
+FAILURE_ENTITY_TYPE: Final = "outbox_mail.failure"
+"""The reserved entity type that distinguishes failure events from an application's own events of the same type."""
+
+
+class FailureEventSql(NamedTuple):
+    """The type and SQL of the event that reports the final failure of a message, aliased as ``m``."""
+
+    type: str
+    condition: str
+    """The condition that the failure is reported."""
+    fields: str
+    """The arguments of ``json_build_object`` that identify the message."""
+    idempotency_key: str
+    """An expression for the key that the application passed."""
+
 
 class RelatedSql(NamedTuple):
     """The SQL for a message, aliased as ``m``, that must follow messages with other ordering keys."""
@@ -76,6 +94,8 @@ class Outbox:
     """A SQL assignment that clears what another column says about the secrets that are removed from ``content``."""
     related: RelatedSql | None = None
     """The SQL for messages that wait for those of other ordering keys, if the channel has any."""
+    failure_event: FailureEventSql | None = None
+    """The event that reports a final failure to the destinations that subscribe to it, if the channel has one."""
 
     @property
     def plural_noun(self) -> str:
@@ -105,6 +125,9 @@ class Outbox:
         """Return the kinds of the messages that a filter for the given kind selects."""
         return [kind, *(child for child, parent in self.parent_kinds if parent == kind)]
 
+
+HAS_ACCEPTED_RECIPIENT: Final = """m.outcomes @? 'strict $.* ? (@.state == "accepted")'"""
+"""The SQL condition that a provider has accepted a recipient of the message ``m``. It is NULL without outcomes."""
 
 CLAIMED_COLUMNS: Final = (
     "id",

@@ -2,7 +2,7 @@
 
 Apart from the database function in ``mail/cancel_function.py``, nothing else changes a message's status.
 
-Each change is a single statement, which commits immediately unless the caller has opened a transaction.
+Each change, with its failure event, is a single statement, which commits unless the caller has opened a transaction.
 Timestamps come from the database's clock. If no row matches, the return value says so and no error is raised.
 """
 
@@ -23,6 +23,7 @@ from outbox_mail.outbox.call_history import IS_ERASED, build_failure_assignments
 from outbox_mail.outbox.claim_conditions import (
     IS_SUSPECT,
     build_blocking_hold_sql,
+    build_expired_rows_sql,
     build_hold_matches_sql,
     build_match_ids_sql,
     build_predecessors_finished_sql,
@@ -30,8 +31,10 @@ from outbox_mail.outbox.claim_conditions import (
     build_relay_can_expire_sql,
     build_seconds_until_maintenance_sql,
 )
+from outbox_mail.outbox.failure_events import build_emission_sql, has_failure_subscriber
 from outbox_mail.outbox.records import (
     CLAIMED_COLUMNS,
+    HAS_ACCEPTED_RECIPIENT,
     AttemptFailure,
     Outbox,
     ProviderAcceptance,
@@ -233,7 +236,7 @@ def mark_partial_deliveries_sent(
                 outcomes = (SELECT jsonb_object_agg(o.key, CASE o.value ->> 'state' WHEN 'deferred'
                     THEN o.value || '{{"state": "refused"}}' ELSE o.value END) FROM jsonb_each(m.outcomes) o)
             WHERE m.id = ANY (%s::uuid[]) AND {build_guard_sql(status.ACCEPT)}
-                AND m.outcomes @? 'strict $.* ? (@.state == "accepted")'
+                AND {HAS_ACCEPTED_RECIPIENT}
             RETURNING m.id, m.{outbox.kind}, coalesce(m.provider, ''), 0::float8, m.attempt_count,
                 (SELECT count(*) FROM jsonb_each(m.outcomes) o WHERE o.value ->> 'state' = 'refused'), m.error_code""",
         [format_uuid_array(ids)],
@@ -241,10 +244,11 @@ def mark_partial_deliveries_sent(
     return {row[0]: Accepted(*row) for row in rows}
 
 
-def _build_record_attempt_sql(outbox: Outbox, update: str) -> str:
+def _build_record_attempt_sql(outbox: Outbox, update: str, *, emits: bool = False) -> str:
     """Return SQL that runs the given UPDATE and also inserts a row into the table of failed attempts."""
+    event_columns, emission = build_emission_sql(outbox, "changed", emits=emits)
     return f"""
-        WITH changed AS ({update} RETURNING m.id, m.claims)
+        WITH changed AS ({update} RETURNING m.id, m.claims{event_columns}){emission}
         INSERT INTO {outbox.attempts} (message_id, claim, error_class, error_code, error_message, provider)
         SELECT id, claims, %(error_class)s, %(error_code)s, %(error_message)s, %(provider)s FROM changed"""
 
@@ -290,12 +294,13 @@ def retry(
 
 
 @cache
-def _build_fail_sql(outbox: Outbox) -> str:
+def _build_fail_sql(outbox: Outbox, *, emits: bool = False) -> str:
     return _build_record_attempt_sql(
         outbox,
         f"""UPDATE {outbox.table} m SET {build_set_clause(status.FAIL)}, {_build_failure_columns_sql(outbox)},
             due_at = coalesce(now() + make_interval(secs => %(requeue_delay_seconds)s), m.due_at)
         WHERE m.id = %(id)s AND {build_guard_sql(status.FAIL)}""",
+        emits=emits,
     )
 
 
@@ -313,7 +318,8 @@ def fail(
     An event that is requeued within ``requeue_delay_seconds`` waits for the rest of that time.
     """
     parameters = {"id": id_, "claims": claims, "requeue_delay_seconds": requeue_delay_seconds}
-    return connection.execute(_build_fail_sql(outbox), failure.to_sql_parameters() | parameters).rowcount == 1
+    sql = _build_fail_sql(outbox, emits=has_failure_subscriber(connection, outbox))
+    return connection.execute(sql, failure.to_sql_parameters() | parameters).rowcount == 1
 
 
 @cache
@@ -346,7 +352,8 @@ def release(
 
 
 @cache
-def _build_reap_sql(outbox: Outbox) -> str:
+def _build_reap_sql(outbox: Outbox, *, emits: bool = False) -> str:
+    event_columns, emission = build_emission_sql(outbox, "given_up", emits=emits)
     # Only suspected poison messages run in isolation, so only they can be blamed for a crash.
     is_poison = f"({IS_SUSPECT} AND m.reap_count + 1 >= %(max_reaps)s)"
     lease = "%(lease_seconds)s"
@@ -378,7 +385,8 @@ def _build_reap_sql(outbox: Outbox) -> str:
             SET {build_set_clause(status.GIVE_UP)}, reap_count = m.reap_count + 1,
                 error_code = stuck.code, error_message = stuck.message{history}
             FROM stuck WHERE m.id = stuck.id AND stuck.must_fail AND {build_guard_sql(status.GIVE_UP)}
-            RETURNING m.id, m.claims, stuck.code, stuck.message, m.{outbox.kind} AS kind, m.attempt_count),
+            RETURNING m.id, m.claims, stuck.code, stuck.message, m.{outbox.kind} AS kind, m.attempt_count
+                {event_columns}){emission},
         recorded AS (
             INSERT INTO {outbox.attempts} (message_id, claim, error_class, error_code, error_message)
             SELECT id, claims, 'unknown', code, message FROM released
@@ -396,7 +404,7 @@ def reap_expired_leases(
     ``max_reaps`` times. Returns the number of recovered messages and a ``Failed`` signal for each failed message.
     """
     rows = connection.execute(
-        _build_reap_sql(outbox),
+        _build_reap_sql(outbox, emits=has_failure_subscriber(connection, outbox)),
         {
             "lease_seconds": lease_seconds,
             "max_reaps": max_reaps,
@@ -409,17 +417,18 @@ def reap_expired_leases(
     return len(rows) - len(given_up), given_up
 
 
+_EXPIRY_ERROR: Final = "error_code = 'expired', error_message = 'not sent before expires_at'"
+
+
 @cache
-def _build_expire_sql(outbox: Outbox, condition: str) -> str:
+def _build_expire_sql(outbox: Outbox, condition: str, *, emits: bool = False) -> str:
+    event_columns, emission = build_emission_sql(outbox, "expired", emits=emits)
     return f"""
-        UPDATE {outbox.table} m
-        SET {build_set_clause(status.EXPIRE)}, error_code = 'expired', error_message = 'not sent before expires_at'
-        WHERE {build_guard_sql(status.EXPIRE)} AND m.id = ANY (ARRAY(
-            SELECT m.id FROM {outbox.table} m
-            WHERE {build_guard_sql(status.EXPIRE)}
-              AND m.expires_at IS NOT NULL AND m.expires_at <= now() AND {condition}
-            ORDER BY m.expires_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
-        RETURNING m.id, m.{outbox.kind}, m.error_code, m.attempt_count"""
+        WITH expired AS (
+            UPDATE {outbox.table} m SET {build_set_clause(status.EXPIRE)}, {_EXPIRY_ERROR}
+            WHERE {build_expired_rows_sql(outbox, condition)}
+            RETURNING m.id, m.{outbox.kind} AS kind, m.error_code, m.attempt_count{event_columns}){emission}
+        SELECT id, kind, error_code, attempt_count FROM expired"""
 
 
 def fail_expired_messages(
@@ -430,13 +439,18 @@ def fail_expired_messages(
     If ``id_`` is given, only that message is checked. Locked messages are skipped. The relay passes
     ``as_relay=True`` to also skip messages that may have reached some recipients. Other callers should use
     ``partial_delivery.finalize_expired_messages()``, which handles such messages.
+    The relay cannot emit failure events, so if one is due, it only stores the error. A worker then fails the message.
     """
     condition = "true" if id_ is None else "m.id = %(id)s"
     if as_relay:
         condition += f" AND {build_relay_can_expire_sql(outbox)}"
-    return [
-        Failed(*row) for row in connection.execute(_build_expire_sql(outbox, condition), {"limit": limit, "id": id_})
-    ]
+    parameters = {"limit": limit, "id": id_}
+    emits = has_failure_subscriber(connection, outbox)
+    if as_relay and emits:
+        sql = f"UPDATE {outbox.table} m SET {_EXPIRY_ERROR} WHERE {build_expired_rows_sql(outbox, condition)}"
+        connection.execute(sql, parameters)
+        return []
+    return [Failed(*row) for row in connection.execute(_build_expire_sql(outbox, condition, emits=emits), parameters)]
 
 
 def cancel(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: str) -> bool:

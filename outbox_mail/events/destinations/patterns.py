@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from outbox_mail.errors import ConfigurationError
+from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE
 
 _PATTERN: Final = re.compile(r"[^\s#%\\\x00-\x1f\x7f]{1,200}")
 
@@ -20,6 +21,19 @@ def check_event_type_pattern(pattern: str) -> None:
 def matches_any_pattern(patterns: Iterable[str], type_: str) -> bool:
     """Return whether any pattern matches the event type. Matching is case-sensitive."""
     return any(re.fullmatch(".*".join(map(re.escape, pattern.split("*"))), type_, re.DOTALL) for pattern in patterns)
+
+
+def is_subscribed(patterns: Iterable[str], type_: str, entity_type: str) -> bool:
+    """Return whether a destination with these patterns receives an event. No wildcard matches a failure event."""
+    if entity_type == FAILURE_ENTITY_TYPE:
+        return type_ in patterns
+    return matches_any_pattern(patterns, type_)
+
+
+def build_is_subscribed_sql(event: str, like_patterns: str) -> str:
+    """Return ``is_subscribed()`` as a SQL condition, given the event's alias and an array of ``LIKE`` patterns."""
+    return f"""({event}.type LIKE ANY ({like_patterns})
+        AND ({event}.entity_type <> '{FAILURE_ENTITY_TYPE}' OR {event}.type = ANY ({like_patterns})))"""
 
 
 def to_like_pattern(pattern: str) -> str:

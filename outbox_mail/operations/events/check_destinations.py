@@ -13,11 +13,12 @@ from psycopg import Connection
 from outbox_mail.constants import HELD_BY_DESTINATIONS_FILE
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destinations.config import DestinationConfig, read_destinations
-from outbox_mail.events.destinations.patterns import matches_any_pattern
+from outbox_mail.events.destinations.patterns import is_subscribed
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import describe_ignored_backfills
 from outbox_mail.operations.events.rename_checks import find_possible_renames
 from outbox_mail.operations.holds.listing import list_holds
+from outbox_mail.outbox.records import FAILURE_EVENT_TYPES
 
 RECENT_EVENTS: Final = 10_000
 
@@ -82,13 +83,13 @@ def check_destinations_file(
     return DestinationsFileReport(
         found.source,
         checked,
-        [type_ for type_ in types if type_ not in subscribed],
+        sorted({type_ for type_, _ in types} - subscribed),
         warnings,
     )
 
 
 def _check_destination(
-    config: DestinationConfig, types: Sequence[str], planned: Sequence[MaintenancePeriod]
+    config: DestinationConfig, types: Sequence[tuple[str, str]], planned: Sequence[MaintenancePeriod]
 ) -> DestinationReport:
     try:
         config.make().close()
@@ -98,28 +99,29 @@ def _check_destination(
     now = datetime.now(UTC)
     upcoming = ((next(window.iter_occurrences(now), None), window.text) for window in config.maintenance)
     known = [*planned, *(MaintenancePeriod(*period, text) for period, text in upcoming if period)]
+    # It is normal that nothing has failed.
+    expected = [pattern for pattern in config.events if pattern not in FAILURE_EVENT_TYPES]
     return DestinationReport(
         config.name,
         config.events,
-        [type_ for type_ in types if matches_any_pattern(config.events, type_)],
-        [
-            pattern
-            for pattern in config.events
-            if types and not any(matches_any_pattern([pattern], type_) for type_ in types)
-        ],
+        _list_received_types(config.events, types),
+        [pattern for pattern in expected if types and not _list_received_types([pattern], types)],
         config.after_failure,
         min(known, key=lambda item: item.starts_at, default=None),
         error,
     )
 
 
-def _list_recent_event_types(connection: Connection[Any]) -> list[str]:
+def _list_received_types(patterns: Sequence[str], types: Sequence[tuple[str, str]]) -> list[str]:
+    return sorted({type_ for type_, entity_type in types if is_subscribed(patterns, type_, entity_type)})
+
+
+def _list_recent_event_types(connection: Connection[Any]) -> list[tuple[str, str]]:
+    """Return the distinct pairs of an event type and an entity type among the newest events."""
     # Ids are time-ordered.
-    rows = connection.execute(
-        f"""SELECT DISTINCT e.type FROM (SELECT type FROM outbox_events ORDER BY id DESC LIMIT {RECENT_EVENTS}) e
-            ORDER BY 1"""
-    )
-    return [type_ for (type_,) in rows]
+    return connection.execute(
+        f"SELECT DISTINCT * FROM (SELECT type, entity_type FROM outbox_events ORDER BY id DESC LIMIT {RECENT_EVENTS}) e"
+    ).fetchall()
 
 
 def _list_scheduled_maintenance(connection: Connection[Any]) -> dict[str, list[MaintenancePeriod]]:

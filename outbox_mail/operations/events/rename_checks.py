@@ -10,7 +10,7 @@ from psycopg import Connection
 from outbox_mail.config.validation import is_slug
 from outbox_mail.errors import RefusedError, UsageError
 from outbox_mail.events.destinations.config import MAX_NAME_LENGTH, DestinationConfig
-from outbox_mail.events.destinations.patterns import matches_any_pattern, to_like_pattern
+from outbox_mail.events.destinations.patterns import build_is_subscribed_sql, matches_any_pattern, to_like_pattern
 from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
 from outbox_mail.events.routes import HEARTBEAT_KEY, IS_RUNNING_SQL, list_routes
 from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql
@@ -48,7 +48,8 @@ _OVERTAKEN: Final = f"""
                 WHERE (n.entity_type, n.entity_id) = (o.entity_type, o.entity_id) AND n.ordering_seq > o.ordering_seq
                     AND n.destination = %(other)s AND n.status = '{Status.SENT}')
             OR EXISTS (SELECT FROM unnest(%(patterns)s::text[], %(registered)s::timestamptz[]) r (pattern, at)
-                WHERE e.type LIKE r.pattern AND e.routed_at > r.at + make_interval(secs => {_REGISTRATION_SECONDS})))
+                WHERE {build_is_subscribed_sql("e", "ARRAY[r.pattern]")}
+                    AND e.routed_at > r.at + make_interval(secs => {_REGISTRATION_SECONDS})))
     ORDER BY e.position LIMIT %(limit)s"""
 
 _FIRST_ROUTES: Final = """

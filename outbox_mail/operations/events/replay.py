@@ -16,7 +16,7 @@ from psycopg.types.json import Jsonb
 from outbox_mail.constants import Priority
 from outbox_mail.errors import RefusedError, UsageError
 from outbox_mail.events.destinations.config import DestinationConfig
-from outbox_mail.events.destinations.patterns import to_like_pattern
+from outbox_mail.events.destinations.patterns import build_is_subscribed_sql, to_like_pattern
 from outbox_mail.events.fan_out import build_delivery_id_sql, build_ordering_key_sql
 from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
 from outbox_mail.events.routes import list_routes, merge_routes
@@ -45,7 +45,7 @@ _FIND_SQL: Final = f"""
     SELECT e.id, e.type FROM outbox_events e LEFT JOIN {EVENTS.table} d
         ON d.event_id = e.id AND d.destination = %(destination)s
     WHERE e.routed_at IS NOT NULL AND e.data IS NOT NULL AND (d.id IS NULL OR d.status = '{Status.SENT}')
-        AND e.type LIKE ANY (%(wanted)s) AND e.type LIKE %(type)s
+        AND {build_is_subscribed_sql("e", "%(wanted)s")} AND e.type LIKE %(type)s
         AND {{conditions}}
     ORDER BY e.position LIMIT %(limit)s"""
 

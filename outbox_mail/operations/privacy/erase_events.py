@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 from uuid import UUID, uuid4
@@ -17,10 +17,12 @@ from outbox_mail.events.routes import HEARTBEAT_KEY, IS_RUNNING_SQL
 from outbox_mail.operations.filters import validate_text
 from outbox_mail.operations.messages.actions import validate_actor, validate_reason
 from outbox_mail.operations.privacy import erasure_log
+from outbox_mail.operations.privacy.mentions import begin_unlimited_transaction
 from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.db.connections import extend_timeout
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_parameters
+from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE
 from outbox_mail.outbox.status import Status
 
 _BY_ENTITY: Final = "{0}.entity_type = %(type)s AND {0}.entity_id = %(id)s"
@@ -36,6 +38,15 @@ _ERASED_RESPONSES: Final = "error_message = NULL, outcomes = NULL, history = NUL
 _HAS_ADDRESS: Final = "~ '@|%%40'"
 
 _BY_ID: Final = "{0}.id = ANY (%(ids)s)"
+_BY_ID_OR_ENTITY: Final = f"({_BY_ID} OR {_BY_ENTITY})"
+
+# Without the CTE, PostgreSQL could look into an application's data, where an escaped NUL would cause an error.
+_FAILURE_EVENTS_SQL: Final = f"""
+    WITH failures AS MATERIALIZED (
+        SELECT id, data FROM outbox_events WHERE entity_type = '{FAILURE_ENTITY_TYPE}' AND data IS NOT NULL)
+    SELECT id FROM failures WHERE coalesce(data ->> 'message_id', data ->> 'event_id') IN (SELECT unnest(%s::text[]))
+        OR (data #>> '{{entity,0}}', data #>> '{{entity,1}}') IN (SELECT * FROM unnest(%s::text[], %s::text[]))
+    ORDER BY id"""
 
 # An unrouted event may be erased only on evidence that it has no destination: all routes are retired, or there are none
 # and a running worker reports no destinations. After an upgrade, routed events reveal an unregistered destination.
@@ -91,7 +102,7 @@ _ERASE_REMOTE_IDS_SQL: Final = f"""
 _UNDELIVERED_SQL: Final = f"""
     SELECT coalesce(d.destination, ''), NULL
     FROM outbox_events e LEFT JOIN {EVENTS.table} d ON d.event_id = e.id AND {_UNFINISHED}
-    WHERE {_BY_ENTITY.format("e")} AND e.data IS NOT NULL AND NOT ({{erasable}})
+    WHERE {_BY_ID_OR_ENTITY.format("e")} AND e.data IS NOT NULL AND NOT ({{erasable}})
     UNION ALL SELECT coalesce(dependent.destination, ''), dependent.entity_type || ':' || dependent.entity_id
     FROM ({_UNDELIVERED_DEPENDENTS_SQL}) dependent
     WHERE EXISTS (SELECT FROM outbox_event_remote_ids r WHERE {_BY_ENTITY.format("r")} AND {_NEEDS_REMOTE_ID})
@@ -99,8 +110,9 @@ _UNDELIVERED_SQL: Final = f"""
 
 _DELIVERED_TO_SQL: Final = f"""
     SELECT d.destination FROM {EVENTS.table} d WHERE {_BY_ENTITY.format("d")} AND d.status = '{Status.SENT}'
+    UNION SELECT d.destination FROM {EVENTS.table} d WHERE d.event_id = ANY (%(ids)s) AND d.status = '{Status.SENT}'
     UNION SELECT d.destination FROM outbox_events e JOIN {EVENTS.archive} d ON d.event_id = e.id
-    WHERE {_BY_ENTITY.format("e")} AND d.status = '{Status.SENT}'
+    WHERE {_BY_ID_OR_ENTITY.format("e")} AND d.status = '{Status.SENT}'
     UNION SELECT r.destination FROM outbox_event_remote_ids r WHERE {_BY_ENTITY.format("r")} ORDER BY 1"""
 
 
@@ -128,6 +140,17 @@ def build_erasable_sql() -> str:
     # This process may know of destinations that are not registered yet. Reading the environment covers every caller.
     paths = (value for name, value in os.environ.items() if name.upper() == "OUTBOX_MAIL_DESTINATIONS")
     return f"e.routed_at IS NOT NULL AND {IS_ERASABLE}" if any(map(clean_environment_value, paths)) else IS_ERASABLE
+
+
+def find_failure_events(
+    connection: Connection[Any], ids: Collection[UUID], entities: Collection[tuple[str, str]] = ()
+) -> list[UUID]:
+    """Return the ids of the unerased failure events about the given emails, events or entities."""
+    if not ids and not entities:
+        return []
+    parameters = [[str(id_) for id_ in ids], [type_ for type_, _ in entities], [id_ for _, id_ in entities]]
+    with begin_unlimited_transaction(connection):
+        return [id_ for (id_,) in connection.execute(_FAILURE_EVENTS_SQL, parameters)]
 
 
 def count_erasable_events(connection: Connection[Any], ids: Sequence[UUID]) -> tuple[int, int]:
@@ -163,15 +186,18 @@ def erase_entity_events(
 ) -> EventErasureResult:
     """Erase the payloads, stored responses and remote ids of an entity's events, except for events awaiting delivery.
 
-    The events keep their type, sequence number and timestamps, but cannot be resent. The erasure is recorded in the
-    audit log and in the file at ``erasure_log_path``, so that it can be repeated after a backup is restored.
+    The events keep their type, sequence number and timestamps, but cannot be resent. The failure events about the
+    entity are erased too. The erasure is recorded in the audit log and in the file at ``erasure_log_path``, so that it
+    can be repeated after a backup is restored.
     """
-    parameters = {"type": validate_text("entity", entity[0]), "id": validate_text("entity", entity[1])}
+    parameters: dict[str, Any] = {"type": validate_text("entity", entity[0]), "id": validate_text("entity", entity[1])}
+    own_events = connection.execute(f"SELECT e.id FROM outbox_events e WHERE {_BY_ENTITY.format('e')}", parameters)
+    parameters["ids"] = find_failure_events(connection, [id_ for (id_,) in own_events], [entity])
     about = {"entity": entity[0]}
     # After retention, the remote ids are the only record of the destinations that know the entity.
     told = [name for (name,) in connection.execute(_DELIVERED_TO_SQL, parameters)]
     events, _ = _erase_matching_events(
-        connection, _BY_ENTITY, parameters, by=by, reason=reason, about=about, erasure_log_path=erasure_log_path
+        connection, _BY_ID_OR_ENTITY, parameters, by=by, reason=reason, about=about, erasure_log_path=erasure_log_path
     )
     undelivered = connection.execute(_UNDELIVERED_SQL.format(erasable=build_erasable_sql()), parameters).fetchall()
     waiting = list(Counter(destination for destination, _ in undelivered).items())
@@ -220,7 +246,7 @@ def erase_person_events(
     type_, id_ = entity or (None, None)
     parameters, about = {"ids": list(ids), "type": type_, "id": id_}, {"entity": type_} if type_ else {}
     return _erase_matching_events(
-        connection, f"({_BY_ID} OR {_BY_ENTITY})", parameters, by=by, reason=reason, about=about, erasure_log_path=""
+        connection, _BY_ID_OR_ENTITY, parameters, by=by, reason=reason, about=about, erasure_log_path=""
     )
 
 

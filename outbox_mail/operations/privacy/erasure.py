@@ -19,6 +19,7 @@ from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.messages.actions import validate_actor, validate_reason
 from outbox_mail.operations.messages.search import build_candidate_rows_sql
 from outbox_mail.operations.privacy import erasure_log
+from outbox_mail.operations.privacy.erase_events import erase_events_by_id, find_failure_events
 from outbox_mail.operations.privacy.feedback_data import erase_email_feedback
 from outbox_mail.operations.privacy.mentions import begin_unlimited_transaction
 from outbox_mail.outbox import audit_log, retention
@@ -96,11 +97,14 @@ def erase_messages(
     criteria: MessageFilter | None = None,
     outbox: Outbox = MAIL,
     erasure_log_path: str = "",
+    keep_failure_events: bool = False,
 ) -> ErasureResult:
     """Delete the given SENT or FAILED messages, along with their failed attempts, feedback and archived copies.
 
     Messages are deleted in batches, with one transaction per batch. The erasure is recorded in the audit log and in
     the file at ``erasure_log_path``, so that it can be repeated after a backup is restored.
+
+    The data of the emails' delivered failure events is erased too, unless ``keep_failure_events`` is true.
     """
     by, reason = validate_actor(by), validate_reason(reason)
     on_delete = RECORD_WITH_ROWS if outbox is MAIL else None
@@ -127,6 +131,12 @@ def erase_messages(
                 if outbox is MAIL:
                     remove_from_index(connection, batch)
         done += recorded
+    if outbox is MAIL and not keep_failure_events:
+        failure_events = find_failure_events(connection, done + missing)
+        if failure_events:
+            erase_events_by_id(
+                connection, failure_events, by=by, reason=reason or None, erasure_log_path=erasure_log_path
+            )
     return ErasureResult(done, refused, missing)
 
 

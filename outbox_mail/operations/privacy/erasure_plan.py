@@ -26,6 +26,7 @@ from outbox_mail.operations.privacy.erase_events import (
     count_erasable_events,
     count_unrouted_events,
     erase_person_events,
+    find_failure_events,
 )
 from outbox_mail.operations.privacy.erasure_log import ERASE, FORGET, REDACT, append_erasure_entry
 from outbox_mail.operations.privacy.erasure_reports import ErasurePreview, ErasureReceipt
@@ -141,7 +142,7 @@ def plan_erasure(
         ids = list(ownership.emails)
     else:
         ids = sorted(set(ids) - set(ownership.received).difference(ownership.addressed))
-    event_ids = ownership.events
+    event_ids = sorted({*ownership.events, *find_failure_events(connection, ids)})
     other_emails = _select_ids(mentions, _EMAIL_TABLES).union(ownership.received) - set(ids)
     other_events = _select_ids(mentions, _EVENT_TABLES) - set(event_ids)
     emails_to_redact = _find_emails_to_redact(connection, other_emails, mentions)
@@ -238,7 +239,10 @@ def _erase_records(
 ) -> ErasureReceipt:
     suppression = _fetch_suppression_reason(connection, plan.address)
     criteria = MessageFilter(recipient=plan.address)
-    erased = erasure.erase_messages(connection, plan.preview.ids, by=by, reason=reason, criteria=criteria)
+    # The plan's events include the failure events.
+    erased = erasure.erase_messages(
+        connection, plan.preview.ids, by=by, reason=reason, criteria=criteria, keep_failure_events=True
+    )
     if not plan.preview.ids:
         audit_log.add_entry(connection, MAIL, ERASE, by=by, reason=reason, messages=0)
     remove_from_index(connection, plan.search_entries)

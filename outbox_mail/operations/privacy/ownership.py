@@ -21,6 +21,7 @@ from outbox_mail.mail.feedback.model import normalize_recipient
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.terms import list_address_variants
 from outbox_mail.operations.filters import MessageFilter
+from outbox_mail.operations.privacy.erase_events import find_failure_events
 from outbox_mail.operations.privacy.erasure import find_messages_to_erase
 from outbox_mail.operations.privacy.mentions import Mention, begin_unlimited_transaction
 from outbox_mail.text import format_quantity
@@ -156,6 +157,7 @@ def find_ownership(
         own_records += [record for record in search.direct if record.is_own_email]
         emails = _fetch_ids(connection, _EMAILS, owned) | {each.id for each in own_records if each.is_email}
         events = _fetch_ids(connection, "outbox_events", owned) | {each.id for each in own_records if not each.is_email}
+        events.update(find_failure_events(connection, emails | events, owned))
         remote_id_rows = _fetch_ids(connection, "outbox_event_remote_ids", owned)
     erased = chosen | _find_erased_names(search, entities, emails, events)
     addressees = [record for record in search.direct if record.is_addressee]
