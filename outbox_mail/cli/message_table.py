@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from outbox_mail.cli.output import build_compactable_text, build_table, format_time
+from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.operations.messages.state import MessageState, Tone
 from outbox_mail.outbox.status import Status
 
@@ -60,7 +61,7 @@ def _build_cells(outbox: Outbox, message: Mapping[str, Any]) -> dict[str, Text |
         "created (UTC)": format_time(message["created_at"]),
         "when": _build_time_cell(message),
         "failed": str(message["attempt_count"] or ""),
-        "error": message["error_code"] or "",
+        "error": _build_error_cell(message["error_code"]),
         "staging": message["staging"] or "",
     }
 
@@ -70,6 +71,12 @@ def build_state_cell(state: MessageState) -> Text:
     name = state.label.upper()
     full = name if name == state.status else f"{state.status} ({name.lower()})"
     return build_compactable_text(full, name, _TONE_STYLES[state.tone])
+
+
+def _build_error_cell(code: str | None) -> Text | str:
+    if code == APPLICATION_CANCEL_CODE:
+        return build_compactable_text(code, "by app")
+    return code or ""
 
 
 def _build_recipients_cell(to: Sequence[str]) -> Text | str:

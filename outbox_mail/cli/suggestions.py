@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from psycopg import Connection
 
     from outbox_mail.operations.filters import MessageFilter
+    from outbox_mail.operations.messages.action_registry import MessageAction
     from outbox_mail.outbox.records import Outbox
 
 
@@ -76,3 +77,23 @@ def _list_configured_names(scope: str, outbox: Outbox) -> Collection[str]:
     except OutboxMailError:
         pass
     return ()
+
+
+def explain_empty_filter(
+    connection: Connection[Any], action: MessageAction, criteria: MessageFilter, *, force: bool
+) -> None:
+    """Say if a filter matches emails that the application cancelled. Otherwise, check its names."""
+    from outbox_mail.operations.messages.selection import explain_empty_selection
+
+    explanation = explain_empty_selection(connection, action, criteria)
+    if explanation:
+        sys.stderr.write(f"outbox-mail: {explanation}\n")
+    else:
+        check_filter_names(connection, criteria, force=force)
+
+
+def check_filter_names(connection: Connection[Any], criteria: MessageFilter, *, force: bool) -> None:
+    """Refuse a misspelt name in a filter that matched nothing, and warn about any other unknown name."""
+    if not force:
+        reject_misspelt_filter_names(connection, criteria)
+    warn_unknown_filter_names(connection, criteria)

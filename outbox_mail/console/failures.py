@@ -11,6 +11,7 @@ from outbox_mail.console.bulk_jobs import BulkJob, BulkSelection, pack_ids
 from outbox_mail.console.holds import describe_unknown_names
 from outbox_mail.console.pages import Console, PageRequest
 from outbox_mail.console.search_filters import (
+    CANCELLED,
     NO_PROVIDER,
     PERIODS,
     build_filter,
@@ -31,6 +32,7 @@ from outbox_mail.operations.messages.actions import (
     group_eligible_messages,
     validate_reason,
 )
+from outbox_mail.operations.messages.selection import explain_empty_selection
 from outbox_mail.operations.status.overview import DeadLetterGroup, PartlySentGroup
 from outbox_mail.outbox.status import Status
 
@@ -72,7 +74,7 @@ def _build_search_query(group: DeadLetterGroup) -> dict[str, str]:
     The search covers the shortest period that includes the whole group, so that older rows are not scanned.
     """
     fields = {
-        "status": Status.FAILED.value,
+        "status": CANCELLED if group.error_code == "cancelled" else Status.FAILED.value,
         "template": group.kind,
         "error_code": group.error_code,
         "provider": group.provider or NO_PROVIDER,
@@ -95,8 +97,9 @@ def _show_confirmation(request: PageRequest) -> Response:
         ids = find_eligible_messages(connection, action, listed)
         found = group_eligible_messages(connection, action, ids)
         requeueable = find_requeueable_messages(connection, action, listed.outbox, listed)
-        unknown_names = ""
+        explanation = unknown_names = ""
         if not ids:
+            explanation = explain_empty_selection(connection, action, listed)
             unknown_names = describe_unknown_names(request, connection, listed.outbox, list_filter_values(listed))
     return request.render_page(
         "act.html",
@@ -114,6 +117,7 @@ def _show_confirmation(request: PageRequest) -> Response:
         groups=found,
         requeue_warning=describe_requeueable_messages(requeueable, listed.outbox),
         unknown_names=unknown_names,
+        explanation=explanation,
     )
 
 

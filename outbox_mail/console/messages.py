@@ -9,7 +9,8 @@ from starlette.routing import Route
 
 from outbox_mail.console.message_lists import MessageList, build_list_routes
 from outbox_mail.console.pages import Console, PageRequest
-from outbox_mail.console.search_filters import PERIODS
+from outbox_mail.console.search_filters import CANCELLED, PERIODS
+from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.mail.feedback.model import FeedbackGroup
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.terms import is_full_address
@@ -26,10 +27,8 @@ _TABS: Final[dict[str, dict[str, str]]] = {
     **{status.capitalize(): {"status": status} for status in (Status.PENDING, Status.SENDING, Status.SENT)},
     **{group.capitalize(): {"feedback": group} for group in FeedbackGroup},
     "Failed": {"status": Status.FAILED},
-    **{
-        state.label: {"status": state.status, "error_code": state}
-        for state in (MessageState.CANCELLED, MessageState.DISCARDED)
-    },
+    "Cancelled": {"status": CANCELLED},
+    "Discarded": {"status": Status.FAILED, "error_code": MessageState.DISCARDED},
 }
 
 
@@ -52,7 +51,7 @@ def _build_context(
     # A partial address or a few words of a subject are enough for a search, but not for a bulk action.
     statuses = set()
     if criteria.subject is None and all(map(is_full_address, criteria.recipients)):
-        statuses = {row["status"] for row in page.messages}
+        statuses = {row["status"] for row in page.messages if row["error_code"] != APPLICATION_CANCEL_CODE}
     return {
         "bulk_actions": [action for action in (REQUEUE, CANCEL) if action.status in statuses],
         "subjects": subjects.render([row["id"] for row in page.messages]),

@@ -13,6 +13,7 @@ from uuid import UUID
 import psycopg
 from psycopg import Connection
 
+from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.events.delivery_mode import EventMode, get_event_mode
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
@@ -82,7 +83,7 @@ class OverviewState:
     providers: Sequence[ProviderStatus]
     routes: Sequence[RouteDescription]
     dead_letters: Sequence[DeadLetter]
-    """The most recent FAILED messages, excluding those that an operator discarded."""
+    """The most recent FAILED messages, excluding those that an operator discarded or the application cancelled."""
     stale_seconds: float
     """The number of seconds without a heartbeat after which a process is shown as stale."""
     recent_failures: Sequence[DeadLetter] = ()
@@ -162,16 +163,15 @@ def _read_overview_state(
     providers, routes = describe_providers(connection, settings) if outbox is MAIL else ([], [])
     providers = [replace(provider, holds=redact_holds(provider.holds, MAIL)) for provider in providers]
     failed = list_recent_failures(connection, outbox, limit=_MAX_FAILURES_SCANNED)
-    letters = [DeadLetter(*letter) for letter in failed if letter.error_code != DISCARDED]
     return OverviewState(
         _detect_delivery_mode(found.processes, settings, mail_viewer_url),
         health,
         found,
         providers,
         routes,
-        letters[:MAX_DEAD_LETTERS],
+        _list_dead_letters(connection, outbox, failed, excluded=(DISCARDED, APPLICATION_CANCEL_CODE)),
         settings.health_stale_seconds,
-        _list_undismissed_failures(connection, outbox, failed),
+        _list_dead_letters(connection, outbox, failed, excluded=DISMISSED_CODES),
         [
             (describe_hold_target(hold.scope, hold.value, channel, quoted=False), hold)
             for channel in (MAIL, EVENTS)
@@ -190,13 +190,14 @@ def redact_holds(holds: Sequence[Hold], outbox: Outbox) -> list[Hold]:
     ]
 
 
-def _list_undismissed_failures(
-    connection: Connection[Any], outbox: Outbox, newest: Sequence[FailedMessage]
+def _list_dead_letters(
+    connection: Connection[Any], outbox: Outbox, newest: Sequence[FailedMessage], *, excluded: Sequence[str]
 ) -> list[DeadLetter]:
-    letters = [DeadLetter(*letter) for letter in newest if letter.error_code not in DISMISSED_CODES]
+    """Return the newest FAILED messages without an ``excluded`` code. Search further if ``newest`` has too few."""
+    letters = [DeadLetter(*letter) for letter in newest if letter.error_code not in excluded]
     if outbox is not MAIL or len(letters) >= MAX_DEAD_LETTERS or len(newest) < _MAX_FAILURES_SCANNED:
         return letters[:MAX_DEAD_LETTERS]
-    criteria = MessageFilter(status=Status.FAILED, excluded_error_codes=DISMISSED_CODES)
+    criteria = MessageFilter(status=Status.FAILED, excluded_error_codes=excluded)
     rows = list_messages(connection, criteria, limit=MAX_DEAD_LETTERS).messages
     return [DeadLetter(row["id"], row["template"], row["error_code"], row["failed_at"]) for row in rows]
 

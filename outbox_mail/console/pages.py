@@ -26,6 +26,7 @@ from outbox_mail.console.errors import describe_error, get_http_status
 from outbox_mail.console.overview import DeliveryMode, OverviewReader
 from outbox_mail.console.template_watcher import TemplateWatcher
 from outbox_mail.console.token_store import TokenStore
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, DISMISSED_CODES
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.database_source import DatabaseSource
@@ -33,7 +34,6 @@ from outbox_mail.mail.templates.sources import open_template_sources
 from outbox_mail.operations import formatting
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.messages.action_registry import format_rows, list_actions
-from outbox_mail.operations.messages.actions import DISMISSED_CODES
 from outbox_mail.operations.messages.delivery_report import get_state_label
 from outbox_mail.operations.messages.queries import CUT_SHORT_NOTICE
 from outbox_mail.operations.messages.state import derive_state
@@ -179,6 +179,7 @@ class Console:
         self._pages.globals["cut_short_notice"] = CUT_SHORT_NOTICE
         self._pages.globals["derive_state"] = derive_state
         self._pages.globals["dismissed_codes"] = DISMISSED_CODES
+        self._pages.globals["application_cancel_code"] = APPLICATION_CANCEL_CODE
         self._pages.globals |= {"list_actions": list_actions, "format_rows": format_rows}
         self._pages.filters |= {
             "ago": formatting.format_age,

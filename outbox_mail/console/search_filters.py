@@ -8,17 +8,19 @@ from datetime import UTC, date, datetime, time, timedelta
 from typing import Final
 
 from outbox_mail.console.pages import PageRequest
+from outbox_mail.constants import DISMISSED_CODES
 from outbox_mail.errors import NotFoundError, UsageError
 from outbox_mail.mail.feedback.model import FeedbackGroup
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.events.list_deliveries import DISMISSED
-from outbox_mail.operations.filters import MessageFilter, Moment, reject_type_pattern, split_addresses
+from outbox_mail.operations.filters import CANCELLED_CODES, MessageFilter, Moment, reject_type_pattern, split_addresses
 from outbox_mail.operations.formatting import DISPLAY_TIMEZONE
-from outbox_mail.operations.messages.state import DISMISSED_STATES
 from outbox_mail.operations.search_terms import parse_entity
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
+CANCELLED: Final = "CANCELLED"
+"""The ``status`` field that selects what an operator or the application cancelled."""
 PERIODS: Final = {
     "1h": ("the last hour", timedelta(hours=1)),
     "24h": ("the last 24 hours", timedelta(hours=24)),
@@ -77,6 +79,9 @@ def read_bulk_action_filters(request: PageRequest) -> dict[str, str]:
                 "this filter is empty or cannot be passed in a URL",
                 "Use the search form on the Messages page",
             )
+    if fields.get("status") == CANCELLED:
+        # No action applies to what the application cancelled.
+        return fields | {"status": Status.FAILED.value, "error_code": fields.get("error_code") or "cancelled"}
     return fields
 
 
@@ -96,8 +101,11 @@ def build_filter(fields: Mapping[str, str], outbox: Outbox = MAIL) -> MessageFil
     feedback = fields.get("feedback")
     if feedback and feedback not in list(FeedbackGroup):
         raise UsageError("feedback", "there is no such feedback", f"Use one of {', '.join(FeedbackGroup)}")
-    is_dismissed = fields.get("status") == DISMISSED and outbox.has_destinations
-    status = Status.FAILED if is_dismissed else fields.get("status")
+    status, error_codes = fields.get("status"), None
+    if status == DISMISSED and outbox.has_destinations:
+        status, error_codes = Status.FAILED, DISMISSED_CODES
+    elif status == CANCELLED:
+        status, error_codes = Status.FAILED, CANCELLED_CODES
     if status and status not in list(Status):
         raise UsageError("status", "there is no such status", f"Use one of {', '.join(Status)}")
     provider = fields.get(outbox.provider_label)
@@ -112,7 +120,7 @@ def build_filter(fields: Mapping[str, str], outbox: Outbox = MAIL) -> MessageFil
         has_provider=False if lacks_provider else None,
         error_code=fields.get("error_code") or None,
         entity=parse_entity(fields.get("entity") or None),
-        error_codes=tuple(DISMISSED_STATES) if is_dismissed else None,
+        error_codes=error_codes,
         feedback=FeedbackGroup(feedback) if feedback else None,
         outbox=outbox,
     )
@@ -150,10 +158,10 @@ def _parse_midnight(name: str, text: str | None, *, days_later: int) -> datetime
 
 
 def build_list_filter(fields: Mapping[str, str], outbox: Outbox = MAIL) -> MessageFilter:
-    """Build the filter for the rows of a list. The Failed tab leaves out the messages that an operator dismissed."""
+    """Build the filter for the rows of a list. The Failed tab leaves out cancelled and discarded messages."""
     criteria = build_filter(fields, outbox)
     if criteria.status is Status.FAILED and criteria.error_code is None and criteria.error_codes is None:
-        return replace(criteria, excluded_error_codes=tuple(DISMISSED_STATES))
+        return replace(criteria, excluded_error_codes=DISMISSED_CODES)
     return criteria
 
 

@@ -21,8 +21,9 @@ from django.templatetags.static import static
 from django.utils.functional import cached_property
 from django.utils.html import format_html, format_html_join
 
-from outbox_mail.constants import Priority
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, DISMISSED_CODES, Priority
 from outbox_mail.django.admin_queries import (
+    CANCELLED,
     MAX_MATCHES,
     add_details,
     fetch_hold_reason,
@@ -34,8 +35,12 @@ from outbox_mail.django.models import Message
 from outbox_mail.errors import OutboxMailError, RefusedError
 from outbox_mail.mail.feedback.model import FeedbackGroup, FeedbackKind
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.filters import MessageFilter
-from outbox_mail.operations.messages.action_registry import DISMISSED_CODES, MessageAction, list_actions
+from outbox_mail.operations.filters import CANCELLED_CODES, MessageFilter
+from outbox_mail.operations.messages.action_registry import (
+    MessageAction,
+    describe_application_cancellations,
+    list_actions,
+)
 from outbox_mail.operations.messages.delivery_report import UNNAMED_RECIPIENT, get_state_label
 from outbox_mail.operations.messages.state import Tone
 from outbox_mail.operations.search_terms import SUBJECT_NOTICE
@@ -44,7 +49,7 @@ from outbox_mail.outbox.status import Status
 # The actions require psycopg 3, which a psycopg2 project cannot install without switching drivers.
 _HAS_PSYCOPG: Final = find_spec("psycopg") is not None
 if _HAS_PSYCOPG:
-    from outbox_mail.operations.messages.actions import CANCEL, DISMISSED_CODES, get_excluded_error_codes
+    from outbox_mail.operations.messages.actions import CANCEL, get_excluded_error_codes
     from outbox_mail.operations.messages.selection import apply_to_selection, reject_newly_dismissed
 
 _MAX_COUNT: Final = 10_000
@@ -64,6 +69,11 @@ _TONE_ICONS: Final = {Tone.GOOD: "yes", Tone.WARN: "alert", Tone.BAD: "no"}
 # PENDING rows are split over three partial indexes. PostgreSQL uses them only if the query repeats their predicates.
 _PENDING_CONDITION: Final = f"""status = '{Status.PENDING}'
     AND ((published_at IS NULL AND hold_id IS NULL) OR published_at IS NOT NULL OR hold_id IS NOT NULL)"""
+# Unlike "<>", two ranges let the index on the error code skip any number of cancelled emails.
+_FAILED_CONDITION: Final = f"""status = '{Status.FAILED}'
+    AND (error_code < '{APPLICATION_CANCEL_CODE}' OR error_code > '{APPLICATION_CANCEL_CODE}')"""
+_STATUS_CONDITIONS: Final = {Status.PENDING: _PENDING_CONDITION, Status.FAILED: _FAILED_CONDITION}
+_STATUS_CHOICES: Final = (*(status.value for status in Status), CANCELLED)
 
 
 class StatusFilter(admin.SimpleListFilter):
@@ -73,11 +83,13 @@ class StatusFilter(admin.SimpleListFilter):
     parameter_name = "status"
 
     def lookups(self, _request: Any, _model_admin: Any) -> list[tuple[str, str]]:
-        """Return a choice for each status."""
-        return [(status.value, status.value) for status in Status]
+        """Return a choice for each status, and one for cancelled emails."""
+        return [(choice, choice) for choice in _STATUS_CHOICES]
 
     def queryset(self, _request: Any, queryset: Any) -> Any:
-        """Filter by the selected status."""
+        """Filter by the selected status. FAILED leaves out the emails that the application cancelled."""
+        if self.value() == CANCELLED:
+            return queryset.filter(error_code__in=CANCELLED_CODES, status=Status.FAILED.value)
         if self.value() not in set(Status):
             return queryset.none() if self.value() else queryset
         return _filter_by_status(queryset, Status(self.value()))
@@ -102,13 +114,13 @@ def _has_invalid_filter(request: Any) -> bool:
     # Django answers an unknown filter with a redirect to the unfiltered list, and marks that with ERROR_FLAG.
     if ERROR_FLAG in request.GET:
         return True
-    if request.GET.get(StatusFilter.parameter_name, "") not in {"", *Status}:
+    if request.GET.get(StatusFilter.parameter_name, "") not in {"", *_STATUS_CHOICES}:
         return True
     return request.GET.get(FeedbackFilter.parameter_name, "") not in {"", *FeedbackGroup}
 
 
 def _filter_by_status(queryset: Any, *statuses: Status) -> Any:
-    conditions = (_PENDING_CONDITION if status is Status.PENDING else f"status = '{status}'" for status in statuses)
+    conditions = (_STATUS_CONDITIONS.get(status, f"status = '{status}'") for status in statuses)
     return queryset.extra(where=[" OR ".join(conditions)])  # noqa: S610 - constants only
 
 
@@ -203,8 +215,7 @@ class MessageAdmin(admin.ModelAdmin):
         feedback = FeedbackGroup(group) if group in set(FeedbackGroup) else None
         if not (term or feedback):
             return queryset, False
-        value = request.GET.get(StatusFilter.parameter_name)
-        status = Status(value) if value in set(Status) else None
+        status = request.GET.get(StatusFilter.parameter_name)
         try:
             if forms.BooleanField().to_python(request.POST.get("select_across")):
                 return queryset.filter(pk__in=self._find_all_matches(request, term, status, feedback)), False
@@ -225,7 +236,7 @@ class MessageAdmin(admin.ModelAdmin):
         return queryset.filter(pk__in=ids[:MAX_MATCHES]), False
 
     def _find_all_matches(
-        self, request: Any, term: str, status: Status | None, feedback: FeedbackGroup | None
+        self, request: Any, term: str, status: str | None, feedback: FeedbackGroup | None
     ) -> list[UUID]:
         """Return the ids for "Select all", including the matches that are not listed."""
         ids, is_complete = find_message_ids(term, status, feedback, limit=_MAX_SELECTED)
@@ -325,8 +336,10 @@ class MessageAdmin(admin.ModelAdmin):
         """Return the state, the error code and the known delivery states, with the number of recipients in each."""
         counts = Counter(each.state for each in message.details.deliveries if each.state != _NO_FEEDBACK)
         states = (_format_state(state, count) for state, count in counts.items())
-        error_code = message.details.state.shows_error_code and message.error_code
-        return _join_lines(filter(None, (self.state(message), error_code, *states)))
+        cause = message.details.state.shows_error_code and message.error_code
+        if message.error_code == APPLICATION_CANCEL_CODE:
+            cause = "by the application"
+        return _join_lines(filter(None, (self.state(message), cause, *states)))
 
     @admin.display(description="delivery")
     def delivery_by_recipient(self, message: Message) -> Any:
@@ -349,6 +362,7 @@ class MessageAdmin(admin.ModelAdmin):
         # "Select all" is a filter, whereas ticked rows are selected by id.
         criteria = MessageFilter(status=action.status) if form.cleaned_data["select_across"] else None
         failed = _filter_by_status(queryset, Status.FAILED).exclude(error_code__in=DISMISSED_CODES)
+        cancelled = queryset.filter(error_code=APPLICATION_CANCEL_CODE)
         if criteria:
             queryset = _filter_by_status(queryset, *action.selected_statuses)
             queryset = queryset.exclude(error_code__in=get_excluded_error_codes(action, criteria))
@@ -376,7 +390,10 @@ class MessageAdmin(admin.ModelAdmin):
         if criteria and action is CANCEL:
             result = replace(result, requeueable=list(failed.values_list("pk", flat=True)))
         is_complete = bool(result.done) and result.is_complete
-        self.message_user(request, result.describe(), messages.SUCCESS if is_complete else messages.WARNING)
+        notice = result.describe()
+        if not found and cancelled.exists():
+            notice += f" {describe_application_cancellations(action)}"
+        self.message_user(request, notice, messages.SUCCESS if is_complete else messages.WARNING)
 
 
 def _build_admin_action(action: MessageAction) -> Any:

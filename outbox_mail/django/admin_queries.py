@@ -19,7 +19,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.secrets.stored_parameters import SECRETS
 from outbox_mail.mail.templates.names import PLAIN, PRERENDERED_READABLE
 from outbox_mail.operations.feedback.delivery_state import read_delivery_states
-from outbox_mail.operations.filters import MessageFilter, split_addresses, validate_text
+from outbox_mail.operations.filters import CANCELLED_CODES, MessageFilter, split_addresses, validate_text
 from outbox_mail.operations.messages.delivery_report import RecipientDelivery, list_recipient_deliveries
 from outbox_mail.operations.messages.search import find_rows, require_feedback_access
 from outbox_mail.operations.messages.state import MessageState, derive_state, fetch_current_hold, read_message_states
@@ -28,6 +28,8 @@ from outbox_mail.outbox.status import Status
 from outbox_mail.text import redact_text
 
 MAX_MATCHES: Final = 1000
+CANCELLED: Final = "CANCELLED"
+"""The choice of the status filter that selects what an operator or the application cancelled."""
 _TIMEOUT_SECONDS: Final = 15.0
 _TABLES: Final = (MAIL.table, MAIL.holds, "email_feedback", "email_search", "email_search_progress")
 """The tables that the pages read."""
@@ -77,14 +79,14 @@ def find_database_problem() -> str | None:
 
 
 def find_message_ids(
-    term: str, status: Status | None, feedback: FeedbackGroup | None = None, limit: int = MAX_MATCHES
+    term: str, status: str | None, feedback: FeedbackGroup | None = None, limit: int = MAX_MATCHES
 ) -> tuple[list[UUID], bool]:
     """Return the ids of the emails that match an id, entity, recipient or subject, and whether all were searched.
 
     ``term`` may be empty if ``feedback`` is given. If more than ``limit`` ids are returned, there may be further
     matches. Raises ``OutboxMailError`` if the arguments are invalid or the search times out.
     """
-    criteria, id_ = MessageFilter(status=status, feedback=feedback), None
+    criteria, id_ = _build_filter(status, feedback), None
     with suppress(ValueError):
         id_ = UUID(term)
     if id_:
@@ -100,6 +102,13 @@ def find_message_ids(
     if not ids and not may_be_subject(term):
         by_recipient.validate_recipients(parts=True)
     return list(ids), all(found.is_complete and not found.scan_cursor for found in results)
+
+
+def _build_filter(status: str | None, feedback: FeedbackGroup | None) -> MessageFilter:
+    if status == CANCELLED:
+        return MessageFilter(status=Status.FAILED, error_codes=CANCELLED_CODES, feedback=feedback)
+    criteria = MessageFilter(status=Status(status) if status else None, feedback=feedback)
+    return criteria.exclude_application_cancellations()
 
 
 def _matches(id_: UUID, criteria: MessageFilter) -> bool:

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
+from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.errors import TemplateError
 from outbox_mail.mail.attachments.cleanup import GRACE_SECONDS, RECORD_WITH_ROWS, remove_unreferenced_files
 from outbox_mail.mail.attachments.stores import AttachmentStores
@@ -72,6 +73,24 @@ _ARCHIVE_PROGRESS: Final = f"""
     SELECT coalesce(passed_id, '00000000-0000-0000-0000-000000000000')::text FROM (VALUES (1)) one
         LEFT JOIN {_PROGRESS} ON place = '{_ARCHIVE}'
     WHERE passed_id IS NOT NULL OR passed_at IS NULL OR passed_at < now() - interval '1 day'"""
+
+
+# An email is created before it is cancelled, so the index on the error code yields few emails that must stay.
+_REMOVE_CANCELLED: Final = f"""
+    WITH old AS MATERIALIZED (
+        SELECT m.id FROM {MAIL.table} m
+        WHERE m.error_code = '{APPLICATION_CANCEL_CODE}' AND m.created_at >= %(after)s::timestamptz
+            AND m.created_at < now() - make_interval(secs => %(older_than_seconds)s)
+            AND greatest(m.failed_at, m.created_at) < now() - make_interval(secs => %(older_than_seconds)s)
+        ORDER BY m.created_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED),
+    removed AS (DELETE FROM {MAIL.table} m WHERE m.id = ANY (ARRAY(SELECT o.id FROM old o)) RETURNING m.*),
+    archived AS (
+        INSERT INTO {MAIL.archive} SELECT a.*
+        FROM removed r, jsonb_populate_record(
+            NULL::{MAIL.archive}, to_jsonb(r) || jsonb_build_object('archived_at', now())) a
+        WHERE %(archive)s ON CONFLICT (id) DO NOTHING),
+    {RECORD_WITH_ROWS.sql}
+    SELECT count(*), coalesce(max(created_at), '-infinity')::text FROM removed"""
 
 
 def collect_retention_days(templates: Templates) -> dict[str, float]:
@@ -163,6 +182,8 @@ def apply_email_retention(
 ) -> int:
     """Delete or archive old SENT and FAILED emails, and return the number of emails affected.
 
+    Emails that the application cancelled are not failures, so they are kept no longer than SENT emails.
+
     Unused template snapshots are deleted too. Unused attachment files are queued for deletion, and are deleted by a
     later run once ``grace_seconds`` has passed. The ``max_seconds`` time limit applies separately to SENT emails,
     FAILED emails and attachment files.
@@ -184,6 +205,21 @@ def apply_email_retention(
         )
         for status, days in ages.items()
     )
+    if sent_days < failed_days:
+        batches = run_batches(
+            connection,
+            _REMOVE_CANCELLED,
+            {"older_than_seconds": sent_days * DAY_SECONDS, "archive": archive},
+            after="-infinity",
+            batch_size=batch_size,
+            pause_seconds=pause_seconds,
+            max_seconds=max_seconds,
+            wait=wait,
+        )
+        cancelled = sum(count for count, _ in batches)
+        if cancelled:
+            signals.emit(Retained(Status.FAILED, cancelled, archived=archive, channel=MAIL.name))
+        rows += cancelled
     delete_unused_snapshots(connection)
     remove_unreferenced_files(
         connection, stores, signals, grace_seconds=grace_seconds, max_seconds=max_seconds, wait=wait

@@ -9,6 +9,7 @@ from datetime import datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
 
+from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.errors import UsageError
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
 from outbox_mail.mail.feedback.conditions import build_latest_report_sql
@@ -21,6 +22,8 @@ from outbox_mail.outbox.status import Status
 
 MAX_TEXT_CHARS: Final = 1000
 MAX_ADDRESSES: Final = 1000
+CANCELLED_CODES: Final = ("cancelled", APPLICATION_CANCEL_CODE)
+"""The error codes of the emails that an operator or the application cancelled."""
 _MAX_LIKE_PATTERNS: Final = 50
 """The maximum number of addresses for which a recipient search uses LIKE as a fast pre-filter."""
 _RECIPIENTS_SQL: Final = """array_to_string(m."to" || m.cc || m.bcc, ' ')"""
@@ -156,10 +159,21 @@ class MessageFilter:
             return replace(self, sent_since=start, sent_until=end)
         return replace(self, created_since=start, created_until=end)
 
+    def exclude_application_cancellations(self) -> MessageFilter:
+        """Return a filter for FAILED emails without those that the application cancelled, unless it names a code."""
+        names_code = self.error_code is not None or self.error_codes is not None
+        if self.outbox is not MAIL or self.implied_status is not Status.FAILED or names_code:
+            return self
+        return replace(self, excluded_error_codes=(APPLICATION_CANCEL_CODE,))
+
     def build_indexed_conditions_sql(self, column: str) -> list[str]:
         """Return the filter's SQL conditions that can use an index when the results are sorted by ``column``."""
         values = MessageFilter(
-            status=self.implied_status, entity=self.entity, error_code=self.error_code, outbox=self.outbox
+            status=self.implied_status,
+            entity=self.entity,
+            error_code=self.error_code,
+            error_codes=self.error_codes,
+            outbox=self.outbox,
         )
         return [*values.to_sql()[0], *self.build_time_conditions_sql(column)]
 

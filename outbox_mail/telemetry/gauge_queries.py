@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.constants import OPERATOR_ACTION_CODES, PRODUCER_ERROR_PATTERN, RECENT_MINUTES, TEMPLATE_ERROR_PATTERN
+from outbox_mail.constants import DISMISSED_CODES, PRODUCER_ERROR_PATTERN, RECENT_MINUTES, TEMPLATE_ERROR_PATTERN
 from outbox_mail.events.destination_status import DestinationState, list_destination_statuses, measure_unrouted_backlog
 from outbox_mail.mail.feedback.counts import count_recent_feedback
 from outbox_mail.mail.outbox import MAIL
@@ -79,7 +79,7 @@ def _read_mail_gauges(connection: Connection[Any]) -> GaugeValues:
                 WHERE m.status = '{Status.FAILED}' AND m.failed_at > {cutoff} AND m.error_code <> ALL (%s)
                 ORDER BY m.failed_at DESC LIMIT {_MAX_FAILED_ROWS}) f
             GROUP BY 1, 2 ORDER BY 3 DESC LIMIT {_MAX_SERIES}""",  # noqa: S608 - constants
-        [list(OPERATOR_ACTION_CODES)],
+        [list(DISMISSED_CODES)],
     ).fetchall()
     [(sent,)] = connection.execute(
         f"SELECT sum(m.sent) FROM outbox_minutes m WHERE m.channel = 'mail' AND m.at > {cutoff}"  # noqa: S608 - likewise

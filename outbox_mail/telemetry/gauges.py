@@ -50,7 +50,11 @@ GAUGES: Final = (
         "outbox_mail_oldest_sending_age_seconds",
         "Seconds since a worker claimed the oldest message that is still SENDING.",
     ),
-    Gauge("outbox_mail_messages", "Messages in each status. Counts above 100,000 are estimates.", ("status",)),
+    Gauge(
+        "outbox_mail_messages",
+        "Messages in each status, except emails that the application cancelled. Counts above 100,000 are estimates.",
+        ("status",),
+    ),
     Gauge("outbox_mail_pending", "PENDING messages, by the reason they are waiting.", ("state",)),
     Gauge(
         "outbox_mail_hold_active",
@@ -84,7 +88,8 @@ MAIL_GAUGES: Final = (
     ),
     Gauge(
         "outbox_mail_failed_lately",
-        "Messages that became FAILED in the last 15 minutes. Only the newest 10,000 are counted.",
+        "Messages that became FAILED in the last 15 minutes, except cancelled and discarded ones. Only the newest "
+        "10,000 are counted.",
         ("template", "cause"),
     ),
     Gauge("outbox_mail_sent_lately", "Messages sent in the last 15 minutes."),

@@ -27,7 +27,7 @@ from outbox_mail.cli.parsing import (
     read_setting,
 )
 from outbox_mail.cli.progress import BulkProgressBar
-from outbox_mail.cli.suggestions import reject_misspelt_filter_names, warn_unknown_filter_names
+from outbox_mail.cli.suggestions import check_filter_names, explain_empty_filter
 from outbox_mail.errors import OutboxMailError, UsageError
 from outbox_mail.operations.messages.action_registry import CANCEL, REQUEUE, MessageAction, format_rows
 
@@ -105,7 +105,7 @@ def erase(
             else [parse_message_id(id_) for id_ in ids or ()]
         )
         if criteria and not found:
-            _check_filter_names(connection, criteria, force=force)
+            check_filter_names(connection, criteria, force=force)
         if found and criteria and not yes:
             confirm(f"erase {format_message_count(len(found))}?")
         files = find_leftover_files(connection, found, read_owned_attachment_stores())
@@ -283,7 +283,7 @@ def _select_and_confirm(
 
     found = find_eligible_messages(connection, action, criteria, limit=bulk_options.limit)
     if not found:
-        _check_filter_names(connection, criteria, force=bulk_options.force)
+        explain_empty_filter(connection, action, criteria, force=bulk_options.force)
     beyond_limit: int | None = 0
     if len(found) == bulk_options.limit:
         beyond_limit = _count_beyond_limit(connection, action, criteria, len(found))
@@ -327,13 +327,6 @@ def _print_action_result(
         sys.stderr.write(f"outbox-mail: the action was stopped early, with {left} left unchanged\n")
     if refused or result.remaining:
         raise typer.Exit(1)
-
-
-def _check_filter_names(connection: Connection[Any], criteria: MessageFilter, *, force: bool) -> None:
-    """Refuse a misspelt name in a filter that matched nothing, and warn about any other unknown name."""
-    if not force:
-        reject_misspelt_filter_names(connection, criteria)
-    warn_unknown_filter_names(connection, criteria)
 
 
 def _warn_if_cancelling_for_others(
@@ -413,7 +406,7 @@ def _print_dry_run(
     matching = find_eligible_messages(connection, action, criteria) if criteria else ids
     parts = group_eligible_messages(connection, action, matching, outbox)
     if criteria and not matching:
-        _check_filter_names(connection, criteria, force=bulk_options.force)
+        explain_empty_filter(connection, action, criteria, force=bulk_options.force)
     if criteria:
         _warn_if_cancelling_for_others(connection, action, criteria, matching[: bulk_options.limit])
     _warn_if_out_of_order(connection, action, outbox, matching[: bulk_options.limit])

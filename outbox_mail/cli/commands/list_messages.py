@@ -109,7 +109,7 @@ def list_(
         failed_until=failed_end,
         outbox=MAIL,
     )
-    criteria = _filter_by_state(criteria, status)
+    criteria = _filter_by_state(criteria, status).exclude_application_cancellations()
     if csv:
         _print_csv(criteria, limit=limit, after=after, json=json)
     else:
@@ -189,9 +189,7 @@ def _filter_by_state(criteria: MessageFilter, name: str | None) -> MessageFilter
         raise UsageError("status", f"cannot filter by {state}", "Use --status pending, which includes these messages")
     if state.is_dismissed or state is MessageState.PARTLY_SENT:
         code = state.value if state.is_dismissed else PARTLY_SENT_CODE
-        if criteria.error_code not in {None, code}:
-            raise UsageError("status", f"{state} already selects an error code", "Remove --error-code")
-        return replace(criteria, status=state.status, error_code=code)
+        return _filter_by_code(replace(criteria, status=state.status), state, code)
     if not criteria.outbox.receives_feedback:
         raise UsageError("status", f"{state} applies only to emails", "Use outbox-mail list")
     if state.value not in list(FeedbackGroup):
@@ -199,6 +197,17 @@ def _filter_by_state(criteria: MessageFilter, name: str | None) -> MessageFilter
     if criteria.feedback not in {None, FeedbackGroup(state.value)}:
         raise UsageError("status", f"{state} already selects a kind of feedback", "Remove --feedback")
     return replace(criteria, feedback=FeedbackGroup(state.value))
+
+
+def _filter_by_code(criteria: MessageFilter, state: str, code: str) -> MessageFilter:
+    """Add the error code of a state to a filter. An email that the application cancelled has a code of its own."""
+    from outbox_mail.operations.filters import CANCELLED_CODES
+
+    if code in CANCELLED_CODES and criteria.error_code in {None, *CANCELLED_CODES}:
+        return replace(criteria, error_codes=CANCELLED_CODES)
+    if criteria.error_code not in {None, code}:
+        raise UsageError("status", f"{state} already selects an error code", "Remove --error-code")
+    return replace(criteria, error_code=code)
 
 
 def _print_csv(criteria: MessageFilter, *, limit: int | None, after: str | None, json: bool) -> None:

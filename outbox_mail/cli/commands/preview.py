@@ -23,6 +23,7 @@ from outbox_mail.cli.parsing import (
 )
 from outbox_mail.cli.safe_output import write_bytes
 from outbox_mail.config.files import decode_text, read_file, read_with_size_limit
+from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.errors import ConfigurationError, RefusedError, UsageError
 
 if TYPE_CHECKING:
@@ -286,10 +287,14 @@ def _load_template_version(name: str, version: int) -> Templates:
 
 def _fetch_message_row(id_: str) -> dict[str, Any]:
     from outbox_mail.operations.filters import parse_message_id
+    from outbox_mail.operations.messages.action_registry import APPLICATION_CANCEL_NOTICE
     from outbox_mail.operations.messages.queries import fetch_message
 
     with connect_database() as connection:
-        return fetch_message(connection, parse_message_id(id_), parameters=True)
+        row = fetch_message(connection, parse_message_id(id_), parameters=True)
+    if row["error_code"] == APPLICATION_CANCEL_CODE:
+        raise RefusedError(f"{APPLICATION_CANCEL_NOTICE}. Pass a template name instead")
+    return row
 
 
 def _build_preview_request(

@@ -214,19 +214,15 @@ def _render_message_counts(found: Overview, unit: str) -> RenderableType:
     from rich.console import Group
 
     counts = found.counts
+    rows = []
+    for name, count in counts.get_status_totals().items():
+        details = format_pending_counts(counts) if name == Status.PENDING else ""
+        rows.append((build_text(name, STYLES[name]), format_row_count(count), build_text(details)))
+    if counts.cancelled_by_application.rows:
+        cancelled = format_row_count(counts.cancelled_by_application)
+        rows.append((build_text("CANCELLED"), cancelled, build_text("by the application")))
     return Group(
-        build_table(
-            ("status", unit, ""),
-            [
-                (
-                    build_text(name, STYLES[name]),
-                    format_row_count(count),
-                    build_text(format_pending_counts(counts) if name == Status.PENDING else ""),
-                )
-                for name, count in counts.get_status_totals().items()
-            ],
-            right=(unit,),
-        ),
+        build_table(("status", unit, ""), rows, right=(unit,)),
         build_field_grid(
             [
                 ("oldest due PENDING", format_age(found.oldest_due_pending_age_seconds)),

@@ -13,6 +13,7 @@ from psycopg import Connection
 from psycopg.rows import class_row
 from psycopg.types.json import Jsonb, set_json_loads
 
+from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.errors import DeliveryError, TemplateError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.secrets.keys import KeyRing
@@ -224,6 +225,7 @@ def _update_all_parameters(
         id_
         for (id_,) in connection.execute(
             f"""SELECT m.id FROM {table} m WHERE m.id > %(after)s AND {_MAY_HAVE} {status_filter}
+                    AND m.error_code IS DISTINCT FROM '{APPLICATION_CANCEL_CODE}'
                 ORDER BY m.id LIMIT {_BATCH}""",
             {"after": after, "templates": list(manifests)},
         )

@@ -8,8 +8,8 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.constants import (
+    DISMISSED_CODES,
     NOTIFY_CHANNEL,
-    OPERATOR_ACTION_CODES,
     PRODUCER_ERROR_PATTERN,
     RECENT_MINUTES,
     SHARES_BROKER,
@@ -331,7 +331,7 @@ def check_failures(connection: Connection[Any], _settings: Settings) -> CheckRes
                         AND error_code <> ALL (%s)
                     ORDER BY failed_at DESC LIMIT {_MAX_COUNTED_FAILURES}) m
                 GROUP BY 1 ORDER BY 2 DESC, 1""",
-            [list(OPERATOR_ACTION_CODES)],
+            [list(DISMISSED_CODES)],
         ).fetchall()
     )
     failed = sum(by_code.values())

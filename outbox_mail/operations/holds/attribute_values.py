@@ -9,6 +9,8 @@ from psycopg import Connection
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.pagination import BY_STATUS
+from outbox_mail.operations.messages.search import list_error_codes
+from outbox_mail.operations.row_loading import open_dict_cursor
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
@@ -26,6 +28,10 @@ def list_recent_attribute_values(connection: Connection[Any], scope: str, outbox
     names = _build_attribute_array_sql(scope, outbox)
     if names is None:
         return []
+    if scope == ERROR_CODE and outbox is MAIL:
+        # The newest FAILED emails may all be cancelled ones.
+        with open_dict_cursor(connection) as cursor:
+            return list_error_codes(cursor)
     # Ids are time-ordered.
     newest = f"WHERE status = '{Status.FAILED}' ORDER BY failed_at DESC" if scope == ERROR_CODE else "ORDER BY id DESC"
     return _list_commonest_values(connection, f"SELECT {names} FROM {outbox.table} {newest} LIMIT {_RECENT_MESSAGES}")

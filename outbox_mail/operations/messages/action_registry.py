@@ -10,7 +10,8 @@ from dataclasses import KW_ONLY, dataclass
 from inspect import cleandoc
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from outbox_mail.constants import OPERATOR_ACTION_CODES
+from outbox_mail.constants import APPLICATION_CANCEL_CODE
+from outbox_mail.constants import DISMISSED_CODES as DISMISSED_CODES  # noqa: PLC0414 - public here
 from outbox_mail.errors import UsageError
 from outbox_mail.outbox.records import MAX_ERROR_MESSAGE_CHARS, Outbox
 from outbox_mail.outbox.status import Status
@@ -22,8 +23,8 @@ if TYPE_CHECKING:
 
 DISCARDED: Final = "discarded"
 SKIPPED: Final = "skipped"
-DISMISSED_CODES: Final = OPERATOR_ACTION_CODES
-"""Error codes of messages that an operator decided not to send."""
+APPLICATION_CANCEL_NOTICE: Final = "The application cancelled this email, which removed its content"
+"""The reason why such an email cannot be shown. No action applies to it either."""
 
 
 class ActionHandler(Protocol):
@@ -84,6 +85,8 @@ class MessageAction:
 
     def applies_to(self, status: str, error_code: str | None = None, blocks: bool = True) -> bool:
         """Return whether a page should offer the action for a message."""
+        if error_code == APPLICATION_CANCEL_CODE:
+            return False
         is_excluded = error_code in self.excluded_codes or (self.requires_blocking and not blocks)
         return status == self.status and not is_excluded
 
@@ -105,6 +108,13 @@ def format_rows(outbox: Outbox, count: int) -> str:
     return f"{count:,} {get_row_noun(outbox, count)}"
 
 
+def describe_application_cancellations(action: MessageAction) -> str:
+    """Return a sentence that says why an action left out the emails that the application cancelled."""
+    if action.resumes_delivery:
+        return f"Emails that the application cancelled cannot be {action.done}, because their content was removed."
+    return f"Emails that the application cancelled will not be sent, and need not be {action.done}."
+
+
 _ANNOTATED_ERROR_SQL: Final = f"""left(concat(%(reason)s::text, ' (was ', error_code, ': ', error_message, ')'),
                     {MAX_ERROR_MESSAGE_CHARS})"""
 
@@ -112,6 +122,10 @@ _ANNOTATED_ERROR_SQL: Final = f"""left(concat(%(reason)s::text, ' (was ', error_
 def _requeue_message(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: str) -> bool:
     from outbox_mail.outbox import transitions  # noqa: PLC0415
 
+    # The lock keeps the application from cancelling the email between this check and the update.
+    row = connection.execute(f"SELECT error_code FROM {outbox.table} WHERE id = %s FOR NO KEY UPDATE", [id_]).fetchone()
+    if row is None or row[0] == APPLICATION_CANCEL_CODE:
+        return False
     requeued = transitions.requeue(connection, outbox, id_, reason=reason)
     if requeued and outbox.has_destinations:
         from outbox_mail.events.routes import list_routes, merge_routes  # noqa: PLC0415
@@ -148,7 +162,8 @@ def _discard_message(connection: Connection[Any], outbox: Outbox, id_: UUID, *, 
     return (
         connection.execute(
             f"""UPDATE {outbox.table} SET error_code = '{DISCARDED}', error_message = {_ANNOTATED_ERROR_SQL}{unblocked}
-                WHERE id = %(id)s AND status = '{Status.FAILED}' AND error_code <> '{DISCARDED}'""",
+                WHERE id = %(id)s AND status = '{Status.FAILED}'
+                    AND error_code NOT IN ('{DISCARDED}', '{APPLICATION_CANCEL_CODE}')""",
             {"id": id_, "reason": reason},
         ).rowcount
         == 1
@@ -169,7 +184,8 @@ REQUEUE: Final = MessageAction(
     Each message becomes PENDING and its attempt count is reset, but send_at still applies. Recipients that the provider
     already accepted do not get the email again.
 
-    Filters do not match cancelled or discarded messages. Pass their ids or use --error-code.
+    Filters do not match cancelled or discarded messages. Pass their ids or use --error-code. An email that the
+    application cancelled cannot be requeued.
     """,
     event_help="""Send FAILED deliveries again.
 

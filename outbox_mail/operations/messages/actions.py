@@ -6,7 +6,7 @@ import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from operator import itemgetter
@@ -16,6 +16,7 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.pq import TransactionStatus
 
+from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.errors import NotFoundError, OutboxMailError, RefusedError, UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
@@ -35,9 +36,15 @@ from outbox_mail.operations.messages.action_registry import SKIP as SKIP  # noqa
 from outbox_mail.operations.messages.action_registry import SKIPPED as SKIPPED  # noqa: PLC0414
 from outbox_mail.operations.messages.action_registry import ActionHandler as ActionHandler  # noqa: PLC0414
 from outbox_mail.operations.messages.action_registry import MessageAction as MessageAction  # noqa: PLC0414
-from outbox_mail.operations.messages.action_registry import format_rows, get_row_noun
+from outbox_mail.operations.messages.action_registry import (
+    describe_application_cancellations,
+    format_rows,
+    get_row_noun,
+)
+from outbox_mail.operations.messages.eligibility import build_eligibility_sql, build_matching_ids_sql, lock_if_eligible
+from outbox_mail.operations.messages.eligibility import get_excluded_error_codes as get_excluded_error_codes  # noqa: PLC0414
 from outbox_mail.operations.messages.missing import build_not_found_error
-from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS, build_oldest_message_ids_sql
+from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS
 from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.outbox.records import Outbox
@@ -72,7 +79,7 @@ def apply_action(
     """
     note = _format_action_note(action, by, reason)
     with connection.transaction():
-        done = _lock_if_eligible(connection, action, id_, criteria) and action.change(
+        done = lock_if_eligible(connection, action, id_, criteria) and action.change(
             connection, outbox, id_, reason=note
         )
         if done:
@@ -96,6 +103,11 @@ def build_action_error(
     row = connection.execute(f"SELECT status, error_code FROM {outbox.table} WHERE id = %s", [id_]).fetchone()
     if row is None:
         return _explain_missing_message(connection, action, id_, outbox)
+    if row[1] == APPLICATION_CANCEL_CODE:
+        return RefusedError(
+            f"status: the application has cancelled this email. {describe_application_cancellations(action)}"
+            f" For details, run: {format_command(outbox, 'show')} {id_}"
+        )
     subject = f"the {get_row_noun(outbox)}"
     if action.waits_for_workers and row[0] in action.selected_statuses:
         return RefusedError(
@@ -139,7 +151,7 @@ def find_eligible_messages(
     """
     if limit is not None and not 1 <= limit <= MAX_BULK_MESSAGES:
         raise UsageError("limit", f"{limit} is out of range", f"Use a value from 1 to {MAX_BULK_MESSAGES}, or omit it")
-    sql, parameters = _build_matching_ids_sql(action, criteria)
+    sql, parameters = build_matching_ids_sql(action, criteria)
     with begin_read_only_transaction(
         connection, TIMEOUT_SECONDS, advice="Narrow the filter so that it matches fewer messages"
     ):
@@ -200,7 +212,7 @@ def count_eligible_messages(connection: Connection[Any], action: MessageAction, 
 
     Raises ``UsageError`` for an invalid filter, and ``OutboxMailError`` on a timeout.
     """
-    sql, parameters = _build_matching_ids_sql(action, criteria)
+    sql, parameters = build_matching_ids_sql(action, criteria)
     with begin_read_only_transaction(
         connection, TIMEOUT_SECONDS, advice="Narrow the filter so that it matches fewer messages"
     ):
@@ -234,7 +246,7 @@ def group_eligible_messages(
         rows = connection.execute(
             f"""SELECT m.{outbox.kind}, m.error_code, count(*), min(m.created_at),
                     (array_agg(m.id ORDER BY m.created_at, m.id))[1]
-                FROM {outbox.table} m WHERE m.id = ANY (%s) AND {_build_eligibility_sql(action, None)} GROUP BY 1, 2""",
+                FROM {outbox.table} m WHERE m.id = ANY (%s) AND {build_eligibility_sql(action, None)} GROUP BY 1, 2""",
             [batch],
         )
         for kind, error_code, count, created_at, id_ in rows:
@@ -246,63 +258,6 @@ def group_eligible_messages(
         for (kind, error_code), (_created_at, example) in oldest.items()
     ]
     return sorted(groups, key=lambda group: (-group.messages, group.kind, group.error_code or ""))
-
-
-def get_excluded_error_codes(action: MessageAction, criteria: MessageFilter | None) -> tuple[str, ...]:
-    """Return the error codes that make a message ineligible for the action.
-
-    ``criteria`` is the filter that selected the messages, or None if they were selected by id.
-    """
-    is_broad = criteria is not None and criteria.error_code is None
-    return action.excluded_codes + (action.codes_excluded_from_filters if is_broad else ())
-
-
-def _build_eligibility_sql(action: MessageAction, criteria: MessageFilter | None) -> str:
-    """Return a SQL condition that is true if the action can be applied to a message (table alias ``m``).
-
-    ``criteria`` is the filter that selected the messages, or None if they were selected by id.
-    """
-    excluded = (f"m.error_code <> '{code}'" for code in get_excluded_error_codes(action, criteria))
-    statuses = ", ".join(f"'{status}'" for status in action.selected_statuses)
-    eligible = " AND ".join(
-        [f"m.status IN ({statuses})", *excluded, *(["m.blocks"] if action.requires_blocking else [])]
-    )
-    by_id = () if criteria else (f"m.status = '{status}'" for status in action.statuses_by_id)
-    return f"({' OR '.join([eligible, *by_id])})"
-
-
-def _lock_if_eligible(
-    connection: Connection[Any], action: MessageAction, id_: UUID, criteria: MessageFilter | None
-) -> bool:
-    """Lock a message that a filter selected earlier, and return whether the action still applies to it.
-
-    Return True without locking if there is no filter or if the action is for PENDING messages.
-    """
-    # A PENDING message stays selected even if a retry has changed its error code: leaving it out would send it.
-    if criteria is None or action.status is Status.PENDING:
-        return True
-    row = connection.execute(
-        f"SELECT {_build_eligibility_sql(action, criteria)}, m.error_code FROM {criteria.outbox.table} m "
-        "WHERE m.id = %s FOR UPDATE",
-        [id_],
-    ).fetchone()
-    return row is not None and row[0] and criteria.error_code in {None, row[1]}
-
-
-def _build_matching_ids_sql(action: MessageAction, criteria: MessageFilter) -> tuple[str, dict[str, Any]]:
-    """Return ``(query, parameters)`` to select the ids of matching messages that the action applies to.
-
-    The oldest messages come first. The caller must add a ``limit`` query parameter.
-    """
-    if criteria.status not in {None, action.status}:
-        raise UsageError("status", action.describe_eligibility(criteria.outbox), "Remove the status filter")
-    conditions, parameters = replace(criteria, status=None).to_sql()
-    return build_oldest_message_ids_sql(
-        criteria.outbox,
-        action.status,
-        [_build_eligibility_sql(action, criteria), *conditions],
-        include_sending=action.waits_for_workers,
-    ), parameters
 
 
 def apply_bulk_action(
@@ -432,7 +387,7 @@ def find_requeueable_messages(
             [batch, list(DISMISSED_CODES)],
         ).fetchall()
     if criteria and criteria.status is None and criteria.error_code not in DISMISSED_CODES:
-        sql, parameters = _build_matching_ids_sql(REQUEUE, criteria)
+        sql, parameters = build_matching_ids_sql(REQUEUE, criteria)
         with begin_read_only_transaction(
             connection, TIMEOUT_SECONDS, advice="Narrow the filter so that it matches fewer messages"
         ):
@@ -467,7 +422,7 @@ def _apply_action_to_message(
         if connection.info.transaction_status is TransactionStatus.IDLE:
             stack.enter_context(connection.transaction())
             connection.execute("SET LOCAL synchronous_commit = off")
-        return _lock_if_eligible(connection, action, id_, criteria) and action.change(
+        return lock_if_eligible(connection, action, id_, criteria) and action.change(
             connection, outbox, id_, reason=note
         )
 

@@ -9,6 +9,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
+from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.errors import RefusedError
 from outbox_mail.operations.formatting import format_command
 from outbox_mail.operations.messages.actions import MessageAction, apply_bulk_action
@@ -77,7 +78,9 @@ def wait_until_canary_is_sent(
         status, attempts, code, is_scheduled = row or (Status.FAILED, 0, "gone", False)
         if status == Status.SENT:
             return
-        if status == Status.FAILED or attempts:
+        if code == APPLICATION_CANCEL_CODE:
+            outcome = "was cancelled by the application before it could be sent"
+        elif status == Status.FAILED or attempts:
             outcome = f"failed again ({code})"
         elif is_scheduled:
             outcome = "was requeued but is not due before its send_at time"

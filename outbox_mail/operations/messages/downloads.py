@@ -25,6 +25,7 @@ from outbox_mail.operations.messages.sent_content import (
     find_sensitive_names,
     list_attachments,
     reconstruct_eml,
+    require_content,
 )
 from outbox_mail.outbox import audit_log
 
@@ -78,6 +79,7 @@ def download_attachment(
         raise RefusedError("attachment: a pre-rendered email may contain secrets, so its files cannot be downloaded")
     try:
         if row["template"] == PRERENDERED_READABLE:
+            require_content(row)
             loaded = _select_attachment(load_readable_content(connection, row, settings)[1], number)
         else:
             [loaded] = AttachmentStores(settings.attachment_stores).load(

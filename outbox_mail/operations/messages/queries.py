@@ -10,7 +10,7 @@ from uuid import UUID
 import psycopg
 from psycopg import Connection, Cursor
 
-from outbox_mail.constants import PRERENDERED_NAMES
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, PRERENDERED_NAMES
 from outbox_mail.errors import RefusedError, UsageError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.secrets.stored_parameters import SECRETS, get_secret_names
@@ -142,6 +142,9 @@ def fetch_message(
             [row["hold_id"]],
             prepare=False,
         ).fetchone()
+    if row["error_code"] == APPLICATION_CANCEL_CODE:
+        # What is stored is only a marker that keeps workers from sending the email.
+        row["parameters"] = {}
     names = hidden(row[outbox.kind]) if parameters else None
     values = row.get("parameters")
     types = row.pop("parameter_types", None)

@@ -13,6 +13,7 @@ from psycopg import Connection
 from psycopg.types.json import Jsonb
 from uuid_utils import uuid7
 
+from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.errors import (
     AttachmentError,
     ConfigurationError,
@@ -31,7 +32,7 @@ from outbox_mail.mail.secrets.stored_parameters import get_secret_names
 from outbox_mail.mail.templates.names import PLAIN, PRERENDERED, PRERENDERED_READABLE
 from outbox_mail.operations.filters import validate_text
 from outbox_mail.operations.formatting import format_time_with_zone
-from outbox_mail.operations.messages.action_registry import DISCARD
+from outbox_mail.operations.messages.action_registry import APPLICATION_CANCEL_NOTICE, DISCARD
 from outbox_mail.operations.messages.actions import apply_action, validate_actor, validate_reason
 from outbox_mail.operations.messages.delivery_report import list_addresses
 from outbox_mail.operations.messages.queries import fetch_message
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
     from outbox_mail.settings import Settings
 
 _STORE_TIMEOUT_SECONDS: Final = 5.0
+_CANCELLED_PROBLEM: Final = f"{APPLICATION_CANCEL_NOTICE}, so it cannot be resent"
 # The row is copied as JSON text, so that Python never rounds a number. A mailbox may drop an email whose Message-ID it
 # has seen before.
 _COPY_SQL: Final = f"""
@@ -58,7 +60,8 @@ _COPY_SQL: Final = f"""
         'headers', CASE WHEN jsonb_typeof(m.headers) = 'object' THEN (
             SELECT jsonb_object_agg(h.key, h.value) FROM jsonb_each(m.headers) h WHERE lower(h.key) <> 'message-id') END
         ) || %(changes)s)::text
-    FROM {{table}} m WHERE m.id = %(id)s AND m.status = %(status)s"""
+    FROM {{table}} m
+    WHERE m.id = %(id)s AND m.status = %(status)s AND m.error_code IS DISTINCT FROM '{APPLICATION_CANCEL_CODE}'"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,6 +206,8 @@ def find_resend_problem(row: Mapping[str, Any]) -> str:
 
     ``row`` must include the parameter values.
     """
+    if row["error_code"] == APPLICATION_CANCEL_CODE:
+        return _CANCELLED_PROBLEM
     if row["status"] != Status.SENT:
         advice = ". Requeue it, or resend it to a corrected address" if row["status"] == Status.FAILED else ""
         return f"The message is {row['status']}, but only SENT email can be resent to its recipients{advice}"
@@ -219,6 +224,8 @@ def find_redirect_problem(row: Mapping[str, Any], templates: TemplateCache) -> s
 
     ``row`` must include the parameter values.
     """
+    if row["error_code"] == APPLICATION_CANCEL_CODE:
+        return _CANCELLED_PROBLEM
     if row["status"] not in {Status.SENT, Status.FAILED}:
         return (
             f"The message is {row['status']}, but only SENT or FAILED email can go to another address. Cancel it first"

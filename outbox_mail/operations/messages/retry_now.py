@@ -7,8 +7,10 @@ from uuid import UUID
 
 from psycopg import Connection
 
+from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.errors import RefusedError
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.operations.messages.action_registry import APPLICATION_CANCEL_NOTICE
 from outbox_mail.operations.messages.actions import validate_actor, validate_reason
 from outbox_mail.operations.messages.queries import fetch_message
 from outbox_mail.outbox import audit_log
@@ -37,6 +39,8 @@ def retry_now(connection: Connection[Any], id_: UUID, *, by: str, reason: str) -
             connection.execute(NOTIFY_SQL)
             return
     row = fetch_message(connection, id_)
+    if row["error_code"] == APPLICATION_CANCEL_CODE:
+        raise RefusedError(f"{APPLICATION_CANCEL_NOTICE}, so it cannot be retried")
     if "archived_at" in row:
         raise RefusedError(f"id: the message is archived, so it cannot be retried. Run outbox-mail show {id_}")
     if (status := row["status"]) != Status.PENDING:

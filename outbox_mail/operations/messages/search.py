@@ -47,6 +47,14 @@ _SCAN_LIMIT: Final = 10_000
 """The number of messages to scan directly. If that does not fill a page of results, the search index is used."""
 _ROWS_PER_REPORT: Final = 4
 """The rows that are read to examine one bounce or complaint: itself, its email and the email's other feedback."""
+_MAX_ERROR_CODES: Final = 200
+_ERROR_CODES_SQL: Final = f"""
+    WITH RECURSIVE codes AS (
+        SELECT min(error_code) AS code FROM {MAIL.table}
+        UNION ALL SELECT (SELECT min(error_code) FROM {MAIL.table} WHERE error_code > c.code)
+        FROM codes c WHERE c.code IS NOT NULL)
+    SELECT code FROM codes WHERE code IS NOT NULL LIMIT {_MAX_ERROR_CODES}"""
+"""A query for the distinct error codes, which reads one index entry for each."""
 _SEARCH_COLUMNS: Final = build_searchable_columns_sql(MAIL)
 
 _INDEX_COMPLETE_SQL: Final = f"""
@@ -116,6 +124,9 @@ def _run_search(
         return search_by_feedback(cursor, criteria, FeedbackGroup(criteria.feedback), position, limit, scan_limit)
     if criteria.subject is not None:
         return FoundRows(*search_emails(cursor, criteria, order, position, limit))
+    if is_email and criteria.excluded_error_codes and not may_stop_early:
+        # If there is nothing to leave out, the page need not be cut short.
+        criteria = replace(criteria, excluded_error_codes=_select_used_codes(cursor, criteria.excluded_error_codes))
     lists_failures = is_email and order is BY_STATUS[Status.FAILED] and not criteria.recipients
     if lists_failures and (rare := search_rare_failures(cursor, criteria, order, position, limit)) is not None:
         return FoundRows(rare)
@@ -127,6 +138,15 @@ def _run_search(
     conditions, parameters = criteria.to_sql()
     sql = build_page_sql(criteria.outbox, order, [*conditions, *order.build_after_cursor_sql(position)])
     return FoundRows(cursor.execute(sql, parameters | {**position, "limit": limit}).fetchall())
+
+
+def _select_used_codes(cursor: Cursor[dict[str, Any]], codes: Sequence[str]) -> list[str]:
+    rows = cursor.execute(
+        f"""SELECT code FROM unnest(%s::text[]) code
+            WHERE code = (SELECT min(error_code) FROM {MAIL.table} WHERE error_code >= code)""",
+        [list(codes)],
+    )
+    return [row["code"] for row in rows]
 
 
 def search_emails(
@@ -157,6 +177,8 @@ def find_ids_by_error_code(cursor: Cursor[dict[str, Any]], criteria: MessageFilt
     """
     if criteria.error_code is not None:
         ranges, codes = ["error_code = %s"], [criteria.error_code]
+    elif criteria.error_codes:
+        ranges, codes = ["error_code = %s"] * len(criteria.error_codes), list(criteria.error_codes)
     else:
         # An index cannot serve "<>", so read the ranges around the excluded codes.
         excluded = criteria.excluded_error_codes or ()
@@ -171,6 +193,24 @@ def find_ids_by_error_code(cursor: Cursor[dict[str, Any]], criteria: MessageFilt
     return ids, len(ids) <= _SCAN_LIMIT
 
 
+def list_error_codes(cursor: Cursor[dict[str, Any]]) -> list[str]:
+    """Return the error codes that stored emails have."""
+    return [row["code"] for row in cursor.execute(_ERROR_CODES_SQL)]
+
+
+def find_newest_ids_by_error_code(cursor: Cursor[dict[str, Any]], codes: Sequence[str], limit: int) -> list[UUID]:
+    """Return the ids of the newest emails with each code. The codes have equal shares of ``limit``."""
+    rows = cursor.execute(
+        # A range keeps the planner from scanning the index on created_at for a code that it takes to be common.
+        f"""SELECT m.id FROM unnest(%s::text[]) code, LATERAL (
+                SELECT id FROM {MAIL.table} WHERE error_code BETWEEN code AND code
+                ORDER BY error_code DESC, created_at DESC LIMIT %s) m""",
+        [list(codes), max(1, limit // max(1, len(codes)))],
+        prepare=False,
+    )
+    return [row["id"] for row in rows]
+
+
 def search_rare_failures(
     cursor: Cursor[dict[str, Any]], criteria: MessageFilter, order: SortOrder, position: Mapping[str, Any], limit: int
 ) -> Sequence[dict[str, Any]] | None:
@@ -178,7 +218,7 @@ def search_rare_failures(
 
     Returns None if the filter does not restrict the error code, or if too many emails have a matching code.
     """
-    if criteria.error_code is None and not criteria.excluded_error_codes:
+    if criteria.error_code is None and not criteria.error_codes and not criteria.excluded_error_codes:
         return None
     ids, is_complete = find_ids_by_error_code(cursor, criteria)
     if not is_complete:

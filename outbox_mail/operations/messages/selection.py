@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 from uuid import UUID
 
 from psycopg import Connection
 
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, OPERATOR_ACTION_CODES
 from outbox_mail.errors import OutboxMailError, RefusedError
 from outbox_mail.operations.filters import MessageFilter
-from outbox_mail.operations.messages.action_registry import DISMISSED_CODES, MessageAction, format_rows
+from outbox_mail.operations.messages.action_registry import (
+    MessageAction,
+    describe_application_cancellations,
+    format_rows,
+)
 from outbox_mail.operations.messages.actions import (
     apply_bulk_action,
     describe_requeueable_messages,
@@ -21,6 +26,7 @@ from outbox_mail.operations.messages.actions import (
     sort_within_ordering_keys,
 )
 from outbox_mail.operations.messages.canary import apply_with_canary
+from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
@@ -39,6 +45,8 @@ class ActionResult:
     """The messages that were not reached, because the operator stopped the action."""
     requeueable: Sequence[UUID] = ()
     """The FAILED matches that a cancellation left unchanged, and that a bulk requeue would send."""
+    cancelled_by_application: int = 0
+    """The number of ``ineligible`` messages that the application has cancelled."""
 
     @property
     def total(self) -> int:
@@ -60,14 +68,34 @@ class ActionResult:
         """Describe the result of an action on rows that the operator ticked."""
         part = "" if len(self.done) == self.total else f"{len(self.done):,} of "
         sentences = [f"{part}{format_rows(self.outbox, self.total)} {self.action.done}.", self.warning]
-        if self.ineligible:
+        if self.cancelled_by_application:
+            sentences.append(describe_application_cancellations(self.action))
+        if len(self.ineligible) > self.cancelled_by_application:
             sentences.append(f"O{self.action.describe_eligibility(self.outbox)[1:]}.")
         return " ".join(filter(None, sentences))
 
     def describe_outdated_matches(self) -> str:
         """Describe the messages that a filter selected but that were ineligible by their turn, if there are any."""
-        count = format_rows(self.outbox, len(self.ineligible))
-        return f"{count} changed in the meantime and could not be {self.action.done}." if self.ineligible else ""
+        sentences = []
+        if self.cancelled_by_application:
+            count = format_rows(self.outbox, self.cancelled_by_application)
+            sentences.append(f"The application cancelled {count} in the meantime.")
+        if len(self.ineligible) > self.cancelled_by_application:
+            count = format_rows(self.outbox, len(self.ineligible) - self.cancelled_by_application)
+            sentences.append(f"{count} changed in the meantime and could not be {self.action.done}.")
+        return " ".join(sentences)
+
+
+def explain_empty_selection(connection: Connection[Any], action: MessageAction, criteria: MessageFilter) -> str:
+    """Return an explanation if a filter that selected nothing matches emails that the application cancelled."""
+    if criteria.outbox.has_destinations or criteria.error_code not in {None, "cancelled"}:
+        return ""
+    cancelled = replace(criteria, status=Status.FAILED, error_code=APPLICATION_CANCEL_CODE, excluded_error_codes=None)
+    try:
+        page = list_messages(connection, cancelled, limit=1)
+    except OutboxMailError:
+        return ""  # A search that times out must not fail the action that it would explain.
+    return describe_application_cancellations(action) if page.messages else ""
 
 
 def reject_newly_dismissed(
@@ -81,7 +109,7 @@ def reject_newly_dismissed(
     shown = set(undismissed.split()) if action.resumes_delivery else set()
     if count := connection.execute(
         f"SELECT FROM {outbox.table} WHERE id = ANY (%s) AND status = '{Status.FAILED}' AND error_code = ANY (%s)",
-        [[id_ for id_ in ids if str(id_) in shown], list(DISMISSED_CODES)],
+        [[id_ for id_ in ids if str(id_) in shown], list(OPERATOR_ACTION_CODES)],
     ).rowcount:
         raise RefusedError(
             f"Nothing was {action.done}, because an operator decided not to send {format_rows(outbox, count)} "
@@ -134,4 +162,23 @@ def apply_to_selection(
         raise OutboxMailError(
             f"{format_rows(outbox, len(done))} {action.done}, but the search for FAILED matches did not finish: {error}"
         ) from error
-    return ActionResult(action, outbox, done, ineligible, unstopped, ordered[reached:], requeueable=requeueable)
+    return ActionResult(
+        action,
+        outbox,
+        done,
+        ineligible,
+        unstopped,
+        ordered[reached:],
+        requeueable=requeueable,
+        cancelled_by_application=_count_application_cancellations(connection, outbox, ineligible),
+    )
+
+
+def _count_application_cancellations(connection: Connection[Any], outbox: Outbox, ids: Sequence[UUID]) -> int:
+    if not ids:
+        return 0
+    [(count,)] = connection.execute(
+        f"SELECT count(*) FILTER (WHERE error_code = %s) FROM {outbox.table} WHERE id = ANY (%s)",
+        [APPLICATION_CANCEL_CODE, list(ids)],
+    ).fetchall()
+    return int(count)

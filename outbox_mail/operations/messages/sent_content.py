@@ -13,10 +13,12 @@ from uuid import UUID
 
 from psycopg import Connection
 
+from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.errors import AttachmentError, ConfigurationError, DeliveryError, ErrorClass, TemplateError
 from outbox_mail.mail.secrets.stored_parameters import get_secret_names
 from outbox_mail.mail.templates.names import PRERENDERED, PRERENDERED_READABLE, RESERVED_NAMES
 from outbox_mail.operations.messages import queries
+from outbox_mail.operations.messages.action_registry import APPLICATION_CANCEL_NOTICE
 from outbox_mail.outbox.status import Status
 
 if TYPE_CHECKING:
@@ -108,6 +110,7 @@ def reconstruct_content(
         "sent_at": row["sent_at"],
     }
     try:
+        require_content(row)
         if row["template"] == PRERENDERED_READABLE:
             content, files = load_readable_content(connection, row, settings)
             caveats = list(_list_accuracy_warnings(row, None))
@@ -144,6 +147,7 @@ def reconstruct_eml(
     from outbox_mail.operations.preview import compose_stored_email  # noqa: PLC0415
 
     row = queries.fetch_message(connection, id_, parameters=True)
+    require_content(row)
     refs: Sequence[AttachmentRef] = ()
     if row["template"] == PRERENDERED_READABLE:
         content, _ = load_readable_content(connection, row, settings)
@@ -167,6 +171,12 @@ def reconstruct_eml(
         attachments=loaded,
     )
     return mail.data, " ".join(caveats)
+
+
+def require_content(row: Mapping[str, Any]) -> None:
+    """Raise ``DeliveryError`` if the application has cancelled the email, so that nothing is left to render."""
+    if row["error_code"] == APPLICATION_CANCEL_CODE:
+        raise DeliveryError(APPLICATION_CANCEL_CODE, APPLICATION_CANCEL_NOTICE)
 
 
 def find_sensitive_names(row: Mapping[str, Any], template_cache: TemplateCache) -> frozenset[str] | None:

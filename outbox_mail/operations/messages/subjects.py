@@ -11,7 +11,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.constants import MAX_SUBJECT_CHARS, PRERENDERED_NAMES
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, MAX_SUBJECT_CHARS, PRERENDERED_NAMES
 from outbox_mail.errors import (
     ConfigurationError,
     DatabaseUnavailableError,
@@ -39,6 +39,7 @@ _VERSION_CACHE_SIZE: Final = 100
 _CONTENT_SQL: Final = f"""
     SELECT id, template, template_version, parameters, parameter_types, locale, schema_version FROM {MAIL.table}
     WHERE id = ANY (%s) AND template NOT IN {PRERENDERED_NAMES}
+        AND error_code IS DISTINCT FROM '{APPLICATION_CANCEL_CODE}'
         AND pg_column_size(parameters) <= {_MAX_PARAMETERS_BYTES}
     ORDER BY pg_column_size(parameters)"""
 _MAX_PRERENDERED_BYTES: Final = 200_000_000

@@ -13,7 +13,7 @@ from uuid import UUID
 
 from psycopg import Connection, Cursor
 
-from outbox_mail.constants import ORDERING_HOLD_ID
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, ORDERING_HOLD_ID
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.audit_log import AuditEntry, list_audit_entries
 from outbox_mail.operations.feedback.delivery_state import fetch_delivery_states
@@ -316,6 +316,11 @@ def _describe_outcome(
 ) -> Iterator[_SortableEntry]:
     if row["status"] == Status.SENT:
         yield _make_entry(row["sent_at"], "accepted", _join_details(_describe_provider_acceptance(row)))
+    elif row["error_code"] == APPLICATION_CANCEL_CODE:
+        # The time is not stored if the email had already failed, or if an operator had already stopped it.
+        is_time_known = not attempts and not logged_actions & {"cancel", "discard"}
+        step = TimelineEntry(row["failed_at"] if is_time_known else None, "cancelled", "by the application")
+        yield _SortableEntry(row["failed_at"] if is_time_known else FAR_FUTURE, step)
     elif row["status"] == Status.FAILED:
         code, message = row["error_code"], row["error_message"] or ""
         # Discarding or skipping happened later and has its own entry.

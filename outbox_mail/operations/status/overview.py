@@ -12,14 +12,18 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.rows import args_row, class_row
 
-from outbox_mail.constants import OPERATOR_ACTION_CODES, PARTLY_SENT_CODE
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, DISMISSED_CODES, PARTLY_SENT_CODE
 from outbox_mail.events.destination_status import DestinationStatus, list_destination_statuses, measure_unrouted_backlog
 from outbox_mail.mail.feedback.model import FeedbackGroup
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.holds.listing import Hold, list_holds
 from outbox_mail.operations.messages.feedback_search import FeedbackCount, count_emails_by_feedback
-from outbox_mail.operations.messages.search import find_ids_by_error_code
+from outbox_mail.operations.messages.search import (
+    find_ids_by_error_code,
+    find_newest_ids_by_error_code,
+    list_error_codes,
+)
 from outbox_mail.operations.row_loading import open_dict_cursor, open_tolerant_cursor
 from outbox_mail.operations.status.processes import ProcessRecord, list_processes
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
@@ -69,7 +73,8 @@ class Overview:
     failed_groups: Sequence[DeadLetterGroup]
     """The newest 10,000 FAILED messages, grouped by provider, template and error code, largest group first.
 
-    If cancelled or discarded emails crowd out older failures, up to 10,000 of those failures are included too.
+    If cancelled or discarded emails crowd out older failures, up to 10,000 of those failures are included too. Emails
+    that the application cancelled are left out.
     """
     holds: Sequence[Hold]
     destinations: Sequence[DestinationStatus]
@@ -96,7 +101,7 @@ class Overview:
     @property
     def has_ungrouped_failures(self) -> bool:
         """Whether there are older FAILED messages that ``failed_groups`` does not include."""
-        return self.counts.failed.rows > RECENT_FAILURES
+        return self.counts.failed.rows > RECENT_FAILURES or not self.has_all_failures
 
     def as_json(self) -> dict[str, Any]:
         """Return the JSON representation used by the CLI and the console."""
@@ -104,6 +109,7 @@ class Overview:
             "at": self.at,
             "messages": {name.value: number for name, number in self.counts.get_status_totals().items()},
             "pending": self.counts.get_pending_counts(),
+            "cancelled_by_application": self.counts.cancelled_by_application,
             "oldest_due_pending_age_seconds": self.oldest_due_pending_age_seconds,
             "oldest_sending_age_seconds": self.oldest_sending_age_seconds,
             "failed_by_code": self.failed_by_code,
@@ -133,7 +139,7 @@ def read_overview(connection: Connection[Any], outbox: Outbox = MAIL) -> Overvie
             counts=count_by_state(connection, outbox),
             oldest_due_pending_age_seconds=measured.oldest_due_pending_seconds,
             oldest_sending_age_seconds=measured.oldest_sending_seconds,
-            failed_groups=groups,
+            failed_groups=[group for group in groups if group.error_code != APPLICATION_CANCEL_CODE],
             holds=list_holds(connection, outbox),
             destinations=list_destination_statuses(connection),
             unrouted_events=measure_unrouted_backlog(connection).events,
@@ -168,10 +174,19 @@ def _summarize_failures(connection: Connection[Any], outbox: Outbox) -> tuple[li
     groups = _group_failures(connection, outbox)
     if sum(group.messages for group in groups) < RECENT_FAILURES:
         return groups, True
-    if outbox is not MAIL or not any(group.error_code in OPERATOR_ACTION_CODES for group in groups):
+    codes = {group.error_code for group in groups}
+    if outbox is not MAIL or codes.isdisjoint(DISMISSED_CODES):
         return groups, False
     with open_dict_cursor(connection) as cursor:
-        ids, is_complete = find_ids_by_error_code(cursor, MessageFilter(excluded_error_codes=OPERATOR_ACTION_CODES))
+        ids, is_complete = find_ids_by_error_code(cursor, MessageFilter(excluded_error_codes=DISMISSED_CODES))
+        if APPLICATION_CANCEL_CODE in codes:
+            # An application never stops cancelling, so no other code can be expected among the newest rows.
+            others = MessageFilter(excluded_error_codes=[APPLICATION_CANCEL_CODE])
+            other_ids, has_all_others = find_ids_by_error_code(cursor, others)
+            if not has_all_others:
+                other_codes = [code for code in list_error_codes(cursor) if code != APPLICATION_CANCEL_CODE]
+                other_ids = find_newest_ids_by_error_code(cursor, other_codes, RECENT_FAILURES)
+            ids += other_ids
     return _group_failures(connection, outbox, ids), is_complete
 
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.constants import MAX_COUNTED_ROWS, ORDERING_HOLD_ID, Priority
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, MAX_COUNTED_ROWS, ORDERING_HOLD_ID, Priority
 from outbox_mail.outbox.audit_log import IS_PAUSE_END
 from outbox_mail.outbox.claim_conditions import build_active_hold_ids_sql
 from outbox_mail.outbox.holds.parking import build_backlogs_sql
@@ -62,6 +62,8 @@ class QueueCounts:
     sending: RowCount
     sent: RowCount
     failed: RowCount
+    """The FAILED messages, except those that the application cancelled."""
+    cancelled_by_application: RowCount = field(default=RowCount(0))
 
     def get_pending_counts(self) -> dict[str, RowCount]:
         """Return the number of PENDING messages in each waiting state, such as ``due`` or ``scheduled``."""
@@ -149,8 +151,36 @@ def count_by_state(connection: Connection[Any], outbox: Outbox) -> QueueCounts:
             counted[name] = RowCount(max(rows, entries.get(index, 0) - siblings), estimated=True)
         else:
             counted[name] = RowCount(rows)
+    # Only emails can be cancelled by the application, and only they have an index on the error code.
+    if "errors" in entries and counted["failed"].rows:
+        counted["failed"], counted["cancelled_by_application"] = _split_failed(connection, outbox, counted["failed"])
     due, resumed = counted.pop("due"), counted.pop("resumed")
     return QueueCounts(due=RowCount(due.rows + resumed.rows, due.estimated or resumed.estimated), **counted)
+
+
+def _split_failed(connection: Connection[Any], outbox: Outbox, total: RowCount) -> tuple[RowCount, RowCount]:
+    """Return how many of the ``total`` FAILED messages the application did not cancel, and how many it did."""
+    limit = MAX_COUNTED_ROWS + 1
+
+    def select_by_code_sql(column: str, sign: str) -> str:
+        return f"""(SELECT m.{column} FROM {outbox.table} m WHERE m.error_code {sign} '{APPLICATION_CANCEL_CODE}'
+            ORDER BY m.error_code LIMIT {limit})"""
+
+    [(cancelled,)] = connection.execute(f"SELECT count(*) FROM {select_by_code_sql('error_code', '=')} c").fetchall()
+    if not cancelled:
+        return total, RowCount(0)
+    # Subtracting would turn the error of an estimate, or a concurrent cancellation, into failures. So read the index
+    # on both sides of the code. It also has the messages that are waiting for a retry, which may use up the limit.
+    [(scanned, failed)] = connection.execute(
+        f"""SELECT count(*), count(*) FILTER (WHERE status = '{Status.FAILED}')
+            FROM ({select_by_code_sql("status", "<")} UNION ALL {select_by_code_sql("status", ">")}) m"""
+    ).fetchall()
+    is_estimate = scanned > MAX_COUNTED_ROWS
+    if cancelled > MAX_COUNTED_ROWS:
+        return RowCount(failed, is_estimate), RowCount(max(cancelled, total.rows - failed), estimated=True)
+    if is_estimate:
+        return RowCount(max(failed, total.rows - cancelled), total.estimated), RowCount(cancelled)
+    return RowCount(failed), RowCount(cancelled)
 
 
 def count_overdue(connection: Connection[Any], outbox: Outbox, *, seconds: float) -> int:
