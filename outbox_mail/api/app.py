@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar
 from uuid import UUID
 
 from opentelemetry import context, propagate
+from pydantic import BaseModel
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
@@ -24,14 +25,16 @@ from starlette.routing import Route
 
 from outbox_mail.api.feedback_webhooks import FeedbackWebhook
 from outbox_mail.api.json_body import drain_body, parse_json, read_body, read_raw_body
-from outbox_mail.api.openapi import build_openapi_document, render_reference_page
+from outbox_mail.api.openapi import MAX_WARNINGS, build_openapi_document, render_reference_page
 from outbox_mail.api.problem_details import ApiProblem
 from outbox_mail.api.rate_limit import CallerRateLimiter
-from outbox_mail.api.response_models import build_event_status_response, build_status_response
+from outbox_mail.api.response_models import CancellationResult, build_event_status_response, build_status_response
 from outbox_mail.api.service import RETRY_AFTER_SECONDS, ApiService, build_service_unavailable_error
+from outbox_mail.api.status_lists import parse_list_query
 from outbox_mail.net.asgi_server import is_local_request
 from outbox_mail.operations.auth.api_tokens import ApiCaller, ApiTokenRegistry
 from outbox_mail.outbox.signals import Answered, Signals
+from outbox_mail.outbox.write.caller_warnings import collect_warnings
 
 T = TypeVar("T")
 Endpoint = Callable[[Request], Awaitable[Response]]
@@ -83,8 +86,11 @@ def create_app(
 
     routes: dict[tuple[str, str], Endpoint] = {
         ("POST", "/messages"): api.enqueue,
+        ("GET", "/messages"): api.list_messages,
+        ("POST", "/messages/cancel"): api.cancel,
         ("GET", "/messages/{id}"): api.get_message,
         ("POST", "/events"): api.emit,
+        ("GET", "/events"): api.list_events,
         ("GET", "/events/{id}"): api.get_event,
         ("GET", "/health"): api.check_health,
         ("GET", "/openapi.json"): serve_openapi_document,
@@ -113,6 +119,8 @@ class _ApiEndpoints:
         self._rate_limiter = CallerRateLimiter()
         self._threads = ThreadPoolExecutor(threads, thread_name_prefix="api")
         self._free = asyncio.Semaphore(threads)
+        # A cancellation may wait for a lock, so half of the threads are kept for other requests.
+        self._free_for_cancellations = asyncio.Semaphore(max(1, threads // 2))
         self._health_lock = asyncio.Lock()
         self._health_checked_at = 0.0
         self._health_problem: ApiProblem | None = None
@@ -156,6 +164,17 @@ class _ApiEndpoints:
     async def emit(self, request: Request) -> Response:
         return await self._handle_post(request, self._service.emit, "events")
 
+    async def cancel(self, request: Request) -> Response:
+        try:
+            caller = self._authenticate(request)
+            body = await read_body(request)
+        except ApiProblem:
+            await drain_body(request)
+            raise
+        async with _occupy_slot(self._free_for_cancellations):
+            result = await self._run_in_thread(lambda: self._service.cancel(caller, parse_json(body)))
+        return _build_json_response(CancellationResult(cancelled=result.cancelled, too_late=result.too_late))
+
     async def receive_feedback(self, webhook: FeedbackWebhook, request: Request) -> Response:
         """Authenticate a provider's notifications, and respond with 200 after they have been committed."""
         request.state.caller = f"feedback:{webhook.provider}"
@@ -180,13 +199,22 @@ class _ApiEndpoints:
     async def get_message(self, request: Request) -> Response:
         caller = self._authenticate(request)
         found = await self._run_in_thread(self._service.get_message, caller, request.path_params["id"])
-        return Response(build_status_response(found).model_dump_json(exclude_none=True), media_type="application/json")
+        return _build_json_response(build_status_response(found))
 
     async def get_event(self, request: Request) -> Response:
         caller = self._authenticate(request)
         found = await self._run_in_thread(self._service.get_event, caller, request.path_params["id"])
-        body = build_event_status_response(found).model_dump_json(exclude_none=True)
-        return Response(body, media_type="application/json")
+        return _build_json_response(build_event_status_response(found))
+
+    async def list_messages(self, request: Request) -> Response:
+        caller = self._authenticate(request)
+        query = parse_list_query(request.query_params, "template")
+        return _build_json_response(await self._run_in_thread(self._service.list_messages, caller, query))
+
+    async def list_events(self, request: Request) -> Response:
+        caller = self._authenticate(request)
+        query = parse_list_query(request.query_params, "destination")
+        return _build_json_response(await self._run_in_thread(self._service.list_events, caller, query))
 
     async def check_health(self, _: Request) -> Response:
         """Respond with 200 if the database is usable, or 503 if it is not. The result is cached for one second."""
@@ -212,11 +240,11 @@ class _ApiEndpoints:
         except ApiProblem:
             await drain_body(request)
             raise
-        ids, is_batch = await self._run_in_thread(_write_body_to_outbox, write, caller, body, key, request.headers)
-        self._rate_limiter.record_messages(caller, len(ids) - 1)
-        if is_batch:
-            return JSONResponse({"ids": ids}, 202)
-        return JSONResponse({"id": ids[0]}, 202, {"Location": f"{_read_path_prefix(request)}/{collection}/{ids[0]}"})
+        accepted = await self._run_in_thread(_write_body_to_outbox, write, caller, body, key, request.headers)
+        if "ids" in accepted:
+            self._rate_limiter.record_messages(caller, len(accepted["ids"]) - 1)
+            return JSONResponse(accepted, 202)
+        return JSONResponse(accepted, 202, {"Location": f"{_read_path_prefix(request)}/{collection}/{accepted['id']}"})
 
     def _authenticate(self, request: Request) -> ApiCaller:
         """Return the API client that sent the request, after checking its token and rate limit."""
@@ -241,15 +269,26 @@ class _ApiEndpoints:
         return caller
 
     async def _run_in_thread(self, work: Callable[..., T], *arguments: Any) -> T:
-        try:
-            async with asyncio.timeout(_QUEUE_SECONDS):
-                await self._free.acquire()
-        except TimeoutError:
-            raise build_service_unavailable_error("The service is overloaded") from None
-        try:
+        async with _occupy_slot(self._free):
             return await asyncio.get_running_loop().run_in_executor(self._threads, work, *arguments)
-        finally:
-            self._free.release()
+
+
+@asynccontextmanager
+async def _occupy_slot(slots: asyncio.Semaphore) -> AsyncIterator[None]:
+    """Hold one of the slots. Raises ``ApiProblem`` (503) if none becomes free in time."""
+    try:
+        async with asyncio.timeout(_QUEUE_SECONDS):
+            await slots.acquire()
+    except TimeoutError:
+        raise build_service_unavailable_error("The service is overloaded") from None
+    try:
+        yield
+    finally:
+        slots.release()
+
+
+def _build_json_response(body: BaseModel) -> Response:
+    return Response(body.model_dump_json(exclude_none=True), media_type="application/json")
 
 
 def _build_error_response(request: Request, problem: ApiProblem) -> Response:
@@ -266,11 +305,8 @@ def _write_body_to_outbox(
     body: bytes,
     key: str | None,
     headers: Mapping[str, str],
-) -> tuple[list[str], bool]:
-    """Parse a request body and write its messages or events to the outbox.
-
-    Return their ids, and a flag that is true if the body was a JSON array.
-    """
+) -> dict[str, Any]:
+    """Parse a request body, write its messages or events to the outbox, and return the body of the response."""
     payload = parse_json(body)
     is_batch = isinstance(payload, list)
     if is_batch and len(payload) > _MAX_BATCH_SIZE:
@@ -292,9 +328,15 @@ def _write_body_to_outbox(
     # Continue the caller's trace, if the request carries one.
     trace = context.attach(propagate.extract(headers))
     try:
-        return [str(id_) for id_ in write(caller, payload)], is_batch
+        # The warnings concern the client's request, so they belong in the response and not in the service's log.
+        with collect_warnings() as warnings:
+            ids = [str(id_) for id_ in write(caller, payload)]
     finally:
         context.detach(trace)
+    accepted: dict[str, Any] = {"ids": ids} if is_batch else {"id": ids[0]}
+    if warnings:
+        accepted["warnings"] = warnings[:MAX_WARNINGS]
+    return accepted
 
 
 def _read_idempotency_key(request: Request) -> str | None:

@@ -14,20 +14,29 @@ from pydantic import BaseModel, Field
 from pydantic.json_schema import models_json_schema
 
 from outbox_mail.api.json_body import MAX_BODY_BYTES
-from outbox_mail.api.request_models import Event, Message
-from outbox_mail.api.response_models import EventStatus, Status
+from outbox_mail.api.request_models import Cancellation, Event, Message
+from outbox_mail.api.response_models import CancellationResult, EventStatus, Status
+from outbox_mail.api.status_lists import MAX_ENTITIES, EventList, MessageList
+
+MAX_WARNINGS: Final = 10
+_WARNINGS_DESCRIPTION: Final = (
+    f"Up to {MAX_WARNINGS} probable mistakes, such as a key that was reused with another `send_at`. Omitted if there "
+    "are none. The wording may change."
+)
 
 
 class Accepted(BaseModel):
     """The response returned when a single message or event has been committed to the outbox."""
 
     id: str
+    warnings: list[str] | None = Field(None, description=_WARNINGS_DESCRIPTION)
 
 
 class AcceptedAll(BaseModel):
     """The response returned when every item in a batch has been committed to the outbox."""
 
     ids: list[str] = Field(description="The ids of the accepted items, in the same order as in the request.")
+    warnings: list[str] | None = Field(None, description=_WARNINGS_DESCRIPTION)
 
 
 class FeedbackReceipt(BaseModel):
@@ -63,7 +72,7 @@ _ERROR_DESCRIPTIONS: Final = {
     422: "A field is invalid, or the idempotency key belongs to another request. Nothing was written.",
     429: "Too many requests. Retry after the delay in `Retry-After`.",
     500: "Internal server error. See the service log.",
-    503: "The database is unavailable. Repeat the request after the delay in `Retry-After`.",
+    503: "The database is unavailable, or an email to cancel is locked. Retry after the delay in `Retry-After`.",
 }
 _FEEDBACK_ERROR_DESCRIPTIONS: Final = {
     401: "The password or signature is missing or wrong.",
@@ -78,6 +87,19 @@ _KEY: Final = {
     "description": "A unique key that makes retries safe. Repeating a request with the same key returns the "
     "original id.",
     "schema": {"type": "string", "maxLength": 200},
+}
+_ENTITY: Final = {
+    "name": "entity",
+    "in": "query",
+    "required": True,
+    "description": f"An entity as `TYPE:ID`, such as `order:42`. Repeat it for up to {MAX_ENTITIES} entities.",
+    "schema": {"type": "array", "items": {"type": "string"}, "minItems": 1, "maxItems": MAX_ENTITIES},
+}
+_LATEST: Final = {
+    "name": "latest",
+    "in": "query",
+    "description": "Whether to list only each entity's newest email, or its newest event at each destination.",
+    "schema": {"type": "boolean", "default": False},
 }
 
 
@@ -121,6 +143,38 @@ def _build_get_operation(operation_id: str, summary: str, model: type[BaseModel]
     }
 
 
+def _build_list_operation(operation_id: str, summary: str, model: type[BaseModel], filter_name: str) -> dict[str, Any]:
+    success = {
+        "description": "The current states. An unknown entity has none.",
+        "content": {"application/json": {"schema": _build_schema_ref(model)}},
+    }
+    name_filter = {
+        "name": filter_name,
+        "in": "query",
+        "description": f"The name of the only {filter_name} to list.",
+        "schema": {"type": "string"},
+    }
+    return {
+        "operationId": operation_id,
+        "summary": summary,
+        "parameters": [_ENTITY, name_filter, _LATEST],
+        "responses": {"200": success} | _build_error_responses(401, 403, 422, 429, 500, 503),
+    }
+
+
+def _build_cancel_operation() -> dict[str, Any]:
+    success = {
+        "description": "The cancellation was committed. Both lists are empty if no email of this token matches.",
+        "content": {"application/json": {"schema": _build_schema_ref(CancellationResult)}},
+    }
+    return {
+        "operationId": "cancelMessages",
+        "summary": "Cancel emails that this token enqueued",
+        "requestBody": {"required": True, "content": {"application/json": {"schema": _build_schema_ref(Cancellation)}}},
+        "responses": {"200": success} | _build_error_responses(400, 401, 403, 408, 413, 415, 422, 429, 500, 503),
+    }
+
+
 def _build_feedback_operation() -> dict[str, Any]:
     success = {
         "description": "The feedback was committed, or it needs no action.",
@@ -143,7 +197,20 @@ def _build_feedback_operation() -> dict[str, Any]:
 @cache
 def build_openapi_document() -> dict[str, Any]:
     """Build the OpenAPI 3.1 document."""
-    models = (Accepted, AcceptedAll, Event, EventStatus, FeedbackReceipt, Message, Problem, Status)
+    models = (
+        Accepted,
+        AcceptedAll,
+        Cancellation,
+        CancellationResult,
+        Event,
+        EventList,
+        EventStatus,
+        FeedbackReceipt,
+        Message,
+        MessageList,
+        Problem,
+        Status,
+    )
     _, schemas = models_json_schema(
         [(model, "validation") for model in models], ref_template="#/components/schemas/{model}"
     )
@@ -156,10 +223,15 @@ def build_openapi_document() -> dict[str, Any]:
         "security": [{"token": []}],
         "paths": {
             "/messages": {
-                "post": _build_post_operation("enqueueMessage", "Enqueue an email or a batch of emails", Message)
+                "post": _build_post_operation("enqueueMessage", "Enqueue an email or a batch of emails", Message),
+                "get": _build_list_operation("listMessages", "List the emails of entities", MessageList, "template"),
             },
+            "/messages/cancel": {"post": _build_cancel_operation()},
             "/messages/{id}": {"get": _build_get_operation("getMessage", "Get a message's status", Status)},
-            "/events": {"post": _build_post_operation("emitEvent", "Emit an event or a batch of events", Event)},
+            "/events": {
+                "post": _build_post_operation("emitEvent", "Emit an event or a batch of events", Event),
+                "get": _build_list_operation("listEvents", "List the events of entities", EventList, "destination"),
+            },
             "/events/{id}": {"get": _build_get_operation("getEvent", "Get an event's status", EventStatus)},
             "/feedback/{provider}": {"post": _build_feedback_operation()},
             "/health": {
@@ -191,7 +263,7 @@ def render_reference_page() -> str:
     pages.filters |= {"body": _format_body_type, "kind": _format_type, "code": _format_code_spans}
     schemas = build_openapi_document()["components"]["schemas"]
     # List the request models and their parts first.
-    first = ("Message", "Mailbox", "File", "Event", "Problem", "Status")
+    first = ("Message", "Mailbox", "File", "Event", "Cancellation", "Problem", "Status")
     ordered = {name: schemas[name] for name in (*first, *sorted(schemas.keys() - first))}
     return pages.get_template("page.html").render(
         build_openapi_document(), schemas=ordered, refused=_ERROR_DESCRIPTIONS

@@ -1,20 +1,22 @@
-"""Convert request payloads to arguments for ``enqueue`` and ``emit``."""
+"""Convert request payloads to arguments for enqueuing, emitting and cancelling."""
 
 from __future__ import annotations
 
 import base64
 import binascii
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any, Final, cast
 
 from outbox_mail.api.problem_details import ApiProblem
-from outbox_mail.api.request_models import Event, File, Mailbox, Message, validate_request
+from outbox_mail.api.request_models import Cancellation, Event, File, Mailbox, Message, validate_request
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.events.destinations.patterns import matches_any_pattern
 from outbox_mail.events.request import EventRequest
 from outbox_mail.mail.addresses.recipient import Recipient
 from outbox_mail.mail.attachments.reference import Attachment
 from outbox_mail.mail.attachments.storage_ref import StorageRef
+from outbox_mail.mail.cancellation import EmailSelector, build_selector
 from outbox_mail.mail.request import MessageRequest
 from outbox_mail.mail.templates.names import PLAIN, RESERVED_NAMES
 from outbox_mail.operations.auth.api_tokens import ApiCaller
@@ -67,6 +69,14 @@ def build_event_request(caller: ApiCaller, payload: Any, path: str) -> EventRequ
     arguments = _get_non_null_fields(event)
     arguments["idempotency_key"] = _prefix_idempotency_key(caller, event.idempotency_key)
     return cast("EventRequest", arguments)
+
+
+def build_cancel_selector(caller: ApiCaller, payload: Any) -> EmailSelector:
+    """Convert a JSON cancellation to a selector that matches only emails that this API client enqueued."""
+    cancellation = validate_request(Cancellation, payload)
+    key = _prefix_idempotency_key(caller, cancellation.idempotency_key)
+    selector = build_selector(cancellation.id, key, cancellation.entity, cancellation.template)
+    return replace(selector, tag=caller.tag)
 
 
 def _require_permission(caller: ApiCaller, message: Message, path: str) -> None:

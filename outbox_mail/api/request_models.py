@@ -1,4 +1,4 @@
-"""Pydantic models for message and event requests, used for validation and the OpenAPI document."""
+"""Pydantic models for request bodies, used for validation and the OpenAPI document."""
 
 from __future__ import annotations
 
@@ -189,7 +189,18 @@ class Event(_StrictModel):
     idempotency_key: Key | None = Field(None, description="An alternative to the `Idempotency-Key` header.")
 
 
-RequestModel = TypeVar("RequestModel", Message, Event)
+class Cancellation(_StrictModel):
+    """The emails to cancel. Give `id`, `idempotency_key` or `entity`. An email must match every field."""
+
+    id: str | None = Field(None, description="The id of the email.")
+    idempotency_key: Key | None = Field(None, description="The key that the email was enqueued with.")
+    entity: Entity | None = Field(None, description='The entity of the emails, as type and id: `["order", 42]`.')
+    template: str | None = Field(
+        None, description="The template's name. Without it, `entity` selects all of the entity's emails."
+    )
+
+
+RequestModel = TypeVar("RequestModel", Message, Event, Cancellation)
 
 _MAX_ERRORS: Final = 1000
 

@@ -17,7 +17,7 @@ from outbox_mail.text import redact_text
 
 RedactedText = Annotated[str, AfterValidator(redact_text)]
 """Free text in which email addresses are redacted before it is returned to the client."""
-_STATE_DESCRIPTION: Final = (
+STATE_DESCRIPTION: Final = (
     f"The status in more detail, as the console shows it: {', '.join(f'`{state}`' for state in MessageState)}. "
     "Later releases may add values."
 )
@@ -69,7 +69,7 @@ class Status(BaseModel):
         description="The delivery status. SENT means that the provider accepted the email. FAILED means that it "
         "will not be retried, for the reason in `error_code`."
     )
-    state: str = Field(description=_STATE_DESCRIPTION)
+    state: str = Field(description=STATE_DESCRIPTION)
     template: str
     created_at: datetime
     send_at: datetime | None = None
@@ -101,7 +101,7 @@ class Delivery(BaseModel):
         description="The delivery status. SENT means that the destination accepted the event. FAILED means that it "
         "will not be retried, for the reason in `error_code`."
     )
-    state: str = Field(description=_STATE_DESCRIPTION)
+    state: str = Field(description=STATE_DESCRIPTION)
     due_at: datetime | None = Field(None, description="The earliest time of the next attempt.")
     sent_at: datetime | None = None
     failed_at: datetime | None = None
@@ -121,6 +121,15 @@ class EventStatus(BaseModel):
     created_at: datetime
     routed_at: datetime | None = Field(None, description="When the deliveries were created. Omitted until then.")
     deliveries: list[Delivery] = Field(description="One delivery for each destination that subscribes to the type.")
+
+
+class CancellationResult(BaseModel):
+    """The ids of the selected emails, oldest first. Emails that an earlier request cancelled are not listed."""
+
+    cancelled: list[UUID] = Field(description="The emails that will never be sent.")
+    too_late: list[UUID] = Field(
+        description="The emails that were sent, are being sent, or may have been delivered by an earlier attempt."
+    )
 
 
 def build_event_status_response(event: Mapping[str, Any]) -> EventStatus:

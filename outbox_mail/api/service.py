@@ -11,7 +11,20 @@ from uuid import UUID
 import psycopg
 
 from outbox_mail.api.problem_details import ApiProblem
-from outbox_mail.api.request_conversion import build_event_request, build_message_request, iter_request_items
+from outbox_mail.api.request_conversion import (
+    build_cancel_selector,
+    build_event_request,
+    build_message_request,
+    iter_request_items,
+)
+from outbox_mail.api.status_lists import (
+    EventList,
+    ListQuery,
+    MessageList,
+    build_event_summary,
+    build_message_summary,
+    keep_newest,
+)
 from outbox_mail.errors import (
     AttachmentError,
     DatabaseUnavailableError,
@@ -25,10 +38,13 @@ from outbox_mail.errors import (
 from outbox_mail.events.destinations.patterns import matches_any_pattern
 from outbox_mail.events.emission import emit, emit_many
 from outbox_mail.events.outbox import EVENTS
+from outbox_mail.events.statuses import build_event_status_query, fetch_event_statuses
+from outbox_mail.mail.cancellation import CancelResult, cancel_emails
 from outbox_mail.mail.enqueue import enqueue, enqueue_many
 from outbox_mail.mail.feedback.model import Feedback, FeedbackKind
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.request import MessageRequest
+from outbox_mail.mail.statuses import build_email_status_query, fetch_email_statuses
 from outbox_mail.mail.templates import Templates
 from outbox_mail.manifests import apply_manifest
 from outbox_mail.operations.auth.api_tokens import ApiCaller
@@ -38,9 +54,12 @@ from outbox_mail.operations.feedback.recording import SUPPRESSION_MISMATCH, Reco
 from outbox_mail.operations.messages.queries import fetch_message
 from outbox_mail.operations.messages.state import fetch_message_states
 from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.db.timeouts import set_transaction_parameters
 from outbox_mail.outbox.process_registry import has_suppressing_worker
 
 RETRY_AFTER_SECONDS: Final = 5
+_CANCEL_LOCK_TIMEOUT: Final = "1s"
+"""Long enough for a worker's statement. An application's open transaction may hold the lock for much longer."""
 
 _log = logging.getLogger(__name__)
 
@@ -83,6 +102,20 @@ class ApiService:
             with self._database.connection() as connection, connection.transaction():
                 return emit_many(connection, events) if isinstance(payload, list) else [emit(connection, **events[0])]
 
+    def cancel(self, caller: ApiCaller, payload: Any) -> CancelResult:
+        """Cancel emails that this API client enqueued, commit, and return their ids."""
+        with _translate_errors():
+            selector = build_cancel_selector(caller, payload)
+            with self._database.connection() as connection, connection.transaction():
+                set_transaction_parameters(connection, {"lock_timeout": _CANCEL_LOCK_TIMEOUT})
+                try:
+                    return cancel_emails(connection, selector)
+                except (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected):
+                    detail = "Another transaction has locked a selected email, so nothing was cancelled"
+                except psycopg.errors.InsufficientPrivilege:
+                    detail = "The database role may not cancel emails until outbox-mail migrate --roles has been run"
+                raise ApiProblem(503, f"{detail}. Send the request again", retry_after_seconds=RETRY_AFTER_SECONDS)
+
     def record_feedback(self, provider: str, feedback: Sequence[Feedback]) -> RecordedFeedback:
         """Store a provider's delivery feedback and commit."""
         with _translate_errors(), self._database.connection() as connection:
@@ -123,6 +156,34 @@ class ApiService:
             404,
             f"No event with id {id_[:40]} exists for this token. Check the id and the token",
         )
+
+    def list_messages(self, caller: ApiCaller, query: ListQuery) -> MessageList:
+        """Return the states of the emails that this API client enqueued for the given entities."""
+        with _translate_errors(), self._database.connection() as connection:
+            own_emails = build_email_status_query(
+                entities=query.entities, template=query.filter_value, latest=query.latest, tag=caller.tag
+            )
+            statuses = fetch_email_statuses(connection, own_emails)
+        messages = [build_message_summary(caller, status) for status in keep_newest(statuses)]
+        return MessageList(messages=messages, truncated=len(messages) < len(statuses))
+
+    def list_events(self, caller: ApiCaller, query: ListQuery) -> EventList:
+        """Return the states of the given entities' events, among the types that this API client may emit."""
+        with _translate_errors(), self._database.connection() as connection:
+            permitted_events = build_event_status_query(
+                entities=query.entities,
+                destination=query.filter_value,
+                latest=query.latest,
+                type_patterns=caller.events,
+            )
+            # A status without a type stands for deleted events, which this client may not have been allowed to see.
+            statuses = [status for status in fetch_event_statuses(connection, permitted_events) if status.type]
+            newest = keep_newest(statuses)
+            awaited_ids = {wait.event_id for status in newest for wait in status.waiting_for if wait.event_id}
+            awaited_events = build_event_status_query(ids=awaited_ids, type_patterns=caller.events)
+            visible_ids = {status.event_id for status in fetch_event_statuses(connection, awaited_events)}
+        events = [build_event_summary(status, visible_ids) for status in newest]
+        return EventList(events=events, truncated=len(events) < len(statuses))
 
     def check_health(self) -> None:
         """Raise ``ApiProblem`` if the outbox table is unreachable."""

@@ -63,7 +63,7 @@ def test_event_and_error_examples_match_the_api(page: str) -> None:
     [event] = re.findall(r'`(\{"type": .*?\})`', page)
     assert validate_request(Event, json.loads(event)).entity == ["order", 42]
 
-    [message, shown] = re.findall(r"```json\n(.*?)```", page, re.DOTALL)
+    [message, _cancellation, shown] = re.findall(r"```json\n(.*?)```", page, re.DOTALL)
     with pytest.raises(ApiProblem) as refused:
         validate_request(Message, {name: value for name, value in json.loads(message).items() if name != "to"})
     assert json.loads(bytes(refused.value.to_response().body)) == json.loads(shown)

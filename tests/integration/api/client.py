@@ -64,7 +64,9 @@ class ApiClient:
 
 def assert_matches_openapi(method: str, path: str, answer: ApiResponse) -> None:
     told = build_openapi_document()
-    path = re.sub("^/(messages|events)/.*", r"/\1/{id}", path)
+    path = urlsplit(path).path
+    if path != "/messages/cancel":
+        path = re.sub("^/(messages|events)/.*", r"/\1/{id}", path)
     path = re.sub("^/feedback/.*", "/feedback/{provider}", path)
     if path not in told["paths"] or method.lower() not in told["paths"][path]:
         return

@@ -349,7 +349,7 @@ def test_public_endpoints_need_no_token(api: ApiClient) -> None:
     assert "<code>POST /messages</code>" in page.text
     assert "//" not in page.text.replace("<!doctype", "")
     assert api("GET", "/nothing").status == 404
-    assert api("GET", "/messages").status == 405
+    assert api("PUT", "/messages").status == 405
 
 
 def test_log_omits_request_data(api: ApiClient) -> None:

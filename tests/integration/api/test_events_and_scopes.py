@@ -82,4 +82,4 @@ def test_ordering_keys_are_shared_unless_the_token_scopes_them(api: ApiClient, a
 def test_every_operation_has_a_unique_id() -> None:
     paths = build_openapi_document()["paths"].values()
     ids = [operation["operationId"] for methods in paths for operation in methods.values()]
-    assert len(set(ids)) == len(ids) == 6
+    assert len(set(ids)) == len(ids) == 9

@@ -1,0 +1,155 @@
+"""The query strings and responses of the endpoints that list the states of several entities."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from datetime import datetime
+from typing import Final, TypeVar
+from uuid import UUID
+
+from pydantic import BaseModel, Field
+from starlette.datastructures import QueryParams
+
+from outbox_mail.api.problem_details import ApiProblem
+from outbox_mail.api.response_models import STATE_DESCRIPTION, RedactedText
+from outbox_mail.errors import InvalidRequestError, UsageError
+from outbox_mail.events.statuses import EventStatus
+from outbox_mail.mail.statuses import EmailStatus
+from outbox_mail.operations.auth.api_tokens import ApiCaller
+from outbox_mail.operations.search_terms import parse_entity
+from outbox_mail.outbox.write.options import validate_entity
+
+MAX_ENTITIES: Final = 100
+MAX_ITEMS_PER_ENTITY: Final = 50
+MAX_WAITS: Final = 10
+
+_TRUNCATED_DESCRIPTION: Final = f"Whether an entity has more than the {MAX_ITEMS_PER_ENTITY} newest items listed here."
+
+StatusT = TypeVar("StatusT", EmailStatus, EventStatus)
+
+
+@dataclass(frozen=True, slots=True)
+class ListQuery:
+    """The parameters of ``GET /messages`` or ``GET /events``."""
+
+    entities: list[tuple[str, str]]
+    latest: bool
+    filter_value: str | None
+    """The template of the emails, or the destination of the events."""
+
+
+class MessageSummary(BaseModel):
+    """The state of one email. `GET /messages/{id}` has more detail."""
+
+    id: UUID
+    entity: list[str] = Field(description="The type and id of the entity. The id is always a string.")
+    template: str
+    idempotency_key: str | None = Field(None, description="Omitted if there is none, or a cancellation has freed it.")
+    state: str = Field(description=STATE_DESCRIPTION)
+    created_at: datetime
+    send_at: datetime | None = None
+    sent_at: datetime | None = None
+    failed_at: datetime | None = None
+    error_code: str | None = Field(None, description="The code of the error or bounce that explains the state.")
+    error_message: RedactedText | None = None
+
+
+class MessageList(BaseModel):
+    """The emails that this token enqueued for the given entities."""
+
+    messages: list[MessageSummary] = Field(description="The emails, oldest first for each entity.")
+    truncated: bool = Field(description=_TRUNCATED_DESCRIPTION)
+
+
+class Wait(BaseModel):
+    """An earlier event that holds up another one at the same destination."""
+
+    entity: list[str]
+    event_id: UUID | None = Field(None, description="Omitted if a backfill has not yet passed the entity.")
+    state: str
+
+
+class EventSummary(BaseModel):
+    """The state of one event at one destination. The payload and the destination's response are not included."""
+
+    event_id: UUID
+    entity: list[str] = Field(description="The type and id of the entity. The id is always a string.")
+    type: str
+    sequence: int = Field(description="The event's position among the events of its entity, starting at 1.")
+    destination: str | None = Field(None, description="Omitted if no known destination subscribes to a new event.")
+    state: str = Field(description=STATE_DESCRIPTION)
+    remote_id: str | None = Field(None, description="The destination's own id for the event's entity.")
+    created_at: datetime
+    sent_at: datetime | None = None
+    failed_at: datetime | None = None
+    error_code: str | None = None
+    waiting_for: list[Wait] = Field(
+        description=f"Up to {MAX_WAITS} events that hold this one up, among the types that this token may emit."
+    )
+
+
+class EventList(BaseModel):
+    """The events of the given entities, among the types that this token may emit."""
+
+    events: list[EventSummary] = Field(
+        description="One item for each event and destination, oldest first for each entity."
+    )
+    truncated: bool = Field(description=_TRUNCATED_DESCRIPTION)
+
+
+def parse_list_query(parameters: QueryParams, filter_name: str) -> ListQuery:
+    """Parse a query string whose optional filter is called ``filter_name``. Raises ``ApiProblem`` if it is invalid."""
+    for name in parameters:
+        if name not in {"entity", "latest", filter_name}:
+            raise _build_problem(name[:100], f"there is no such parameter. Use entity, latest or {filter_name}")
+        if name != "entity" and len(parameters.getlist(name)) > 1:
+            raise _build_problem(name, "the parameter appears twice. Remove the duplicate")
+    latest = parameters.get("latest", "false").lower()
+    if latest not in {"true", "false"}:
+        raise _build_problem("latest", "must be true or false")
+    return ListQuery(_parse_entities(parameters.getlist("entity")), latest == "true", parameters.get(filter_name))
+
+
+def _parse_entities(texts: Sequence[str]) -> list[tuple[str, str]]:
+    if not texts:
+        raise _build_problem("entity", "is required. Pass it once for each entity, such as entity=order:42")
+    if len(texts) > MAX_ENTITIES:
+        raise _build_problem("entity", f"too many entities ({len(texts)}). Send at most {MAX_ENTITIES} per request")
+    try:
+        return [validate_entity(parse_entity(text), max_type_chars=100, max_id_chars=255) for text in texts]
+    except (InvalidRequestError, UsageError) as error:
+        raise ApiProblem(422, str(error), field="entity") from None
+
+
+def _build_problem(field: str, problem: str) -> ApiProblem:
+    return ApiProblem(422, f"{field}: {problem}", field=field)
+
+
+def keep_newest(statuses: Sequence[StatusT]) -> list[StatusT]:
+    """Return the last ``MAX_ITEMS_PER_ENTITY`` statuses of each entity, in their original order."""
+    remaining = Counter(status.entity for status in statuses)
+    kept = []
+    for status in statuses:
+        if remaining[status.entity] <= MAX_ITEMS_PER_ENTITY:
+            kept.append(status)
+        remaining[status.entity] -= 1
+    return kept
+
+
+def build_message_summary(caller: ApiCaller, status: EmailStatus) -> MessageSummary:
+    """Convert the status of an email that ``caller`` enqueued, and remove the token's prefix from its key."""
+    fields = asdict(status)
+    fields["error_message"] = status.error
+    if status.idempotency_key is not None:
+        fields["idempotency_key"] = status.idempotency_key.removeprefix(f"{caller.tag}:")
+    return MessageSummary.model_validate(fields)
+
+
+def build_event_summary(status: EventStatus, visible_ids: set[UUID | None]) -> EventSummary:
+    """Convert the status of an event. Of the events that it waits for, keep only those in ``visible_ids``."""
+    fields = asdict(status)
+    waits = [asdict(wait) for wait in status.waiting_for if wait.event_id is None or wait.event_id in visible_ids]
+    fields["waiting_for"] = waits[:MAX_WAITS]
+    return EventSummary.model_validate(fields)

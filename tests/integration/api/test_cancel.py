@@ -1,0 +1,253 @@
+"""Cancelling and moving emails over HTTP. The server has the ``outbox_api`` role."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+from unittest import mock
+from uuid import uuid4
+
+import psycopg
+import pytest
+
+from outbox_mail import cancel, enqueue
+from outbox_mail.api.openapi import MAX_WARNINGS
+from outbox_mail.mail.cancel_function import CREATE_FUNCTION_SQL
+from outbox_mail.outbox.write.caller_warnings import collect_warnings, warn_caller
+from outbox_mail.testing.waiting import wait_until
+from tests.integration.api.client import ApiClient, ApiResponse
+from tests.integration.api.threaded_server import run_api_in_thread
+from tests.logins import build_role_url
+
+Connection = psycopg.Connection[Any]
+
+NOTHING = {"cancelled": [], "too_late": []}
+MORNING = "2099-07-01T10:00:00Z"
+AFTERNOON = "2099-07-01T15:00:00Z"
+
+
+@pytest.fixture
+def key() -> str:
+    return str(uuid4())
+
+
+def post_cancel(api: ApiClient, token: str = "of shop", /, **selector: Any) -> ApiResponse:
+    return api("POST", "/messages/cancel", selector, token=token)
+
+
+def get_state(api: ApiClient, id_: str, token: str = "of shop") -> str:
+    return api("GET", f"/messages/{id_}", token=token).json["state"]
+
+
+def mark_sent(connection: Connection, id_: str) -> None:
+    connection.execute("UPDATE email_messages SET status = 'SENT', sent_at = now() WHERE id = %s", [id_])
+
+
+@pytest.mark.parametrize("field", ["id", "idempotency_key", "entity"])
+def test_selected_email_is_cancelled(api: ApiClient, key: str, field: str) -> None:
+    fields = {"idempotency_key": key, "entity": ["appointment", key]}
+    fields["id"] = api.post_email(**fields).json["id"]
+
+    response = post_cancel(api, **{field: fields[field]})
+
+    assert response.json == {"cancelled": [fields["id"]], "too_late": []}
+    assert get_state(api, fields["id"]) == "cancelled"
+
+
+def test_template_narrows_the_entity(api: ApiClient, key: str) -> None:
+    api.post_email(entity=["appointment", key])
+    reminder = api.post_email(entity=["appointment", key], template="shop/HELLO").json["id"]
+
+    assert post_cancel(api, entity=["appointment", key], template="shop/HELLO").json["cancelled"] == [reminder]
+
+
+def test_sent_email_is_too_late(api: ApiClient, api_connection: Connection) -> None:
+    id_ = api.post_email().json["id"]
+    mark_sent(api_connection, id_)
+
+    assert post_cancel(api, id=id_).json == {"cancelled": [], "too_late": [id_]}
+
+
+@pytest.mark.parametrize(
+    ("body", "field"),
+    [
+        ({}, "entity"),
+        ({"id": None, "idempotency_key": None, "entity": None}, "entity"),
+        ({"template": "HELLO"}, "entity"),
+        ({"id": "7"}, "id"),
+        ({"idempotency_key": ""}, "idempotency_key"),
+        ({"idempotency_key": "a\0"}, "idempotency_key"),
+        ({"entity": "order:7"}, "entity"),
+        ({"entity": ["order", 7], "template": ""}, "template"),
+        ({"entity": ["order", 7], "tag": "api:billing"}, "tag"),
+        ([{"entity": ["order", 7]}], None),
+    ],
+)
+def test_invalid_selector_is_rejected(api: ApiClient, body: Any, field: str | None) -> None:
+    response = api("POST", "/messages/cancel", body)
+
+    assert response.status == 422
+    assert response.json.get("field") == field
+
+
+def test_idempotency_key_header_selects_nothing(api: ApiClient, key: str) -> None:
+    assert api("POST", "/messages/cancel", {}, Idempotency_Key=key).status == 422
+
+
+def test_cancel_requires_a_token(api: ApiClient, key: str) -> None:
+    assert api("POST", "/messages/cancel", {"id": key}, token=None).status == 401
+
+
+@pytest.mark.parametrize("is_sent", [False, True])
+def test_email_of_another_token_is_untouched(
+    api: ApiClient, api_connection: Connection, key: str, is_sent: bool
+) -> None:
+    fields = {"idempotency_key": key, "entity": ["appointment", key]}
+    id_ = api.post_email("of billing", **fields).json["id"]
+    if is_sent:
+        mark_sent(api_connection, id_)
+
+    assert post_cancel(api, id=id_).json == NOTHING
+    assert post_cancel(api, idempotency_key=key).json == NOTHING
+    assert post_cancel(api, entity=["appointment", key], template="HELLO").json == NOTHING
+    assert get_state(api, id_, "of billing") != "cancelled"
+    assert api.post_email("of billing", **fields).json["id"] == id_
+
+
+def test_email_of_a_python_producer_is_untouched(api: ApiClient, api_connection: Connection, key: str) -> None:
+    enqueue(api_connection, to="ayse@example.com", template="HELLO", idempotency_key=key, entity=("appointment", key))
+
+    assert post_cancel(api, idempotency_key=key).json == NOTHING
+    assert post_cancel(api, entity=["appointment", key]).json == NOTHING
+
+
+def test_email_is_moved_under_the_same_key(api: ApiClient, key: str) -> None:
+    original = api.post_email(idempotency_key=key, send_at=MORNING).json["id"]
+
+    post_cancel(api, idempotency_key=key)
+    moved = api.post_email(idempotency_key=key, send_at=AFTERNOON).json
+
+    assert "warnings" not in moved
+    assert get_state(api, original) == "cancelled"
+    assert api("GET", f"/messages/{moved['id']}").json["send_at"] == AFTERNOON
+    assert api.post_email(idempotency_key=key, send_at=AFTERNOON).json == moved
+
+
+def test_repeated_cancellation_by_id_spares_the_replacement(api: ApiClient, key: str) -> None:
+    original = api.post_email(idempotency_key=key, send_at=MORNING).json["id"]
+    post_cancel(api, id=original)
+    replacement = api.post_email(idempotency_key=key, send_at=AFTERNOON).json["id"]
+
+    assert post_cancel(api, id=original).json == NOTHING
+    assert get_state(api, replacement) == "scheduled"
+
+
+def test_repeated_cancellation_by_key_cancels_the_replacement(api: ApiClient, key: str) -> None:
+    api.post_email(idempotency_key=key, send_at=MORNING)
+    post_cancel(api, idempotency_key=key)
+    replacement = api.post_email(idempotency_key=key, send_at=AFTERNOON).json["id"]
+
+    assert post_cancel(api, idempotency_key=key).json["cancelled"] == [replacement]
+
+
+def test_status_of_an_email_that_python_cancelled(api: ApiClient, api_connection: Connection) -> None:
+    id_ = api.post_email().json["id"]
+    cancel(api_connection, id=id_)
+
+    status = api("GET", f"/messages/{id_}").json
+
+    assert status["status"] == "FAILED"
+    assert status["state"] == "cancelled"
+    assert status["error_code"] == "cancelled_by_application"
+
+
+def test_locked_email_gives_a_retryable_error(api: ApiClient, api_database: str) -> None:
+    id_ = api.post_email().json["id"]
+    with psycopg.connect(api_database) as application:
+        cancel(application, id=id_)
+        response = post_cancel(api, id=id_)
+        application.rollback()
+
+    assert response.status == 503
+    assert response.headers["Retry-After"] == "5"
+    assert "locked" in response.json["detail"]
+    assert post_cancel(api, id=id_).json["cancelled"] == [id_]
+
+
+def test_waiting_cancellations_leave_connections_for_other_requests(
+    api: ApiClient, api_database: str, api_connection: Connection
+) -> None:
+    id_ = api.post_email().json["id"]
+    # The fixture's client patches the environment for each request, which is not thread-safe.
+    client = ApiClient(api.address.geturl(), api.log)
+    waiting = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+    with (
+        mock.patch("outbox_mail.api.service._CANCEL_LOCK_TIMEOUT", "1h"),
+        ThreadPoolExecutor(8) as threads,
+        psycopg.connect(api_database) as application,
+    ):
+        cancel(application, id=id_)
+        for _ in range(8):
+            threads.submit(post_cancel, client, id=id_)
+        wait_until(lambda: api_connection.execute(waiting).rowcount >= 2)
+
+        assert client("GET", f"/messages/{id_}").status == 200
+        assert api_connection.execute(waiting).rowcount <= 2
+
+
+def test_only_cancelling_needs_the_migration_and_its_grant(
+    database_url: str, connection: Connection, folder: Path, api_settings: dict[str, str]
+) -> None:
+    connection.execute("DROP FUNCTION outbox_cancel_emails")
+    with run_api_in_thread(build_role_url("api", database_url), folder, **api_settings) as api:
+        id_ = api.post_email(entity=["order", 1]).json["id"]
+        before_migration = post_cancel(api, id=id_)
+        reads = [api("GET", path) for path in ("/messages?entity=order:1", "/events?entity=order:1", "/health")]
+        connection.execute(CREATE_FUNCTION_SQL)
+        before_grant = post_cancel(api, id=id_)
+
+    assert [response.status for response in reads] == [200, 200, 200]
+    assert before_migration.status == 503
+    assert "tables are missing or do not match" in before_migration.json["detail"]
+    assert before_grant.status == 503
+    assert "migrate --roles" in before_grant.json["detail"]
+
+
+def test_reused_key_warns_the_client_and_not_the_server(
+    api: ApiClient, key: str, recwarn: pytest.WarningsRecorder
+) -> None:
+    id_ = api.post_email(idempotency_key=key, send_at=MORNING).json["id"]
+
+    response = api.post_email(idempotency_key=key, send_at=AFTERNOON)
+
+    assert response.status == 202
+    assert response.json["id"] == id_
+    [warning] = response.json["warnings"]
+    assert "send_at" in warning
+    assert UserWarning not in [each.category for each in recwarn]
+
+
+def test_batch_returns_a_bounded_number_of_warnings(api: ApiClient, key: str) -> None:
+    email = {"to": "ayse@example.com", "template": "HELLO", "parameters": {"name": "Ayşe"}}
+    batch = [email | {"idempotency_key": f"{key}-{number}"} for number in range(MAX_WARNINGS + 1)]
+    api("POST", "/messages", [each | {"send_at": MORNING} for each in batch])
+
+    response = api("POST", "/messages", [each | {"send_at": AFTERNOON} for each in batch])
+
+    assert len(response.json["warnings"]) == MAX_WARNINGS
+
+
+def test_warnings_of_another_thread_are_not_collected() -> None:
+    other = threading.Thread(target=warn_caller, args=["theirs"])
+
+    def warn_in_both_threads() -> None:
+        warn_caller("ours")
+        other.start()
+        other.join()
+
+    with collect_warnings() as collected, pytest.warns(UserWarning, match="theirs"):
+        warn_in_both_threads()
+
+    assert collected == ["ours"]

@@ -1,0 +1,208 @@
+"""Listing the states of entities over HTTP. The server has the ``outbox_api`` role."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+from uuid import UUID, uuid4
+
+import psycopg
+import pytest
+
+from outbox_mail import emit, enqueue
+from outbox_mail.api.status_lists import MAX_ENTITIES, MAX_ITEMS_PER_ENTITY
+from outbox_mail.events.destinations.config import DestinationConfig
+from outbox_mail.events.fan_out import route_events
+from tests.integration.api.client import ApiClient
+from tests.integration.api.threaded_server import run_api_in_thread
+from tests.support.emails import insert_email, insert_emails
+
+Connection = psycopg.Connection[Any]
+
+
+@pytest.fixture
+def order() -> str:
+    """The id of an entity that no other test uses."""
+    return str(uuid4())
+
+
+def list_message_ids(api: ApiClient, query: str) -> list[str]:
+    return [message["id"] for message in api("GET", f"/messages?{query}").json["messages"]]
+
+
+def list_event_ids(api: ApiClient, query: str) -> list[str]:
+    return [event["event_id"] for event in api("GET", f"/events?{query}").json["events"]]
+
+
+def route_to(connection: Connection, *destinations: str) -> None:
+    route_events(connection, {name: DestinationConfig(name, ("*",), make=pytest.fail) for name in destinations})
+
+
+def reject_event(connection: Connection, event_id: UUID) -> None:
+    connection.execute(
+        """UPDATE outbox_event_deliveries SET status = 'FAILED', failed_at = now(), hold_id = NULL,
+            error_code = 'http_422', error_message = 'private response' WHERE event_id = %s""",
+        [event_id],
+    )
+
+
+def test_emails_of_each_entity_are_listed(api: ApiClient, order: str) -> None:
+    waiting = api.post_email(entity=["order", order], idempotency_key=order).json["id"]
+    scheduled = api.post_email(entity=[order, 7], send_at="2099-07-01T10:00:00Z").json["id"]
+
+    body = api("GET", f"/messages?entity=order:{order}&entity={order}:7&entity={order}:8").json
+
+    messages = {message["id"]: message for message in body["messages"]}
+    assert messages.keys() == {waiting, scheduled}
+    assert messages[waiting]["state"] == "waiting"
+    assert messages[waiting]["idempotency_key"] == order
+    assert messages[scheduled]["state"] == "scheduled"
+    assert messages[scheduled]["entity"] == [order, "7"]
+    assert body["truncated"] is False
+
+
+def test_template_filters_the_emails(api: ApiClient, order: str) -> None:
+    wanted = api.post_email(entity=["order", order], template="shop/HELLO").json["id"]
+    api.post_email(entity=["order", order])
+
+    assert list_message_ids(api, f"entity=order:{order}&template=shop/HELLO") == [wanted]
+
+
+def test_only_the_emails_of_the_token_are_listed(api: ApiClient, api_connection: Connection, order: str) -> None:
+    own = [api.post_email(entity=["order", order]).json["id"] for _ in range(2)]
+    api.post_email("of billing", entity=["order", order])
+    enqueue(api_connection, to="ayse@example.com", template="HELLO", entity=("order", order))
+
+    assert list_message_ids(api, f"entity=order:{order}") == own
+    assert list_message_ids(api, f"entity=order:{order}&latest=true") == own[-1:]
+
+
+def test_addresses_in_an_error_are_redacted(api: ApiClient, api_connection: Connection, order: str) -> None:
+    columns = {"entity_type": "order", "entity_id": order, "tags": ["api:shop"]}
+    insert_email(api_connection, "FAILED", error_message="no such user ops@example.com", **columns)
+
+    [message] = api("GET", f"/messages?entity=order:{order}").json["messages"]
+
+    assert message["error_code"] == "smtp_550"
+    assert message["error_message"] == "no such user ***@example.com"
+
+
+def test_long_history_keeps_the_newest_emails_of_each_entity(
+    api: ApiClient, api_connection: Connection, order: str
+) -> None:
+    columns = {"entity_type": order, "tags": ["api:shop"]}
+    other = insert_email(api_connection, entity_id="1", **columns)
+    oldest = insert_email(api_connection, entity_id="2", **columns)
+    newest = insert_emails(api_connection, MAX_ITEMS_PER_ENTITY, entity_id="2", **columns)
+
+    body = api("GET", f"/messages?entity={order}:1&entity={order}:2").json
+
+    assert {*newest, other, oldest} - {UUID(message["id"]) for message in body["messages"]} == {oldest}
+    assert body["truncated"] is True
+
+
+def test_event_is_listed_at_each_destination(api: ApiClient, api_connection: Connection, order: str) -> None:
+    emit(api_connection, "order.paid", {}, entity=("order", order))
+    route_to(api_connection, "erp", "crm")
+
+    events = api("GET", f"/events?entity=order:{order}").json["events"]
+    [filtered] = api("GET", f"/events?entity=order:{order}&destination=erp").json["events"]
+
+    assert sorted(event["destination"] for event in events) == ["crm", "erp"]
+    assert filtered["destination"] == "erp"
+    assert filtered["state"] == "waiting"
+
+
+def test_only_permitted_event_types_are_listed(api: ApiClient, api_connection: Connection, order: str) -> None:
+    permitted = [str(emit(api_connection, "order.paid", {}, entity=("order", order))) for _ in range(2)]
+    emit(api_connection, "fraud.suspected", {}, entity=("order", order))
+    route_to(api_connection, "erp")
+
+    assert list_event_ids(api, f"entity=order:{order}&destination=erp") == permitted
+    assert list_event_ids(api, f"entity=order:{order}&destination=erp&latest=true") == permitted[-1:]
+    assert api("GET", f"/events?entity=order:{order}", token="of billing").json["events"] == []
+
+
+def test_rejected_event_and_its_successor_omit_the_response(
+    api: ApiClient, api_connection: Connection, order: str
+) -> None:
+    first, _second = (emit(api_connection, "order.paid", {}, entity=("order", order)) for _ in range(2))
+    route_to(api_connection, "erp")
+    reject_event(api_connection, first)
+
+    response = api("GET", f"/events?entity=order:{order}&destination=erp")
+
+    rejected, waiting = response.json["events"]
+    assert rejected["error_code"] == "http_422"
+    assert waiting["waiting_for"] == [{"entity": ["order", order], "event_id": str(first), "state": "failed"}]
+    assert "private" not in response.text
+
+
+def test_waiting_for_omits_other_event_types(api: ApiClient, api_connection: Connection, order: str) -> None:
+    permitted = emit(api_connection, "order.paid", {}, entity=("order", f"{order}-parent"))
+    emit(api_connection, "salary.paid", {}, entity=("employee", order))
+    after = [("order", f"{order}-parent"), ("employee", order)]
+    emit(api_connection, "order.paid", {}, entity=("order", order), after=after)
+    route_to(api_connection, "erp")
+
+    [event] = api("GET", f"/events?entity=order:{order}&destination=erp").json["events"]
+
+    assert [wait["event_id"] for wait in event["waiting_for"]] == [str(permitted)]
+
+
+@pytest.mark.parametrize("path", ["/messages", "/events"])
+@pytest.mark.parametrize(
+    ("query", "field"),
+    [
+        ("", "entity"),
+        ("entity=order", "entity"),
+        ("entity=order:%00", "entity"),
+        pytest.param("&".join(["entity=order:1"] * (MAX_ENTITIES + 1)), "entity", id="too many"),
+        ("entity=order:1&latest=yes", "latest"),
+        ("entity=order:1&latest=true&latest=false", "latest"),
+        ("entity=order:1&tag=api:billing", "tag"),
+    ],
+)
+def test_invalid_query_is_rejected(api: ApiClient, path: str, query: str, field: str) -> None:
+    response = api("GET", f"{path}?{query}")
+
+    assert response.status == 422
+    assert response.json["field"] == field
+
+
+@pytest.mark.parametrize("path", ["/messages", "/events"])
+def test_lists_require_a_token(api: ApiClient, path: str) -> None:
+    assert api("GET", f"{path}?entity=order:1", token=None).status == 401
+
+
+def test_full_page_counts_as_one_request(api_database: str, folder: Path, api_settings: dict[str, str]) -> None:
+    path = "/messages?" + "&".join(f"entity=order:{number}" for number in range(MAX_ENTITIES))
+    with run_api_in_thread(api_database, folder, **api_settings) as api:
+        assert api("GET", path, token="of slow").status == 200
+        response = api("GET", path, token="of slow")
+
+    assert response.status == 429
+    assert int(response.headers["Retry-After"]) <= 50
+
+
+def test_reference_page_describes_query_parameters(api: ApiClient) -> None:
+    assert "<code>entity</code> (required)" in api("GET", "/", token=None).text
+
+
+def test_remote_id_is_listed_until_its_events_are_deleted(
+    api: ApiClient, api_connection: Connection, order: str
+) -> None:
+    event_id = emit(api_connection, "order.paid", {}, entity=("order", order))
+    route_to(api_connection, "erp")
+    api_connection.execute(
+        """INSERT INTO outbox_event_remote_ids (entity_type, entity_id, destination, remote_id, seq)
+            VALUES ('order', %s, 'erp', 'S-1', 1)""",
+        [order],
+    )
+    path = f"/events?entity=order:{order}&destination=erp"
+    assert [event["remote_id"] for event in api("GET", path).json["events"]] == ["S-1"]
+
+    api_connection.execute("DELETE FROM outbox_event_deliveries WHERE event_id = %s", [event_id])
+    api_connection.execute("DELETE FROM outbox_events WHERE id = %s", [event_id])
+
+    assert api("GET", path).json["events"] == []
