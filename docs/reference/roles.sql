@@ -30,7 +30,7 @@ BEGIN
 
 -- After a rollback, keep the privileges on the newer schema. The statements below would revoke those on new columns.
 IF to_regclass('outbox_alembic_version') IS NOT NULL AND has_table_privilege('outbox_worker', 'email_messages', 'SELECT') THEN
-    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0015') THEN
+    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0016') THEN
         RAISE NOTICE 'A newer release has migrated the outbox, so the privileges of the roles were left as they are.';
         RETURN;
     END IF;
@@ -50,7 +50,7 @@ REVOKE ALL ON SEQUENCE outbox_turns_seq_seq, email_attempts_id_seq, email_templa
     outbox_holds_id_seq, outbox_journal_id_seq FROM outbox_producer, outbox_api, outbox_relay, outbox_worker,
     outbox_beat, outbox_console, outbox_support, outbox_author;
 
--- outbox_producer cannot read parameters or event data, or change messages.
+-- outbox_producer cannot read parameters or event data, or change messages except by cancelling emails.
 GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, ordering_key, idempotency_key,
     trace_context, "to", cc, bcc, template, parameters, parameter_types, schema_version, attachments, locale, sender,
     reply_to, headers, due_at, ordering_seq) ON email_messages TO outbox_producer;
@@ -62,8 +62,20 @@ GRANT SELECT, INSERT, UPDATE ON outbox_event_entities TO outbox_producer;
 GRANT SELECT ON outbox_relay_state TO outbox_producer;
 GRANT USAGE ON SEQUENCE outbox_turns_seq_seq TO outbox_producer;
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_inbox TO outbox_producer;
+GRANT SELECT (id, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code, error_message,
+    hold_id, ordering_key, tags, created_at, send_at, provider_message_id) ON email_messages TO outbox_producer;
+GRANT SELECT (id, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code, error_message,
+    hold_id, ordering_key, tags, event_id, destination, type, ordering_seq, blocks) ON outbox_event_deliveries TO
+    outbox_producer;
+GRANT SELECT (id, kind, scope, value, starts_at, until, probe_id, early_probe_at) ON outbox_holds, outbox_event_holds TO
+    outbox_producer;
+GRANT SELECT (message_id, provider_message_id, provider, event_key, recipient, kind, code, detail, occurred_at,
+    received_at) ON email_feedback TO outbox_producer;
+GRANT SELECT (seq, position, created_at, routed_at, related_entities) ON outbox_events TO outbox_producer;
+GRANT SELECT (destination, events, backfill_cursor, retired_at) ON outbox_event_routes TO outbox_producer;
+GRANT SELECT (entity_type, entity_id, destination, remote_id, seq, stale) ON outbox_event_remote_ids TO outbox_producer;
 
--- outbox_api cannot read parameters or event data, or change messages.
+-- outbox_api cannot read parameters or event data, or change messages except by cancelling emails.
 GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, ordering_key, idempotency_key,
     trace_context, "to", cc, bcc, template, parameters, parameter_types, schema_version, attachments, locale, sender,
     reply_to, headers, due_at, ordering_seq) ON email_messages TO outbox_api;
@@ -75,6 +87,18 @@ GRANT SELECT, INSERT, UPDATE ON outbox_event_entities TO outbox_api;
 GRANT SELECT ON outbox_relay_state TO outbox_api;
 GRANT USAGE ON SEQUENCE outbox_turns_seq_seq TO outbox_api;
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_inbox TO outbox_api;
+GRANT SELECT (id, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code, error_message,
+    hold_id, ordering_key, tags, created_at, send_at, provider_message_id) ON email_messages TO outbox_api;
+GRANT SELECT (id, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code, error_message,
+    hold_id, ordering_key, tags, event_id, destination, type, ordering_seq, blocks) ON outbox_event_deliveries TO
+    outbox_api;
+GRANT SELECT (id, kind, scope, value, starts_at, until, probe_id, early_probe_at) ON outbox_holds, outbox_event_holds TO
+    outbox_api;
+GRANT SELECT (message_id, provider_message_id, provider, event_key, recipient, kind, code, detail, occurred_at,
+    received_at) ON email_feedback TO outbox_api;
+GRANT SELECT (seq, position, created_at, routed_at, related_entities) ON outbox_events TO outbox_api;
+GRANT SELECT (destination, events, backfill_cursor, retired_at) ON outbox_event_routes TO outbox_api;
+GRANT SELECT (entity_type, entity_id, destination, remote_id, seq, stale) ON outbox_event_remote_ids TO outbox_api;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, template, template_version, "to", cc,
@@ -272,6 +296,24 @@ BEGIN
 END $$;
 REVOKE ALL ON FUNCTION outbox_emails_without_secrets(uuid[]) FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION outbox_emails_without_secrets(uuid[]) TO outbox_api;
+
+-- Applications cancel emails through this function, because their roles cannot update the table.
+DECLARE
+    place regnamespace := (SELECT relnamespace FROM pg_class WHERE oid = 'email_messages'::regclass);
+    target regprocedure := to_regprocedure(place || '.outbox_cancel_emails(uuid, text, text, text, text, text)');
+    holder regrole;
+BEGIN
+    IF target IS NOT NULL THEN
+        FOR holder IN SELECT grantee FROM pg_proc, aclexplode(proacl)
+            WHERE oid = target AND NOT prosecdef AND grantee NOT IN (0, proowner)
+        LOOP
+            EXECUTE format('REVOKE ALL ON FUNCTION %s FROM %s CASCADE', target, holder);
+        END LOOP;
+        EXECUTE format('REVOKE ALL ON FUNCTION %s FROM PUBLIC', target);
+        EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO outbox_producer, outbox_api', target);
+        EXECUTE format('ALTER FUNCTION %s SECURITY DEFINER SET search_path = pg_catalog, %s, pg_temp', target, place);
+    END IF;
+END;
 
 -- The result of an action can be added to its audit log entry once. Nothing else in an entry can change.
 DO $$

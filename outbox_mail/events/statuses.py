@@ -2,16 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 from uuid import UUID
 
 from outbox_mail.errors import InvalidRequestError
+from outbox_mail.events.destinations.patterns import is_subscribed, to_like_pattern
 from outbox_mail.outbox.message_state import MessageState
-from outbox_mail.outbox.status_queries import Entity, RequestedEntities, validate_entities, validate_ids
-from outbox_mail.outbox.write.text_encoding import validate_single_line
+from outbox_mail.outbox.status_queries import (
+    Entity,
+    Outcome,
+    RequestedEntities,
+    encode_entities,
+    explain_missing_privileges,
+    parse_optional_time,
+    read_outcome,
+    restore_entity,
+    select_json_rows,
+    sort_by_requested_entity,
+    validate_entities,
+    validate_ids,
+)
+from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
+from outbox_mail.outbox.write.statements import run_statements, run_statements_async
+from outbox_mail.outbox.write.text_encoding import encode_array, validate_single_line
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,8 +49,9 @@ class EventWait:
 class EventStatus:
     """The state of one event at one destination. It does not contain the event's data.
 
-    If retention has removed all of an entity's deliveries to a destination that returned a remote id, one ``"sent"``
-    status stands for them. Its ``event_id``, ``type``, ``created_at`` and ``sent_at`` are None.
+    A remote id outlives retention. If the delivery that returned it is gone and no later one remains, a ``"sent"``
+    status still reports it, without ``sent_at``. Once the event is gone too, ``event_id``, ``type`` and ``created_at``
+    are None.
     """
 
     event_id: UUID | None
@@ -84,7 +102,21 @@ def get_event_statuses(
     destination: str | None = None,
     latest: bool = False,
 ) -> list[EventStatus]:
-    """Return the state of the matching events at each destination, oldest first for each entity."""
+    """Return the state of the matching events at each destination, oldest first for each entity.
+
+    Runs one query in the current transaction of ``handle``, and so sees that transaction's own events. It never
+    flushes, commits or locks. An event that the relay has not yet routed is ``"waiting"`` at each destination that
+    subscribes to it. Once routed, an event to which no destination subscribes has no status.
+
+    - ``handle``: any synchronous connection or session that ``emit`` accepts.
+    - ``entities``: the ``(type, id)`` pairs that were passed to ``emit``. The result follows their order.
+    - ``ids``: the ids that ``emit`` returned, as UUIDs or strings.
+    - ``destination``: the name of a destination, which narrows the other arguments.
+    - ``latest``: whether to keep only each entity's newest matching event at each destination.
+
+    An empty list matches nothing. Raises ``InvalidRequestError`` if an argument is invalid, or if neither
+    ``entities`` nor ``ids`` is given.
+    """
     query = build_event_status_query(entities=entities, ids=ids, destination=destination, latest=latest)
     return fetch_event_statuses(handle, query)
 
@@ -126,9 +158,124 @@ def build_event_status_query(
 
 def fetch_event_statuses(handle: Any, query: EventStatusQuery) -> list[EventStatus]:
     """Run a status query on a synchronous connection or session."""
-    raise NotImplementedError
+    with explain_missing_privileges():
+        return run_statements(handle, _read_statuses(query))
 
 
 async def afetch_event_statuses(handle: Any, query: EventStatusQuery) -> list[EventStatus]:
     """Run a status query on an asynchronous connection or session."""
-    raise NotImplementedError
+    with explain_missing_privileges():
+        return await run_statements_async(handle, _read_statuses(query))
+
+
+def _read_statuses(query: EventStatusQuery) -> Generator[Statement | CopyStatement, Rows, list[EventStatus]]:
+    from outbox_mail.events.status_rows import build_event_statuses_sql  # noqa: PLC0415 - loads the delivery code
+
+    if any(selector is not None and not selector for selector in (query.entities, query.ids)):
+        return []
+    parameters = _encode_parameters(query)
+    rows = yield from select_json_rows(build_event_statuses_sql(parameters, latest=query.latest), parameters)
+    statuses = [row for row in rows if row["source"] == "delivery"]
+    statuses += _select_awaited_deliveries([row for row in rows if row["source"] == "event"], query)
+    statuses += _select_unrepresented_remote_ids([row for row in rows if row["source"] == "remote_id"], statuses)
+    statuses.sort(key=_get_sort_key)
+    if query.latest:
+        statuses = sorted({_get_target(row): row for row in statuses}.values(), key=_get_sort_key)
+    sort_by_requested_entity(statuses, query.entities)
+    return [_build_status(row, query.entities) for row in statuses]
+
+
+def _encode_parameters(query: EventStatusQuery) -> dict[str, str]:
+    parameters = {}
+    if query.entities is not None:
+        parameters.update(encode_entities(query.entities))
+    if query.ids is not None:
+        parameters["ids"] = encode_array([str(id_) for id_ in query.ids])
+    if query.destination is not None:
+        parameters["destination"] = query.destination
+    if query.type_patterns is not None:
+        parameters["types"] = encode_array([to_like_pattern(pattern) for pattern in query.type_patterns])
+    return parameters
+
+
+def _select_awaited_deliveries(rows: Iterable[dict[str, Any]], query: EventStatusQuery) -> list[dict[str, Any]]:
+    """From rows that pair an event with a route, return one for each delivery that the relay has yet to create."""
+    by_event: dict[str, list[dict[str, Any]]] = defaultdict(list)
+    for row in rows:
+        by_event[row["event_id"]].append(row)
+    awaited = []
+    for routes in by_event.values():
+        # A destination has several routes during a deployment, and any of them may subscribe it to the event.
+        subscribers = {}
+        for row in routes:
+            if is_subscribed(row["patterns"] or (), row["type"], row["entity_type"]):
+                subscribers[row["destination"]] = row
+        awaited += [row for row in subscribers.values() if row["delivery"] is None]
+        first = routes[0]
+        is_known_not_to_subscribe = query.destination is not None and first["destination"] is not None
+        if not subscribers and not first["is_routed"] and not is_known_not_to_subscribe:
+            awaited.append({**first, "destination": None, "remote_id": None, "waits": None})
+    return awaited
+
+
+def _select_unrepresented_remote_ids(
+    rows: Iterable[dict[str, Any]], statuses: Iterable[dict[str, Any]]
+) -> list[dict[str, Any]]:
+    """Return the remote ids that are newer than every other status of their entity and destination."""
+    newest: dict[tuple[str, str, str | None], int] = {}
+    for status in statuses:
+        target = _get_target(status)
+        newest[target] = max(status["seq"], newest.get(target, 0))
+    return [row for row in rows if row["seq"] > newest.get(_get_target(row), -1)]
+
+
+def _get_target(row: Mapping[str, Any]) -> tuple[str, str, str | None]:
+    return row["entity_type"], row["entity_id"], row["destination"]
+
+
+def _get_sort_key(row: Mapping[str, Any]) -> tuple[str, str, int, str]:
+    return row["entity_type"], row["entity_id"], row["seq"], row["destination"] or ""
+
+
+def _build_status(row: Mapping[str, Any], requested: RequestedEntities | None) -> EventStatus:
+    delivery = row["delivery"] or {}
+    if delivery:
+        outcome = read_outcome(delivery)
+    elif row["source"] == "remote_id":
+        outcome = Outcome(MessageState.SENT)
+    else:
+        outcome = Outcome(MessageState.WAITING)
+    waits = [_build_wait(wait, requested) for wait in row["waits"] or ()]
+    waits.sort(key=lambda wait: (wait.state is not MessageState.FAILED, wait.error is None, str(wait.entity)))
+    return EventStatus(
+        event_id=_parse_optional_id(row["event_id"]),
+        entity=restore_entity(requested, row["entity_type"], row["entity_id"]),
+        type=row["type"],
+        sequence=row["seq"],
+        destination=row["destination"],
+        state=outcome.state,
+        remote_id=row["remote_id"],
+        created_at=parse_optional_time(row["created_at"]),
+        sent_at=parse_optional_time(delivery.get("sent_at")),
+        failed_at=parse_optional_time(delivery.get("failed_at")),
+        error_code=outcome.error_code,
+        error=outcome.error,
+        waiting_for=tuple(waits),
+    )
+
+
+def _build_wait(row: Mapping[str, Any], requested: RequestedEntities | None) -> EventWait:
+    entity_type, _, entity_id = row["entity"].partition(":")
+    outcome = Outcome(MessageState.WAITING)
+    if row["delivery"] is not None:
+        outcome = read_outcome(row["delivery"])
+    return EventWait(
+        entity=restore_entity(requested, entity_type, entity_id),
+        event_id=_parse_optional_id(row["event_id"]),
+        state=outcome.state,
+        error=outcome.error,
+    )
+
+
+def _parse_optional_id(text: str | None) -> UUID | None:
+    return None if text is None else UUID(text)

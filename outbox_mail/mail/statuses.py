@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
@@ -10,8 +10,23 @@ from uuid import UUID
 
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.outbox.message_state import MessageState
-from outbox_mail.outbox.status_queries import Entity, RequestedEntities, validate_entities, validate_ids, validate_list
-from outbox_mail.outbox.write.text_encoding import validate_single_line
+from outbox_mail.outbox.status_queries import (
+    Entity,
+    RequestedEntities,
+    encode_entities,
+    explain_missing_privileges,
+    parse_optional_time,
+    parse_time,
+    restore_entity,
+    select_json_rows,
+    sort_by_requested_entity,
+    validate_entities,
+    validate_ids,
+    validate_list,
+)
+from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
+from outbox_mail.outbox.write.statements import run_statements, run_statements_async
+from outbox_mail.outbox.write.text_encoding import encode_array, validate_single_line
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,7 +79,21 @@ def get_email_statuses(
     template: str | None = None,
     latest: bool = False,
 ) -> list[EmailStatus]:
-    """Return the state of the emails that match all the given arguments, oldest first for each entity."""
+    """Return the state of the emails that match all the given arguments, oldest first for each entity.
+
+    Runs one query in the current transaction of ``handle``, and so sees that transaction's own emails. It never
+    flushes, commits or locks. Emails that retention has removed or archived are not returned.
+
+    - ``handle``: any synchronous connection or session that ``enqueue`` accepts.
+    - ``entities``: the ``(type, id)`` pairs that were passed to ``enqueue``. The result follows their order.
+    - ``ids``: the ids that ``enqueue`` returned, as UUIDs or strings.
+    - ``idempotency_keys``: the keys that were passed to ``enqueue``.
+    - ``template``: the name of a template, which narrows the other arguments.
+    - ``latest``: whether to keep only the newest matching email of each entity.
+
+    An empty list matches nothing. Raises ``InvalidRequestError`` if an argument is invalid, or if none of
+    ``entities``, ``ids`` and ``idempotency_keys`` is given.
+    """
     query = build_email_status_query(
         entities=entities, ids=ids, idempotency_keys=idempotency_keys, template=template, latest=latest
     )
@@ -113,12 +142,61 @@ def build_email_status_query(
 
 def fetch_email_statuses(handle: Any, query: EmailStatusQuery) -> list[EmailStatus]:
     """Run a status query on a synchronous connection or session."""
-    raise NotImplementedError
+    with explain_missing_privileges():
+        return run_statements(handle, _read_statuses(query))
 
 
 async def afetch_email_statuses(handle: Any, query: EmailStatusQuery) -> list[EmailStatus]:
     """Run a status query on an asynchronous connection or session."""
-    raise NotImplementedError
+    with explain_missing_privileges():
+        return await run_statements_async(handle, _read_statuses(query))
+
+
+def _read_statuses(query: EmailStatusQuery) -> Generator[Statement | CopyStatement, Rows, list[EmailStatus]]:
+    from outbox_mail.mail.status_rows import build_email_statuses_sql, read_email_outcome  # noqa: PLC0415 - loads idna
+
+    if any(selector is not None and not selector for selector in (query.entities, query.ids, query.idempotency_keys)):
+        return []
+    parameters = _encode_parameters(query)
+    rows = yield from select_json_rows(build_email_statuses_sql(parameters, latest=query.latest), parameters)
+    sort_by_requested_entity(rows, query.entities)
+    statuses = []
+    for row in rows:
+        entity = None
+        if row["entity_type"] is not None:
+            entity = restore_entity(query.entities, row["entity_type"], row["entity_id"])
+        outcome = read_email_outcome(row)
+        statuses.append(
+            EmailStatus(
+                id=UUID(row["id"]),
+                entity=entity,
+                template=row["template"],
+                idempotency_key=row["idempotency_key"],
+                state=outcome.state,
+                created_at=parse_time(row["created_at"]),
+                send_at=parse_optional_time(row["send_at"]),
+                sent_at=parse_optional_time(row["sent_at"]),
+                failed_at=parse_optional_time(row["failed_at"]),
+                error_code=outcome.error_code,
+                error=outcome.error,
+            )
+        )
+    return statuses
+
+
+def _encode_parameters(query: EmailStatusQuery) -> dict[str, str]:
+    parameters = {}
+    if query.entities is not None:
+        parameters.update(encode_entities(query.entities))
+    if query.ids is not None:
+        parameters["ids"] = encode_array([str(id_) for id_ in query.ids])
+    if query.idempotency_keys is not None:
+        parameters["keys"] = encode_array(query.idempotency_keys)
+    if query.template is not None:
+        parameters["template"] = query.template
+    if query.tag is not None:
+        parameters["tag"] = query.tag
+    return parameters
 
 
 def _validate_keys(value: object) -> list[str] | None:

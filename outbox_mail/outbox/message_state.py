@@ -1,10 +1,13 @@
-"""The state in which operators and the application see a message: its stored status, refined by its error code."""
+"""The state in which operators and the application see a message: its status, refined by its error code and holds."""
 
 from __future__ import annotations
 
 from enum import StrEnum
 from typing import Final, Self
 
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, ORDERING_HOLD_ID, PARTLY_SENT_CODE
+from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql, build_hold_matches_sql
+from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
 
@@ -60,7 +63,7 @@ class MessageState(StrEnum):
 
     @property
     def is_dismissed(self) -> bool:
-        """Whether an operator has dealt with the message, which is FAILED with the state's value as its error code."""
+        """Whether the message is FAILED but needs no review, because an operator or the application dealt with it."""
         return self.status is Status.FAILED and self is not MessageState.FAILED
 
     @property
@@ -69,5 +72,39 @@ class MessageState(StrEnum):
         return self.status is not Status.SENT and not self.is_dismissed
 
 
-DISMISSED_STATES: Final = {state.value: state for state in MessageState if state.is_dismissed}
-"""The states that an operator's action leads to, by the error code that it stores."""
+DISMISSED_STATES: Final = {
+    **{state.value: state for state in MessageState if state.is_dismissed},
+    APPLICATION_CANCEL_CODE: MessageState.CANCELLED,
+}
+"""The states that an operator's action or the application's cancellation leads to, by the stored error code."""
+
+
+def derive_state(status: str, error_code: str | None, feedback_state: MessageState | None = None) -> MessageState:
+    """Return the state that follows from a status, an error code and the state that an email's feedback reports.
+
+    A PENDING message is ``WAITING``, because only ``build_pending_state_sql()`` can tell why it waits.
+    """
+    if status == Status.FAILED:
+        return DISMISSED_STATES.get(error_code or "", MessageState.FAILED)
+    if status != Status.SENT:
+        return MessageState.SENDING if status == Status.SENDING else MessageState.WAITING
+    if feedback_state is not None:
+        return feedback_state
+    return MessageState.PARTLY_SENT if error_code == PARTLY_SENT_CODE else MessageState.SENT
+
+
+def build_pending_state_sql(outbox: Outbox) -> str:
+    """Return a subquery for the state of the PENDING message ``m``. It takes the ``only_provider`` parameter."""
+    # A pause applies from its start, but the relay links a message to it only when the message is due.
+    return f"""(SELECT CASE
+            WHEN holds.kinds && '{{pause,maintenance}}' THEN '{MessageState.PAUSED}'
+            WHEN 'breaker' = ANY (holds.kinds) THEN '{MessageState.HELD}'
+            WHEN m.hold_id = {ORDERING_HOLD_ID} THEN '{MessageState.BLOCKED}'
+            WHEN 'pace' = ANY (holds.kinds) THEN '{MessageState.THROTTLED}'
+            WHEN m.attempt_count > 0 THEN '{MessageState.RETRYING}'
+            WHEN m.due_at > now() AND m.error_code IS NULL THEN '{MessageState.SCHEDULED}'
+            ELSE '{MessageState.WAITING}' END
+        FROM (
+            SELECT array_agg(h.kind) AS kinds FROM {outbox.holds} h
+            WHERE h.id = m.hold_id AND (h.kind = 'pace' OR {build_hold_is_active_sql("h")})
+                OR {build_hold_matches_sql(outbox)}) holds)"""

@@ -1,24 +1,58 @@
 """The parts that the application's status queries for emails and for events have in common.
 
-These queries run on the application's connection, so they select only text, and take only text parameters.
+These queries run on the application's connection, so they take only text parameters and return JSON as text. The
+connection's time zone, DateStyle and JSON codecs therefore have no effect.
+
+Each query first collects ids in an array, whose size the planner cannot see. The estimated cost is then the same for
+any number of entities, and stays below the threshold for JIT compilation.
 """
 
 from __future__ import annotations
 
+import json
 import reprlib
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Generator, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from outbox_mail.errors import InvalidRequestError
+from outbox_mail.outbox.message_state import MessageState, build_pending_state_sql, derive_state
+from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.status import Status
+from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
 from outbox_mail.outbox.write.lazy_strings import is_string_like
 from outbox_mail.outbox.write.options import validate_entity
+from outbox_mail.outbox.write.text_encoding import encode_array
 
 Entity = tuple[str, str | int | UUID]
 """An entity's type and id, as the application passes them."""
 
 RequestedEntities = Mapping[tuple[str, str], Entity]
 """The application's own value for each entity, by the type and id as they are stored."""
+
+JsonRows = Generator[Statement | CopyStatement, Rows, list[dict[str, Any]]]
+"""A driver-independent generator that yields a query and returns its rows."""
+
+ENTITIES_SQL: Final = """SELECT * FROM unnest((SELECT %(entity_types)s::text[]), (SELECT %(entity_ids)s::text[]))
+    AS requested (entity_type, entity_id)"""
+"""A query for the requested entities, with the parameters from ``encode_entities()``."""
+
+_INSUFFICIENT_PRIVILEGE: Final = "42501"
+_GRANT_PRIVILEGES: Final = (
+    "This database role may not read statuses: run outbox-mail migrate --roles, and grant outbox_producer to the role"
+)
+# In the other states, the stored error is that of an earlier attempt, or an operator's note.
+_STATES_WITH_ERROR: Final = {MessageState.RETRYING, MessageState.HELD, MessageState.PARTLY_SENT, MessageState.FAILED}
+
+
+class Outcome(NamedTuple):
+    """A message's state, and the error that explains it."""
+
+    state: MessageState
+    error_code: str | None = None
+    error: str | None = None
 
 
 def validate_list(field: str, value: object, example: str) -> list[Any]:
@@ -58,3 +92,70 @@ def validate_ids(value: object) -> list[UUID] | None:
                 f"ids[{index}]", f"{reprlib.repr(item)} is not a UUID", "Pass an id that enqueue or emit returned"
             ) from None
     return list(dict.fromkeys(ids))
+
+
+def encode_entities(entities: RequestedEntities) -> dict[str, str]:
+    """Return the parameters of ``ENTITIES_SQL``."""
+    return {
+        "entity_types": encode_array([type_ for type_, _ in entities]),
+        "entity_ids": encode_array([id_ for _, id_ in entities]),
+    }
+
+
+def build_outcome_columns_sql(outbox: Outbox) -> str:
+    """Return the columns of the message ``m`` that ``read_outcome()`` needs."""
+    return f"""m.status, m.error_code, m.error_message, m.due_at > now() AS is_postponed,
+        CASE WHEN m.status = '{Status.PENDING}' THEN {build_pending_state_sql(outbox)} END AS pending_state"""
+
+
+def select_json_rows(sql: str, parameters: Mapping[str, str]) -> JsonRows:
+    """Run a query, and return each row as a dict of JSON values."""
+    # No hold has an empty provider name. As in the console, an email is linked to a provider's hold by the relay.
+    rows = yield Statement(f"SELECT to_json(result)::text FROM ({sql}) result", {**parameters, "only_provider": ""})
+    return [json.loads(text) for (text,) in rows]
+
+
+def read_outcome(row: Mapping[str, Any]) -> Outcome:
+    """Return the state of a message, disregarding feedback, and its error if that still explains the state."""
+    state = derive_state(row["status"], row["error_code"])
+    if row["pending_state"] is not None:
+        state = MessageState(row["pending_state"])
+    if state in _STATES_WITH_ERROR or (state is MessageState.WAITING and row["is_postponed"]):
+        return Outcome(state, row["error_code"], row["error_message"] or None)
+    return Outcome(state)
+
+
+def parse_time(text: str) -> datetime:
+    """Parse the JSON value of a time that was selected ``AT TIME ZONE 'UTC'``."""
+    return datetime.fromisoformat(text).replace(tzinfo=UTC)
+
+
+def parse_optional_time(text: str | None) -> datetime | None:
+    """Like ``parse_time()``, but for a column that may be NULL."""
+    return None if text is None else parse_time(text)
+
+
+def restore_entity(requested: RequestedEntities | None, entity_type: str, entity_id: str) -> Entity:
+    """Return the application's own value for an entity if it passed one, and otherwise the stored strings."""
+    stored = (entity_type, entity_id)
+    return (requested or {}).get(stored, stored)
+
+
+def sort_by_requested_entity(rows: list[dict[str, Any]], requested: RequestedEntities | None) -> None:
+    """Put rows in the order in which their entities were requested, and keep the order within each entity."""
+    if requested:
+        indexes = {entity: index for index, entity in enumerate(requested)}
+        rows.sort(key=lambda row: indexes[row["entity_type"], row["entity_id"]])
+
+
+@contextmanager
+def explain_missing_privileges() -> Iterator[None]:
+    """Add the remedy to the driver's error if the database role may not run a status query."""
+    try:
+        yield
+    except Exception as error:
+        for cause in (error, getattr(error, "orig", None), error.__cause__):
+            if _INSUFFICIENT_PRIVILEGE in {getattr(cause, "sqlstate", None), getattr(cause, "pgcode", None)}:
+                error.add_note(_GRANT_PRIVILEGES)
+                break
+        raise

@@ -23,6 +23,17 @@ BELONGS_TO_EMAILS_SQL: Final = (
 """A condition on ``email_feedback`` that also matches feedback received before its email was recorded as sent."""
 
 
+def build_email_feedback_sql(columns: str) -> str:
+    """Return a query for the feedback that ``BELONGS_TO_EMAILS_SQL`` would match for the email aliased as ``m``."""
+    # OFFSET 0 keeps the planner from reading every notification without a message id.
+    return f"""SELECT {columns} FROM email_feedback WHERE message_id = m.id
+        UNION ALL SELECT {columns} FROM (
+            SELECT message_id, {columns} FROM email_feedback
+            WHERE provider_message_id = ANY (string_to_array(translate(m.provider_message_id, '<>', ''), ', '))
+            OFFSET 0) early
+        WHERE message_id IS NULL"""
+
+
 class EmailReference(NamedTuple):
     """The identifiers of a live or archived email."""
 

@@ -190,6 +190,28 @@ _INSERT_EMAIL: Final = Grant("INSERT", (MAIL.table,), (*EMAIL_MESSAGES.types, "d
 
 _RECORD_FEEDBACK: Final = (Grant(_READ_INSERT, _FEEDBACK), Grant(_READ_WRITE, _SUPPRESSIONS))
 
+# The columns from which get_email_statuses() and get_event_statuses() derive a state.
+_STATUS_COLUMNS: Final = (
+    *("id", "entity_type", "entity_id", "status", "due_at", "sent_at", "failed_at", "attempt_count"),
+    *("error_code", "error_message", "hold_id", "ordering_key", "tags"),
+)
+_READ_STATUSES: Final = (
+    Grant(_READ, (MAIL.table,), (*_STATUS_COLUMNS, "created_at", "send_at", "provider_message_id")),
+    Grant(_READ, (EVENTS.table,), (*_STATUS_COLUMNS, "event_id", "destination", "type", "ordering_seq", "blocks")),
+    Grant(_READ, _HOLDS, ("id", "kind", "scope", "value", "starts_at", "until", "probe_id", "early_probe_at")),
+    Grant(
+        _READ,
+        _FEEDBACK,
+        (
+            *("message_id", "provider_message_id", "provider", "event_key", "recipient"),
+            *("kind", "code", "detail", "occurred_at", "received_at"),
+        ),
+    ),
+    Grant(_READ, ("outbox_events",), ("seq", "position", "created_at", "routed_at", "related_entities")),
+    Grant(_READ, _ROUTES, ("destination", "events", "backfill_cursor", "retired_at")),
+    Grant(_READ, _REMOTE_IDS, ("entity_type", "entity_id", "destination", "remote_id", "seq", "stale")),
+)
+
 _PRODUCER: Final = (
     _INSERT_EMAIL,
     # Needed to recognise a repeated request by its idempotency key.
@@ -200,6 +222,7 @@ _PRODUCER: Final = (
     Grant(_READ, ("outbox_relay_state",)),
     Grant("USAGE", (f"SEQUENCE {ORDERING_SEQUENCE}",)),
     Grant(_ALL, ("outbox_inbox",)),
+    *_READ_STATUSES,
 )
 
 _RELAY: Final = (
@@ -332,14 +355,14 @@ _CONSOLE: Final = (
 
 DATABASE_ROLES: Final[Mapping[str, DatabaseRole]] = {
     "producer": DatabaseRole(
-        "Your applications: `enqueue`, `emit`, and the inbox for received events",
-        "cannot read parameters or event data, or change messages",
+        "Your applications: `enqueue`, `emit`, `cancel`, the status calls, and the inbox for received events",
+        "cannot read parameters or event data, or change messages except by cancelling emails",
         _PRODUCER,
         ("send-test",),
     ),
     "api": DatabaseRole(
         "`outbox-mail api`, which also reports message status and records delivery feedback",
-        "cannot read parameters or event data, or change messages",
+        "cannot read parameters or event data, or change messages except by cancelling emails",
         (*_PRODUCER, *_SUPPORT, *_RECORD_FEEDBACK, Grant(_READ, _STORED_TEMPLATES)),
         ("api", "feedback"),
     ),

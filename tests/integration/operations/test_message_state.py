@@ -8,6 +8,7 @@ from uuid import UUID
 
 import pytest
 
+from outbox_mail.constants import OPERATOR_ACTION_CODES
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.messages.actions import DISMISSED_CODES
@@ -47,7 +48,7 @@ def test_state_follows_from_the_row(connection: Connection) -> None:
         "sent": ("SENT", {}),
         "partly_sent": ("SENT", {"error_code": "some_recipients_refused"}),
         "failed": ("FAILED", {}),
-        **{code: ("FAILED", {"error_code": code}) for code in DISMISSED_CODES},
+        **{code: ("FAILED", {"error_code": code}) for code in OPERATOR_ACTION_CODES},
     }
     ids = {name: insert_email(connection, status, **columns) for name, (status, columns) in cases.items()}
 

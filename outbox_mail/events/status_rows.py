@@ -1,0 +1,155 @@
+"""The query behind ``get_event_statuses``.
+
+It returns three kinds of row: deliveries, events whose delivery the relay has yet to create, and remote ids, which
+outlive both. One statement reads them all, so that an event cannot be missed while the relay routes it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+from outbox_mail.events.outbox import EVENTS
+from outbox_mail.events.related_entities import AWAITING_BACKFILL_SQL, BLOCKERS_SQL
+from outbox_mail.events.remote_ids import URL_CHANGED_CODE
+from outbox_mail.outbox.claim_conditions import build_first_unfinished_sql
+from outbox_mail.outbox.status import Status
+from outbox_mail.outbox.status_queries import ENTITIES_SQL, build_outcome_columns_sql
+
+_RECENT_EVENTS: Final = 20
+"""The number of an entity's newest events among which ``latest`` first looks for a delivery to each destination."""
+
+_OF_ENTITY: Final = "e.entity_type = requested.entity_type AND e.entity_id = requested.entity_id"
+_ORDERING_KEY: Final = "left(s.destination || ':' || s.entity_type || ':' || s.entity_id, 255)"
+_FIRST_UNFINISHED: Final = build_first_unfinished_sql(
+    EVENTS, _ORDERING_KEY, "e.event_id, e.ordering_seq, e.status, e.error_code"
+)
+
+# The row that records a gap in a destination's routes has no patterns, and its backfill starts at that gap.
+_IS_AWAITING_BACKFILL: Final = """EXISTS (
+    SELECT FROM outbox_event_routes b WHERE b.destination = r.destination AND b.backfill_cursor IS NOT NULL
+        AND (e.entity_type, e.entity_id, e.seq)
+            > (b.backfill_cursor ->> 0, b.backfill_cursor ->> 1, (b.backfill_cursor ->> 2)::bigint)
+        AND (b.events <> '{}' OR e.routed_at >= b.retired_at) OFFSET 0)"""
+_HAS_BACKFILL: Final = """(SELECT count(*) > 0 FROM outbox_event_routes b JOIN outbox_event_routes r USING (destination)
+    WHERE b.backfill_cursor IS NOT NULL AND r.retired_at IS NULL)"""
+
+# The first unfinished event of the own entity, and the related entities for which it or this event waits.
+_WAITS: Final = f"""
+    SELECT json_agg(w) FROM (
+        SELECT causes.entity, causes.event_id, to_json(delivery) AS delivery FROM (
+            SELECT s.entity_type || ':' || s.entity_id AS entity, head.event_id WHERE head.ordering_seq < s.seq
+            UNION
+            SELECT related.entity, related.event_id FROM (
+                SELECT s.event_id, s.destination UNION ALL
+                SELECT head.event_id, s.destination WHERE head.ordering_seq < s.seq AND head.status = '{Status.PENDING}'
+            ) m CROSS JOIN LATERAL (
+                SELECT b.entity, b.event_id FROM ({BLOCKERS_SQL} OFFSET 0) b
+                UNION ALL SELECT b.entity, NULL FROM ({AWAITING_BACKFILL_SQL} OFFSET 0) b) related) causes
+        LEFT JOIN LATERAL (
+            SELECT {build_outcome_columns_sql(EVENTS)} FROM {EVENTS.table} m
+            WHERE m.event_id = causes.event_id AND m.destination = s.destination LIMIT 1) delivery ON true) w"""
+
+# Only a worker knows the destination's URL, so its error is the only sign that the id belongs to another system.
+_REMOTE_ID: Final = f"""
+    SELECT r.remote_id FROM outbox_event_remote_ids r
+    WHERE r.entity_type = s.entity_type AND r.entity_id = s.entity_id AND r.destination = s.destination
+        AND NOT r.stale AND (head.status = '{Status.PENDING}' AND head.error_code = '{URL_CHANGED_CODE}') IS NOT TRUE"""
+
+
+def build_event_statuses_sql(parameter_names: Collection[str], *, latest: bool) -> str:
+    """Return a query for the rows that match all the named parameters.
+
+    With ``latest``, the rows include the newest event at each destination, and may include a few older ones.
+    """
+    names = parameter_names
+    sources = [_build_deliveries_sql(names, latest=latest), _build_awaited_events_sql(names, latest=latest)]
+    if "ids" not in names:
+        sources.append(_build_remote_ids_sql(names))
+    return f"""
+        SELECT s.source, s.event_id, s.entity_type, s.entity_id, s.seq, s.destination, s.patterns,
+            event.*, to_json(delivery) AS delivery, ({_REMOTE_ID}) AS remote_id,
+            CASE WHEN s.source = 'event' OR delivery.status = '{Status.PENDING}' THEN ({_WAITS}) END AS waits
+        FROM unnest(ARRAY(SELECT to_json(u) FROM ({" UNION ALL ".join(sources)}) u)) AS chosen (fields)
+        CROSS JOIN LATERAL json_to_record(chosen.fields) AS s (
+            source text, event_id uuid, entity_type text, entity_id text, seq bigint, destination text, patterns json)
+        LEFT JOIN LATERAL (
+            SELECT e.type, e.created_at AT TIME ZONE 'UTC' AS created_at, e.routed_at IS NOT NULL AS is_routed
+            FROM outbox_events e WHERE e.id = s.event_id LIMIT 1) event ON true
+        LEFT JOIN LATERAL (
+            SELECT m.sent_at AT TIME ZONE 'UTC' AS sent_at, m.failed_at AT TIME ZONE 'UTC' AS failed_at,
+                {build_outcome_columns_sql(EVENTS)}
+            FROM {EVENTS.table} m WHERE m.event_id = s.event_id AND m.destination = s.destination LIMIT 1
+        ) delivery ON true
+        LEFT JOIN LATERAL ({_FIRST_UNFINISHED}) head ON true"""
+
+
+def _build_deliveries_sql(names: Collection[str], *, latest: bool) -> str:
+    columns = "e.event_id, e.entity_type, e.entity_id, e.ordering_seq, e.destination"
+    matches = f"{_match_type(names)} AND {_match_destination(names, 'e')}"
+    of_event = f"SELECT {columns} FROM {EVENTS.table} e WHERE e.event_id = event.id AND {matches} OFFSET 0"
+    of_entity = f"SELECT {columns} FROM {EVENTS.table} e WHERE {_OF_ENTITY} AND {matches}"
+    if "ids" in names:
+        rows = f"({_build_events_by_id_sql(names)}) event CROSS JOIN LATERAL ({of_event}) d"
+    elif latest:
+        # No index orders an entity's deliveries. They are all read only if a destination has none of the newest events.
+        rows = f"""({ENTITIES_SQL}) requested CROSS JOIN LATERAL (
+            WITH recent AS MATERIALIZED (
+                SELECT d.* FROM (
+                    SELECT e.id FROM outbox_events e WHERE {_OF_ENTITY} ORDER BY e.seq DESC LIMIT {_RECENT_EVENTS}
+                ) event CROSS JOIN LATERAL ({of_event}) d)
+            SELECT DISTINCT ON (destination) * FROM (
+                SELECT * FROM recent UNION ALL ({of_entity} AND (NOT EXISTS (SELECT FROM recent) OR EXISTS (
+                    SELECT FROM outbox_event_routes r WHERE {_match_destination(names, "r")}
+                        AND r.destination NOT IN (SELECT destination FROM recent))))) candidates
+            ORDER BY destination, ordering_seq DESC) d"""
+    else:
+        rows = f"({ENTITIES_SQL}) requested CROSS JOIN LATERAL ({of_entity} OFFSET 0) d"
+    return f"""SELECT 'delivery' AS source, d.event_id, d.entity_type, d.entity_id, d.ordering_seq AS seq,
+        d.destination, NULL::text[] AS patterns FROM {rows}"""
+
+
+def _build_awaited_events_sql(names: Collection[str], *, latest: bool) -> str:
+    """Return a query that pairs events with each active route that may yet give them a delivery, or with NULL."""
+    if "ids" in names:
+        events = _build_events_by_id_sql(names)
+    else:
+        # An entity's events are routed in order, and a route that wants an event also wants the newest of its type.
+        events = f"""SELECT e.* FROM ({ENTITIES_SQL}) requested CROSS JOIN LATERAL (
+            SELECT {"DISTINCT ON (e.type)" if latest else ""} e.id, e.entity_type, e.entity_id, e.seq, e.routed_at
+            FROM outbox_events e WHERE {_OF_ENTITY} AND {_match_type(names)} AND e.seq > coalesce((
+                SELECT e.seq FROM outbox_events e WHERE {_OF_ENTITY} AND e.routed_at IS NOT NULL AND NOT {_HAS_BACKFILL}
+                ORDER BY e.seq DESC LIMIT 1), 0)
+            ORDER BY {"e.type," if latest else ""} e.seq DESC OFFSET 0) e"""
+    return f"""SELECT 'event', e.id, e.entity_type, e.entity_id, e.seq, r.destination, r.events
+        FROM ({events}) e LEFT JOIN LATERAL (
+            SELECT r.destination, r.events FROM outbox_event_routes r
+            WHERE r.retired_at IS NULL AND {_match_destination(names, "r")}
+                AND (e.routed_at IS NULL OR {_IS_AWAITING_BACKFILL}) OFFSET 0) r ON true
+        WHERE e.routed_at IS NULL OR r.destination IS NOT NULL"""
+
+
+def _build_remote_ids_sql(names: Collection[str]) -> str:
+    # The type of an event that retention has deleted is unknown, so only the pattern for all types matches it.
+    return f"""SELECT 'remote_id', r.* FROM ({ENTITIES_SQL}) requested CROSS JOIN LATERAL (
+        SELECT e.id, r.entity_type, r.entity_id, r.seq, r.destination, NULL::text[] FROM outbox_event_remote_ids r
+        LEFT JOIN LATERAL (
+            SELECT e.id, e.type FROM outbox_events e WHERE {_OF_ENTITY} AND e.seq = r.seq LIMIT 1) e ON true
+        WHERE r.entity_type = requested.entity_type AND r.entity_id = requested.entity_id
+            AND {_match_destination(names, "r")} AND {_match_type(names, "coalesce(e.type, '')")} OFFSET 0) r"""
+
+
+def _build_events_by_id_sql(names: Collection[str]) -> str:
+    of_entities = f"(e.entity_type, e.entity_id) IN ({ENTITIES_SQL})" if "entity_ids" in names else "true"
+    return f"""SELECT e.* FROM unnest((SELECT %(ids)s::uuid[])) AS wanted (id) CROSS JOIN LATERAL (
+            SELECT e.id, e.entity_type, e.entity_id, e.seq, e.routed_at FROM outbox_events e
+            WHERE e.id = wanted.id AND {_match_type(names)} OFFSET 0) e
+        WHERE {of_entities}"""
+
+
+def _match_type(names: Collection[str], type_: str = "e.type") -> str:
+    return f"{type_} LIKE ANY (%(types)s::text[])" if "types" in names else "true"
+
+
+def _match_destination(names: Collection[str], row: str) -> str:
+    return f"{row}.destination = %(destination)s" if "destination" in names else "true"

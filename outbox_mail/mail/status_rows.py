@@ -1,0 +1,84 @@
+"""The query behind ``get_email_statuses``."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any, Final
+from uuid import UUID
+
+from outbox_mail.constants import APPLICATION_CANCEL_CODE
+from outbox_mail.mail.feedback.conditions import IS_AUTOMATIC_REPLY_SQL
+from outbox_mail.mail.feedback.recipient_states import (
+    FEEDBACK_ORDER_SQL,
+    build_recipient_states,
+    find_worst_problem,
+)
+from outbox_mail.mail.feedback.references import build_email_feedback_sql
+from outbox_mail.mail.outbox import MAIL
+from outbox_mail.outbox.status import Status
+from outbox_mail.outbox.status_queries import ENTITIES_SQL, Outcome, build_outcome_columns_sql, parse_time, read_outcome
+
+# created_at is the start of a transaction, so a replacement can be older than the email that its transaction cancelled.
+_AGE: Final = f"""least(m.created_at, CASE WHEN m.error_code = '{APPLICATION_CANCEL_CODE}' THEN m.failed_at END)"""
+
+_COLUMNS: Final = f"m.id, m.entity_type, m.entity_id, m.template, m.idempotency_key, m.tags, {_AGE} AS age"
+
+_SOURCES: Final = {
+    "ids": f"""unnest((SELECT %(ids)s::uuid[])) AS requested (id) CROSS JOIN LATERAL (
+        SELECT {_COLUMNS} FROM {MAIL.table} m WHERE m.id = requested.id OFFSET 0) m""",
+    "keys": f"""unnest((SELECT %(keys)s::text[])) AS requested (key) CROSS JOIN LATERAL (
+        SELECT {_COLUMNS} FROM {MAIL.table} m WHERE m.idempotency_key = requested.key OFFSET 0) m""",
+    "entity_ids": f"""({ENTITIES_SQL}) requested CROSS JOIN LATERAL (
+        SELECT {_COLUMNS} FROM {MAIL.table} m
+        WHERE m.entity_type = requested.entity_type AND m.entity_id = requested.entity_id OFFSET 0) m""",
+}
+"""The ways to find emails by an index, best first, by the parameter that each needs."""
+
+_FILTERS: Final = {
+    "keys": "m.idempotency_key IN (SELECT unnest((SELECT %(keys)s::text[])))",
+    "entity_ids": f"(m.entity_type, m.entity_id) IN ({ENTITIES_SQL})",
+    "template": "m.template = %(template)s",
+    "tag": "%(tag)s = ANY (m.tags)",
+}
+
+# An email without an entity is in a group of its own.
+_GROUP: Final = "m.entity_type, m.entity_id, CASE WHEN m.entity_type IS NULL THEN m.id END"
+
+_FEEDBACK_COLUMNS: Final = "recipient, kind, code, detail, provider, event_key, provider_message_id"
+_FEEDBACK: Final = f"""
+    SELECT json_agg(f ORDER BY {FEEDBACK_ORDER_SQL}) FROM (
+        SELECT {_FEEDBACK_COLUMNS},
+            occurred_at AT TIME ZONE 'UTC' AS occurred_at, received_at AT TIME ZONE 'UTC' AS received_at
+        FROM ({build_email_feedback_sql(f"{_FEEDBACK_COLUMNS}, occurred_at, received_at")}) stored
+        WHERE NOT {IS_AUTOMATIC_REPLY_SQL}) f"""
+
+
+def build_email_statuses_sql(parameter_names: Collection[str], *, latest: bool) -> str:
+    """Return a query for the emails that match all the named parameters, oldest first."""
+    source = next(name for name in _SOURCES if name in parameter_names)
+    filters = [sql for name, sql in _FILTERS.items() if name in parameter_names and name != source]
+    matches = f"FROM {_SOURCES[source]} WHERE {' AND '.join(filters) or 'true'}"
+    ids = f"SELECT m.id {matches}"
+    if latest:
+        ids = f"SELECT DISTINCT ON ({_GROUP}) m.id {matches} ORDER BY {_GROUP}, m.age DESC, m.id DESC"
+    return f"""
+        SELECT m.* FROM unnest(ARRAY({ids})) AS chosen (id) CROSS JOIN LATERAL (
+            SELECT m.id, m.entity_type, m.entity_id, m.template, m.idempotency_key, {_AGE} AS age,
+                m.created_at AT TIME ZONE 'UTC' AS created_at, m.send_at AT TIME ZONE 'UTC' AS send_at,
+                m.sent_at AT TIME ZONE 'UTC' AS sent_at, m.failed_at AT TIME ZONE 'UTC' AS failed_at,
+                {build_outcome_columns_sql(MAIL)},
+                CASE WHEN m.status = '{Status.SENT}' THEN ({_FEEDBACK}) END AS feedback
+            FROM {MAIL.table} m WHERE m.id = chosen.id OFFSET 0) m
+        ORDER BY m.age, m.id"""
+
+
+def read_email_outcome(row: Mapping[str, Any]) -> Outcome:
+    """Return the state of an email and the error or bounce that explains it, from a row of the query."""
+    notifications = [
+        {**each, "occurred_at": parse_time(each["occurred_at"]), "received_at": parse_time(each["received_at"])}
+        for each in row["feedback"] or ()
+    ]
+    problem = find_worst_problem(build_recipient_states(UUID(row["id"]), notifications))
+    if problem is None:
+        return read_outcome(row)
+    return Outcome(problem.message_state, problem.code or problem.kind.value, problem.text or None)
