@@ -14,21 +14,27 @@ FUNCTION = """\
 CREATE OR REPLACE FUNCTION outbox_cancel_emails(
     id uuid DEFAULT NULL, idempotency_key text DEFAULT NULL, entity_type text DEFAULT NULL,
     entity_id text DEFAULT NULL, template text DEFAULT NULL, tag text DEFAULT NULL)
-RETURNS TABLE (message_id uuid, cancelled boolean) LANGUAGE plpgsql AS $function$
+RETURNS TABLE (message_id uuid, cancelled boolean) LANGUAGE plpgsql
+SET enable_seqscan = off SET jit = off AS $function$
 #variable_conflict use_variable
 DECLARE
     lock_count int := coalesce(nullif(current_setting('outbox_mail.cancel_locks', true), ''), '0');
     selected uuid[];
 BEGIN
-    IF num_nonnulls(id, idempotency_key, entity_id) = 0 OR num_nonnulls(entity_type, entity_id) = 1 THEN
+    IF NOT has_column_privilege('email_messages', 'status', 'UPDATE') THEN
+        RAISE insufficient_privilege USING MESSAGE = 'permission denied to cancel emails. As the owner of the tables, '
+            'run the SQL from outbox-mail migrate --roles, and grant outbox_producer to this role';
+    END IF;
+    IF id IS NULL AND idempotency_key IS NULL AND entity_id IS NULL OR (entity_type IS NULL) <> (entity_id IS NULL) THEN
         RAISE invalid_parameter_value USING MESSAGE = 'Pass id, idempotency_key, or entity_type and entity_id';
     END IF;
 
     -- Concurrent moves take turns, so that each one cancels the replacement that the previous one enqueued.
     -- A transaction takes only its share of the lock table, which would otherwise overflow in a long loop.
     IF id IS NULL AND lock_count < current_setting('max_locks_per_transaction')::int THEN
-        PERFORM pg_advisory_xact_lock(hashtextextended(
-            concat(tag, ' ', coalesce(entity_type || ' ' || entity_id, idempotency_key)), 7035617));
+        PERFORM pg_advisory_xact_lock(pg_catalog.hashtextextended(
+            pg_catalog.concat(tag, ' ', coalesce(entity_type || ' ' || entity_id, idempotency_key)),
+            7035617));
         PERFORM set_config('outbox_mail.cancel_locks', (lock_count + 1)::text, true);
     END IF;
 
@@ -54,18 +60,18 @@ BEGIN
     SET status = 'FAILED', locked_at = NULL, sent_at = NULL, failed_at = coalesce(m.failed_at, now()), hold_id = NULL,
         error_code = 'cancelled_by_application', error_message = 'cancelled by the application',
         idempotency_key = NULL, parameters = '{"$secrets": {"content": null}}', parameter_types = NULL
-    WHERE m.id = ANY (selected) AND (m.status IN ('PENDING') OR m.status = 'FAILED');
+    WHERE m.id = ANY (selected) AND (m.status IN ('PENDING') OR m.status = 'FAILED') IS TRUE;
 
     -- A replacement must be sent even if the cancellation was too late. An entity alone also selects unrelated
     -- emails, such as a receipt, whose keys must keep preventing duplicates.
-    IF num_nonnulls(id, idempotency_key, template) > 0 THEN
+    IF pg_catalog.num_nonnulls(id, idempotency_key, template) > 0 THEN
         UPDATE email_messages m SET idempotency_key = NULL
-        WHERE m.id = ANY (selected) AND m.idempotency_key IS NOT NULL;
+        WHERE m.id = ANY (selected) AND (m.idempotency_key IS NOT NULL) IS TRUE;
     END IF;
 
     RETURN QUERY
         SELECT m.id, m.error_code IS NOT DISTINCT FROM 'cancelled_by_application'
-            AND (m.outcomes @? 'lax $.* ? (@.state == "accepted")') IS NOT TRUE
+            AND (m.outcomes @? 'lax $.* ? (@.state == "accepted")'::jsonpath) IS NOT TRUE
             AND NOT EXISTS (
                 SELECT FROM email_attempts a WHERE a.message_id = m.id AND a.error_class = 'unknown' OFFSET 0)
         FROM email_messages m WHERE m.id = ANY (selected) ORDER BY m.created_at, m.id;

@@ -17,6 +17,7 @@ from django.db.migrations.exceptions import IrreversibleError
 
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.django.database import get_outbox_alias
+from outbox_mail.mail.cancel_function import CREATE_FUNCTION_SQL, FUNCTION_NAME
 from outbox_mail.operations.schema.missing_tables import (
     build_recreate_statements,
     describe_recreated_tables,
@@ -27,7 +28,7 @@ from outbox_mail.operations.schema.missing_tables import (
 from outbox_mail.operations.schema.revisions import LOCK_TIMEOUT_SECONDS, find_migrations_folder
 from outbox_mail.operations.schema.search_path import resolve_schema
 from outbox_mail.operations.schema.version import (
-    LATEST_VERSION,
+    TABLES_VERSION,
     describe_newer_revision,
     find_newer_revision,
     read_current_revisions,
@@ -59,6 +60,24 @@ def build_upgrade_operation(version: str, *, since: str = "base") -> RunPython:
     return RunPython(run, _refuse_to_reverse)
 
 
+def build_function_operation(version: str, *, since: str) -> RunPython:
+    """Return a migration operation for a schema version that changes only functions.
+
+    It does nothing without an outbox, as after faked migrations. Reversing it keeps the functions.
+    """
+
+    def run(_apps: Any, schema_editor: Any) -> None:
+        connection = schema_editor.connection
+        if (
+            connection.alias == get_outbox_alias()
+            and connection.vendor == "postgresql"
+            and _read_schema_version(connection) == since
+        ):
+            _execute_in_outbox_schema(connection, [_build_upgrade_sql(f"{since}:{version}")])
+
+    return RunPython(run, RunPython.noop)
+
+
 def build_recreate_operation() -> RunPython:
     """Return a migration operation that recreates dropped tables.
 
@@ -84,7 +103,7 @@ def create_missing_tables(alias: str) -> None:
 
 
 def recreate_dropped_tables(alias: str, output: TextIO) -> None:
-    """Recreate the tables that have been dropped from an outbox at the latest revision, and name them in ``output``.
+    """Recreate the tables and the function that an up-to-date outbox has lost, and name them in ``output``.
 
     Django's record of applied migrations is no evidence of an outbox: they may have been faked, or the tables moved.
     Raises ``MigrationError`` if tables are missing from the schema of a newer release.
@@ -92,13 +111,20 @@ def recreate_dropped_tables(alias: str, output: TextIO) -> None:
     connection = connections[alias]
     run_query = partial(_run_query, connection)
     applied = read_current_revisions(run_query)
-    if max(applied, default="") < LATEST_VERSION:
+    if max(applied, default="") < TABLES_VERSION:
         return
     missing_tables = list_missing_tables(run_query)
-    if not missing_tables or find_unseen_schema(run_query, missing_tables, _HISTORY_TABLE):
+    if find_unseen_schema(run_query, missing_tables, _HISTORY_TABLE):
         return
-    _execute_in_outbox_schema(connection, build_recreate_statements(missing_tables, applied))
-    output.write(f"outbox_mail: {describe_recreated_tables(missing_tables)}\n")
+    if missing_tables:
+        _execute_in_outbox_schema(connection, build_recreate_statements(missing_tables, applied))
+        output.write(f"outbox_mail: {describe_recreated_tables(missing_tables)}\n")
+    if applied == [TABLES_VERSION] and _read_schema_version(connection) > TABLES_VERSION:
+        _execute_in_outbox_schema(connection, [CREATE_FUNCTION_SQL])
+        output.write(
+            f"outbox_mail: The function {FUNCTION_NAME} was missing, and has been recreated. If you use separate "
+            "database roles, apply the SQL printed by outbox-mail migrate --roles.\n"
+        )
 
 
 def describe_unexpected_schema(alias: str) -> str | None:

@@ -16,25 +16,34 @@ from outbox_mail.outbox.transition_sql import build_guard_sql, build_set_clause
 FUNCTION_NAME: Final = "outbox_cancel_emails"
 FUNCTION_SIGNATURE: Final = f"{FUNCTION_NAME}(uuid, text, text, text, text, text)"
 
+# The function may run as its owner, and other roles may be able to create objects in its schema. So every call whose
+# arguments do not match a built-in signature exactly names pg_catalog, and a closer match cannot replace it.
+# A session keeps its plans while the table grows, so sequential scans are off. IS TRUE hides a condition from indexes.
 CREATE_FUNCTION_SQL: Final = f"""\
 CREATE OR REPLACE FUNCTION {FUNCTION_NAME}(
     id uuid DEFAULT NULL, idempotency_key text DEFAULT NULL, entity_type text DEFAULT NULL,
     entity_id text DEFAULT NULL, template text DEFAULT NULL, tag text DEFAULT NULL)
-RETURNS TABLE (message_id uuid, cancelled boolean) LANGUAGE plpgsql AS $function$
+RETURNS TABLE (message_id uuid, cancelled boolean) LANGUAGE plpgsql
+SET enable_seqscan = off SET jit = off AS $function$
 #variable_conflict use_variable
 DECLARE
     lock_count int := coalesce(nullif(current_setting('outbox_mail.cancel_locks', true), ''), '0');
     selected uuid[];
 BEGIN
-    IF num_nonnulls(id, idempotency_key, entity_id) = 0 OR num_nonnulls(entity_type, entity_id) = 1 THEN
+    IF NOT has_column_privilege('email_messages', 'status', 'UPDATE') THEN
+        RAISE insufficient_privilege USING MESSAGE = 'permission denied to cancel emails. As the owner of the tables, '
+            'run the SQL from outbox-mail migrate --roles, and grant outbox_producer to this role';
+    END IF;
+    IF id IS NULL AND idempotency_key IS NULL AND entity_id IS NULL OR (entity_type IS NULL) <> (entity_id IS NULL) THEN
         RAISE invalid_parameter_value USING MESSAGE = 'Pass id, idempotency_key, or entity_type and entity_id';
     END IF;
 
     -- Concurrent moves take turns, so that each one cancels the replacement that the previous one enqueued.
     -- A transaction takes only its share of the lock table, which would otherwise overflow in a long loop.
     IF id IS NULL AND lock_count < current_setting('max_locks_per_transaction')::int THEN
-        PERFORM pg_advisory_xact_lock(hashtextextended(
-            concat(tag, ' ', coalesce(entity_type || ' ' || entity_id, idempotency_key)), {AdvisoryLock.CANCELLATION}));
+        PERFORM pg_advisory_xact_lock(pg_catalog.hashtextextended(
+            pg_catalog.concat(tag, ' ', coalesce(entity_type || ' ' || entity_id, idempotency_key)),
+            {AdvisoryLock.CANCELLATION}));
         PERFORM set_config('outbox_mail.cancel_locks', (lock_count + 1)::text, true);
     END IF;
 
@@ -60,32 +69,43 @@ BEGIN
     SET {build_set_clause(CANCEL, at="coalesce(m.failed_at, now())")},
         error_code = '{APPLICATION_CANCEL_CODE}', error_message = 'cancelled by the application',
         idempotency_key = NULL, parameters = '{{"$secrets": {{"content": null}}}}', parameter_types = NULL
-    WHERE m.id = ANY (selected) AND ({build_guard_sql(CANCEL)} OR m.status = '{Status.FAILED}');
+    WHERE m.id = ANY (selected) AND ({build_guard_sql(CANCEL)} OR m.status = '{Status.FAILED}') IS TRUE;
 
     -- A replacement must be sent even if the cancellation was too late. An entity alone also selects unrelated
     -- emails, such as a receipt, whose keys must keep preventing duplicates.
-    IF num_nonnulls(id, idempotency_key, template) > 0 THEN
+    IF pg_catalog.num_nonnulls(id, idempotency_key, template) > 0 THEN
         UPDATE email_messages m SET idempotency_key = NULL
-        WHERE m.id = ANY (selected) AND m.idempotency_key IS NOT NULL;
+        WHERE m.id = ANY (selected) AND (m.idempotency_key IS NOT NULL) IS TRUE;
     END IF;
 
     RETURN QUERY
         SELECT m.id, m.error_code IS NOT DISTINCT FROM '{APPLICATION_CANCEL_CODE}'
-            AND (m.outcomes @? 'lax $.* ? (@.state == "accepted")') IS NOT TRUE
+            AND (m.outcomes @? 'lax $.* ? (@.state == "accepted")'::jsonpath) IS NOT TRUE
             AND NOT EXISTS (
                 SELECT FROM email_attempts a WHERE a.message_id = m.id AND a.error_class = 'unknown' OFFSET 0)
         FROM email_messages m WHERE m.id = ANY (selected) ORDER BY m.created_at, m.id;
 END $function$"""
 
-# The function runs as its owner, so its search path is fixed.
+# Default privileges may have granted the function to any role, which is harmless only while it runs as its caller. So
+# the first run revokes every grant. Later runs keep those of other role prefixes, and those made by hand.
 _GRANT_FUNCTION_SQL: Final = f"""\
 -- Applications cancel emails through this function, because their roles cannot update the table.
-IF to_regprocedure('{FUNCTION_SIGNATURE}') IS NOT NULL THEN
-    EXECUTE format('ALTER FUNCTION {FUNCTION_NAME} SECURITY DEFINER SET search_path = pg_catalog, %s, pg_temp',
-        (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = 'email_messages'::regclass));
-    REVOKE ALL ON FUNCTION {FUNCTION_NAME} FROM PUBLIC;
-    GRANT EXECUTE ON FUNCTION {FUNCTION_NAME} TO {{roles}};
-END IF;"""
+DECLARE
+    place regnamespace := (SELECT relnamespace FROM pg_class WHERE oid = 'email_messages'::regclass);
+    target regprocedure := to_regprocedure(place || '.{FUNCTION_SIGNATURE}');
+    holder regrole;
+BEGIN
+    IF target IS NOT NULL THEN
+        FOR holder IN SELECT grantee FROM pg_proc, aclexplode(proacl)
+            WHERE oid = target AND NOT prosecdef AND grantee NOT IN (0, proowner)
+        LOOP
+            EXECUTE format('REVOKE ALL ON FUNCTION %s FROM %s CASCADE', target, holder);
+        END LOOP;
+        EXECUTE format('REVOKE ALL ON FUNCTION %s FROM PUBLIC', target);
+        EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO {{roles}}', target);
+        EXECUTE format('ALTER FUNCTION %s SECURITY DEFINER SET search_path = pg_catalog, %s, pg_temp', target, place);
+    END IF;
+END;"""
 
 
 def build_grant_function_sql(roles: Sequence[str]) -> str:

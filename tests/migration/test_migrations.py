@@ -48,7 +48,7 @@ def config(root: Path, connection: sa.Connection | None = None, output: io.Strin
 
 
 def describe_schema(connection: sa.Connection) -> list[tuple[str, ...]]:
-    """Columns, constraints, indexes, storage parameters and comments, as PostgreSQL describes them."""
+    """Columns, constraints, indexes, storage parameters, comments and functions, as PostgreSQL describes them."""
     query = """
         SELECT 'column', table_name, column_name, data_type, is_nullable, coalesce(column_default, '')
             FROM information_schema.columns WHERE table_schema = 'public'
@@ -60,6 +60,8 @@ def describe_schema(connection: sa.Connection) -> list[tuple[str, ...]]:
         UNION ALL SELECT 'comment', relname, coalesce(attname, ''), description, '', ''
             FROM pg_description JOIN pg_class ON pg_class.oid = objoid AND relnamespace = 'public'::regnamespace
             LEFT JOIN pg_attribute ON attrelid = objoid AND attnum = objsubid
+        UNION ALL SELECT 'function', proname, pg_get_functiondef(oid), '', '', ''
+            FROM pg_proc WHERE pronamespace = 'public'::regnamespace
         ORDER BY 1, 2, 3"""
     return [tuple(row) for row in connection.execute(sa.text(query)) if "alembic" not in row[1]]
 
@@ -71,6 +73,7 @@ def test_migrations_match_metadata(engine: sa.Engine, root: Path) -> None:
         wanted = describe_schema(connection)
         for metadata in EACH:
             metadata.drop_all(connection)
+        connection.exec_driver_sql("DROP FUNCTION IF EXISTS outbox_cancel_emails")
         command.upgrade(config(root, connection), "head")
         command.check(config(root, connection))
         assert describe_schema(connection) == wanted
@@ -104,6 +107,7 @@ def test_offline_sql_creates_the_same_tables(engine: sa.Engine, root: Path) -> N
         wanted = describe_schema(connection)
         for metadata in EACH:
             metadata.drop_all(connection)
+        connection.exec_driver_sql("DROP FUNCTION IF EXISTS outbox_cancel_emails")
     sql = output.getvalue().replace("BEGIN;", "").replace("COMMIT;", "")
     with engine.begin() as connection:
         connection.exec_driver_sql(sql)
@@ -147,6 +151,7 @@ def test_application_revisions_support_another_schema(engine: sa.Engine, as_sql:
         inspector = sa.inspect(connection)
         assert set(inspector.get_table_names("mail")) == TABLES
         assert inspector.get_table_names("public") == ["orders"]
+        assert connection.exec_driver_sql("SELECT to_regproc('mail.outbox_cancel_emails')").scalar()
 
 
 def test_migrations_can_be_undone(engine: sa.Engine, root: Path) -> None:

@@ -24,9 +24,14 @@ from outbox_mail.operations.doctor.role_access import check_row_security, list_m
 from outbox_mail.operations.migrate import make_query_runner, read_pending_migrations
 from outbox_mail.operations.schema.missing_tables import list_missing_tables
 from outbox_mail.operations.schema.public_access import find_public_access
-from outbox_mail.operations.schema.revisions import format_upgrade_advice
-from outbox_mail.operations.schema.search_path import build_set_search_path_sql
-from outbox_mail.operations.schema.version import LATEST_VERSION, find_newer_revision, read_current_revisions
+from outbox_mail.operations.schema.revisions import Revision, format_upgrade_advice
+from outbox_mail.operations.schema.search_path import QueryRunner, build_set_search_path_sql
+from outbox_mail.operations.schema.version import (
+    LATEST_VERSION,
+    TABLES_VERSION,
+    find_newer_revision,
+    read_current_revisions,
+)
 from outbox_mail.operations.schema.version_check import has_outdated_grants
 from outbox_mail.operations.status.processes import read_process_health
 from outbox_mail.outbox.columns import STORAGE_PARAMETERS
@@ -101,17 +106,24 @@ def check_migrations(connection: Connection[Any]) -> CheckResult:
             f"the tables are in the schema {' and '.join(elsewhere)}, which is not in the search_path",
             f"As the database owner, run: {build_set_search_path_sql(make_query_runner(connection), elsewhere[0])}",
         )
-    if pending:
-        listed = ", ".join(f"{revision.id} ({revision.title})" for revision in pending)
-        return report_problem(
-            "migrations", f"not applied: {listed}", format_upgrade_advice(make_query_runner(connection), pending)
-        )
-    run_query = make_query_runner(connection)
+    return _check_revision(make_query_runner(connection), pending)
+
+
+def _check_revision(run_query: QueryRunner, pending: list[Revision]) -> CheckResult:
+    listed = ", ".join(f"{revision.id} ({revision.title})" for revision in pending)
+    if any(revision.id <= TABLES_VERSION for revision in pending):
+        return report_problem("migrations", f"not applied: {listed}", format_upgrade_advice(run_query, pending))
     if missing_tables := list_missing_tables(run_query):
         return report_problem(
             "migrations",
             f"missing tables: {', '.join(missing_tables)}",
             "Restore them from a backup, or run outbox-mail migrate to recreate them without their data",
+        )
+    if pending:
+        return report_warning(
+            "migrations",
+            f"not applied: {listed}. Delivery works, but cancel() does not",
+            format_upgrade_advice(run_query, pending),
         )
     if newer_revision := find_newer_revision(read_current_revisions(run_query)):
         return report_warning(

@@ -6,6 +6,7 @@ from typing import Any, Final, NamedTuple
 
 from psycopg import Connection
 
+from outbox_mail.mail.cancel_function import FUNCTION_NAME
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.schema.grants import DATABASE_ROLES, PREFIX, list_granted_tables
 from outbox_mail.operations.schema.search_path import quote_schema
@@ -51,6 +52,15 @@ _EXPOSURES_SQL: Final = """
             WHERE polrelid = r.oid AND polpermissive AND (allowed = 0 OR EXISTS (
                 SELECT FROM api_roles api WHERE e.role IN (0, api.oid) AND pg_has_role(api.oid, allowed, 'USAGE')))))"""
 
+# A restore without privileges keeps SECURITY DEFINER, but lets every role call the function.
+_CANCELLING_ROLES_SQL: Final = """
+    SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END, format('%%s.%%I', place, proname)
+    FROM (SELECT relnamespace::regnamespace AS place FROM pg_class WHERE oid = to_regclass(%(table)s)) tables
+        JOIN pg_proc ON pronamespace = place, aclexplode(coalesce(proacl, acldefault('f', proowner)))
+    WHERE proname = %(function)s AND prosecdef AND grantee <> proowner
+        AND (grantee = 0 OR grantee::regrole::text = ANY(%(api_roles)s))
+    ORDER BY 1"""
+
 
 class PublicAccess(NamedTuple):
     """A description of the public privileges on the outbox tables, and the SQL that revokes them."""
@@ -63,18 +73,20 @@ def find_public_access(connection: Connection[Any], schema: str = "") -> PublicA
     """Return the access that ``PUBLIC`` and public API roles have to the outbox tables and sequences, if any.
 
     A privilege is ignored if the role cannot use the schema, or if row-level security hides every row from the role.
+    If the tables are closed to these roles, return their access to the function that cancels emails.
     """
+    table = f"{quote_schema(schema)}.{MAIL.table}" if schema else MAIL.table
     rows = connection.execute(
         _EXPOSURES_SQL,
         {
-            "table": f"{quote_schema(schema)}.{MAIL.table}" if schema else MAIL.table,
+            "table": table,
             "relations": [*list_granted_tables(), *SEQUENCE_COLUMNS, "outbox_turns"],
             "api_roles": list(_API_ROLES),
             "own_roles": [f"{PREFIX}{name}" for name in DATABASE_ROLES],
         },
     ).fetchall()
     if not rows:
-        return None
+        return _find_function_access(connection, table)
     statements = sorted({f"REVOKE {parent} FROM {role};" for role, parent, _ in rows if parent})
     if direct := [row for row in rows if not row[1]]:
         relations, roles = (", ".join(sorted({row[column] for row in direct})) for column in (2, 0))
@@ -82,3 +94,16 @@ def find_public_access(connection: Connection[Any], schema: str = "") -> PublicA
     names = " and ".join(sorted({row[0] for row in rows}))
     count = len({row[2] for row in rows})
     return PublicAccess(f"{names} can read or write {count} of the outbox tables and sequences", " ".join(statements))
+
+
+def _find_function_access(connection: Connection[Any], table: str) -> PublicAccess | None:
+    parameters = {"table": table, "function": FUNCTION_NAME, "api_roles": list(_API_ROLES)}
+    rows = connection.execute(_CANCELLING_ROLES_SQL, parameters).fetchall()
+    if not rows:
+        return None
+    roles = [role for role, _ in rows]
+    function = rows[0][1]
+    return PublicAccess(
+        f"{' and '.join(roles)} can cancel emails",
+        f"REVOKE ALL ON FUNCTION {function} FROM {', '.join(roles)} CASCADE;",
+    )

@@ -24,7 +24,7 @@ from outbox_mail.operations.schema.missing_tables import (
     list_missing_tables,
 )
 from outbox_mail.operations.schema.search_path import QueryRunner, quote_schema, resolve_schema
-from outbox_mail.operations.schema.version import LATEST_VERSION, find_newer_revision, read_current_revisions
+from outbox_mail.operations.schema.version import TABLES_VERSION, find_newer_revision, read_current_revisions
 
 LOCK_TIMEOUT_SECONDS: Final = 5.0
 _APPLICATION_MANAGED_COMMENT: Final = "kept by the revisions of the application"
@@ -158,11 +158,11 @@ def _run_scripts(applied: Sequence[str], version: str, schema: str) -> None:
 
 
 def _recreate_dropped_tables(connection: Connection, names: Sequence[str]) -> None:
-    """Recreate those of the named tables that are still missing, unless later migrations are pending."""
+    """Recreate those of the named tables that are still missing, unless a pending migration changes a table."""
     run_query = make_sqlalchemy_query_runner(connection)
     applied = read_current_revisions(run_query)
     missing_tables = list_missing_tables(run_query, names)
-    if not missing_tables or max(applied) < LATEST_VERSION:
+    if not missing_tables or max(applied) < TABLES_VERSION:
         return
     if unseen_schema := find_unseen_schema(run_query, missing_tables):
         _log.warning("tables_not_on_search_path", extra={"schema": unseen_schema})

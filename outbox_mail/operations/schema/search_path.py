@@ -30,7 +30,8 @@ def resolve_schema(run_query: QueryRunner, requested: str) -> str:
     if found and found.strip('"') != requested:
         raise MigrationError(
             f"database: the tables are already in the schema {found}, not in {requested}. Unset OUTBOX_MAIL_SCHEMA, "
-            f"or move each table first: ALTER TABLE … SET SCHEMA {requested}"
+            f"or move each table and function first: ALTER TABLE … SET SCHEMA {requested}, "
+            f"ALTER FUNCTION outbox_cancel_emails SET SCHEMA {requested}"
         )
     return quote_schema(requested)
 

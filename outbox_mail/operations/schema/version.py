@@ -30,8 +30,8 @@ Every table has the system column ``ctid``, so a pair with that column only test
 """
 
 REQUIRED_VERSION: Final = max(_MARKERS)
-_COMMENTS_VERSION: Final = "0015"
-"""The revision that changes only comments. No process requires it."""
+TABLES_VERSION: Final = "0015"
+"""The last revision that changes a table. It changes only comments, so no process requires it."""
 _CANCEL_VERSION: Final = "0016"
 """The revision that adds the function behind ``cancel()``. No process requires it."""
 LATEST_VERSION: Final = max(REQUIRED_VERSION, _CANCEL_VERSION)
@@ -58,9 +58,14 @@ def read_current_revisions(run_query: QueryRunner) -> list[str]:
 
     If the version table is missing or unreadable, the revision is determined from the tables and columns that exist.
     The version table is missing if the application created the outbox tables from the SQLAlchemy metadata.
+
+    A restore of selected tables leaves out the function behind ``cancel()``. Its revision then counts as not applied.
     """
     if any(run_query(f"SELECT has_table_privilege(to_regclass('{VERSION_TABLE}'), 'SELECT')")):
-        return list(run_query(f"SELECT version_num FROM {VERSION_TABLE}"))
+        recorded = list(run_query(f"SELECT version_num FROM {VERSION_TABLE}"))
+        if recorded == [_CANCEL_VERSION] and not _has_cancel_function(run_query):
+            return [TABLES_VERSION]
+        return recorded
     markers = ", ".join(f"('{version}', '{table}', '{column}')" for version, (table, column) in _MARKERS.items())
     found = run_query(
         f"""SELECT m.version FROM (VALUES {markers}) AS m (version, table_name, column_name)
@@ -69,7 +74,17 @@ def read_current_revisions(run_query: QueryRunner) -> list[str]:
     if min(_MARKERS) not in found:
         return []
     if max(found) == "0014" and any(run_query("SELECT obj_description(to_regclass('outbox_events'), 'pg_class')")):
-        if any(run_query(f"SELECT to_regprocedure('{FUNCTION_SIGNATURE}') IS NOT NULL")):
+        if _has_cancel_function(run_query):
             return [_CANCEL_VERSION]
-        return [_COMMENTS_VERSION]
+        return [TABLES_VERSION]
     return [max(found)]
+
+
+def _has_cancel_function(run_query: QueryRunner) -> bool:
+    # A function in another schema of the search path may belong to another outbox.
+    return any(
+        run_query(
+            f"""SELECT to_regprocedure(relnamespace::regnamespace || '.{FUNCTION_SIGNATURE}') IS NOT NULL
+                FROM pg_class WHERE oid = coalesce(to_regclass('outbox_turns'), to_regclass('{VERSION_TABLE}'))"""
+        )
+    )

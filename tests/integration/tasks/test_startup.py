@@ -17,8 +17,8 @@ from tests.logins import build_role_url
 Connection = psycopg.Connection[Any]
 
 
-def test_every_migration_is_required_unless_it_only_changes_comments() -> None:
-    assert {revision.id for revision in list_revisions_after([REQUIRED_VERSION])} <= {"0015"}
+def test_every_migration_is_required_unless_it_only_changes_comments_or_adds_cancel() -> None:
+    assert {revision.id for revision in list_revisions_after([REQUIRED_VERSION])} <= {"0015", "0016"}
 
 
 @pytest.mark.parametrize("role", ["worker", "relay"])

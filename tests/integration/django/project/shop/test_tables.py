@@ -14,7 +14,7 @@ from django.db.migrations.executor import MigrationExecutor
 from django.db.models.signals import pre_migrate
 from django.test import TestCase, TransactionTestCase
 
-from outbox_mail import emit, enqueue
+from outbox_mail import cancel, emit, enqueue
 from outbox_mail.alembic import TABLES
 
 KEPT_BY_FLUSH = {
@@ -52,6 +52,11 @@ def migrate(*arguments: str, **options: object) -> str:
     with redirect_stdout(StringIO()) as output:
         call_command("migrate", *arguments, **options)
     return output.getvalue()
+
+
+def return_to_revision_0015() -> None:
+    migrate("outbox_mail", "0016")
+    execute("DROP FUNCTION outbox_cancel_emails; UPDATE outbox_alembic_version SET version_num = '0015'")
 
 
 class ContentTypeTests(TestCase):
@@ -182,6 +187,39 @@ class MissingTableTests(TestCase):
 
         assert "9999" in output.getvalue()
         assert execute("SELECT version_num FROM outbox_alembic_version") == [("9999",)]
+
+    def test_migrate_recreates_the_cancel_function(self) -> None:
+        id_ = enqueue(connection, to="ayse@example.com", template="ORDER")
+        execute("DROP FUNCTION outbox_cancel_emails")
+
+        assert "--roles" in migrate(verbosity=0)
+        assert cancel(connection, id=id_).cancelled == [id_]
+
+    def test_migrate_keeps_an_existing_cancel_function(self) -> None:
+        execute("ALTER FUNCTION outbox_cancel_emails SECURITY DEFINER")
+        migrate("outbox_mail", "0016")
+
+        migrate()
+
+        assert execute("SELECT prosecdef FROM pg_proc WHERE proname = 'outbox_cancel_emails'") == [(True,)]
+
+    def test_cancel_function_is_created_in_the_schema_of_the_tables(self) -> None:
+        return_to_revision_0015()
+        execute("CREATE SCHEMA shop; SET LOCAL search_path = shop, public")
+
+        migrate()
+
+        schemas = execute("SELECT pronamespace::regnamespace::text FROM pg_proc WHERE proname = 'outbox_cancel_emails'")
+        assert schemas == [("public",)]
+        assert execute("SELECT version_num FROM outbox_alembic_version") == [("0016",)]
+
+    def test_table_is_recreated_during_the_upgrade_from_0_4_0(self) -> None:
+        return_to_revision_0015()
+        execute("DROP TABLE email_suppressions")
+
+        migrate()
+
+        assert list_missing_tables() == set()
 
     def test_admin_explains_missing_tables(self) -> None:
         execute("DROP TABLE email_messages CASCADE")

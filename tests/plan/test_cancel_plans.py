@@ -1,0 +1,67 @@
+"""The function behind ``cancel()`` reads only the emails that it selects."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import psycopg
+import pytest
+
+from outbox_mail import cancel, enqueue
+
+Connection = psycopg.Connection[Any]
+
+# EXPLAIN does not show the plans inside a function, so this counts the rows and index entries that scans returned.
+READ_ROWS = """
+    SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE relnamespace = 'public'::regnamespace"""
+SELECTORS = [
+    {"idempotency_key": "reminder-7"},
+    {"entity": ("appointment", 7)},
+    {"entity": ("appointment", 7), "template": "T"},
+    {"entity": ("appointment", 7), "idempotency_key": "reminder-7"},
+]
+
+
+def count_rows_read(connection: Connection, selector: dict[str, Any] | None) -> int:
+    """Cancel a new email with the selector, or else by its id."""
+    with connection.transaction(force_rollback=True):
+        id_ = enqueue(
+            connection, to="a@example.com", template="T", entity=("appointment", 7), idempotency_key="reminder-7"
+        )
+        [(before,)] = connection.execute(READ_ROWS)
+        assert cancel(connection, **selector or {"id": id_}).cancelled == [id_]
+        [(after,)] = connection.execute(READ_ROWS)
+    return int(after - before)
+
+
+def test_every_selector_uses_an_index(populated_db: Connection) -> None:
+    populated_db.execute(
+        """UPDATE email_messages SET idempotency_key = id, entity_type = 'appointment', entity_id = id
+            WHERE id IN (SELECT id FROM email_messages LIMIT 2000)"""
+    )
+    populated_db.execute(
+        """INSERT INTO email_attempts (message_id, claim, error_class, error_code, error_message)
+            SELECT id, 1, 'unknown', 'timeout', '' FROM email_messages WHERE status = 'FAILED'"""
+    )
+
+    for mode in ("force_custom_plan", "force_generic_plan"):
+        populated_db.execute(f"SET plan_cache_mode = {mode}".encode())
+        for selector in (None, *SELECTORS):
+            assert 0 < count_rows_read(populated_db, selector) < 100, (mode, selector)
+
+
+@pytest.mark.parametrize("database_url", ["fresh statistics"], indirect=True)
+def test_plans_made_for_a_small_table_use_indexes_after_it_grows(populated_db: Connection) -> None:
+    fill = """INSERT INTO email_messages ("to", template, idempotency_key, entity_type, entity_id)
+        SELECT '{a@example.com}', 'T', gen_random_uuid(), 'order', n FROM generate_series(1, %s) n"""
+    populated_db.execute("TRUNCATE email_messages CASCADE")
+    populated_db.execute(fill, [3])
+    populated_db.execute("VACUUM ANALYZE email_messages, email_attempts")
+    populated_db.execute("SET plan_cache_mode = force_generic_plan")
+    for selector in (None, *SELECTORS):
+        count_rows_read(populated_db, selector)
+
+    populated_db.execute(fill, [2000])
+
+    for selector in (None, *SELECTORS):
+        assert count_rows_read(populated_db, selector) < 100, selector
