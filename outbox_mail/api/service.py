@@ -176,8 +176,7 @@ class ApiService:
                 latest=query.latest,
                 type_patterns=caller.events,
             )
-            # A status without a type stands for deleted events, which this client may not have been allowed to see.
-            statuses = [status for status in fetch_event_statuses(connection, permitted_events) if status.type]
+            statuses = fetch_event_statuses(connection, permitted_events)
             newest = keep_newest(statuses)
             awaited_ids = {wait.event_id for status in newest for wait in status.waiting_for if wait.event_id}
             awaited_events = build_event_status_query(ids=awaited_ids, type_patterns=caller.events)

@@ -74,14 +74,18 @@ class Wait(BaseModel):
 class EventSummary(BaseModel):
     """The state of one event at one destination. The payload and the destination's response are not included."""
 
-    event_id: UUID
+    event_id: UUID | None = Field(
+        None,
+        description="Omitted, like `type` and `created_at`, if retention has deleted the events and left only the "
+        "remote id. Only a token that may emit `*` sees such an item.",
+    )
     entity: list[str] = Field(description="The type and id of the entity. The id is always a string.")
-    type: str
+    type: str | None = None
     sequence: int = Field(description="The event's position among the events of its entity, starting at 1.")
     destination: str | None = Field(None, description="Omitted if no known destination subscribes to a new event.")
     state: str = Field(description=STATE_DESCRIPTION)
     remote_id: str | None = Field(None, description="The destination's own id for the event's entity.")
-    created_at: datetime
+    created_at: datetime | None = None
     sent_at: datetime | None = None
     failed_at: datetime | None = None
     error_code: str | None = None

@@ -30,6 +30,7 @@ templates = ["*"]
 [tokens.scoped]
 hashes = ["{hash_token("of scoped")}"]
 templates = ["*"]
+events = ["*"]
 scope_ordering_keys = true
 
 [tokens.slow]

@@ -189,7 +189,7 @@ def test_reference_page_describes_query_parameters(api: ApiClient) -> None:
     assert "<code>entity</code> (required)" in api("GET", "/", token=None).text
 
 
-def test_remote_id_is_listed_until_its_events_are_deleted(
+def test_remote_id_of_deleted_events_needs_permission_for_all_types(
     api: ApiClient, api_connection: Connection, order: str
 ) -> None:
     event_id = emit(api_connection, "order.paid", {}, entity=("order", order))
@@ -206,3 +206,4 @@ def test_remote_id_is_listed_until_its_events_are_deleted(
     api_connection.execute("DELETE FROM outbox_events WHERE id = %s", [event_id])
 
     assert api("GET", path).json["events"] == []
+    assert [event["remote_id"] for event in api("GET", path, token="of scoped").json["events"]] == ["S-1"]
