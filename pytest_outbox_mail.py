@@ -71,7 +71,7 @@ def outbox(_outbox_record: OutboxRecorder, outbox_settings: Mapping[str, Any]) -
 
 @pytest.fixture
 def outbox_delivers(_outbox_record: OutboxRecorder, outbox_settings: Mapping[str, Any]) -> InlineDelivery:
-    """Provide a callable that delivers this test's committed emails and returns them."""
+    """Provide a callable that delivers this test's committed emails that are due, and returns them."""
     from outbox_mail.testing.deliver_inline import InlineDelivery
 
     return InlineDelivery(_outbox_record, outbox_settings)

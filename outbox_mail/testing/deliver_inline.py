@@ -2,20 +2,44 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import closing
-from dataclasses import replace
+import math
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager
+from dataclasses import fields, replace
+from datetime import UTC, datetime, timedelta
 from operator import methodcaller
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, cast
+from uuid import UUID
 
+from outbox_mail.constants import APPLICATION_CANCEL_CODE
+from outbox_mail.errors import DeliveryError
+from outbox_mail.mail.channel import MailChannel
+from outbox_mail.mail.message import Message
 from outbox_mail.mail.providers.memory import MemoryProvider
+from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.outbox.signals import Signals
+from outbox_mail.outbox.status import Status
+from outbox_mail.outbox.write.caller_warnings import warn_caller
+from outbox_mail.outbox.write.options import validate_datetime
 from outbox_mail.runtime.wiring import build_email_delivery
+from outbox_mail.testing.clock import is_clock_moved, read_real_time
 from outbox_mail.testing.inbox.messages import ReceivedEmail
+from outbox_mail.testing.project_settings import open_project_templates
 from outbox_mail.testing.recorder import MAILS, OutboxRecorder, RecordedRow, TransactionOutcome
+from outbox_mail.testing.sqlite_outbox import StoredRow, parse_time
 
 # Hide this module's frames from assertion tracebacks, so that pytest points at the test.
 __tracebackhide__ = methodcaller("errisinstance", AssertionError)
+_MAX_TICKING: Final = timedelta(minutes=1)
+"""How far a test's clock may advance by itself before it counts as moved forward."""
+
+
+class _Failure(NamedTuple):
+    id: UUID
+    status: str
+    code: str
+    message: str
 
 
 class InlineDelivery:
@@ -25,47 +49,164 @@ class InlineDelivery:
         self._record, self._settings = record, settings
         self._provider: Final = MemoryProvider()
 
-    def __call__(self) -> list[ReceivedEmail]:
+    def __call__(self, *, at: datetime | None = None) -> list[ReceivedEmail]:
         """Deliver the emails that this test has committed and that are due, and return all emails delivered so far.
 
-        The test fails if an email cannot be sent or its transaction is still open.
+        ``at`` is the time that decides which emails are due or expired. It defaults to the test's clock, which
+        time-machine or freezegun may have moved.
+
+        The test fails if an email cannot be sent, or if the transaction that enqueued or cancelled it is still open.
         """
+        validate_datetime("at", at)
         states = [state for state in self._record.fetch_states(MAILS) if not state.written.repeats]
-        if any(not state.written.database_url for state in states):
-            raise AssertionError(
-                "`outbox_delivers` requires PostgreSQL, but this test uses SQLite. Use the `outbox` fixture, or "
-                "connect to `outbox_database_url`."
-            )
-        if waiting := [_describe_email(state.written) for state in states if state.outcome is TransactionOutcome.OPEN]:
+        waiting = [_describe_email(written) for written, outcome in states if outcome is TransactionOutcome.OPEN]
+        cancelled = self._record.list_uncommitted_cancellations()
+        waiting += [f"the cancellation of {_describe_email(written)}" for written in cancelled]
+        if waiting:
             raise AssertionError(
                 f"Not committed yet: {', '.join(waiting)}. Emails are sent only after a commit. Commit in this test, "
                 "or use the `outbox` fixture if your tests run in transactions that are rolled back."
             )
         committed = [state.written for state in states if state.outcome is TransactionOutcome.COMMITTED]
+        failures = []
         for url in dict.fromkeys(written.database_url for written in committed):
-            self._deliver_emails([written for written in committed if written.database_url == url])
+            deliver = self._deliver_from_postgresql if url else self._deliver_from_memory
+            failures += deliver([written for written in committed if written.database_url == url], at)
+        named = {each.id: _describe_email(each) for each in committed}
+        lines = [
+            f"{named[id_]} is {status}, {code}: {message}"
+            for id_, status, code, message in failures
+            if code != APPLICATION_CANCEL_CODE
+        ]
+        if lines:
+            raise AssertionError("\n".join(lines))
         return [
             ReceivedEmail(number, mail.envelope_sender, mail.recipients, mail.data)
             for number, mail in enumerate(self._provider.sent, start=1)
         ]
 
-    def _deliver_emails(self, written: list[RecordedRow]) -> None:
+    def _deliver_from_postgresql(self, written: list[RecordedRow], at: datetime | None) -> list[_Failure]:
         delivery = build_email_delivery(written[0].build_settings(self._settings), Signals(), process="test")
         dispatch = replace(delivery.dispatch, providers=dict.fromkeys(delivery.dispatch.providers, self._provider))
         delivery = replace(delivery, dispatch=dispatch)
+        uses_real_time = at is None and not is_clock_moved()
         with closing(delivery.database):
             for each in written:
-                delivery.deliver(each.id)
+                if uses_real_time:
+                    delivery.deliver(each.id)
+                    continue
+                with _simulate_time(delivery.database, each, at) as is_due:
+                    if is_due:
+                        delivery.deliver(each.id)
             with delivery.database.connection() as connection:
                 failed = connection.execute(
                     """SELECT id, status, error_code, error_message FROM email_messages
                         WHERE id = ANY (%s) AND status <> 'SENT' AND error_code IS NOT NULL""",
                     [[each.id for each in written]],
                 ).fetchall()
-        if failed:
-            named = {each.id: _describe_email(each) for each in written}
-            raise AssertionError(
-                "\n".join(f"{named[id_]} is {status}, {code}: {message}" for id_, status, code, message in failed)
+        return [_Failure(*row) for row in failed]
+
+    def _deliver_from_memory(self, written: list[RecordedRow], at: datetime | None) -> list[_Failure]:
+        """Render and compose the due emails as a worker does, but without the parts that need its database."""
+        settings = written[0].build_settings(self._settings)
+        channel = replace(
+            cast("MailChannel", build_email_delivery(settings, Signals(), process="test").channel),
+            templates=open_project_templates(settings, ""),
+            queue_snapshot=lambda _snapshot: None,
+            budget=None,
+            database=None,
+        )
+        sqlite = self._record.sqlite
+        recorded = {str(each.id): each for each in written}
+        waiting_keys = set()
+        for row in sqlite.list_rows(MAILS):
+            if row.get("sent_at") or row.get("failed_at") or row["ordering_key"] in waiting_keys:
+                continue
+            email = recorded[row["id"]]
+            now = _choose_delivery_time(email, parse_time(row["send_at"]), at)
+            if now is None:
+                if row["ordering_key"] is not None:
+                    waiting_keys.add(row["ordering_key"])
+                continue
+            try:
+                self._send_row(channel, row, now)
+            except DeliveryError as error:
+                sqlite.update(email.id, failed_at=now, error_code=error.code, error_message=str(error))
+            else:
+                sqlite.update(email.id, sent_at=now)
+        return [
+            _Failure(UUID(row["id"]), Status.FAILED, row["error_code"], row["error_message"])
+            for row in sqlite.list_rows(MAILS)
+            if row.get("failed_at")
+        ]
+
+    def _send_row(self, channel: MailChannel, row: StoredRow, now: datetime) -> None:
+        columns = {field.name: row[field.name] for field in fields(Message) if field.name in row}
+        columns.update(id=UUID(row["id"]), send_at=parse_time(row["send_at"]), claims=1, attempt_count=0)
+        message = Message(**columns)
+        expires_at = parse_time(row["expires_at"])
+        expiry_seconds = channel.get_policy(message).expires_after_seconds
+        if expires_at is not None:
+            if expires_at <= now:
+                raise DeliveryError("expired", "not sent before expires_at")
+        elif expiry_seconds is not None and (now - message.dated_at).total_seconds() > expiry_seconds:
+            raise DeliveryError("expired", f"not sent within the template's expiry time of {expiry_seconds:g} s")
+        self._provider.send(channel.prepare(message), Deadline(math.inf))
+
+
+def _choose_delivery_time(email: RecordedRow, send_at: datetime | None, at: datetime | None) -> datetime | None:
+    """Return the time at which to deliver the email, or None if it is not due."""
+    now = at or datetime.now(UTC)
+    if send_at is None or send_at <= now:
+        return now.astimezone(UTC)
+    # Until 0.4.0, freezing time in the past was the only way to make a test deliver a scheduled email.
+    if at is None and is_clock_moved() and send_at <= read_real_time() and now < email.written_at + _MAX_TICKING:
+        warn_caller(
+            f"outbox_delivers: delivering {email.row['template']} early, because its send_at has passed in real time "
+            "and the test has not moved its clock forward. To use only the test's clock, pass at=datetime.now(UTC)"
+        )
+        return send_at
+    return None
+
+
+@contextmanager
+def _simulate_time(database: Database, email: RecordedRow, at: datetime | None) -> Iterator[bool]:
+    """Yield whether the email is due. If so, make its row as old as it is in the test, until the block ends.
+
+    Workers take the time from the database, whose clock a test cannot move.
+    """
+    with database.connection() as connection:
+        times = connection.execute(
+            """SELECT created_at, due_at, send_at, expires_at FROM email_messages
+                WHERE id = %s AND status = 'PENDING'""",
+            [email.id],
+        ).fetchone()
+    if times is None:
+        yield False
+        return
+    _, _, send_at, expires_at = times
+    now = _choose_delivery_time(email, send_at, at)
+    if now is None:
+        yield False
+        return
+    age = max(now - max(email.written_at, send_at or email.written_at), timedelta(0))
+    is_expired = None if expires_at is None else expires_at <= now
+    with database.connection() as connection:
+        connection.execute(
+            """UPDATE email_messages SET created_at = now() - %s, due_at = now(), send_at = NULL,
+                expires_at = CASE %s::boolean WHEN true THEN now() WHEN false THEN 'infinity' END
+                WHERE id = %s""",
+            [age, is_expired, email.id],
+        )
+    try:
+        yield True
+    finally:
+        with database.connection() as connection:
+            connection.execute(
+                """UPDATE email_messages SET created_at = %s, due_at = %s, send_at = %s, expires_at = %s,
+                    sent_at = CASE status WHEN 'SENT' THEN %s END, failed_at = CASE status WHEN 'FAILED' THEN %s END
+                    WHERE id = %s""",
+                [*times, now, now, email.id],
             )
 
 

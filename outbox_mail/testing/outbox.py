@@ -6,12 +6,10 @@ import json
 import reprlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import cached_property
 from operator import methodcaller
 from typing import Any, Final, TypeVar
 from uuid import UUID
-
-import psycopg
 
 from outbox_mail.constants import PRERENDERED_NAMES
 from outbox_mail.mail.addresses import parse_mailbox
@@ -20,14 +18,20 @@ from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.parameter_types.restore import restore_parameters
 from outbox_mail.mail.secrets.keys import load_producer_keys
 from outbox_mail.mail.secrets.stored_parameters import decrypt_parameter_types, decrypt_parameters, get_secret_names
-from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.database_source import DatabaseSource
 from outbox_mail.mail.templates.names import PLAIN
 from outbox_mail.mail.templates.plain import build_plain_content
-from outbox_mail.mail.templates.sources import open_template_sources
 from outbox_mail.outbox.write.json_object import encode_json_object
 from outbox_mail.testing.enqueued_messages import extract_prerendered_content
-from outbox_mail.testing.recorder import EVENTS, MAILS, OutboxRecorder, RecordedRow, RowState, TransactionOutcome
+from outbox_mail.testing.project_settings import open_project_templates
+from outbox_mail.testing.recorder import (
+    EVENTS,
+    MAILS,
+    OutboxRecorder,
+    RecordedRow,
+    Removal,
+    RowState,
+    TransactionOutcome,
+)
 
 # Hide this module's frames from assertion tracebacks, so that pytest points at the test.
 __tracebackhide__ = methodcaller("errisinstance", AssertionError)
@@ -47,6 +51,7 @@ class RecordedMessage:
 
     written: RecordedRow
     outcome: TransactionOutcome
+    removal: Removal | None = field(default=None, kw_only=True)
 
     @property
     def row(self) -> Mapping[str, Any]:
@@ -78,6 +83,7 @@ class RecordedMessage:
         more = (
             self.entity and f"entity {' '.join(self.entity)}",
             self.idempotency_key and f"key {self.idempotency_key}",
+            self.removal,
             _OUTCOME_LABELS[self.outcome],
         )
         return f"<{', '.join(filter(None, (*parts, *more)))}>"
@@ -120,14 +126,7 @@ class RecordedEmail(RecordedMessage):
             return build_plain_content(self.parameters)
         if self.template in PRERENDERED_NAMES:
             return extract_prerendered_content(self.parameters)
-        settings = self.written.build_settings(self.settings)
-        url = self.written.database_url
-        stored = DatabaseSource(partial(psycopg.connect, url, autocommit=True)) if url else None
-        templates = Templates(
-            open_template_sources(settings.templates, stored),
-            default_locale=settings.default_locale,
-            hook=settings.template_hook,
-        )
+        templates = open_project_templates(self.written.build_settings(self.settings), self.written.database_url)
         types = decrypt_parameter_types(self.row["id"], self.row.get("parameter_types"), load_producer_keys())
         values = restore_parameters(self.parameters, types)
         return templates.render(
@@ -177,7 +176,7 @@ T = TypeVar("T", bound=RecordedMessage)
 
 
 class RecordedOutbox:
-    """The emails and events of one test, excluding those that were rolled back."""
+    """The emails and events of one test, excluding those that were rolled back, and cancelled or deleted emails."""
 
     def __init__(self, record: OutboxRecorder, settings: Mapping[str, Any]) -> None:
         self._record, self._settings = record, settings
@@ -185,12 +184,12 @@ class RecordedOutbox:
     @property
     def mails(self) -> list[RecordedEmail]:
         """All emails, in the order they were enqueued."""
-        return [mail for mail in self._list_all_emails() if mail.outcome is not _ROLLED_BACK]
+        return [mail for mail in self._list_all_emails() if _is_listed(mail)]
 
     @property
     def events(self) -> list[RecordedEvent]:
         """All events, in the order they were emitted."""
-        return [event for event in self._list_all_events() if event.outcome is not _ROLLED_BACK]
+        return [event for event in self._list_all_events() if _is_listed(event)]
 
     def mail(
         self,
@@ -241,13 +240,22 @@ class RecordedOutbox:
         return [state for state in self._record.fetch_states(table) if state.written.repeats is repeats]
 
     def _list_all_emails(self) -> list[RecordedEmail]:
-        return [RecordedEmail(state.written, state.outcome, self._settings) for state in self._fetch_states(MAILS)]
+        states = self._fetch_states(MAILS)
+        removals = self._record.fetch_removals(states)
+        return [
+            RecordedEmail(written, outcome, self._settings, removal=removals.get(written.id))
+            for written, outcome in states
+        ]
 
     def _list_all_events(self) -> list[RecordedEvent]:
         return [RecordedEvent(state.written, state.outcome) for state in self._fetch_states(EVENTS)]
 
     def _list_duplicate_keys(self, table: str) -> list[str]:
         return [str(state.written.row["idempotency_key"]) for state in self._fetch_states(table, repeats=True)]
+
+
+def _is_listed(message: RecordedMessage) -> bool:
+    return message.outcome is not _ROLLED_BACK and message.removal is None
 
 
 def _find_single_match(
@@ -257,11 +265,7 @@ def _find_single_match(
     mismatches = [
         [name for name, value in given.items() if not _matches_criterion(each, name, value)] for each in recorded
     ]
-    found = [
-        each
-        for each, mismatch in zip(recorded, mismatches, strict=True)
-        if not mismatch and each.outcome is not _ROLLED_BACK
-    ]
+    found = [each for each, mismatch in zip(recorded, mismatches, strict=True) if not mismatch and _is_listed(each)]
     if len(found) == 1:
         return found[0]
     if given:

@@ -1,11 +1,17 @@
-"""Loads the settings of the project under test."""
+"""Loads the settings and templates of the project under test."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
+import psycopg
+
+from outbox_mail.mail.templates import Templates
+from outbox_mail.mail.templates.database_source import DatabaseSource
+from outbox_mail.mail.templates.sources import open_template_sources
 from outbox_mail.settings import Settings, load_settings
 
 
@@ -23,3 +29,10 @@ def load_project_settings(overrides: Mapping[str, Any], database_url: str | None
     values["database_url"] = database_url or "postgresql://sqlite.invalid/unused"
     values.update(provider_url="memory:", providers="")
     return load_settings(**values)
+
+
+def open_project_templates(settings: Settings, database_url: str) -> Templates:
+    """Open the project's templates. ``database_url`` is empty on SQLite, which cannot store templates."""
+    stored = DatabaseSource(partial(psycopg.connect, database_url, autocommit=True)) if database_url else None
+    sources = open_template_sources(settings.template_sources, stored)
+    return Templates(sources, default_locale=settings.default_locale, hook=settings.template_hook)

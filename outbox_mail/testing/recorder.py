@@ -4,41 +4,53 @@ from __future__ import annotations
 
 import inspect
 import json
+import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from enum import StrEnum
-from types import ModuleType
 from typing import Any, Final, NamedTuple
 from unittest.mock import patch
-from urllib.parse import quote, urlencode
 from uuid import UUID
 
 import psycopg
 from psycopg import sql
+from psycopg.pq import TransactionStatus
 from uuid_utils import uuid7
 
+from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.events import emission
+from outbox_mail.events import statuses as event_statuses
 from outbox_mail.events.insert import OUTBOX_EVENTS
+from outbox_mail.mail import cancellation
+from outbox_mail.mail import statuses as email_statuses
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
+from outbox_mail.outbox.message_state import MessageState
 from outbox_mail.outbox.write import rows
 from outbox_mail.outbox.write.drivers import (
     Rows,
     Statement,
-    is_asyncpg_connection,
     make_statement_runner,
     run_statement_async,
 )
-from outbox_mail.outbox.write.sessions import get_async_session_connection, get_session_connection
 from outbox_mail.outbox.write.statements import Statements, run_statements, run_statements_async
 from outbox_mail.settings import Settings
+from outbox_mail.testing.clock import is_clock_moved
+from outbox_mail.testing.connections import (
+    get_database_url,
+    get_driver_connection,
+    is_async_sqlite,
+    is_sync_sqlite,
+    unwrap_async_connection,
+    unwrap_connection,
+)
 from outbox_mail.testing.project_settings import load_project_settings
-from outbox_mail.testing.sqlite_outbox import SqliteOutbox, is_sqlite
+from outbox_mail.testing.sqlite_outbox import SqliteOutbox
+from outbox_mail.testing.sqlite_statuses import list_email_statuses, list_event_statuses
 
 MAILS: Final = "email_messages"
 EVENTS: Final = "outbox_events"
-_PATCH_TARGETS: Final[tuple[tuple[ModuleType, str], ...]] = ((rows, MAILS), (emission, EVENTS))
-"""Pairs of a module that inserts outbox rows and the name of the table that the module writes to."""
 
 # Select text, because drivers decode JSON, arrays and numbers differently. xmin holds only the lower 32 bits of the
 # transaction id. A savepoint has its own id, so rows in a rolled-back savepoint are detected too.
@@ -46,9 +58,7 @@ _READ: Final = """
     SELECT row_to_json(m)::text,
         ((pg_snapshot_xmax(pg_current_snapshot())::text::bigint >> 32 << 32) + m.xmin::text::bigint)::text
     FROM {table} m WHERE id = ANY (CAST(%(ids)s AS uuid[]))"""
-_PARAMETERS: Final = frozenset(
-    ("host", "hostaddr", "port", "user", "dbname", "options", "sslmode", "sslrootcert", "sslcert", "sslkey")
-)
+_READ_ERROR_CODES: Final = "SELECT id::text, error_code FROM email_messages WHERE id = ANY (CAST(%(ids)s AS uuid[]))"
 
 
 class TransactionOutcome(StrEnum):
@@ -59,9 +69,16 @@ class TransactionOutcome(StrEnum):
     ROLLED_BACK = "aborted"
 
 
+class Removal(StrEnum):
+    """What the test has done to an email after enqueueing it, so that it will not be sent."""
+
+    CANCELLED = "cancelled"
+    DELETED = "deleted"
+
+
 @dataclass(frozen=True, slots=True)
 class RecordedRow:
-    """A snapshot of a row at the time of insertion."""
+    """A snapshot of a row at the time of its insertion or cancellation."""
 
     table: str
     row: dict[str, Any]
@@ -70,6 +87,8 @@ class RecordedRow:
     """Empty if the row was written on a SQLite connection."""
     repeats: bool
     """True if the insert was skipped as a duplicate. The snapshot then shows the existing row from an earlier test."""
+    written_at: datetime = field(default_factory=lambda: datetime.now(UTC))
+    """The time on the test's clock, which the database does not share."""
 
     @property
     def id(self) -> UUID:
@@ -89,35 +108,57 @@ class RowState(NamedTuple):
 
 
 class OutboxRecorder:
-    """Records the rows that ``enqueue()``, ``emit()`` and their variants write inside a ``recording()`` block."""
+    """Records the rows that ``enqueue()``, ``emit()``, ``cancel()`` and their variants write in ``recording()``."""
 
     def __init__(self) -> None:
         self._start_id = str(uuid7())
         """An id generated when the test starts. Ids are time-ordered, so smaller ids belong to earlier tests."""
         self._written: Final[dict[UUID, RecordedRow]] = {}
-        self._final: Final[dict[UUID, TransactionOutcome]] = {}
-        self._sqlite: Final = SqliteOutbox()
+        self._cancelled: Final[list[RecordedRow]] = []
+        self._final: Final[dict[tuple[str, str], TransactionOutcome]] = {}
+        """The outcomes of finished transactions, by database URL and transaction id."""
+        self._writers: Final[dict[UUID, tuple[int, Any]]] = {}
+        """The thread and the driver's connection that wrote each row, if the connection is synchronous."""
+        self.sqlite: Final = SqliteOutbox()
 
     @contextmanager
     def recording(self) -> Iterator[None]:
-        """Record the rows that are written inside the ``with`` block."""
+        """Record the rows that are written inside the ``with`` block, and let SQLite stand in for PostgreSQL."""
+        # Applications import the public functions by name, so replace the functions that those call.
+        replacements = {
+            rows: self._build_recording_wrappers(MAILS),
+            emission: self._build_recording_wrappers(EVENTS),
+            cancellation: self._build_cancel_wrappers(),
+            email_statuses: self._build_email_status_wrappers(),
+            event_statuses: self._build_event_status_wrappers(),
+        }
         with ExitStack() as stack:
-            stack.callback(self._sqlite.close)
-            for module, table in _PATCH_TARGETS:
-                for name, function in self._build_recording_wrappers(table).items():
+            stack.callback(self.sqlite.close)
+            for module, functions in replacements.items():
+                for name, function in functions.items():
                     stack.enter_context(patch.object(module, name, function))
             yield
 
     def fetch_states(self, table: str) -> list[RowState]:
         """Return the rows recorded for ``table`` in insertion order, with their current transaction status."""
-        written = [each for each in list(self._written.values()) if each.table == table]
-        for id_, committed in self._sqlite.committed.copy().items():
-            self._final[id_] = TransactionOutcome.COMMITTED if committed else TransactionOutcome.ROLLED_BACK
-        for url in {each.database_url for each in written if each.database_url and each.id not in self._final}:
-            self._refresh_outcomes(
-                url, [each for each in written if each.database_url == url and each.id not in self._final]
-            )
-        return [RowState(each, self._final.get(each.id, TransactionOutcome.OPEN)) for each in written]
+        return self._fetch_outcomes([each for each in list(self._written.values()) if each.table == table])
+
+    def fetch_removals(self, emails: list[RowState]) -> dict[UUID, Removal]:
+        """Return the emails that were cancelled or deleted, unless that was rolled back."""
+        removals = {}
+        for row in self.sqlite.list_rows(MAILS):
+            if row.get("error_code") == APPLICATION_CANCEL_CODE:
+                removals[UUID(row["id"])] = Removal.CANCELLED
+        for written, outcome in self._fetch_outcomes(self._cancelled.copy()):
+            if outcome is not TransactionOutcome.ROLLED_BACK:
+                removals[written.id] = Removal.CANCELLED
+        return removals | self._read_committed_removals(emails) | self._read_uncommitted_removals(emails)
+
+    def list_uncommitted_cancellations(self) -> list[RecordedRow]:
+        """Return the emails that ``cancel()`` has changed in a transaction that is still open."""
+        states = self._fetch_outcomes(self._cancelled.copy())
+        ids = [written.id for written, outcome in states if outcome is TransactionOutcome.OPEN]
+        return [self._written[id_] for id_ in ids + self.sqlite.list_uncommitted_updates()]
 
     def delete_committed_rows(self) -> None:
         """Delete the committed rows, so that they and their idempotency keys cannot affect later tests."""
@@ -131,67 +172,188 @@ class OutboxRecorder:
                 for url in {each.database_url for each in ours if each.database_url}:
                     _delete_rows(url, table, [each.id for each in ours if each.database_url == url])
 
-    def _refresh_outcomes(self, database_url: str, written: list[RecordedRow]) -> None:
+    def _fetch_outcomes(self, written: list[RecordedRow]) -> list[RowState]:
+        for id_, committed in self.sqlite.committed.copy().items():
+            self._final["", str(id_)] = TransactionOutcome.COMMITTED if committed else TransactionOutcome.ROLLED_BACK
+        unfinished = {(each.database_url, each.transaction) for each in written}.difference(self._final)
+        for database_url in {url for url, _ in unfinished if url}:
+            self._refresh_outcomes(database_url, [number for url, number in unfinished if url == database_url])
+        return [
+            RowState(each, self._final.get((each.database_url, each.transaction), TransactionOutcome.OPEN))
+            for each in written
+        ]
+
+    def _refresh_outcomes(self, database_url: str, transactions: list[str]) -> None:
         with psycopg.connect(database_url, autocommit=True) as connection:
-            found = connection.execute(
-                "SELECT n, pg_xact_status(number::xid8) FROM unnest(%s::text[]) WITH ORDINALITY AS x(number, n)",
-                [[each.transaction for each in written]],
+            statuses = connection.execute(
+                "SELECT number, pg_xact_status(number::xid8) FROM unnest(%s::text[]) number", [transactions]
             )
-            for n, status in found:
+            for transaction, status in statuses:
                 if status != TransactionOutcome.OPEN:
-                    self._final[written[n - 1].id] = TransactionOutcome(status)
+                    self._final[database_url, transaction] = TransactionOutcome(status)
+
+    def _read_committed_removals(self, emails: list[RowState]) -> dict[UUID, Removal]:
+        """Find the committed emails that were removed in any way, such as with SQL or by another process."""
+        committed = [written for written, outcome in emails if outcome is TransactionOutcome.COMMITTED]
+        removals = {}
+        for url in {each.database_url for each in committed if each.database_url}:
+            # A test may have dropped its database by now.
+            with suppress(psycopg.Error), psycopg.connect(url, autocommit=True) as connection:
+                removals |= _read_removals(connection, [each.id for each in committed if each.database_url == url])
+        return removals
+
+    def _read_uncommitted_removals(self, emails: list[RowState]) -> dict[UUID, Removal]:
+        """Find the uncommitted emails that were removed with SQL. Only their own connection can see them."""
+        ids_by_writer: dict[tuple[int, Any], list[UUID]] = {}
+        for written, outcome in emails:
+            if outcome is TransactionOutcome.OPEN and written.id in self._writers:
+                ids_by_writer.setdefault(self._writers[written.id], []).append(written.id)
+        removals = {}
+        for (thread, connection), ids in ids_by_writer.items():
+            # Another thread could end the transaction at any moment, and this query would then begin a new one.
+            if thread == threading.get_ident() and connection.info.transaction_status == TransactionStatus.INTRANS:
+                removals |= _read_removals(connection, ids)
+        return removals
 
     def _build_recording_wrappers(self, table: str) -> dict[str, Callable[..., Any]]:
         def run(handle: Any, statements: Statements) -> list[UUID]:
-            connection = _unwrap_connection(handle)
-            if is_sqlite(connection) and not hasattr(connection, "run_sync"):
+            connection = unwrap_connection(handle)
+            if is_sync_sqlite(connection):
                 return self._write_to_memory(connection, table, statements)
             ids = run_statements(handle, statements)
-            if ids:
-                self._record_rows(
-                    table,
-                    make_statement_runner(handle)(_build_select_by_ids(table, ids)),
-                    ids,
-                    _get_database_url(connection),
-                )
+            for each in _read_rows(handle, connection, table, ids):
+                self._record_row(each)
+                self._writers.setdefault(each.id, (threading.get_ident(), get_driver_connection(connection)))
             return ids
 
         async def run_async_(handle: Any, statements: Statements) -> list[UUID]:
-            connection = await get_async_session_connection(handle) if _is_async_session(handle) else handle
-            if is_sqlite(connection) and hasattr(connection, "run_sync"):
+            connection = await unwrap_async_connection(handle)
+            if is_async_sqlite(connection):
                 return list(await connection.run_sync(self._write_to_memory, table, statements))
             ids = await run_statements_async(handle, statements)
-            if ids:
-                found = await run_statement_async(handle, _build_select_by_ids(table, ids))
-                self._record_rows(
-                    table, found, ids, _get_database_url(getattr(connection, "sync_connection", connection))
-                )
+            for each in await _read_rows_async(handle, connection, table, ids):
+                self._record_row(each)
             return ids
 
         return {"run_statements": run, "run_statements_async": run_async_}
 
+    def _build_cancel_wrappers(self) -> dict[str, Callable[..., Any]]:
+        def run(handle: Any, statements: Any) -> Any:
+            connection = unwrap_connection(handle)
+            if is_sync_sqlite(connection):
+                return self._cancel_in_memory(connection, statements)
+            result: cancellation.CancelResult = run_statements(handle, statements)
+            ids = [id_ for id_ in result.cancelled if id_ in self._written]
+            self._cancelled.extend(_read_rows(handle, connection, MAILS, ids))
+            return result
+
+        async def run_async_(handle: Any, statements: Any) -> Any:
+            connection = await unwrap_async_connection(handle)
+            if is_async_sqlite(connection):
+                return await connection.run_sync(self._cancel_in_memory, statements)
+            result: cancellation.CancelResult = await run_statements_async(handle, statements)
+            ids = [id_ for id_ in result.cancelled if id_ in self._written]
+            self._cancelled.extend(await _read_rows_async(handle, connection, MAILS, ids))
+            return result
+
+        return {"run_statements": run, "run_statements_async": run_async_}
+
+    def _build_email_status_wrappers(self) -> dict[str, Callable[..., Any]]:
+        real, real_async = email_statuses.fetch_email_statuses, email_statuses.afetch_email_statuses
+
+        def fetch(handle: Any, query: email_statuses.EmailStatusQuery) -> list[email_statuses.EmailStatus]:
+            if is_sync_sqlite(unwrap_connection(handle)):
+                return list_email_statuses(self.sqlite.list_rows(MAILS), query)
+            return _apply_test_clock(real(handle, query))
+
+        async def fetch_async(handle: Any, query: email_statuses.EmailStatusQuery) -> list[email_statuses.EmailStatus]:
+            if is_async_sqlite(await unwrap_async_connection(handle)):
+                return list_email_statuses(self.sqlite.list_rows(MAILS), query)
+            return _apply_test_clock(await real_async(handle, query))
+
+        return {"fetch_email_statuses": fetch, "afetch_email_statuses": fetch_async}
+
+    def _build_event_status_wrappers(self) -> dict[str, Callable[..., Any]]:
+        real, real_async = event_statuses.fetch_event_statuses, event_statuses.afetch_event_statuses
+
+        def fetch(handle: Any, query: event_statuses.EventStatusQuery) -> list[event_statuses.EventStatus]:
+            if is_sync_sqlite(unwrap_connection(handle)):
+                return list_event_statuses(self.sqlite.list_rows(EVENTS), query)
+            return real(handle, query)
+
+        async def fetch_async(handle: Any, query: event_statuses.EventStatusQuery) -> list[event_statuses.EventStatus]:
+            if is_async_sqlite(await unwrap_async_connection(handle)):
+                return list_event_statuses(self.sqlite.list_rows(EVENTS), query)
+            return await real_async(handle, query)
+
+        return {"fetch_event_statuses": fetch, "afetch_event_statuses": fetch_async}
+
     def _write_to_memory(self, connection: Any, table: str, statements: Statements) -> list[UUID]:
         # SQLite cannot run the statements, so take the validated rows from the arguments of their generator.
         requested = inspect.getgeneratorlocals(statements)["rows"]
-        ids = self._sqlite.write(connection, EMAIL_MESSAGES if table == MAILS else OUTBOX_EVENTS, requested)
+        ids = self.sqlite.write(connection, EMAIL_MESSAGES if table == MAILS else OUTBOX_EVENTS, requested)
         for id_ in ids:
-            self._written.setdefault(id_, RecordedRow(table, self._sqlite.rows[table][id_], "", "", repeats=False))
+            self._written.setdefault(id_, RecordedRow(table, self.sqlite.rows[table][id_], str(id_), "", repeats=False))
         return ids
 
-    def _record_rows(self, table: str, found: Rows, ids: Iterable[UUID], database_url: str) -> None:
-        read = {}
-        for text, transaction in found:
-            row = json.loads(text)
-            read[UUID(row["id"])] = RecordedRow(
-                table, row, transaction, database_url, repeats=row["id"] < self._start_id
-            )
-        for id_ in ids:
-            if id_ in read:
-                self._written.setdefault(id_, read[id_])
+    def _cancel_in_memory(self, connection: Any, statements: Any) -> cancellation.CancelResult:
+        return self.sqlite.cancel(connection, inspect.getgeneratorlocals(statements)["selector"])
+
+    def _record_row(self, written: RecordedRow) -> None:
+        self._written.setdefault(written.id, replace(written, repeats=written.row["id"] < self._start_id))
 
 
-def _build_select_by_ids(table: str, ids: Iterable[UUID]) -> Statement:
-    return Statement(_READ.format(table=table), {"ids": f"{{{','.join(map(str, ids))}}}"})
+def _apply_test_clock(statuses: list[email_statuses.EmailStatus]) -> list[email_statuses.EmailStatus]:
+    """Decide by the test's clock, instead of the database's, whether an email is still scheduled."""
+    if not is_clock_moved():
+        return statuses
+    adjusted = []
+    for status in statuses:
+        state = status.state
+        if status.send_at is not None and state in {MessageState.SCHEDULED, MessageState.WAITING}:
+            state = MessageState.SCHEDULED if status.send_at > datetime.now(UTC) else MessageState.WAITING
+        adjusted.append(replace(status, state=state))
+    return adjusted
+
+
+def _read_rows(handle: Any, connection: Any, table: str, ids: list[UUID]) -> list[RecordedRow]:
+    if not ids:
+        return []
+    result = make_statement_runner(handle)(_build_select_by_ids(_READ.format(table=table), ids))
+    return _build_recorded_rows(table, result, ids, get_database_url(connection))
+
+
+async def _read_rows_async(handle: Any, connection: Any, table: str, ids: list[UUID]) -> list[RecordedRow]:
+    if not ids:
+        return []
+    result = await run_statement_async(handle, _build_select_by_ids(_READ.format(table=table), ids))
+    database_url = get_database_url(getattr(connection, "sync_connection", connection))
+    return _build_recorded_rows(table, result, ids, database_url)
+
+
+def _build_recorded_rows(table: str, result: Rows, ids: list[UUID], database_url: str) -> list[RecordedRow]:
+    """Return the rows of a query's result in the order of ``ids``."""
+    read = {}
+    for text, transaction in result:
+        row = json.loads(text)
+        read[UUID(row["id"])] = RecordedRow(table, row, transaction, database_url, repeats=False)
+    return [read[id_] for id_ in ids if id_ in read]
+
+
+def _read_removals(connection: Any, ids: list[UUID]) -> dict[UUID, Removal]:
+    result = make_statement_runner(connection)(_build_select_by_ids(_READ_ERROR_CODES, ids))
+    error_codes = {UUID(id_): error_code for id_, error_code in result}
+    removals = {}
+    for id_ in ids:
+        if id_ not in error_codes:
+            removals[id_] = Removal.DELETED
+        elif error_codes[id_] == APPLICATION_CANCEL_CODE:
+            removals[id_] = Removal.CANCELLED
+    return removals
+
+
+def _build_select_by_ids(query: str, ids: Iterable[UUID]) -> Statement:
+    return Statement(query, {"ids": f"{{{','.join(map(str, ids))}}}"})
 
 
 def _delete_rows(database_url: str, table: str, ids: list[UUID]) -> None:
@@ -203,44 +365,3 @@ def _delete_rows(database_url: str, table: str, ids: list[UUID]) -> None:
             ).format(sql.Identifier(table)),
             [ids],
         )
-
-
-def _unwrap_connection(handle: Any) -> Any:
-    """Return the connection behind a synchronous session or Django's proxy. Other objects are returned unchanged."""
-    if hasattr(handle, "settings_dict"):
-        with handle.cursor() as cursor:
-            return cursor.db
-    return get_session_connection(handle) if hasattr(handle, "get_bind") and not _is_async_session(handle) else handle
-
-
-def _is_async_session(handle: Any) -> bool:
-    return hasattr(handle, "get_bind") and inspect.iscoroutinefunction(handle.connection)
-
-
-def _get_database_url(connection: Any) -> str:
-    """Build a URL for opening another connection to the same database."""
-    if is_asyncpg_connection(connection):
-        address, login = connection._addr, connection._params  # noqa: SLF001 - no public equivalent
-        host, port = address.rsplit("/.s.PGSQL.", 1) if isinstance(address, str) else address
-        return _build_url(
-            {"host": host, "port": port, "user": login.user, "password": login.password, "dbname": login.database}
-        )
-    if hasattr(connection, "settings_dict"):
-        connection = connection.connection
-    engine = getattr(connection, "engine", None)
-    if engine is not None:
-        driver = connection.connection.driver_connection
-        if not hasattr(driver, "info"):
-            url = engine.url
-            given = {"host": url.host, "port": url.port, "user": url.username, "dbname": url.database}
-            return _build_url(given | {"password": url.password})
-        connection = driver
-    info = connection.info
-    parameters = info.get_parameters() if hasattr(info, "get_parameters") else info.dsn_parameters
-    known = {name: value for name, value in parameters.items() if name in _PARAMETERS}
-    return _build_url(known | {"password": info.password})
-
-
-def _build_url(parameters: dict[str, Any]) -> str:
-    given = {name: value for name, value in parameters.items() if value}
-    return f"postgresql://?{urlencode(given, quote_via=quote)}"

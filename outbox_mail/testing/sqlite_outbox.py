@@ -4,15 +4,31 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
+from dataclasses import asdict
 from datetime import UTC, datetime
-from typing import Any, Final
-from uuid import UUID
+from typing import Any, Final, NamedTuple
+from uuid import UUID, uuid4
 
+from outbox_mail.constants import APPLICATION_CANCEL_CODE
+from outbox_mail.mail.cancellation import CancelResult, EmailSelector
+from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.outbox.write.idempotency import require_distinct_keys, require_same_request
+from outbox_mail.outbox.write.skipped_requests import warn_if_send_at_differs
 from outbox_mail.outbox.write.table_spec import Row, TableSpec
 from outbox_mail.testing.sqlite_transactions import TransactionTracker
+
+StoredRow = dict[str, Any]
+"""The columns that producers write, as ``row_to_json`` returns them, and those that were set later."""
+
+
+class _Update(NamedTuple):
+    """New values for some columns of a message. Like a message, it has an id, and can be rolled back."""
+
+    id: UUID
+    message_id: UUID
+    columns: StoredRow
 
 
 class SqliteOutbox:
@@ -20,9 +36,10 @@ class SqliteOutbox:
 
     def __init__(self) -> None:
         self.committed: Final[dict[UUID, bool]] = {}
-        """Whether each message was committed or rolled back. Messages of open transactions are absent."""
+        """Whether each message or update was committed or rolled back. Those of open transactions are absent."""
         self.rows: Final[dict[str, dict[UUID, dict[str, Any]]]] = {}
         """The columns that producers write, by table name and message id."""
+        self._updates: Final[list[_Update]] = []
         self._trackers: Final[dict[Any, TransactionTracker]] = {}
         self._cleanup: Final = ExitStack()
 
@@ -30,7 +47,7 @@ class SqliteOutbox:
         """Store the rows and return their ids, applying idempotency keys as ``write_rows()`` does."""
         require_distinct_keys(table, rows)
         stored = self.rows.setdefault(table.name, {})
-        visible = [row for id_, row in stored.copy().items() if self.committed.get(id_, True)]
+        visible = self.list_rows(table.name)
         by_key = {row["idempotency_key"]: row for row in visible}
         sequences = Counter((row["entity_type"], row["entity_id"]) for row in visible)
         ids, new = [], {}
@@ -48,23 +65,75 @@ class SqliteOutbox:
             elif table.identity:
                 earlier = json.dumps([first[name] for name in table.identity.columns])
                 require_same_request(table, rows, index, ids[-1], earlier)
-        if connection not in self._trackers:
-            self._trackers[connection] = TransactionTracker(connection, self.committed, self._cleanup)
-        self._trackers[connection].add(new)
+                if "send_at" in first and ids[-1] not in new and not first.get("failed_at"):
+                    warn_if_send_at_differs(first["id"], first["send_at"], row.get("send_at"))
+        self._add_to_transaction(connection, new)
+        for id_ in new:
+            self.update(id_, created_at=datetime.now(UTC))
         stored.update(new)
         return ids
+
+    def cancel(self, connection: Any, selector: EmailSelector) -> CancelResult:
+        """Cancel emails in the connection's transaction, as the database function does."""
+        criteria = {name: value for name, value in asdict(selector).items() if value is not None}
+        frees_sent_keys = not criteria.keys().isdisjoint(("id", "idempotency_key", "template"))
+        result = CancelResult(cancelled=[], too_late=[])
+        updates = []
+        for row in self.list_rows(EMAIL_MESSAGES.name):
+            is_selected = all(row[name] == value for name, value in criteria.items())
+            if not is_selected or row.get("error_code") == APPLICATION_CANCEL_CODE:
+                continue
+            id_ = UUID(row["id"])
+            if row.get("sent_at"):
+                result.too_late.append(id_)
+                if frees_sent_keys:
+                    updates.append(_Update(uuid4(), id_, {"idempotency_key": None}))
+            else:
+                result.cancelled.append(id_)
+                columns = {
+                    "idempotency_key": None,
+                    "failed_at": row.get("failed_at") or datetime.now(UTC),
+                    "error_code": APPLICATION_CANCEL_CODE,
+                    "error_message": "cancelled by the application",
+                }
+                updates.append(_Update(uuid4(), id_, columns))
+        self._add_to_transaction(connection, [update.id for update in updates])
+        self._updates.extend(updates)
+        return result
+
+    def update(self, message_id: UUID, **columns: Any) -> None:
+        """Change a message outside the application's transactions, as a worker does."""
+        update = _Update(uuid4(), message_id, columns)
+        self.committed[update.id] = True
+        self._updates.append(update)
+
+    def list_rows(self, table: str) -> list[StoredRow]:
+        """Return the current rows of a table, oldest first, leaving out whatever was rolled back."""
+        stored = self.rows.get(table, {}).copy()
+        rows = {id_: dict(row) for id_, row in stored.items() if self.committed.get(id_, True)}
+        for update in self._updates:
+            if update.message_id in rows and self.committed.get(update.id, True):
+                rows[update.message_id].update(update.columns)
+        return list(rows.values())
+
+    def list_uncommitted_updates(self) -> list[UUID]:
+        """Return the ids of the messages that an open transaction has changed."""
+        return [update.message_id for update in self._updates if update.id not in self.committed]
 
     def close(self) -> None:
         """Stop tracking commits and rollbacks on the SQLite connections."""
         self._cleanup.close()
         self._trackers.clear()
 
+    def _add_to_transaction(self, connection: Any, ids: Iterable[UUID]) -> None:
+        if connection not in self._trackers:
+            self._trackers[connection] = TransactionTracker(connection, self.committed, self._cleanup)
+        self._trackers[connection].add(ids)
 
-def is_sqlite(connection: Any) -> bool:
-    """Return whether ``connection`` is a Django or SQLAlchemy connection to SQLite."""
-    if hasattr(connection, "exec_driver_sql"):
-        return bool(connection.dialect.name == "sqlite")
-    return getattr(connection, "vendor", None) == "sqlite"
+
+def parse_time(text: str | None) -> datetime | None:
+    """Convert a time that a producer wrote, such as ``send_at``, to UTC."""
+    return datetime.fromisoformat(text).astimezone(UTC) if text else None
 
 
 def _decode(text: str | None, kind: str) -> Any:

@@ -45,6 +45,8 @@ def order(email: Annotated[str, Body(embed=True)], session=Depends(get_session))
 """,
     "shop/__init__.py": """
 def create_app(database_url):
+    from datetime import UTC, datetime, timedelta
+    from outbox_mail import enqueue
     from flask import Flask, request
     from sqlalchemy import create_engine
     from sqlalchemy.orm import Session
@@ -57,6 +59,13 @@ def create_app(database_url):
         with Session(engine) as session:
             confirm(session, request.json["email"])
             session.commit()
+        return ""
+
+    @app.post("/deliveries")
+    def request_review():
+        send_at = datetime.now(UTC) + timedelta(days=7)
+        with engine.begin() as connection:
+            enqueue(connection, to=request.json["email"], subject="How was it?", text="Tell us", send_at=send_at)
         return ""
 
     return app
@@ -123,7 +132,7 @@ def test_examples_pass_and_are_isolated_from_each_other(root: Path, postgres: Po
         check=False,
     )
 
-    assert "5 passed" in run.stdout, run.stdout + run.stderr
+    assert "6 passed" in run.stdout, run.stdout + run.stderr
 
 
 def test_rendering_reports_a_missing_parameter(connection: psycopg.Connection[object], hello: Path) -> None:

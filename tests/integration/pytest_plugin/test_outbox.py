@@ -83,6 +83,24 @@ def test_application_commits_are_visible_inside_test_transaction(database_url: s
     engine.dispose()
 
 
+@pytest.mark.parametrize("commits", [True, False])
+def test_deleted_email_is_not_listed(database_url: str, outbox: RecordedOutbox, commits: bool) -> None:
+    with psycopg.connect(database_url, autocommit=commits) as connection:
+        enqueue_hello(connection, "Ada")
+        connection.execute("DELETE FROM email_messages")
+
+        assert outbox.mails == []
+        with pytest.raises(AssertionError, match=", deleted"):
+            outbox.mail()
+
+
+def test_email_cancelled_with_sql_is_not_listed(connection: psycopg.Connection[Any], outbox: RecordedOutbox) -> None:
+    enqueue_hello(connection, "Ada", idempotency_key="k")
+    connection.execute("SELECT outbox_cancel_emails(idempotency_key => 'k')")
+
+    assert outbox.mails == []
+
+
 def test_failed_assertion_lists_recorded_emails(connection: psycopg.Connection[Any], outbox: RecordedOutbox) -> None:
     with pytest.raises(AssertionError, match=r"^Found no email\. Recorded in this test: none\.$"):
         outbox.mail()

@@ -99,8 +99,7 @@ def test_autocommit_and_delivery(engine: sa.Engine, outbox: RecordedOutbox, outb
         enqueue(mine, **EMAIL)
 
     assert outbox.mail().committed
-    with pytest.raises(AssertionError, match="requires PostgreSQL"):
-        outbox_delivers()
+    assert [mail.header("Subject") for mail in outbox_delivers()] == ["Hello Ada"]
 
 
 def test_async_session(outbox: RecordedOutbox) -> None:

@@ -1,0 +1,104 @@
+"""Answers the application's status queries from the in-memory outbox of a test suite that runs on SQLite."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from datetime import UTC, datetime
+from typing import Any
+from uuid import UUID
+
+from outbox_mail.constants import APPLICATION_CANCEL_CODE
+from outbox_mail.events.statuses import EventStatus, EventStatusQuery
+from outbox_mail.mail.statuses import EmailStatus, EmailStatusQuery
+from outbox_mail.outbox.message_state import MessageState
+from outbox_mail.outbox.status_queries import RequestedEntities, restore_entity
+from outbox_mail.testing.sqlite_outbox import StoredRow, parse_time
+
+
+def list_email_statuses(emails: Sequence[StoredRow], query: EmailStatusQuery) -> list[EmailStatus]:
+    """Return what ``get_email_statuses()`` would return if PostgreSQL held these rows."""
+    rows = _select_rows(emails, query.entities, query.ids)
+    if query.idempotency_keys is not None:
+        rows = [row for row in rows if row["idempotency_key"] in query.idempotency_keys]
+    if query.template is not None:
+        rows = [row for row in rows if row["template"] == query.template]
+    if query.latest:
+        rows = _keep_latest(rows)
+    return [_build_email_status(row, query.entities) for row in rows]
+
+
+def _build_email_status(row: StoredRow, requested: RequestedEntities | None) -> EmailStatus:
+    state = _compute_email_state(row)
+    entity = error_code = error = None
+    if row["entity_type"]:
+        entity = restore_entity(requested, row["entity_type"], row["entity_id"])
+    if state is MessageState.FAILED:
+        error_code, error = row["error_code"], row["error_message"]
+    return EmailStatus(
+        id=UUID(row["id"]),
+        entity=entity,
+        template=row["template"],
+        idempotency_key=row["idempotency_key"],
+        state=state,
+        created_at=row["created_at"],
+        send_at=parse_time(row["send_at"]),
+        sent_at=row.get("sent_at"),
+        failed_at=row.get("failed_at"),
+        error_code=error_code,
+        error=error,
+    )
+
+
+def list_event_statuses(events: Sequence[StoredRow], query: EventStatusQuery) -> list[EventStatus]:
+    """Return what ``get_event_statuses()`` would return if PostgreSQL held these rows and knew no destination."""
+    rows = _select_rows(events, query.entities, query.ids)
+    if query.latest:
+        rows = _keep_latest(rows)
+    return [
+        EventStatus(
+            event_id=UUID(row["id"]),
+            entity=restore_entity(query.entities, row["entity_type"], row["entity_id"]),
+            type=row["type"],
+            sequence=row["seq"],
+            destination=None,
+            state=MessageState.WAITING,
+            remote_id=None,
+            created_at=row["created_at"],
+            sent_at=None,
+            failed_at=None,
+            error_code=None,
+            error=None,
+        )
+        for row in rows
+    ]
+
+
+def _select_rows(
+    rows: Sequence[StoredRow], entities: RequestedEntities | None, ids: Collection[UUID] | None
+) -> list[StoredRow]:
+    selected = [row for row in rows if ids is None or UUID(row["id"]) in ids]
+    if entities is None:
+        return selected
+    return [row for entity in entities for row in selected if _get_stored_entity(row) == entity]
+
+
+def _keep_latest(rows: Sequence[StoredRow]) -> list[StoredRow]:
+    latest = {_get_stored_entity(row): row for row in rows}
+    return [row for row in rows if not row["entity_type"] or latest[_get_stored_entity(row)] is row]
+
+
+def _get_stored_entity(row: Mapping[str, Any]) -> tuple[str, str]:
+    return row["entity_type"], row["entity_id"]
+
+
+def _compute_email_state(row: StoredRow) -> MessageState:
+    if row.get("sent_at"):
+        return MessageState.SENT
+    if row.get("error_code") == APPLICATION_CANCEL_CODE:
+        return MessageState.CANCELLED
+    if row.get("failed_at"):
+        return MessageState.FAILED
+    send_at = parse_time(row["send_at"])
+    if send_at is not None and send_at > datetime.now(UTC):
+        return MessageState.SCHEDULED
+    return MessageState.WAITING

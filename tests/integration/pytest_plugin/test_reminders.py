@@ -1,0 +1,298 @@
+"""Cancelling, reading states and moving time with the fixtures. Each test runs on both PostgreSQL and SQLite."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import pytest
+import sqlalchemy as sa
+import time_machine
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+
+from outbox_mail import (
+    CancelResult,
+    acancel,
+    aemit,
+    aenqueue,
+    aget_email_statuses,
+    aget_event_statuses,
+    cancel,
+    emit,
+    enqueue,
+    get_email_statuses,
+    get_event_statuses,
+)
+from outbox_mail.errors import InvalidRequestError
+from outbox_mail.testing.deliver_inline import InlineDelivery
+from outbox_mail.testing.outbox import RecordedOutbox
+from tests.handles import driver_url
+
+pytestmark = [pytest.mark.usefixtures("outbox"), pytest.mark.filterwarnings("error::UserWarning")]
+
+DAY = timedelta(days=1)
+TOMORROW = datetime.now(UTC) + DAY
+PAST = datetime(2020, 1, 1, tzinfo=UTC)
+ENTITY = ("appointment", 7)
+REMINDER: Any = {"to": "ada@example.com", "template": "HELLO", "parameters": {"name": "Ada"}, "entity": ENTITY}
+
+
+@pytest.fixture
+def outbox_settings(hello: Path) -> dict[str, Any]:
+    return {"templates": str(hello), "default_sender": "shop@example.com"}
+
+
+@pytest.fixture(params=["postgresql", "sqlite"])
+def url(request: pytest.FixtureRequest) -> str:
+    if request.param == "sqlite":
+        return "sqlite://"
+    return driver_url(request.getfixturevalue("database_url"), "psycopg")
+
+
+@pytest.fixture
+def session(url: str) -> Iterator[Session]:
+    engine = sa.create_engine(url)
+    with Session(engine) as session:
+        yield session
+    engine.dispose()
+
+
+def remind(session: Session, **options: Any) -> UUID:
+    id_ = enqueue(session, **REMINDER | options)
+    session.commit()
+    return id_
+
+
+def read_states(session: Session) -> list[str]:
+    return [status.state for status in get_email_statuses(session, entities=[ENTITY])]
+
+
+def test_cancelled_email_is_neither_listed_nor_delivered(
+    session: Session, outbox: RecordedOutbox, outbox_delivers: InlineDelivery
+) -> None:
+    id_ = remind(session)
+
+    assert cancel(session, entity=ENTITY) == CancelResult(cancelled=[id_], too_late=[])
+    assert cancel(session, entity=ENTITY) == CancelResult(cancelled=[], too_late=[])
+    session.commit()
+
+    assert outbox_delivers() == []
+    with pytest.raises(AssertionError, match="entity appointment 7, cancelled>"):
+        outbox.mail("HELLO")
+
+
+def test_rolled_back_cancellation_restores_the_email(
+    session: Session, outbox: RecordedOutbox, outbox_delivers: InlineDelivery
+) -> None:
+    id_ = remind(session, idempotency_key="k")
+    cancel(session, id=id_)
+    assert outbox.mails == []
+    with pytest.raises(AssertionError, match="Not committed yet: the cancellation of HELLO"):
+        outbox_delivers()
+
+    session.rollback()
+
+    assert outbox.mail().id == id_
+    assert remind(session, idempotency_key="k") == id_
+    assert len(outbox_delivers()) == 1
+
+
+def test_cancellation_follows_savepoints_without_a_commit(session: Session, outbox: RecordedOutbox) -> None:
+    first, second = enqueue(session, **REMINDER), enqueue(session, **REMINDER)
+    with session.begin_nested():
+        cancel(session, id=first)
+    with session.begin_nested() as savepoint:
+        cancel(session, id=second)
+        assert outbox.mails == []
+        savepoint.rollback()
+
+    assert outbox.mail().id == second
+    assert read_states(session) == ["cancelled", "waiting"]
+
+
+def test_cancel_selects_by_every_argument(session: Session) -> None:
+    remind(session, template="OTHER")
+    remind(session, entity=("appointment", 8), idempotency_key="k")
+    id_ = remind(session)
+
+    assert cancel(session, entity=ENTITY, idempotency_key="k").cancelled == []
+    assert cancel(session, entity=ENTITY, template="HELLO").cancelled == [id_]
+
+
+def test_moved_reminder_reuses_its_key(session: Session, outbox_delivers: InlineDelivery) -> None:
+    remind(session, idempotency_key="k", send_at=TOMORROW)
+    cancel(session, idempotency_key="k")
+    remind(session, idempotency_key="k", send_at=TOMORROW + DAY, parameters={"name": "again"})
+
+    assert outbox_delivers(at=TOMORROW) == []
+    assert [mail.header("Subject") for mail in outbox_delivers(at=TOMORROW + DAY)] == ["Hello again"]
+
+
+@pytest.mark.parametrize(("template", "key"), [(None, "k"), ("HELLO", None)])
+def test_sent_email_is_too_late(
+    session: Session, outbox: RecordedOutbox, outbox_delivers: InlineDelivery, template: str | None, key: str | None
+) -> None:
+    id_ = remind(session, idempotency_key="k")
+    outbox_delivers()
+
+    assert cancel(session, entity=ENTITY, template=template) == CancelResult(cancelled=[], too_late=[id_])
+    assert get_email_statuses(session, ids=[id_])[0].idempotency_key == key
+    assert outbox.mail().id == id_
+
+
+def test_reused_key_warns_only_about_a_different_time(session: Session) -> None:
+    remind(session, idempotency_key="k", send_at=TOMORROW)
+    remind(session, idempotency_key="k", send_at=TOMORROW + timedelta(seconds=30))
+
+    with pytest.warns(UserWarning, match="send_at"):
+        remind(session, idempotency_key="k", send_at=TOMORROW + DAY)
+
+
+def test_email_statuses_are_selected_and_ordered(session: Session) -> None:
+    other = ("appointment", 8)
+    old, keyed = remind(session), remind(session, entity=other, idempotency_key="k")
+    new = remind(session, template="OTHER")
+    bare, second_bare = remind(session, entity=None), remind(session, entity=None)
+
+    def select(**selectors: Any) -> list[tuple[UUID, object]]:
+        return [(status.id, status.entity) for status in get_email_statuses(session, **selectors)]
+
+    assert select(entities=[other, ENTITY]) == [(keyed, other), (old, ENTITY), (new, ENTITY)]
+    assert select(entities=[ENTITY], latest=True) == [(new, ENTITY)]
+    assert select(entities=[ENTITY], template="HELLO", latest=True) == [(old, ENTITY)]
+    assert select(idempotency_keys=["k"]) == [(keyed, ("appointment", "8"))]
+    assert select(ids=[second_bare, bare], latest=True) == [(bare, None), (second_bare, None)]
+    assert select(entities=[ENTITY], ids=[keyed]) == []
+    assert select(entities=[]) == []
+
+
+def test_status_of_a_cancelled_email(session: Session) -> None:
+    id_ = remind(session, idempotency_key="k", send_at=TOMORROW)
+    cancel(session, id=id_)
+
+    [status] = get_email_statuses(session, ids=[id_])
+
+    assert (status.state, status.idempotency_key, status.send_at, status.sent_at) == ("cancelled", None, TOMORROW, None)
+    assert (status.error_code, status.error) == (None, None)
+    assert status.failed_at is not None
+
+
+def test_event_statuses_follow_the_transaction(session: Session) -> None:
+    first, second = (emit(session, name, {}, entity=ENTITY) for name in ("booked", "moved"))
+    with session.begin_nested() as savepoint:
+        emit(session, "lost", {}, entity=ENTITY)
+        savepoint.rollback()
+
+    statuses = get_event_statuses(session, entities=[ENTITY])
+
+    assert [(each.event_id, each.entity, each.type, each.sequence) for each in statuses] == [
+        (first, ENTITY, "booked", 1),
+        (second, ENTITY, "moved", 2),
+    ]
+    assert {(each.destination, each.state, each.waiting_for) for each in statuses} == {(None, "waiting", ())}
+    assert get_event_statuses(session, entities=[ENTITY], latest=True) == statuses[1:]
+    assert get_event_statuses(session, ids=[first])[0].entity == ("appointment", "7")
+    assert get_event_statuses(session, entities=[ENTITY], destination="erp") == statuses
+
+
+def test_async_session(url: str, outbox: RecordedOutbox) -> None:
+    async def run() -> None:
+        async_url = url.replace("sqlite:", "sqlite+aiosqlite:").replace("+psycopg", "+asyncpg")
+        async with AsyncSession(create_async_engine(async_url, poolclass=sa.NullPool)) as session:
+            id_ = await aenqueue(session, **REMINDER)
+            await aemit(session, "booked", {}, entity=ENTITY)
+            async with session.begin_nested() as savepoint:
+                assert (await acancel(session, entity=ENTITY)).cancelled == [id_]
+                assert outbox.mails == []
+                assert [each.state for each in await aget_email_statuses(session, ids=[id_])] == ["cancelled"]
+                await savepoint.rollback()
+            assert outbox.mail().id == id_
+            assert [each.type for each in await aget_event_statuses(session, entities=[ENTITY])] == ["booked"]
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("today", [PAST, TOMORROW + 1000 * DAY], ids=["past", "future"])
+def test_reminders_follow_a_moved_clock(session: Session, outbox_delivers: InlineDelivery, today: datetime) -> None:
+    with time_machine.travel(today, tick=False) as clock:
+        id_ = remind(session, send_at=today + DAY, expires_at=today + 2 * DAY)
+        remind(session, send_at=today + 2 * DAY)
+        assert read_states(session) == ["scheduled", "scheduled"]
+        assert outbox_delivers(at=today) == []
+
+        clock.shift(DAY)
+
+        assert read_states(session) == ["waiting", "scheduled"]
+        assert len(outbox_delivers()) == 1
+        assert read_states(session) == ["sent", "scheduled"]
+        [status] = get_email_statuses(session, ids=[id_])
+        assert status.send_at == status.sent_at == today + DAY
+
+
+@pytest.mark.parametrize("today", [PAST, TOMORROW], ids=["past", "future"])
+def test_frozen_clock_does_not_stop_an_immediate_email(
+    session: Session, outbox_delivers: InlineDelivery, hello: Path, today: datetime
+) -> None:
+    (hello / "HELLO/template.toml").write_text("expires_after_seconds = 3600")
+    with time_machine.travel(today, tick=False):
+        remind(session)
+
+        assert len(outbox_delivers()) == 1
+
+
+def test_clock_frozen_in_the_past_still_delivers_a_reminder(session: Session, outbox_delivers: InlineDelivery) -> None:
+    with time_machine.travel(PAST, tick=False):
+        remind(session, send_at=PAST + DAY)
+
+        with pytest.warns(UserWarning, match=r"pass at="):
+            assert len(outbox_delivers()) == 1
+
+
+def test_email_expires_at_its_own_time(session: Session, outbox_delivers: InlineDelivery) -> None:
+    remind(session, expires_at=TOMORROW)
+
+    with time_machine.travel(TOMORROW + DAY), pytest.raises(AssertionError, match="is FAILED, expired: "):
+        outbox_delivers()
+    [status] = get_email_statuses(session, entities=[ENTITY])
+    assert (status.state, status.error_code, status.error) == ("failed", "expired", "not sent before expires_at")
+
+
+def test_template_expiry_counts_from_send_at(session: Session, outbox_delivers: InlineDelivery, hello: Path) -> None:
+    (hello / "HELLO/template.toml").write_text("expires_after_seconds = 3600")
+    remind(session, send_at=TOMORROW)
+    remind(session, send_at=TOMORROW + DAY)
+
+    with pytest.raises(AssertionError, match="is FAILED, expired: "):
+        outbox_delivers(at=TOMORROW + DAY)
+    assert read_states(session) == ["failed", "sent"]
+
+
+def test_email_waits_for_a_scheduled_one_with_its_ordering_key(
+    session: Session, outbox_delivers: InlineDelivery
+) -> None:
+    remind(session, ordering_key="ada", send_at=TOMORROW)
+    remind(session, ordering_key="ada", parameters={"name": "again"})
+
+    assert outbox_delivers() == []
+    assert read_states(session) == ["scheduled", "waiting"]
+    assert [mail.header("Subject") for mail in outbox_delivers(at=TOMORROW)] == ["Hello Ada", "Hello again"]
+
+
+def test_unrenderable_email_fails_until_it_is_cancelled(session: Session, outbox_delivers: InlineDelivery) -> None:
+    id_ = remind(session, parameters={})
+    with pytest.raises(AssertionError, match=r"HELLO to ada@example\.com is FAILED, parameter_missing: "):
+        outbox_delivers()
+
+    assert cancel(session, id=id_).cancelled == [id_]
+    session.commit()
+    assert outbox_delivers() == []
+
+
+def test_delivery_time_must_be_aware(outbox_delivers: InlineDelivery) -> None:
+    with pytest.raises(InvalidRequestError, match="at: naive"):
+        outbox_delivers(at=TOMORROW.replace(tzinfo=None))
