@@ -12,7 +12,7 @@ from pydantic import AfterValidator, BaseModel, Field
 from outbox_mail.constants import ORDERING_HOLD_ID
 from outbox_mail.mail.addresses.parse import parse_mailbox
 from outbox_mail.mail.feedback.model import normalize_recipient
-from outbox_mail.operations.messages.state import MessageState
+from outbox_mail.outbox.message_state import MessageState
 from outbox_mail.text import redact_text
 
 RedactedText = Annotated[str, AfterValidator(redact_text)]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from outbox_mail.cli.output import build_compactable_text, build_table, format_time
 from outbox_mail.constants import APPLICATION_CANCEL_CODE
-from outbox_mail.operations.messages.state import MessageState, Tone
+from outbox_mail.outbox.message_state import MessageState, Tone
 from outbox_mail.outbox.status import Status
 
 if TYPE_CHECKING:

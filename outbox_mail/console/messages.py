@@ -17,9 +17,9 @@ from outbox_mail.mail.search.terms import is_full_address
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.messages.actions import CANCEL, REQUEUE
 from outbox_mail.operations.messages.queries import MessagePage
-from outbox_mail.operations.messages.state import MessageState
 from outbox_mail.operations.messages.subjects import SubjectRenderer
 from outbox_mail.operations.search_terms import SUBJECT_NOTICE
+from outbox_mail.outbox.message_state import MessageState
 from outbox_mail.outbox.status import Status
 
 _TABS: Final[dict[str, dict[str, str]]] = {

@@ -36,8 +36,8 @@ from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.messages.action_registry import format_rows, list_actions
 from outbox_mail.operations.messages.delivery_report import get_state_label
 from outbox_mail.operations.messages.queries import CUT_SHORT_NOTICE
-from outbox_mail.operations.messages.state import derive_state
 from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.message_state import derive_state
 from outbox_mail.settings import Settings
 from outbox_mail.telemetry.escape import escape_control_characters
 from outbox_mail.text import redact_text

@@ -42,8 +42,8 @@ from outbox_mail.operations.messages.action_registry import (
     list_actions,
 )
 from outbox_mail.operations.messages.delivery_report import UNNAMED_RECIPIENT, get_state_label
-from outbox_mail.operations.messages.state import Tone
 from outbox_mail.operations.search_terms import SUBJECT_NOTICE
+from outbox_mail.outbox.message_state import Tone
 from outbox_mail.outbox.status import Status
 
 # The actions require psycopg 3, which a psycopg2 project cannot install without switching drivers.

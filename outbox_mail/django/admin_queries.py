@@ -22,8 +22,9 @@ from outbox_mail.operations.feedback.delivery_state import read_delivery_states
 from outbox_mail.operations.filters import CANCELLED_CODES, MessageFilter, split_addresses, validate_text
 from outbox_mail.operations.messages.delivery_report import RecipientDelivery, list_recipient_deliveries
 from outbox_mail.operations.messages.search import find_rows, require_feedback_access
-from outbox_mail.operations.messages.state import MessageState, derive_state, fetch_current_hold, read_message_states
+from outbox_mail.operations.messages.state import fetch_current_hold, read_message_states
 from outbox_mail.operations.search_terms import find_entities, may_be_subject
+from outbox_mail.outbox.message_state import MessageState, derive_state
 from outbox_mail.outbox.status import Status
 from outbox_mail.text import redact_text
 

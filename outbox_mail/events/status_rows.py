@@ -14,7 +14,7 @@ from outbox_mail.events.related_entities import AWAITING_BACKFILL_SQL, BLOCKERS_
 from outbox_mail.events.remote_ids import URL_CHANGED_CODE
 from outbox_mail.outbox.claim_conditions import build_first_unfinished_sql
 from outbox_mail.outbox.status import Status
-from outbox_mail.outbox.status_queries import ENTITIES_SQL, build_outcome_columns_sql
+from outbox_mail.outbox.status_queries import ENTITIES_SQL, build_is_requested_entity_sql, build_outcome_columns_sql
 
 _RECENT_EVENTS: Final = 20
 """The number of an entity's newest events among which ``latest`` first looks for a delivery to each destination."""
@@ -140,7 +140,7 @@ def _build_remote_ids_sql(names: Collection[str]) -> str:
 
 
 def _build_events_by_id_sql(names: Collection[str]) -> str:
-    of_entities = f"(e.entity_type, e.entity_id) IN ({ENTITIES_SQL})" if "entity_ids" in names else "true"
+    of_entities = build_is_requested_entity_sql("e") if "entity_ids" in names else "true"
     return f"""SELECT e.* FROM unnest((SELECT %(ids)s::uuid[])) AS wanted (id) CROSS JOIN LATERAL (
             SELECT e.id, e.entity_type, e.entity_id, e.seq, e.routed_at FROM outbox_events e
             WHERE e.id = wanted.id AND {_match_type(names)} OFFSET 0) e

@@ -16,7 +16,14 @@ from outbox_mail.mail.feedback.recipient_states import (
 from outbox_mail.mail.feedback.references import build_email_feedback_sql
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.status import Status
-from outbox_mail.outbox.status_queries import ENTITIES_SQL, Outcome, build_outcome_columns_sql, parse_time, read_outcome
+from outbox_mail.outbox.status_queries import (
+    ENTITIES_SQL,
+    Outcome,
+    build_is_requested_entity_sql,
+    build_outcome_columns_sql,
+    parse_time,
+    read_outcome,
+)
 
 # created_at is the start of a transaction, so a replacement can be older than the email that its transaction cancelled.
 _AGE: Final = f"""least(m.created_at, CASE WHEN m.error_code = '{APPLICATION_CANCEL_CODE}' THEN m.failed_at END)"""
@@ -35,8 +42,8 @@ _SOURCES: Final = {
 """The ways to find emails by an index, best first, by the parameter that each needs."""
 
 _FILTERS: Final = {
-    "keys": "m.idempotency_key IN (SELECT unnest((SELECT %(keys)s::text[])))",
-    "entity_ids": f"(m.entity_type, m.entity_id) IN ({ENTITIES_SQL})",
+    "keys": "(m.idempotency_key IN (SELECT unnest((SELECT %(keys)s::text[])))) IS TRUE",
+    "entity_ids": build_is_requested_entity_sql("m"),
     "template": "m.template = %(template)s",
     "tag": "%(tag)s = ANY (m.tags)",
 }

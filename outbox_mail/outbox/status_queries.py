@@ -4,7 +4,7 @@ These queries run on the application's connection, so they take only text parame
 connection's time zone, DateStyle and JSON codecs therefore have no effect.
 
 Each query first collects ids in an array, whose size the planner cannot see. The estimated cost is then the same for
-any number of entities, and stays below the threshold for JIT compilation.
+any number of entities, and does not trigger JIT compilation.
 """
 
 from __future__ import annotations
@@ -36,8 +36,11 @@ JsonRows = Generator[Statement | CopyStatement, Rows, list[dict[str, Any]]]
 """A driver-independent generator that yields a query and returns its rows."""
 
 ENTITIES_SQL: Final = """SELECT * FROM unnest((SELECT %(entity_types)s::text[]), (SELECT %(entity_ids)s::text[]))
-    AS requested (entity_type, entity_id)"""
-"""A query for the requested entities, with the parameters from ``encode_entities()``."""
+    AS requested (entity_type, entity_id) LIMIT (SELECT NULL::bigint)"""
+"""A query for the requested entities, with the parameters from ``encode_entities()``.
+
+The LIMIT removes no row. It makes the planner expect one entity, which matters if entities have long histories.
+"""
 
 _INSUFFICIENT_PRIVILEGE: Final = "42501"
 _GRANT_PRIVILEGES: Final = (
@@ -100,6 +103,12 @@ def encode_entities(entities: RequestedEntities) -> dict[str, str]:
         "entity_types": encode_array([type_ for type_, _ in entities]),
         "entity_ids": encode_array([id_ for _, id_ in entities]),
     }
+
+
+def build_is_requested_entity_sql(row: str) -> str:
+    """Return a condition that the row with the given alias belongs to one of the requested entities."""
+    # IS TRUE makes this a hash lookup. A join would compare each row with each entity.
+    return f"(({row}.entity_type, {row}.entity_id) IN ({ENTITIES_SQL})) IS TRUE"
 
 
 def build_outcome_columns_sql(outbox: Outbox) -> str:

@@ -172,7 +172,7 @@ def list_events(
 
 def _filter_by_state(criteria: MessageFilter, name: str | None) -> MessageFilter:
     """Add the value of ``--status`` to a filter. The value may be any state that the list displays."""
-    from outbox_mail.operations.messages.state import MessageState
+    from outbox_mail.outbox.message_state import MessageState
 
     if name is None:
         return criteria

@@ -15,9 +15,10 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.feedback.delivery_state import fetch_delivery_states
 from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS
-from outbox_mail.operations.messages.state import MessageState, read_message_states
+from outbox_mail.operations.messages.state import read_message_states
 from outbox_mail.operations.row_loading import open_dict_cursor
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
+from outbox_mail.outbox.message_state import MessageState
 
 MAX_ENTRIES: Final = 100
 _ENTITY_SQL: Final = " UNION ALL ".join(

@@ -12,23 +12,12 @@ from uuid import UUID
 from outbox_mail.mail.feedback.recipient_states import derive_feedback_state
 from outbox_mail.operations.feedback.delivery_state import read_delivery_states
 from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql, build_hold_matches_sql
-from outbox_mail.outbox.message_state import DISMISSED_STATES, MessageState, Tone, build_pending_state_sql, derive_state
+from outbox_mail.outbox.message_state import MessageState, build_pending_state_sql, derive_state
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
 if TYPE_CHECKING:
     from psycopg import Connection, Cursor
-
-
-__all__ = [
-    "DISMISSED_STATES",
-    "MessageState",
-    "Tone",
-    "derive_state",
-    "fetch_current_hold",
-    "fetch_message_states",
-    "read_message_states",
-]
 
 
 def fetch_message_states(

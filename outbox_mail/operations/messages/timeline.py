@@ -25,9 +25,10 @@ from outbox_mail.operations.messages.missing import build_not_found_error
 from outbox_mail.operations.messages.ordering import find_blocking_message
 from outbox_mail.operations.messages.related_waits import list_related_waits
 from outbox_mail.operations.messages.sent_content import SentContent, reconstruct_content
-from outbox_mail.operations.messages.state import DISMISSED_STATES, fetch_current_hold
+from outbox_mail.operations.messages.state import fetch_current_hold
 from outbox_mail.operations.row_loading import FAR_FUTURE, open_dict_cursor, read_column_privileges
 from outbox_mail.outbox.deliver.provider import RecipientState
+from outbox_mail.outbox.message_state import DISMISSED_STATES
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 from outbox_mail.text import format_quantity

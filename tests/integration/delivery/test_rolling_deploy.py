@@ -22,11 +22,12 @@ from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.inventory import TemplateInventory
 from outbox_mail.mail.templates.lookup import TemplateSearchPath
 from outbox_mail.operations.health import assess_health
-from outbox_mail.operations.messages.state import MessageState, fetch_message_states
+from outbox_mail.operations.messages.state import fetch_message_states
 from outbox_mail.operations.messages.timeline import build_timeline
 from outbox_mail.operations.status.processes import list_processes
 from outbox_mail.operations.templates.versions import push_templates
 from outbox_mail.outbox.claim_conditions import IS_SUSPECT
+from outbox_mail.outbox.message_state import MessageState
 from outbox_mail.outbox.process_registry import CONSUMED_QUEUES, TEMPLATES, read_worker_details, record_heartbeat
 from outbox_mail.outbox.signals import Released
 from outbox_mail.outbox.stats.per_minute import MinuteStats

@@ -319,7 +319,7 @@ def test_role_that_cannot_read_feedback_gets_an_error_with_the_remedy(handle, co
     insert_feedback(connection, id_, "hard_bounce")
     connection.execute("REVOKE ALL ON email_feedback FROM outbox_producer")
 
-    with handle(producer_url) as mine, pytest.raises(Exception, match="(?s)permission denied.*migrate --roles"):
+    with handle(producer_url) as mine, pytest.raises(Exception, match=r"(?s)permission denied.*migrate --roles"):
         get_email_statuses(mine, ids=[id_])
 
 

@@ -241,5 +241,5 @@ def test_role_without_the_privileges_gets_an_error_with_the_remedy(connection, d
         async with asyncpg_connection(build_role_url("producer", database_url)) as mine:
             await aget_event_statuses(mine, entities=[ORDER])
 
-    with pytest.raises(Exception, match="(?s)permission denied.*migrate --roles"):
+    with pytest.raises(Exception, match=r"(?s)permission denied.*migrate --roles"):
         asyncio.run(read())

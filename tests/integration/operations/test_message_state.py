@@ -13,7 +13,8 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.messages.actions import DISMISSED_CODES
 from outbox_mail.operations.messages.queries import fetch_message
-from outbox_mail.operations.messages.state import DISMISSED_STATES, MessageState, fetch_message_states
+from outbox_mail.operations.messages.state import fetch_message_states
+from outbox_mail.outbox.message_state import DISMISSED_STATES, MessageState
 from outbox_mail.outbox.records import Outbox
 from tests.support.emails import Connection, insert_email
 from tests.support.failed_events import insert_failed_delivery

@@ -1,0 +1,88 @@
+"""The application's status calls read only the rows of their entities, and are too cheap for JIT compilation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import psycopg
+import pytest
+
+from outbox_mail import get_email_statuses, get_event_statuses
+from outbox_mail.events.routes import register_routes
+from outbox_mail.outbox.write import drivers
+from tests.support.event_routes import configure
+
+JIT_ABOVE_COST = 100_000
+LONG_HISTORY = ("product", 0)
+PAGE = [("order", number) for number in range(1, 100, 2)]
+UNKNOWN_ENTITIES = [("invoice", number) for number in range(2000)]
+SMALL_TABLES = {"outbox_holds", "outbox_event_holds", "outbox_event_routes"}
+
+# A fifth of the events belong to one entity. The others have an order each.
+FILL = """
+    UPDATE email_messages m SET entity_type = 'order', entity_id = n::text, idempotency_key = 'key-' || n,
+        provider_message_id = 'id-' || n
+    FROM (SELECT id, row_number() OVER (ORDER BY id) AS n FROM email_messages LIMIT 3000) first WHERE first.id = m.id;
+    INSERT INTO email_feedback (provider, event_key, message_id, provider_message_id, recipient, kind)
+    SELECT 'ses', id, CASE WHEN entity_id LIKE '%1' THEN NULL ELSE id END, provider_message_id, 'a@example.com',
+        'delivered' FROM email_messages WHERE entity_id IS NOT NULL;
+    INSERT INTO outbox_events (id, type, entity_type, entity_id, seq, routed_at)
+    SELECT gen_random_uuid(), 'order.placed', 'order', n, 1, now() FROM generate_series(1, 4000) n
+    UNION ALL SELECT gen_random_uuid(), 'stock.moved', 'product', 0, n, now() FROM generate_series(1, 1000) n;
+    INSERT INTO outbox_event_deliveries
+        (event_id, destination, type, entity_type, entity_id, ordering_key, ordering_seq)
+    SELECT id, 'erp', type, entity_type, entity_id, 'erp:' || entity_type || ':' || entity_id, seq FROM outbox_events;
+    INSERT INTO outbox_event_remote_ids (entity_type, entity_id, destination, remote_id, seq)
+    SELECT 'order', n, 'erp', 'S-' || n, 1 FROM generate_series(1, 4000) n"""
+
+
+@pytest.fixture
+def plans(populated_db, request, monkeypatch) -> list[dict[str, Any]]:
+    """The executed plan of each status query, on tables with entities."""
+    populated_db.execute(FILL)
+    register_routes(populated_db, configure("erp"))
+    if "fresh" in request.node.name:
+        populated_db.execute("ANALYZE")
+    recorded = []
+    execute = drivers._execute
+
+    def explain(cursor: psycopg.Cursor[Any], statement: drivers.Statement) -> drivers.Rows:
+        [([explained],)] = execute(cursor, statement._replace(sql=f"EXPLAIN (ANALYZE, FORMAT JSON) {statement.sql}"))
+        recorded.append(explained["Plan"])
+        return execute(cursor, statement)
+
+    monkeypatch.setattr(drivers, "_execute", explain)
+    return recorded
+
+
+def iter_table_scans(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    if "Relation Name" in plan and plan["Relation Name"] not in SMALL_TABLES:
+        yield plan
+    for child in plan.get("Plans", ()):
+        yield from iter_table_scans(child)
+
+
+def count_rows_read(plan: dict[str, Any]) -> int:
+    scans = iter_table_scans(plan)
+    return sum((scan["Actual Rows"] + scan.get("Rows Removed by Filter", 0)) * scan["Actual Loops"] for scan in scans)
+
+
+def test_status_queries_read_few_rows_and_avoid_jit(populated_db, plans) -> None:
+    emails = get_email_statuses(populated_db, entities=PAGE)
+    get_email_statuses(populated_db, entities=PAGE, template="T", latest=True)
+    get_email_statuses(populated_db, ids=[email.id for email in emails], entities=PAGE)
+    get_email_statuses(populated_db, idempotency_keys=[email.idempotency_key for email in emails])
+    events = get_event_statuses(populated_db, entities=PAGE)
+    get_event_statuses(populated_db, entities=PAGE, latest=True)
+    get_event_statuses(populated_db, entities=PAGE, destination="erp", latest=True)
+    get_event_statuses(populated_db, ids=[event.event_id for event in events], entities=PAGE)
+    [newest] = get_event_statuses(populated_db, entities=[LONG_HISTORY], latest=True)
+    get_email_statuses(populated_db, entities=UNKNOWN_ENTITIES, latest=True)
+    get_event_statuses(populated_db, entities=UNKNOWN_ENTITIES, latest=True)
+
+    assert len(emails) == len(events) == len(PAGE)
+    assert newest.sequence == 1000
+    assert [scan for plan in plans for scan in iter_table_scans(plan) if scan["Node Type"] == "Seq Scan"] == []
+    assert max(count_rows_read(plan) for plan in plans) < 18 * len(PAGE)
+    assert max(plan["Total Cost"] for plan in plans) < JIT_ABOVE_COST / 2
