@@ -56,6 +56,8 @@ class PublishWindow:
         self._full_count_at = -math.inf
         self.outstanding: Mapping[Priority, int] = {}
         """An upper bound on the number of published, unclaimed ids per priority."""
+        self.lost_before: Mapping[Priority, datetime] = {}
+        """The publish times before which ids take no room. A lost id stays published while its row is locked."""
 
     def resize(self, workers: Iterable[Mapping[str, Any]]) -> None:
         """Size the window for the live workers, given their heartbeat details, unless ``relay_window`` is set."""
@@ -104,7 +106,9 @@ class PublishWindow:
 
     def _count_published(self, connection: Connection[Any], started_at: float) -> None:
         since = self._count_floor if started_at < self._full_count_at else None
-        counted = relay_queries.count_published_since(connection, self._config.outbox, since, bound=self._size)
+        counted = relay_queries.count_published_since(
+            connection, self._config.outbox, since, bound=self._size, lost_before=self.lost_before
+        )
         self.outstanding, self._relays = counted.messages, counted.relays
         self._count_floor = counted.oldest - _COUNT_MARGIN
         self._counted_at, self._uncounted = time.monotonic(), 0

@@ -118,6 +118,8 @@ class Channel:
     def _requeue_lost_messages(self, connection: Connection[Any]) -> float:
         settings = self._context.settings
         count = self._recovery.unpublish_lost_messages(connection)
+        if self.poller.is_full:
+            self.poller.window.lost_before = self._recovery.find_lost_times(connection)
         if count:
             self._context.lost += count
             self.poll_now()

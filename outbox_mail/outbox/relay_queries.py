@@ -22,6 +22,7 @@ from outbox_mail.constants import ORDERING_HOLD_ID, Priority
 from outbox_mail.outbox.claim_conditions import (
     build_active_hold_ids_sql,
     build_blocking_hold_sql,
+    build_match_ids_sql,
     build_predecessors_finished_sql,
     build_relay_can_expire_sql,
 )
@@ -103,11 +104,12 @@ def _build_count_published_sql(outbox: Outbox) -> str:
         SELECT r.priority, c.count, greatest(least(c.oldest, now()), 'epoch'),
             (SELECT count(*) FROM outbox_processes p
             WHERE p.kind = 'relay' AND p.progress_at > now() - make_interval(secs => %(fresh_seconds)s))
-        FROM unnest(%(priorities)s::smallint[]) r(priority) CROSS JOIN LATERAL (
+        FROM unnest(%(priorities)s::smallint[], %(lost_before)s::timestamptz[]) r(priority, lost_before)
+        CROSS JOIN LATERAL (
             SELECT count(*), min(published_at) AS oldest FROM (
                 SELECT m.published_at FROM {outbox.table} m
                 WHERE {_PUBLISHED} AND m.priority = r.priority AND m.due_at <= now()
-                    AND m.published_at >= coalesce(%(since)s::timestamptz, '-infinity')
+                    AND m.published_at >= greatest(%(since)s::timestamptz, r.lost_before, '-infinity')
                 ORDER BY m.published_at LIMIT %(bound)s) counted) c"""
 
 
@@ -124,12 +126,26 @@ def count_published_messages(
 
 
 def count_published_since(
-    connection: Connection[Any], outbox: Outbox, since: datetime | None, *, bound: int
+    connection: Connection[Any],
+    outbox: Outbox,
+    since: datetime | None,
+    *,
+    bound: int,
+    lost_before: Mapping[Priority, datetime] = MappingProxyType({}),
 ) -> PublishedCount:
-    """Count as ``count_published_messages`` does, but skip the messages that were published before ``since``."""
+    """Count as ``count_published_messages`` does, but skip the messages that were published before ``since``.
+
+    ``lost_before`` may give a later time for each priority.
+    """
     rows = connection.execute(
         _build_count_published_sql(outbox),
-        {"bound": bound, "since": since, "priorities": list(_PRIORITIES), "fresh_seconds": FRESH_SECONDS},
+        {
+            "bound": bound,
+            "since": since,
+            "priorities": list(_PRIORITIES),
+            "lost_before": [lost_before.get(priority) for priority in Priority],
+            "fresh_seconds": FRESH_SECONDS,
+        },
     ).fetchall()
     return PublishedCount(
         messages={_PRIORITIES[priority]: count for priority, count, _, _ in rows},
@@ -358,9 +374,12 @@ def renew_published(connection: Connection[Any], outbox: Outbox, ids: Sequence[U
 
 
 def unpublish(connection: Connection[Any], outbox: Outbox, ids: Sequence[UUID]) -> int:
-    """Mark the given messages as unpublished, so that the relay publishes them again. Return the number updated."""
+    """Mark the given messages as unpublished, so that the relay publishes them again. Return the number updated.
+
+    Locked messages are skipped. The relay later recovers them as lost ones.
+    """
     return connection.execute(
-        f"""UPDATE {outbox.table} SET published_at = NULL
-            WHERE id = ANY (%(ids)s) AND status = '{Status.PENDING}' AND published_at IS NOT NULL""",
-        {"ids": list(ids)},
+        f"""UPDATE {outbox.table} m SET published_at = NULL
+            WHERE {build_match_ids_sql(outbox, wait_for_lock=False)} AND {_PUBLISHED}""",
+        {"ids": format_uuid_array(ids)},
     ).rowcount

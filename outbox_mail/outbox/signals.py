@@ -92,7 +92,7 @@ class Claimed(MessageSignal):
 class Withdrawn(ChannelSignal):
     """A worker could not claim a message. ``reason`` is a code that says why: ``finished``, ``taken`` (by another
     worker), ``not_due``, ``held``, ``out_of_turn`` (an earlier message must be sent first), ``expired``, ``suspect``
-    (may have crashed a worker) or ``gone`` (deleted).
+    (may have crashed a worker), ``locked`` (by another transaction) or ``gone`` (deleted).
     """
 
     message_id: UUID

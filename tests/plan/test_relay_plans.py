@@ -96,7 +96,7 @@ def test_published_count_uses_index_and_stops_at_limit(session: Connection) -> N
     plan = explain(
         session,
         relay_queries._build_count_published_sql(MAIL),
-        {"bound": 100, "since": None, "priorities": PRIORITIES, "fresh_seconds": 60},
+        {"bound": 100, "since": None, "lost_before": [], "priorities": PRIORITIES, "fresh_seconds": 60},
     )
 
     assert indexes(plan) == {"email_messages_out"}

@@ -18,9 +18,12 @@ def mark_at_most_once(connection: Connection[Any], outbox: Outbox, message: Clai
 
     The claim sets the column from a cached list of kinds, which may not include a template that was just deployed.
     Raises ``DeliveryError`` if the worker no longer holds the claim, because another worker may then send the message.
+    It also does so if the row is locked.
     """
     updated = connection.execute(
-        f"UPDATE {outbox.table} SET at_most_once = true WHERE id = %s AND claims = %s AND status = '{Status.SENDING}'",
+        f"""UPDATE {outbox.table} SET at_most_once = true
+            WHERE id = (SELECT id FROM {outbox.table} WHERE id = %s FOR UPDATE SKIP LOCKED)
+                AND claims = %s AND status = '{Status.SENDING}'""",
         [message.id, message.claims],
     )
     if not updated.rowcount:

@@ -42,6 +42,7 @@ from outbox_mail.outbox.deliver.provider import Deadline, PreparedMessage, Recip
 from outbox_mail.outbox.deliver.recorder import DeliveryStateWriter, RetryScheduler
 from outbox_mail.outbox.deliver.requeue_expiry import was_requeued_before_expiry
 from outbox_mail.outbox.deliver.retry import RetryPolicy
+from outbox_mail.outbox.deliver.row_locks import LockAwareWriter
 from outbox_mail.outbox.holds.parking import get_or_create_throttle
 from outbox_mail.outbox.holds.provider_records import parse_failure_history
 from outbox_mail.outbox.policy.failures import decide_message_specific_failure
@@ -89,12 +90,15 @@ class DeliveryPipeline:
     """The time limits that replace the defaults for some providers. They require rows that name their provider."""
     screen: RecipientScreen | None = None
     """Applies the channel's suppression list, if it has one."""
+    writer: LockAwareWriter = field(init=False, repr=False, compare=False)
     _recorder: DeliveryStateWriter = field(init=False, repr=False, compare=False)
     _default_timeouts: SendTimeouts = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "writer", LockAwareWriter(self.database, self.channel.outbox))
         recorder = DeliveryStateWriter(
             self.database,
+            self.writer,
             self.channel.outbox,
             self.signals,
             only_provider=self.dispatch.only_provider_name,

@@ -46,6 +46,8 @@ class DeliveryJob:
     """The history entry for the call to the provider, if the channel keeps a history."""
     outcome: Signal | None = None
     """The recorded outcome. It is set even if a later step raises an exception."""
+    is_postponed: bool = False
+    """Whether another thread will record the outcome, because the message was locked."""
     next_in_order: tuple[Priority, UUID] | None = None
     """The next message with the same ordering key, which the caller must queue."""
     resumed: Sequence[tuple[Priority, UUID]] = ()

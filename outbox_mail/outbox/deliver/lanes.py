@@ -15,6 +15,7 @@ from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.message_queue import UNKNOWN_LANE
 from outbox_mail.outbox.deliver.rate_limiter import Lane
+from outbox_mail.outbox.deliver.row_locks import RowLockedError
 from outbox_mail.outbox.holds import parking
 
 _TIMEOUT_SECONDS: Final = 60.0
@@ -71,14 +72,18 @@ def park_behind_limit(pipeline: DeliveryPipeline, ids: Sequence[UUID], lane: Lan
 
     def park(connection: Connection[Any]) -> None:
         hold_id = parking.get_or_create_throttle(connection, outbox, providers, domains[:_MAX_NAME_CHARS])
-        parked = parking.put_messages_on_hold(connection, outbox, ids, hold_id, wait_for_lock=True)
+        parked = parking.put_messages_on_hold(connection, outbox, ids, hold_id)
         # A message that is not due yet cannot be parked.
         others = set(ids).difference(parked)
         if others:
             relay_queries.unpublish(connection, outbox, list(others))
 
     try:
-        pipeline.database.run_with_retries(park, timeout_seconds=_TIMEOUT_SECONDS)
+        try:
+            pipeline.writer.write(ids, park, timeout_seconds=_TIMEOUT_SECONDS)
+        except RowLockedError:
+            # This skips the locked messages, which the relay later republishes.
+            pipeline.database.run_with_retries(park, timeout_seconds=_TIMEOUT_SECONDS)
     except (DatabaseUnavailableError, psycopg.Error) as error:
         # The relay republishes the messages after its timeout.
         extra = {"channel": outbox.name, "messages": len(ids), "error": get_error_class_name(error)}

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 from uuid import UUID
 
@@ -24,6 +25,7 @@ from outbox_mail.outbox.db.pool import WRITE_TIMEOUT_SECONDS, Database
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.group_commit import GroupCommit
 from outbox_mail.outbox.deliver.job import Claim, DeliveryJob, NotClaimed
+from outbox_mail.outbox.deliver.row_locks import LockAwareWriter, RowLockedError
 from outbox_mail.outbox.holds.parking import reserve_next_in_order
 from outbox_mail.outbox.partial_delivery import (
     SecretRemover,
@@ -77,6 +79,23 @@ class _WriteResult(NamedTuple):
     next_in_order: tuple[Priority, UUID] | None
 
 
+def _build_accepted(
+    message: ClaimedMessage, acceptance: ProviderAcceptance, send_seconds: float, refused_recipients: int
+) -> Accepted:
+    remark_code = None
+    if acceptance.note:
+        remark_code, _ = acceptance.note
+    return Accepted(
+        message.id,
+        message.kind,
+        provider=acceptance.provider,
+        send_seconds=send_seconds,
+        attempts=message.attempt_count,
+        refused_recipients=refused_recipients,
+        remark_code=remark_code,
+    )
+
+
 class DeliveryStateWriter:
     """Claims messages and stores their delivery outcomes in the database. The class is thread-safe.
 
@@ -88,6 +107,7 @@ class DeliveryStateWriter:
     def __init__(
         self,
         database: Database,
+        writer: LockAwareWriter,
         outbox: Outbox,
         signals: Signals,
         *,
@@ -99,6 +119,7 @@ class DeliveryStateWriter:
         lease_seconds_by_provider: Mapping[str, float] | None = None,
     ) -> None:
         self._database = database
+        self._writer = writer
         self._outbox = outbox
         self._signals = signals.for_channel(outbox.name)
         self._only_provider = only_provider
@@ -159,35 +180,27 @@ class DeliveryStateWriter:
         written = self._submit_to_group_commit(_WriteRequest(acceptance, next_job, message.ordering_key))
         if written and next_job:
             next_job.claim = written.claim
-        if written and written.accepted:
-            recorded = True
-            job.next_in_order = written.next_in_order
-        else:
-            moved, tries = self._write_with_retries(
-                lambda connection: transitions.mark_messages_sent(
-                    connection, self._outbox, [acceptance], wait_for_lock=True
-                )
-            )
-            # After an interrupted try, the row may already be SENT because that try committed.
-            recorded = bool(moved) or tries > 1 or written is None
+
+        def report(*, recorded: bool) -> None:
+            if recorded:
+                self._emit_outcome(job, _build_accepted(message, acceptance, send_seconds, refused_recipients))
+            else:
+                self._emit_outcome(job, AcceptedAgain(message.id, message.kind, acceptance.provider))
+                self._record_late_call(job)
+
+        def write_alone(connection: Connection[Any]) -> bool:
+            return bool(transitions.mark_messages_sent(connection, self._outbox, [acceptance], wait_for_lock=True))
+
+        def report_single_write(moved: bool, tries: int) -> None:
             self._reserve_next_in_order(job, message)
-        if recorded:
-            remark_code = None
-            if acceptance.note:
-                remark_code, _ = acceptance.note
-            accepted = Accepted(
-                message.id,
-                message.kind,
-                provider=acceptance.provider,
-                send_seconds=send_seconds,
-                attempts=message.attempt_count,
-                refused_recipients=refused_recipients,
-                remark_code=remark_code,
-            )
-            self._emit_outcome(job, accepted)
+            # After an interrupted try, the row may already be SENT because that try committed.
+            report(recorded=moved or tries > 1 or written is None)
+
+        if written and written.accepted:
+            job.next_in_order = written.next_in_order
+            report(recorded=True)
         else:
-            self._emit_outcome(job, AcceptedAgain(message.id, message.kind, acceptance.provider))
-            self._record_late_call(job)
+            self._write_outcome(job, write_alone, report_single_write)
 
     def schedule_retry(
         self, job: DeliveryJob, message: ClaimedMessage, failure: AttemptFailure, delay_seconds: float
@@ -196,11 +209,6 @@ class DeliveryStateWriter:
         delay_seconds = self._add_jitter(delay_seconds)
         countdowns = self._countdowns
         has_countdown = countdowns is not None and countdowns.reserve(delay_seconds)
-        moved = self._apply_transition(
-            "retry", job, message, failure, transitions.retry, delay_seconds=delay_seconds, countdown=has_countdown
-        )
-        if not moved:
-            return
         retried = Retried(
             message.id,
             message.kind,
@@ -210,9 +218,15 @@ class DeliveryStateWriter:
             delay_seconds=delay_seconds,
             provider=failure.provider,
         )
-        self._emit_outcome(job, retried)
-        if countdowns and has_countdown and not countdowns.send(message.id, Priority(message.priority), delay_seconds):
-            self._write_with_retries(lambda connection: relay_queries.unpublish(connection, self._outbox, [message.id]))
+
+        def report() -> None:
+            self._emit_outcome(job, retried)
+            priority = Priority(message.priority)
+            if countdowns and has_countdown and not countdowns.send(message.id, priority, delay_seconds):
+                self._write_with_retries(partial(relay_queries.unpublish, outbox=self._outbox, ids=[message.id]))
+
+        retry = partial(transitions.retry, delay_seconds=delay_seconds, countdown=has_countdown)
+        self._apply_transition("retry", job, message, failure, retry, report)
 
     def record_final_failure(
         self,
@@ -234,11 +248,14 @@ class DeliveryStateWriter:
                     [signal] = finalize_partial_deliveries(connection, self._outbox, [failed], self._remove_secrets)
             return moved
 
-        is_partial = has_accepted_recipient(message.outcomes) or has_accepted_recipient(failure.outcomes)
-        fail = fail_or_mark_partly_sent if is_partial else transitions.fail
-        if self._apply_transition("fail", job, message, failure, fail, requeue_delay_seconds=requeue_delay_seconds):
+        def report() -> None:
             self._emit_outcome(job, signal)
             self._reserve_next_in_order(job, message)
+
+        is_partial = has_accepted_recipient(message.outcomes) or has_accepted_recipient(failure.outcomes)
+        fail: Callable[..., bool] = fail_or_mark_partly_sent if is_partial else transitions.fail
+        fail = partial(fail, requeue_delay_seconds=requeue_delay_seconds)
+        self._apply_transition("fail", job, message, failure, fail, report)
 
     def release_claim(
         self,
@@ -251,11 +268,6 @@ class DeliveryStateWriter:
         """Release this worker's claim and set the message back to PENDING, without counting a failed attempt."""
         if delay_seconds:
             delay_seconds = self._add_jitter(delay_seconds)
-        moved = self._apply_transition(
-            "release", job, message, failure, transitions.release, delay_seconds=delay_seconds, hold_id=hold_id
-        )
-        if not moved:
-            return
         released = Released(
             message.id,
             message.kind,
@@ -264,12 +276,14 @@ class DeliveryStateWriter:
             delay_seconds=delay_seconds or 0.0,
             provider=failure.provider,
         )
-        self._emit_outcome(job, released)
+        release = partial(transitions.release, delay_seconds=delay_seconds, hold_id=hold_id)
+        self._apply_transition("release", job, message, failure, release, partial(self._emit_outcome, job, released))
 
     def _reserve_next_in_order(self, job: DeliveryJob, message: ClaimedMessage) -> None:
         """Reserve the next message with the same ordering key, so that it is sent without waiting for the relay."""
         key = message.ordering_key
-        if key is not None:
+        # Nobody would queue the successor of a postponed job, so it is left to the relay.
+        if key is not None and not job.is_postponed:
             with suppress(DatabaseUnavailableError), self._database.connection() as connection:
                 job.next_in_order = reserve_next_in_order(connection, self._outbox, [key]).get(key)
 
@@ -287,16 +301,35 @@ class DeliveryStateWriter:
         message: ClaimedMessage,
         failure: AttemptFailure,
         transition: Callable[..., bool],
-        **options: Any,
-    ) -> bool:
+        on_moved: Callable[[], None],
+    ) -> None:
         failure = replace(failure, call=job.call, unsent=not job.provider_called)
-        moved, tries = self._write_with_retries(
-            lambda connection: transition(connection, self._outbox, message.id, message.claims, failure, **options)
-        )
-        if not moved and tries == 1:
-            self._emit_outcome(job, ClaimLost(message.id, name))
-            self._record_late_call(job)
-        return moved
+
+        def write(connection: Connection[Any]) -> bool:
+            return transition(connection, self._outbox, message.id, message.claims, failure)
+
+        def report(moved: bool, tries: int) -> None:
+            if moved:
+                on_moved()
+            elif tries == 1:
+                self._emit_outcome(job, ClaimLost(message.id, name))
+                self._record_late_call(job)
+
+        self._write_outcome(job, write, report)
+
+    def _write_outcome(
+        self, job: DeliveryJob, write: Callable[[Connection[Any]], bool], report: Callable[[bool, int], None]
+    ) -> None:
+        """Call ``write``, and then ``report`` with its result and tries. If the row is locked, both happen later."""
+        try:
+            moved, tries = self._writer.write(
+                [job.id], write, timeout_seconds=WRITE_TIMEOUT_SECONDS, interruptible=False
+            )
+        except RowLockedError:
+            job.is_postponed = True
+            self._writer.write_later(job.id, write, report)
+        else:
+            report(moved, tries)
 
     def _record_late_call(self, job: DeliveryJob) -> None:
         call = job.call
@@ -343,7 +376,11 @@ class DeliveryStateWriter:
             reason = transitions.resolve_failed_claim(connection, self._outbox, job.id, provider=self._only_provider)
             return NotClaimed(reason)
 
-        claim, _ = self._database.run_with_retries(try_claim, timeout_seconds=_CLAIM_TIMEOUT_SECONDS)
+        try:
+            claim, _ = self._writer.write([job.id], try_claim, timeout_seconds=_CLAIM_TIMEOUT_SECONDS)
+        except RowLockedError:
+            # If the message is still PENDING when the lock is released, the relay republishes it as a lost one.
+            return NotClaimed("locked")
         return claim
 
     def _claim_messages(

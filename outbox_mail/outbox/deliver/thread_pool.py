@@ -256,6 +256,8 @@ class DeliveryThreadPool:
         """Wait until all messages in flight are sent and recorded."""
         for thread in self._threads:
             thread.join()
+        for channel in self._channels.copy().values():
+            channel.pipeline.writer.wait_for_postponed_writes()
 
     def _get_channel(self, pipeline: DeliveryPipeline) -> ChannelQueue:
         """Return the pipeline's channel, and start its threads on first use. The caller must hold the lock."""
@@ -315,6 +317,8 @@ class DeliveryThreadPool:
             pipeline.run_job(job, None if job.is_isolated else worker)
             if job.needs_isolation and self._queue_for_isolation(worker.channel, message):
                 return
+            if job.is_postponed:
+                fallback = Outcome("deferred", "locked")
             if job.next_in_order:
                 # An ordering key stays with one destination.
                 lane = message.lane if pipeline.channel.outbox.has_destinations else None

@@ -152,10 +152,16 @@ def release_due_probes(connection: Connection[Any], outbox: Outbox) -> int:
     return released
 
 
+def _build_unlocked_id_sql(outbox: Outbox, id_: str) -> str:
+    """Return a query for a message's id, which finds nothing while another transaction is cancelling the message."""
+    return f"SELECT n.id FROM {outbox.table} n WHERE n.id = {id_} FOR UPDATE SKIP LOCKED"
+
+
 def _release_probe_message(connection: Connection[Any], outbox: Outbox, hold_id: int, probe: ProbeCandidate) -> int:
     # A plain comparison would let the planner scan the index of parked rows instead of the primary key.
     return connection.execute(
-        f"UPDATE {outbox.table} SET hold_id = NULL WHERE id = %s AND hold_id IS NOT DISTINCT FROM %s",
+        f"""UPDATE {outbox.table} SET hold_id = NULL
+            WHERE id = ({_build_unlocked_id_sql(outbox, "%s")}) AND hold_id IS NOT DISTINCT FROM %s""",
         [probe.message_id, hold_id],
     ).rowcount
 
@@ -168,7 +174,8 @@ def _build_assign_probe_sql(outbox: Outbox) -> str:
             UPDATE {outbox.holds} h SET probe_id = %(new)s
             WHERE {_OPEN} AND h.probe_at <= now() AND h.probe_id IS NOT DISTINCT FROM %(old)s RETURNING h.probe_id)
         UPDATE {outbox.table} SET hold_id = NULL
-        WHERE id = (SELECT probe_id FROM assigned) AND hold_id IS NOT DISTINCT FROM %(hold_id)s"""
+        WHERE id = ({_build_unlocked_id_sql(outbox, "(SELECT probe_id FROM assigned)")})
+            AND hold_id IS NOT DISTINCT FROM %(hold_id)s"""
 
 
 def _build_due_probes_sql(outbox: Outbox) -> str:
@@ -177,6 +184,7 @@ def _build_due_probes_sql(outbox: Outbox) -> str:
             h.probe_at <= now() AND (
                 SELECT m.status = '{Status.SENDING}'
                     OR m.status = '{Status.PENDING}' AND m.hold_id IS NULL AND m.due_at <= now()
+                        AND EXISTS ({_build_unlocked_id_sql(outbox, "m.id")})
                 FROM {outbox.table} m WHERE m.id = h.probe_id) IS NOT TRUE,
             extract(epoch FROM now())::float8
         FROM {outbox.holds} h WHERE h.kind = 'breaker' AND h.until IS NULL"""
@@ -192,10 +200,10 @@ def _find_probe_candidates(
 
 def _build_probe_candidates_sql(outbox: Outbox, *, untried: bool) -> str:
     only_untried = "AND m.failure_history -> %(provider)s::text IS NULL" if untried else ""
-    parked = f"""SELECT m.id, m.ordering_key FROM {outbox.table} m
+    parked = f"""SELECT * FROM (SELECT m.id, m.ordering_key FROM {outbox.table} m
         WHERE m.hold_id = %(hold_id)s AND m.priority = each.priority
           {only_untried}
-        ORDER BY m.due_at {{}} LIMIT {_CANDIDATES_PER_PRIORITY}"""
+        ORDER BY m.due_at {{}} LIMIT {_CANDIDATES_PER_PRIORITY} FOR UPDATE SKIP LOCKED) unlocked"""
     failed_at = "f.failure_history -> %(provider)s::text -> 1"
     first_failed_at = "f.failure_history -> %(provider)s::text -> 2"
     # In the order of jsonb, only numbers lie between two numbers, so a malformed history cannot fail the cast.
@@ -215,4 +223,4 @@ def _build_probe_candidates_sql(outbox: Outbox, *, untried: bool) -> str:
             FROM {outbox.table} m
             WHERE m.hold_id IS NOT DISTINCT FROM %(hold_id)s AND m.id = CASE WHEN p.ordering_key IS NULL THEN p.id
                 ELSE ({build_first_unfinished_sql(outbox, "p.ordering_key")}) END
-                AND NOT {build_waits_for_related_sql(outbox)} LIMIT 1) f"""
+                AND NOT {build_waits_for_related_sql(outbox)} LIMIT 1 FOR UPDATE OF m SKIP LOCKED) f"""

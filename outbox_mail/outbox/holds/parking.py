@@ -30,14 +30,12 @@ _UNLIMITED_RATE: Final = 100_000
 """The ``rows_per_second`` of a throttle. Only the relay of release 0.2 reads it."""
 
 
-def put_messages_on_hold(
-    connection: Connection[Any], outbox: Outbox, ids: Sequence[UUID], hold_id: int, *, wait_for_lock: bool = False
-) -> list[UUID]:
-    """Put unclaimed messages on hold by setting ``hold_id``, so that the relay skips them. Return the updated ids."""
+def put_messages_on_hold(connection: Connection[Any], outbox: Outbox, ids: Sequence[UUID], hold_id: int) -> list[UUID]:
+    """Put unclaimed messages on hold by setting ``hold_id``, unless they are locked. Return the updated ids."""
     rows = connection.execute(
         f"""UPDATE {outbox.table} m SET hold_id = %(hold_id)s, published_at = NULL
             WHERE m.status = '{Status.PENDING}' AND m.hold_id IS NULL AND m.due_at <= now()
-                AND {build_match_ids_sql(outbox, wait_for_lock=wait_for_lock)}
+                AND {build_match_ids_sql(outbox, wait_for_lock=False)}
             RETURNING m.id""",
         {"ids": format_uuid_array(ids), "hold_id": hold_id},
     ).fetchall()

@@ -10,7 +10,7 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.types.json import Jsonb
 
-from outbox_mail.outbox.claim_conditions import build_last_acceptance_time_sql
+from outbox_mail.outbox.claim_conditions import build_last_acceptance_time_sql, build_match_ids_sql
 from outbox_mail.outbox.holds import circuit_breaker
 from outbox_mail.outbox.policy.model import FailureHistory, ProviderRecord
 from outbox_mail.outbox.records import Outbox
@@ -67,14 +67,15 @@ def save_failure_histories(
 ) -> None:
     """Store the failures that messages had at ``provider`` in their ``failure_history`` column.
 
-    ``histories`` maps each message id to its new history.
+    ``histories`` maps each message id to its new history. Locked messages are skipped, because all workers wait for
+    the caller's lock on the provider.
     """
     connection.execute(
-        f"""UPDATE {outbox.table} SET failure_history =
+        f"""UPDATE {outbox.table} m SET failure_history =
                 CASE jsonb_typeof(failure_history) WHEN 'object' THEN failure_history ELSE '{{}}' END
-                || (%s::jsonb -> id::text)
-            WHERE id = ANY (%s::uuid[])""",
-        [Jsonb({id_: {provider: history} for id_, history in histories.items()}), list(histories)],
+                || (%(histories)s::jsonb -> id::text)
+            WHERE {build_match_ids_sql(outbox, wait_for_lock=False)}""",
+        {"histories": Jsonb({id_: {provider: history} for id_, history in histories.items()}), "ids": list(histories)},
     )
 
 

@@ -17,7 +17,6 @@ import pytest
 from outbox_mail.constants import Priority
 from outbox_mail.errors import DatabaseUnavailableError, TemplateError
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.providers.base import ComposedEmail, Deadline
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.deliver.thread_pool import QUEUED_PER_THREAD, DeliveryThreadPool
@@ -273,28 +272,6 @@ def test_contended_message_is_sent_once(
     senders.wait_for_deliveries()
     assert [mail.id for mail in harness.provider.sent].count(wanted) == 1
     assert harness.list_signal_names().count("Withdrawn") == 1
-
-
-def test_acceptance_is_recorded_after_row_lock_is_released(
-    harness: DeliveryHarness, database_url: str, until_blocked: Callable[[], None]
-) -> None:
-    id_ = harness.enqueue()
-    other = psycopg.connect(database_url)
-    send = harness.provider.send
-
-    def locking(mail: ComposedEmail, deadline: Deadline) -> Any:
-        other.execute("SELECT FROM email_messages WHERE id = %s FOR UPDATE", [mail.id])
-        return send(mail, deadline)
-
-    harness.provider.send = locking
-    with ThreadPoolExecutor(1) as executor:
-        with other:
-            delivered = executor.submit(harness.deliver, id_)
-            until_blocked()
-        delivered.result(60)
-
-    assert harness.fetch_row(id_)["status"] == "SENT"
-    assert harness.list_signal_names()[-1] == "Accepted"
 
 
 def test_ordering_key_advances_without_relay(harness: DeliveryHarness, start: Start) -> None:

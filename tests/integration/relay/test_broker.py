@@ -11,6 +11,7 @@ import pytest
 import redis
 from celery import Celery
 
+from outbox_mail import cancel
 from outbox_mail.constants import BROKER_MARK_KEY, QUEUES, SEEN_MARK, Priority
 from outbox_mail.embedded import RedisServer
 from outbox_mail.mail.outbox import MAIL
@@ -259,6 +260,23 @@ def test_worker_has_time_to_renew_the_last_ids_of_a_slow_backlog(
     assert recovery.unpublish_lost_messages(connection) == 1
     assert rows.column("published_at", lost) is None
     relay._broker.close()
+
+
+def test_emails_locked_by_an_open_cancellation_do_not_fill_the_window(
+    relays: Any, redis_server: RedisServer, rows: Any, broker: Any, database_url: str
+) -> None:
+    locked = rows.add(10)
+    relays.once()
+    with psycopg.connect(database_url) as application:
+        for id_ in locked:
+            cancel(application, id=id_)
+        while count_queued(redis_server):
+            consume(redis_server)
+        [other] = rows.add()
+
+        relays.start(relay_window=10, republish_seconds=0.5)
+
+        wait_until(lambda: broker.ids() == [other])
 
 
 def test_queued_backlog_is_not_republished(

@@ -62,7 +62,8 @@ _ATTEMPTS_SQL: Final = """
 _UNFINISHED_EMAILS_SQL: Final = """
     SELECT id FROM email_messages WHERE status IN ('PENDING', 'SENDING')
     UNION ALL SELECT id FROM email_messages
-    WHERE status = 'FAILED' AND "to"[1] LIKE 'healthy%' AND error_code NOT IN ('outcome_unknown', 'poison')"""
+    WHERE status = 'FAILED' AND "to"[1] LIKE 'healthy%'
+        AND error_code NOT IN ('outcome_unknown', 'poison', 'cancelled_by_application')"""
 _UNFINISHED_EVENTS_SQL: Final = """
     SELECT id FROM outbox_events WHERE routed_at IS NULL
     UNION SELECT event_id FROM outbox_event_deliveries WHERE status IN ('PENDING', 'SENDING')"""

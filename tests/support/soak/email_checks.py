@@ -9,6 +9,7 @@ from itertools import pairwise
 from typing import Any, Final
 from uuid import UUID
 
+from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.testing.sink import AcceptedEmail
 from tests.support.soak.email_producer import EnqueuedEmails
 from tests.support.soak.recipients import REJECTIONS
@@ -53,6 +54,8 @@ class EmailSummary:
     readers_without_mail: int = 0
     """SENT, but one of its valid recipients received nothing."""
     rolled_back_but_mailed: int = 0
+    cancelled_but_mailed: int = 0
+    """Accepted by a provider, although a committed transaction reported it as cancelled."""
     copies_of_at_most_once: int = 0
     copies_without_need: int = 0
     """Emails with more duplicates than attempts with an unknown outcome."""
@@ -74,6 +77,8 @@ class EmailSummary:
     """Counts by error code."""
     accepted: int = 0
     rolled_back: int = 0
+    cancelled: int = 0
+    cancelled_too_late: int = 0
     details: list[str] = field(default_factory=list)
     """Descriptions of the first violations."""
 
@@ -112,17 +117,21 @@ def check_emails(
     counts = count_deliveries(accepted)
     # An in-doubt transaction committed if its rows exist.
     kinds = enqueued.committed | {id_: kind for id_, kind in enqueued.in_doubt.items() if id_ in rows}
+    stopped = {id_ for id_ in enqueued.stopped if id_ in rows and rows[id_].error_code == APPLICATION_CANCEL_CODE}
     result = EmailSummary(
         committed=len(kinds),
         rolled_back=len(enqueued.rolled_back),
+        cancelled=len(enqueued.cancelled),
+        cancelled_too_late=len(enqueued.stopped - enqueued.cancelled),
         sent=sum(row.status == "SENT" for row in rows.values()),
         failed=dict(Counter(row.error_code or "" for row in rows.values() if row.status == "FAILED")),
         accepted=len(ids),
         copies=sum(counts.values()) - len(counts),
     )
     for name, id_ in (
-        *_check_outcomes(kinds, rows, counts),
-        *_check_acceptances(kinds, rows, counts),
+        *_check_outcomes(kinds, rows, counts, stopped),
+        *_check_acceptances(kinds, rows, counts, stopped),
+        *_check_cancellations(enqueued, stopped, counts),
         *_check_recipients(enqueued, rows, accepted),
         *_check_isolation(kinds, rows),
         *_check_providers(enqueued, by_provider),
@@ -135,17 +144,18 @@ def check_emails(
 
 
 def _check_outcomes(
-    kinds: Mapping[UUID, str], rows: Mapping[UUID, EmailRow], counts: Counter[UUID]
+    kinds: Mapping[UUID, str], rows: Mapping[UUID, EmailRow], counts: Counter[UUID], stopped: set[UUID]
 ) -> Iterator[_Violation]:
     for id_, kind in kinds.items():
-        if (row := rows.get(id_)) is None or not _is_expected_outcome(row, kind):
+        row = rows.get(id_)
+        if row is None or not (id_ in stopped or _is_expected_outcome(row, kind)):
             yield "lost", id_
         if kind == "at_most_once" and counts[id_] > 1:
             yield "copies_of_at_most_once", id_
 
 
 def _check_acceptances(
-    kinds: Mapping[UUID, str], rows: Mapping[UUID, EmailRow], counts: Counter[UUID]
+    kinds: Mapping[UUID, str], rows: Mapping[UUID, EmailRow], counts: Counter[UUID], stopped: set[UUID]
 ) -> Iterator[_Violation]:
     for id_, row in rows.items():
         if row.status == "SENT" and not counts[id_]:
@@ -155,10 +165,19 @@ def _check_acceptances(
     for id_ in counts:
         if (stored := rows.get(id_)) is None:
             yield "rolled_back_but_mailed", id_
+        elif id_ in stopped and stored.unknown:
+            continue  # The application stopped the retry after an attempt whose outcome was lost.
         elif stored.status != "SENT" and not (
             kinds.get(id_) == "at_most_once" and stored.error_code == "outcome_unknown"
         ):
             yield "sent_but_unrecorded", id_
+
+
+def _check_cancellations(enqueued: EnqueuedEmails, stopped: set[UUID], counts: Counter[UUID]) -> Iterator[_Violation]:
+    # Only the table shows whether an in-doubt cancellation committed.
+    for id_ in enqueued.cancelled - (enqueued.cancellations_in_doubt - stopped):
+        if counts[id_]:
+            yield "cancelled_but_mailed", id_
 
 
 def _check_recipients(

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, Final, cast
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import psycopg
 
 from outbox_mail.constants import Priority
+from outbox_mail.mail.cancellation import cancel
 from outbox_mail.mail.enqueue import enqueue_many
 from outbox_mail.mail.request import MessageRequest
 from tests.support.soak.configuration import ROUTES
@@ -22,7 +24,8 @@ _ORDERING_KEYS: Final = ("orders-1", "orders-2", "orders-3", "orders-4")
 
 # Each kind's share of the steady traffic, in percent.
 _KINDS: Final = {
-    "plain": 31,
+    "plain": 21,
+    "reminder": 10,
     "ordered": 20,
     "api": 10,
     "smtp_first": 4,
@@ -36,6 +39,8 @@ _KINDS: Final = {
     "broken_ordered": 3,
 }
 _ROLLBACK_SHARE: Final = 0.06
+_CANCEL_SHARE: Final = 0.7
+_CANCEL_ROLLBACK_SHARE: Final = 0.3
 _TEMPLATES: Final = {
     "at_most_once": "ONCE",
     "broken": "BROKEN",
@@ -78,10 +83,15 @@ class EnqueuedEmails:
     rolled_back: set[UUID] = field(default_factory=set)
     in_doubt: dict[UUID, str] = field(default_factory=dict)
     """The connection failed during COMMIT, so only the table shows whether these exist."""
+    cancelled: set[UUID] = field(default_factory=set)
+    """Reported as cancelled by a transaction that committed or is in doubt."""
+    stopped: set[UUID] = field(default_factory=set)
+    """Selected by a cancellation that committed or is in doubt, even if it was reported as too late."""
+    cancellations_in_doubt: set[UUID] = field(default_factory=set)
 
 
 class EmailProducer(Producer):
-    """Enqueues a few emails per transaction, and rolls some transactions back."""
+    """Enqueues a few emails per transaction, cancels or moves reminders, and rolls some transactions back."""
 
     def __init__(self, url: str, seed: int, *, rate: float) -> None:
         super().__init__(url, seed, rate=rate)
@@ -89,6 +99,7 @@ class EmailProducer(Producer):
         self.priorities = list(Priority)
         """The priorities of the steady traffic."""
         self._backlog = 0
+        self._reminder_keys: list[str] = []
 
     def request_backlog(self, count: int) -> None:
         """Have the background thread enqueue ``count`` bulk emails in one transaction."""
@@ -106,11 +117,39 @@ class EmailProducer(Producer):
 
     def _transact(self, connection: psycopg.Connection[Any]) -> int:
         backlog, self._backlog = self._backlog, 0
+        while self._reminder_keys:
+            self._cancel_reminder(connection, self._reminder_keys.pop())
         count = self._random.randint(1, 4)
         self._enqueue(connection, self._random.choices(list(_KINDS), list(_KINDS.values()), k=count))
         if backlog:
             self._enqueue(connection, ["bulk"] * backlog)
         return count
+
+    def _cancel_reminder(self, connection: psycopg.Connection[Any], key: str) -> None:
+        """Perhaps cancel a reminder that is about to be sent, and perhaps enqueue another under the same key."""
+        if self._random.random() > _CANCEL_SHARE:
+            return
+        result = cancel(connection, idempotency_key=key)
+        replacements = []
+        if self._random.choice([False, True]):
+            message = self._build_message("reminder", Priority.NORMAL)
+            message["idempotency_key"] = key
+            replacements = enqueue_many(connection, [message])
+        # Workers meet the locked row in the meantime.
+        self._stopping.wait(self._random.uniform(0, 0.2))
+        if self._random.random() < _CANCEL_ROLLBACK_SHARE:
+            self.enqueued.rolled_back.update(replacements)
+            connection.rollback()
+            return
+        self.enqueued.cancelled.update(result.cancelled)
+        self.enqueued.stopped.update(result.cancelled, result.too_late)
+        try:
+            connection.commit()
+        except psycopg.Error:
+            self.enqueued.cancellations_in_doubt.update(result.cancelled)
+            self.enqueued.in_doubt.update(dict.fromkeys(replacements, "reminder"))
+            raise
+        self.enqueued.committed.update(dict.fromkeys(replacements, "reminder"))
 
     def _enqueue(self, connection: psycopg.Connection[Any], kinds: Sequence[str]) -> None:
         messages = [self._build_message(kind, self._random.choice(self.priorities)) for kind in kinds]
@@ -133,6 +172,8 @@ class EmailProducer(Producer):
             raise
         self.enqueued.committed.update(batch)
         for id_, message in zip(ids, messages, strict=True):
+            if batch[id_] == "reminder":
+                self._reminder_keys.append(str(message["idempotency_key"]))
             if key := message.get("ordering_key"):
                 self.enqueued.ordered.setdefault(key, []).append(id_)
 
@@ -146,6 +187,9 @@ class EmailProducer(Producer):
         }
         if kind in ROUTES:
             message["tags"] = [kind]
+        if kind == "reminder":
+            message["idempotency_key"] = str(uuid4())
+            message["send_at"] = datetime.now(UTC) + timedelta(seconds=self._random.uniform(0, 0.3))
         if kind == "several":
             prefixes = ("healthy-a", "healthy-b", "refused-a", "refused-b", "healthy-c")
             message["to"] = [f"{prefix}-{number}@example.com" for prefix in prefixes]

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Any
 from uuid import UUID
 
 import pytest
 
+from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.testing.sink import AcceptedEmail
 from tests.support.soak.email_checks import MAX_REJECTIONS, EmailRow, check_emails
 from tests.support.soak.email_producer import EnqueuedEmails
@@ -74,6 +76,31 @@ def test_rolled_back_email_must_not_be_sent() -> None:
     assert check_emails(EnqueuedEmails(rolled_back={ONE}), {}, accepted(ONE)).find_violations() == {
         "rolled_back_but_mailed": 1
     }
+
+
+CANCELLED = failed(APPLICATION_CANCEL_CODE)
+IN_DOUBT = {"cancelled": {ONE}, "stopped": {ONE}, "cancellations_in_doubt": {ONE}}
+
+
+@pytest.mark.parametrize(
+    ("reported", "row", "emails", "expected"),
+    [
+        ({"cancelled": {ONE}, "stopped": {ONE}}, CANCELLED, [], {}),
+        ({"cancelled": {ONE}, "stopped": {ONE}}, SENT, [ONE], {"cancelled_but_mailed": 1}),
+        ({}, CANCELLED, [], {"lost": 1}),
+        ({"stopped": {ONE}}, SENT, [ONE], {}),
+        ({"stopped": {ONE}}, EmailRow("FAILED", APPLICATION_CANCEL_CODE, unknown=1), [ONE], {}),
+        ({"stopped": {ONE}}, CANCELLED, [ONE], {"sent_but_unrecorded": 1}),
+        (IN_DOUBT, SENT, [ONE], {}),
+        (IN_DOUBT, CANCELLED, [ONE], {"cancelled_but_mailed": 1, "sent_but_unrecorded": 1}),
+    ],
+)
+def test_cancellation_must_agree_with_what_arrived(
+    reported: dict[str, Any], row: EmailRow, emails: list[UUID], expected: dict[str, int]
+) -> None:
+    enqueued = EnqueuedEmails(committed={ONE: "reminder"}, **reported)
+
+    assert check_emails(enqueued, {ONE: row}, accepted(*emails)).find_violations() == expected
 
 
 def test_table_resolves_an_in_doubt_commit() -> None:
