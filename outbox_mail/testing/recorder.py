@@ -195,7 +195,7 @@ class OutboxRecorder:
     def _read_committed_removals(self, emails: list[RowState]) -> dict[UUID, Removal]:
         """Find the committed emails that were removed in any way, such as with SQL or by another process."""
         committed = [written for written, outcome in emails if outcome is TransactionOutcome.COMMITTED]
-        removals = {}
+        removals: dict[UUID, Removal] = {}
         for url in {each.database_url for each in committed if each.database_url}:
             # A test may have dropped its database by now.
             with suppress(psycopg.Error), psycopg.connect(url, autocommit=True) as connection:
@@ -208,7 +208,7 @@ class OutboxRecorder:
         for written, outcome in emails:
             if outcome is TransactionOutcome.OPEN and written.id in self._writers:
                 ids_by_writer.setdefault(self._writers[written.id], []).append(written.id)
-        removals = {}
+        removals: dict[UUID, Removal] = {}
         for (thread, connection), ids in ids_by_writer.items():
             # Another thread could end the transaction at any moment, and this query would then begin a new one.
             if thread == threading.get_ident() and connection.info.transaction_status == TransactionStatus.INTRANS:
