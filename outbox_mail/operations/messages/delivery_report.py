@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from outbox_mail.constants import PARTLY_SENT_CODE
+from outbox_mail.mail.feedback import recipient_states
 from outbox_mail.mail.feedback.model import FeedbackKind, normalize_recipient
 from outbox_mail.operations.feedback import delivery_state
 from outbox_mail.outbox.deliver.provider import RecipientState
@@ -87,7 +88,7 @@ def build_delivery_report(connection: Connection[Any], row: Mapping[str, Any]) -
 
 
 def list_recipient_deliveries(
-    row: Mapping[str, Any], states: Sequence[delivery_state.RecipientState]
+    row: Mapping[str, Any], states: Sequence[recipient_states.RecipientState]
 ) -> list[RecipientDelivery]:
     """Return the state of every recipient of an email, given its row and feedback."""
     recipients = {address: RecipientDelivery(address, "no_feedback") for address in list_addresses(row)}
