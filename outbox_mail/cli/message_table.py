@@ -105,7 +105,8 @@ def _build_time_cell(message: Mapping[str, Any]) -> Text:
     # The due time of a held message does not tell when it will be sent.
     if message["hold_id"] is not None:
         column = "created_at"
-    full = f"{column.removesuffix('_at')} {format_time(message[column])}"
+    label = "cancelled" if message["error_code"] == APPLICATION_CANCEL_CODE else column.removesuffix("_at")
+    full = f"{label} {format_time(message[column])}"
     return build_compactable_text(full, _format_short_age(message[column]))
 
 

@@ -84,11 +84,7 @@ _REMOVE_CANCELLED: Final = f"""
             AND greatest(m.failed_at, m.created_at) < now() - make_interval(secs => %(older_than_seconds)s)
         ORDER BY m.created_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED),
     removed AS (DELETE FROM {MAIL.table} m WHERE m.id = ANY (ARRAY(SELECT o.id FROM old o)) RETURNING m.*),
-    archived AS (
-        INSERT INTO {MAIL.archive} SELECT a.*
-        FROM removed r, jsonb_populate_record(
-            NULL::{MAIL.archive}, to_jsonb(r) || jsonb_build_object('archived_at', now())) a
-        WHERE %(archive)s ON CONFLICT (id) DO NOTHING),
+    {{archive_cte}}
     {RECORD_WITH_ROWS.sql}
     SELECT count(*), coalesce(max(created_at), '-infinity')::text FROM removed"""
 
@@ -166,6 +162,16 @@ def apply_template_retention(
     return total
 
 
+def _build_archive_cte_sql(connection: Connection[Any]) -> str:
+    """Return SQL that copies the ``removed`` emails to the archive, with any columns that the application added."""
+    [(columns,)] = connection.execute(
+        f"""SELECT string_agg(quote_ident(attname), ', ' ORDER BY attnum) FROM pg_attribute
+            WHERE attrelid = '{MAIL.table}'::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
+                AND attname <> 'archived_at'"""
+    ).fetchall()
+    return f"archived AS (INSERT INTO {MAIL.archive} ({columns}) SELECT {columns} FROM removed ON CONFLICT DO NOTHING),"
+
+
 def apply_email_retention(
     connection: Connection[Any],
     stores: AttachmentStores,
@@ -208,8 +214,8 @@ def apply_email_retention(
     if sent_days < failed_days:
         batches = run_batches(
             connection,
-            _REMOVE_CANCELLED,
-            {"older_than_seconds": sent_days * DAY_SECONDS, "archive": archive},
+            _REMOVE_CANCELLED.format(archive_cte=_build_archive_cte_sql(connection) if archive else ""),
+            {"older_than_seconds": sent_days * DAY_SECONDS},
             after="-infinity",
             batch_size=batch_size,
             pause_seconds=pause_seconds,

@@ -27,6 +27,11 @@ from outbox_mail.operations.actor_validation import validate_reason as validate_
 from outbox_mail.operations.audit_log import redact_filter
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.formatting import format_command
+from outbox_mail.operations.messages.action_registry import (
+    APPLICATION_CANCEL_NOTICE,
+    format_rows,
+    get_row_noun,
+)
 from outbox_mail.operations.messages.action_registry import CANCEL as CANCEL  # noqa: PLC0414
 from outbox_mail.operations.messages.action_registry import DISCARD as DISCARD  # noqa: PLC0414
 from outbox_mail.operations.messages.action_registry import DISCARDED as DISCARDED  # noqa: PLC0414
@@ -36,11 +41,6 @@ from outbox_mail.operations.messages.action_registry import SKIP as SKIP  # noqa
 from outbox_mail.operations.messages.action_registry import SKIPPED as SKIPPED  # noqa: PLC0414
 from outbox_mail.operations.messages.action_registry import ActionHandler as ActionHandler  # noqa: PLC0414
 from outbox_mail.operations.messages.action_registry import MessageAction as MessageAction  # noqa: PLC0414
-from outbox_mail.operations.messages.action_registry import (
-    describe_application_cancellations,
-    format_rows,
-    get_row_noun,
-)
 from outbox_mail.operations.messages.eligibility import build_eligibility_sql, build_matching_ids_sql, lock_if_eligible
 from outbox_mail.operations.messages.eligibility import get_excluded_error_codes as get_excluded_error_codes  # noqa: PLC0414
 from outbox_mail.operations.messages.missing import build_not_found_error
@@ -104,9 +104,10 @@ def build_action_error(
     if row is None:
         return _explain_missing_message(connection, action, id_, outbox)
     if row[1] == APPLICATION_CANCEL_CODE:
+        if action.resumes_delivery:
+            return RefusedError(f"{APPLICATION_CANCEL_NOTICE}, so it cannot be {action.done}")
         return RefusedError(
-            f"status: the application has cancelled this email. {describe_application_cancellations(action)}"
-            f" For details, run: {format_command(outbox, 'show')} {id_}"
+            f"The application has cancelled this email, so it will not be sent and need not be {action.done}"
         )
     subject = f"the {get_row_noun(outbox)}"
     if action.waits_for_workers and row[0] in action.selected_statuses:

@@ -9,7 +9,7 @@ from django.db import connection
 from django.test import TestCase
 from django.test.utils import CaptureQueriesContext
 
-from outbox_mail import enqueue
+from outbox_mail import cancel, enqueue
 
 MESSAGES = "/admin/outbox_mail/message/"
 
@@ -67,6 +67,25 @@ class MessageAdminTests(TestCase):
         self.act("discard")
 
         assert "Nothing was requeued" in self.act("requeue", page)
+        assert self.statuses()[self.failed] == "FAILED"
+
+    def test_email_that_the_application_cancelled_is_listed_as_cancelled_and_not_as_failed(self) -> None:
+        cancel(connection, id=self.waiting)
+
+        for search in ({}, {"q": "ayse@example.com"}):
+            failed = self.client.get(MESSAGES, {"status": "FAILED", **search}).content.decode()
+            cancelled = self.client.get(MESSAGES, {"status": "CANCELLED", **search}).content.decode()
+            assert ("RESET" in failed, "WELCOME" in failed) == (True, False)
+            assert ("RESET" in cancelled, "WELCOME" in cancelled) == (False, True)
+        assert "by the application" in cancelled
+        assert "Cancelled" in self.client.get(f"{MESSAGES}{self.waiting}/change/").content.decode()
+
+    def test_requeue_leaves_an_email_that_the_application_cancelled(self) -> None:
+        page = self.client.get(MESSAGES).content.decode()
+        cancel(connection, id=self.failed)
+
+        assert "that the application cancelled cannot be requeued" in self.act("requeue", page)
+        assert "that the application cancelled cannot be requeued" in self.act_on_all_pages("requeue")
         assert self.statuses()[self.failed] == "FAILED"
 
     def act_on_all_pages(self, action: str, page: str = "") -> str:
