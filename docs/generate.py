@@ -56,6 +56,17 @@ _SETTINGS_SECTIONS: Final = {
     "worker_concurrency": "Processes, metrics and logs",
 }
 """Section headings of the settings page, keyed by each section's first setting."""
+_API_SECTIONS: Final = {
+    "mail": "Enqueue emails",
+    "mail.cancellation": "Cancel emails",
+    "events": "Emit events",
+    "mail.statuses": "Read statuses",
+    "events.statuses": "Read statuses",
+    "outbox": "Read statuses",
+    "constants": "Constants",
+    "errors": "Errors",
+}
+"""Section headings of the Python API page, keyed by the module or package that defines a name."""
 
 
 def regenerate(page: str) -> str:
@@ -266,16 +277,16 @@ def render_smtp_faults() -> str:
 
 def render_python_api() -> str:
     """Render the names that ``outbox_mail`` exports, grouped by topic."""
-    groups: dict[str, list[str]] = {"mail": [], "events": [], "constants": [], "errors": []}
+    groups: dict[str, list[str]] = {heading: [] for heading in _API_SECTIONS.values()}
     for name in sorted(outbox_mail.__all__, key=_get_sort_key):
         found = getattr(outbox_mail, name)
-        group = groups[found.__module__.split(".")[1]]
+        module = found.__module__.removeprefix("outbox_mail.")
+        group = groups[_API_SECTIONS.get(module) or _API_SECTIONS[module.partition(".")[0]]]
         if _get_sort_key(name)[2]:
             group.append(_render_async_variant(found))
         else:
             group.append(f"### `{name}`\n\n{render_class(found) if inspect.isclass(found) else render_function(found)}")
-    headings = ("Enqueue emails", "Emit events", "Constants", "Errors")
-    return "\n\n".join("\n\n".join((f"## {each}", *groups[key])) for each, key in zip(headings, groups, strict=True))
+    return "\n\n".join("\n\n".join((f"## {heading}", *entries)) for heading, entries in groups.items())
 
 
 def _render_async_variant(function: Callable[..., Any]) -> str:
@@ -305,13 +316,17 @@ def render_function(function: Callable[..., Any], owner: str = "") -> str:
 
 
 def render_class(kind: Any) -> str:
-    """Render a class's docstring, followed by its enum members or class methods."""
+    """Render a class's docstring, followed by its enum members, documented fields or class methods."""
     parts = [render_docstring(kind.__doc__)]
+    source = inspect.getsource(kind)
     if issubclass(kind, Enum):
-        meanings = re.findall(r'(\w+) = \w+\n(?:\s+"""(.*?)""")?', inspect.getsource(kind))
-        parts.append(
-            render_table(("Value", "Description"), ((f"`{kind.__name__}.{name}`", text) for name, text in meanings))
-        )
+        members = re.findall(r'^    ([A-Z_]+) = .+\n(?: +"""(.*)""")?', source, re.MULTILINE)
+        rows = [(f"`{kind.__name__}.{name}`", render_prose(text)) for name, text in members]
+        parts.append(render_table(("Value", "Description"), rows))
+    elif dataclasses.is_dataclass(kind):
+        fields = re.findall(r'^    (\w+: [^=\n]+?)(?: = .+)?\n +"""(.*)"""', source, re.MULTILINE)
+        if fields:
+            parts.append("\n".join(f"- `{field}`: {render_prose(text)}" for field, text in fields))
     for name, method in inspect.getmembers(kind, inspect.ismethod):
         if not name.startswith("_"):
             parts.append(f"#### `{kind.__name__}.{name}`\n\n{render_function(method, f'{kind.__name__}.')}")

@@ -108,11 +108,16 @@ def get_event_statuses(
     flushes, commits or locks. An event that the relay has not yet routed is ``"waiting"`` at each destination that
     subscribes to it. Once routed, an event to which no destination subscribes has no status.
 
-    - ``handle``: any synchronous connection or session that ``emit`` accepts.
-    - ``entities``: the ``(type, id)`` pairs that were passed to ``emit``. The result follows their order.
-    - ``ids``: the ids that ``emit`` returned, as UUIDs or strings.
-    - ``destination``: the name of a destination, which narrows the other arguments.
-    - ``latest``: whether to keep only each entity's newest matching event at each destination.
+    ``handle``
+        Any synchronous connection or session that ``emit`` accepts.
+    ``entities=None``
+        The ``(type, id)`` pairs that were passed to ``emit``. The result follows their order.
+    ``ids=None``
+        The ids that ``emit`` returned, as UUIDs or strings.
+    ``destination=None``
+        The name of a destination, which narrows the other arguments.
+    ``latest=False``
+        Whether to keep only each entity's newest matching event at each destination.
 
     An empty list matches nothing. Raises ``InvalidRequestError`` if an argument is invalid, or if neither
     ``entities`` nor ``ids`` is given.

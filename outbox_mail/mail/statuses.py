@@ -84,12 +84,18 @@ def get_email_statuses(
     Runs one query in the current transaction of ``handle``, and so sees that transaction's own emails. It never
     flushes, commits or locks. Emails that retention has removed or archived are not returned.
 
-    - ``handle``: any synchronous connection or session that ``enqueue`` accepts.
-    - ``entities``: the ``(type, id)`` pairs that were passed to ``enqueue``. The result follows their order.
-    - ``ids``: the ids that ``enqueue`` returned, as UUIDs or strings.
-    - ``idempotency_keys``: the keys that were passed to ``enqueue``.
-    - ``template``: the name of a template, which narrows the other arguments.
-    - ``latest``: whether to keep only the newest matching email of each entity.
+    ``handle``
+        Any synchronous connection or session that ``enqueue`` accepts.
+    ``entities=None``
+        The ``(type, id)`` pairs that were passed to ``enqueue``. The result follows their order.
+    ``ids=None``
+        The ids that ``enqueue`` returned, as UUIDs or strings.
+    ``idempotency_keys=None``
+        The keys that were passed to ``enqueue``.
+    ``template=None``
+        The name of a template, which narrows the other arguments.
+    ``latest=False``
+        Whether to keep only the newest matching email of each entity.
 
     An empty list matches nothing. Raises ``InvalidRequestError`` if an argument is invalid, or if none of
     ``entities``, ``ids`` and ``idempotency_keys`` is given.

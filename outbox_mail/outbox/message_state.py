@@ -22,7 +22,11 @@ class Tone(StrEnum):
 
 
 class MessageState(StrEnum):
-    """The displayed state of an email or an event delivery. The value is the ``state`` key in JSON output."""
+    """The state of an email or an event delivery, as the console shows it.
+
+    Each member equals its name in lowercase, such as ``"sent"``, which is the ``state`` key in JSON output. Later
+    releases may add members.
+    """
 
     status: Status
     """The stored status of a message in this state."""
@@ -39,7 +43,9 @@ class MessageState(StrEnum):
     WAITING = "waiting", Status.PENDING, Tone.INFO
     """Due, and waiting for the relay or a worker."""
     SCHEDULED = "scheduled", Status.PENDING, Tone.INFO
+    """Waiting for its ``send_at`` time."""
     RETRYING = "retrying", Status.PENDING, Tone.WARN
+    """An attempt has failed, and another will follow."""
     BLOCKED = "blocked", Status.PENDING, Tone.WARN
     """Waiting for an earlier message with the same ordering key, or of a related entity."""
     THROTTLED = "throttled", Status.PENDING, Tone.INFO
@@ -49,17 +55,27 @@ class MessageState(StrEnum):
     HELD = "held", Status.PENDING, Tone.WARN
     """Held by the open circuit breaker of a failing provider or destination."""
     SENDING = "sending", Status.SENDING, Tone.INFO
+    """A worker is sending it."""
     SENT = "sent", Status.SENT, Tone.GOOD
+    """Accepted by the provider or destination."""
     PARTLY_SENT = "partly_sent", Status.SENT, Tone.WARN
     """Accepted for only some of the recipients."""
     SOFT_BOUNCED = "soft_bounced", Status.SENT, Tone.WARN
+    """Not delivered for a reason other than the address, such as a full mailbox."""
     DROPPED = "dropped", Status.SENT, Tone.BAD
+    """Accepted by the provider, which did not try to deliver it."""
     BOUNCED = "bounced", Status.SENT, Tone.BAD
+    """Not delivered, because an address does not exist."""
     COMPLAINED = "complained", Status.SENT, Tone.BAD
+    """Reported as spam by a recipient."""
     FAILED = "failed", Status.FAILED, Tone.BAD
+    """Not sent, and not retried unless an operator requeues it."""
     CANCELLED = "cancelled", Status.FAILED, Tone.NEUTRAL
+    """Cancelled by the application or an operator."""
     DISCARDED = "discarded", Status.FAILED, Tone.NEUTRAL
+    """Failed, and then marked as reviewed by an operator."""
     SKIPPED = "skipped", Status.FAILED, Tone.NEUTRAL
+    """Failed, and then skipped by an operator so that later events could be delivered."""
 
     @property
     def is_dismissed(self) -> bool:

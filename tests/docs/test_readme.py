@@ -1,4 +1,4 @@
-"""Run the README's example."""
+"""Run the README's examples."""
 
 from __future__ import annotations
 
@@ -8,9 +8,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import psycopg
+import pytest
 from sqlalchemy import create_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
+from outbox_mail import enqueue
 from tests.handles import driver_url
 
 
@@ -31,7 +33,7 @@ def test_example_commits_the_order_email_and_event(
     Base.metadata.create_all(engine)
     connection.execute("ALTER SEQUENCE orders_id_seq RESTART WITH 41")
     names: dict[str, Any] = {"Session": Session, "engine": engine}
-    (example,) = re.findall(r"```python\n(.*?)```", (root / "README.md").read_text(), re.DOTALL)
+    example, _ = re.findall(r"```python\n(.*?)```", (root / "README.md").read_text(), re.DOTALL)
     for name, email in (("can", "can@example.com"), ("ayse@old-job.example", "ayse@example.com")):
         customer = SimpleNamespace(name=name, email=email)
         exec(example, names | {"customer": customer, "order": Order(status="placed")})
@@ -49,3 +51,15 @@ def test_example_commits_the_order_email_and_event(
         (41, "placed"),
         (42, "placed"),
     ]
+
+
+def test_second_example_cancels_the_reminder_and_prints_the_states(
+    root: Path, connection: psycopg.Connection[Any], capsys: pytest.CaptureFixture[str]
+) -> None:
+    _, example = re.findall(r"```python\n(.*?)```", (root / "README.md").read_text(), re.DOTALL)
+    for template in ("ORDER_CONFIRMED", "PAYMENT_REMINDER"):
+        enqueue(connection, to="ayse@example.com", template=template, entity=("order", 42))
+
+    exec(example, {"session": connection, "order": SimpleNamespace(id=42)})
+
+    assert capsys.readouterr().out == "ORDER_CONFIRMED waiting\nPAYMENT_REMINDER cancelled\n"

@@ -78,3 +78,14 @@ def test_migration_reuses_prebuilt_indexes(database_url: str, root: Path) -> Non
         command.check(_build_alembic_config(upgraded))
         ahead = "SELECT count(*) FROM pg_class WHERE relname LIKE 'email_messages_%%_ahead'"
         assert upgraded.exec_driver_sql(ahead).scalar() == 0
+
+
+def test_plain_sql_cancels_an_email_and_reads_its_status(connection: psycopg.Connection[Any], root: Path) -> None:
+    connection.execute(read_sql_example(root, "options").encode())
+
+    [(id_, cancelled)] = connection.execute(read_sql_example(root, "cancel").encode())
+
+    assert cancelled is True
+    assert connection.execute(read_sql_example(root, "statuses").encode()).fetchall() == [
+        (id_, "FAILED", "cancelled_by_application", None)
+    ]
