@@ -95,8 +95,8 @@ MUTATIONS = (
     Mutation(
         "0 rows are taken for a move that happened",
         "outbox_mail/outbox/deliver/recorder.py",
-        "        if not moved and tries == 1:\n",
-        "        moved = True\n        if not moved and tries == 1:\n",
+        "if moved:\n                on_moved()",
+        "if True:\n                on_moved()",
         f"{DELIVERY}::test_lost_claim_is_reported_and_changes_nothing",
         "'Retried' == 'ClaimLost'",
     ),

@@ -114,6 +114,9 @@ def _dying_afterwards(
     def die_afterwards(*args: Any, **kwargs: Any) -> Any:
         result = function(*args, **kwargs)
         if any(got and now(got) for got in done(result)):
+            # A thread's own write runs in a transaction, and these points lie after its commit.
+            if function.__module__ == "outbox_mail.outbox.transitions":
+                args[0].execute("COMMIT")
             _die()
         return result
 
