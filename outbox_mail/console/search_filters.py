@@ -101,7 +101,8 @@ def build_filter(fields: Mapping[str, str], outbox: Outbox = MAIL) -> MessageFil
     feedback = fields.get("feedback")
     if feedback and feedback not in list(FeedbackGroup):
         raise UsageError("feedback", "there is no such feedback", f"Use one of {', '.join(FeedbackGroup)}")
-    status, error_codes = fields.get("status"), None
+    status = fields.get("status")
+    error_codes: tuple[str, ...] | None = None
     if status == DISMISSED and outbox.has_destinations:
         status, error_codes = Status.FAILED, DISMISSED_CODES
     elif status == CANCELLED:

@@ -129,7 +129,7 @@ def test_action_that_waits_for_the_cancellation_is_refused(
         outcome = pool.submit(apply_action, operator, action, id_, by="ayse", reason="test")
         wait_until_blocked_by(connection, application)
         application.commit()
-        with pytest.raises(RefusedError, match="The application (has )?cancelled"):
+        with pytest.raises(RefusedError, match=r"The application (has )?cancelled"):
             outcome.result()
 
     assert read_rows(connection) == {id_: ("FAILED", APPLICATION_CANCEL_CODE)}
