@@ -75,20 +75,6 @@ _ARCHIVE_PROGRESS: Final = f"""
     WHERE passed_id IS NOT NULL OR passed_at IS NULL OR passed_at < now() - interval '1 day'"""
 
 
-# An email is created before it is cancelled, so the index on the error code yields few emails that must stay.
-_REMOVE_CANCELLED: Final = f"""
-    WITH old AS MATERIALIZED (
-        SELECT m.id FROM {MAIL.table} m
-        WHERE m.error_code = '{APPLICATION_CANCEL_CODE}' AND m.created_at >= %(after)s::timestamptz
-            AND m.created_at < now() - make_interval(secs => %(older_than_seconds)s)
-            AND greatest(m.failed_at, m.created_at) < now() - make_interval(secs => %(older_than_seconds)s)
-        ORDER BY m.created_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED),
-    removed AS (DELETE FROM {MAIL.table} m WHERE m.id = ANY (ARRAY(SELECT o.id FROM old o)) RETURNING m.*),
-    {{archive_cte}}
-    {RECORD_WITH_ROWS.sql}
-    SELECT count(*), coalesce(max(created_at), '-infinity')::text FROM removed"""
-
-
 def collect_retention_days(templates: Templates) -> dict[str, float]:
     """Return a dict of template name to retention period in days, for the templates that set ``keep_days``.
 
@@ -162,16 +148,6 @@ def apply_template_retention(
     return total
 
 
-def _build_archive_cte_sql(connection: Connection[Any]) -> str:
-    """Return SQL that copies the ``removed`` emails to the archive, with any columns that the application added."""
-    [(columns,)] = connection.execute(
-        f"""SELECT string_agg(quote_ident(attname), ', ' ORDER BY attnum) FROM pg_attribute
-            WHERE attrelid = '{MAIL.table}'::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
-                AND attname <> 'archived_at'"""
-    ).fetchall()
-    return f"archived AS (INSERT INTO {MAIL.archive} ({columns}) SELECT {columns} FROM removed ON CONFLICT DO NOTHING),"
-
-
 def apply_email_retention(
     connection: Connection[Any],
     stores: AttachmentStores,
@@ -194,13 +170,19 @@ def apply_email_retention(
     later run once ``grace_seconds`` has passed. The ``max_seconds`` time limit applies separately to SENT emails,
     FAILED emails and attachment files.
     """
-    ages = {Status.SENT: sent_days, Status.FAILED: failed_days}
+    periods: list[tuple[Status, str | None, float]] = [
+        (Status.SENT, None, sent_days),
+        (Status.FAILED, None, failed_days),
+    ]
+    if sent_days < failed_days:
+        periods.append((Status.FAILED, APPLICATION_CANCEL_CODE, sent_days))
     rows = sum(
         apply_retention(
             connection,
             MAIL,
             signals,
             status=status,
+            error_code=error_code,
             older_than_days=days,
             batch_size=batch_size,
             archive=archive,
@@ -209,23 +191,8 @@ def apply_email_retention(
             wait=wait,
             on_delete=RECORD_WITH_ROWS,
         )
-        for status, days in ages.items()
+        for status, error_code, days in periods
     )
-    if sent_days < failed_days:
-        batches = run_batches(
-            connection,
-            _REMOVE_CANCELLED.format(archive_cte=_build_archive_cte_sql(connection) if archive else ""),
-            {"older_than_seconds": sent_days * DAY_SECONDS},
-            after="-infinity",
-            batch_size=batch_size,
-            pause_seconds=pause_seconds,
-            max_seconds=max_seconds,
-            wait=wait,
-        )
-        cancelled = sum(count for count, _ in batches)
-        if cancelled:
-            signals.emit(Retained(Status.FAILED, cancelled, archived=archive, channel=MAIL.name))
-        rows += cancelled
     delete_unused_snapshots(connection)
     remove_unreferenced_files(
         connection, stores, signals, grace_seconds=grace_seconds, max_seconds=max_seconds, wait=wait

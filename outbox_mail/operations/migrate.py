@@ -85,7 +85,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class SchemaState:
-    """How a database differs from the schema of this release."""
+    """The differences between a database and the schema of this release."""
 
     applied: list[str]
     """The database's revision id, or nothing if no migration has run."""

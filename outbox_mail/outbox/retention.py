@@ -44,17 +44,24 @@ def sleep(seconds: float) -> bool:
 
 @cache
 def _build_delete_batch_sql(
-    outbox: Outbox, status: Status, archived: tuple[str, ...] | None, on_delete: OnDeleteCte | None
+    outbox: Outbox,
+    status: Status,
+    archived: tuple[str, ...] | None,
+    on_delete: OnDeleteCte | None,
+    error_code: str | None = None,
 ) -> str:
     """Return the SQL that deletes one batch of old messages with the given status.
 
     ``archived`` lists the columns to copy to the archive table first, or is None to skip archiving.
     """
     stamp = STATUS_TIMESTAMPS[status]
-    not_blocking = ""
+    conditions = ""
+    if error_code:
+        # IS TRUE keeps the planner on the index that gives the order.
+        conditions += f" AND (m.error_code = '{error_code}') IS TRUE"
     if outbox.blocks and status is Status.FAILED:
         # An operator must resolve a blocking dead letter, because deleting it would release the later messages.
-        not_blocking = " AND NOT m.blocks"
+        conditions += " AND NOT m.blocks"
     if archived is None:
         # Return as few columns as possible: the whole batch is buffered until the statement ends.
         returned = _build_returned_columns_sql(stamp, on_delete)
@@ -69,7 +76,7 @@ def _build_delete_batch_sql(
         WITH old AS MATERIALIZED (
             SELECT m.id FROM {outbox.table} m
             WHERE m.status = '{status}' AND m.{stamp} >= %(after)s
-                AND m.{stamp} < now() - make_interval(secs => %(older_than_seconds)s){not_blocking}
+                AND m.{stamp} < now() - make_interval(secs => %(older_than_seconds)s){conditions}
             ORDER BY m.{stamp} LIMIT %(limit)s FOR UPDATE SKIP LOCKED),
         removed AS (
             DELETE FROM {outbox.table} m WHERE m.id = ANY (ARRAY(SELECT o.id FROM old o))
@@ -171,11 +178,13 @@ def apply_retention(
     max_seconds: float = MAX_SECONDS,
     wait: Callable[[float], bool] = sleep,
     on_delete: OnDeleteCte | None = None,
+    error_code: str | None = None,
 ) -> int:
     """Delete the SENT or FAILED messages whose retention period has ended, and return the number deleted.
 
     If ``archive`` is true, the messages are first copied to the archive table. A FAILED message is kept if it blocks
-    later messages with the same ordering key. Concurrent calls are safe.
+    later messages with the same ordering key. ``error_code`` limits the run to the messages with that code.
+    Concurrent calls are safe.
 
     Raises ``UsageError`` if ``status`` is not SENT or FAILED, and ``OutboxMailError`` if the archive table lacks a
     column.
@@ -187,7 +196,7 @@ def apply_retention(
             f"Pass {' or '.join(sorted(REMOVABLE_STATUSES))}",
         )
     archived = _list_archive_columns(connection, outbox) if archive else None
-    sql = _build_delete_batch_sql(outbox, status, archived, on_delete)
+    sql = _build_delete_batch_sql(outbox, status, archived, on_delete, error_code)
     total = 0
     try:
         for count, _ in run_batches(

@@ -1,4 +1,4 @@
-"""What Django's commands, and tools that are built on them, do to the outbox tables."""
+"""The effect of Django's commands, and of tools that are built on them, on the outbox tables."""
 
 from collections.abc import Iterable
 from contextlib import redirect_stdout
