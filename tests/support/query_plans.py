@@ -52,3 +52,9 @@ def scans(plan: dict[str, Any]) -> Iterator[tuple[str, str, str]]:
         yield plan["Node Type"], plan.get("Relation Name", ""), plan.get("Index Name", "")
     for child in plan.get("Plans", ()):
         yield from scans(child)
+
+
+def count_rows_read(connection: Connection) -> int:
+    """Return the number of emails that the current transaction has read."""
+    query = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'email_messages'"
+    return connection.execute(query).fetchone()[0]

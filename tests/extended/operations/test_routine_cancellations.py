@@ -35,9 +35,9 @@ from outbox_mail.outbox.stats.queue_counts import RowCount, count_by_state
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import load_settings
 from outbox_mail.telemetry.gauge_queries import read_gauges
-from tests.integration.console.test_failed_list import count_rows_read
 from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_email, insert_emails
+from tests.support.query_plans import count_rows_read
 from tests.support.sample_emails import insert_failed
 
 Connection = psycopg.Connection[Any]

@@ -15,6 +15,7 @@ from outbox_mail.operations.messages.actions import DISMISSED_CODES
 from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.outbox.status import Status
 from tests.integration.console.conftest import Browser
+from tests.support.query_plans import count_rows_read
 from tests.support.sample_emails import insert_failed
 
 Connection = psycopg.Connection[Any]
@@ -24,11 +25,6 @@ FAILURES = MessageFilter(status=Status.FAILED, excluded_error_codes=DISMISSED_CO
 @pytest.fixture(autouse=True)
 def _lower_scan_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(search, "_SCAN_LIMIT", 100)
-
-
-def count_rows_read(connection: Connection) -> int:
-    query = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'email_messages'"
-    return connection.execute(query).fetchone()[0]
 
 
 @pytest.mark.parametrize("criteria", [FAILURES, replace(FAILURES, kind="ORDER_SHIPPED")])
